@@ -62,6 +62,8 @@ class DirectoryStorage:
         self._recycler = Recycler(files, self._wal)
         self._is_recovered = False
         self.state: DiskState | None = None  # the disk store, once `open_store` has opened it
+        # Set by a node: starts a background flush unless one is running. With it, `maintain` waits for no slow disk.
+        self.start_flush: Callable[[], None] | None = None
         # Messages about the repairs that `recover` made to the log.
         self._log_notes: list[str] = []
         # The type of the file system; "" until it is first asked for. It doesn't change.
@@ -211,7 +213,9 @@ class DirectoryStorage:
 
     def maintain(self) -> bool:
         """Do one short step of recycling segments, and return whether there is more to do."""
-        self._wal.room.is_slow = self.flushes.mode == "aside"
+        room = self._wal.room
+        room.is_slow = self.flushes.mode == "aside"
+        room.jobs.start_flush = self.start_flush if self.flushes.in_use == "aside" and not room.full else None
         return self._recycler.step()
 
     def stats(self) -> StorageStats:

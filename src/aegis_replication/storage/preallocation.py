@@ -3,12 +3,14 @@
 import math
 from collections import deque
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final
 
 from aegis_replication.errors import DiskFull, LimitExceeded, readable
 from aegis_replication.log import LogWrite
 from aegis_replication.storage.files import is_full
 from aegis_replication.storage.records import ALIGNMENT, END_BYTES, HEADER_BYTES
+from aegis_replication.storage.segment_jobs import SegmentJobs
 from aegis_replication.storage.segments import RECORDS_START, SegmentFiles
 
 RECORD_OVERHEAD_BYTES: Final = HEADER_BYTES + ALIGNMENT
@@ -24,7 +26,7 @@ class Preallocation:
     free space.
     """
 
-    __slots__ = ("_segments", "full", "is_slow", "ready", "segment_bytes")
+    __slots__ = ("_segments", "full", "is_slow", "jobs", "ready", "segment_bytes")
 
     def __init__(self, segments: SegmentFiles) -> None:
         self._segments = segments
@@ -36,6 +38,7 @@ class Preallocation:
         self.full = ""
         # Whether the disk is slow enough for background flushes. Flushing the next segment would block the loop.
         self.is_slow = False
+        self.jobs = SegmentJobs()
 
     def left_bytes(self, rest_bytes: int) -> int | None:
         """Return how many bytes may be written on a full disk without using the reserve; None if it isn't full.
@@ -98,6 +101,11 @@ class Preallocation:
 
         Raises DiskFull if the reserve is in use already. `current` is the id of the segment being written.
         """
+        count = len(self.ready)
+        with suppress(DiskFull):  # the attempt below can use the reserve
+            self.jobs.wait()
+        if len(self.ready) > count:
+            return
         following = (self.ready[-1] if self.ready else current) + 1
         try:
             self._segments.prepare_now(following)
@@ -126,13 +134,20 @@ class Preallocation:
             elif self.is_slow:
                 if used_bytes < self.segment_bytes // 2:
                     return False
-                segments.prepare_now(current + 1)
-                self.ready.append(current + 1)
+                self.jobs.run(lambda: self._allocate(current + 1))
             elif segments.prepare_step(current + 1):
                 self.ready.append(current + 1)
         except OSError as error:
             raise self.note_full(error) from error
         return True
+
+    def _allocate(self, segment: int) -> None:
+        """Prepare `segment` without filling it with zeros. Raises DiskFull."""
+        try:
+            self._segments.prepare_now(segment)
+        except OSError as error:
+            raise self.note_full(error) from error
+        self.ready.append(segment)
 
     def regain(self, current: int) -> None:
         """Make the reserve and the next segment if they are missing. Raises DiskFull as long as that fails.
@@ -142,9 +157,8 @@ class Preallocation:
         try:
             if not self._segments.has_reserve:
                 self._segments.make_reserve()
-            if not self.ready:
-                self._segments.prepare_now(current + 1)
-                self.ready.append(current + 1)
         except OSError as error:
             raise self.note_full(error) from error
+        if not self.ready:
+            self._allocate(current + 1)
         self.full = ""

@@ -55,10 +55,10 @@ class _Carrying:
 class Recycler:
     """Maintains a log in small steps: a segment is ready before the writer needs it, and old segments are freed."""
 
-    __slots__ = ("_announced", "_carrying", "_files", "_last_end", "_wal")
+    __slots__ = ("_announced", "_carrying", "_files", "_jobs", "_last_end", "_wal")
 
     def __init__(self, files: Files, wal: Wal) -> None:
-        self._files, self._wal = files, wal
+        self._files, self._wal, self._jobs = files, wal, wal.room.jobs
         # None while nothing is carried forward.
         self._carrying: _Carrying | None = None
         self._announced = _Announcement(0, 0)
@@ -76,8 +76,10 @@ class Recycler:
         end = wal.end
         with wal.using_disk("prepare the log's next segment"):
             try:
+                if self._jobs.is_running():
+                    return True
                 has_worked = self._do_next_job()
-                if has_worked and wal.segment_count > self._permitted_segments(_SPARE_SEGMENTS):
+                if has_worked and self._exceeds_bound():
                     self._catch_up(self._last_end or end, end)
             except DiskFull:
                 has_worked = False
@@ -87,12 +89,15 @@ class Recycler:
     def _do_next_job(self) -> bool:
         """Do one step of the most urgent job, and return whether there was any. Raises DiskFull.
 
-        On a full disk, freeing comes first. If nothing can be freed, the job is to check for free space.
+        Freeing comes first on a full disk, and in the background if the log is too large. If nothing can be freed on a
+        full disk, the job is to check for free space.
         """
         wal = self._wal
+        if self._jobs.is_in_background and self._exceeds_bound() and self._free_oldest():
+            return True
         has_prepared = not wal.room.full and wal.room.prepare_ahead(wal.current.id, wal.used_bytes)
         # Under heavy load, filling the next segment is due at every step, and must not starve the other jobs.
-        if has_prepared and not wal.segments.filled_bytes:
+        if has_prepared and (self._jobs.is_in_background or not wal.segments.filled_bytes):
             return True
         if self._free_oldest() or self._carry_forward():
             return True
@@ -113,10 +118,16 @@ class Recycler:
             if self._carrying is None:
                 break
             self._carry(self._carrying)
+        if self._jobs.is_in_background:  # each job frees several segments instead
+            return
         for _ in range(0, budget, size):
             self._free_oldest()
             if not wal.room.full:
                 wal.segments.drop_free(_FREE_KEPT)
+
+    def _exceeds_bound(self) -> bool:
+        """Return whether the log has more files than its needed records justify."""
+        return self._wal.segment_count > self._permitted_segments(_SPARE_SEGMENTS)
 
     def _permitted_segments(self, spare: int) -> int:
         """Return how many segments fit into twice the needed bytes, plus `spare`."""
@@ -132,14 +143,24 @@ class Recycler:
     # --- freeing ---
 
     def _free_oldest(self) -> bool:
-        """Free the oldest segment. Returns False if the segment is needed, or waits for a background flush."""
+        """Free the oldest segment, or several in the background. Returns False if it is needed or waits for a flush."""
         wal = self._wal
         oldest = wal.segment_ids[0]
         if oldest == self._first_needed() or not self._announce(oldest):
             return False
-        wal.segments.free_segment(oldest)
-        wal.segment_ids.popleft()
+        if self._jobs.is_in_background:
+            obsolete = [wal.segment_ids.popleft() for _ in range(oldest, self._announced.first)[:_CATCH_UP_FACTOR]]
+            self._jobs.run(lambda: self._free_all(obsolete))
+        else:
+            wal.segments.free_segment(oldest)
+            wal.segment_ids.popleft()
         return True
+
+    def _free_all(self, obsolete: list[int]) -> None:
+        """Free segments, and delete the files that are not kept for reuse. May be called in another thread."""
+        for segment in obsolete:
+            self._wal.segments.free_segment(segment)
+            self._wal.segments.drop_free(_FREE_KEPT)
 
     def _announce(self, oldest: int) -> bool:
         """Log that segment `oldest` is obsolete, and return whether that is durable yet. A later call continues.
@@ -164,14 +185,15 @@ class Recycler:
         return self._flush_to(self._announced.end)
 
     def _flush_to(self, end: Position) -> bool:
-        """Flush the log up to `end`, unless a background flush is running. Returns whether `end` is durable.
+        """Flush the log up to `end`, or leave that to a background flush. Returns whether `end` is durable.
 
         If a background flush fails, only the helper process may get the error, so a concurrent flush proves nothing.
-        The records are left to the next flush instead.
         """
-        wal = self._wal
+        wal, start_flush = self._wal, self._jobs.start_flush
         if wal.flushed_to < end:
-            wal.write_gathered(durable=not wal.is_flushing_in_background)
+            wal.write_gathered(durable=start_flush is None and not wal.is_flushing_in_background)
+            if start_flush is not None:
+                start_flush()
         return wal.flushed_to >= end
 
     # --- carrying forward ---

@@ -6,9 +6,10 @@ of all groups durable. Before the first append, `storage.wal_opening` reads what
 
 from collections import deque
 from collections.abc import Sequence
+from contextlib import suppress
 from zlib import crc32
 
-from aegis_replication.errors import DiskFailed
+from aegis_replication.errors import DiskFailed, DiskFull
 from aegis_replication.log import LogWrite, frame_checksum
 from aegis_replication.storage.base import Identity
 from aegis_replication.storage.disk_use import DiskUse
@@ -351,6 +352,8 @@ class Wal:
 
     def close(self) -> None:
         """Close all handles. Makes nothing durable."""
+        with suppress(DiskFull, OSError):  # the next start finishes or repeats the job
+            self.room.jobs.wait()
         self.segments.stop()
         if self.segment_ids:
             for segment in {*self._unflushed, *self._to_close, self.current}:

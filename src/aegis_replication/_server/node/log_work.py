@@ -16,6 +16,7 @@ from aegis_replication.errors import DiskFailed
 from aegis_replication.log import LogWrite
 from aegis_replication.storage.backlog import Backlog
 from aegis_replication.storage.base import Storage
+from aegis_replication.storage.directory import DirectoryStorage
 from aegis_replication.storage.flush import Flusher
 
 log = logging.getLogger("aegis.node")
@@ -58,10 +59,12 @@ class LogWork:
         self._is_maintenance_scheduled = False
         self._gather_seconds = _GATHER_SECONDS
         self._is_open = True
-        # The writes in the running background flush, or None if there is none. Empty if it covers only a mark.
+        # The writes in the running background flush, or None if there is none. Empty if it covers only maintenance.
         self._flushing: Sequence[LogWrite] | None = None
         # What was written since that flush began. The next one covers it.
         self._unflushed: list[LogWrite] = []
+        if isinstance(storage, DirectoryStorage):
+            storage.start_flush = self._flush_in_background
 
     def write(self, writes: Sequence[LogWrite]) -> bool:
         """Write to the log. Returns whether all is flushed; if not, `on_flushed` says so later. Raises DiskFailed."""
@@ -83,8 +86,7 @@ class LogWork:
             return True
         self._storage.write(writes, durable=False)
         self._unflushed.extend(writes)
-        if self._flushing is None:
-            self._flush_in_background()
+        self._flush_in_background()
         return False
 
     def _report_free_space(self) -> None:
@@ -106,9 +108,10 @@ class LogWork:
         self._on_capacity(DiskSpaceChanged(room_bytes, why_full))
 
     def _flush_in_background(self) -> None:
-        """Start a background flush of everything written so far."""
-        self._flushing, self._unflushed = self._unflushed, []
-        self._flusher.start(self._on_flush_ended)
+        """Start a background flush of everything written so far, unless one is running."""
+        if self._flushing is None:
+            self._flushing, self._unflushed = self._unflushed, []
+            self._flusher.start(self._on_flush_ended)
 
     def _on_flush_ended(self, error: DiskFailed | None) -> None:
         """Start the next background flush if one is needed, then report the writes that are now durable."""
@@ -120,7 +123,8 @@ class LogWork:
         flushed, self._flushing = self._flushing, None
         if self._unflushed:
             self._flush_in_background()
-        self._schedule_after_write()  # segments may have waited for this flush
+        if not self._is_maintenance_scheduled:
+            self._schedule_after_write()  # segments may have waited for this flush
         if flushed:
             self._on_flushed(flushed)
 
