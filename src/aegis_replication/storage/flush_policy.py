@@ -7,8 +7,11 @@ from aegis_replication._base.histogram import Histogram
 
 FlushMode: TypeAlias = Literal["inline", "aside"]
 
-LIMIT_MS: Final = 2.0
-"""If 99 of 100 flushes are shorter, waiting for them costs the event loop less than handing them to a helper."""
+LIMIT_MS: Final = 10.0
+"""If 99 of 100 flushes are shorter, they delay no heartbeat, and a helper would only make each write slower."""
+
+RETURN_LIMIT_MS: Final = 2.0
+"""A disk that has been slow must finish 99 of 100 flushes in this time before they are done inline again."""
 
 TYPICAL_LIMIT_MS: Final = 1.0
 """A disk whose flushes consistently take longer is probably remote, and will have spikes that outlast a heartbeat."""
@@ -25,6 +28,7 @@ class FlushPolicy:
 
     __slots__ = (
         "_calm_needed",
+        "_limit_ms",
         "_over",
         "_since_change",
         "_streak",
@@ -50,8 +54,9 @@ class FlushPolicy:
         self.count = 0
         # How long they took, in seconds.
         self.durations = Histogram()
-        # How long the last flushes took, in milliseconds, and how many of them were longer than LIMIT_MS.
+        # How long the last flushes took, in milliseconds, and how many of them exceeded the current mode's limit.
         self._window: deque[float] = deque()
+        self._limit_ms = LIMIT_MS
         self._over = 0
         self._streak = 0
         # Flushes since the mode changed last, and how many of them a return to inline needs.
@@ -65,9 +70,9 @@ class FlushPolicy:
         self.durations.observe(elapsed_ms / 1000.0)
         self._since_change += 1
         window.append(elapsed_ms)
-        if elapsed_ms > LIMIT_MS:
+        if elapsed_ms > self._limit_ms:
             self._over += 1
-        if self._since_change > _WINDOW and window.popleft() > LIMIT_MS:
+        if self._since_change > _WINDOW and window.popleft() > self._limit_ms:
             self._over -= 1
         self._streak = self._streak + 1 if elapsed_ms > TYPICAL_LIMIT_MS else 0
         if not self.can_change:
@@ -81,12 +86,13 @@ class FlushPolicy:
                 return self._change("aside", f"more than 1 in 100 flushes took over {LIMIT_MS:.0f} ms")
         elif self._since_change >= self._calm_needed and self._over * 100 <= len(window) and not self._streak:
             self._calm_needed = min(2 * self._calm_needed, _CALM_MAX)
-            return self._change("inline", f"99 in 100 flushes took less than {LIMIT_MS:.0f} ms")
+            return self._change("inline", f"99 in 100 flushes took less than {RETURN_LIMIT_MS:.0f} ms")
         return None
 
     def _change(self, mode: FlushMode, why: str) -> str:
         """Change the mode, begin a new window, and return the message."""
         self.mode = mode
+        self._limit_ms = LIMIT_MS if mode == "inline" else RETURN_LIMIT_MS
         self._window.clear()
         self._over = self._since_change = 0
         if mode == "aside":

@@ -47,12 +47,18 @@ def test_fast_flushes_stay_inline() -> None:
 def test_more_than_one_slow_flush_in_a_hundred_goes_aside() -> None:
     policy = FlushPolicy()
 
-    changes = [change for count in range(1, 1500) if (change := policy.record(3.0 if count % 40 == 0 else 0.2))]
+    changes = [change for count in range(1, 1500) if (change := policy.record(11.0 if count % 40 == 0 else 0.2))]
 
     assert policy.mode == "aside"
     assert changes == [
-        "the disk is slow (more than 1 in 100 flushes took over 2 ms): a helper process flushes the log from now on"
+        "the disk is slow (more than 1 in 100 flushes took over 10 ms): a helper process flushes the log from now on"
     ]
+
+
+def test_flushes_that_are_too_short_to_delay_a_heartbeat_stay_inline() -> None:
+    policy = FlushPolicy()
+
+    assert not any(policy.record(9.0 if count % 10 == 0 else 0.6) for count in range(3000))
 
 
 def test_one_stall_goes_aside_at_once() -> None:
@@ -99,7 +105,7 @@ def test_without_a_helper_it_stays_inline() -> None:
     assert policy.mode == "inline"
 
 
-@given(st.lists(st.floats(0.0, 10.0), min_size=1, max_size=1500))
+@given(st.lists(st.floats(0.0, 20.0), min_size=1, max_size=1500))
 def test_percentiles_and_slow_counts_agree_with_a_sorted_list(elapsed: list[float]) -> None:
     policy = FlushPolicy(can_change=False)
     for value in elapsed:
@@ -107,7 +113,7 @@ def test_percentiles_and_slow_counts_agree_with_a_sorted_list(elapsed: list[floa
     last = sorted(elapsed[-1024:])
 
     assert policy.percentiles_ms() == (last[len(last) // 2], last[min(len(last) * 99 // 100, len(last) - 1)])
-    assert policy._over == sum(value > 2.0 for value in last)
+    assert policy._over == sum(value > 10.0 for value in last)
 
 
 # --- the helper process ---------------------------------------------------------------------------------------------
