@@ -227,7 +227,9 @@ class ReplicatedLog:
                 self._written = written
         if self.damage.stages:
             self.damage.on_written(number)
-        self._update_durable()
+            self._update_durable()
+        else:
+            self.durable = self._written
 
     def _update_durable(self) -> None:
         """Set the durable mark to the end of what is written, or to just before the first damaged entry."""

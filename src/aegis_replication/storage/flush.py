@@ -118,25 +118,21 @@ class HelperProcess:
 
         Raises FlushHelperError if the helper has ended and all its answers were read, or if it gave a wrong answer.
         """
-        while True:
-            try:
-                data = self._channel.recv(4096)
-            except BlockingIOError:
-                break
-            except OSError:
-                data = b""
-            if not data and len(self._received) < flush_helper.ANSWER.size:
-                raise FlushHelperError("has exited")
-            if not data:
-                break
-            self._received += data
-        size = flush_helper.ANSWER.size
-        whole = len(self._received) // size * size
-        answers = list(flush_helper.ANSWER.iter_unpack(self._received[:whole]))
-        self._received = self._received[whole:]
-        if [number for number, _ in answers] != self._waiting[: len(answers)]:
-            raise FlushHelperError("sent an unexpected reply")
-        del self._waiting[: len(answers)]
+        try:
+            data = self._channel.recv(4096)
+        except BlockingIOError:
+            return []
+        except OSError:
+            data = b""
+        if not data:
+            raise FlushHelperError("has exited")
+        received = self._received + data
+        whole = len(received) // flush_helper.ANSWER.size * flush_helper.ANSWER.size
+        answers, self._received = list(flush_helper.ANSWER.iter_unpack(received[:whole])), received[whole:]
+        for number, _ in answers:
+            if self._waiting[:1] != [number]:
+                raise FlushHelperError("sent an unexpected reply")
+            del self._waiting[0]
         if answers and not self.has_answered:
             self.has_answered = True
             del answers[0]

@@ -38,6 +38,8 @@ class PacketBuffer:
             if len(rest) < self._needed:
                 return []
             data = bytes(rest)
+        elif (size := len(data) - LENGTH.size) > 0 and LENGTH.unpack_from(data)[0] == size <= limit:
+            return [data[LENGTH.size :]]  # most reads bring exactly one packet
         packets, used = split_packets(data, limit)
         if not rest and used == len(data):
             return packets

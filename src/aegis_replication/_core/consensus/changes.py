@@ -119,7 +119,8 @@ def add_peer_infos(configuration: Configuration, peer_infos: dict[NodeId, PeerIn
         if node in configuration.members:
             if told.incarnation and node not in draft.incarnations:
                 draft.incarnations[node] = told.incarnation
-            if is_address(told.peer_address) and draft.incarnations.get(node, told.incarnation) == told.incarnation:
+            is_same_directory = draft.incarnations.get(node, told.incarnation) == told.incarnation
+            if is_same_directory and told.peer_address != draft.addresses.get(node) and is_address(told.peer_address):
                 draft.addresses[node] = told.peer_address
     if not draft.origin and leader in peer_infos:
         draft.origin = peer_infos[leader].incarnation
