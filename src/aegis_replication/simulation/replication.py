@@ -197,15 +197,18 @@ class ReplicationRun(Run):
         """Wait until all replicas have caught up under client load.
 
         With one entry per append, a follower may be no faster than its leader. In that case the load is reduced.
+        Rate-limited snapshot transfers get the time that their size requires.
         """
         try:
             self.cluster.recover(within_ms=RECOVERY_MS)
         except InvariantBroken:
-            if self.plan.config().append_bytes_max > SMALL_APPEND_BYTES:
+            transfer_ms = transfers.paced_transfer_ms(self.cluster)
+            if self.plan.config().append_bytes_max <= SMALL_APPEND_BYTES:
+                for client in self.cluster.clients.values():
+                    client.pause_ms = max(client.pause_ms, 200.0)
+            elif not transfer_ms:
                 raise
-            for client in self.cluster.clients.values():
-                client.pause_ms = max(client.pause_ms, 200.0)
-            self.cluster.recover(within_ms=RECOVERY_MS)
+            self.cluster.recover(within_ms=RECOVERY_MS + transfer_ms)
 
     def _wait_for_answers(self) -> None:
         clients, backup_client = self.cluster.clients.values(), self.backup_client

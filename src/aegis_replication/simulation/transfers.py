@@ -47,6 +47,18 @@ def with_transfer_settings(config: RaftConfig, plan: TransferPlan) -> RaftConfig
     return config.replace(snapshot_threshold=12, trailing_entries=0) if plan.is_active else config
 
 
+def paced_transfer_ms(cluster: Cluster) -> float:
+    """Return how long the running snapshot transfers take from their start at the rate limit; 0 without a limit."""
+    return sum(
+        1000.0 * transfer.total_bytes / rate
+        for host in cluster.hosts.values()
+        if host.is_up
+        for replica in host.engine.replicas.values()
+        if (rate := replica.raft.config.snapshot_bytes_per_second)
+        for transfer in replica.sending.transfers.values()
+    )
+
+
 class TransferFaults:
     """Makes a follower lag, and injects a fault during the snapshot transfer that catches it up."""
 

@@ -5,8 +5,9 @@ import pytest
 import aegis_replication as aegis
 from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication._core.replica.spec import ReplicaLimits
-from aegis_replication.errors import CommandFailed, LimitExceeded, OutcomeUnknown, Unavailable
+from aegis_replication.errors import CommandFailed, InvariantBroken, LimitExceeded, OutcomeUnknown, Unavailable
 from aegis_replication.simulation import Cluster, DiskSpeed
+from aegis_replication.simulation.transfers import paced_transfer_ms
 
 SMALL_SNAPSHOTS = RaftConfig(snapshot_threshold=10, trailing_entries=0)
 
@@ -91,6 +92,21 @@ def test_a_node_far_behind_gets_a_snapshot() -> None:
 
     assert cluster.hosts["b"].replica(1).raft.log.base.index > 20
     assert cluster.get("k3") == b"3"
+
+
+def test_a_rate_limited_snapshot_arrives_in_the_time_that_a_run_allows_for_it() -> None:
+    cluster = Cluster(3, seed=7, config=SMALL_SNAPSHOTS.replace(snapshot_bytes_per_second=5_000))
+    away = next(name for name in cluster.hosts if name != cluster.leader())
+    cluster.crash(away)
+    cluster.run(1_000)
+    for number in range(30):
+        cluster.put(f"k{number}", "v" * 500)
+    with pytest.raises(InvariantBroken, match="liveness"):
+        cluster.recover(within_ms=1_000)
+
+    cluster.recover(within_ms=paced_transfer_ms(cluster))
+
+    assert paced_transfer_ms(cluster) == 0
 
 
 def test_the_long_tail_of_a_lonely_leader_gives_way_to_a_snapshot() -> None:
