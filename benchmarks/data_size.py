@@ -4,6 +4,9 @@ Three local nodes are loaded in batches with random 16-byte keys and 256-byte va
 makes single puts of new keys, then all nodes are killed and restarted. Prints Markdown tables of the medians. The puts
 begin when the disk store has finished the compactions that the load has caused.
 
+Finally, the largest disk cluster takes puts for `--sustained` seconds at a time, which includes compaction. It takes
+turns with a new cluster of the smallest size, and is stopped meanwhile, so its compactions run only in its own turns.
+
 With `--sorted-load`, each step of the load writes its random keys in ascending order, as a bulk import would. That
 needs less compaction, and so less time. The single puts are always in random order.
 
@@ -14,16 +17,17 @@ import argparse
 import asyncio
 import json
 import os
+import signal
 import sys
 import tempfile
 import time
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import AbstractAsyncContextManager, closing
+from contextlib import AbstractAsyncContextManager, closing, contextmanager
 from importlib.util import find_spec
-from math import ceil
+from math import ceil, inf
 from pathlib import Path
 from random import Random
-from statistics import median
+from statistics import mean, median
 from typing import Any
 
 from growth_plot import draw
@@ -38,6 +42,7 @@ KEY_BYTES, VALUE_BYTES, BATCH_KEYS = 16, 256, 500
 LOADERS, WRITERS, ROUNDS = 4, 256, 3
 TIMEOUT_SECONDS = 600.0
 PROGRESS_SECONDS = 10.0
+REFERENCE_SECONDS = 8.0  # of puts on a cluster of the smallest size, which must stay small
 DISCARD_SECONDS = 3.0  # for the disk to discard the files of the previous cluster, which can stall it
 IDLE_CPU_SHARE, IDLE_WAIT_SECONDS = 0.3, 60  # of one core, for all nodes; the longest wait for that
 METRICS = {
@@ -144,6 +149,31 @@ class Growth:
             "elections": elections,
         }
 
+    def sustain(self, smallest: int) -> Row:
+        """Return the rates of sustained puts on this cluster and on new ones of `smallest` keys, measured in turns."""
+        rates, references, elections = [], [], 0
+        for _ in range(ROUNDS):
+            term = self.cluster.term()
+            rates.append(asyncio.run(self._put(self._options.sustained)))
+            elections += self.cluster.term() - term
+            self._signal(signal.SIGSTOP)
+            with new_growth(self.name, self._options) as small:
+                asyncio.run(small._load(smallest, deadline=inf))
+                references.append(asyncio.run(small._put(REFERENCE_SECONDS)))
+            self._signal(signal.SIGCONT)
+            time.sleep(1)  # the stop may cause an election, which is not counted
+            self.cluster.settle()
+        return {
+            "sustained_puts_per_second": round(mean(rates)),
+            "reference_puts_per_second": round(mean(references)),
+            "sustained_elections": elections,
+        }
+
+    def _signal(self, number: signal.Signals) -> None:
+        """Send a signal to all nodes."""
+        for pid in self.cluster.pids():
+            os.kill(pid, number)
+
     def _wait_until_idle(self) -> None:
         """Wait until the nodes use little CPU for a second."""
         for _ in range(IDLE_WAIT_SECONDS):
@@ -221,8 +251,9 @@ class Growth:
         return time.monotonic() - began
 
 
-def measure(name: str, sizes: list[int], deadline: float, options: argparse.Namespace) -> Iterator[Row]:
-    """Grow a new cluster through `sizes`, and yield the results at each. The size reached at `deadline` is the last."""
+@contextmanager
+def new_growth(name: str, options: argparse.Namespace) -> Iterator[Growth]:
+    """Run an empty cluster for the duration of the block."""
     os.sync()
     time.sleep(DISCARD_SECONDS)
     with tempfile.TemporaryDirectory(prefix="data-size-", dir=options.data) as directory:
@@ -230,15 +261,23 @@ def measure(name: str, sizes: list[int], deadline: float, options: argparse.Name
         with closing(cluster):
             cluster.start()
             cluster.settle()
-            growth = Growth(name, cluster, options)
-            for keys in sorted(sizes):
-                if time.monotonic() > deadline:
-                    return
-                # Only the disk store restarts quickly enough for several rounds at each size.
-                rounds = ROUNDS if name == "disk" or keys == min(sizes) else 1
-                row = growth.measure_at(keys, deadline, rounds)
-                print(f"{name}: {json.dumps(row)}", file=sys.stderr)
-                yield row
+            yield Growth(name, cluster, options)
+
+
+def measure(name: str, sizes: list[int], deadline: float, options: argparse.Namespace) -> list[Row]:
+    """Grow a new cluster through `sizes`, and return the results at each. The size at `deadline` is the last."""
+    rows: list[Row] = []
+    with new_growth(name, options) as growth:
+        for keys in sorted(sizes):
+            if time.monotonic() > deadline:
+                break
+            # Only the disk store restarts quickly enough for several rounds at each size.
+            rounds = ROUNDS if name == "disk" or keys == min(sizes) else 1
+            rows.append(growth.measure_at(keys, deadline, rounds))
+            print(f"{name}: {json.dumps(rows[-1])}", file=sys.stderr)
+        if name == "disk" and len(rows) > 1 and options.sustained:
+            rows[-1] |= growth.sustain(min(sizes))
+    return rows
 
 
 def markdown(results: dict[str, list[Row]]) -> Iterator[str]:
@@ -258,6 +297,12 @@ def markdown(results: dict[str, list[Row]]) -> Iterator[str]:
         for metric, (title, _) in METRICS.items():
             ratio = last[metric] / max(first[metric], 1)
             yield f"- {title}, disk at {last['keys']:,} keys to {first['keys']:,}: {ratio:.2f}"
+        if rate := last.get("sustained_puts_per_second"):
+            reference = last["reference_puts_per_second"]
+            yield (
+                f"- Sustained puts/s, disk at {last['keys']:,} keys to {first['keys']:,}: {rate:,} to {reference:,}, "
+                f"{rate / reference:.2f}, with {last['sustained_elections']} elections"
+            )
 
 
 def write_plots(results: dict[str, list[Row]], directory: Path) -> None:
@@ -280,6 +325,7 @@ def main() -> None:
     parser.add_argument("--disk", default=[300_000, 10**6, 3 * 10**6, 10**7], **sizes)
     parser.add_argument("--sorted-load", action="store_true", help="load the keys in ascending order")
     parser.add_argument("--seconds", type=float, default=2, help="duration of each round of single puts (2)")
+    parser.add_argument("--sustained", type=float, default=60, help="duration of each sustained round; 0: none (60)")
     parser.add_argument("--minutes", type=float, default=60, help="stop loading after this time in all (60)")
     parser.add_argument("--data", type=Path, help="where the nodes' directories are created")
     parser.add_argument("--plots", type=Path, help="the directory for the SVG files")
@@ -290,7 +336,7 @@ def main() -> None:
         options.etcd = []
     deadline, results = time.monotonic() + 60 * options.minutes, {}
     for name in ("etcd", "memory", "disk"):
-        if (asked := getattr(options, name)) and (rows := list(measure(name, asked, deadline, options))):
+        if (asked := getattr(options, name)) and (rows := measure(name, asked, deadline, options)):
             results[name] = rows
     print(*markdown(results), sep="\n")
     if options.json:
