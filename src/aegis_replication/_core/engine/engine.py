@@ -50,7 +50,7 @@ if TYPE_CHECKING:
     from aegis_replication._core.objects.service.service import ObjectService
 
 _SHARDING_KINDS: Final = wire.routed_to("sharding")
-_NOT_FOR_REPLICAS: Final = frozenset((wire.Gossip, Report, Settle))
+_NOT_FOR_REPLICAS: Final = (wire.Gossip, Report, Settle)
 
 
 class ReplicationEngine:
@@ -387,7 +387,7 @@ class ReplicationEngine:
 
     def _on_received(self, event: Received) -> None:
         """Give a message to the replica of its group."""
-        if type(event.message) not in _NOT_FOR_REPLICAS and (replica := self._replica(event.group)):
+        if not isinstance(event.message, _NOT_FOR_REPLICAS) and (replica := self._replica(event.group)):
             replica.on_message(event.source, event.message, self._effects)
 
     def _on_requested(self, event: Requested) -> None:
