@@ -147,6 +147,8 @@ class Preallocation:
             self._segments.prepare_now(segment)
         except OSError as error:
             raise self.note_full(error) from error
+        if self.jobs.is_in_background:
+            self._segments.preload(segment)
         self.ready.append(segment)
 
     def regain(self, current: int) -> None:

@@ -31,6 +31,7 @@ RECORDS_START: Final = 4096
 """The offset of a segment's first record. The header has a page of its own."""
 
 FILL_STEP_BYTES: Final = 256 * 1024
+_PRELOAD_STEP_BYTES: Final = 2 * 1024 * 1024
 _MAGIC: Final = b"AEGISWAL"
 _FIELDS = Layout("<8sHHIIQ")  # magic, format version, bytes of the name, segment id, segment bytes, incarnation
 _CHECKSUM = Layout("<I")
@@ -292,6 +293,16 @@ class SegmentFiles:
             self._drop_filling()
             raise
         self._finish_filling(segment)
+
+    def preload(self, segment: int) -> None:
+        """Read a segment into the page cache. A write to part of an uncached page would wait for the disk."""
+        with contextlib.suppress(OSError):
+            handle = self._files.open(self.path_of(segment), "read")
+            try:
+                for offset in range(0, self.segment_bytes, _PRELOAD_STEP_BYTES):
+                    self._files.pread(handle, _PRELOAD_STEP_BYTES, offset)
+            finally:
+                self._files.close(handle)
 
     def _finish_filling(self, segment: int) -> None:
         """Turn the filled file into the new segment."""

@@ -27,7 +27,7 @@ class WatchedFiles:
     def __getattr__(self, name):
         def call(*arguments, **options):
             is_flush = name == "pwritev" and arguments[0] in self.durable
-            if is_flush or name in ("sync", "sync_directory", "rename", "unlink", "allocate"):
+            if is_flush or name in ("sync", "sync_directory", "rename", "unlink", "allocate", "pread"):
                 (self.in_job if self.is_in_job else self.in_loop)[name] += 1
                 if self.is_in_job and self.error:
                     error, self.error = self.error, None
@@ -112,7 +112,8 @@ def test_segments_are_created_and_freed_without_blocking_the_loop(monkeypatch):
 
     assert node.wal.segment_ids[0] > 8
     assert node.files.in_job["sync_directory"] > 16
-    assert node.files.in_loop == {}
+    assert node.files.in_job["pread"] > 8, "the new segments were not preloaded"
+    assert node.files.in_loop.keys() <= {"pread"}, "only records that are carried forward may be read"
 
 
 def test_an_idle_node_starts_the_flushes_that_freeing_needs(monkeypatch):
@@ -127,7 +128,7 @@ def test_an_idle_node_starts_the_flushes_that_freeing_needs(monkeypatch):
         node.lab.storage.maintain()
 
     assert len(node.files.list(node.lab.log)) <= 5
-    assert node.files.in_loop == {}
+    assert node.files.in_loop.keys() <= {"pread"}
 
 
 @pytest.mark.parametrize("entries", [1, 5, 40])

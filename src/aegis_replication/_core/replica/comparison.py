@@ -69,6 +69,8 @@ class StateComparison:
     """One replica's part in the comparisons: it digests its state, and as leader it also asks and compares."""
 
     __slots__ = (
+        "_applied",
+        "_applied_ms",
         "_asker",
         "_began_ms",
         "_last_warning",
@@ -97,6 +99,9 @@ class StateComparison:
         self._rested_ms = -inf
         self._raft, self._machine, self._every_ms = raft, machine, every_ms
         self._format = state_format(machine)
+        # The last applied entry that `advance` has seen, and when it first saw that.
+        self._applied: LogIndex = 0
+        self._applied_ms = -inf
         # The entry after which the state is to be digested, and the leader that asked for it; 0: none is wanted.
         self.wanted: LogIndex = 0
         self._asker: NodeId = raft.node
@@ -153,6 +158,8 @@ class StateComparison:
 
         `is_whole` says whether the machine shows exactly the state after entry `applied`.
         """
+        if applied != self._applied:
+            self._applied, self._applied_ms = applied, now_ms
         if self.differing:
             self._forget_non_members(effects)
         if self._raft.is_leader:
@@ -189,6 +196,9 @@ class StateComparison:
             self.resume_ms = self._pace.reserve(now_ms)
         if now_ms < self.resume_ms:
             return
+        if self._step_cost == DISK_STEP_COST and self._may_disk_be_stalled(now_ms):
+            self.resume_ms = now_ms + _STEP_MS
+            return
         self.resume_ms = inf
         count = size = 0
         for piece in islice(self._pieces, TURN_PIECES):
@@ -201,6 +211,10 @@ class StateComparison:
         if not count:
             self.compared = self.wanted
             self._answer(self._summed.digest(), now_ms, effects)
+
+    def _may_disk_be_stalled(self, now_ms: float) -> bool:
+        """Whether entries are waiting and none was applied lately. A read from the disk could block the node then."""
+        return self._applied < self._raft.log.last_index and now_ms - self._applied_ms > _STEP_MS
 
     def _warn_once(self, text: str, effects: Effects) -> None:
         """Log a problem, unless it was the last one logged."""

@@ -6,7 +6,13 @@ import pytest
 
 from aegis_replication._core.consensus.changes import AddLearner, Remove
 from aegis_replication._core.protocol.admin import Transfer
-from aegis_replication._core.replica.comparison import TURN_BYTES, Comparison, DigestPace, StateComparison
+from aegis_replication._core.replica.comparison import (
+    DISK_STEP_COST,
+    TURN_BYTES,
+    Comparison,
+    DigestPace,
+    StateComparison,
+)
 from aegis_replication._core.replica.effects import Effects
 from aegis_replication.simulation import Cluster
 from aegis_replication.simulation.cluster import GROUP
@@ -145,6 +151,26 @@ def test_large_states_of_one_node_share_its_rate_of_digest_steps() -> None:
     assert sum(pulled[10]) <= 5
     assert all(48 <= count <= 52 for count in pulled[6_000])
     assert [each.compared for each in comparisons] == [7] * 8
+
+
+def test_the_disk_store_is_not_read_for_a_digest_while_entries_wait_for_the_disk() -> None:
+    cluster, machine = made(1), Large()
+    for number in range(5):
+        cluster.put("k", str(number))
+    raft = cluster.hosts["a"].replica(GROUP).raft
+    last, each = raft.log.last_index, StateComparison(raft, machine, EVERY_MS, DigestPace(), DISK_STEP_COST)
+    each.wanted = last - 2
+
+    def pulled_in_a_second(applied: int, start_ms: int) -> int:
+        before = machine.pulled
+        for now_ms in range(start_ms, start_ms + 1_000, 5):
+            each.advance(applied, now_ms, Effects(), is_whole=True)
+        return machine.pulled - before
+
+    assert pulled_in_a_second(last - 2, 0) == 1
+    assert pulled_in_a_second(last - 2, 1_000) == 0
+    assert pulled_in_a_second(last - 1, 2_000) in (1, 2)
+    assert pulled_in_a_second(last, 3_000) >= 8
 
 
 def test_a_new_leader_does_not_repeat_an_expensive_comparison_at_once() -> None:
