@@ -5,9 +5,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
+from aegis_replication._base.descriptors import descriptors_max
 from aegis_replication.transport.sockets import (
     as_transport,
-    descriptors_max,
     first_of_busiest,
     remote_address,
     tune_socket,

@@ -69,16 +69,6 @@ def first_of_busiest(connections: Collection[T], address_of: Callable[[T], str])
     return max(connections, key=lambda each: per_address[address_of(each)])
 
 
-def descriptors_max() -> int:
-    """Return how many files and sockets this process may have open; a large number where the system doesn't say."""
-    try:
-        import resource  # not on Windows
-    except ImportError:
-        return 1 << 20
-    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return soft if soft != resource.RLIM_INFINITY else 1 << 20
-
-
 async def wait_for_event(event: asyncio.Event, seconds: float) -> None:
     """Wait until `event` is set, but no longer than `seconds`."""
     try:

@@ -8,6 +8,7 @@ from typing import Final
 
 import msgspec
 
+from aegis_replication._base.descriptors import descriptors_max
 from aegis_replication._core.consensus.cluster_settings import ClusterSettings
 from aegis_replication._core.protocol.wire import (
     REPORTS_ORIGIN,
@@ -24,7 +25,7 @@ from aegis_replication.transport.kinds import TransportKind
 from aegis_replication.transport.large_requests import LargeRequests
 from aegis_replication.transport.listening import Port, listen
 from aegis_replication.transport.reporting import Reporter
-from aegis_replication.transport.sockets import descriptors_max, wait_for_event
+from aegis_replication.transport.sockets import wait_for_event
 from aegis_replication.transport.tls import Credentials
 from aegis_replication.transport.tls_layer import subject_error_of, with_tls
 

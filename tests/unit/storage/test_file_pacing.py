@@ -46,9 +46,8 @@ def test_a_deleted_file_is_freed_in_steps_unless_it_has_another_name(tmp_path, f
     assert (tmp_path / "copy").stat().st_size == 3 * STEP_BYTES
 
 
-def test_only_the_newest_files_stay_open(tmp_path, flushed_sizes, monkeypatch):
-    monkeypatch.setattr(file_pacing, "_OPEN_FILES_MAX", 2)
-    with closing(FilePacer(str(tmp_path))) as pacer:
+def test_only_the_newest_files_stay_open(tmp_path, flushed_sizes):
+    with closing(FilePacer(str(tmp_path), open_files_max=2)) as pacer:
         for number in range(4):
             (tmp_path / f"{number}.sst").touch()
             pacer.step()

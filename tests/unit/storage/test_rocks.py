@@ -6,6 +6,7 @@ from random import Random
 
 import pytest
 
+from aegis_replication._base import descriptors
 from aegis_replication.errors import CorruptRecord
 from aegis_replication.storage._state.rocks import CACHE_BYTES, RocksEngine
 
@@ -19,6 +20,19 @@ def path(tmp_path):
         engine.write(ROWS)
         engine.flush()
     return engine.path
+
+
+@pytest.mark.parametrize(("limit", "reserved"), [(1024, 256), (65_536, 512)])
+def test_an_open_engine_takes_its_files_out_of_the_budget_for_connections(path, monkeypatch, limit, reserved):
+    monkeypatch.setattr(pytest.importorskip("resource"), "getrlimit", lambda kind: (limit, limit))
+    monkeypatch.setattr(descriptors, "_reserved", {})
+
+    with closing(RocksEngine(path)) as engine:
+        assert descriptors.descriptors_max() == limit - reserved
+        assert engine._pacer._open_files_max == reserved // 2
+        assert f"max_open_files={reserved // 2}\n" in max(Path(path).glob("OPTIONS-*")).read_text()
+
+    assert descriptors.descriptors_max() == limit
 
 
 @pytest.mark.parametrize("reverse", [False, True])

@@ -19,7 +19,6 @@ STEP_BYTES: Final = 4 * 1024 * 1024
 _BUSY_SECONDS: Final = 0.04  # between two steps
 _IDLE_SECONDS: Final = 0.2
 _GROWING_STEPS: Final = 100  # without growth, until a file counts as complete
-_OPEN_FILES_MAX: Final = 256
 _DELETED_FILES_PER_STEP: Final = 16  # with each such number of waiting files, a step frees one more part
 
 
@@ -29,8 +28,8 @@ class FilePacer:
     It keeps the newest files open, so their space outlives their names. Nothing depends on it for durability.
     """
 
-    def __init__(self, path: str) -> None:
-        self._path = path
+    def __init__(self, path: str, open_files_max: int = 256) -> None:
+        self._path, self._open_files_max = path, open_files_max
         self._names: set[str] = set()
         self._open: dict[str, int] = {}  # descriptors by name, the oldest first
         self._growing: dict[str, tuple[int, int]] = {}  # the flushed size, and for how many steps it has not changed
@@ -65,11 +64,12 @@ class FilePacer:
         """Open the new files, and note those that were deleted."""
         names = {name for name in os.listdir(self._path) if name.endswith(".sst")}
         added, self._names = sorted(names - self._names), names
-        for name in added[-_OPEN_FILES_MAX:]:
+        for name in added[-self._open_files_max :]:
             with suppress(FileNotFoundError):
                 self._open[name] = os.open(os.path.join(self._path, name), os.O_WRONLY)
                 self._growing[name] = 0, 0
-        for name in {*islice(self._open, max(len(self._open) - _OPEN_FILES_MAX, 0)), *(self._open.keys() - names)}:
+        oldest = islice(self._open, max(len(self._open) - self._open_files_max, 0))
+        for name in {*oldest, *(self._open.keys() - names)}:
             descriptor = self._open.pop(name)
             self._growing.pop(name, None)
             if name not in names and not os.fstat(descriptor).st_nlink:  # a file with another name must stay intact

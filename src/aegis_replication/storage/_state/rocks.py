@@ -16,6 +16,7 @@ from weakref import WeakSet
 
 import rocksdict
 
+from aegis_replication._base.descriptors import release_descriptors, reserve_descriptors
 from aegis_replication._base.forks import in_children
 from aegis_replication.errors import CorruptRecord, DiskFailed, StorageError
 from aegis_replication.storage._state.engine import Write
@@ -26,6 +27,7 @@ _MEBIBYTE: Final = 1024 * 1024
 CACHE_BYTES: Final = 96 * _MEBIBYTE
 _WRITE_BUFFER_BYTES: Final = 32 * _MEBIBYTE
 _WRITE_BUFFERS: Final = 3
+_DESCRIPTORS: Final = 512  # half for RocksDB, half for the FilePacer
 _NICENESS: Final = 10  # not the lowest priority, because the event loop may wait for a lock that such a thread holds
 
 # rocksdict raises plain exceptions, so their texts are all that tells them apart.
@@ -66,7 +68,9 @@ class RocksEngine:
     def _open(self) -> None:
         """Open the database, creating it if necessary. Raises StorageError for any failure other than damage."""
         access = rocksdict.AccessType.read_only(False) if self._is_read_only else rocksdict.AccessType.read_write()
+        open_files_max = max(reserve_descriptors(self, _DESCRIPTORS) // 2, 1)
         options, files = _options(), RealFiles()
+        options.set_max_open_files(open_files_max)
         try:
             if not self._is_read_only:
                 files.make_directory(self.path)
@@ -75,12 +79,13 @@ class RocksEngine:
             with ThreadPoolExecutor(1, "aegis-store", _lower_thread_priority) as opener:
                 self._db = opener.submit(rocksdict.Rdict, self.path, options, {"default": options}, access).result()
         except Exception as error:
+            release_descriptors(self)
             failure = self._failure(error)
             if self.damage is None:
                 raise failure from None
         else:
             if not self._is_read_only and os.name == "posix":  # elsewhere, an open file can't be deleted
-                self._pacer = FilePacer(self.path)
+                self._pacer = FilePacer(self.path, open_files_max)
                 self._pacer.start()
 
     @property
@@ -201,6 +206,7 @@ class RocksEngine:
     def close(self) -> None:
         """End all scans and close the database."""
         self._closings += 1
+        release_descriptors(self)
         for rows in list(self._scans):
             rows.close()
         if self._pacer is not None:
@@ -244,7 +250,6 @@ def _options() -> rocksdict.Options:
     options.set_level_zero_file_num_compaction_trigger(8)
     options.add_compact_on_deletion_collector_factory(16_384, 8_192, 0.0)  # scans have to step over deleted keys
     options.set_avoid_unnecessary_blocking_io(True)
-    options.set_max_open_files(256)
     options.set_skip_stats_update_on_db_open(True)
     options.set_max_manifest_file_size(4 * _MEBIBYTE)
     options.set_max_log_file_size(4 * _MEBIBYTE)

@@ -7,6 +7,7 @@ from typing import Final
 
 import grpc
 
+from aegis_replication._base.descriptors import descriptors_max
 from aegis_replication.errors import ProtocolError
 from aegis_replication.transport.grpc.health import Context, Health
 from aegis_replication.transport.grpc.messages import METHOD, SERVICE
@@ -14,7 +15,7 @@ from aegis_replication.transport.grpc.relay import Relay, bound_socket, new_targ
 from aegis_replication.transport.grpc.runtime import OPTIONS, start_grpc
 from aegis_replication.transport.grpc.stream import ENDED, StreamTransport
 from aegis_replication.transport.handshake import HANDSHAKE_SECONDS
-from aegis_replication.transport.sockets import descriptors_max, first_of_busiest, remote_address
+from aegis_replication.transport.sockets import first_of_busiest, remote_address
 
 DESCRIPTORS_EACH: Final = 3  # of a connection: its own, and both ends of its Unix socket
 UNUSED_MAX: Final = 1024  # connections without a stream, such as those of health checks
