@@ -13,9 +13,9 @@ ROOT = Path(__file__).parents[2]
 
 # Calls, turns and packets. Lower a number after an optimization; raise one only with a reason in the commit message.
 BUDGET = {
-    "1 write": (785, 4, 6),
+    "1 write": (782, 4, 6),
     "1 read": (318, 3, 4),
-    "64 writes": (6963, 4, 132),
+    "64 writes": (6960, 4, 132),
     "64 reads": (4669, 3, 130),
 }
 CALLS_ABOVE_MAX = 0.03

@@ -36,7 +36,7 @@ class Preallocation:
         self.ready: deque[int] = deque()
         # The reason for which the disk counts as full, for display; "" while it doesn't.
         self.full = ""
-        # Whether the disk is slow enough for background flushes. Flushing the next segment would block the loop.
+        # Whether the disk is slow enough for background flushes. The next segment is then not filled with zeros.
         self.is_slow = False
         self.jobs = SegmentJobs()
 

@@ -14,6 +14,7 @@ from aegis_replication.storage.backlog import Backlog
 from aegis_replication.storage.base import Identity
 from aegis_replication.storage.flush import Done, Flusher
 from aegis_replication.storage.memory import MemoryStorage
+from tests.support.storage_lab import Lab
 
 
 class SlowDisk:
@@ -64,6 +65,17 @@ async def test_nothing_is_due_while_a_flush_goes_on_aside(monkeypatch: pytest.Mo
 
     assert during == float("inf")
     assert after < float("inf")
+
+
+async def test_maintenance_can_start_one_background_flush(monkeypatch: pytest.MonkeyPatch) -> None:
+    disk, lab = SlowDisk(monkeypatch), Lab()
+    lab.start()
+    log_work([], [], lab.storage)
+
+    lab.storage.start_flush()
+    lab.storage.start_flush()
+
+    assert len(disk.waiting) == 1
 
 
 async def test_what_was_written_during_a_flush_is_flushed_next_and_told_in_order(
