@@ -90,3 +90,9 @@ def test_a_users_class_runs_as_instances_on_shards() -> None:
     report = run_many([1], shards=2, machine="tests.support.instance_lab:Notes")
 
     assert (report.scenario, report.violations, report.not_live) == ("instances", (), ())
+
+
+@pytest.mark.long
+def test_an_entry_that_is_appended_in_the_last_pass_of_a_turn_is_checked_at_the_time_of_that_turn() -> None:
+    """In this seed, a split command is appended by a pass that has no effects."""
+    assert not run(237, scenario="shards").failures

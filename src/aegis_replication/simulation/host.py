@@ -431,7 +431,7 @@ class Host:
         """Carry out the effects and schedule the next turn. While a flush blocks the process, both wait for its end."""
         self._turn_host.is_checked = False
         self._turn.carry_out()
-        if not self._turn_host.is_checked:
+        if not self._turn_host.is_checked or self.engine.has_more:  # the last pass may append without any effect
             self.watcher.on_turn(self)
         if self._is_busy():
             return
