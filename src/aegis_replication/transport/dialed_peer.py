@@ -140,4 +140,5 @@ class DialedPeer(WatchedProtocol):
 
     def resume_writing(self) -> None:
         """Tell the link that the socket takes more."""
+        self.has_read = True  # no keepalive is sent on a full socket, so its progress shows that the peer is alive
         self._link.on_capacity(self)

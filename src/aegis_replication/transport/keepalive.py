@@ -21,7 +21,7 @@ class WatchedProtocol(asyncio.Protocol):
     transport: asyncio.Transport
 
     def __init__(self) -> None:
-        self.has_read = False  # whether a byte came since the last check; set by `data_received`
+        self.has_read = False  # whether the other side has sent or taken bytes since the last check
         self.silent_checks = 0
 
     def count_check(self) -> int:

@@ -1,0 +1,23 @@
+"""A dialed connection whose socket is full sends no keepalives, and is judged by whether its data leaves."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from aegis_replication.transport.dialed_peer import DialedPeer
+from aegis_replication.transport.keepalive import PEER_SILENCE_MAX
+
+
+@pytest.mark.parametrize("is_draining", [True, False])
+def test_a_full_connection_is_kept_only_while_the_peer_takes_its_data(is_draining):
+    link = Mock()
+    connection = DialedPeer(link)
+    connection.transport = Mock()
+
+    for _ in range(2 * PEER_SILENCE_MAX):
+        if is_draining:
+            connection.resume_writing()
+            connection.pause_writing()
+        connection.check_alive(can_write=False)
+
+    assert link.on_lost.called != is_draining
