@@ -47,7 +47,9 @@ class SimulatedEngine:
     def get_all(self, keys: list[bytes]) -> list[bytes | None]:
         return list(map(self.get, keys))
 
-    def scan(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
+    def scan(
+        self, start: bytes, end: bytes, *, reverse: bool = False, fill_cache: bool = True
+    ) -> Iterator[tuple[bytes, bytes]]:
         rows = sorted([row for row in self._items.items() if start <= row[0] < end], reverse=reverse)
         return ((self.verify(key), value) for key, value in rows)
 

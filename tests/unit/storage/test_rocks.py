@@ -8,7 +8,10 @@ import pytest
 
 from aegis_replication._base import descriptors
 from aegis_replication.errors import CorruptRecord
+from aegis_replication.storage._state import rocks
+from aegis_replication.storage._state.disk_store import DiskStore
 from aegis_replication.storage._state.rocks import CACHE_BYTES, RocksEngine
+from aegis_replication.storage._state.table_space import TableSpace
 
 ROWS = [(b"%04d" % number, Random(number).randbytes(500)) for number in range(200)]
 
@@ -33,6 +36,36 @@ def test_an_open_engine_takes_its_files_out_of_the_budget_for_connections(path, 
         assert f"max_open_files={reserved // 2}\n" in max(Path(path).glob("OPTIONS-*")).read_text()
 
     assert descriptors.descriptors_max() == limit
+
+
+def test_reads_do_not_reopen_files_below_the_limit_of_open_files(tmp_path, monkeypatch):
+    monkeypatch.setattr(rocks, "_DESCRIPTORS", 128)
+    with closing(RocksEngine(str(tmp_path / "store"))) as engine:
+        engine._db.set_options({"disable_auto_compactions": "true"})
+        for row in ROWS[:30]:
+            engine.write([row])
+            engine.flush()
+        files = list(Path(engine.path).glob("*.sst"))
+        assert len(files) == 30
+
+        for file in files:
+            file.rename(file.with_suffix(".hidden"))
+
+        assert [engine.get(key) for key, _ in ROWS[:30]] == [value for _, value in ROWS[:30]]
+
+
+def test_a_snapshot_does_not_fill_the_cache(tmp_path):
+    with closing(RocksEngine(str(tmp_path / "store"))) as engine:
+        store = DiskStore(TableSpace(engine, Random(0)), 1)
+        store.put_all((key, (value, 1)) for key, value in ROWS)
+        store.write_buffer()
+        engine.flush()
+
+        assert sum(map(len, store.snapshot(1000))) == len(ROWS)
+        after_snapshot = engine._db.property_int_value("rocksdb.block-cache-usage")
+        assert len(list(store.items())) == len(ROWS)
+
+        assert engine._db.property_int_value("rocksdb.block-cache-usage") > after_snapshot + 500 * len(ROWS)
 
 
 @pytest.mark.parametrize("reverse", [False, True])

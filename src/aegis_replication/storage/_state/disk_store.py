@@ -120,12 +120,16 @@ class DiskStore(PersistentStore):
         """Iterate over the keys and items of a range."""
         return ((key, decode_item(encoded)) for key, encoded in self._scan(start, end, reverse))
 
-    def _scan(self, start: bytes, end: bytes | None = None, reverse: bool = False) -> Iterator[Encoded]:
+    def _scan(
+        self, start: bytes, end: bytes | None = None, reverse: bool = False, *, fill_cache: bool = True
+    ) -> Iterator[Encoded]:
         """Iterate over the encoded rows that a range has at the time of this call."""
         self.write_buffer()
         if self._gap_start <= start < self._gap_end:
             start = self._gap_end
-        return tables.scan(self._engine, self._buffer, self._table, self._layers, start, end, reverse=reverse)
+        return tables.scan(
+            self._engine, self._buffer, self._table, self._layers, start, end, reverse=reverse, fill_cache=fill_cache
+        )
 
     def _batch_of(self, rows: Iterator[Encoded]) -> list[Encoded]:
         """Take as many rows as one batch holds."""
@@ -277,7 +281,7 @@ class DiskStore(PersistentStore):
 
     def snapshot(self, piece_bytes: int, start: bytes = b"") -> Iterator[list[Row]]:
         """Return the rows from `start` on as of this call, in pieces."""
-        return tables.in_pieces(self._scan(start), piece_bytes)
+        return tables.in_pieces(self._scan(start, fill_cache=False), piece_bytes)
 
     def restore(self, pieces: Iterable[list[Row]]) -> Iterator[None]:
         """Replace all items atomically by filling a new table. Raises ProtocolError unless the keys ascend."""
@@ -350,7 +354,7 @@ class DiskStore(PersistentStore):
 
     def count_from(self, at: bytes, *, is_hashed: bool) -> Iterator[Totals | None]:
         """Count the rows from the token `at` on: a fixed view of them in steps, and each later write as it happens."""
-        rows = self._scan(b"" if is_hashed else at)
+        rows = self._scan(b"" if is_hashed else at, fill_cache=False)
         tally = self._tally = Tally(Layers(is_hashed=is_hashed, low=at))
         try:
             while self._tally is tally:

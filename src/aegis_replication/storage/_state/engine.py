@@ -29,8 +29,13 @@ class Engine(Protocol):
     def get_all(self, keys: list[bytes]) -> list[bytes | None]:
         """Return what `get` returns for each of `keys`."""
 
-    def scan(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
-        """Iterate over the keys and values that [start, end) has at the time of this call."""
+    def scan(
+        self, start: bytes, end: bytes, *, reverse: bool = False, fill_cache: bool = True
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """Iterate over the keys and values that [start, end) has at the time of this call.
+
+        A long scan should set `fill_cache` to False, so that it doesn't evict the data that requests read.
+        """
 
     def write(self, batch: Iterable[Write], cleared: Iterable[tuple[bytes, bytes]] = ()) -> bool:
         """Atomically write `batch` and delete the ranges `cleared`, without waiting.

@@ -25,6 +25,7 @@ from aegis_replication.storage.files import RealFiles
 
 _MEBIBYTE: Final = 1024 * 1024
 CACHE_BYTES: Final = 96 * _MEBIBYTE
+_BLOCK_BYTES: Final = 8 * 1024
 _WRITE_BUFFER_BYTES: Final = 32 * _MEBIBYTE
 _WRITE_BUFFERS: Final = 3
 _DESCRIPTORS: Final = 512  # half for RocksDB, half for the FilePacer
@@ -109,19 +110,22 @@ class RocksEngine:
             raise self._failure(error) from None
         return values
 
-    def scan(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
+    def scan(
+        self, start: bytes, end: bytes, *, reverse: bool = False, fill_cache: bool = True
+    ) -> Iterator[tuple[bytes, bytes]]:
         """Iterate over the keys and values that [start, end) has at the time of this call."""
         if start >= end:
             return iter(())
-        rows = self._scan(start, end, reverse)
+        rows = self._scan(start, end, reverse, fill_cache)
         next(rows)
         self._scans.add(rows)
         return chain(rows, self._require_open(self._closings))
 
-    def _scan(self, start: bytes, end: bytes, reverse: bool) -> Generator[Any, None, None]:
+    def _scan(self, start: bytes, end: bytes, reverse: bool, fill_cache: bool) -> Generator[Any, None, None]:
         """Yield None once the view is fixed, and then the rows."""
         options = rocksdict.ReadOptions()
         options.set_iterate_upper_bound(end)  # no lower bound: in rocksdict 0.3.29, it overwrites the upper one
+        options.fill_cache(fill_cache)  # type: ignore[call-arg]  # the stub lacks the parameter
         try:
             cursor = self._db.iter(options)
             if reverse:
@@ -230,8 +234,9 @@ def _lower_thread_priority() -> None:
 def _options() -> rocksdict.Options:
     """Return options under which neither memory use nor the time to open grows with the data."""
     blocks = rocksdict.BlockBasedOptions()
-    blocks.set_block_cache(rocksdict.Cache(CACHE_BYTES))
-    blocks.set_block_size(8 * 1024)
+    # Each insert looks up a filter per level in the cache. Unlike the LRU cache, this one takes no lock for that.
+    blocks.set_block_cache(rocksdict.Cache.new_hyper_clock_cache(CACHE_BYTES, _BLOCK_BYTES))
+    blocks.set_block_size(_BLOCK_BYTES)
     blocks.set_bloom_filter(20, False)  # each insert looks for a previous item, and a false positive reads the disk
     blocks.set_index_type(rocksdict.BlockBasedIndexType.two_level_index_search())
     blocks.set_partition_filters(True)
@@ -248,6 +253,9 @@ def _options() -> rocksdict.Options:
     options.set_compression_type(rocksdict.DBCompressionType.none())
     options.set_bottommost_compression_type(rocksdict.DBCompressionType.lz4())
     options.set_level_zero_file_num_compaction_trigger(8)
+    options.set_max_bytes_for_level_base(512 * _MEBIBYTE)  # up to 5 GiB, a lookup visits two levels besides level 0
+    # By default, the limit of open files is divided among 64 shards, and reads reopen the files of a crowded shard.
+    options.set_table_cache_num_shard_bits(0)
     options.add_compact_on_deletion_collector_factory(16_384, 8_192, 0.0)  # scans have to step over deleted keys
     options.set_avoid_unnecessary_blocking_io(True)
     options.set_skip_stats_update_on_db_open(True)

@@ -110,17 +110,18 @@ def scan(
     end: bytes | None = None,
     *,
     reverse: bool = False,
+    fill_cache: bool = True,
 ) -> Iterator[Encoded]:
     """Iterate over a range as of this call. `changes` take precedence over `table`, and `table` over `layers`."""
     sources: list[Iterator[Encoded]] = []
     if changed := [row for row in changes.items() if start <= row[0] and (end is None or row[0] < end)]:
         sources.append(iter(sorted(changed, reverse=reverse)))
     if table:
-        sources.append(_scan_table(engine, table, start, end, reverse))
+        sources.append(_scan_table(engine, table, start, end, reverse, fill_cache))
     if not layers.is_hashed:
         start, end = max(start, layers.low), lower_end(end, layers.high)
     for layer in layers.tables:
-        rows = _scan_table(engine, layer, start, end, reverse)
+        rows = _scan_table(engine, layer, start, end, reverse, fill_cache)
         sources.append((row for row in rows if owns(layers, row[0])) if layers.is_hashed else rows)
     newest = sources[0] if len(sources) == 1 else _first_of_each(merge(*sources, key=itemgetter(0), reverse=reverse))
     return filter(itemgetter(1), newest)
@@ -131,9 +132,11 @@ def lower_end(one: bytes | None, other: bytes | None) -> bytes | None:
     return other if one is None else one if other is None else min(one, other)
 
 
-def _scan_table(engine: Engine, table: int, start: bytes, end: bytes | None, reverse: bool) -> Iterator[Encoded]:
+def _scan_table(
+    engine: Engine, table: int, start: bytes, end: bytes | None, reverse: bool, fill_cache: bool
+) -> Iterator[Encoded]:
     """Iterate over a range of one table as of this call, including ABSENT rows."""
-    rows = engine.scan(*_row_range(table, start, end), reverse=reverse)
+    rows = engine.scan(*_row_range(table, start, end), reverse=reverse, fill_cache=fill_cache)
     after_prefix = slice(len(row_prefix(table)), None)
     return ((key[after_prefix], item) for key, item in rows)
 
@@ -196,7 +199,7 @@ def referenced_rows(engine: Engine, headers: Mapping[int, Header], reference: Re
     undone: dict[bytes, bytes] = {}
     for _, replaced in undo_records(engine, headers, reference):
         undone.update(replaced)
-    pieces = in_pieces(scan(engine, undone, reference.table, reference.layers), reference.piece_bytes)
+    pieces = in_pieces(scan(engine, undone, reference.table, reference.layers, fill_cache=False), reference.piece_bytes)
     if reference.at and reference.layers.is_hashed:
         return ([row for row in piece if token_of("hash", row[0]) >= reference.at] for piece in pieces)
     return pieces
@@ -213,7 +216,7 @@ def piece_sizes(engine: Engine, headers: Mapping[int, Header], reference: Refere
         return
     count = size = 0
     overhead, piece_bytes = ROW_OVERHEAD_BYTES - len(row_prefix(0)), reference.piece_bytes
-    for key, encoded in engine.scan(*_row_range(layers.tables[0], layers.low, layers.high)):
+    for key, encoded in engine.scan(*_row_range(layers.tables[0], layers.low, layers.high), fill_cache=False):
         if encoded:
             count += 1
             size += len(key) + len(decode_item(encoded)[0]) + overhead
