@@ -83,6 +83,10 @@ class PersistentStore(ABC):
     # --- for the machine ---
 
     @abstractmethod
+    def prefetch(self, keys: list[bytes]) -> None:
+        """Look up keys that are about to be written. One lookup of many keys is faster than one for each."""
+
+    @abstractmethod
     def freeze(self, piece_bytes: int) -> Iterator[bytes]:
         """Return the encoded pieces of `snapshot`, or a single reference if called during `checkpoint`."""
 

@@ -218,6 +218,11 @@ class KeyValueMachine:
         """Record the time and the term of the entry whose commands come next."""
         self.now_ms, self.term = entry.stamp >> STAMP_LOGICAL_BITS, entry.term
 
+    def prefetch(self, commands: Iterable[object]) -> None:
+        """Let a disk store look up the keys of all puts among `commands`, which are about to be applied."""
+        if isinstance(self.store, PersistentStore):
+            self.store.prefetch([command.key for command in commands if type(command) is Put])
+
     def is_key_locked(self, key: bytes) -> bool:
         """Return False: only the machines of shards have locks."""
         return False

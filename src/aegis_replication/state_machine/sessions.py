@@ -70,6 +70,7 @@ _SHALLOW_BYTES: Final = 512
 """A command of up to this many bytes can't nest deeply enough for that to matter."""
 
 _SEQUENCE_HIGHEST: Final = 2**63 - 1
+_PREFETCH_COMMANDS_MIN: Final = 4
 _SESSIONS_PER_PIECE: Final = 256
 _ENCODER = msgspec.msgpack.Encoder()
 
@@ -268,6 +269,8 @@ class SessionMachine:
         if entry.stamp > self._none_idle_until:
             yield from self._forget_idle(entry.stamp)
         self.inner.begin(entry)
+        if entry.count >= _PREFETCH_COMMANDS_MIN and isinstance(self.inner, KeyValueMachine):
+            self.inner.prefetch(command[3] for command in commands)
         # Every write passes this loop on every node. So it uses local names, and calls little but the handler.
         handlers, stamp = self.inner.handlers, entry.stamp
         find, touch = self._sessions.get, self._sessions.move_to_end

@@ -2,6 +2,7 @@
 
 from random import Random
 
+import msgspec
 import pytest
 
 from aegis_replication._core.replica.checkpoints import install_store
@@ -15,6 +16,8 @@ from aegis_replication.simulation.store_engine import SimulatedEngine
 from aegis_replication.state_machine._persistent import reference_in
 from aegis_replication.state_machine.base import finish
 from aegis_replication.state_machine.commands import Batch, Put
+from aegis_replication.state_machine.key_value import KeyValueMachine
+from aegis_replication.state_machine.sessions import SessionMachine
 from aegis_replication.storage._state.disk_store import DiskStore
 from aegis_replication.storage._state.table_space import TableSpace
 
@@ -283,3 +286,41 @@ def test_a_count_in_steps_ignores_later_writes():
     store.delete(KEYS[-1])
 
     assert finish(steps) == len(KEYS) - 1
+
+
+def test_the_puts_of_an_entry_are_looked_up_together(monkeypatch):
+    lab, machine = Lab(), SessionMachine(KeyValueMachine())
+    store = install_store(machine, 1, lambda group: DiskStore(lab.space, group))
+    filled(store).write_buffer()
+    keys = [KEYS[0], b"new", b"new", KEYS[1]]
+    commands = [msgspec.msgpack.encode([b"", 0, 0, Put(key, b"value")]) for key in keys]
+    monkeypatch.setattr(lab.engine, "get_all", lambda keys, get=lab.engine.get: list(map(get, keys)))
+    monkeypatch.setattr(lab.engine, "get", None)
+
+    machine.apply(make_entry(1, 1, 1, Kind.COMMANDS, machine.join(commands), count=len(commands)))
+
+    assert len(store) == len(KEYS) + 1
+    assert [store.get(key) for key in keys] == [(b"value", version) for version in (1, 3, 3, 4)]
+
+
+def test_a_prefetched_key_shows_later_writes():
+    store = filled(Lab().store())
+    store.write_buffer()
+    store.prefetch([KEYS[0], b"new"])
+
+    store.delete(KEYS[0])
+    store.put_all([(b"new", (b"value", 2))])
+    store.write_buffer()
+
+    assert (store.get(KEYS[0]), store.get(b"new")) == (None, (b"value", 2))
+
+
+def test_a_prefetched_key_survives_the_absorption_of_its_layer():
+    store = filled(Lab().store())
+    finish(store.split_off(KEYS[-1], 100, is_hashed=False))
+    store.prefetch(KEYS[:1])
+
+    while store.absorb_layers():
+        pass
+
+    assert store.get(KEYS[0]) == (b"old", 1)

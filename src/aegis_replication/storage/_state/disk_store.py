@@ -61,6 +61,7 @@ class DiskStore(PersistentStore):
         self._buffer: dict[bytes, bytes] = {}
         self._replaced: dict[bytes, bytes] = {}
         self._buffer_bytes = 0
+        self._prefetched: dict[bytes, bytes | None] = {}  # rows as the store's table has them, without the buffer
         self._is_splitting = self.needs_checkpoint = False
         self._tally: Tally | None = None  # of the running `count_from`
         self._absorbed_to = b""  # lower keys have been copied out of the layers
@@ -103,12 +104,18 @@ class DiskStore(PersistentStore):
         """Return the encoded item of `key`, or ABSENT."""
         if key in self._buffer:
             return self._buffer[key]
-        found = self._engine.get(self._prefix + key)
+        found = self._prefetched[key] if key in self._prefetched else self._engine.get(self._prefix + key)
         if found is None and self._layers.tables and tables.owns(self._layers, key):
             for layer in self._layers.tables:
                 if (found := self._engine.get(tables.row_prefix(layer) + key)) is not None:
                     break
         return found or ABSENT
+
+    def prefetch(self, keys: list[bytes]) -> None:
+        """Look up keys that are about to be written, and forget those of the previous call."""
+        if not self._layers.tables:  # `absorb_layers` would make the result stale
+            prefix = self._prefix
+            self._prefetched = dict(zip(keys, self._engine.get_all([prefix + key for key in keys]), strict=True))
 
     def keys(self, start: bytes = b"", end: bytes | None = None, *, reverse: bool = False) -> Iterator[bytes]:
         """Iterate over the keys of a range."""
@@ -252,6 +259,7 @@ class DiskStore(PersistentStore):
         writes.append((tables.undo_key(table, batch), encode(self._replaced)))
         if not self._space.write(table, writes, batches=batch + 1):
             return False
+        self._prefetched = {key: row for key, row in self._prefetched.items() if key not in self._buffer}
         self._buffer, self._replaced, self._buffer_bytes = {}, {}, 0
         return True
 
