@@ -42,6 +42,9 @@ _BURST_STEPS: Final = 4
 DISK_STEP_COST: Final = 8
 """A step counts this many times on the disk store, whose digest may take minutes and must not slow writes meanwhile."""
 
+DISK_WRITE_SLOWDOWN: Final = 4
+"""A further factor for a step on the disk store while writes are in progress. It must be less than PATIENCE."""
+
 NAMED_MAX: Final = 16
 """How many differing replicas one message names, so that it stays small."""
 
@@ -196,9 +199,12 @@ class StateComparison:
             self.resume_ms = self._pace.reserve(now_ms)
         if now_ms < self.resume_ms:
             return
-        if self._step_cost == DISK_STEP_COST and self._may_disk_be_stalled(now_ms):
-            self.resume_ms = now_ms + _STEP_MS
-            return
+        cost = self._step_cost
+        if cost == DISK_STEP_COST and self._applied < self._raft.log.last_index:
+            if now_ms - self._applied_ms > _STEP_MS:  # the disk may be stalled, and a read would block the node
+                self.resume_ms = now_ms + _STEP_MS
+                return
+            cost *= DISK_WRITE_SLOWDOWN
         self.resume_ms = inf
         count = size = 0
         for piece in islice(self._pieces, TURN_PIECES):
@@ -206,15 +212,11 @@ class StateComparison:
             count, size = count + 1, size + len(piece)
             if size >= TURN_BYTES:
                 break
-        self._pace.refund(1.0 - self._step_cost * min(max(count / TURN_PIECES, size / TURN_BYTES), 1.0))
+        self._pace.refund(1.0 - cost * min(max(count / TURN_PIECES, size / TURN_BYTES), 1.0))
         self._rested_ms = now_ms + SHARE * (now_ms - self._began_ms) / self._step_cost
         if not count:
             self.compared = self.wanted
             self._answer(self._summed.digest(), now_ms, effects)
-
-    def _may_disk_be_stalled(self, now_ms: float) -> bool:
-        """Whether entries are waiting and none was applied lately. A read from the disk could block the node then."""
-        return self._applied < self._raft.log.last_index and now_ms - self._applied_ms > _STEP_MS
 
     def _warn_once(self, text: str, effects: Effects) -> None:
         """Log a problem, unless it was the last one logged."""

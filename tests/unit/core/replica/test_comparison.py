@@ -1,6 +1,7 @@
 """The replicas of a group notice while they run that one of them holds another state."""
 
 from collections.abc import Iterator
+from unittest.mock import Mock
 
 import pytest
 
@@ -171,6 +172,19 @@ def test_the_disk_store_is_not_read_for_a_digest_while_entries_wait_for_the_disk
     assert pulled_in_a_second(last - 2, 1_000) == 0
     assert pulled_in_a_second(last - 1, 2_000) in (1, 2)
     assert pulled_in_a_second(last, 3_000) >= 8
+
+
+@pytest.mark.parametrize(("waiting", "pieces"), [(0, 40), (1, 10)])
+def test_a_digest_of_the_disk_store_is_slower_while_writes_are_in_progress(waiting: int, pieces: int) -> None:
+    raft, machine = Mock(is_leader=False), Large()
+    each = StateComparison(raft, machine, EVERY_MS, DigestPace(), DISK_STEP_COST)
+    each.wanted = 1
+
+    for applied, now_ms in enumerate(range(0, 4_700, 5), 1):
+        raft.log.last_index = applied + waiting
+        each.advance(applied, now_ms, Effects(), is_whole=True)
+
+    assert machine.pulled == pieces
 
 
 def test_a_new_leader_does_not_repeat_an_expensive_comparison_at_once() -> None:
