@@ -12,6 +12,7 @@ from aegis_replication._core.consensus.configuration import (
     make_configuration,
 )
 from aegis_replication._core.consensus.messages import AppendEntries, AppendReply, VoteReply
+from aegis_replication._core.consensus.peer_info import USES_DISK_STORE, PeerInfo
 from aegis_replication.errors import ProtocolError
 from aegis_replication.log import NOTHING, EntryId, HardState, RecoveredGroup, ReplicatedLog
 from tests.support.raft_cluster import Cluster
@@ -294,6 +295,37 @@ def test_a_leader_that_hears_no_majority_steps_down() -> None:
 
     assert (raft.role, raft.leader) == ("follower", None)
     assert "no contact with a majority" in raft.take_output().changes[-1].why
+
+
+def test_a_leader_waits_longer_for_followers_with_the_disk_store() -> None:
+    raft = replicating(voters="abc")
+    raft.on_introduction("b", PeerInfo(features=USES_DISK_STORE))
+    start = raft.deadline_ms
+    raft.tick(start)
+    raft.step("b", AppendReply(raft.term, 0, 0))
+    for elapsed_ms in range(50, 600, 50):
+        raft.tick(start + elapsed_ms)
+    assert raft.is_leader
+
+    raft.tick(start + 600)
+
+    assert not raft.is_leader
+
+
+def test_a_follower_waits_longer_for_a_leader_with_the_disk_store_unless_its_connection_ends() -> None:
+    raft = replica("b", voters="abc")
+    raft.on_introduction("a", PeerInfo(features=USES_DISK_STORE))
+    raft.step("a", AppendEntries(1, NOTHING, 0, 0, ()))
+
+    raft.tick(599)
+    assert raft.leader == "a"
+    assert raft.current_role.has_fresh_leader()
+    assert raft.deadline_ms <= 750
+
+    raft.on_peer_disconnected("a")
+    raft.on_introduction("c", PeerInfo())
+    raft.step("c", AppendEntries(2, NOTHING, 0, 0, ()))
+    assert raft.deadline_ms <= 599 + 300
 
 
 def test_a_leader_that_hears_a_majority_stays() -> None:

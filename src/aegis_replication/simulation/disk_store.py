@@ -4,14 +4,17 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
+from aegis_replication._base.ids import GroupId
+from aegis_replication._core.consensus.raft import Raft
 from aegis_replication.errors import CorruptRecord, InvariantBroken
 from aegis_replication.simulation.driver import Options, Run
 from aegis_replication.simulation.host import Host
 from aegis_replication.simulation.store_engine import SimulatedEngine
 
-COUNTED: Final = ("store_converted", "store_unflushed_lost", "store_overloaded", "store_damaged")
+COUNTED: Final = ("store_converted", "store_unflushed_lost", "store_overloaded", "store_damaged", "store_read_blocked")
 
 _GAP_MS: Final = 60.0
+_BLOCKED_MS: Final = 400.0
 _RECOVERY_MS: Final = 20_000.0
 
 
@@ -86,6 +89,7 @@ class DiskStoreRun(Run):
         """Heal the cluster, and then convert each node to the memory store, which reads back all that is durable."""
         self._is_healed = True
         self._run.heal()
+        self._block_leader()
         for host in self.cluster.hosts.values():
             if host.is_up and host.disk.store is not None:
                 host.disk.put_back()
@@ -95,6 +99,22 @@ class DiskStoreRun(Run):
                     raise InvariantBroken("starts after every crash", f"{host.node} can't convert: {host.damage}")
         self.cluster.recover(within_ms=_RECOVERY_MS)
 
+    def _block_leader(self) -> None:
+        """Block a leader as a slow read of its store would, and check that its followers wait for it."""
+        hosts = [host for host in self.cluster.hosts.values() if host.is_up]
+        leader = next((host for host in hosts if host.leads and host.disk_state is not None), None)
+        if leader is None:
+            return
+        followers = {group: _followers(leader, group, hosts) for group in leader.engine.replicas}
+        self.cluster.faults["store_read_blocked"] += 1
+        self.cluster.pause(leader.node)
+        self.cluster.run(_BLOCKED_MS)
+        self.cluster.resume(leader.node)
+        for group, rafts in followers.items():
+            is_connected = all(leader.node in raft.peer_infos for raft in rafts)
+            if is_connected and any(raft.leader != leader.node for raft in rafts):
+                raise InvariantBroken("a slow read costs no leadership", f"group {group} has abandoned {leader.node}")
+
     def check(self) -> None:
         """Check what the other scenario checks."""
         self._run.check()
@@ -102,3 +122,12 @@ class DiskStoreRun(Run):
     def report_fields(self) -> dict[str, Any]:
         """Return the fields of the other scenario."""
         return dict(self._run.report_fields())
+
+
+def _followers(leader: Host, group: GroupId, hosts: list[Host]) -> list[Raft]:
+    """Return the other members of a group. Returns none unless all follow `leader`, and no transfer is in progress."""
+    own = leader.engine.replicas[group].raft
+    members = [host for host in hosts if host is not leader and host.node in own.configuration.members]
+    rafts = [host.engine.replicas[group].raft for host in members if group in host.engine.replicas]
+    is_stable = all(raft.leader == leader.node and raft.term == own.term for raft in rafts)
+    return rafts if is_stable and own.is_leader and own.leadership_transfer is None else []

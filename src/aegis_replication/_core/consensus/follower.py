@@ -325,7 +325,8 @@ class Follower(Role):
 
     def has_fresh_leader(self) -> bool:
         """Whether the leader was heard within the minimum election timeout."""
-        return self.state.now_ms - self.heard_ms < self.state.config.election_timeout_min_ms
+        state = self.state
+        return state.now_ms - self.heard_ms < state.timeout_for(state.leader, state.config.election_timeout_min_ms)
 
     handlers: ClassVar[dict[type, Handler]] = {
         AppendEntries: on_append_entries,

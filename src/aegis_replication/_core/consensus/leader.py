@@ -393,8 +393,11 @@ class Leader(Role):
         # The maximum timeout, because a pause of the followers that is shorter need not cause an election.
         timeout_ms = state.config.election_timeout_max_ms
         # Followers have had since the last heartbeat but one to answer.
-        least = min(state.now_ms - timeout_ms, self._heartbeats_ms[0])
-        heard = {peer for peer, progress in self.replication.progress.items() if progress.heard_ms > least}
+        heard = {
+            peer
+            for peer, progress in self.replication.progress.items()
+            if progress.heard_ms > min(state.now_ms - state.timeout_for(peer, timeout_ms), self._heartbeats_ms[0])
+        }
         configuration = state.configurations.current
         if is_supported(configuration.voters, configuration.outgoing, heard | {state.node}):
             return None

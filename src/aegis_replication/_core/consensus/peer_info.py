@@ -11,6 +11,9 @@ from aegis_replication.log import FORMAT_LOWEST, NOTHING, EntryId
 CHECKS_ACCESS: Final = 1 << 5
 """The bit of PeerInfo.features that announces access control and the LOGIN and ACCESS requests."""
 
+USES_DISK_STORE: Final = 1 << 15
+"""The bit of PeerInfo.features that announces the disk store, whose reads may block the node."""
+
 
 class PeerInfo(msgspec.Struct, frozen=True, gc=False):
     """A node's description of itself, sent in the handshake of every peer connection.
@@ -25,7 +28,7 @@ class PeerInfo(msgspec.Struct, frozen=True, gc=False):
     format_highest: int = FORMAT_LOWEST  # the newest format that it can read and write
     has_log: bool = False  # whether it holds more of any group than the bootstrap entry
     origin: int = 0  # the cluster id of its data, see Configuration; 0: of none, or not known yet
-    features: int = 0  # bits: which messages its program knows beside those of the first version
+    features: int = 0  # bits: the optional messages that it supports, and whether it uses the disk store
     commands: bytes = b""  # the commands that its program reads, see state_machine.member_programs; b"": not told
     python: str = ""  # the version of Python that it runs on; "": not told
     client_address: str = ""  # where its clients connect; "": nowhere

@@ -12,12 +12,15 @@ from aegis_replication._core.consensus.durability import PersistentState
 from aegis_replication._core.consensus.freshness import Freshness
 from aegis_replication._core.consensus.leader_lease import NEVER
 from aegis_replication._core.consensus.output import RoleChange
-from aegis_replication._core.consensus.peer_info import PeerInfo
+from aegis_replication._core.consensus.peer_info import USES_DISK_STORE, PeerInfo
 from aegis_replication._core.consensus.transition import FOLLOWER
 from aegis_replication.log import NOTHING, Entry, EntryId, HardState, ReplicatedLog
 
 RECORD_BYTES: Final = 64
 """The maximum storage overhead of an entry beyond its frame."""
+
+DISK_STORE_TIMEOUT_MS: Final = 600.0
+"""The shortest timeout for a connected peer with the disk store. A read on a busy disk can take 400 ms."""
 
 _ELECTION_STRETCH_MAX = 8.0
 
@@ -156,6 +159,12 @@ class ReplicaState(PersistentState):
 
     # --- time ---
 
+    def timeout_for(self, peer: NodeId | None, configured_ms: float) -> float:
+        """Return how long `peer` may be silent: `configured_ms`, or longer if it has announced the disk store."""
+        if peer in self.peer_infos and self.peer_infos[peer].features & USES_DISK_STORE:
+            return max(configured_ms, DISK_STORE_TIMEOUT_MS)
+        return configured_ms
+
     def draw_election_deadline(self) -> float:
         """Return when to stop waiting for a leader, drawn uniformly from the configured range (§5.2).
 
@@ -168,7 +177,7 @@ class ReplicaState(PersistentState):
         if self.leader is None and 2 * self.last_write_ms > low:
             stretch = min(4 * self.last_write_ms / low, _ELECTION_STRETCH_MAX)
             low, spread = low * stretch, spread * stretch
-        return self.now_ms + low + spread * self.random.random()
+        return self.now_ms + self.timeout_for(self.leader, low) + spread * self.random.random()
 
     def draw_read_number(self) -> int:
         """A number for a question to the leader that no other question ever had (62 random bits)."""

@@ -13,7 +13,7 @@ import msgspec
 from aegis_replication._base.ids import OWN_GROUP, GroupId, NodeId
 from aegis_replication._core.consensus.bootstrap import PATIENCE, Bootstrap
 from aegis_replication._core.consensus.messages import AppendReply
-from aegis_replication._core.consensus.peer_info import Cause, PeerInfo, PeerRefusal
+from aegis_replication._core.consensus.peer_info import USES_DISK_STORE, Cause, PeerInfo, PeerRefusal
 from aegis_replication._core.consensus.recovery import is_unused
 from aegis_replication._core.engine.recorder import Recorder
 from aegis_replication._core.protocol import wire
@@ -106,7 +106,9 @@ class ReplicationEngine:
         # The cluster id according to the home group, or 0 if unknown. Once set, it never changes.
         self.origin = self.home.raft.origin
         # This node's peer info at startup, which is the same in all groups.
-        self._own_peer_info = next(iter(groups.values())).introduction
+        self._own_peer_info = own = next(iter(groups.values())).introduction
+        if any(spec.open_store for spec in groups.values()):
+            self._own_peer_info = msgspec.structs.replace(own, features=own.features | USES_DISK_STORE)
         # The peer addresses and own peer info last reported to the host.
         self._told: tuple[dict[NodeId, str], PeerInfo] = ({}, PeerInfo())
         # Made when the node first meets an object, from a seed that the host draws anew for each process.

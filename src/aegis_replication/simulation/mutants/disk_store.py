@@ -4,6 +4,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from aegis_replication._base.ids import GroupId
+from aegis_replication._core.consensus.replica_state import ReplicaState
 from aegis_replication.simulation.mutants.mutant import Mutant, Patch, around, instead
 from aegis_replication.state_machine._persistent import Layers, Reference
 from aegis_replication.state_machine.store import Row
@@ -72,6 +73,11 @@ DISK_STORE = (
         "half_installed_snapshot_served",
         "the rows of a snapshot become visible while it is being installed",
         instead(DiskStore, "restore", _restore_in_place),
+    ),
+    _mutant(
+        "slow_read_causes_election",
+        "followers wait no longer for a leader with the disk store than for any other",
+        instead(ReplicaState, "timeout_for", lambda state, peer, configured_ms: configured_ms),
     ),
     _mutant(
         "parent_overwrites_child",
