@@ -244,6 +244,7 @@ class Host:
         if self.is_up:
             return self.announced_peer_info
         config = self.settings.config
+        features = wire.FEATURES if config.format_highest == FORMAT_HIGHEST else 0
         return PeerInfo(
             self.incarnation,
             peer_address=f"{self.node}.test:7481",
@@ -251,7 +252,7 @@ class Host:
             priority=config.priority,
             format_highest=config.format_highest,
             has_log=self.engine.has_log if self.state == "paused" else self._had_log,
-            features=wire.FEATURES if config.format_highest == FORMAT_HIGHEST else 0,
+            features=self.announced_peer_info.features if self.state == "paused" else features,
         )
 
     def judge_peer(self, other: "Host") -> str:
