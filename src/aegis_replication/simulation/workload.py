@@ -251,6 +251,10 @@ class Client:
             if waiting.open_attempts:
                 # Use a new name for each attempt, so that a delayed earlier attempt can't revive an expired session.
                 session.name = self._random.randbytes(ask.SESSION_BYTES)
+                # Use a new number too, so that a late reply to an earlier attempt doesn't confirm the new name.
+                self._number += 1
+                self.pending[self._number] = self.pending.pop(number)
+                number = waiting.number = self._number
         waiting.turn += 1
         waiting.open_attempts += 1
         group = waiting.asked.group
