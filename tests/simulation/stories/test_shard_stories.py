@@ -110,6 +110,22 @@ def test_a_move_is_called_off_when_its_target_gets_a_new_directory() -> None:
     assert (cluster.catalog.shards[0].voters, cluster.get("key")) == (("a",), b"value")
 
 
+def test_the_preferred_leader_leads_if_the_only_voter_that_is_up_has_priority_0() -> None:
+    cluster = ShardedCluster(3, Sharding(shard_count=1), config=CONFIG, priorities={"a": 0})
+    cluster.recover()
+    for node in "bc":
+        manage(cluster, SetNodeState(node, "draining"))
+    cluster.recover()
+    preferred = cluster.leader(SHARD)
+    cluster.crash(preferred, losing="nothing")
+    cluster.run(1_000)
+    assert cluster.leader(SHARD) != preferred
+
+    cluster.recover(within_ms=10_000)
+
+    assert cluster.leader(SHARD) == preferred
+
+
 def test_a_drained_node_of_high_priority_does_not_take_the_catalog_back() -> None:
     """Each new leader counts silences from 0, so a lost node would never be replaced."""
     cluster = ShardedCluster(3, Sharding(shard_count=1), config=CONFIG, priorities={"c": 2})

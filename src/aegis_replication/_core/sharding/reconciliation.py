@@ -76,13 +76,14 @@ def has_converged(raft: Raft, placement: Placement) -> bool:
 def transfer_to_preferred_leader(raft: Raft, catalog: Catalog) -> bool:
     """Start a leadership transfer to the preferred leader if it has caught up. Return whether one started.
 
-    A node that is drained or leaves takes any voter that is up, and waits for no move.
+    A draining or leaving node doesn't wait for a move, and first tries each voter that is up. If none of those can
+    lead, for example because of priority 0, it tries the preferred leader even if that is draining too.
     """
     role, placement = raft.current_role, catalog.placements[raft.group]
     if not isinstance(role, Leader) or not _may_change(raft):
         return False
     voters = placement.shard.voters
-    targets = [node for node in voters if catalog.nodes[node].state == "up"] or [*voters[:1]]
+    targets = [node for node in voters if catalog.nodes[node].state == "up"] + [*voters[:1]]
     if catalog.nodes[raft.node].state == "up":
         targets = targets[:1] if has_converged(raft, placement) else []
     for target in targets:
