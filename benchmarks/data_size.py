@@ -1,8 +1,9 @@
-"""Measure memory, restart time, write rate and elections against the number of keys: both stores, and etcd.
+"""Measure memory, restart time, request rates and elections against the number of keys: both stores, and etcd.
 
 Three local nodes are loaded in batches with random 16-byte keys and 256-byte values. At each size, one Python program
-makes single puts of new keys, then all nodes are killed and restarted. Prints Markdown tables of the medians. The puts
-begin when the disk store has finished the compactions that the load has caused.
+makes single puts of new keys and then gets of random loaded keys, and all nodes are killed and restarted. The gets fill
+the disk store's cache, which counts in the peak memory. Prints Markdown tables of the medians. The puts begin when the
+disk store has finished the compactions that the load has caused.
 
 Finally, the largest disk cluster takes puts for `--sustained` seconds at a time, which includes compaction. It takes
 turns with a new cluster of the smallest size, and is stopped meanwhile, so its compactions run only in its own turns.
@@ -39,7 +40,8 @@ from aegis_replication._tools.harness.processes import LocalProcesses
 from aegis_replication.storage.base import StoreKind
 
 KEY_BYTES, VALUE_BYTES, BATCH_KEYS = 16, 256, 500
-LOADERS, WRITERS, ROUNDS = 4, 256, 3
+LOADERS, CALLERS, ROUNDS = 4, 256, 3
+SAMPLE_STEP = 10  # the gets choose from one in this many of the loaded keys
 TIMEOUT_SECONDS = 600.0
 PROGRESS_SECONDS = 10.0
 REFERENCE_SECONDS = 8.0  # of puts on a cluster of the smallest size, which must stay small
@@ -49,6 +51,7 @@ METRICS = {
     "peak_memory_mib": ("Peak memory of a node", "MiB"),
     "restart_ms": ("From kill -9 of all nodes to the first read", "ms"),
     "puts_per_second": ("Single puts from one program", "puts/s"),
+    "gets_per_second": ("Single gets from one program", "gets/s"),
     "loaded_per_second": (f"Loading in batches of {BATCH_KEYS}", "keys/s"),
 }
 
@@ -126,6 +129,7 @@ class Growth:
         self.keys = 0  # acknowledged so far
         self._random = Random(0)
         self._last_item = (b"", b"")
+        self._sample: list[bytes] = []
 
     def measure_at(self, keys: int, deadline: float, rounds: int) -> Row:
         """Load up to `keys` keys or until `deadline`, and return the results at the size reached."""
@@ -133,10 +137,11 @@ class Growth:
         row = {"loaded_per_second": round(asyncio.run(self._load(keys, deadline))), "keys": self.keys}
         if self.name == "disk":
             self._wait_until_idle()
-        elections, peak_bytes, put_rates, restarts = 0, 0, [], []
+        elections, peak_bytes, put_rates, get_rates, restarts = 0, 0, [], [], []
         for _ in range(rounds):
             cluster.settle()
             put_rates.append(asyncio.run(self._put(self._options.seconds)))
+            get_rates.append(asyncio.run(self._get(self._options.seconds)))
             elections += cluster.term() - term
             peak_bytes = max(peak_bytes, *map(peak_resident_bytes, cluster.pids()))
             restarts.append(self._restart())
@@ -146,6 +151,7 @@ class Growth:
             "peak_memory_mib": peak_bytes >> 20,
             "restart_ms": round(1000 * median(restarts)),
             "puts_per_second": round(median(put_rates)),
+            "gets_per_second": round(median(get_rates)),
             "elections": elections,
         }
 
@@ -200,10 +206,11 @@ class Growth:
             items = self._new_batch(part, count) if self._options.sorted_load else self._new_batch(0, 1)
             await self.cluster.put_all(db, items)
             self.keys += BATCH_KEYS
+            self._sample += [key for key, _ in items[::SAMPLE_STEP]]
 
         count = max(ceil((keys - self.keys) / BATCH_KEYS), 1)
         parts = list(reversed(range(count)))
-        return await self._rate(put_batch, LOADERS, lambda: not parts or time.monotonic() > deadline)
+        return BATCH_KEYS * await self._rate(put_batch, LOADERS, lambda: not parts or time.monotonic() > deadline)
 
     async def _put(self, seconds: float) -> float:
         """Write single keys for `seconds`, and return the keys per second."""
@@ -215,23 +222,35 @@ class Growth:
             self._last_item = item
 
         end = time.monotonic() + seconds
-        return await self._rate(put, WRITERS, lambda: time.monotonic() > end)
+        return await self._rate(put, CALLERS, lambda: time.monotonic() > end)
 
-    async def _rate(self, write: Callable[[Any], Awaitable[None]], tasks: int, is_done: Callable[[], bool]) -> float:
-        """Call `write` from `tasks` tasks until `is_done`, and return the keys per second."""
+    async def _get(self, seconds: float) -> float:
+        """Read random loaded keys for `seconds`, and return the keys per second."""
 
-        async def work() -> None:
+        async def get(db: Any) -> None:
+            if await db.get(self._random.choice(self._sample)) is None:
+                sys.exit(f"{self.name} has lost a loaded key")
+
+        end = time.monotonic() + seconds
+        return await self._rate(get, CALLERS, lambda: time.monotonic() > end)
+
+    async def _rate(self, call: Callable[[Any], Awaitable[None]], tasks: int, is_done: Callable[[], bool]) -> float:
+        """Repeat `call` in `tasks` tasks until `is_done`, and return the calls per second."""
+
+        async def work() -> int:
+            calls = 0
             while not is_done():
-                await write(db)
+                await call(db)
+                calls += 1
+            return calls
 
         async with self.cluster.connect() as db:
             await db.get(b"connect")
-            keys_before, began = self.keys, time.monotonic()
+            began = time.monotonic()
             working = asyncio.gather(*(work() for _ in range(tasks)))
             while (await asyncio.wait([working], timeout=PROGRESS_SECONDS))[1]:
                 print(f"{self.name}: {self.keys:,} keys", file=sys.stderr)
-            working.result()
-            return (self.keys - keys_before) / (time.monotonic() - began)
+            return sum(working.result()) / (time.monotonic() - began)
 
     def _restart(self) -> float:
         """Kill and start all nodes, and return the seconds until a linearizable read returns the last write."""
@@ -282,8 +301,8 @@ def measure(name: str, sizes: list[int], deadline: float, options: argparse.Name
 
 def markdown(results: dict[str, list[Row]]) -> Iterator[str]:
     """Yield the lines of a table of all results, and of a list of the disk store's ratios."""
-    yield "| Store | Keys | Peak memory, MiB | Restart, ms | Puts/s | Loaded keys/s | Elections |"
-    yield "| --- |" + " ---: |" * 6
+    yield "| Store | Keys | Peak memory, MiB | Restart, ms | Puts/s | Gets/s | Loaded keys/s | Elections |"
+    yield "| --- |" + " ---: |" * 7
     for name, rows in results.items():
         for row in rows:
             yield f"| {name} | " + " | ".join(f"{row[column]:,}" for column in ("keys", *METRICS, "elections")) + " |"
@@ -324,7 +343,7 @@ def main() -> None:
     parser.add_argument("--memory", default=[300_000, 10**6, 3 * 10**6], **sizes)
     parser.add_argument("--disk", default=[300_000, 10**6, 3 * 10**6, 10**7], **sizes)
     parser.add_argument("--sorted-load", action="store_true", help="load the keys in ascending order")
-    parser.add_argument("--seconds", type=float, default=2, help="duration of each round of single puts (2)")
+    parser.add_argument("--seconds", type=float, default=2, help="duration of each round of puts or gets (2)")
     parser.add_argument("--sustained", type=float, default=60, help="duration of each sustained round; 0: none (60)")
     parser.add_argument("--minutes", type=float, default=60, help="stop loading after this time in all (60)")
     parser.add_argument("--data", type=Path, help="where the nodes' directories are created")
