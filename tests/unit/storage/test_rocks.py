@@ -54,6 +54,33 @@ def test_reads_do_not_reopen_files_below_the_limit_of_open_files(tmp_path, monke
         assert [engine.get(key) for key, _ in ROWS[:30]] == [value for _, value in ROWS[:30]]
 
 
+def test_the_blocks_of_compacted_files_leave_the_cache(path, monkeypatch):
+    options = rocks._options()
+    options.set_avoid_unnecessary_blocking_io(False)  # so that the compaction itself releases its files
+    monkeypatch.setattr(rocks, "_options", lambda: options)
+    with closing(RocksEngine(path)) as engine:
+        assert list(engine.scan(b"", b"z")) == ROWS
+        after_scan = engine._db.property_int_value("rocksdb.block-cache-usage")
+        engine.write(ROWS[::10])
+
+        engine._db.compact_range(None, None)
+        engine._db.cancel_all_background(True)  # waits for the end of the compaction
+
+        assert engine._db.property_int_value("rocksdb.block-cache-usage") < after_scan - 500 * len(ROWS)
+
+
+def test_filters_are_partitioned_once_they_outgrow_the_cache(tmp_path, monkeypatch):
+    monkeypatch.setattr(rocks, "_ROWS_PER_CHECK", 50)
+    monkeypatch.setattr(rocks, "_WHOLE_FILTER_KEYS", 150)
+    with closing(RocksEngine(str(tmp_path / "store"))) as engine:
+        for rows, is_partitioned in ((ROWS[:100], "false"), (ROWS[100:], "true")):
+            engine.write(rows)
+            engine.flush()
+            assert f" partition_filters={is_partitioned}\n" in max(Path(engine.path).glob("OPTIONS-*")).read_text()
+
+        assert engine.get_all([key for key, _ in ROWS]) == [value for _, value in ROWS]
+
+
 def test_a_snapshot_does_not_fill_the_cache(tmp_path):
     with closing(RocksEngine(str(tmp_path / "store"))) as engine:
         store = DiskStore(TableSpace(engine, Random(0)), 1)

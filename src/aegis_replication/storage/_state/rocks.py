@@ -28,6 +28,9 @@ CACHE_BYTES: Final = 96 * _MEBIBYTE
 _BLOCK_BYTES: Final = 8 * 1024
 _WRITE_BUFFER_BYTES: Final = 32 * _MEBIBYTE
 _WRITE_BUFFERS: Final = 3
+_FILTER_BITS: Final = 24  # per key: each insert looks for a previous item, and a false positive reads the disk
+_WHOLE_FILTER_KEYS: Final = CACHE_BYTES // 2 * 8 // _FILTER_BITS  # the filters of this many keys fill half the cache
+_ROWS_PER_CHECK: Final = 100_000  # written between two comparisons with _WHOLE_FILTER_KEYS
 _DESCRIPTORS: Final = 512  # half for RocksDB, half for the FilePacer
 _NICENESS: Final = 10  # not the lowest priority, because the event loop may wait for a lock that such a thread holds
 
@@ -85,9 +88,29 @@ class RocksEngine:
             if self.damage is None:
                 raise failure from None
         else:
+            self._rows_until_check = _ROWS_PER_CHECK
+            self._has_whole_filters = True
+            # Evict the blocks of deleted files at once. Otherwise they fill the cache even if nothing is read.
+            self._tune(uncache_aggressiveness="10000")
             if not self._is_read_only and os.name == "posix":  # elsewhere, an open file can't be deleted
                 self._pacer = FilePacer(self.path, open_files_max)
                 self._pacer.start()
+
+    def _tune(self, **options: str) -> None:
+        """Change options of the open database. They affect only speed and memory, so errors are ignored."""
+        with contextlib.suppress(Exception):  # the database is read-only, or can't save its options on a full disk
+            self._db.set_options(options)
+
+    def _choose_filter_layout(self) -> None:
+        """If the Bloom filters are outgrowing the cache, partition those of new files.
+
+        While the filters are cached, a lookup in whole filters takes half the time. If they aren't, it takes eight
+        times as long, because each cache miss reads the filter of a whole file.
+        """
+        self._rows_until_check = _ROWS_PER_CHECK
+        if self._has_whole_filters and self._db.property_int_value("rocksdb.estimate-num-keys") > _WHOLE_FILTER_KEYS:
+            self._has_whole_filters = False
+            self._tune(block_based_table_factory="{partition_filters=true}")
 
     @property
     def size_bytes(self) -> int:
@@ -167,6 +190,7 @@ class RocksEngine:
                 native[key] = value
         for start, end in cleared:
             native.delete_range(start, end)
+        self._rows_until_check -= len(native)
         try:
             self._db.write(native, self._write_options)
         except Exception as error:
@@ -175,6 +199,8 @@ class RocksEngine:
                 return False
             raise failure from None
         self.full = ""
+        if self._rows_until_check <= 0:
+            self._choose_filter_layout()
         return True
 
     def flush(self) -> None:
@@ -237,10 +263,9 @@ def _options() -> rocksdict.Options:
     # Each insert looks up a filter per level in the cache. Unlike the LRU cache, this one takes no lock for that.
     blocks.set_block_cache(rocksdict.Cache.new_hyper_clock_cache(CACHE_BYTES, _BLOCK_BYTES))
     blocks.set_block_size(_BLOCK_BYTES)
-    blocks.set_bloom_filter(20, False)  # each insert looks for a previous item, and a false positive reads the disk
+    blocks.set_bloom_filter(_FILTER_BITS, False)
     blocks.set_index_type(rocksdict.BlockBasedIndexType.two_level_index_search())
-    blocks.set_partition_filters(True)
-    blocks.set_metadata_block_size(32 * 1024)  # few partitions make the lookup in each file's filter cheap
+    blocks.set_metadata_block_size(32 * 1024)  # the size of a partition of an index or a filter
     blocks.set_cache_index_and_filter_blocks(True)
     blocks.set_pin_l0_filter_and_index_blocks_in_cache(True)
     options = rocksdict.Options(raw_mode=True)  # the default mode would unpickle values
@@ -252,8 +277,13 @@ def _options() -> rocksdict.Options:
     # The last level holds most of the data. The others are rewritten too often to be worth compressing.
     options.set_compression_type(rocksdict.DBCompressionType.none())
     options.set_bottommost_compression_type(rocksdict.DBCompressionType.lz4())
-    options.set_level_zero_file_num_compaction_trigger(8)
-    options.set_max_bytes_for_level_base(512 * _MEBIBYTE)  # up to 5 GiB, a lookup visits two levels besides level 0
+    # Checkpoints flush about 16 MiB at a time. With these sizes, a compaction of level 0 rewrites at most four times
+    # the data that it adds, and up to 5 GiB a lookup visits two further levels.
+    options.set_level_zero_file_num_compaction_trigger(16)
+    options.set_level_zero_slowdown_writes_trigger(32)
+    options.set_level_zero_stop_writes_trigger(48)
+    options.set_max_bytes_for_level_base(1024 * _MEBIBYTE)
+    options.set_max_bytes_for_level_multiplier(5)
     # By default, the limit of open files is divided among 64 shards, and reads reopen the files of a crowded shard.
     options.set_table_cache_num_shard_bits(0)
     options.add_compact_on_deletion_collector_factory(16_384, 8_192, 0.0)  # scans have to step over deleted keys
