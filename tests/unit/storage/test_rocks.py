@@ -25,6 +25,11 @@ def path(tmp_path):
     return engine.path
 
 
+def saved_options(path):
+    """Return the text of the latest options file."""
+    return max(Path(path).glob("OPTIONS-*")).read_text()
+
+
 @pytest.mark.parametrize(("limit", "reserved"), [(1024, 256), (65_536, 512)])
 def test_an_open_engine_takes_its_files_out_of_the_budget_for_connections(path, monkeypatch, limit, reserved):
     monkeypatch.setattr(pytest.importorskip("resource"), "getrlimit", lambda kind: (limit, limit))
@@ -33,7 +38,7 @@ def test_an_open_engine_takes_its_files_out_of_the_budget_for_connections(path, 
     with closing(RocksEngine(path)) as engine:
         assert descriptors.descriptors_max() == limit - reserved
         assert engine._pacer._open_files_max == reserved // 2
-        assert f"max_open_files={reserved // 2}\n" in max(Path(path).glob("OPTIONS-*")).read_text()
+        assert f"max_open_files={reserved // 2}\n" in saved_options(path)
 
     assert descriptors.descriptors_max() == limit
 
@@ -70,15 +75,24 @@ def test_the_blocks_of_compacted_files_leave_the_cache(path, monkeypatch):
 
 
 def test_filters_are_partitioned_once_they_outgrow_the_cache(tmp_path, monkeypatch):
-    monkeypatch.setattr(rocks, "_ROWS_PER_CHECK", 50)
+    monkeypatch.setattr(rocks, "_ROWS_PER_TUNING", 50)
     monkeypatch.setattr(rocks, "_WHOLE_FILTER_KEYS", 150)
     with closing(RocksEngine(str(tmp_path / "store"))) as engine:
         for rows, is_partitioned in ((ROWS[:100], "false"), (ROWS[100:], "true")):
             engine.write(rows)
             engine.flush()
-            assert f" partition_filters={is_partitioned}\n" in max(Path(engine.path).glob("OPTIONS-*")).read_text()
+            assert f" partition_filters={is_partitioned}\n" in saved_options(engine.path)
 
         assert engine.get_all([key for key, _ in ROWS]) == [value for _, value in ROWS]
+
+
+@pytest.mark.parametrize(("step_bytes", "files"), [(200_000, 4), (80_000, 8), (1_000, 16)])
+def test_level_0_grows_with_the_data_up_to_a_limit(path, monkeypatch, step_bytes, files):
+    monkeypatch.setattr(rocks, "_SCALE_STEP_BYTES", step_bytes)
+
+    with closing(RocksEngine(path)):
+        assert f" level0_file_num_compaction_trigger={files}\n" in saved_options(path)
+        assert f" max_bytes_for_level_base={files * 64 * 2**20}\n" in saved_options(path)
 
 
 def test_a_snapshot_does_not_fill_the_cache(tmp_path):

@@ -18,8 +18,11 @@ from aegis_replication.state_machine._persistent import PersistentStore
 from aegis_replication.state_machine.base import DurableMachine, Machine
 from aegis_replication.state_machine.key_value import key_value_of
 
-_CHECKPOINTS_PER_SNAPSHOT: Final = 4
-"""Checkpoints are cheap, so this many are taken per `snapshot_log_bytes`. That shortens the replay after a crash."""
+_CHECKPOINTS_PER_SNAPSHOT: Final = 2
+"""How many checkpoints are taken per `snapshot_log_bytes`.
+
+More checkpoints shorten the replay after a crash, but flush smaller files, which need more compaction.
+"""
 
 
 def store_owner(machine: Machine) -> Any:

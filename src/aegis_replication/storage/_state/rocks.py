@@ -26,11 +26,15 @@ from aegis_replication.storage.files import RealFiles
 _MEBIBYTE: Final = 1024 * 1024
 CACHE_BYTES: Final = 96 * _MEBIBYTE
 _BLOCK_BYTES: Final = 8 * 1024
-_WRITE_BUFFER_BYTES: Final = 32 * _MEBIBYTE
+_WRITE_BUFFER_BYTES: Final = 48 * _MEBIBYTE  # usually enough for the writes between two checkpoints
 _WRITE_BUFFERS: Final = 3
 _FILTER_BITS: Final = 24  # per key: each insert looks for a previous item, and a false positive reads the disk
 _WHOLE_FILTER_KEYS: Final = CACHE_BYTES // 2 * 8 // _FILTER_BITS  # the filters of this many keys fill half the cache
-_ROWS_PER_CHECK: Final = 100_000  # written between two comparisons with _WHOLE_FILTER_KEYS
+_SCALE_STEP_BYTES: Final = 768 * _MEBIBYTE  # with each such amount of data, the first two levels grow by one step
+_SCALE_MAX: Final = 4
+_LEVEL_0_FILES: Final = 4  # per step
+_BASE_LEVEL_BYTES: Final = 256 * _MEBIBYTE  # per step
+_ROWS_PER_TUNING: Final = 100_000
 _DESCRIPTORS: Final = 512  # half for RocksDB, half for the FilePacer
 _NICENESS: Final = 10  # not the lowest priority, because the event loop may wait for a lock that such a thread holds
 
@@ -88,29 +92,26 @@ class RocksEngine:
             if self.damage is None:
                 raise failure from None
         else:
-            self._rows_until_check = _ROWS_PER_CHECK
-            self._has_whole_filters = True
-            # Evict the blocks of deleted files at once. Otherwise they fill the cache even if nothing is read.
-            self._tune(uncache_aggressiveness="10000")
+            self._peak_keys = self._peak_bytes = 0
+            self._tuning: dict[str, str] = {}
+            self._tune()
             if not self._is_read_only and os.name == "posix":  # elsewhere, an open file can't be deleted
                 self._pacer = FilePacer(self.path, open_files_max)
                 self._pacer.start()
 
-    def _tune(self, **options: str) -> None:
-        """Change options of the open database. They affect only speed and memory, so errors are ignored."""
-        with contextlib.suppress(Exception):  # the database is read-only, or can't save its options on a full disk
-            self._db.set_options(options)
+    def _tune(self) -> None:
+        """Apply the options for the largest size since opening.
 
-    def _choose_filter_layout(self) -> None:
-        """If the Bloom filters are outgrowing the cache, partition those of new files.
-
-        While the filters are cached, a lookup in whole filters takes half the time. If they aren't, it takes eight
-        times as long, because each cache miss reads the filter of a whole file.
+        A change makes RocksDB flush its options file. Using the peak size limits that to a few times per process.
         """
-        self._rows_until_check = _ROWS_PER_CHECK
-        if self._has_whole_filters and self._db.property_int_value("rocksdb.estimate-num-keys") > _WHOLE_FILTER_KEYS:
-            self._has_whole_filters = False
-            self._tune(block_based_table_factory="{partition_filters=true}")
+        self._rows_until_tuning = _ROWS_PER_TUNING
+        self._peak_keys = max(self._peak_keys, self._db.property_int_value("rocksdb.estimate-num-keys"))
+        self._peak_bytes = max(self._peak_bytes, self._db.property_int_value("rocksdb.live-sst-files-size"))
+        if (tuning := _tuning(self._peak_keys, self._peak_bytes)) != self._tuning:
+            self._tuning = tuning
+            # This fails if the database is read-only or the disk is full. Only speed and memory depend on it.
+            with contextlib.suppress(Exception):
+                self._db.set_options(tuning)
 
     @property
     def size_bytes(self) -> int:
@@ -190,7 +191,7 @@ class RocksEngine:
                 native[key] = value
         for start, end in cleared:
             native.delete_range(start, end)
-        self._rows_until_check -= len(native)
+        self._rows_until_tuning -= len(native)
         try:
             self._db.write(native, self._write_options)
         except Exception as error:
@@ -199,8 +200,8 @@ class RocksEngine:
                 return False
             raise failure from None
         self.full = ""
-        if self._rows_until_check <= 0:
-            self._choose_filter_layout()
+        if self._rows_until_tuning <= 0:
+            self._tune()
         return True
 
     def flush(self) -> None:
@@ -277,12 +278,9 @@ def _options() -> rocksdict.Options:
     # The last level holds most of the data. The others are rewritten too often to be worth compressing.
     options.set_compression_type(rocksdict.DBCompressionType.none())
     options.set_bottommost_compression_type(rocksdict.DBCompressionType.lz4())
-    # Checkpoints flush about 16 MiB at a time. With these sizes, a compaction of level 0 rewrites at most four times
-    # the data that it adds, and up to 5 GiB a lookup visits two further levels.
-    options.set_level_zero_file_num_compaction_trigger(16)
-    options.set_level_zero_slowdown_writes_trigger(32)
-    options.set_level_zero_stop_writes_trigger(48)
-    options.set_max_bytes_for_level_base(1024 * _MEBIBYTE)
+    # The largest values of `_tuning`, so that opening a large database starts no needless compaction.
+    options.set_level_zero_file_num_compaction_trigger(_SCALE_MAX * _LEVEL_0_FILES)
+    options.set_max_bytes_for_level_base(_SCALE_MAX * _BASE_LEVEL_BYTES)
     options.set_max_bytes_for_level_multiplier(5)
     # By default, the limit of open files is divided among 64 shards, and reads reopen the files of a crowded shard.
     options.set_table_cache_num_shard_bits(0)
@@ -293,3 +291,21 @@ def _options() -> rocksdict.Options:
     options.set_max_log_file_size(4 * _MEBIBYTE)
     options.set_keep_log_file_num(2)
     return options
+
+
+def _tuning(keys: int, size_bytes: int) -> dict[str, str]:
+    """Return the options that are set on an open database of this size."""
+    # Larger first levels make compaction cheaper, but each file in level 0 slows every scan and may hold obsolete rows.
+    scale = min(1 + size_bytes // _SCALE_STEP_BYTES, _SCALE_MAX)
+    files = scale * _LEVEL_0_FILES
+    # While the filters fit the cache, whole filters halve the time of a lookup. Otherwise they are eight times slower
+    # than partitioned ones, because each cache miss reads the filter of a whole file.
+    is_partitioned = keys > _WHOLE_FILTER_KEYS
+    return {
+        "level0_file_num_compaction_trigger": str(files),
+        "level0_slowdown_writes_trigger": str(files + 16),
+        "level0_stop_writes_trigger": str(files + 32),
+        "max_bytes_for_level_base": str(scale * _BASE_LEVEL_BYTES),
+        "block_based_table_factory": f"{{partition_filters={str(is_partitioned).lower()}}}",
+        "uncache_aggressiveness": "10000",  # evict the blocks of deleted files; rocksdict can't set this before opening
+    }
