@@ -299,7 +299,8 @@ def test_a_leader_that_hears_no_majority_steps_down() -> None:
 
 def test_a_leader_waits_longer_for_followers_with_the_disk_store() -> None:
     raft = replicating(voters="abc")
-    raft.on_introduction("b", PeerInfo(features=USES_DISK_STORE))
+    for peer in "bc":
+        raft.on_introduction(peer, PeerInfo(features=USES_DISK_STORE))
     start = raft.deadline_ms
     raft.tick(start)
     raft.step("b", AppendReply(raft.term, 0, 0))
@@ -310,6 +311,7 @@ def test_a_leader_waits_longer_for_followers_with_the_disk_store() -> None:
     raft.tick(start + 600)
 
     assert not raft.is_leader
+    assert "no contact with a majority for 600 ms" in raft.take_output().changes[-1].why
 
 
 def test_a_follower_waits_longer_for_a_leader_with_the_disk_store_unless_its_connection_ends() -> None:

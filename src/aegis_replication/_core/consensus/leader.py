@@ -401,7 +401,9 @@ class Leader(Role):
         configuration = state.configurations.current
         if is_supported(configuration.voters, configuration.outgoing, heard | {state.node}):
             return None
-        return f"no contact with a majority for {timeout_ms:.0f} ms"
+        silent = self.replication.progress.keys() - heard
+        waited_ms = min((state.timeout_for(peer, timeout_ms) for peer in silent), default=timeout_ms)
+        return f"no contact with a majority for {waited_ms:.0f} ms"
 
     def on_refused(self) -> None:
         """Enforce the quorum check from now on, because a peer has refused this leader's connection.
