@@ -69,3 +69,17 @@ class OrderedStore(Protocol):
 
         The previous items stay visible until the iterator ends, and remain if it raises or is abandoned.
         """
+
+
+def in_pieces(items: Iterable[tuple[bytes, Stored]], piece_bytes: int) -> Iterator[list[Row]]:
+    """Yield the rows of keys and their items in pieces, as `OrderedStore.snapshot` specifies."""
+    piece: list[Row] = []
+    size = 0
+    for key, item in items:
+        piece.append((key, *item))
+        size += len(key) + len(item[0]) + ROW_OVERHEAD_BYTES
+        if size >= piece_bytes:
+            yield piece
+            piece, size = [], 0
+    if piece:
+        yield piece

@@ -21,12 +21,11 @@ from aegis_replication.state_machine._instances.state import is_head
 from aegis_replication.state_machine._persistent import PersistentStore, Totals, reference_in
 from aegis_replication.state_machine._tracking.snapshots import freeze_tracked
 from aegis_replication.state_machine.base import OUTDATED, STEP_KEYS, Failure, Machine, Steps
-from aegis_replication.state_machine.commands import DeleteRange
 from aegis_replication.state_machine.limits import KeyValueLimits
 from aegis_replication.state_machine.message import NO_KEYS, Footprint, Message
 from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES
 from aegis_replication.state_machine.sessions import head_without_sessions
-from aegis_replication.state_machine.store import OrderedStore, Row
+from aegis_replication.state_machine.store import OrderedStore, Stored, in_pieces
 
 WAS_SPLIT: Final = Failure(OUTDATED, "the shard has split since this request was made: fetch the routes again")
 
@@ -208,12 +207,16 @@ class ShardState(Participant):
     def _take_range(self, at: bytes) -> Steps:
         """Remove the keys from `at` on, and return them as pieces of a snapshot."""
         pieces = []
-        for lines in self.store.snapshot(_PIECE_BYTES, at):
-            pieces.append(_encode(lines))
-            self._unindex(lines)
-            yield from self._delete_range(DeleteRange(at, None, len(lines)))
-            yield STEP_KEYS
+        for rows in in_pieces(self._delete_from(at), _PIECE_BYTES):
+            pieces.append(_encode(rows))
+            yield max(len(rows), STEP_KEYS)
         return pieces
+
+    def _delete_from(self, at: bytes) -> Iterator[tuple[bytes, Stored]]:
+        """Remove the keys from `at` on in small batches, and yield each with its item."""
+        while items := self.store.delete_first(at, None, STEP_KEYS):
+            self._unindex(items)
+            yield from items
 
     def _take_hashed(self, at: bytes) -> Steps:
         """Remove the keys whose hashed tokens are `at` or higher, and return them as pieces of a snapshot."""
@@ -221,17 +224,17 @@ class ShardState(Participant):
         for lines in self.store.snapshot(_PIECE_BYTES):
             if taken := [line for line in lines if token_of("hash", line[0]) >= at]:
                 pieces.append(_encode(taken))
-            self._unindex(taken)
+            self._unindex((row[0], row[1:]) for row in taken)
             for row in taken:
                 self.store.delete(row[0])
             yield max(len(lines), STEP_KEYS)
         return pieces
 
-    def _unindex(self, rows: list[Row]) -> None:
+    def _unindex(self, items: Iterable[tuple[bytes, Stored]]) -> None:
         """Remove the keys that leave the shard from the indexes of leases and deadlines."""
         if self.tracked is not None:
-            for row in rows:
-                self.tracked.reindex(row[0], row[1:], None)
+            for key, item in items:
+                self.tracked.reindex(key, item, None)
 
     def _take_tracked(self, command: Split) -> Steps:
         """Remove the history of the keys that leave. Return it as snapshot pieces, with a copy of all leases."""

@@ -289,7 +289,7 @@ class DiskStore(PersistentStore):
 
     def snapshot(self, piece_bytes: int, start: bytes = b"") -> Iterator[list[Row]]:
         """Return the rows from `start` on as of this call, in pieces."""
-        return tables.in_pieces(self._scan(start, fill_cache=False), piece_bytes)
+        return tables.decode_pieces(self._scan(start, fill_cache=False), piece_bytes)
 
     def restore(self, pieces: Iterable[list[Row]]) -> Iterator[None]:
         """Replace all items atomically by filling a new table. Raises ProtocolError unless the keys ascend."""

@@ -14,7 +14,7 @@ import msgspec
 from aegis_replication.errors import CorruptRecord
 from aegis_replication.shard.map import token_of
 from aegis_replication.state_machine._persistent import Layers, Reference
-from aegis_replication.state_machine.store import ROW_OVERHEAD_BYTES, Row, Stored
+from aegis_replication.state_machine.store import ROW_OVERHEAD_BYTES, Row, Stored, in_pieces
 from aegis_replication.storage._state.engine import Engine, Write
 
 ABSENT: Final = b""
@@ -179,19 +179,9 @@ class Tally:
         self.size_bytes += sign * sum(sizes)
 
 
-def in_pieces(rows: Iterable[Encoded], piece_bytes: int) -> Iterator[list[Row]]:
-    """Yield decoded rows in pieces, as `OrderedStore.snapshot` specifies."""
-    piece: list[Row] = []
-    size = 0
-    for key, encoded in rows:
-        item = decode_item(encoded)
-        piece.append((key, *item))
-        size += len(key) + len(item[0]) + ROW_OVERHEAD_BYTES
-        if size >= piece_bytes:
-            yield piece
-            piece, size = [], 0
-    if piece:
-        yield piece
+def decode_pieces(rows: Iterable[Encoded], piece_bytes: int) -> Iterator[list[Row]]:
+    """Iterate over decoded rows in pieces, as `OrderedStore.snapshot` specifies."""
+    return in_pieces(((key, decode_item(encoded)) for key, encoded in rows), piece_bytes)
 
 
 def referenced_rows(engine: Engine, headers: Mapping[int, Header], reference: Reference) -> Iterator[list[Row]]:
@@ -199,7 +189,8 @@ def referenced_rows(engine: Engine, headers: Mapping[int, Header], reference: Re
     undone: dict[bytes, bytes] = {}
     for _, replaced in undo_records(engine, headers, reference):
         undone.update(replaced)
-    pieces = in_pieces(scan(engine, undone, reference.table, reference.layers, fill_cache=False), reference.piece_bytes)
+    rows = scan(engine, undone, reference.table, reference.layers, fill_cache=False)
+    pieces = decode_pieces(rows, reference.piece_bytes)
     if reference.at and reference.layers.is_hashed:
         return ([row for row in piece if token_of("hash", row[0]) >= reference.at] for piece in pieces)
     return pieces
