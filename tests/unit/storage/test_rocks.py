@@ -84,6 +84,8 @@ def test_filters_are_partitioned_once_they_outgrow_the_cache(tmp_path, monkeypat
             assert f" partition_filters={is_partitioned}\n" in saved_options(engine.path)
 
         assert engine.get_all([key for key, _ in ROWS]) == [value for _, value in ROWS]
+    with closing(RocksEngine(engine.path)):
+        assert " partition_filters=true\n" in saved_options(engine.path)
 
 
 @pytest.mark.parametrize(("step_bytes", "files"), [(200_000, 4), (80_000, 8), (1_000, 16)])

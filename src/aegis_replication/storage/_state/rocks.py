@@ -286,7 +286,6 @@ def _options() -> rocksdict.Options:
     options.set_table_cache_num_shard_bits(0)
     options.add_compact_on_deletion_collector_factory(16_384, 8_192, 0.0)  # scans have to step over deleted keys
     options.set_avoid_unnecessary_blocking_io(True)
-    options.set_skip_stats_update_on_db_open(True)
     options.set_max_manifest_file_size(4 * _MEBIBYTE)
     options.set_max_log_file_size(4 * _MEBIBYTE)
     options.set_keep_log_file_num(2)
