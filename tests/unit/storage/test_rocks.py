@@ -3,6 +3,8 @@
 from contextlib import closing
 from pathlib import Path
 from random import Random
+from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -95,6 +97,26 @@ def test_level_0_grows_with_the_data_up_to_a_limit(path, monkeypatch, step_bytes
     with closing(RocksEngine(path)):
         assert f" level0_file_num_compaction_trigger={files}\n" in saved_options(path)
         assert f" max_bytes_for_level_base={files * 64 * 2**20}\n" in saved_options(path)
+
+
+def test_a_backlog_counts_as_a_full_disk_while_compactions_fail(path, monkeypatch):
+    state = SimpleNamespace(seconds=0.0, errors=0)
+    monkeypatch.setattr(rocks, "time", SimpleNamespace(monotonic=lambda: state.seconds))
+    with closing(RocksEngine(path)) as engine:
+        db = engine._db = Mock(wraps=engine._db, property_int_value=lambda name: state.errors)
+        db.write.side_effect = Exception("Result incomplete: Write stall")
+        assert (engine.write(ROWS), engine.full) == (False, "")
+
+        for state.errors in range(1, 6):
+            state.seconds += 1
+            assert not engine.write(ROWS)
+            assert "too full for a compaction" in engine.full
+            db.write.side_effect = None  # in a backlog, RocksDB accepts a write now and then
+        assert " level0_slowdown_writes_trigger=1004\n" in saved_options(path)  # so that flushes don't wait
+        state.seconds += 3
+
+        assert (engine.write(ROWS), engine.full) == (True, "")
+        assert " level0_slowdown_writes_trigger=20\n" in saved_options(path)
 
 
 def test_a_snapshot_does_not_fill_the_cache(tmp_path):

@@ -8,6 +8,7 @@ import ctypes
 import os
 import shutil
 import sys
+import time
 from collections.abc import Generator, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from itertools import chain
@@ -35,6 +36,7 @@ _SCALE_MAX: Final = 4
 _LEVEL_0_FILES: Final = 4  # per step
 _BASE_LEVEL_BYTES: Final = 256 * _MEBIBYTE  # per step
 _ROWS_PER_TUNING: Final = 100_000
+_RETRY_SECONDS: Final = 3.0  # RocksDB retries a failed compaction every second
 _DESCRIPTORS: Final = 512  # half for RocksDB, half for the FilePacer
 _NICENESS: Final = 10  # not the lowest priority, because the event loop may wait for a lock that such a thread holds
 
@@ -57,6 +59,8 @@ class RocksEngine:
         self.path, self._is_read_only = path, read_only
         self.damage: CorruptRecord | None = None
         self.full = ""
+        self._is_stuck = False  # whether writes wait for a compaction that doesn't fit on the disk
+        self._errors, self._failing_until = 0, 0.0  # of flushes and compactions
         self._write_options = rocksdict.WriteOptions()
         for option in ("disable_wal", "no_slowdown"):
             setattr(self._write_options, option, True)
@@ -107,9 +111,9 @@ class RocksEngine:
         self._rows_until_tuning = _ROWS_PER_TUNING
         self._peak_keys = max(self._peak_keys, self._db.property_int_value("rocksdb.estimate-num-keys"))
         self._peak_bytes = max(self._peak_bytes, self._db.property_int_value("rocksdb.live-sst-files-size"))
-        if (tuning := _tuning(self._peak_keys, self._peak_bytes)) != self._tuning:
+        if (tuning := _tuning(self._peak_keys, self._peak_bytes, is_stuck=self._is_stuck)) != self._tuning:
             self._tuning = tuning
-            # This fails if the database is read-only or the disk is full. Only speed and memory depend on it.
+            # This fails if the database is read-only or can't save the options. No data depends on them.
             with contextlib.suppress(Exception):
                 self._db.set_options(tuning)
 
@@ -181,7 +185,10 @@ class RocksEngine:
 
     def write(self, batch: Iterable[Write], cleared: Iterable[tuple[bytes, bytes]] = ()) -> bool:
         """Atomically write `batch` and delete the ranges `cleared`. Returns False if that isn't possible now."""
-        if self.damage is not None:
+        if self._is_stuck and not self._is_compaction_failing():
+            self._is_stuck = False
+            self._tune()
+        if self.damage is not None or self._is_stuck:
             return False
         native = rocksdict.WriteBatch(raw_mode=True)
         for key, value in batch:
@@ -196,6 +203,10 @@ class RocksEngine:
             self._db.write(native, self._write_options)
         except Exception as error:
             failure = self._failure(error)
+            if _OVERLOADED in str(error) and self._is_compaction_failing():
+                self._is_stuck = True
+                self.full = f"the disk of {self.path} is too full for a compaction: free up to 3 GiB"
+                self._tune()
             if isinstance(failure, CorruptRecord) or _OVERLOADED in str(error) or _FULL in str(error):
                 return False
             raise failure from None
@@ -203,6 +214,15 @@ class RocksEngine:
         if self._rows_until_tuning <= 0:
             self._tune()
         return True
+
+    def _is_compaction_failing(self) -> bool:
+        """Whether RocksDB's count of background errors has grown recently.
+
+        Writes report such errors themselves, except a compaction's lack of space, which only slows them more and more.
+        """
+        if (errors := self._db.property_int_value("rocksdb.background-errors")) != self._errors:
+            self._errors, self._failing_until = errors, time.monotonic() + _RETRY_SECONDS
+        return time.monotonic() < self._failing_until
 
     def flush(self) -> None:
         """Make all earlier writes durable. Releases the GIL while it waits."""
@@ -231,7 +251,7 @@ class RocksEngine:
             os.rename(self.path, f"{self.path}.damaged")
         except OSError as error:
             raise DiskFailed(f"{self.path} is damaged and can't be moved aside: {error}: check the disk") from error
-        self.damage = None
+        self.damage, self._errors, self._is_stuck = None, 0, False
         self._open()
 
     def close(self) -> None:
@@ -292,18 +312,20 @@ def _options() -> rocksdict.Options:
     return options
 
 
-def _tuning(keys: int, size_bytes: int) -> dict[str, str]:
+def _tuning(keys: int, size_bytes: int, *, is_stuck: bool) -> dict[str, str]:
     """Return the options that are set on an open database of this size."""
     # Larger first levels make compaction cheaper, but each file in level 0 slows every scan and may hold obsolete rows.
     scale = min(1 + size_bytes // _SCALE_STEP_BYTES, _SCALE_MAX)
     files = scale * _LEVEL_0_FILES
+    # A stuck engine refuses writes itself. RocksDB's limit would also block flushes, and so the shutdown of the node.
+    backlog_files = 1000 if is_stuck else 16
     # While the filters fit the cache, whole filters halve the time of a lookup. Otherwise they are eight times slower
     # than partitioned ones, because each cache miss reads the filter of a whole file.
     is_partitioned = keys > _WHOLE_FILTER_KEYS
     return {
         "level0_file_num_compaction_trigger": str(files),
-        "level0_slowdown_writes_trigger": str(files + 16),
-        "level0_stop_writes_trigger": str(files + 32),
+        "level0_slowdown_writes_trigger": str(files + backlog_files),
+        "level0_stop_writes_trigger": str(files + 2 * backlog_files),
         "max_bytes_for_level_base": str(scale * _BASE_LEVEL_BYTES),
         "block_based_table_factory": f"{{partition_filters={str(is_partitioned).lower()}}}",
         "uncache_aggressiveness": "10000",  # evict the blocks of deleted files; rocksdict can't set this before opening
