@@ -10,9 +10,10 @@ import pytest
 
 from aegis_replication._base import descriptors
 from aegis_replication.errors import CorruptRecord
-from aegis_replication.storage._state import rocks
+from aegis_replication.storage._state import rocks, rocks_options
 from aegis_replication.storage._state.disk_store import DiskStore
-from aegis_replication.storage._state.rocks import CACHE_BYTES, RocksEngine
+from aegis_replication.storage._state.rocks import RocksEngine
+from aegis_replication.storage._state.rocks_options import CACHE_BYTES
 from aegis_replication.storage._state.table_space import TableSpace
 
 ROWS = [(b"%04d" % number, Random(number).randbytes(500)) for number in range(200)]
@@ -62,9 +63,9 @@ def test_reads_do_not_reopen_files_below_the_limit_of_open_files(tmp_path, monke
 
 
 def test_the_blocks_of_compacted_files_leave_the_cache(path, monkeypatch):
-    options = rocks._options()
+    options = rocks_options.opening_options()
     options.set_avoid_unnecessary_blocking_io(False)  # so that the compaction itself releases its files
-    monkeypatch.setattr(rocks, "_options", lambda: options)
+    monkeypatch.setattr(rocks, "opening_options", lambda: options)
     with closing(RocksEngine(path)) as engine:
         assert list(engine.scan(b"", b"z")) == ROWS
         after_scan = engine._db.property_int_value("rocksdb.block-cache-usage")
@@ -78,7 +79,7 @@ def test_the_blocks_of_compacted_files_leave_the_cache(path, monkeypatch):
 
 def test_filters_are_partitioned_once_they_outgrow_the_cache(tmp_path, monkeypatch):
     monkeypatch.setattr(rocks, "_ROWS_PER_TUNING", 50)
-    monkeypatch.setattr(rocks, "_WHOLE_FILTER_KEYS", 150)
+    monkeypatch.setattr(rocks_options, "_WHOLE_FILTER_KEYS", 150)
     with closing(RocksEngine(str(tmp_path / "store"))) as engine:
         for rows, is_partitioned in ((ROWS[:100], "false"), (ROWS[100:], "true")):
             engine.write(rows)
@@ -92,7 +93,7 @@ def test_filters_are_partitioned_once_they_outgrow_the_cache(tmp_path, monkeypat
 
 @pytest.mark.parametrize(("step_bytes", "files"), [(200_000, 4), (80_000, 8), (1_000, 16)])
 def test_level_0_grows_with_the_data_up_to_a_limit(path, monkeypatch, step_bytes, files):
-    monkeypatch.setattr(rocks, "_SCALE_STEP_BYTES", step_bytes)
+    monkeypatch.setattr(rocks_options, "_SCALE_STEP_BYTES", step_bytes)
 
     with closing(RocksEngine(path)):
         assert f" level0_file_num_compaction_trigger={files}\n" in saved_options(path)
