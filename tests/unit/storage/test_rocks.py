@@ -78,7 +78,7 @@ def test_the_blocks_of_compacted_files_leave_the_cache(path, monkeypatch):
 
 
 def test_filters_are_partitioned_once_they_outgrow_the_cache(tmp_path, monkeypatch):
-    monkeypatch.setattr(rocks, "_ROWS_PER_TUNING", 50)
+    monkeypatch.setattr(rocks, "_BYTES_PER_TUNING", 25_000)
     monkeypatch.setattr(rocks_options, "_WHOLE_FILTER_KEYS", 150)
     with closing(RocksEngine(str(tmp_path / "store"))) as engine:
         for rows, is_partitioned in ((ROWS[:100], "false"), (ROWS[100:], "true")):

@@ -25,7 +25,7 @@ from aegis_replication.storage._state.file_pacing import FilePacer
 from aegis_replication.storage._state.rocks_options import opening_options, tuning_for
 from aegis_replication.storage.files import RealFiles
 
-_ROWS_PER_TUNING: Final = 100_000
+_BYTES_PER_TUNING: Final = 16 * 1024 * 1024  # written between two checks of the size
 _RETRY_SECONDS: Final = 3.0  # RocksDB retries a failed compaction every second
 _DESCRIPTORS: Final = 512  # half for RocksDB, half for the FilePacer
 _NICENESS: Final = 10  # not the lowest priority, because the event loop may wait for a lock that such a thread holds
@@ -98,7 +98,7 @@ class RocksEngine:
 
         A change makes RocksDB flush its options file. Using the peak size limits that to a few times per process.
         """
-        self._rows_until_tuning = _ROWS_PER_TUNING
+        self._bytes_until_tuning = _BYTES_PER_TUNING
         self._peak_keys = max(self._peak_keys, self._db.property_int_value("rocksdb.estimate-num-keys"))
         self._peak_bytes = max(self._peak_bytes, self._db.property_int_value("rocksdb.live-sst-files-size"))
         if (tuning := tuning_for(self._peak_keys, self._peak_bytes, is_stuck=self._is_stuck)) != self._tuning:
@@ -188,7 +188,7 @@ class RocksEngine:
                 native[key] = value
         for start, end in cleared:
             native.delete_range(start, end)
-        self._rows_until_tuning -= len(native)
+        self._bytes_until_tuning -= native.size_in_bytes()
         try:
             self._db.write(native, self._write_options)
         except Exception as error:
@@ -201,7 +201,7 @@ class RocksEngine:
                 return False
             raise failure from None
         self.full = ""
-        if self._rows_until_tuning <= 0:
+        if self._bytes_until_tuning <= 0:
             self._tune()
         return True
 
