@@ -297,9 +297,10 @@ def test_a_leader_that_hears_no_majority_steps_down() -> None:
     assert "no contact with a majority" in raft.take_output().changes[-1].why
 
 
-def test_a_leader_waits_longer_for_followers_with_the_disk_store() -> None:
+@pytest.mark.parametrize(("on_disk", "silent_ms"), [("b", 300), ("bc", 600)])
+def test_a_leader_waits_longer_for_followers_with_the_disk_store(on_disk: str, silent_ms: int) -> None:
     raft = replicating(voters="abc")
-    for peer in "bc":
+    for peer in on_disk:
         raft.on_introduction(peer, PeerInfo(features=USES_DISK_STORE))
     start = raft.deadline_ms
     raft.tick(start)
@@ -311,7 +312,7 @@ def test_a_leader_waits_longer_for_followers_with_the_disk_store() -> None:
     raft.tick(start + 600)
 
     assert not raft.is_leader
-    assert "no contact with a majority for 600 ms" in raft.take_output().changes[-1].why
+    assert f"no contact with a majority for {silent_ms} ms" in raft.take_output().changes[-1].why
 
 
 def test_a_follower_waits_longer_for_a_leader_with_the_disk_store_unless_its_connection_ends() -> None:
