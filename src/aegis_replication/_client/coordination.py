@@ -54,7 +54,8 @@ class CoordinationClient:
                     print(change.kind, change.key, change.value)
 
         Each change after the start of the block is delivered once, in order for each key and within a shard. With
-        `initial`, the existing keys come first. `since` resumes at a cursor instead, and implies the cursor's range.
+        `initial`, the existing keys come first. `since` resumes at a cursor instead. If a key or range is given, the
+        cursor must be from a watch of it, or InvalidArgument is raised; otherwise the cursor determines the range.
 
         Raises Compacted if the history no longer has the next change, and Unavailable if no current replica is
         reachable for `timeout` seconds.

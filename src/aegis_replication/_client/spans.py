@@ -21,8 +21,10 @@ def range_query(span: Span, limit: int, reverse: bool, cursor: bytes | None = No
 
 
 def resumed(query: Range, cursor: bytes) -> Range:
-    """Return the query for the keys that remain at `cursor`."""
-    return replace(query, end=cursor) if type(query) is ReverseRange else replace(query, start=cursor)
+    """Return the query for the keys that remain at `cursor`. No cursor widens the range."""
+    remaining = (b"", cursor) if type(query) is ReverseRange else (cursor, None)
+    start, end = intersection((query.start, query.end), remaining) or (query.start, query.start)
+    return replace(query, start=start, end=end)
 
 
 def cursor_after(query: Range, key: bytes) -> bytes:

@@ -284,7 +284,7 @@ def list_(
     end
         The end of the key range, exclusive. Default: no upper bound.
     after
-        Start after this key, such as the last key of the previous page.
+        Start after this key, such as the last key of the previous page. Keys outside the range are never listed.
     limit
         The maximum number of keys to list.
     keys_only

@@ -349,6 +349,8 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         The range is the keys that begin with `prefix`, the keys from `start` (inclusive) to `end` (exclusive), or by
         default all keys. A page ends after `limit` keys (at most 10,000) or about 1 MiB per shard. Each page is a
         separate read. `reverse=True` lists the same range in descending order. The other options are those of `get`.
+
+        No `cursor` can widen the range: one before it gives the first page, and one after it gives an empty page.
         """
         return self._thread.call(
             self._inner.list(

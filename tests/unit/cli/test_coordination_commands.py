@@ -1,5 +1,6 @@
 """Locks, leases and expiry work from the command line and through the blocking API."""
 
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -42,3 +43,14 @@ def test_a_user_locks_and_watches_only_within_its_prefix(aegis_cluster_sync: syn
         assert next(changes).version == held.token
     with pytest.raises(sync.PermissionDenied):
         next(db.watch())
+
+
+@pytest.mark.parametrize("served", [None, 2], indirect=True)
+def test_kv_list_stays_in_its_range_after_any_key(aegis: Any, served: sync.Client) -> None:
+    keys = ["a", "m/1", "m/2", "z"]
+    for key in keys:
+        served.put(key, "1")
+
+    for bounds, after in product((["m/"], ["--start", "m", "--end", "n"]), ("", "0", "m/1", "n")):
+        listed = aegis("kv", "list", *bounds, "--after", after, "-o", "json").json
+        assert [row["key"] for row in listed] == [key for key in keys[1:3] if key > after], (bounds, after)

@@ -1,6 +1,8 @@
 """The gateway's services on a cluster in virtual time, without sockets."""
 
 import asyncio
+from itertools import product
+from random import Random
 
 import pytest
 
@@ -183,3 +185,20 @@ async def test_only_idle_clients_give_way_to_a_new_token(call, monkeypatch):
 
     assert watcher.created[0].header.revision == 41
     assert await call("Put", "a" * 40, key=b"k") == statuses.TOO_MANY_REQUESTS
+
+
+@in_virtual_time
+async def test_a_range_returns_exactly_the_keys_within_any_bounds(etcd, monkeypatch):
+    random, keys = Random(1), [b"\0", b"a", b"a\0", b"b", b"m", b"\xff", b"\xff\xff"]
+    for key in keys:
+        revision = (await etcd("Put", key=key, value=b"1")).header.revision
+    await etcd.db.batch().delete("b").put("c", "1").commit()
+    monkeypatch.setattr(kv, "KEYS_PER_REPLY_MAX", 2)
+
+    for rows_max, start, end in product((2, 1000), keys, [b"", *keys]):
+        monkeypatch.setattr(txn_plan, "QUERY_ROWS_MAX", rows_max)  # 2: the gateway reads pages
+        order = random.choice(("ASCEND", "DESCEND"))
+        found = await etcd("Range", key=start, range_end=end, revision=revision, sort_order=order)
+
+        expected = [key for key in keys if start <= key and (end == b"\0" or key < (end or start + b"\0"))]
+        assert [each.key for each in found.kvs] == sorted(expected, reverse=order == "DESCEND"), (start, end)

@@ -59,7 +59,8 @@ class Feed:
         """Return the next query. It may be sent any number of times."""
         at = self.position
         if at.listing is not None:
-            return Select(at.listing, self._span[1], at.revision - 1, KEYS_PER_REPLY_MAX, at.history_id)
+            start = max(at.listing, self._span[0])  # a cursor's checksum doesn't prevent forgery
+            return Select(start, self._span[1], at.revision - 1, KEYS_PER_REPLY_MAX, at.history_id)
         return Changes(*self._span, *self._next, 0 if self._next[1] else wait_ms, at.history_id)
 
     def accept(self, page: Selection | ChangePage, positions: Mapping[bytes, Position]) -> list[Change]:

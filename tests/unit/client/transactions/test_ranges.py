@@ -203,7 +203,7 @@ async def test_a_snapshot_opens_and_reads_across_splits(cluster, db):
 async def test_a_snapshot_refuses_reads_that_it_cannot_answer(aegis_cluster):
     db = aegis_cluster.client()
     async with db.snapshot(prefix="k") as view:
-        for read in (view.get("a"), view.count(prefix=""), view.list(cursor=b"a")):
+        for read in (view.get("a"), view.count(prefix=""), view.list(start="a")):
             with pytest.raises(InvalidArgument, match="outside this snapshot"):
                 await read
         await db._write(LimitHistory(rows_max=1), None, None)
