@@ -13,11 +13,14 @@ from aegis_replication._core.transactions.commands import Commit, Prepare, Resol
 from aegis_replication._server.node.probes import _replica_status
 from aegis_replication.errors import Unavailable
 from aegis_replication.state_machine.commands import Command
+from aegis_replication.state_machine.coordination import LeaseCommand
 from tests.support.fake_nodes import Connection
 from tests.support.sharded_engines import STEP_MS, ShardedEngines
 from tests.support.virtual_time import run
 
-_COMMAND = msgspec.msgpack.Decoder(tuple[bytes, int, int, Command | Prepare | Commit | Resolution | None])
+_COMMAND = msgspec.msgpack.Decoder(
+    tuple[bytes, int, int, Command | LeaseCommand | Prepare | Commit | Resolution | None]
+)
 
 
 def story(test, **settings):

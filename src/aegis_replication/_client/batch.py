@@ -5,9 +5,10 @@ from typing import Self
 
 from aegis_replication._base.options import WriteLevel
 from aegis_replication._client.arguments import value_bytes, whole
-from aegis_replication._client.guards import Fence, Guards, LeaseLike
+from aegis_replication._client.guards import Fence, Guards, LeaseLike, ttl_ms_of
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.state_machine.commands import (
+    Batch,
     BatchResult,
     Condition,
     Delete,
@@ -29,10 +30,15 @@ class WriteBatch:
     commit applies all of its writes again.
     """
 
-    __slots__ = ("_conditions", "_guards", "_operations", "_write")
+    __slots__ = ("_conditions", "_guards", "_operations", "_ttls_ms", "_write", "_write_counters")
 
-    def __init__(self, write: Callable[..., Awaitable[BatchResult]]) -> None:
-        self._write = write
+    def __init__(
+        self,
+        write: Callable[..., Awaitable[BatchResult]],
+        write_counters: Callable[..., Awaitable[BatchResult]] | None = None,
+    ) -> None:
+        self._write, self._write_counters = write, write_counters
+        self._ttls_ms: dict[int, int] = {}  # of increments, by their positions
         self._guards = Guards()
         self._operations: list[Operation] = []
         self._conditions: list[Condition] = []
@@ -76,12 +82,16 @@ class WriteBatch:
         self._operations.append(Delete(text_key(key)))
         return self
 
-    def increment(self, key: bytes | str, by: int = 1) -> Self:
+    def increment(self, key: bytes | str, by: int = 1, *, ttl: float | None = None) -> Self:
         """Add `by` to the decimal integer that `key` holds; an absent key counts as 0.
 
-        If the key holds anything else, `commit` raises NotAnInteger and writes nothing.
+        An existing key keeps its expiry, and a new one expires after `ttl` seconds. If the key holds anything but an
+        integer, `commit` raises NotAnInteger and writes nothing.
         """
-        self._operations.append(Increment(text_key(key), whole("by", by)))
+        operation = Increment(text_key(key), whole("by", by))
+        if ttl is not None:
+            self._ttls_ms[len(self._operations)] = ttl_ms_of(ttl)
+        self._operations.append(operation)
         return self
 
     def delete_prefix(self, prefix: bytes | str) -> Self:
@@ -98,7 +108,13 @@ class WriteBatch:
         fails, nothing is written, the result is falsy, and `failed` is the condition's zero-based index.
         """
         await self._guards.prepare()
-        result = await self._write(self._operations, self._conditions, consistency=consistency, timeout=timeout)
+        if not self._ttls_ms:
+            result = await self._write(self._operations, self._conditions, consistency=consistency, timeout=timeout)
+        elif self._write_counters is None:
+            raise InvalidArgument("this batch has no client: create it with db.batch()")
+        else:
+            batch = Batch(tuple(self._operations), tuple(self._conditions))
+            result = await self._write_counters(batch, self._ttls_ms.copy(), consistency, timeout)
         if result.failed is not None and result.failed < len(self._conditions):
             self._guards.check(self._conditions[result.failed])
         return result

@@ -4,7 +4,7 @@ import asyncio
 import sys
 import warnings
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping
 from contextlib import suppress
 from functools import cached_property, partial
 from random import Random
@@ -36,17 +36,18 @@ from aegis_replication._client.collections.codecs import Codec, T
 from aegis_replication._client.collections.collection import Collection
 from aegis_replication._client.collections.schema import Schema
 from aegis_replication._client.coordination import CoordinationClient
-from aegis_replication._client.guards import Guards, LeaseLike
+from aegis_replication._client.counters import write_counters
+from aegis_replication._client.guards import Guards, LeaseLike, ttl_ms_of
 from aegis_replication._client.instances import InstancesClient
 from aegis_replication._client.leases.renewal import Renewals
 from aegis_replication._client.objects.signatures import Kind
 from aegis_replication._client.rpc.address_book import AddressBook
-from aegis_replication._client.rpc.calls import Refusal
+from aegis_replication._client.rpc.calls import Refusal, describe
 from aegis_replication._client.rpc.endpoints import parse_endpoints
 from aegis_replication._client.rpc.exchange import ASK_SECONDS, Exchange
 from aegis_replication._client.rpc.groups import Group
 from aegis_replication._client.rpc.identity import ClusterIdentity
-from aegis_replication._client.rpc.levels import Reading, check_writing, reading_of
+from aegis_replication._client.rpc.levels import QUORUM, READINGS, Reading, check_writing, reading_of
 from aegis_replication._client.rpc.links import Connector, Dialer
 from aegis_replication._client.rpc.local_ports import CLIENT_HELLO
 from aegis_replication._client.rpc.locators import HomeLocator, ShardLocator
@@ -371,7 +372,8 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
 
         `new=None` removes the key. `expect_version=0` requires the key to be absent. If both expectations are given,
         both must hold; if neither is, InvalidArgument is raised. The result is truthy if the key was set, and its
-        `version` is the key's current version. `ttl` and `lease` are those of `put`.
+        `version` is the key's current version. `ttl` and `lease` are those of `put`: with neither, the key
+        becomes permanent.
         """
         if expect is None and expect_version is None:
             raise InvalidArgument("nothing to compare with: give expect=, or expect_version= (0: the key is absent)")
@@ -392,14 +394,43 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         return swap
 
     async def increment(
-        self, key: Text, by: int = 1, *, consistency: WriteLevel | None = None, timeout: float | None = None
+        self,
+        key: Text,
+        by: int = 1,
+        *,
+        ttl: float | None = None,
+        consistency: WriteLevel | None = None,
+        timeout: float | None = None,
     ) -> int:
         """Add `by` to the decimal integer that `key` holds, and return the sum. An absent key counts as 0.
 
+            is_allowed = await db.increment("rate/ada", ttl=60) <= 100
+
+        If the call creates the key, the key expires after `ttl` seconds. An existing key keeps its ttl or lease, or
+        stays permanent.
+
         Raises NotAnInteger, and changes nothing, if the key holds anything else or the sum doesn't fit 64 bits.
         """
-        total: int = await self._write(Increment(text_key(key), whole("by", by)), consistency, timeout)
+        command = Increment(text_key(key), whole("by", by))
+        total: int = await (
+            self._write(command, consistency, timeout)
+            if ttl is None
+            else self._write_counters(command, {0: ttl_ms_of(ttl)}, consistency, timeout)
+        )
         return total
+
+    async def _write_counters(
+        self, command: Increment | Batch, ttls_ms: Mapping[int, int], consistency: str | None, timeout: float | None
+    ) -> Any:
+        """Execute a command whose increments at the positions in `ttls_ms` give a new key that ttl."""
+        name = describe(command)
+        return await write_counters(
+            lambda batch, seconds: self._write(batch, consistency, seconds, name=name),
+            lambda keys, seconds: self._get_named(keys, READINGS[QUORUM], seconds, name=name),
+            command,
+            ttls_ms,
+            self.timeout if timeout is None else seconds_of(timeout),
+        )
 
     # --- ranges ---
 
@@ -558,7 +589,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
 
         Nothing is sent before `commit`. For writes that depend on reads, use `transaction`.
         """
-        return WriteBatch(self.write_batch)
+        return WriteBatch(self.write_batch, self._write_counters)
 
     async def write_batch(
         self,

@@ -184,6 +184,8 @@ def cas(
     expect_version: int | None = None,
     absent: Annotated[bool, Parameter(negative=())] = False,
     file: File = None,
+    ttl: float | None = None,
+    lease: str | None = None,
     consistency: WriteConsistency = None,
     options: ClientOptions = CLIENT_OPTIONS,
 ) -> int:
@@ -203,6 +205,10 @@ def cas(
         Require that the key doesn't exist. Equivalent to --expect-version 0.
     file
         Read the new value from this file instead of VALUE. Use - for standard input.
+    ttl
+        Delete the key after this many seconds. Default: the key no longer expires.
+    lease
+        Delete the key when the lease with this id expires or is revoked.
     """
     if absent:
         if expect is not None or expect_version:
@@ -211,11 +217,18 @@ def cas(
     if expect is None and expect_version is None:
         raise InvalidArgument("no condition was given: use --expect VALUE, --expect-version N or --absent")
     expected = None if expect is None else os.fsencode(expect)
+    id = None if lease is None else lease_id(lease)
     new = _value(value, file)
     swap = _with_client(
         options,
         lambda db: db.cas(
-            os.fsencode(key), new, expect=expected, expect_version=expect_version, consistency=consistency
+            os.fsencode(key),
+            new,
+            expect=expected,
+            expect_version=expect_version,
+            ttl=ttl,
+            lease=id,
+            consistency=consistency,
         ),
     )
     if not swap.succeeded:
@@ -226,12 +239,15 @@ def cas(
     return exit_codes.OK
 
 
-@app.command(help_epilogue=examples("aegis kv incr visits", "aegis kv incr stock --by -3"))
+@app.command(
+    help_epilogue=examples("aegis kv incr visits", "aegis kv incr stock --by -3", "aegis kv incr rate/ada --ttl 60")
+)
 def incr(
     key: str,
     /,
     *,
     by: Annotated[int, Parameter(allow_leading_hyphen=True)] = 1,
+    ttl: float | None = None,
     consistency: WriteConsistency = None,
     options: ClientOptions = CLIENT_OPTIONS,
 ) -> None:
@@ -243,8 +259,10 @@ def incr(
         The key to increment.
     by
         The amount to add. A negative amount decrements the number.
+    ttl
+        If the key is new, delete it after this many seconds. An existing key keeps its expiry.
     """
-    total = _with_client(options, lambda db: db.increment(os.fsencode(key), by, consistency=consistency))
+    total = _with_client(options, lambda db: db.increment(os.fsencode(key), by, ttl=ttl, consistency=consistency))
     with report(f"{key} is now {total}"):
         if options.output == "table":
             print_bytes(str(total).encode())

@@ -299,7 +299,8 @@ class CheckRange(Message, frozen=True, tag=50):
     """Fail like a CompareAndSet unless [start, end) has `count` keys, none newer than version `newest`. Result: Swap.
 
     A read waits for locks, so every later write has a higher version than all that it saw. The check therefore proves
-    that the range is as it was read. Only the client uses `shard` and `generation`, to route the check.
+    that the range is as it was read. Only the client uses `shard` and `generation`, to route the check; with shard 0,
+    it routes by the keys.
     """
 
     shard: int

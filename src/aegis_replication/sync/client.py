@@ -303,7 +303,8 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
 
         `new=None` removes the key. `expect_version=0` requires the key to be absent. If both expectations are given,
         both must hold; if neither is, InvalidArgument is raised. The result is truthy if the key was set, and its
-        `version` is the key's current version. `ttl` and `lease` are those of `put`.
+        `version` is the key's current version. `ttl` and `lease` are those of `put`: with neither, the key
+        becomes permanent.
         """
         return self._thread.call(
             self._inner.cas(
@@ -319,13 +320,24 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         )
 
     def increment(
-        self, key: Text, by: int = 1, *, consistency: WriteLevel | None = None, timeout: float | None = None
+        self,
+        key: Text,
+        by: int = 1,
+        *,
+        ttl: float | None = None,
+        consistency: WriteLevel | None = None,
+        timeout: float | None = None,
     ) -> int:
         """Add `by` to the decimal integer that `key` holds, and return the sum. An absent key counts as 0.
 
+            is_allowed = db.increment("rate/ada", ttl=60) <= 100
+
+        If the call creates the key, the key expires after `ttl` seconds. An existing key keeps its ttl or lease, or
+        stays permanent.
+
         Raises NotAnInteger, and changes nothing, if the key holds anything else or the sum doesn't fit 64 bits.
         """
-        return self._thread.call(self._inner.increment(key, by, consistency=consistency, timeout=timeout))
+        return self._thread.call(self._inner.increment(key, by, ttl=ttl, consistency=consistency, timeout=timeout))
 
     def list(
         self,

@@ -71,12 +71,13 @@ class WriteBatch:
         self._inner.delete(key)
         return self
 
-    def increment(self, key: bytes | str, by: int = 1) -> Self:
+    def increment(self, key: bytes | str, by: int = 1, *, ttl: float | None = None) -> Self:
         """Add `by` to the decimal integer that `key` holds; an absent key counts as 0.
 
-        If the key holds anything else, `commit` raises NotAnInteger and writes nothing.
+        An existing key keeps its expiry, and a new one expires after `ttl` seconds. If the key holds anything but an
+        integer, `commit` raises NotAnInteger and writes nothing.
         """
-        self._inner.increment(key, by)
+        self._inner.increment(key, by, ttl=ttl)
         return self
 
     def delete_prefix(self, prefix: bytes | str) -> Self:
@@ -216,18 +217,20 @@ class Transaction:
 
         With `new=None` the key is removed. `expect_version=0` means that it must be absent. If both are given, both
         must hold; if neither is, it raises InvalidArgument. Returns whether the key will be set; the transaction
-        continues in either case.
+        continues in either case. As with `put`, the key becomes permanent unless `ttl` or `lease` is given.
         """
         return self._thread.call(
             self._inner.cas(key, new, expect=expect, expect_version=expect_version, ttl=ttl, lease=lease)
         )
 
-    def increment(self, key: Text, by: int = 1) -> int:
+    def increment(self, key: Text, by: int = 1, *, ttl: float | None = None) -> int:
         """Add `by` to the decimal integer that `key` holds, and return the sum. An absent key counts as 0.
+
+        An existing key keeps its ttl or lease, and a new one expires `ttl` seconds after the commit.
 
         Raises NotAnInteger if the key holds anything else, or the sum doesn't fit 64 bits.
         """
-        return self._thread.call(self._inner.increment(key, by))
+        return self._thread.call(self._inner.increment(key, by, ttl=ttl))
 
     def enlist(self, resource: Resource) -> Any:
         """Commit `resource`, such as another database, atomically with this transaction.

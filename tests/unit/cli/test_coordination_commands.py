@@ -54,3 +54,11 @@ def test_kv_list_stays_in_its_range_after_any_key(aegis: Any, served: sync.Clien
     for bounds, after in product((["m/"], ["--start", "m", "--end", "n"]), ("", "0", "m/1", "n")):
         listed = aegis("kv", "list", *bounds, "--after", after, "-o", "json").json
         assert [row["key"] for row in listed] == [key for key in keys[1:3] if key > after], (bounds, after)
+
+
+def test_kv_incr_and_cas_set_a_ttl(aegis: Any, served: sync.Client) -> None:
+    sums = [aegis("kv", "incr", "rate", "--ttl", ttl).out.strip() for ttl in ("1000", "9000")]
+    assert aegis("kv", "cas", "owner", "me", "--absent", "--ttl", "1000").code == 0
+
+    assert sums == ["1", "2"]
+    assert [served.ttl("rate"), served.ttl("owner")] == pytest.approx([1000, 1000], rel=0.2)

@@ -16,6 +16,7 @@ from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.admin import MemberList, Members, decode_members, encode_admin
 from aegis_replication.state_machine.commands import (
     KEYS_PER_REPLY_MAX,
+    Batch,
     Command,
     GetMany,
     Item,
@@ -71,10 +72,13 @@ class Group:
             await self.wait_shown_in_parts(name, deadline)
 
     async def write(self, command: Command, consistency: str | None, seconds: float, name: str = "") -> Any:
-        """Send a command and return its result. At the level "all", wait until every voter has applied it."""
+        """Send a command and return its result. At the level "all", wait until every voter has applied it.
+
+        A batch that has failed doesn't wait, because NotEverywhere would report it as committed.
+        """
         call = self.writer.write(command, seconds, name)
         result = decode_result(type(command), await call.future)
-        if (consistency or self._exchange.consistency_level) == ALL:
+        if (consistency or self._exchange.consistency_level) == ALL and (type(command) is not Batch or result):
             await self.wait_shown(call.what, call.deadline)
         return result
 

@@ -76,7 +76,7 @@ class Layout:
         """Return the shards that a condition or operation of a batch is about. Raises InvalidCommand."""
         if type(piece) is Condition or type(piece) is Put or type(piece) is Increment:
             return [self.map.shard_for_key(piece.key).id]
-        if isinstance(piece, Guard):
+        if isinstance(piece, Guard) and piece.shard:  # without a shard, a guard is routed by its keys
             return [self._id_of_guard(piece)]
         if not isinstance(piece, _PIECES):
             raise InvalidCommand(

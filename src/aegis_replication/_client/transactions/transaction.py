@@ -1,17 +1,17 @@
 """Optimistic transactions: buffered writes commit atomically if the keys that were read are unchanged."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Sequence
 from copy import copy
 from random import Random
 from types import TracebackType
 from typing import Any, Final, Protocol, Self, TypeAlias
 
-from msgspec.structs import astuple
+from msgspec.structs import astuple, replace
 
 from aegis_replication._base.arguments import several
 from aegis_replication._client.arguments import Text, key_range, value_bytes, whole
-from aegis_replication._client.guards import Fence, Guards, LeaseLike
+from aegis_replication._client.guards import Fence, Guards, LeaseLike, ttl_ms_of
 from aegis_replication._client.rpc.levels import QUORUM, READINGS, Reading
 from aegis_replication._client.spans import contains, range_query, scan_pages
 from aegis_replication._client.transactions.decisions import Keys
@@ -40,15 +40,17 @@ from aegis_replication.state_machine.commands import (
     CheckRange,
     Condition,
     Delete,
+    Increment,
     KeyValue,
     Operation,
     Page,
     Put,
     Range,
+    Store,
     keys_of,
     text_key,
 )
-from aegis_replication.state_machine.limits import incremented
+from aegis_replication.state_machine.limits import INTEGER_HIGHEST, INTEGER_LOWEST, incremented
 from aegis_replication.state_machine.message import NO_KEYS, Footprint
 
 PAUSE_SECONDS: Final = 0.002
@@ -104,6 +106,7 @@ class Transaction:
         "_expiring",
         "_get_many",
         "_guards",
+        "_incremented",
         "_keyspace",
         "_log_keys",
         "_random",
@@ -146,7 +149,8 @@ class Transaction:
         """Forget all reads and writes: the transaction begins, or runs again."""
         self._state = TransactionState.PREPARING
         self._guards = Guards()
-        self._expiring: dict[bytes, Operation] = {}  # the written keys that have a ttl or a lease
+        self._expiring: dict[bytes, Store] = {}  # the written keys that get a ttl or a lease
+        self._incremented: set[bytes] = set()  # the written keys that keep the expiry of the item that was read
         # Each key as it was read from the cluster.
         self._read: dict[bytes, KeyValue | None] = {}
         # The new value of each key that is to be written; None: it is to be removed.
@@ -315,7 +319,7 @@ class Transaction:
 
         With `new=None` the key is removed. `expect_version=0` means that it must be absent. If both are given, both
         must hold; if neither is, it raises InvalidArgument. Returns whether the key will be set; the transaction
-        continues in either case.
+        continues in either case. As with `put`, the key becomes permanent unless `ttl` or `lease` is given.
         """
         if expect is None and expect_version is None:
             raise InvalidArgument("nothing to compare with: give expect=, or expect_version= (0: the key is absent)")
@@ -331,20 +335,30 @@ class Transaction:
         self._write(name, value, ttl, lease)
         return True
 
-    async def increment(self, key: Text, by: int = 1) -> int:
+    async def increment(self, key: Text, by: int = 1, *, ttl: float | None = None) -> int:
         """Add `by` to the decimal integer that `key` holds, and return the sum. An absent key counts as 0.
+
+        An existing key keeps its ttl or lease, and a new one expires `ttl` seconds after the commit.
 
         Raises NotAnInteger if the key holds anything else, or the sum doesn't fit 64 bits.
         """
         name = text_key(key)
         by = whole("by", by)
+        if ttl is not None:
+            ttl_ms_of(ttl)  # also if the key exists
         found = await self.get(name)
         total = incremented(b"0" if found is None else found.value, by)
         if total is None:
             raise NotAnInteger(
                 f"{name!r} holds {found and found.value[:40]!r}: adding {by} doesn't give a 64-bit integer"
             )
-        self._write(name, b"%d" % total)
+        if found is None:
+            self._write(name, b"%d" % total, ttl)
+        else:
+            if name not in self._written:
+                self._write(name, found.value)
+                self._incremented.add(name)
+            self._written[name] = b"%d" % total
         return total
 
     def _write(
@@ -355,10 +369,21 @@ class Transaction:
         if name not in self._written:
             self._require_capacity(1)
         if value is not None and (ttl is not None or lease is not None):
-            self._expiring[name] = self._guards.put(name, value, ttl, lease)
+            self._expiring[name] = Store(name, value, *self._guards.expiry(name, ttl, lease))
         else:
             self._expiring.pop(name, None)
+        self._incremented.discard(name)
         self._written[name] = value
+
+    def _operations(self) -> Iterator[Operation]:
+        """Yield the operations that apply the buffered writes."""
+        for name, value in self._written.items():
+            if value is None:
+                yield Delete(name)
+            elif name in self._incremented and (found := self._read[name]):
+                yield from _increments(name, int(value) - int(found.value))
+            else:
+                yield replace(self._expiring[name], value=value) if name in self._expiring else Put(name, value)
 
     # --- commit and rollback ---
 
@@ -411,10 +436,7 @@ class Transaction:
                 f"the transaction timed out after {self._seconds:g} s, before its commit; nothing was written: run it "
                 "again, or give it a longer timeout"
             )
-        operations = self._ranges.operations() + [
-            Delete(name) if value is None else self._expiring.get(name) or Put(name, value)
-            for name, value in self._written.items()
-        ]
+        operations = [*self._ranges.operations(), *self._operations()]
         conditions = [
             Condition(name, expect_version=0 if item is None else item.version) for name, item in self._read.items()
         ]
@@ -573,6 +595,12 @@ class Transaction:
         if self._deadline is None:
             self._deadline = now + self._seconds
         return max(self._deadline - now, 0.001)  # a request that is late already ends at once, and says why
+
+
+def _increments(key: bytes, by: int) -> list[Increment]:
+    """Return the operations that add `by` to `key`. The difference of two 64-bit numbers may need more than one."""
+    first = min(max(by, INTEGER_LOWEST), INTEGER_HIGHEST)
+    return [Increment(key, first), *(_increments(key, by - first) if by != first else ())]
 
 
 def _conflict_at(failed: Condition | Operation) -> Conflict:

@@ -1,0 +1,113 @@
+"""Increments that give a new key a ttl.
+
+No command does both, so the client predicts which keys exist. It creates the absent ones with their ttl and increments
+the others, in one batch that fails without effect if a prediction is wrong. A prediction doesn't depend on the value,
+so concurrent increments conflict only when a key is created or removed.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+from aegis_replication._client.arguments import seconds_until
+from aegis_replication._client.spans import contains
+from aegis_replication.errors import OutcomeUnknown, Settled, Unavailable
+from aegis_replication.state_machine.commands import (
+    Batch,
+    BatchResult,
+    CheckRange,
+    CompareAndStore,
+    Delete,
+    DeleteRange,
+    Increment,
+    KeyValue,
+    Operation,
+)
+from aegis_replication.state_machine.limits import INTEGER_HIGHEST
+
+
+async def write_counters(
+    write: Callable[[Batch, float], Awaitable[BatchResult]],
+    get_many: Callable[[list[bytes], float], Awaitable[Sequence[KeyValue | None]]],
+    command: Increment | Batch,
+    ttls_ms: Mapping[int, int],
+    seconds: float,
+) -> Any:
+    """Execute `command`, and return its result. `ttls_ms` has the ttls of its increments, by their positions."""
+    batch = command if isinstance(command, Batch) else Batch((command,))
+    operations: Sequence[Any] = batch.operations
+    keys = [*dict.fromkeys(operations[position].key for position in ttls_ms)]
+    deadline, absent = asyncio.get_running_loop().time() + seconds, set[bytes]()
+    while True:
+        planned, positions = _plan(operations, ttls_ms, absent)
+        finish = partial(_result_of, command, planned, positions)
+        try:
+            result = await write(Batch(planned, batch.conditions), seconds)
+        except OutcomeUnknown as error:
+            raise _with_result(error, finish) from None
+        if (answer := finish(result)) is not None:
+            return answer
+        if asyncio.get_running_loop().time() >= deadline:
+            raise Unavailable("increment: timed out while its keys were created or removed; nothing was written")
+        if len(keys) == 1:
+            absent ^= {*keys}
+        else:
+            found = await get_many(keys, seconds_until(deadline))
+            absent = {key for key, item in zip(keys, found, strict=True) if item is None}
+        seconds = seconds_until(deadline)
+
+
+def _plan(
+    operations: Sequence[Any], ttls_ms: Mapping[int, int], absent: set[bytes]
+) -> tuple[tuple[Operation, ...], list[int]]:
+    """Return what to send if the keys `absent` don't exist, and the position of each of `operations` in it."""
+    planned: list[Operation] = []
+    positions: list[int] = []
+    exists: dict[bytes, bool] = {}  # the keys that earlier operations have written
+    cleared: list[DeleteRange] = []
+    for position, operation in enumerate(operations):
+        if type(operation) is DeleteRange:
+            cleared.append(operation)
+            exists = {key: state for key, state in exists.items() if not _covers(operation, key)}
+        else:
+            key = operation.key
+            if position in ttls_ms:
+                if not exists.get(key, key not in absent and not any(_covers(each, key) for each in cleared)):
+                    operation = CompareAndStore(key, b"%d" % operation.by, None, 0, 0, ttls_ms[position])
+                elif key not in exists:
+                    planned.append(CheckRange(0, 0, key, key + b"\0", 1, INTEGER_HIGHEST))
+            exists[key] = type(operation) is not Delete
+        positions.append(len(planned))
+        planned.append(operation)
+    return tuple(planned), positions
+
+
+def _covers(deletion: DeleteRange, key: bytes) -> bool:
+    """Return whether `deletion` removes `key`."""
+    return contains((deletion.start, deletion.end), key)
+
+
+def _result_of(
+    command: Increment | Batch, planned: Sequence[Operation], positions: list[int], result: BatchResult
+) -> Any:
+    """Return the result of `command`, given that of the planned operations; None if a prediction was wrong."""
+    if result.failed is not None:
+        return result if isinstance(command, Batch) and result.failed < len(command.conditions) else None
+    sums = {at: int(each.value) for at, each in enumerate(planned) if type(each) is CompareAndStore}
+    results = tuple(sums.get(at, result.results[at]) for at in positions)
+    return BatchResult(True, results) if isinstance(command, Batch) else results[0]
+
+
+def _with_result(error: OutcomeUnknown, finish: Callable[[BatchResult], Any]) -> OutcomeUnknown:
+    """Return `error` with a `settle` that reports the caller's result instead of that of the planned operations."""
+
+    async def settle(timeout: float | None) -> Settled:
+        """Return the outcome of the planned operations."""
+        try:
+            settled = await error.settle(timeout=timeout)
+        except OutcomeUnknown as again:
+            raise _with_result(again, finish) from None
+        return Settled(settled.is_applied, None if settled.result is None else finish(settled.result))
+
+    return OutcomeUnknown(error.what, error.why, error.settler and settle)
