@@ -111,6 +111,7 @@ _HOMES = {
     "CorruptRecord": "errors",
     "DirectoryInUse": "errors",
     "IncompatibleVersion": "errors",
+    "UnreadableResult": "errors",
     "NotEnoughNodes": "errors",
     "Refused": "errors",
     "TransactionEnded": "errors",

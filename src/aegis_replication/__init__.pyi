@@ -94,6 +94,7 @@ from aegis_replication.errors import StorageError as StorageError
 from aegis_replication.errors import TransactionEnded as TransactionEnded
 from aegis_replication.errors import Unauthenticated as Unauthenticated
 from aegis_replication.errors import Unavailable as Unavailable
+from aegis_replication.errors import UnreadableResult as UnreadableResult
 from aegis_replication.errors import WrongIdentity as WrongIdentity
 from aegis_replication.errors import WrongObjectType as WrongObjectType
 from aegis_replication.hash import HashRing as HashRing

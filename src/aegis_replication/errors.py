@@ -341,6 +341,22 @@ class IncompatibleVersion(AegisError):
     """A file or a node has a format version that this release doesn't support. The message names both versions."""
 
 
+class UnreadableResult(IncompatibleVersion, TypeError):
+    """A method of your class has run, but the caller's version of the class can't decode its result.
+
+    `is_applied` is true for a command, which must not be repeated, and false for a query. This error is also a
+    TypeError.
+    """
+
+    def __init__(self, method: str, why: str, *, is_applied: bool) -> None:
+        ran = f"the command {method} ran and was applied" if is_applied else f"the query {method} ran"
+        super().__init__(
+            f"{ran}, but this client can't read its result ({why}). The client's class is older than that of the "
+            f"nodes, or otherwise different: update it{', and do not repeat the command' if is_applied else ''}"
+        )
+        self.method, self.is_applied = method, is_applied
+
+
 class NodeFailed(AegisError):
     """The embedded node has stopped after a failure, and its Database or RaftNode is no longer usable.
 

@@ -311,7 +311,7 @@ def _asked(asked: Any, args: Sequence[Any], kwargs: dict[str, Any], kind: str) -
             f"{example}, or a @{kind} method of the replicated class"
         )
     method = marked(asked, kind=kind)
-    return call(asked, *args, **kwargs), method.result.decode
+    return call(asked, *args, **kwargs), method.decode_result
 
 
 def _with_bytes(value: Any) -> Any:

@@ -32,6 +32,7 @@ MADE = [
     errors.SpreadNotMet(()),
     errors.TransactionEnded("committed"),
     errors.UnencodableValue("value[0]", "JSON", "it is bytes"),
+    errors.UnreadableResult("advance", "Invalid enum value", is_applied=True),
 ]
 
 

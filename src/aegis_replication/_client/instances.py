@@ -1,6 +1,6 @@
 """The methods of Client that call replicated classes and their instances."""
 
-from collections.abc import AsyncIterator, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from functools import partial
 from typing import Any, Final, cast
 
@@ -18,7 +18,7 @@ from aegis_replication.state_machine._instances.messages import (
     ListInstances,
     QueryInstance,
 )
-from aegis_replication.state_machine._user.api import COMMAND_KIND, QUERY_KIND, StateMachine, call
+from aegis_replication.state_machine._user.api import COMMAND_KIND, QUERY_KIND, Method, StateMachine, call
 from aegis_replication.state_machine._user.signatures import AsyncProxy, MethodCall, R
 from aegis_replication.state_machine.commands import Page, Range, encode_query, text_key
 
@@ -51,7 +51,8 @@ class InstancesClient:
         The first successful command creates the instance, in the shard of `key`. Until then, queries see the initial
         state. The options are defaults for the object's calls: `timeout` for all, the others for queries, as in `get`.
 
-        A call raises CommandFailed if the method raises, and InvalidCommand if a node lacks the class.
+        A call raises CommandFailed if the method raises, InvalidCommand if a node lacks the class, and UnreadableResult
+        if the method has run but `cls` can't decode its result.
         """
         target = (class_name_of(cls), text_key(key))
         options: dict[str, Any] = {"consistency": consistency, "replica": replica, "max_staleness": max_staleness}
@@ -152,8 +153,8 @@ class InstancesClient:
         if not links.has_instances:
             try:
                 if kind == QUERY_KIND:
-                    return found.result.decode(await home.ask(asked, where, seconds))
-                return found.result.decode(await home.writer.write(asked, seconds).future)
+                    return await _send(found, asked, lambda each: home.ask(each, where, seconds))
+                return await _send(found, asked, lambda each: home.writer.write(each, seconds).future)
             except InvalidCommand:
                 if not links.has_instances:  # else the nodes were restarted with classes since the last call
                     raise
@@ -165,17 +166,22 @@ class InstancesClient:
     ) -> Any:
         """Run a @command on an instance of the class `name`, and return its result."""
         found = marked(method, kind=COMMAND_KIND)
-        command = CallInstance(name, key, encode_query(call(method, *args, **kwargs)))
-        what = f"{name}.{found.name} on {key[:60]!r}"
-        return found.result.decode(await self._write(command, None, timeout, name=what))
+        asked, what = call(method, *args, **kwargs), f"{name}.{found.name} on {key[:60]!r}"
+        return await _send(
+            found,
+            asked,
+            lambda each: self._write(CallInstance(name, key, encode_query(each)), None, timeout, name=what),
+        )
 
     async def _query_instance(
         self, name: str, key: bytes, method: Any, /, *args: Any, timeout: float | None, **kwargs: Any
     ) -> Any:
         """Run a @query on an instance of the class `name`, and return its result."""
         found, where = marked(method, kind=QUERY_KIND), _pop_reading(kwargs)
-        query = QueryInstance(name, key, encode_query(call(method, *args, **kwargs)))
-        return found.result.decode(await self._read(query, where, timeout))
+        asked = call(method, *args, **kwargs)
+        return await _send(
+            found, asked, lambda each: self._read(QueryInstance(name, key, encode_query(each)), where, timeout)
+        )
 
     # --- implemented by Client ---
 
@@ -192,6 +198,17 @@ class InstancesClient:
     async def _read(self, query: Any, reading: Reading | None, timeout: float | None) -> Any:
         """Run a query, and return its result."""
         raise NotImplementedError
+
+
+async def _send(method: Method, asked: Any, send: Callable[[Any], Awaitable[bytes]]) -> Any:
+    """Send a call, and return its result. If an older node refuses fields that have their defaults, leave them out."""
+    try:
+        body = await send(asked)
+    except InvalidCommand as error:
+        if (shorter := method.without_refused_defaults(asked, str(error))) is None:
+            raise
+        body = await send(shorter)
+    return method.decode_result(body)
 
 
 def _pop_reading(arguments: dict[str, Any]) -> Reading | None:

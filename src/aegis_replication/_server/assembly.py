@@ -26,6 +26,7 @@ from aegis_replication._server.node.metrics import node_metrics
 from aegis_replication._server.node.startup import bootstrap_settings, check_store
 from aegis_replication._server.observability.metrics import MetricSample
 from aegis_replication.config.classes import import_classes
+from aegis_replication.config.initial_values import check_initial_values
 from aegis_replication.config.remembered import stored_identity, with_stored_names
 from aegis_replication.config.settings import NodeConfig
 from aegis_replication.config.sharding import ShardSettings
@@ -80,10 +81,11 @@ async def make_node(config: NodeConfig) -> Node:
             config.node.data, config.cluster.name, config.node_id, joins=joins, is_sharded=is_sharded
         )
         unless_made.callback(storage.close)
+        machine = with_classes(SessionMachine(KeyValueMachine()), import_classes(config.node.machines))
+        check_initial_values(storage, machine)
         clients, peers = ports or await _take_ports(config, unless_made)
         unless_made.pop_all()
     config = config.listening_at(clients=clients.number, peers=peers.number)
-    machine = with_classes(SessionMachine(KeyValueMachine()), import_classes(config.node.machines))
     introduction = make_peer_info(
         raft,
         storage,

@@ -34,6 +34,7 @@ from aegis_replication._server.joining import join
 from aegis_replication._server.node import Node, NodeOptions
 from aegis_replication._server.node.cluster_kind import greet_cluster
 from aegis_replication._server.node.startup import check_store, close_machines
+from aegis_replication.config.initial_values import check_initial_values
 from aegis_replication.config.remembered import remember_address
 from aegis_replication.config.settings import NodeConfig
 from aegis_replication.config.sharding import ShardSettings
@@ -224,6 +225,7 @@ class EmbeddedNode:
         port: Port | None = None  # bound first: the peer info needs the port that the system chooses
         node: Node | None = None
         try:
+            check_initial_values(storage, machine)
             if self._addresses.listen:
                 port = await take_port(self._addresses.listen, what="listen")
             node = self._assemble(storage, machine, port)

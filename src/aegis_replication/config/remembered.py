@@ -63,15 +63,18 @@ def stored_identity(directory: str) -> Identity | None:
 def remember_address(config: NodeConfig) -> None:
     """Store the peer address that this node was started with. Disk errors are ignored."""
     addresses = {"node.peer_listen": config.peer_listen, "node.peer_advertise": config.peer_advertise}
-    if addresses == _read(config.node.data):
-        return
-    path = Path(config.node.data, FILE_NAME)
+    if addresses != _read(config.node.data):
+        replace_file(Path(config.node.data, FILE_NAME), msgspec.json.encode(addresses))
+
+
+def replace_file(path: Path, line: bytes) -> None:
+    """Atomically replace an optional file of a data directory with one line. Disk errors are ignored."""
     temporary = path.with_suffix(".tmp")
     with contextlib.suppress(OSError):
         temporary.unlink(missing_ok=True)
         temporary.touch(0o600, exist_ok=False)
         with temporary.open("wb") as file:
-            file.write(msgspec.json.encode(addresses) + b"\n")
+            file.write(line + b"\n")
             file.flush()
             os.fsync(file.fileno())
         temporary.replace(path)

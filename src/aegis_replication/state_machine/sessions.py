@@ -109,6 +109,7 @@ def head_without_sessions(kind: str) -> bytes:
 
 _HEAD_DECODER = msgspec.msgpack.Decoder(_Head)
 _PARTS_DECODER = msgspec.msgpack.Decoder(tuple[bytes, int, int, msgspec.Raw])
+_ALL_PARTS_DECODER = msgspec.msgpack.Decoder(list[tuple[bytes, int, int, msgspec.Raw]])
 _LINES_DECODER: msgspec.msgpack.Decoder[list[_SessionLine]] = msgspec.msgpack.Decoder(list[_SessionLine])
 _SESSION_DECODER: msgspec.msgpack.Decoder[tuple[int, int, list[_ResultLine]]] = msgspec.msgpack.Decoder(
     tuple[int, int, list[_ResultLine]]
@@ -174,6 +175,7 @@ class SessionMachine:
     __slots__ = (
         "_all_bytes_max",
         "_bytes_max",
+        "_check_logged",
         "_command",
         "_commands",
         "_deep",
@@ -220,6 +222,8 @@ class SessionMachine:
         self._commands: Callable[[memoryview], list[tuple[bytes, int, int, Any]]] = msgspec.msgpack.Decoder(
             list[command]
         ).decode
+        # The check of a user's class that decoding has lost no field of a command, if its commands can have any.
+        self._check_logged = getattr(inner, "check_logged", None) if getattr(inner, "with_records", None) else None
 
     @property
     def session_count(self) -> int:
@@ -336,12 +340,16 @@ class SessionMachine:
     def _decode(self, entry: Entry) -> list[tuple[bytes, int, int, Any]]:
         """Return the commands of an entry. Raises IncompatibleVersion if one is unknown here."""
         try:
-            return self._commands(entry.payload)
+            commands = self._commands(entry.payload)
+            if self._check_logged is not None:
+                for command, parts in zip(commands, _ALL_PARTS_DECODER.decode(entry.payload), strict=True):
+                    self._check_logged(command[3], parts[3])
         except UNDECODABLE as error:
             raise IncompatibleVersion(
                 f"entry {entry.term}:{entry.index} holds a command that this {self.inner.kind} machine doesn't know "
                 f"({error}): run the version that wrote it, or a newer one"
             ) from None
+        return commands
 
     def _open(self, name: SessionId, session: _Session | None, stamp: int) -> int:
         """Open a session unless it is open; returns how far its sequences may reach above the floor."""

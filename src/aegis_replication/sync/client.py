@@ -67,7 +67,8 @@ class InstancesClient:
         The first successful command creates the instance, in the shard of `key`. Until then, queries see the initial
         state. The options are defaults for the object's calls: `timeout` for all, the others for queries, as in `get`.
 
-        A call raises CommandFailed if the method raises, and InvalidCommand if a node lacks the class.
+        A call raises CommandFailed if the method raises, InvalidCommand if a node lacks the class, and UnreadableResult
+        if the method has run but `cls` can't decode its result.
         """
         return cast(
             "BlockingProxy[M]",

@@ -169,6 +169,7 @@ class StateDigest(msgspec.Struct, frozen=True, gc=False, array_like=True):
     index: LogIndex
     format: int  # only digests of one format can be compared
     digest: bytes = b""
+    initial_values: dict[str, tuple[int, int]] = {}  # of users' classes; earlier releases neither send nor read them
 
 
 COMPARES_STATES: Final = 1

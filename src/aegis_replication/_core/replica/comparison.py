@@ -6,6 +6,9 @@ memory changes only one replica, and would otherwise go undetected.
 Every few seconds the leader announces its last log index. A replica that has applied exactly that entry freezes its
 state, hashes it incrementally between turns, and replies with the digest. A replica that is already past the entry
 reports this and skips the round. The leader compares the digests and tells all replicas which ones differ.
+
+A digest omits the attributes of a user's class that have their initial values, because other versions of the class may
+lack them. The leader therefore also compares the initial values of the attributes that it shares with each replica.
 """
 
 from collections import Counter
@@ -22,6 +25,7 @@ from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.replica.effects import Effects, RoleChanged
 from aegis_replication.errors import CorruptRecord
 from aegis_replication.events import StatesAgree, StatesDiffer
+from aegis_replication.state_machine._user.initial_values import InitialValues, differing_values, initial_values
 from aegis_replication.state_machine._user.member_programs import state_format
 from aegis_replication.state_machine.base import Machine, comparable_pieces
 
@@ -81,6 +85,7 @@ class StateComparison:
         "_due_ms",
         "_every_ms",
         "_format",
+        "_initial_values",
         "_machine",
         "_pace",
         "_pieces",
@@ -101,7 +106,7 @@ class StateComparison:
         # When the pause after this replica's last digest ends. If it becomes the leader, it starts none before.
         self._rested_ms = -inf
         self._raft, self._machine, self._every_ms = raft, machine, every_ms
-        self._format = state_format(machine)
+        self._format, self._initial_values = state_format(machine), initial_values(machine)
         # The last applied entry that `advance` has seen, and when it first saw that.
         self._applied: LogIndex = 0
         self._applied_ms = -inf
@@ -145,7 +150,16 @@ class StateComparison:
                 self._set_differing(named, effects)
         elif self._current is not None and source in self._current.asked and message.index == self._current.index:
             is_comparable = message.digest and message.format == self._format
-            self._current.answers[source] = message.digest if is_comparable else b""
+            digest = message.digest + self._compare_initial_values(message.initial_values, effects)
+            self._current.answers[source] = digest if is_comparable else b""
+
+    def _compare_initial_values(self, others: InitialValues, effects: Effects) -> bytes:
+        """Return the initial values of another replica that differ from this one's, as an extension of its digest."""
+        names = differing_values(self._initial_values, others)
+        if names:
+            why = "give all nodes the same value, and make __init__ deterministic"
+            self._warn_once(f"the initial value of {', '.join(names)} differs between replicas: {why}", effects)
+        return "".join(f"{name}{others[name]}" for name in names).encode()
 
     def _set_wanted(self, index: LogIndex, asker: NodeId) -> None:
         """Have the state after entry `index` digested for `asker`, and stop any digest under way."""
@@ -234,7 +248,8 @@ class StateComparison:
         index, asker = self.wanted, self._asker
         self.wanted, self._pieces, self.resume_ms = 0, None, inf
         if asker != self._raft.node:
-            effects.messages.append((asker, self._raft.group, StateDigest(index, self._format, digest)))
+            answer = StateDigest(index, self._format, digest, self._initial_values)
+            effects.messages.append((asker, self._raft.group, answer))
         elif self._current is not None and self._current.index == index:
             self._current.answers[asker] = digest
             took_ms = now_ms - self._began_ms if digest else 0.0

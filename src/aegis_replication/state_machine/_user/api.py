@@ -26,19 +26,25 @@ import copy
 import dataclasses
 import inspect
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import cache, cached_property
 from typing import Any, ClassVar, Concatenate, Self, cast, get_origin, get_type_hints
 
 import msgspec
 
-from aegis_replication.errors import UNDECODABLE, InvalidArgument, InvalidCommand
+from aegis_replication.errors import UNDECODABLE, InvalidArgument, InvalidCommand, UnreadableResult
+from aegis_replication.state_machine._user.containers import set_defaults
+from aegis_replication.state_machine._user.fields import keep_fields, unknown_fields
 from aegis_replication.state_machine._user.journal import Journal, Mode
 from aegis_replication.state_machine._user.shapes import Codec, Unsupported, shape_of
 from aegis_replication.state_machine._user.signatures import Marked, P, ProxyCall, R
+from aegis_replication.state_machine._user.type_forms import form_with_records
 from aegis_replication.state_machine.commands import encode_query
 
 _UNREADABLE = (*UNDECODABLE, UnicodeEncodeError, TypeError, OverflowError)
 """The errors that encoding and decoding raise for arguments of the wrong type."""
+
+_elements_of = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
 MARK = "__aegis_kind__"
 COMMAND_KIND, QUERY_KIND = "command", "query"
@@ -214,7 +220,18 @@ class Replicated:
 class Method:
     """A marked method as messages: its arguments are a tagged array, its result is encoded by its annotation."""
 
-    __slots__ = ("_decode", "_shorter", "arguments", "kind", "name", "positions", "result", "signature")
+    __slots__ = (
+        "_decode",
+        "_forms",
+        "_shorter",
+        "arguments",
+        "has_records",
+        "kind",
+        "name",
+        "positions",
+        "result",
+        "signature",
+    )
 
     def __init__(self, function: Callable[..., Any]) -> None:
         kind = getattr(function, MARK, None)
@@ -238,6 +255,9 @@ class Method:
         # The type of this method's messages: arrays [name, arguments...].
         self.arguments: type[msgspec.Struct] = _message(self.name, fields)
         self._decode = msgspec.msgpack.Decoder(self.arguments).decode
+        # The name of each parameter, and its form if it holds classes with fields.
+        self._forms = [(field[0], form_with_records(field[1])) for field in fields]
+        self.has_records = any(form for _, form in self._forms)
         # How many positional arguments a call may have.
         self.positions = range(sum(len(field) == 2 for field in fields), len(fields) + 1)
         # The types of messages without the last parameters, by how many they have.
@@ -250,10 +270,42 @@ class Method:
         """
         called = self._shorter.get(len(arguments), self.arguments)(*arguments)
         try:
-            self._decode(encode_query(called))
+            decoded = self._decode(encoded := encode_query(called))
         except _UNREADABLE as error:
             raise InvalidCommand(f"{self.name}: {self._what_is_wrong(arguments) or error}") from None
+        if self.has_records and self.unknown_fields(decoded, encoded):  # such as those of a subclass
+            return self._keep_fields(called, lambda _, is_known: is_known)
         return called
+
+    def unknown_fields(self, decoded: Any, call: bytes | msgspec.Raw) -> set[str]:
+        """Return the paths of the fields in an encoded call that the types of the parameters lack."""
+        found: set[str] = set()
+        arguments = zip(self._forms, _elements_of(call)[1:], msgspec.structs.astuple(decoded), strict=False)
+        for (name, form), argument, value in arguments:
+            with suppress(*_UNREADABLE):  # __post_init__ may have set a field to anything
+                if not form or encode_query(value) == bytes(argument):
+                    continue
+            found |= unknown_fields(form, argument, name)
+        return found
+
+    def without_refused_defaults(self, called: msgspec.Struct, refusal: str) -> msgspec.Struct | None:
+        """Return a call without the fields that an older node's refusal names, or None unless these have defaults.
+
+        Only the caller knows the defaults of fields that the node's class lacks.
+        """
+        shorter = self._keep_fields(called, lambda path, _: f"`{path}`" not in refusal)
+        whole = self._keep_fields(called, lambda _, is_known: is_known)
+        with suppress(*_UNREADABLE):
+            sent = [encode_query(each) for each in (shorter, whole)]
+            meant = {encode_query(set_defaults(self._decode(each))) for each in sent}
+            if sent[0] != sent[1] and len(meant) == 1:
+                return shorter
+        return None
+
+    def _keep_fields(self, called: msgspec.Struct, keeps: Callable[[str, bool], bool]) -> msgspec.Struct:
+        """Return a call with encoded arguments that have only some fields; see `keep_fields`."""
+        given = zip(self._forms, _elements_of(encode_query(called))[1:], strict=False)
+        return type(called)(*[msgspec.Raw(keep_fields(form, each, name, keeps)) for (name, form), each in given])
 
     def _what_is_wrong(self, arguments: Sequence[Any]) -> str:
         """Name the first parameter whose argument can't be read, and say why; "" if each by itself can be read."""
@@ -270,6 +322,13 @@ class Method:
             return self.result.answer(value)
         except TypeError as error:
             raise TypeError(f"the result of {self.name}: {error}") from None
+
+    def decode_result(self, body: bytes) -> Any:
+        """Return the result in the body of a reply. Raises UnreadableResult if it isn't of the annotated type."""
+        try:
+            return self.result.decode(body)
+        except Exception as error:  # of a user's types, too
+            raise UnreadableResult(self.name, str(error), is_applied=self.kind == COMMAND_KIND) from error
 
 
 @cache
@@ -299,7 +358,7 @@ def call(function: Callable[..., Any], *args: Any, **kwargs: Any) -> msgspec.Str
 
 def decode_answer(function: Callable[..., Any], body: bytes) -> Any:
     """Return the result of `function` from the body of an OK reply, by the function's annotation."""
-    return method_of(getattr(function, "__func__", function)).result.decode(body)
+    return method_of(getattr(function, "__func__", function)).decode_result(body)
 
 
 def hints_of(annotated: Any, where: str) -> dict[str, Any]:

@@ -49,8 +49,8 @@ def in_order(value: Any) -> Any:
     return value
 
 
-def set_defaults(value: Any) -> None:
-    """Set the fields of dataclasses within `value` that decoding has left to the default on their class."""
+def set_defaults(value: Any) -> Any:
+    """Set the fields of dataclasses within `value` that decoding has left to the default on their class; return it."""
     kind: Any = type(value)
     if hasattr(kind, "__dataclass_fields__"):
         for name in _fields(kind):
@@ -59,6 +59,7 @@ def set_defaults(value: Any) -> None:
         for part in (*value, *parts_of(value)) if kind is dict else parts_of(value):
             if type(part) not in _HOLD_NOTHING:
                 set_defaults(part)
+    return value
 
 
 def lost_type(value: Any, *, has_parts: bool = True) -> str:

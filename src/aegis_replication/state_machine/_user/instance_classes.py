@@ -56,6 +56,8 @@ class ClassRunner(UserMachine):
             raise IncompatibleVersion(
                 f"the log holds a command that this {self.kind} doesn't know ({error}): {_CURE}"
             ) from None
+        if self.with_records:
+            self.check_logged(command, call)
         return self._run(instance, index, self.handlers[type(command)], command)
 
     def run_query(self, instance: Instance, index: int, call: bytes) -> Any:

@@ -25,6 +25,7 @@ from aegis_replication.state_machine._user.api import (
     method_of,
 )
 from aegis_replication.state_machine._user.containers import in_order, instead_of, lost_type
+from aegis_replication.state_machine._user.fields import is_exact, show_fields
 from aegis_replication.state_machine._user.journal import (
     FrozenItems,
     Journal,
@@ -50,6 +51,8 @@ from aegis_replication.state_machine.sessions import STAMP_LOGICAL_BITS, Session
 
 FORMAT_VERSION: Final = 1
 PIECE_BYTES: Final = 256 * 1024
+
+UPDATE_NODES_FIRST: Final = "update the nodes before their callers"
 
 _CURE: Final = "run the version that wrote it, or a newer one"
 _ERROR_TEXT_MAX: Final = 1_000
@@ -125,7 +128,7 @@ class _Value:
 
     def row_codec(self, journal: Journal) -> RowCodec:
         """Return the functions that convert the whole value to bytes and back."""
-        return self._codec.encode, self._codec.restored
+        return self._codec.encode, self._codec.read_whole
 
     def freeze(self, value: Any) -> Iterator[bytes]:
         """Return the value as of now in encoded parts."""
@@ -135,7 +138,7 @@ class _Value:
     def thawed(self, parts: list[bytes], journal: Journal) -> Generator[None, None, Any]:
         """Return the value that `freeze` wrote, in steps."""
         yield
-        return self._codec.restored(b"".join(parts))
+        return self._codec.read_whole(b"".join(parts))
 
 
 class _Table:
@@ -188,7 +191,7 @@ class _Table:
 
     def _decode(self, journal: Journal, data: bytes) -> TrackedDict:
         """Return the dict that `_encode` wrote."""
-        return self._class(dict(self._pairs.restored(data)), self.where, self._keys, self._values, journal)
+        return self._class(dict(self._pairs.read_whole(data)), self.where, self._keys, self._values, journal)
 
     def freeze(self, value: TrackedDict) -> Iterator[bytes]:
         """Return the items as of now in encoded parts."""
@@ -214,7 +217,7 @@ class _Table:
         """Return the dict that `freeze` wrote, a part a step."""
         items: dict[Any, Any] = {}
         for part in parts:
-            items.update(self._pairs.restored(part))
+            items.update(self._pairs.read_whole(part))
             yield
         return self._class(items, self.where, self._keys, self._values, journal)
 
@@ -222,7 +225,17 @@ class _Table:
 class UserMachine:
     """The CommandMachine that runs the commands and queries of a user's StateMachine."""
 
-    __slots__ = ("_attributes", "_beginning", "_journal", "_queries", "_query", "handlers", "kind", "machine")
+    __slots__ = (
+        "_attributes",
+        "_journal",
+        "_queries",
+        "_query",
+        "beginning",
+        "handlers",
+        "kind",
+        "machine",
+        "with_records",
+    )
 
     def __init__(self, machine: StateMachine, codec: type[Codec] = Codec) -> None:
         self.kind = type(machine).__name__
@@ -246,10 +259,13 @@ class UserMachine:
                     f"{attribute.where} has an initial value that doesn't match its type: {error}"
                 ) from None
         # The first value of each attribute, encoded, for attributes that an older snapshot lacks.
-        self._beginning = {name: list(each.freeze(machine.__dict__[name])) for name, each in self._attributes.items()}
+        self.beginning = {name: list(each.freeze(machine.__dict__[name])) for name, each in self._attributes.items()}
         handlers: dict[type, Callable[[Any], Any]] = {}
         self._queries: dict[type, Callable[[Any], Any]] = {}
-        for name, method in _methods(type(machine)).items():
+        methods = _methods(type(machine))
+        # The methods whose parameters hold classes with fields, by the type of their calls.
+        self.with_records = {method.arguments: method for method in methods.values() if method.has_records}
+        for name, method in methods.items():
             bound = getattr(machine, name)
             if method.kind == COMMAND_KIND:
                 handlers[method.arguments] = self._command_handler(bound, method)
@@ -276,6 +292,18 @@ class UserMachine:
 
     def check(self, command: Any) -> None:
         """Check nothing: decoding has checked the types, and the limits on packets bound the sizes."""
+
+    def explain_unknown_fields(self, decoded: Any, call: bytes | msgspec.Raw) -> str:
+        """Name the fields in the arguments of an encoded call that `decoded` has lost; "" if there are none."""
+        method = self.with_records.get(type(decoded))
+        if method is None or not (unknown := method.unknown_fields(decoded, call)):
+            return ""
+        return f"this node's {self.kind}.{method.name} takes no field {show_fields(unknown)}"
+
+    def check_logged(self, decoded: Any, call: bytes | msgspec.Raw) -> None:
+        """Raise IncompatibleVersion if a logged command has lost a field that other replicas apply."""
+        if is_exact(call) and (why := self.explain_unknown_fields(decoded, call)):
+            raise IncompatibleVersion(f"the log holds a command of another version, and {why}: {_CURE}")
 
     def _command_handler(self, bound: Callable[..., Any], method: Method) -> Callable[[Any], Any]:
         """Return the function that carries out a command, or undoes it and returns a Failure if it raises."""
@@ -311,6 +339,8 @@ class UserMachine:
         """Return the answer to an encoded query, or a Failure. Changes nothing."""
         try:
             asked = self._query.decode(query)
+            if self.with_records and (why := self.explain_unknown_fields(asked, query)):
+                return Failure(INVALID, f"{why}: {UPDATE_NODES_FIRST}")
         except Exception as error:  # of a user's types, too
             why = misdirected(query, self._queries, self.kind) or f"not a query of {self.kind}: {error}"
             return Failure(INVALID, why)
@@ -359,7 +389,7 @@ class UserMachine:
 
     def _unless_begun(self, name: str, parts: Iterator[bytes]) -> Iterator[bytes]:
         """Yield `parts`, or nothing if the attribute still has its first value."""
-        beginning = self._beginning[name]
+        beginning = self.beginning[name]
         first = list(islice(parts, len(beginning) + 1))
         if first != beginning:
             yield from chain(first, parts)
@@ -401,7 +431,7 @@ class UserMachine:
         state: dict[str, Any] = {}
         for name, each in self._attributes.items():
             try:
-                state[name] = yield from each.thawed(parts.get(name, self._beginning[name]), self._journal)
+                state[name] = yield from each.thawed(parts.get(name, self.beginning[name]), self._journal)
             except TypeError as error:
                 raise IncompatibleVersion(
                     f"a snapshot of {self.kind} holds a `{name}` that this class can't read ({error}): {_CURE}"

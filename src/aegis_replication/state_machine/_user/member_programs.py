@@ -6,7 +6,8 @@ command that some member can't read before it is in the log, and names the membe
 
 The leader also completes commands. Callers leave out parameters that they give no value for. The entry holds the
 leader's defaults for these, so that all replicas use the same. A parameter that some member doesn't know yet stays out,
-and the other members use their own default for it.
+and the other members use their own default for it. Likewise, a member may ignore a field of an argument that has its
+default. If no member needs to, the leader marks the command as exact, and a class that lacks one of its fields stops.
 
 The description of a key-value machine is followed by those of its classes. Earlier releases ignore that part.
 """
@@ -24,7 +25,10 @@ from aegis_replication.errors import UNDECODABLE, InvalidCommand
 from aegis_replication.state_machine._instances.messages import CallInstance, InstanceCommand
 from aegis_replication.state_machine._instances.state import explain_missing
 from aegis_replication.state_machine._user.api import StateMachine, hints_of
+from aegis_replication.state_machine._user.containers import set_defaults
+from aegis_replication.state_machine._user.fields import known_part, mark_exact
 from aegis_replication.state_machine._user.instance_classes import classes_of, runners_of
+from aegis_replication.state_machine._user.machine import UPDATE_NODES_FIRST, UserMachine
 from aegis_replication.state_machine._user.type_forms import Form, form_of, records_in, type_of
 from aegis_replication.state_machine.base import COMPARABLE_FORMAT, Machine
 from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES
@@ -178,12 +182,12 @@ class Program:
     def _read(self, command: Command, position: int, argument: msgspec.Raw) -> bytes | None:
         """Return what this program reads of an argument, encoded again; None if it can't read it."""
         decoder = self._decoders.get((command.tag, position))
+        form = command.parameters[position].form
         try:
             if decoder is None:
-                decoder = msgspec.msgpack.Decoder(type_of(command.parameters[position].form))
-                self._decoders[command.tag, position] = decoder
-            return _encode(decoder.decode(argument))
-        except (*UNDECODABLE, TypeError, ValueError):  # TypeError: a type that can't be made here
+                decoder = self._decoders[command.tag, position] = msgspec.msgpack.Decoder(type_of(form))
+            return _encode(decoder.decode(known_part(form, argument)))
+        except (*UNDECODABLE, LookupError, ValueError):  # TypeError: a type that can't be made here
             return None
 
 
@@ -202,6 +206,7 @@ class MemberPrograms:
         "_own",
         "_own_program",
         "_types",
+        "_user",
         "kind",
     )
 
@@ -219,6 +224,9 @@ class MemberPrograms:
         commands = self._own_program.commands.values() if self._own_program is not None else ()
         optional = [each for each in commands if not all(parameter.is_required for parameter in each.parameters)]
         self._has_defaults = any(type(command.tag) is str for command in optional)
+        # The user's class, if its parameters hold classes with fields.
+        inner = getattr(machine, "inner", None)
+        self._user = inner if isinstance(inner, UserMachine) and inner.with_records else None
         # The description that each other member sent last. It holds while the member is away: it may return unchanged.
         self._descriptions: dict[NodeId, bytes] = {}
         # Members whose program reads other commands than this one; None if it doesn't say which.
@@ -265,7 +273,7 @@ class MemberPrograms:
         started with another machine don't matter, and stop applying, if most members are known to have this leader's
         machine. Else the mistake may be this leader's. Then it refuses the command, which would stop the others.
         """
-        if self._own_program is None or not (self._has_defaults or self._differing or self._other_machines):
+        if not (self._own_program and (self._has_defaults or self._user or self._differing or self._other_machines)):
             return command
         session, sequence, floor, body = _COMMAND.decode(command)
         if bytes(body) == _NIL:
@@ -276,10 +284,36 @@ class MemberPrograms:
             raise InvalidCommand(f"{self._describe_mistake(other, 'the leader')}. Nothing was done")
         tag, *given = _PARTS.decode(body)
         asked = self._own_program.commands[msgspec.msgpack.decode(tag)]
-        if len(given) == len(asked.parameters) and not self._differing:
+        has_records = self._user is not None and self._types[asked.tag] in self._user.with_records
+        if has_records:
+            self._require_known_fields(body)
+        elif len(given) == len(asked.parameters) and not self._differing:
             return command
-        _, *completed = _PARTS.decode(msgspec.msgpack.encode(self._decode.decode(body)))
-        arguments = [*given, *completed[len(given) :]]  # given ones stay as they came, so that dicts keep their order
+        arguments = self._agree_on_arguments(asked, body, given)
+        versions = [program.commands[asked.tag] for program in self._differing.values() if program]
+        forms = {
+            _encode([each.form for each in version.parameters[: len(arguments)]]) for version in (asked, *versions)
+        }
+        call = [tag, *arguments]
+        return _encode(
+            (session, sequence, floor, msgspec.Raw(mark_exact(call)) if has_records and len(forms) == 1 else call)
+        )
+
+    def _require_known_fields(self, body: msgspec.Raw) -> None:
+        """Raise InvalidCommand if the arguments of a call have fields that this node's class would ignore."""
+        assert self._user is not None, "only the calls of a user's class are checked"
+        try:
+            why = self._user.explain_unknown_fields(self._decode.decode(body), body)
+        except UNDECODABLE as error:
+            raise InvalidCommand(f"not a command of {self.kind}: {error}") from None
+        if why:
+            raise InvalidCommand(f"{why}: {UPDATE_NODES_FIRST}. Nothing was done")
+
+    def _agree_on_arguments(self, asked: Command, body: msgspec.Raw, given: list[msgspec.Raw]) -> list[msgspec.Raw]:
+        """Return the arguments to log for a call. Raises InvalidCommand if some member can't read them."""
+        arguments = given  # they stay as they came, so that dicts keep their order
+        if len(given) < len(asked.parameters):
+            arguments = given + _PARTS.decode(msgspec.msgpack.encode(self._decode.decode(body)))[1 + len(given) :]
         count = len(arguments)
         for program in self._differing.values():
             if program is None:
@@ -293,7 +327,7 @@ class MemberPrograms:
                     f"{node} runs a version whose {why}: start {node} with the caller's version first, or remove it "
                     "from the members if it is permanently gone. Nothing was done"
                 )
-        return _encode((session, sequence, floor, [tag, *arguments[:count]]))
+        return arguments[:count]
 
     def complete_for_instance(self, command: bytes, asked: InstanceCommand, leader: NodeId) -> bytes:
         """Check and complete the call within a command whose decoded body is `asked`, as `complete` does for others.
@@ -346,10 +380,12 @@ class MemberPrograms:
         def is_same(position: int, argument: msgspec.Raw, read: bytes) -> bool:
             """Return whether `read` means the same as the argument at `position`."""
             own = msgspec.msgpack.Decoder(fields[position].type)
-            meant = own.decode(argument)
-            encoded = _encode(meant)
-            # The values may differ only in fields that the other program doesn't know, and these must have defaults.
-            return read == encoded or (_is_within(_plain(read), _plain(encoded)) and bool(own.decode(read) == meant))
+            try:
+                meant, found = (_encode(set_defaults(own.decode(each))) for each in (argument, read))
+                # The values may differ only in fields that the other program lacks, and these must have defaults.
+                return read == meant or (found == meant and _is_within(_plain(read), _plain(meant)))
+            except UNDECODABLE:  # such a field has no default
+                return False
 
         return is_same
 

@@ -11,6 +11,8 @@ import msgspec
 from msgspec import inspect
 
 from aegis_replication.state_machine._user.containers import in_order, instead_of, set_defaults
+from aegis_replication.state_machine._user.fields import show_fields, unknown_fields
+from aegis_replication.state_machine._user.type_forms import form_with_records
 
 SIGNED_64 = range(-(2**63), 2**63)
 
@@ -203,7 +205,7 @@ def _is_text(item: inspect.Type) -> bool:
 class Codec:
     """Encodes and decodes values of one annotated type. Raises TypeError for values that aren't of this type."""
 
-    __slots__ = ("_decode", "_encode", "_exact", "shape")
+    __slots__ = ("_decode", "_encode", "_exact", "_form", "shape")
 
     def __init__(self, hint: Any, *, beside_set: bool = False) -> None:
         """`beside_set` says that snapshots keep each value together with a set, which sorts the dicts in it too."""
@@ -213,6 +215,7 @@ class Codec:
         self._decode: Callable[[bytes], Any] = msgspec.msgpack.Decoder(hint).decode
         # The annotation if it is a builtin type whose values come back from a snapshot as they are, else None.
         self._exact: Any = hint if hint in (int, str, bytes, bool, float) else None
+        self._form = form_with_records(hint)
 
     def encode(self, value: Any) -> bytes:
         """Return a value as bytes. Equal values give equal bytes.
@@ -235,6 +238,15 @@ class Codec:
     def restored(self, data: bytes) -> Any:
         """Return the value that `encode` wrote, for use in a state: its sets have the same order on all replicas."""
         return self.in_order(self.decode(data))
+
+    def read_whole(self, data: bytes) -> Any:
+        """Return the same as `restored`. Raises TypeError if `data` has fields that the value would lose."""
+        value = self.restored(data)
+        if self._form and (again := self.encode(value)) != data:  # another version of the class wrote it
+            lost = unknown_fields(self._form, data, "$")
+            if lost and (lost := lost - unknown_fields(self._form, again, "$")):  # which __post_init__ may add
+                raise TypeError(f"its type has no field {show_fields(lost)}")
+        return value
 
     def in_order(self, value: Any) -> Any:
         """Return `value` with the same order on all replicas for its sets, as `restored` does."""

@@ -66,6 +66,12 @@ def records_in(form: Form) -> list[Form]:
     return [form, *(each for _, part, _ in form[5:] for each in records_in(part))]
 
 
+def form_with_records(hint: Any) -> Form:
+    """Return the form of an annotation, or "" if it holds no class with fields."""
+    form = form_of(inspect.type_info(hint))
+    return form if records_in(form) else ""
+
+
 def type_of(form: Form) -> Any:
     """Return a type that reads the same bytes as the one that `form` was made of, as far as this program knows it."""
     if isinstance(form, str):

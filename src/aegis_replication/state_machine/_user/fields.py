@@ -1,0 +1,115 @@
+"""Fields in encoded values that a type doesn't have, because another version of the class wrote them.
+
+Decoding ignores such fields, so they would be lost. A path names a field, such as `lines[*].note` or `point[2]`.
+"""
+
+from collections.abc import Callable, Iterable, Sequence
+from itertools import cycle, repeat
+from typing import Any, Final
+
+import msgspec
+from msgspec import Raw
+
+from aegis_replication.state_machine._user.type_forms import Form, records_in
+
+_PATHS_SHOWN: Final = 20
+_ARRAY_32, _MAP_32 = b"\xdd", b"\xdf"  # msgpack's headers with a count of four bytes
+_decode_array = msgspec.msgpack.Decoder(list[Raw]).decode
+_decode = msgspec.msgpack.Decoder().decode
+
+
+def unknown_fields(form: Form, data: bytes | Raw, path: str) -> set[str]:
+    """Return the paths of the fields in `data` that `form` lacks. `path` names `data` itself."""
+    found: set[str] = set()
+
+    def note(field: str, is_known: bool) -> bool:
+        """Record the field if it is unknown."""
+        if not is_known:
+            found.add(field)
+        return is_known
+
+    keep_fields(form, data, path, note)
+    return found
+
+
+def show_fields(paths: Iterable[str]) -> str:
+    """Return paths for a message, each in backticks."""
+    return ", ".join(f"`{path[:200]}`" for path in sorted(paths)[:_PATHS_SHOWN])
+
+
+def known_part(form: Form, data: bytes | Raw) -> bytes:
+    """Return `data` without the fields that `form` lacks."""
+    return keep_fields(form, data, "", lambda _, is_known: is_known)
+
+
+def keep_fields(form: Form, data: bytes | Raw, path: str, keeps: Callable[[str, bool], bool]) -> bytes:
+    """Return `data` with only those fields for which `keeps(path, whether form has the field)` is true."""
+    data = bytes(data)
+    is_map, parts = _split(data) if records_in(form) else (False, [])
+    if not parts:
+        return data
+    members: Sequence[Any] = form[1:] if form[0] == "union" else [form]
+    member: Any = next((each for each in members if _matches(each, is_map, parts)), None)
+    if member is None:
+        return data
+    if member[0] != "fields":  # the keys and values of a dict alternate
+        within = zip(cycle(member[1:]), parts, repeat(f"{path}[*]"))
+        return _join(is_map, [keep_fields(*each, keeps) for each in within])
+    tag, tag_field, *fields = member[3:]
+    forms = ({} if tag is None else {tag_field: "tag"}) | {name: each for name, each, _ in fields}
+    if is_map:
+        pairs = zip(parts[::2], map(_decode, parts[::2]), parts[1::2], strict=True)
+        found = [([key], f"{path}.{name}", forms.get(name), part) for key, name, part in pairs]
+    else:
+        in_order = iter(forms.values())
+        found = [([], f"{path}[{position}]", next(in_order, None), part) for position, part in enumerate(parts)]
+    kept: list[bytes | Raw] = []
+    for key, field, own, part in found:
+        if keeps(field, own is not None):
+            kept += [*key, keep_fields(own or "", part, field, keeps)]
+    return _join(is_map, kept)
+
+
+def mark_exact(call: Sequence[bytes | Raw]) -> bytes:
+    """Return the call with these elements as a log holds it if no replica may ignore a field of its arguments.
+
+    The mark is the longest form of the array's header, which decodes like the usual one. Calls without it may hold
+    fields that are meant to be ignored: defaults in a rolling update, and whatever earlier releases have logged.
+    """
+    return _join(False, call)
+
+
+def is_exact(call: bytes | Raw) -> bool:
+    """Return whether `mark_exact` wrote a call."""
+    return memoryview(call)[0] == _ARRAY_32[0]
+
+
+def _matches(form: Any, is_map: bool, parts: list[Raw]) -> bool:
+    """Return whether `form` is the type that reads a map or an array with these parts."""
+    if form[0] != "fields":
+        return form[0] in (("dict",) if is_map else ("list", "tuple"))
+    is_array, _, tag, tag_field = form[1:5]
+    if is_array == is_map or tag is None:
+        return bool(is_array != is_map)
+    pairs = zip(parts[::2], parts[1::2], strict=True)
+    tags = [part for key, part in pairs if _decode(key) == tag_field] if is_map else parts
+    return not tags or bool(_decode(tags[0]) == tag)
+
+
+def _split(data: bytes) -> tuple[bool, list[Raw]]:
+    """Return whether `data` is a map, and its keys and values or its elements. Other values have no parts."""
+    first = data[0]
+    if 0x90 <= first <= 0x9F or first in (0xDC, 0xDD):
+        return False, _decode_array(data)
+    if not (0x80 <= first <= 0x8F or first in (0xDE, 0xDF)):
+        return False, []
+    # A map is read as an array, because its keys may be objects, which can't be decoded without their type.
+    start = {0xDE: 3, 0xDF: 5}.get(first, 1)
+    count = int.from_bytes(data[1:start]) if start > 1 else first & 0x0F
+    return True, _decode_array(_ARRAY_32 + (2 * count).to_bytes(4) + data[start:])
+
+
+def _join(is_map: bool, parts: Sequence[bytes | Raw]) -> bytes:
+    """Return the map or array that `_split` would divide into `parts`."""
+    header = _MAP_32 + (len(parts) // 2).to_bytes(4) if is_map else _ARRAY_32 + len(parts).to_bytes(4)
+    return b"".join((header, *parts))

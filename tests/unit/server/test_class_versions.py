@@ -1,0 +1,234 @@
+"""Nodes, restarts and clients with different versions of a class, or with different initial values."""
+
+import asyncio
+import dataclasses
+import enum
+from contextlib import asynccontextmanager
+from typing import Any
+
+import msgspec
+import pytest
+
+import aegis_replication as aegis
+from aegis_replication._core.consensus.messages import StateDigest
+from aegis_replication._core.replica import comparison
+from aegis_replication.errors import AegisError, CommandFailed, ConfigError, InvalidCommand, UnreadableResult
+from tests.support.stored_shards import _quick_disks  # noqa: F401
+from tests.support.variants import long
+from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
+from tests.support.virtual_time import run
+
+NODES = ["n1", "n2", "n3"]
+in_each_mode = pytest.mark.parametrize("mode", ["single", "instances", "shards"])
+
+
+def options(mode: str, cls: Any) -> dict[str, Any]:
+    if mode == "disk":
+        return {"machines": [cls], "store": "disk"}
+    return (
+        {"state_machine": cls} if mode == "single" else {"machines": [cls], "shards": 2 if mode == "shards" else None}
+    )
+
+
+def user(*, is_new: bool = False, token: str = "a", color: str = "red") -> Any:
+    """Return a version of a class. The new one adds a field, an enum member and a kind of exception."""
+    fields = [("name", str, ""), ("color", str, color), *[("plan", str, "free")] * is_new]
+    profile = dataclasses.make_dataclass("Profile", fields)
+    status = enum.Enum("Status", ["open", *["paused"] * is_new])
+
+    class User(aegis.StateMachine):
+        Profile = profile
+        current: profile = profile()
+        steps: int = 0
+        secret: str = token
+
+        @aegis.command
+        def put(self, value: profile) -> None:
+            self.current = value
+
+        @aegis.command
+        def advance(self) -> status:
+            self.steps += 1
+            return list(status)[-1]
+
+        @aegis.command
+        def fail(self) -> None:
+            raise type("Paused" if is_new else "Closed", (Exception,), {})("not now")
+
+        @aegis.query
+        def holds(self, value: profile) -> bool:
+            return self.current == value
+
+        @aegis.query
+        def state(self) -> tuple[int, status]:
+            return self.steps, list(status)[-1]
+
+    return User
+
+
+@asynccontextmanager
+async def cluster_of(directory, mode, classes):
+    opening = [
+        aegis.open(directory / name, node_id=name, peers=NODES, **options(mode, cls)).start()
+        for name, cls in zip(NODES, classes, strict=True)
+    ]
+    nodes = await asyncio.gather(*opening)
+    try:
+        yield nodes
+    finally:
+        await asyncio.gather(*[node.close() for node in nodes])
+
+
+async def differing(db):
+    """Return the nodes that the next comparisons report."""
+    await asyncio.sleep(12)
+    groups = [group for node in await db.status() for group in node.report["groups"].values()]
+    return {name for group in groups for name in NODES if name in group["states_differ"]}
+
+
+@pytest.mark.parametrize("mode", ["single", "instances", "shards", *long("disk")])
+@pytest.mark.parametrize("source", ["log", "backup"])
+def test_a_rollback_stops_the_node_instead_of_erasing_a_field(tmp_path, mode, source):
+    old, new = user(), user(is_new=True)
+    directory = tmp_path / "n1"
+
+    async def main():
+        first = directory if source == "log" else tmp_path / "other"
+        async with aegis.open(first, cluster="aegis" if source == "log" else "other", **options(mode, new)) as db:
+            await db.machine(new).put(new.Profile(plan="paid"))
+            await db.backup(tmp_path / "backup")
+        if source == "backup":
+            await aegis.restore(tmp_path / "backup", directory, cluster="aegis")
+
+        with pytest.raises(AegisError, match=r"no field `.*\.plan`"):
+            async with aegis.open(directory, **options(mode, old)) as db:
+                await db.machine(old).advance()
+
+        async with aegis.open(directory, **options(mode, new)) as db:
+            assert await db.machine(new).holds(new.Profile(plan="paid"))
+
+    run(main())
+
+
+@in_each_mode
+def test_an_older_node_accepts_a_new_field_only_with_its_default(mode):
+    old, new = user(), user(is_new=True, color="blue")
+
+    async def main():
+        async with aegis.open(**options(mode, old)) as db:
+            newer = db.machine(new)
+            await newer.put(new.Profile("ada"))
+            for refused in (newer.put, newer.holds):
+                with pytest.raises(InvalidCommand, match=r"takes no field `value\.plan`: update the nodes"):
+                    await refused(new.Profile("bob", plan="paid"))
+
+            assert await newer.holds(new.Profile("ada"))
+            assert await db.machine(old).holds(old.Profile("ada", "blue"))
+
+    run(main())
+
+
+@in_each_mode
+def test_an_older_client_learns_that_a_call_with_an_unreadable_result_has_run(mode):
+    old, new = user(), user(is_new=True)
+
+    async def main():
+        async with aegis.open(**options(mode, new)) as db:
+            older = db.machine(old)
+            with pytest.raises(UnreadableResult, match=r"the command advance ran and was applied.* older") as command:
+                await older.advance()
+            with pytest.raises(UnreadableResult, match="the query state ran") as query:
+                await older.state()
+            with pytest.raises(CommandFailed, match="Paused: not now"):
+                await older.fail()
+
+            assert isinstance(command.value, TypeError)
+            assert (command.value.is_applied, query.value.is_applied) == (True, False)
+            assert (await db.machine(new).state())[0] == 1
+
+    run(main())
+
+
+@in_each_mode
+def test_a_node_with_another_initial_value_is_reported(tmp_path, mode, caplog):
+    classes = [user(), user(token="b"), user()]
+
+    async def main():
+        async with cluster_of(tmp_path, mode, classes) as nodes:
+            await nodes[0].machine(classes[0]).advance()
+            for leader in ("n1", "n2") if mode == "single" else ():
+                await nodes[0].transfer_leader(leader)
+                assert await differing(nodes[0]) == {"n2"}
+            assert await differing(nodes[0]) == {"n2"}
+
+    run(main())
+
+    assert "the initial value of User.secret differs between replicas" in caplog.text
+
+
+@in_each_mode
+def test_a_new_attribute_is_not_reported_as_a_difference(tmp_path, mode):
+    old = user()
+    new = type("User", (old,), {"__annotations__": {"limit": int}, "limit": 10})
+
+    async def main():
+        async with cluster_of(tmp_path, mode, [old, new, new]) as nodes:
+            await nodes[0].machine(old).advance()
+            assert await differing(nodes[0]) == set()
+
+    run(main())
+
+
+def test_digests_without_initial_values_are_still_compared(tmp_path, monkeypatch):
+    """Earlier releases send and read only the first three fields of a digest."""
+    released = msgspec.defstruct("Released", [("index", int), ("format", int), ("digest", bytes)], array_like=True)
+
+    def through_released(*fields):
+        read = msgspec.msgpack.decode(msgspec.msgpack.encode(StateDigest(*fields)), type=released)
+        return msgspec.msgpack.decode(msgspec.msgpack.encode(read), type=StateDigest)
+
+    monkeypatch.setattr(comparison, "StateDigest", through_released)
+
+    async def main():
+        async with cluster_of(tmp_path, "single", [cls := user()] * 3) as nodes:
+            await nodes[0].machine(cls).advance()
+            assert await differing(nodes[0]) == set()
+            nodes[2].node.replica().machine.inner.machine.__dict__["steps"] = 7
+            assert await differing(nodes[0]) == {"n3"}
+
+    run(main())
+
+
+@in_each_mode
+def test_a_node_refuses_to_replay_its_log_on_another_initial_value(tmp_path, mode):
+    async def advance(cls):
+        async with aegis.open(tmp_path, **options(mode, cls)) as db:
+            await db.machine(cls).advance()
+            return (await db.machine(cls).state())[0]
+
+    async def main():
+        await advance(user())
+
+        with pytest.raises(ConfigError, match=r"initial value of User\.secret differs.* delete .*initial-values"):
+            await advance(user(token="b"))
+
+        assert await advance(user(is_new=True)) == 2  # although the initial profile has another field
+        (tmp_path / "initial-values").unlink()
+        assert await advance(user(is_new=True, token="b")) == 3
+
+    run(main())
+
+
+def test_a_single_class_with_a_snapshot_may_start_with_another_initial_value(tmp_path, caplog):
+    async def main():
+        async with aegis.open(tmp_path, state_machine=(cls := user()), snapshot_threshold=5) as db:
+            for _ in range(10):
+                await db.machine(cls).advance()
+            await asyncio.sleep(1)
+
+        async with aegis.open(tmp_path, state_machine=(cls := user(token="b"))) as db:
+            assert (await db.machine(cls).state())[0] == 10
+
+    run(main())
+
+    assert "the initial value of User.secret differs from that at this node's last start" in caplog.text

@@ -1,0 +1,213 @@
+"""A class never drops a field, enum member or union tag that another version of it has stored or logged."""
+
+import dataclasses
+import enum
+from datetime import UTC, datetime
+from typing import Any, NamedTuple, TypedDict
+
+import msgspec
+import pytest
+
+import aegis_replication as aegis
+from aegis_replication.errors import IncompatibleVersion, InvalidCommand
+from aegis_replication.log import Kind, make_entry
+from aegis_replication.state_machine._instances.messages import CallInstance
+from aegis_replication.state_machine._instances.table import Residency
+from aegis_replication.state_machine._user.api import call
+from aegis_replication.state_machine._user.machine import machine_for
+from aegis_replication.state_machine._user.member_programs import MemberPrograms, describe_commands
+from aegis_replication.state_machine.base import INVALID
+from aegis_replication.state_machine.commands import NO_SESSION, encode_command, encode_query, join_commands
+from tests.support.instance_lab import Lab
+
+OLD, NEW = [("name", str)], [("name", str), ("plan", str, "free")]
+NOW = datetime(2026, 1, 1, tzinfo=UTC)
+
+
+def named_tuple(fields):
+    cls = NamedTuple("Profile", [field[:2] for field in fields])
+    cls._field_defaults = {field[0]: field[2] for field in fields[1:]}
+    cls.__new__.__defaults__ = tuple(cls._field_defaults.values())
+    return cls
+
+
+RECORDS = {
+    "dataclass": lambda fields: dataclasses.make_dataclass("Profile", fields, frozen=True),
+    "struct": lambda fields: msgspec.defstruct("Profile", fields, frozen=True, rename="upper"),
+    "tagged struct": lambda fields: msgspec.defstruct("Profile", fields, frozen=True, tag=True),
+    "array-like struct": lambda fields: msgspec.defstruct("Profile", fields, frozen=True, array_like=True),
+    "tagged array": lambda fields: msgspec.defstruct("Profile", fields, frozen=True, array_like=True, tag=7),
+    "named tuple": named_tuple,
+    "typed dict": lambda fields: TypedDict("Profile", {field[0]: field[1] for field in fields}, total=False),
+}
+
+
+def within_struct(record, value):
+    outer = msgspec.defstruct("Outer", [("first", int), ("inner", record)], array_like=True, tag=True)
+    other = msgspec.defstruct("Other", [("first", int), ("inner", str)], array_like=True, tag=True)
+    return other | outer, outer(1, value)
+
+
+# Each function returns an annotation around the type `record`, and a value of it that holds `value`.
+PLACES = {
+    "alone": lambda record, value: (record, value),
+    "union": lambda record, value: (record | datetime | None, value),
+    "list": lambda record, value: (list[record | None], [None] * 20 + [value]),
+    "tuple": lambda record, value: (tuple[datetime, record], (NOW, value)),
+    "dict": lambda record, value: (dict[int, list[record]], {key: [value] * (key == 19) for key in range(20)}),
+    "tagged union": within_struct,
+}
+each_shape = pytest.mark.parametrize(("record", "place"), [(record, place) for record in RECORDS for place in PLACES])
+
+
+def holder(hint: Any, initial: Any) -> Any:
+    """Return a class that holds one value of the type `hint`."""
+
+    class Holder(aegis.StateMachine):
+        value: hint = initial
+
+        @aegis.command
+        def put(self, value: hint) -> None:
+            self.value = value
+
+        @aegis.command
+        def touch(self) -> None: ...
+
+        @aegis.query
+        def holds(self, value: hint) -> bool:
+            return self.value == value
+
+    return Holder
+
+
+def version(record, place, fields, **values):
+    """Return a class whose records have these fields, and a value for it with a record of these `values`."""
+    cls = RECORDS[record](fields)
+    return holder(*PLACES[place](cls, cls(name=""))), PLACES[place](cls, cls(name="ada", **values))[1]
+
+
+def versions(record, place):
+    """Return the old class, the new class, and a value that uses the new field."""
+    return version(record, place, OLD)[0], *version(record, place, NEW, plan="paid")
+
+
+def logged(leader, asked, member=None):
+    """Return a call as a leader with the class `leader` logs it, beside a member with the class `member`."""
+    programs = MemberPrograms(machine_for(leader))
+    programs.note_program("n2", describe_commands(machine_for(member or leader)))
+    return programs.complete(encode_command(NO_SESSION, 0, 0, asked))
+
+
+def applied(cls, command):
+    machine = machine_for(cls)
+    assert machine.apply(make_entry(1, 1, 1, Kind.COMMANDS, join_commands([command]), count=1)) == [None]
+    return machine
+
+
+@each_shape
+def test_an_older_class_refuses_state_with_an_unknown_field(record, place):
+    old, new, value = versions(record, place)
+    single = applied(new, logged(new, call(new.put, value)))
+    in_row, resident = Lab(new, residency=Residency()), Lab(new, residency=Residency(small_bytes=0))
+    for lab in (in_row, resident):
+        lab.call(b"k", new.put, value)
+
+    older = Lab(old, pieces=in_row.freeze())
+
+    for read in (
+        lambda: machine_for(old).restore(single.freeze()),
+        lambda: Lab(old, pieces=resident.freeze()),
+        lambda: older.call(b"k", old.touch),
+    ):
+        with pytest.raises(IncompatibleVersion, match="holds a `value` that this class can't read"):
+            read()
+    assert Lab(new, pieces=older.freeze()).query(b"k", new.holds, value) is True
+
+
+@each_shape
+def test_a_newer_class_reads_state_and_commands_that_lack_a_field(record, place):
+    (old, value), (new, expected) = version(record, place, OLD), version(record, place, NEW)
+    command, restored = logged(old, call(old.put, value)), machine_for(new)
+
+    restored.restore(applied(old, command).freeze())
+
+    for machine in (restored, applied(new, command)):
+        assert machine.query(encode_query(call(new.holds, expected))) is True
+
+
+@each_shape
+def test_an_older_class_neither_applies_nor_accepts_an_argument_with_an_unknown_field(record, place):
+    old, new, value = versions(record, place)
+    command = logged(new, call(new.put, value))
+    for_instance = CallInstance("Holder", b"k", command.removeprefix(encode_command(NO_SESSION, 0, 0, None)[:-1]))
+
+    with pytest.raises(IncompatibleVersion):
+        applied(old, command)
+    with pytest.raises(IncompatibleVersion):
+        Lab(old).apply(for_instance)
+    with pytest.raises(InvalidCommand, match="n2 runs a version"):
+        logged(new, call(new.put, value), member=old)
+    assert machine_for(old).query(encode_query(call(new.holds, value))).status == INVALID
+
+
+def test_an_unknown_field_in_the_key_of_a_dict_is_found():
+    old, new = RECORDS["dataclass"](OLD), RECORDS["dataclass"](NEW)
+    newer = machine_for(holder(dict[new, int], {new("ada", "paid"): 1}))
+
+    with pytest.raises(IncompatibleVersion, match=r"has no field `.*\.plan`"):
+        machine_for(holder(dict[old, int], {})).restore(newer.freeze())
+
+
+def test_an_older_class_refuses_state_with_an_unknown_enum_member_or_tag():
+    old, new = enum.Enum("Plan", ["free"]), enum.Enum("Plan", ["free", "paid"])
+    card, cash, gift = (msgspec.defstruct(name, [], tag=True) for name in ("Card", "Cash", "Gift"))
+
+    for older, newer, value in ((old, new, new.paid), (card | cash, card | cash | gift, gift())):
+        with pytest.raises(IncompatibleVersion, match="can't read"):
+            machine_for(holder(list[older], [])).restore(machine_for(holder(list[newer], [value])).freeze())
+
+
+def test_an_older_member_applies_a_command_whose_new_field_has_its_default():
+    (old, expected), (new, value) = version("dataclass", "list", OLD), version("dataclass", "list", NEW)
+
+    machine = applied(old, logged(new, call(new.put, value), member=old))
+
+    assert machine.query(encode_query(call(old.holds, expected))) is True
+
+
+@pytest.mark.parametrize("field", [dataclasses.field(default="free", compare=False), dataclasses.field()])
+def test_a_leader_refuses_a_new_field_that_is_required_or_excluded_from_comparisons(field):
+    old, new = RECORDS["dataclass"](OLD), RECORDS["dataclass"]([*OLD, ("plan", str, field)])
+    newer = holder(list[new], [])
+
+    with pytest.raises(InvalidCommand, match="can't take this value"):
+        logged(newer, call(newer.put, [new("ada", "paid")]), member=holder(list[old], []))
+
+
+def test_only_a_command_with_the_long_array_header_must_be_read_whole():
+    """Earlier releases logged whatever a caller sent, and all replicas ignored unknown fields."""
+    (old, _), (new, value) = version("dataclass", "alone", OLD), version("dataclass", "alone", NEW)
+    session, arguments = b"\x94\xc4\x00\x00\x00", b"\xa3put\x82\xa4name\xa3ada\xa4plan\xa4free"
+
+    applied(old, session + b"\x92" + arguments)
+
+    assert logged(new, call(new.put, value)) == session + b"\xdd\0\0\0\x02" + arguments
+    with pytest.raises(IncompatibleVersion, match=r"Holder\.put takes no field `value\.plan`"):
+        applied(old, session + b"\xdd\0\0\0\x02" + arguments)
+
+
+def test_the_fields_of_a_subclass_are_left_out_of_a_call():
+    base = RECORDS["dataclass"](OLD)
+    derived = dataclasses.make_dataclass("Derived", [("cache", str)], bases=(base,), frozen=True)
+    cls = holder(list[base], [])
+
+    machine = applied(cls, logged(cls, call(cls.put, [derived("ada", "x")])))
+
+    assert machine.query(encode_query(call(cls.holds, [derived("ada", "y")]))) is True
+
+
+def test_a_leader_refuses_an_unknown_field_whose_name_is_not_text():
+    cls = version("dataclass", "alone", OLD)[0]
+
+    with pytest.raises(InvalidCommand):
+        logged(cls, msgspec.Raw(b"\x92\xa3put\x82\xa4name\xa0\xa1\xff\x01"))
