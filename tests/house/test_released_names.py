@@ -1,33 +1,127 @@
-"""Every name that a release documented or exported can still be imported.
+"""Every name that a release documented or exported can still be imported, with its members and parameters.
 
-tests/golden/released-names.txt holds the paths that README, docs, examples and benchmarks showed at 316b77d and
-6b86c63, and the names of each `__all__`. A release adds lines to it, and no line is ever removed.
+tests/golden/released-names.txt holds the paths that README, docs, examples and benchmarks showed at 316b77d,
+6b86c63 and 6d7b90e1, and the names of each `__all__`. released-members.txt holds their attributes, properties, methods
+and parameters. A release adds lines to both with tests/support/public_api.py, and no line is ever removed.
+replaced-members.txt lists the wiring between a node's own parts that 316b77d or 6b86c63 had and that a different design
+has replaced. Never add a line to it.
 """
 
+import inspect
 import re
 import subprocess
 import sys
 from importlib import import_module
 from pathlib import Path
-from pkgutil import resolve_name
 
+import pytest
+
+from aegis_replication import crdt
 from aegis_replication._base.aliases import MOVED_MODULES, is_moved
+from aegis_replication.errors import NotLeader
+from aegis_replication.simulation import Cluster
+from aegis_replication.simulation.cluster import GROUP
+from tests.support.public_api import MISSING, members_of, parameters_of, resolve
 
 ROOT = Path(__file__).parents[2]
 NAMES = (ROOT / "tests" / "golden" / "released-names.txt").read_text(encoding="utf-8").split()
+MEMBERS = (ROOT / "tests" / "golden" / "released-members.txt").read_text(encoding="utf-8").splitlines()
+
+REPLACED = (ROOT / "tests" / "golden" / "replaced-members.txt").read_text(encoding="utf-8").splitlines()
+MEMBERS = sorted({*MEMBERS} - {*REPLACED})
 
 
 def exists(name):
-    try:
-        resolve_name(f"aegis_replication.{name}")
-    except (ImportError, AttributeError):
-        return False
+    """Return whether a dotted path names an object, or an attribute of the instances of a class."""
+    owner, _, member = name.rpartition(".")
+    return resolve(name) is not MISSING or (inspect.isclass(cls := resolve(owner)) and member in members_of(cls))
+
+
+def signature_of(parameters):
+    """Return the signature for text such as "(key, /, default=, *, timeout=, **options)"."""
+    words, made = [word for word in parameters.strip("()").split(", ") if word], []
+    kind = inspect.Parameter.POSITIONAL_ONLY if "/" in words else inspect.Parameter.POSITIONAL_OR_KEYWORD
+    for word in words:
+        name, stars = word.strip("*="), word.count("*")
+        if word not in ("/", "*"):
+            own = (kind, inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)[stars]
+            made.append(inspect.Parameter(name, own, default=... if word.endswith("=") else inspect.Parameter.empty))
+        if word == "/" or stars:
+            kind = inspect.Parameter.KEYWORD_ONLY if stars else inspect.Parameter.POSITIONAL_OR_KEYWORD
+    return inspect.Signature(made, __validate_parameters__=False)
+
+
+def accepts_calls_of(today, released):
+    """Return whether the parameters `today` accept the shortest and the longest calls of those `released`."""
+    new, old = signature_of(today), signature_of(released).parameters.values()
+    named = [each for each in old if each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD)]
+    more_args = ["more"] * any(each.kind == each.VAR_POSITIONAL for each in old)
+    more_options = {each.name: "more" for each in old if each.kind == each.VAR_KEYWORD}
+    required = [each for each in named if each.default is each.empty]
+    for given, highest in ((required, 0), (named, 0), (named, 1)):  # by keyword where possible, then by position
+        args = [each.name for each in given if each.kind <= highest] + more_args * highest
+        try:
+            bound = new.bind(*args, **{each.name: each.name for each in given if each.kind > highest}, **more_options)
+        except TypeError:
+            return False
+        by_name = {each.name for each in named if each.kind != each.POSITIONAL_ONLY}
+        if any(value != name for name, value in bound.arguments.items() if type(value) is str and value in by_name):
+            return False
     return True
 
 
 def test_every_released_name_exists():
     assert [name for name in NAMES if not exists(name)] == []
     assert not exists("client.client.never_released")
+
+
+def test_every_released_attribute_property_and_method_exists():
+    names = {line.partition("(")[0] for line in MEMBERS}
+
+    assert sorted(name for name in names if not exists(name)) == []
+    assert not exists("crdt.List.never_released")
+
+
+def test_every_released_call_is_still_accepted():
+    calls = [line.partition("(") for line in MEMBERS if "(" in line]
+    today = {name: parameters_of(resolve(name)) for name, _, _ in calls}
+
+    changed = [(name, today[name], f"({old}") for name, _, old in calls if today[name] != f"({old}"]
+
+    assert len(calls) > 1000
+    assert [each for each in changed if not (each[1] and accepts_calls_of(*each[1:]))] == []
+
+
+def test_renamed_members_give_the_same_values_as_their_new_names():
+    cluster = Cluster(3, seed=1)
+    cluster.put("k", "v")
+    leader = cluster.leader()
+    follower = next(node for node in cluster.nodes if node != leader)
+    replica = cluster.hosts[follower].replica(GROUP)
+
+    assert replica.raft.peers == replica.raft.peer_addresses != {}
+    assert replica.raft.why_not(leader, replica.raft.peer_infos[leader]) == ""
+    assert replica.introduce == replica.on_introduction
+    assert replica.raft.read(here=True) + 1 == replica.raft.ask_leader()
+    with pytest.raises(NotLeader):
+        replica.raft.read(by_lease=False)
+    assert (crdt.List.EMPTY, crdt.Text.EMPTY) == ((), "")
+
+
+@pytest.mark.parametrize(
+    ("today", "is_accepted"),
+    [
+        ("(key, value=, more=, *, timeout=, ttl=)", True),
+        ("(key, value=, **options)", True),
+        ("(key, value=)", False),
+        ("(key, value, *, timeout=)", False),
+        ("(name, value=, *, timeout=)", False),
+        ("(key, more=, value=, *, timeout=)", False),
+        ("(key, *, value=, timeout=)", False),
+    ],
+)
+def test_a_removed_renamed_moved_or_newly_required_parameter_is_detected(today, is_accepted):
+    assert accepts_calls_of(today, "(key, value=, *, timeout=)") == is_accepted
 
 
 def test_an_old_path_gives_the_same_module_as_the_new_one():

@@ -22,6 +22,8 @@ class Sequence(Replica):
     """The base class of List and Text: indexing, insertion, deletion and garbage collection."""
 
     __slots__ = ("_tree", "_dots", "_content", "_prepared")
+    EMPTY: ClassVar[Content] = ()
+    """The content of an empty sequence."""
 
     def _begin(self, store: Store, context: CausalContext, stable: CausalContext, settings: Any) -> None:
         super()._begin(store, context, stable, settings)
@@ -240,6 +242,7 @@ class Text(Sequence):
 
     __slots__ = ()
     NAME: ClassVar[str] = "Text"
+    EMPTY: ClassVar[Content] = ""
 
     def insert(self, index: int, text: str, *, context: CausalContext | None = None) -> Delta:
         """Insert `text` before `index` and return the delta. With `context`, `index` refers to the text as read."""

@@ -7,6 +7,7 @@ from itertools import accumulate
 from operator import attrgetter
 
 from aegis_replication._base.ids import GroupId, LogIndex, Term
+from aegis_replication._base.renamed import Renamed
 from aegis_replication.log.damage import DamagedEntries, Stage
 from aegis_replication.log.frames import FORMAT_LOWEST, FRAME_HEADER_BYTES, NOTHING, Entry, EntryId, make_entry
 
@@ -306,3 +307,6 @@ class ReplicatedLog:
         self._forget_damage()
         for write in self._in_flight:
             write[1] = min(write[1], base.index)
+
+    # Names of earlier releases.
+    put_whole = Renamed("repair")

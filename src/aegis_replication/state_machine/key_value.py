@@ -16,6 +16,7 @@ from typing import Any, Final, TypeAlias, TypeGuard, get_args
 import msgspec
 import xxhash
 
+from aegis_replication._base.renamed import Renamed
 from aegis_replication.errors import (
     UNDECODABLE,
     IncompatibleVersion,
@@ -612,6 +613,9 @@ class KeyValueMachine:
         self._revision, self.tracked, self.now_ms = head.revision, tracked, now_ms
         self._rebuild_handlers()
         self._pending = None  # a snapshot may replace a half-applied entry
+
+    # Names of earlier releases.
+    restoring = Renamed("restore_in_steps")
 
 
 def key_value_of(machine: Machine) -> KeyValueMachine | None:

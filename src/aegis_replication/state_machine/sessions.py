@@ -14,6 +14,7 @@ import msgspec
 import xxhash
 
 from aegis_replication._base.ids import SessionId
+from aegis_replication._base.renamed import Renamed
 from aegis_replication.errors import UNDECODABLE, IncompatibleVersion, InvalidCommand, ProtocolError, WrongIdentity
 from aegis_replication.log import Entry
 from aegis_replication.state_machine.base import (
@@ -483,6 +484,9 @@ class SessionMachine:
         for piece in self.comparable_pieces():
             summed.update(piece)
         return summed.hexdigest()
+
+    # Names of earlier releases.
+    restoring = Renamed("restore_in_steps")
 
 
 _EXPIRED = Failure(SESSION_EXPIRED, "this session is not known (any more): nothing was done; open a new one")

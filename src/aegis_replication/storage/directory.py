@@ -12,6 +12,7 @@ from zlib import crc32
 import msgspec
 
 from aegis_replication._base.ids import CATALOG_GROUP, FIRST_SHARD, OWN_GROUP, GroupId
+from aegis_replication._base.renamed import Renamed
 from aegis_replication.errors import (
     UNDECODABLE,
     AegisError,
@@ -262,6 +263,10 @@ class DirectoryStorage:
                 self.state.engine.close()
             self._files.close(self._lock)
             self._lock = -1
+
+    # Names of earlier releases.
+    unflushed = Renamed("begin_flush")
+    flushed = Renamed("end_flush")
 
 
 # --- the directory itself -------------------------------------------------------------------------------------------

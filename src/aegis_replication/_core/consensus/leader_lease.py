@@ -8,6 +8,8 @@ know when that arrived. Only the rates of clocks matter here, never what time th
 from collections import deque
 from typing import Final
 
+from aegis_replication._base.renamed import Renamed
+
 CLOCK_ERROR: Final = 0.1
 """No node's clock runs more than a tenth too fast or too slow: far more than quartz and its corrections ever do."""
 
@@ -59,6 +61,10 @@ class LeaderLease:
     def until_ms(self, lease_ms: float) -> float:
         """Until when nobody else can lead, by this node's clock, with a lease of `lease_ms`."""
         return NEVER if self.is_given_up or not lease_ms else self._since_ms + lease_ms * SAFE_PART
+
+    # Names of earlier releases.
+    sent = Renamed("on_sent")
+    answered = Renamed("on_answered")
 
 
 Lease = LeaderLease

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from random import Random
 
 from aegis_replication._base.ids import GroupId, LogIndex, NodeId, Term
+from aegis_replication._base.renamed import Renamed
 from aegis_replication._core.consensus import compaction, voting
 from aegis_replication._core.consensus.bootstrap import Bootstrap
 from aegis_replication._core.consensus.candidate import Candidate, PreCandidate
@@ -202,14 +203,17 @@ class Raft(ReplicaView):
         """
         self._leader_role().transfer(target)
 
-    def read(self) -> int:
+    def read(self, *, by_lease: bool = True, here: bool = False) -> int:
         """Start a linearizable read and return its ticket; `Output.reads` says when to serve it. Raises NotLeader.
 
         While this leader has a lease, the ticket is in `Output.leased_reads` and must be served before the lease ends.
-        A leader that steps down drops its reads, and reports that in the role change.
+        A leader that steps down drops its reads, and reports that in the role change. `by_lease=False` acts
+        like `read_by_round`, and `here=True` like `ask_leader`.
         """
+        if here and not self.is_leader:
+            return self.ask_leader()
         self._ticket += 1
-        self._leader_role().contact.read(self._ticket, by_lease=True)
+        self._leader_role().contact.read(self._ticket, by_lease=by_lease)
         return self._ticket
 
     def read_by_round(self) -> int:
@@ -400,3 +404,13 @@ class Raft(ReplicaView):
             if before != (state.role_name, state.term, state.leader):
                 state.note_change(transition.why + lost)
             transition = next_transition
+
+    # Names of earlier releases.
+    introduce = Renamed("on_introduction")
+    on_peer_lost = Renamed("on_peer_disconnected")
+    peers = Renamed("peer_addresses")
+
+    def why_not(self, node: NodeId, introduction: PeerInfo) -> str:
+        """Return why this replica refuses a connection of `node`; "" if it doesn't."""
+        refusal = self.configurations.member_refusal(node, introduction)
+        return refusal.reason if refusal else ""

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final  # noqa: TID251  # object
 import msgspec
 
 from aegis_replication._base.ids import OWN_GROUP, GroupId, NodeId
+from aegis_replication._base.renamed import Renamed
 from aegis_replication._core.consensus.bootstrap import PATIENCE, Bootstrap
 from aegis_replication._core.consensus.messages import AppendReply
 from aegis_replication._core.consensus.peer_info import USES_DISK_STORE, Cause, PeerInfo, PeerRefusal
@@ -483,6 +484,15 @@ class ReplicationEngine:
         """Tell a replica that a chunk of a leader's snapshot was stored or refused."""
         if replica := self._replica(event.group):
             replica.snapshot_flow.on_chunk_stored(event, self._effects)
+
+    # Names of earlier releases.
+    peers = Renamed("peer_addresses")
+    configuration = Renamed("home.raft.configurations.newest")
+
+    def why_not(self, node: NodeId, introduction: PeerInfo) -> str:
+        """Return the reason in `peer_refusal`; "" if there is none."""
+        refusal = self.peer_refusal(node, introduction)
+        return refusal.reason if refusal else ""
 
 
 def _bootstrap_guard(node: NodeId, groups: Mapping[GroupId, GroupSpec], now_ms: float) -> Bootstrap | None:

@@ -537,6 +537,11 @@ class Request(NamedTuple):
     number: int  # which the client gave the request, and finds in the reply
     body: bytes
 
+    @property
+    def request(self) -> int:
+        """The name of `number` in earlier releases."""
+        return self.number
+
 
 def encode_request(kind: int, group: GroupId, number: int, body: bytes) -> bytes:
     """Return a client's request as a whole packet, its length first."""

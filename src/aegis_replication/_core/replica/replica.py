@@ -5,6 +5,7 @@ from random import Random
 from typing import Any
 
 from aegis_replication._base.ids import GroupId, LogIndex, NodeId, Term
+from aegis_replication._base.renamed import Renamed
 from aegis_replication._core.auth.changes import AccessChanges
 from aegis_replication._core.consensus.bootstrap import Bootstrap
 from aegis_replication._core.consensus.configuration import Configuration
@@ -99,7 +100,7 @@ class Replica:
         now_ms: float,
         addresses: dict[NodeId, str],
         pace: Pace,
-        digest_pace: DigestPace,
+        digest_pace: DigestPace | None = None,
         founding: Bootstrap | None = None,
     ) -> None:
         self.node, self.group = node, group
@@ -159,6 +160,7 @@ class Replica:
         # Why this node's disk takes no writes of clients; "" while it does.
         self.full = ""
         step_cost = 1 if self.store is None else DISK_STEP_COST
+        digest_pace = digest_pace or DigestPace()
         self.comparison = StateComparison(self.raft, self.machine, spec.limits.compare_every_ms, digest_pace, step_cost)
         self.snapshots = (
             Snapshots(group, self.raft, spec.recovered)
@@ -630,3 +632,6 @@ class Replica:
         leader = self.raft.leader if self.raft.leader != self.node else None
         address = self.addresses.get(leader) if leader is not None else None
         return leader, address
+
+    # Names of earlier releases.
+    introduce = Renamed("on_introduction")

@@ -12,6 +12,7 @@ import msgspec
 
 from aegis_replication._base.clock import now_ms, now_seconds
 from aegis_replication._base.ids import GroupId, NodeId
+from aegis_replication._base.renamed import Renamed
 from aegis_replication._core.consensus.configuration import Configuration
 from aegis_replication._core.consensus.messages import AppendReply
 from aegis_replication._core.engine.engine import ReplicationEngine
@@ -574,3 +575,7 @@ class Node:
             age_seconds = None if self.engine.founding is None else status["uptime_s"]
             status["activity"] = msgspec.to_builtins(self._activity.report(time.time(), age_seconds))
         return status | self._settings.status()
+
+    # Names of earlier releases.
+    doors = Renamed("client_ports")
+    peers = Renamed("peer_transport")
