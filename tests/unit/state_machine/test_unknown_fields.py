@@ -9,6 +9,7 @@ import msgspec
 import pytest
 
 import aegis_replication as aegis
+from aegis_replication._core.sharding.shard_machine import Split
 from aegis_replication.errors import IncompatibleVersion, InvalidCommand
 from aegis_replication.log import Kind, make_entry
 from aegis_replication.state_machine._instances.messages import CallInstance
@@ -148,6 +149,20 @@ def test_an_older_class_neither_applies_nor_accepts_an_argument_with_an_unknown_
     with pytest.raises(InvalidCommand, match="n2 runs a version"):
         logged(new, call(new.put, value), member=old)
     assert machine_for(old).query(encode_query(call(new.holds, value))).status == INVALID
+
+
+def test_a_split_by_an_older_class_keeps_an_unknown_field():
+    old, new, value = versions("dataclass", "alone")
+    newer = Lab(new, residency=Residency())
+    newer.call(b"k", new.put, value)
+    older = Lab(old, pieces=newer.freeze())
+
+    older.apply(Split("range", b"a"))
+
+    moved = list(older.state.split_off.first_snapshot())
+    assert Lab(new, pieces=moved).query(b"k", new.holds, value) is True
+    with pytest.raises(IncompatibleVersion, match="has no field"):
+        Lab(old, pieces=moved).call(b"k", old.touch)
 
 
 def test_an_unknown_field_in_the_key_of_a_dict_is_found():
