@@ -290,14 +290,13 @@ class MemberPrograms:
         elif len(given) == len(asked.parameters) and not self._differing:
             return command
         arguments = self._agree_on_arguments(asked, body, given)
-        versions = [program.commands[asked.tag] for program in self._differing.values() if program]
-        forms = {
-            _encode([each.form for each in version.parameters[: len(arguments)]]) for version in (asked, *versions)
-        }
-        call = [tag, *arguments]
-        return _encode(
-            (session, sequence, floor, msgspec.Raw(mark_exact(call)) if has_records and len(forms) == 1 else call)
+        is_exact = has_records and all(
+            own.form == other.form
+            for program in filter(None, self._differing.values())
+            for own, other in zip(asked.parameters, program.commands[asked.tag].parameters, strict=False)
         )
+        call = [tag, *arguments]
+        return _encode((session, sequence, floor, msgspec.Raw(mark_exact(call)) if is_exact else call))
 
     def _require_known_fields(self, body: msgspec.Raw) -> None:
         """Raise InvalidCommand if the arguments of a call have fields that this node's class would ignore."""
