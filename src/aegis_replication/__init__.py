@@ -43,6 +43,7 @@ _HOMES = {
     "CollectionMirror": "_client.collections.streams",
     "Entry": "_client.collections.schema",
     "EntryChange": "_client.collections.schema",
+    "Lossy": "_client.collections.round_trip",
     "Codec": "_client.collections.codecs",
     "InvalidValue": "errors",
     # cluster management and transactions

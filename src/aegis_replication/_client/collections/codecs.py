@@ -1,20 +1,21 @@
 """The encodings of a collection's values: JSON through msgspec or pydantic, or a codec of the user's."""
 
-import re
-from functools import lru_cache
+from abc import ABC, abstractmethod
+from collections.abc import Iterator
+from functools import lru_cache, partial
 from importlib import import_module
 from inspect import signature
-from typing import Any, Final, Protocol, TypeVar, get_args
+from typing import Any, Protocol, TypeVar, get_args
 
 import msgspec
 
+from aegis_replication._client.collections.annotations import is_typed_dict
+from aegis_replication._client.collections.field_errors import FieldError, from_msgspec, from_pydantic
+from aegis_replication._client.collections.nested_rules import NestedRules, has_nested_rules, is_constraint
+from aegis_replication._client.collections.round_trip import RoundTrip
 from aegis_replication.errors import InvalidArgument
 
 T = TypeVar("T")
-
-_MASKED_SECRET: Final = b'"**********"'  # what pydantic writes for a SecretStr
-_LOCATION: Final = re.compile(r" - at (?:`key` in )?`\$\.?([^`]*)`")
-_NAMED_FIELD: Final = re.compile(r"Object (?:missing required|contains unknown) field `(.*)`")
 
 
 class Codec(Protocol[T]):
@@ -29,20 +30,12 @@ class Codec(Protocol[T]):
         ...
 
 
-class FieldError(ValueError):
-    """A value doesn't match its type. `field` is a path such as "lines[0].price", or "" for the whole value."""
-
-    def __init__(self, field: str, reason: str) -> None:
-        super().__init__(f"{reason} - at `$.{field}`" if field else reason)  # msgspec appends the outer path
-        self.field, self.reason = field, reason
-
-
 def json_codec(kind: Any) -> Codec[Any]:
     """Return the JSON codec of the type `kind`. Raises InvalidArgument if JSON can't hold that type."""
     if kind is None or isinstance(kind, str) or not (callable(kind) or get_args(kind) or hasattr(kind, "__value__")):
         raise InvalidArgument(f"{kind!r:.60} is not a type: give one such as a dataclass, int or list[str]")
     try:
-        return _cached_codec(kind)
+        return _cached_codec(kind, str(kind))
     except (TypeError, NameError, RuntimeError) as error:
         reason = str(error).partition("\n")[0]
         raise InvalidArgument(
@@ -56,88 +49,139 @@ def name_of(kind: Any) -> str:
 
 
 @lru_cache(maxsize=256)
-def _cached_codec(kind: Any) -> Codec[Any]:
-    """Return a codec that is built once, because programs may create a collection for each request."""
+def _cached_codec(kind: Any, spelling: str = "") -> "_Json":
+    """Return a codec that is built once, because programs may create a collection for each request.
+
+    `spelling` distinguishes unions that are equal, but whose members pydantic tries in another order.
+    """
     return _PydanticJson(kind) if _needs_pydantic(kind) else _MsgspecJson(kind)
 
 
-class _MsgspecJson:
+class _Json(ABC):
+    """A JSON codec that encodes only values that it can restore."""
+
+    def __init__(self, kind: Any) -> None:
+        self._kind, self._round_trip = kind, RoundTrip(kind)
+
+    def encode(self, value: Any, /) -> bytes:
+        """Return `value` as JSON. Raises FieldError if readers would get an error or another value."""
+        _check_class(self._kind, value)
+        data = self.dump(value, by_alias=False)
+        try:
+            self._round_trip.check(value, self.decode(data))  # both libraries validate only when they decode
+        except FieldError as error:
+            try:  # a model with its own __init__ reads its fields only by alias
+                data = self.dump(value, by_alias=True)
+                self._round_trip.check(value, self.decode(data))
+            except FieldError:
+                raise error from None
+        return data
+
+    @abstractmethod
+    def dump(self, value: Any, *, by_alias: bool) -> bytes:
+        """Return `value` as unchecked JSON. `by_alias` selects the keys for the fields of pydantic's models."""
+
+    @abstractmethod
+    def decode(self, data: bytes, /) -> Any:
+        """Return the validated value. Raises FieldError if it doesn't match the type."""
+
+
+class _MsgspecJson(_Json):
     """JSON for dataclasses, structs and plain types."""
 
     def __init__(self, kind: Any) -> None:
-        self._kind = kind
-        self._encoder = msgspec.json.Encoder(enc_hook=_encode_nested)
+        self._encoders = [msgspec.json.Encoder(enc_hook=partial(_encode_nested, each)) for each in (False, True)]
         self._decoder = msgspec.json.Decoder(kind, dec_hook=_decode_nested)
+        self._rules = NestedRules(kind) if has_nested_rules(kind) else None
+        super().__init__(kind)
 
-    def encode(self, value: Any, /) -> bytes:
-        """Return `value` as JSON. Raises FieldError if readers could not decode the result."""
-        _check_class(self._kind, value)
-        data = self._encoder.encode(value)
-        self.decode(data)  # msgspec validates only when it decodes
-        return data
+    def dump(self, value: Any, *, by_alias: bool) -> bytes:
+        """Return `value` as unchecked JSON."""
+        return self._encoders[by_alias].encode(value)
 
     def decode(self, data: bytes, /) -> Any:
-        """Return the validated value. Raises FieldError if it doesn't match the type."""
+        """Return the value, validated by msgspec and by any rules of pydantic in its fields."""
         try:
-            return self._decoder.decode(data)
+            value = self._decoder.decode(data)
         except msgspec.ValidationError as error:
-            reason, *paths = _LOCATION.split(str(error))  # the innermost path comes first
-            field = ".".join(filter(None, [*reversed(paths), *_NAMED_FIELD.findall(reason)]))
-            raise FieldError(field.replace(".[", "["), reason) from None
+            raise from_msgspec(error) from None
+        if self._rules is not None:
+            self._rules.check(value)
+        return value
 
 
-class _PydanticJson:
+class _PydanticJson(_Json):
     """JSON for pydantic's models and for containers of them, with pydantic's own validation."""
 
     def __init__(self, kind: Any) -> None:
         pydantic = import_module("pydantic")
-        self._kind, self._adapter, self._error = kind, pydantic.TypeAdapter(kind), pydantic.ValidationError
+        self._adapter, self._error = pydantic.TypeAdapter(kind), pydantic.ValidationError
         # Fields are stored by name, because a field's aliases for reading and writing may differ. Before 2.11,
         # pydantic can read only by alias.
         self._by_name = {"by_name": True} if "by_name" in signature(self._adapter.validate_json).parameters else {}
+        if self._by_name:
+            self._adapter.rebuild(raise_errors=False)  # for models with defer_build
+        keys = list(_field_keys(self._adapter.core_schema)) if self._by_name else []
+        names, aliases = {name for name, _ in keys}, {key for name, key in keys if key != name}
+        self._has_name_as_alias = not names.isdisjoint(aliases)
+        self._alias_keys = [msgspec.json.encode(alias) + b":" for alias in aliases - names]
+        super().__init__(kind)
 
-    def encode(self, value: Any, /) -> bytes:
-        """Return `value` as JSON. Raises FieldError if readers could not decode the result."""
-        _check_class(self._kind, value)
-        data: bytes = self._adapter.dump_json(value, by_alias=not self._by_name, round_trip=True, warnings=False)
-        decoded = self.decode(data)  # pydantic doesn't validate assignments by default
-        if _MASKED_SECRET in data and decoded != value:
-            raise FieldError("", "pydantic masks a secret in it, which would be lost; give that field a serializer")
+    def dump(self, value: Any, *, by_alias: bool) -> bytes:
+        """Return `value` as unchecked JSON."""
+        by_alias = by_alias or not self._by_name
+        data: bytes = self._adapter.dump_json(value, by_alias=by_alias, round_trip=True, warnings=False)
         return data
 
     def decode(self, data: bytes, /) -> Any:
-        """Return the validated value. Raises FieldError, without the rejected input, if it doesn't match the type."""
+        """Return the value, validated by pydantic."""
         try:
+            # An alias takes precedence, even if it is the name of another field. Such a type is therefore read by
+            # alias only if the value was stored that way.
+            if self._has_name_as_alias and not any(key in data for key in self._alias_keys):
+                return self._adapter.validate_json(data, by_name=True, by_alias=False)
             return self._adapter.validate_json(data, **self._by_name)
         except self._error as error:
-            first = error.errors()[0]
-            path = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in first["loc"])
-            raise FieldError(path.removeprefix("."), first["msg"]) from None
+            raise from_pydantic(error) from None
+
+
+def _field_keys(schema: Any, key: Any = None) -> Iterator[tuple[str, Any]]:
+    """Yield the name of each field in a core schema of pydantic, with each key from which the field is read."""
+    if isinstance(schema, dict):
+        if str(schema.get("type")) in ("model-field", "dataclass-field", "typed-dict-field"):
+            name = schema.get("name", key)
+            alias = schema.get("validation_alias", name)  # a key, a path, or a list of paths
+            paths = [[alias]] if isinstance(alias, str) else alias if isinstance(alias[0], list) else [alias]
+            yield from ((name, path[0]) for path in paths)
+        for inner_key, inner in schema.items():
+            yield from _field_keys(inner, inner_key)
+    elif isinstance(schema, list | tuple):
+        for inner in schema:
+            yield from _field_keys(inner)
 
 
 def _needs_pydantic(kind: Any, outer: tuple[Any, ...] = ()) -> bool:
     """Return whether `kind` is or contains a model of pydantic 2, or one of pydantic's types or constraints."""
     is_own = hasattr(kind, "__pydantic_validator__") or hasattr(kind, "__get_pydantic_core_schema__")
-    is_constraint = type(kind).__module__.startswith(("pydantic.", "annotated_types"))
     parts = (kind.__value__,) if hasattr(kind, "__value__") else get_args(kind)  # a type alias may be recursive
-    return is_own or is_constraint or any(_needs_pydantic(each, (*outer, kind)) for each in parts if each not in outer)
+    inner = (_needs_pydantic(each, (*outer, kind)) for each in parts if each not in outer)
+    return is_own or is_constraint(kind) or any(inner)
 
 
 def _check_class(kind: Any, value: object) -> None:
     """Raise FieldError if `kind` is a class and `value` belongs to another, even one with similar JSON."""
-    is_typed_dict = hasattr(kind, "__total__")  # typing.is_typeddict misses those of typing_extensions
-    if not isinstance(kind, type) or kind is Any or is_typed_dict:
+    if not isinstance(kind, type) or kind is Any or is_typed_dict(kind):
         return
     if not isinstance(value, int | float if kind is float else kind):
         raise FieldError("", f"its type is {type(value).__name__}")
 
 
-def _encode_nested(value: Any) -> msgspec.Raw:
+def _encode_nested(by_alias: bool, value: Any) -> msgspec.Raw:
     """Encode a pydantic model that is a field of a dataclass or struct."""
     kind: type = type(value)
     if not _needs_pydantic(kind):
         raise FieldError("", f"JSON can't hold a {kind.__name__}, so the collection needs codec=")
-    return msgspec.Raw(_cached_codec(kind).encode(value))
+    return msgspec.Raw(_cached_codec(kind).dump(value, by_alias=by_alias))
 
 
 def _decode_nested(kind: type, plain: Any) -> Any:

@@ -4,7 +4,9 @@ from dataclasses import dataclass, field
 from typing import Any, Generic, TypedDict
 
 from aegis_replication._client.arguments import Text
-from aegis_replication._client.collections.codecs import Codec, FieldError, T, json_codec, name_of
+from aegis_replication._client.collections.codecs import Codec, T, json_codec, name_of
+from aegis_replication._client.collections.field_errors import FieldError
+from aegis_replication._client.collections.round_trip import ValueChanged
 from aegis_replication._core.watch.feed import Change, Kind
 from aegis_replication.errors import InvalidArgument, InvalidValue
 from aegis_replication.state_machine.commands import KeyValue, prefix_end, text_key
@@ -91,7 +93,7 @@ class Schema(Generic[T]):
     # --- values ---
 
     def encode(self, whole_key: bytes, value: T) -> bytes:
-        """Return the bytes to store for `value`. Raises InvalidValue if it doesn't match the type."""
+        """Return the bytes to store for `value`. Raises InvalidValue if it is invalid, or would not be preserved."""
         try:
             data: object = self._codec.encode(value)
             if not isinstance(data, bytes):
@@ -109,7 +111,13 @@ class Schema(Generic[T]):
 
     def holds(self, found: KeyValue, value: T) -> bool:
         """Return whether `found` holds an object equal to `value`, even if it was stored by an older type."""
-        return self.encode(found.key, value) == found.value or self.decode(found.key, found.value) == value
+        try:
+            if self.encode(found.key, value) == found.value:
+                return True
+        except InvalidValue as error:
+            if not isinstance(error.__cause__, ValueChanged):  # a value that can't be written can still be compared
+                raise
+        return self.decode(found.key, found.value) == value
 
     def value(self, found: KeyValue | None) -> T | None:
         """Return the object of a read's result, or None if the key was absent."""
@@ -129,7 +137,8 @@ class Schema(Generic[T]):
         key, path = whole_key.decode(errors="surrogateescape"), error.field if isinstance(error, FieldError) else ""
         reason = error.reason if isinstance(error, FieldError) else str(error) or type(error).__name__
         where = f"key {key!r:.200}, field {path!r}" if path else f"key {key!r:.200}"
-        return InvalidValue(f"{where}: {which} is not a valid {self._type_name} ({reason}); {advice}", key, path)
+        problem = "can't be stored as" if isinstance(error, ValueChanged) else "is not a valid"
+        return InvalidValue(f"{where}: {which} {problem} {self._type_name} ({reason}); {advice}", key, path)
 
 
 def _is_codec(codec: object) -> bool:

@@ -27,7 +27,8 @@ class Collection(Generic[T]):
         order = orders.get("17")
 
     Keys are text without the prefix. The calls have the guarantees, options and errors of the Client's calls of the
-    same name. If a new or a stored value doesn't match the type, they raise InvalidValue.
+    same name. If a new or a stored value doesn't match the type, they raise InvalidValue. So does a write whose
+    value would be read back as another one; see `Lossy`.
     """
 
     def __init__(self, client: "_Client", schema: Schema[T]) -> None:

@@ -1,0 +1,79 @@
+"""The fields of dataclasses, structs, models and similar classes, and the types that an annotation contains."""
+
+from dataclasses import fields, is_dataclass
+from inspect import get_annotations
+from typing import Annotated, Any, TypeVar, get_args, get_origin, get_type_hints
+
+
+def is_model(hint: Any) -> bool:
+    """Return whether `hint` is a subclass of pydantic's BaseModel."""
+    return hasattr(hint, "__pydantic_generic_metadata__")
+
+
+def is_typed_dict(hint: Any) -> bool:
+    """Return whether `hint` is a TypedDict. `typing.is_typeddict` misses those of typing_extensions."""
+    return hasattr(get_origin(hint) or hint, "__total__")
+
+
+def is_field_info(value: Any) -> bool:
+    """Return whether `value` is a result of pydantic's `Field()`."""
+    return type(value).__module__ == "pydantic.fields"
+
+
+def field_types(hint: Any) -> dict[str, Any] | None:
+    """Return the annotation of each field of a class, with its type arguments applied; None if it has no fields."""
+    cls: Any = get_origin(hint) or hint
+    if not isinstance(cls, type):
+        return None
+    if is_model(cls):
+        return {name: each.rebuild_annotation() for name, each in cls.model_fields.items()}  # type: ignore[attr-defined]
+    if (defaults := _declared_fields(cls)) is None:
+        return None
+    try:
+        hints = get_type_hints(cls, include_extras=True)
+    except NameError:  # pydantic also resolves names that are local to a function
+        hints = {}
+    for base in reversed(vars(cls).get("__orig_bases__", cls.__bases__)):
+        hints |= {name: each for name, each in (field_types(base) or {}).items() if name not in get_annotations(cls)}
+    arguments = dict(zip(getattr(cls, "__parameters__", ()), get_args(hint), strict=False))
+    found = {name: _substitute(hints.get(name, Any), arguments) for name in defaults}
+    return found | {name: Annotated[found[name], each] for name, each in defaults.items() if is_field_info(each)}
+
+
+def _declared_fields(cls: Any) -> dict[str, Any] | None:
+    """Return the names of the fields of a class, for a dataclass with their defaults; None if it has no fields."""
+    if is_dataclass(cls):
+        return {each.name: each.default for each in fields(cls)}
+    if hasattr(cls, "__attrs_attrs__"):
+        return dict.fromkeys(each.name for each in cls.__attrs_attrs__)
+    if is_typed_dict(cls):
+        return dict.fromkeys(cls.__annotations__)
+    names = getattr(cls, "_fields" if issubclass(cls, tuple) else "__struct_fields__", None)
+    return dict.fromkeys(names) if isinstance(names, tuple) else None
+
+
+def _substitute(hint: Any, arguments: dict[Any, Any]) -> Any:
+    """Return `hint` with its type variables replaced by their `arguments`."""
+    if isinstance(hint, TypeVar):
+        return arguments.get(hint, hint)
+    variables = getattr(hint, "__parameters__", ()) if arguments and get_origin(hint) else ()
+    return hint[tuple(arguments.get(each, each) for each in variables)] if variables else hint
+
+
+def unaliased(hint: Any) -> Any:
+    """Return the type that a NewType or a type alias stands for, or else `hint`."""
+    alias = get_origin(hint) or hint
+    if hasattr(alias, "__value__"):
+        return _substitute(alias.__value__, dict(zip(alias.__type_params__, get_args(hint), strict=False)))
+    return getattr(hint, "__supertype__", hint)
+
+
+def parts_of(hint: Any, *, in_fields: bool = True, in_models: bool = True) -> list[Any]:
+    """Return `hint` and the types and metadata within it, at any depth."""
+    found = [hint]
+    for each in found:
+        inside = field_types(each) if in_fields and (in_models or not is_model(each)) else None
+        for part in (unaliased(each), *get_args(each), *(inside or {}).values()):
+            if not any(type(part) is type(known) and part == known for known in found):
+                found.append(part)
+    return found

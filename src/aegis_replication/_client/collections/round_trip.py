@@ -1,0 +1,187 @@
+"""The comparison of a value with the one that readers would get from its encoding."""
+
+import math
+from collections import deque
+from collections.abc import Iterable, Mapping, Set
+from datetime import datetime, time
+from decimal import Decimal
+from enum import Enum
+from functools import lru_cache
+from types import UnionType
+from typing import Any, Final, Union, get_origin
+
+from aegis_replication._client.collections.annotations import field_types, is_model, is_typed_dict, parts_of
+from aegis_replication._client.collections.field_errors import FieldError
+
+_ATOMS: Final = frozenset((type(None), bool, int, float, str, bytes))
+_ABSENT: Final = object()
+
+_OR_LOSSY: Final = ", or annotate the field with aegis.Lossy"
+_CHANGED: Final = (
+    "it would be read back as another value: make its validators, serializers and __post_init__ preserve it" + _OR_LOSSY
+)
+_MASKED: Final = "pydantic masks this secret, so it would be lost: give the field a serializer that reveals it"
+_EXCLUDED: Final = "the field is excluded from serialization, so it would be lost: remove the exclusion" + _OR_LOSSY
+
+
+class Lossy:
+    """Marks a field of a collection's type that need not be read back as it was written.
+
+        class User(BaseModel):
+            repeated_password: Annotated[str, aegis.Lossy] = Field(default="", exclude=True)
+
+    Without the mark, a write raises InvalidValue if the field would be dropped or changed.
+    """
+
+
+class ValueChanged(FieldError):
+    """A valid value would be read back as another one. The reason names types, but never values."""
+
+
+class RoundTrip:
+    """Compares the values of one type field by field, whatever `__eq__` their classes have."""
+
+    def __init__(self, kind: Any) -> None:
+        parts = parts_of(kind)
+        self._is_lossy = _is_lossy(kind)
+        keys = [item for each in parts if is_typed_dict(each) for item in (field_types(each) or {}).items()]
+        self._keys, self._lossy_keys = {name for name, _ in keys}, {name for name, hint in keys if _is_lossy(hint)}
+        unions = (parts_of(each, in_fields=False) for each in parts if get_origin(each) in (Union, UnionType))
+        self._unions = [{cls for cls in map(_class_of, union) if isinstance(cls, type)} for union in unions]
+        # Enums and named tuples of different classes may be equal.
+        is_ambiguous = any(sum(issubclass(cls, Enum | tuple) for cls in union) > 1 for union in self._unions)
+        self._trusts_equality = not is_ambiguous and not any(map(_has_own_equality, parts))
+
+    def check(self, written: Any, read: Any) -> None:
+        """Raise ValueChanged unless `read` is equivalent to `written`."""
+        if not (self._trusts_equality and _equal(written, read)) and not self._is_lossy:
+            self._compare(written, read)
+
+    def _compare(self, written: Any, read: Any) -> None:
+        """Raise ValueChanged for the first difference."""
+        for step, before, after in self._pairs(written, read):
+            if type(before) in _ATOMS and type(after) in _ATOMS and before == after:
+                continue
+            try:
+                self._compare(before, after)
+            except ValueChanged as error:
+                cause = ValueChanged("", _EXCLUDED) if _is_excluded(type(written), step, before) else error
+                raise cause.within(step) from None
+
+    def _pairs(self, written: Any, read: Any) -> Iterable[tuple[str | int, Any, Any]]:
+        """Return the corresponding parts of two values, with their names. Raises ValueChanged if there are none."""
+        given: Any = type(written)
+        found: Any = type(read)
+        if (names := _compared_fields(found)) is not None and self._stands_for(given, found):
+            before, after = _values(written, names), _values(read, names)
+            if given is found and (extras := (before.keys() ^ after.keys()) - {*names}):
+                raise ValueChanged(min(extras), _CHANGED)
+            return [(name, each, after.get(name)) for name, each in before.items() if name in after or name in names]
+        if isinstance(written, Mapping) and isinstance(read, Mapping) and len(written) == len(read):
+            if written.keys() != read.keys():
+                return [("[...]", *pair) for pair in zip(written.items(), read.items(), strict=True)]
+            # Only declared keys are named, because others may be secrets.
+            keys = (key for key in written if key not in self._lossy_keys)
+            return [(key if key in self._keys else "[...]", written[key], read[key]) for key in keys]
+        if isinstance(written, Set) and isinstance(read, Set) and len(written) == len(read):
+            pairs = zip(sorted(written - read, key=repr), sorted(read - written, key=repr), strict=True)
+            return [("[...]", *pair) for pair in pairs]
+        is_other_class = (names is not None and _compared_fields(given) is not None) or (
+            isinstance(written, Enum) and isinstance(read, Enum) and written is not read
+        )
+        if not is_other_class:
+            for sequence in (list, tuple, deque):
+                if isinstance(written, sequence) and isinstance(read, sequence) and len(written) == len(read):
+                    return zip(range(len(read)), written, read, strict=True)
+            if (is_equal := _equal(written, read)) or _is_documented_change(written, read):
+                return ()
+            if given is found and (is_equal is None or found.__eq__ is object.__eq__):
+                return [("", _state(written), _state(read))]
+        raise ValueChanged("", self._reason(written, read))
+
+    def _stands_for(self, written: type, read: type) -> bool:
+        """Return whether `written` is the class `read`, or a subclass that no union declares as its alternative."""
+        if written is read:
+            return True
+        read = _class_of(read)
+        closer = {_class_of(cls) for cls in written.__mro__ if issubclass(cls, read)} - {read}
+        return issubclass(written, read) and not any(read in union and closer & union for union in self._unions)
+
+    def _reason(self, written: Any, read: Any) -> str:
+        """Return why `written` differs from `read`, and what to do."""
+        if type(written) is type(read):
+            return _MASKED if hasattr(written, "get_secret_value") else _CHANGED
+        change = f"{type(written).__name__} would be read back as {type(read).__name__}"
+        if any({_class_of(type(written)), _class_of(type(read))} <= union for union in self._unions):
+            return f"{change}: give the union's members a distinguishing tag, such as a Literal field"
+        return f"{change}: declare the exact type and give a value of that type{_OR_LOSSY}"
+
+
+def _class_of(hint: Any) -> Any:
+    """Return `hint` without its type arguments."""
+    return (hint.__pydantic_generic_metadata__["origin"] if is_model(hint) else get_origin(hint)) or hint
+
+
+def _is_lossy(hint: Any) -> bool:
+    """Return whether `hint` has the mark Lossy."""
+    return any(each is Lossy or isinstance(each, Lossy) for each in parts_of(hint, in_fields=False))
+
+
+def _is_excluded(cls: type, name: str | int, value: Any) -> bool:
+    """Return whether serialization omits the field `name` of a class if it has this value."""
+    if hasattr(cls, "__attrs_attrs__"):
+        return str(name).startswith("_")
+    field = getattr(cls, "__pydantic_fields__", {}).get(name)
+    condition = getattr(field, "exclude_if", None)
+    return bool(field and (field.exclude or (condition and condition(value))))
+
+
+def _has_own_equality(hint: Any) -> bool:
+    """Return whether `hint` is a class with fields whose `==` may ignore some of them."""
+    cls = get_origin(hint) or hint
+    if field_types(cls) is None or (code := getattr(cls.__eq__, "__code__", None)) is None:
+        return False
+    is_generated = "__eq__" in vars(cls) and code.co_qualname.startswith("__create_fn__")  # by dataclasses
+    return not is_generated and code.co_qualname != "BaseModel.__eq__"
+
+
+@lru_cache(maxsize=1024)
+def _compared_fields(cls: Any) -> tuple[str, ...] | None:
+    """Return the names of the fields that must be preserved; None for a class without fields."""
+    if (types := field_types(cls)) is None:
+        return None
+    ignored = {name for name, each in getattr(cls, "__dataclass_fields__", {}).items() if not each.compare}
+    ignored |= {each.name for each in getattr(cls, "__attrs_attrs__", ()) if not each.eq}
+    return tuple(name for name, hint in types.items() if name not in ignored and not _is_lossy(hint))
+
+
+def _values(owner: Any, names: tuple[str, ...]) -> dict[str, Any]:
+    """Return the values of those fields that are set, and a model's extra fields."""
+    if is_model(owner):  # getattr would warn of deprecated fields
+        return {name: vars(owner)[name] for name in names if name in vars(owner)} | (owner.model_extra or {})
+    return {name: value for name in names if (value := getattr(owner, name, _ABSENT)) is not _ABSENT}
+
+
+def _equal(written: Any, read: Any) -> bool | None:
+    """Return `written == read`, or None if that has no truth value, as for arrays."""
+    try:
+        return bool(written == read)
+    except Exception:
+        return None
+
+
+def _is_documented_change(written: Any, read: Any) -> bool:
+    """Return whether the values differ only because JSON has no NaN, infinity or time zones."""
+    if isinstance(written, float) and not math.isfinite(written):
+        return read is None or repr(read) == repr(float(written))
+    if isinstance(written, datetime | time) and isinstance(read, datetime | time):
+        return written.isoformat() == read.isoformat()
+    return isinstance(written, Decimal | complex) and repr(written) == repr(read)
+
+
+def _state(value: Any) -> Any:
+    """Return the data that `copy` would take from an object; None if it has none."""
+    try:
+        return value.__reduce_ex__(4)[1:3]
+    except TypeError:
+        return None
