@@ -348,12 +348,11 @@ class UnreadableResult(IncompatibleVersion, TypeError):
     TypeError.
     """
 
-    def __init__(self, method: str, why: str, *, is_applied: bool) -> None:
+    def __init__(self, method: str, why: str, *, is_applied: bool, cure: str = "") -> None:
         ran = f"the command {method} ran and was applied" if is_applied else f"the query {method} ran"
-        super().__init__(
-            f"{ran}, but this client can't read its result ({why}). The client's class is older than that of the "
-            f"nodes, or otherwise different: update it{', and do not repeat the command' if is_applied else ''}"
-        )
+        cure = cure or "The client's class is older than that of the nodes, or otherwise different: update it"
+        warning = ", and do not repeat the command" if is_applied else ""
+        super().__init__(f"{ran}, but this client can't read its result ({why}). {cure}{warning}")
         self.method, self.is_applied = method, is_applied
 
 

@@ -36,7 +36,7 @@ from aegis_replication.errors import UNDECODABLE, InvalidArgument, InvalidComman
 from aegis_replication.state_machine._user.containers import set_defaults
 from aegis_replication.state_machine._user.fields import keep_fields, unknown_fields
 from aegis_replication.state_machine._user.journal import Journal, Mode
-from aegis_replication.state_machine._user.shapes import Codec, Unsupported, shape_of
+from aegis_replication.state_machine._user.shapes import ChangedByLoading, Codec, Unsupported, shape_of
 from aegis_replication.state_machine._user.signatures import Marked, P, ProxyCall, R
 from aegis_replication.state_machine._user.type_forms import form_with_records
 from aegis_replication.state_machine.commands import encode_query
@@ -45,6 +45,8 @@ _UNREADABLE = (*UNDECODABLE, UnicodeEncodeError, TypeError, OverflowError)
 """The errors that encoding and decoding raise for arguments of the wrong type."""
 
 _elements_of = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
+
+_KEEP_VALUES = "move that change to where the object is created"
 
 MARK = "__aegis_kind__"
 COMMAND_KIND, QUERY_KIND = "command", "query"
@@ -223,6 +225,7 @@ class Method:
     __slots__ = (
         "_decode",
         "_forms",
+        "_post_init_codecs",
         "_shorter",
         "arguments",
         "has_records",
@@ -258,6 +261,8 @@ class Method:
         # The name of each parameter, and its form if it holds classes with fields.
         self._forms = [(field[0], form_with_records(field[1])) for field in fields]
         self.has_records = any(form for _, form in self._forms)
+        # The codecs of the parameters that hold classes with __post_init__.
+        self._post_init_codecs = {name: Codec(hint) for name, hint, *_ in fields if shape_of(hint).has_post_init}
         # How many positional arguments a call may have.
         self.positions = range(sum(len(field) == 2 for field in fields), len(fields) + 1)
         # The types of messages without the last parameters, by how many they have.
@@ -266,13 +271,18 @@ class Method:
     def message(self, arguments: Sequence[Any]) -> msgspec.Struct:
         """Return the message with these arguments. Leave out the last ones to have their defaults.
 
-        Raises InvalidCommand, which names the parameter, if the nodes can't read them.
+        Raises InvalidCommand, which names the parameter, if the nodes can't read them or would change them.
         """
         called = self._shorter.get(len(arguments), self.arguments)(*arguments)
         try:
             decoded = self._decode(encoded := encode_query(called))
         except _UNREADABLE as error:
             raise InvalidCommand(f"{self.name}: {self._what_is_wrong(arguments) or error}") from None
+        for name, codec in self._post_init_codecs.items():
+            try:
+                codec.stable(getattr(decoded, name))
+            except TypeError as error:
+                raise InvalidCommand(f"{self.name}: parameter {name}: {error}: {_KEEP_VALUES}") from None
         if self.has_records and self.unknown_fields(decoded, encoded):  # such as those of a subclass
             return self._keep_fields(called, lambda _, is_known: is_known)
         return called
@@ -326,9 +336,12 @@ class Method:
     def decode_result(self, body: bytes) -> Any:
         """Return the result in the body of a reply. Raises UnreadableResult if it isn't of the annotated type."""
         try:
-            return self.result.decode(body)
+            value = self.result.decode(body)
+            # Checked here, because a node that failed the command instead would diverge from older nodes.
+            return self.result.stable(value) if self.result.shape.has_post_init else value
         except Exception as error:  # of a user's types, too
-            raise UnreadableResult(self.name, str(error), is_applied=self.kind == COMMAND_KIND) from error
+            cure = _KEEP_VALUES.capitalize() if isinstance(error, ChangedByLoading) else ""
+            raise UnreadableResult(self.name, str(error), is_applied=self.kind == COMMAND_KIND, cure=cure) from error
 
 
 @cache

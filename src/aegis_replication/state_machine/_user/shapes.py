@@ -5,7 +5,7 @@ bare `dict`, `Any`, a class that it doesn't know) are refused before anything is
 """
 
 from collections.abc import Callable
-from typing import Any, NamedTuple, get_args
+from typing import Any, NamedTuple, get_args, get_origin
 
 import msgspec
 from msgspec import inspect
@@ -48,6 +48,10 @@ class Shape(NamedTuple):
     def holding(self, *, mutable: bool = True, **own: bool) -> "Shape":
         """Return the shape of a container of values with this shape."""
         return self.joined(Shape(mutable, has_parts=self.mutable, **own))
+
+
+class ChangedByLoading(TypeError):
+    """A value's `__post_init__` changes it each time that it is decoded."""
 
 
 class Unsupported(Exception):
@@ -146,9 +150,11 @@ class _Walk:
                 other_keys = not isinstance(key, inspect.StrType)
                 return self._all((key, value)).holding(has_other_keys=other_keys)
             case inspect.StructType(cls=cls, fields=fields):
-                return self._fields(cls, fields, cls.__struct_config__.frozen)
+                return self._fields(cls, fields, (get_origin(cls) or cls).__struct_config__.frozen)
             case inspect.DataclassType(cls=cls, fields=fields):
-                shape = self._fields(cls, fields, cls.__dataclass_params__.frozen)  # type: ignore[attr-defined]
+                if (options := getattr(get_origin(cls) or cls, "__dataclass_params__", None)) is None:
+                    raise Unsupported(f"uses {cls.__qualname__}, a class of attrs: use a dataclass or a msgspec.Struct")
+                shape = self._fields(cls, fields, options.frozen)
                 return shape.joined(Shape(has_defaults=not all(field.required for field in fields)))
             case inspect.NamedTupleType(cls=cls, fields=fields):
                 return self._fields(cls, fields, True)
@@ -171,7 +177,7 @@ class _Walk:
             raise Unsupported(f"uses {cls.__qualname__}, which contains itself: keep such values in a dict by id")
         self._inside.append(cls)
         shape = self._all(tuple(field.type for field in fields)).holding(
-            mutable=not frozen, has_post_init=hasattr(cls, "__post_init__")
+            mutable=not frozen, has_post_init=hasattr(get_origin(cls) or cls, "__post_init__")
         )
         self._inside.pop()
         return shape
@@ -263,10 +269,13 @@ class Codec:
     def loaded(self, data: bytes) -> Any:
         """Return the same as `restored`. Raises TypeError if each decoding would change the value."""
         value = self.restored(data)
-        if self.shape.has_post_init:
-            encoded = self.encode(value)
-            if self.encode(self.decode(encoded)) != encoded:
-                raise TypeError("__post_init__ runs whenever a value is loaded, and changes this one each time")
+        return self.stable(value) if self.shape.has_post_init else value
+
+    def stable(self, value: Any) -> Any:
+        """Return a decoded value. Raises ChangedByLoading if decoding it again would change it."""
+        encoded = self.encode(value)
+        if self.encode(self.decode(encoded)) != encoded:
+            raise ChangedByLoading("__post_init__ runs whenever a value is loaded, and changes this one each time")
         return value
 
     def answer(self, value: Any) -> Any:

@@ -1,0 +1,281 @@
+"""A value of a random type comes back equal, or is refused when it is written.
+
+The documented exceptions for collections, which `DOCUMENTED_CHANGES` shows:
+
+- An object of a subclass comes back as the declared class.
+- NaN and infinity come back as None where the type allows None.
+- A time zone comes back as its offset.
+- What isn't a field isn't stored: private attributes and cached properties.
+- A field that is marked `Lossy`, or that its class excludes from comparisons, may change.
+
+For replicated classes:
+
+- A value of another type than annotated, such as an object of a subclass, becomes the annotated type.
+- An aware datetime becomes the same instant in UTC.
+- `__post_init__` runs again, provided that it changes nothing the second time.
+"""
+
+import math
+from collections import Counter
+from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta, timezone
+from functools import cached_property
+from typing import Annotated, Any, Generic, TypeVar
+
+import attrs
+import msgspec
+import pydantic
+import pytest
+
+import aegis_replication as aegis
+from aegis_replication._client.collections.codecs import json_codec
+from aegis_replication._client.collections.schema import Schema
+from aegis_replication.state_machine._instances.messages import CallInstance, QueryInstance
+from aegis_replication.state_machine._user.api import call, decode_answer
+from aegis_replication.state_machine.base import Failure
+from aegis_replication.state_machine.commands import encode_query
+from tests.support.instance_lab import Lab
+from tests.support.stores import Node
+from tests.support.typed_values import PARIS, SECRET, Kind, Kinds, contents
+
+VALUES_PER_TYPE = 4
+
+T = TypeVar("T")
+
+
+def seed_ranges(count: int) -> list[Any]:
+    """Return `count` seeds for the fast tests, and ten times as many for the long ones."""
+    many = range(count, 11 * count)
+    return [pytest.param(range(count), id="few"), pytest.param(many, id="many", marks=pytest.mark.long)]
+
+
+def in_json(leaf: Any) -> Any:
+    """Return a value without what JSON is documented to lose."""
+    if isinstance(leaf, float) and not math.isfinite(leaf):
+        return None
+    return in_class(leaf)
+
+
+def in_class(leaf: Any) -> Any:
+    """Return a value in a form that `==` can compare: it fails for NaN, and for local times that occur twice."""
+    if isinstance(leaf, datetime) and leaf.tzinfo:
+        return leaf.astimezone(UTC)
+    return "NaN" if leaf != leaf else leaf
+
+
+# --- collections ---
+
+
+def survives_unchecked(hint: Any, value: Any) -> bool:
+    """Return whether `value` would come back equal if the collection stored it without any check."""
+    codec: Any = json_codec(hint)
+    try:
+        return contents(codec.decode(codec.dump(value, by_alias=False)), in_json) == contents(value, in_json)
+    except Exception:
+        return False
+
+
+@pytest.mark.parametrize("seeds", seed_ranges(800))
+def test_a_collection_returns_an_equal_value_or_refuses_the_write(seeds: range) -> None:
+    outcomes = Counter[str]()
+    for seed in seeds:
+        kind = Kinds(seed).draw()
+        try:
+            schema = Schema[Any]("values/", kind.hint, None)
+        except aegis.InvalidArgument:
+            continue
+        for value in (kind.draw() for _ in range(VALUES_PER_TYPE)):
+            try:
+                data = schema.encode(b"key", value)
+            except aegis.InvalidValue as error:
+                refusal = str(error)
+            else:
+                assert contents(schema.decode(b"key", data), in_json) == contents(value, in_json), f"seed {seed}"
+                outcomes["returned"] += 1
+                continue
+            outcomes["changed" if "can't be stored" in refusal else "invalid"] += 1
+            assert SECRET not in refusal, f"seed {seed}"
+            is_equal_of_other_class = "distinguishing tag" in refusal  # named tuples and enums
+            assert is_equal_of_other_class or not survives_unchecked(kind.hint, value), f"seed {seed}: {refusal}"
+
+    assert outcomes["returned"] > len(seeds), outcomes
+    assert outcomes["changed"] > len(seeds) / 10, outcomes
+
+
+@dataclass
+class Animal:
+    name: str
+
+
+@dataclass
+class Dog(Animal):
+    breed: str
+
+
+@dataclass
+class Report:
+    lossy: Annotated[Any, aegis.Lossy]
+    uncompared: Any = field(compare=False)
+
+
+class Session(pydantic.BaseModel):
+    _socket: int = 0
+
+    @cached_property
+    def age(self) -> int:
+        return 7
+
+
+def used_session() -> Session:
+    session = Session()
+    session._socket = session.age
+    return session
+
+
+DOCUMENTED_CHANGES = [
+    (Animal, Dog("Rex", "boxer"), Animal("Rex")),
+    (list[float | None], [math.nan, math.inf], [None, None]),
+    (datetime, datetime(2026, 1, 1, tzinfo=PARIS), datetime(2026, 1, 1, tzinfo=timezone(timedelta(hours=1)))),
+    (Session, used_session(), Session()),
+    (Report, Report((1,), (2,)), Report([1], [2])),
+]
+
+
+@pytest.mark.parametrize(("hint", "written", "read"), DOCUMENTED_CHANGES)
+def test_a_collection_accepts_the_documented_changes(hint: Any, written: Any, read: Any) -> None:
+    schema = Schema[Any]("values/", hint, None)
+
+    found = schema.decode(b"key", schema.encode(b"key", written))
+
+    assert (found, repr(found)) == (read, repr(read))
+
+
+# --- replicated classes ---
+
+
+def class_for(kind: Kind, given: list[Any]) -> Any:
+    """Return a class that stores values of `kind`. `make` stores the last of `given`, as if it had computed it."""
+    hint = kind.hint
+
+    class Holder(aegis.StateMachine):
+        whole: list[hint] = []  # noqa: RUF012
+        by_key: dict[str, hint] = {}  # noqa: RUF012
+
+        @aegis.command
+        def take(self, value: hint) -> None:
+            self.whole, self.by_key["key"] = [value], value
+
+        @aegis.command
+        def make(self) -> None:
+            self.take(given[-1])
+
+        @aegis.command
+        def give(self) -> hint:
+            return given[-1]
+
+        @aegis.query
+        def held(self) -> tuple[hint, hint]:
+            return self.whole[0], self.by_key["key"]
+
+    return Holder
+
+
+class Single:
+    """A replica of a class without instances."""
+
+    def __init__(self, cls: Any) -> None:
+        self.cls, self.node = cls, Node(cls)
+
+    def call(self, method: Any, *arguments: Any) -> Any:
+        return self.node(method, *arguments)
+
+    def query(self, method: Any) -> Any:
+        return self.node.machine.query(encode_query(call(method)))
+
+    def restart(self) -> None:
+        old, self.node = self.node, Node(self.cls)
+        self.node.machine.restore(list(old.machine.freeze()))
+        self.node.index = old.index
+
+
+class Instances:
+    """A replica with one instance of a class."""
+
+    def __init__(self, cls: Any) -> None:
+        self.cls, self.lab = cls, Lab(cls)
+
+    def call(self, method: Any, *arguments: Any) -> Any:
+        return self.lab.apply(CallInstance("Holder", b"key", encode_query(call(method, *arguments))))
+
+    def query(self, method: Any) -> Any:
+        return self.lab.machine.query(encode_query(QueryInstance("Holder", b"key", encode_query(call(method)))))
+
+    def restart(self) -> None:
+        self.lab = Lab(self.cls, pieces=self.lab.freeze())
+
+
+def received(method: Any, result: Any) -> Any:
+    """Return the contents of a result as a client decodes it."""
+    assert not isinstance(result, Failure), result
+    return contents(decode_answer(method, msgspec.msgpack.encode(result)), in_class)
+
+
+@pytest.mark.parametrize("seeds", seed_ranges(200))
+@pytest.mark.parametrize("replica_of", [Single, Instances])
+def test_a_class_returns_an_equal_value_or_refuses_the_call(replica_of: Any, seeds: range) -> None:
+    outcomes = Counter[str]()
+    for seed in seeds:
+        kind, given = Kinds(seed, is_open=seed % 10 == 0).draw(), []
+        try:
+            replica = replica_of(cls := class_for(kind, given))
+        except aegis.InvalidArgument:
+            continue
+        for _ in range(VALUES_PER_TYPE):
+            given.append(value := kind.draw())
+            expected = contents(value, in_class)
+            for method, arguments in [(cls.take, [value]), (cls.make, []), (cls.give, [])]:
+                try:
+                    result = replica.call(method, *arguments)
+                    if isinstance(result, Failure):
+                        continue
+                    answer = received(method, result)
+                except aegis.AegisError:
+                    continue
+                outcomes[method.__name__] += 1
+                if method is cls.give:
+                    assert answer == expected, f"seed {seed}"
+                    continue
+                assert received(cls.held, replica.query(cls.held)) == (expected, expected), f"seed {seed}"
+                replica.restart()
+                assert received(cls.held, replica.query(cls.held)) == (expected, expected), f"seed {seed}"
+
+    assert min(outcomes[name] for name in ("take", "make", "give")) > len(seeds), outcomes
+
+
+@dataclass
+class Salted(Generic[T]):
+    password: str
+    owner: T
+
+    def __post_init__(self) -> None:
+        self.password += "#"
+
+
+def test_a_value_that_each_decoding_changes_is_refused_as_argument_state_and_result() -> None:
+    value = Salted(SECRET, 7)
+    replica = Single(cls := class_for(Kind(Salted[int], lambda: value), [value]))
+
+    with pytest.raises(aegis.InvalidCommand, match=r"take: parameter value: __post_init__.*move that change"):
+        replica.call(cls.take, value)
+    with pytest.raises(aegis.UnreadableResult, match=r"was applied.*__post_init__.*Move that change"):
+        received(cls.give, replica.call(cls.give))
+    assert "__post_init__" in replica.call(cls.make).detail[1]
+
+
+def test_a_class_of_attrs_is_refused_by_name() -> None:
+    @attrs.define
+    class Point:
+        x: int
+
+    with pytest.raises(aegis.InvalidArgument, match="Point, a class of attrs: use a dataclass"):
+        Single(class_for(Kind(Point, lambda: Point(1)), []))
