@@ -1,5 +1,7 @@
 """The history, leases and deadlines of a key-value machine, also with transactions, splits and snapshots."""
 
+import sys
+from itertools import count
 from random import Random
 
 import msgspec
@@ -13,7 +15,9 @@ from aegis_replication.errors import InvalidArgument, ProtocolError
 from aegis_replication.log import Kind, make_entry
 from aegis_replication.state_machine import commands as kv
 from aegis_replication.state_machine import coordination as co
+from aegis_replication.state_machine._tracking.txn_plan import answer_txn
 from aegis_replication.state_machine.base import BEHIND, COMPACTED, INVALID, LEASE_NOT_FOUND, REFUSED, Failure
+from aegis_replication.state_machine.txn import Read, Txn
 
 FIRST, SECOND = (transaction_id(3, bytes(16), sequence) for sequence in (1, 2))
 encode = msgspec.msgpack.encode
@@ -35,7 +39,7 @@ class Group:
         return self.machine.apply(entry)[-1]
 
     def ask(self, query):
-        result = self.machine.query(encode(query))
+        result = answer_txn(self.machine.inner, query) if type(query) is Txn else self.machine.query(encode(query))
         return result if type(result) is Failure else query.decode_result(encode(result))
 
     def keys(self):
@@ -85,6 +89,83 @@ def test_changes_past_reads_indexes_and_snapshots_agree_with_the_items(seed):
         page = group.ask(co.Select(at=at, limit=2))
         pairs = page.items + (group.ask(co.Select(page.cursor, at=at)).items if page.cursor else [])
         assert [(key, (item.value, item.version)) for key, item in pairs] == sorted(state.items())
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_past_reads_match_a_model_while_the_history_is_trimmed(seed):
+    random, group, keys = Random(seed), Group(), [b"%d" % number for number in range(8)]
+    group.do(co.LimitHistory(rows_max=90))
+    machine, states = group.machine.inner, {1: []}
+    for _ in range(400):
+        first, second = random.choices(keys, weights=[9, *[1] * 7], k=2)
+        writes = kv.Put(first, b"1"), kv.Delete(second), kv.Put(second, b"2"), kv.DeleteRange(first, second)
+        group.do(random.choice([*writes, kv.batch(random.sample(writes, 3))]))
+        states[machine.revision] = [kv.KeyValue(key, *item[:2]) for key, item in machine.store.items()]
+        at = random.randint(
+            max(machine.tracked.history.floor, machine.revision - random.choice((2, 99)), 1), machine.revision
+        )
+        start, end = random.choice(keys), random.choice([*keys, None])
+        expected = [item for item in states[at] if start <= item.key < (end or b"z")]
+
+        def ask(query, at=at):
+            return query.decode_result(encode(group.ask(co.AsOf(77, at, query)).result))
+
+        assert list(ask(kv.Range(start, end)).items) == expected == list(ask(kv.ReverseRange(start, end)).items)[::-1]
+        assert [each.version for each in ask(kv.GetMany(tuple(keys))) if each] == [each.version for each in states[at]]
+        if at > machine.tracked.history.floor:
+            [found] = group.ask(Txn((Read(0, start, end, at),))).outcomes
+            assert [kv.KeyValue(key, item.value, item.version) for key, item in found.items] == expected
+
+    group.do(co.Compact(machine.revision))
+    index = machine.tracked.history.by_key
+    assert not (index._rows or index._last_removals or index._removed)
+
+
+def lines_run(work):
+    """Return how many lines of Python `work()` executes."""
+    events, previous = count(), sys.gettrace()
+
+    def trace(*_):
+        next(events)
+        return trace
+
+    sys.settrace(trace)
+    try:
+        work()
+    finally:
+        sys.settrace(previous)
+    return next(events)
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        *(co.AsOf(77, 2, each) for each in (kv.GetMany((b"a1",)), kv.Range(b"a", b"b"), kv.Summarize(b"a", b"b"))),
+        co.AsOf(77, 2, kv.ReverseRange(b"", b"b")),
+        co.Select(b"a", b"b", at=2),
+        Txn((Read(0, b"a", b"b", at=2),)),
+    ],
+    ids=["get", "list", "count", "reverse list", "select", "txn"],
+)
+def test_the_work_of_a_past_read_is_independent_of_other_writes(query):
+    group, work = Group(), []
+    group.do(kv.batch([kv.Put(b"a1", b"1"), kv.Put(b"a2", b"1")]), kv.Delete(b"a1"))
+    for number in (100, 3000):
+        group.do(kv.batch(kv.Put(b"x%d" % each, b"") for each in range(number)), kv.DeleteRange(b"x2"))
+        assert type(group.ask(query)) is not Failure
+        work.append(lines_run(lambda: group.ask(query)))
+
+    assert work[1] <= work[0]
+
+
+def test_a_past_read_of_a_queue_skips_no_keys_that_were_removed_earlier():
+    group = Group()
+    group.do(kv.batch(kv.Put(b"%04d" % each, b"") for each in range(2000)), kv.DeleteRange(b"", b"1990"))
+    group.do(kv.Delete(b"1990"))
+
+    [(key, _)] = group.ask(co.Select(at=3, limit=1)).items
+
+    assert (key, group.machine.inner.tracked.scanned_rows < 10) == (b"1990", True)
 
 
 def test_only_select_returns_the_metadata_of_an_item():

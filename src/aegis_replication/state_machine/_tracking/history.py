@@ -4,6 +4,7 @@ from collections.abc import Callable
 from math import inf
 from typing import Final
 
+from aegis_replication.state_machine._tracking.key_changes import KeyChanges
 from aegis_replication.state_machine._tracking.tables import HistoryRow, RowQueue
 from aegis_replication.state_machine.base import STEP_KEYS, Steps
 
@@ -17,6 +18,7 @@ class History:
     __slots__ = (
         "_last_shared",
         "appended_bytes",
+        "by_key",
         "bytes_max",
         "count",
         "floor",
@@ -28,6 +30,7 @@ class History:
 
     def __init__(self, rows: RowQueue, id: int, floor: int, rows_max: int, bytes_max: int) -> None:
         self.rows, self.id, self.floor = rows, id, floor
+        self.by_key = KeyChanges()  # Invariant: it has exactly the rows of `rows`.
         self.rows_max, self.bytes_max = rows_max, bytes_max
         self.count = self.size_bytes = 0
         self.appended_bytes = 0  # a running total that is not replicated
@@ -37,6 +40,7 @@ class History:
         """Add a row. The caller trims when the revision is complete."""
         size = row_bytes(row)
         self.rows.append(row)
+        self.by_key.add(row)
         self.count += 1
         self.size_bytes += size
         self.appended_bytes += size
@@ -46,6 +50,7 @@ class History:
     def append_revision(self, row: HistoryRow, size: int) -> bool:
         """Add a revision of one row of `size` bytes. This is a faster equivalent of `append` and `trim_step`."""
         self.rows.append(row)
+        self.by_key.add(row)
         self.appended_bytes += size
         size_bytes = self.size_bytes + size
         if self.count < self.rows_max and size_bytes <= self.bytes_max:
@@ -53,6 +58,7 @@ class History:
             return False
         oldest = self.rows.pop_oldest(inf)
         assert oldest is not None, "the history is empty after an append"
+        self.by_key.drop(oldest)
         self.floor = oldest[0]
         self.size_bytes = size_bytes = size_bytes - row_bytes(oldest)
         return (size_bytes > self.bytes_max or oldest[0] <= self._last_shared) and self.trim_step()
@@ -64,6 +70,7 @@ class History:
             row = self.rows.pop_oldest(inf if is_full else self.floor)
             if row is None:
                 return False
+            self.by_key.drop(row)
             self.count -= 1
             self.size_bytes -= row_bytes(row)
             if row[0] > self.floor:
@@ -82,6 +89,7 @@ class History:
         moved: list[HistoryRow] = []
         kept: list[HistoryRow] = []
         while row := self.rows.pop_oldest(inf):
+            self.by_key.drop(row)
             (moved if is_moved(row[2]) else kept).append(row)
             yield 1
         self.count = self.size_bytes = 0

@@ -37,10 +37,13 @@ class TrackedState:
             self.reindex(key, before, after)
             if not (position + 1) % STEP_KEYS:
                 yield STEP_KEYS
+                yield from self.history.trim()  # the result is the same, and the index of keys stays bounded
         yield from self.history.trim()
 
     def reindex(self, key: bytes, before: Stored | None, after: Stored | None) -> None:
         """Update the indexes after the item of `key` has changed."""
+        if (before is None or len(before) == 2) and (after is None or len(after) == 2):
+            return  # the usual case in bulk writes: neither item has metadata
         old, new = expiry_of(before), expiry_of(after)
         if old != new:
             for index, removed, added in zip((self._by_lease, self._by_expiry), old, new, strict=True):

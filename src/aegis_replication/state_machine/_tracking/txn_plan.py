@@ -3,9 +3,11 @@
 import operator
 from collections.abc import Callable, Iterable
 from heapq import merge
+from itertools import chain, islice
 from typing import Any, Final, TypeAlias
 
 from aegis_replication.state_machine._tracking.items import expiry_of, next_item
+from aegis_replication.state_machine._tracking.past import PastStore
 from aegis_replication.state_machine._tracking.selector import FIELDS, Aborted, Pair, Selector, pair_bytes
 from aegis_replication.state_machine._tracking.state import NOT_TRACKED, TrackedState, TrackingMachine
 from aegis_replication.state_machine.base import INVALID, Failure, Steps
@@ -62,7 +64,7 @@ def answer_txn(machine: TrackingMachine, txn: Txn) -> TxnResult | Failure:
         return Failure(INVALID, "a Txn that writes is not a query: send it as a command")
     if machine.tracked is None:
         return NOT_TRACKED
-    plan = TxnPlan(machine, machine.tracked)
+    plan = TxnPlan(machine, machine.tracked, is_query=True)
     steps, rows = plan.build(txn), 0
     try:
         while rows <= QUERY_ROWS_MAX:
@@ -79,10 +81,10 @@ def answer_txn(machine: TrackingMachine, txn: Txn) -> TxnResult | Failure:
 class TxnPlan:
     """Computes the outcomes of one Txn, and the `operations` that apply its writes."""
 
-    __slots__ = ("_bytes_left", "_machine", "_rows_left", "_state", "_written", "operations")
+    __slots__ = ("_bytes_left", "_is_query", "_machine", "_rows_left", "_state", "_written", "operations")
 
-    def __init__(self, machine: TrackingMachine, state: TrackedState) -> None:
-        self._machine, self._state = machine, state
+    def __init__(self, machine: TrackingMachine, state: TrackedState, *, is_query: bool = False) -> None:
+        self._machine, self._state, self._is_query = machine, state, is_query
         self._bytes_left, self._rows_left = RESULT_BYTES_MAX, len(machine.store) + EXTRA_ROWS_MAX
         self._written: Overlay = {}
         self.operations: list[Operation] = []
@@ -191,6 +193,12 @@ class TxnPlan:
         """Return the overlay that shows a range as of the revision `read.at`."""
         overlay: Overlay = {}
         start, end = read.start, read.end
+        if self._prefers_index(read):
+            for key, former, item in PastStore(self._machine.store, self._state, read.at).versions(start, end):
+                if former is not item:
+                    overlay[key] = former
+                yield self._examine()
+            return overlay
         for number, (_, _, key, before, _, _) in enumerate(self._state.history.rows.since(read.at + 1), 1):
             if start <= key and (end is None or key < end) and key not in overlay:
                 overlay[key] = before
@@ -198,6 +206,19 @@ class TxnPlan:
             elif not number % _HISTORY_ROWS_PER_ROW:
                 yield self._examine()
         return overlay
+
+    def _prefers_index(self, read: Read) -> bool:
+        """Return whether looking up each key of a range is cheaper than reading the history since `read.at`.
+
+        A command always reads the history, because the rows that it examines determine its replicated result.
+        """
+        if not self._is_query:
+            return False
+        history, span = self._state.history, (read.start, read.end)
+        since = history.rows.since(read.at + 1)
+        rows = islice(since, 0, QUERY_ROWS_MAX * _HISTORY_ROWS_PER_ROW, _HISTORY_ROWS_PER_ROW)
+        keys = chain(self._machine.store.keys(*span), history.by_key.removed(*span, reverse=False))
+        return all(next(rows, None) for _ in keys)  # whether the keys run out first
 
     def _own_writes(self, span: Read | Remove) -> Steps:
         """Return the overlay that shows the writes of earlier steps in a range."""
