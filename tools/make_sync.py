@@ -83,7 +83,8 @@ PROXIES = {"instance": "InstanceProxy", "machine": "MachineProxy"}
 # Methods that call the user's code, which is to run in the caller's thread: their bodies are copied without `await`.
 # Each comes with what its body needs.
 COPIED = {
-    "transact": "from aegis_replication._client.arguments import blocking_result",
+    "transact": "from aegis_replication._client.arguments import blocking_result\n"
+    "from aegis_replication._client.transactions.own_writes import running",
     "collection": f"from {TWINS['Collection']} import Collection\n"
     "from aegis_replication._client.collections.schema import Schema",
 }
@@ -163,7 +164,7 @@ def formatted(name: str, text: str) -> str:
     """Return the text of the file `name` as ruff sorts and formats it."""
     ruff = str(Path(sys.executable).with_name("ruff"))
     target = ["--stdin-filename", str(PACKAGE / name)]
-    for command in (["check", "--fix", "--quiet", "--select", "I", *target], ["format", "--quiet", *target]):
+    for command in (["check", "--fix", "--quiet", "--select=I,SIM117", *target], ["format", "--quiet", *target]):
         text = subprocess.run([ruff, *command, "-"], input=text, capture_output=True, text=True, check=True).stdout
     return text
 

@@ -85,7 +85,7 @@ async def awaitable_result(work: Callable[[Any], Awaitable[Result]], tx: Attempt
     if not isawaitable(result):
         _refuse_lazy(work, result, tx)
         raise InvalidArgument(
-            f"transact: {_name_of(work)} returned {shortened(result)}, which can't be awaited; nothing was written: "
+            f"transact: {name_of(work)} returned {shortened(result)}, which can't be awaited; nothing was written: "
             "write the function with async def, and await each call of the transaction"
         )
     value: Result = await result
@@ -99,7 +99,7 @@ def blocking_result(work: Callable[[Any], Result], tx: Attempt) -> Result:
     if iscoroutine(result):
         result.close()  # it has not begun, and never will
         raise InvalidArgument(
-            f"transact: {_name_of(work)} is an async function, but this client is synchronous; nothing was written: "
+            f"transact: {name_of(work)} is an async function, but this client is synchronous; nothing was written: "
             "write it with def, and call the transaction without await"
         )
     _refuse_lazy(work, result, tx)
@@ -115,11 +115,11 @@ def _refuse_lazy(work: Callable[..., Any], result: object, tx: Attempt) -> None:
         if iscoroutine(part):
             part.close()
     raise InvalidArgument(
-        f"transact: {_name_of(work)} returned a lazy result ({type(parts[0]).__name__}), whose code would run after "
+        f"transact: {name_of(work)} returned a lazy result ({type(parts[0]).__name__}), whose code would run after "
         "the commit; nothing was written: finish all calls inside the function, and return plain values such as a list"
     )
 
 
-def _name_of(work: Callable[..., Any]) -> str:
+def name_of(work: Callable[..., Any]) -> str:
     """Return the name of a function, for messages; of any other callable its text, shortened."""
     return str(getattr(work, "__name__", shortened(work)))

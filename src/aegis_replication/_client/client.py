@@ -64,6 +64,7 @@ from aegis_replication._client.sharding.snapshot import Snapshot
 from aegis_replication._client.sharding.topology import Topology
 from aegis_replication._client.spans import range_query, resumed
 from aegis_replication._client.transactions.decisions import Keys
+from aegis_replication._client.transactions.own_writes import RUNNING, note_write, running
 from aegis_replication._client.transactions.recovery import Recovery, RecoveryReport
 from aegis_replication._client.transactions.resources import Resource
 from aegis_replication._client.transactions.transaction import Found, Transaction
@@ -650,12 +651,17 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         After a Conflict, `work` reserves its keys and reruns until it commits or times out. Avoid side effects that
         aren't idempotent, such as sending mail. `work` is never retried after OutcomeUnknown. Each attempt gets a new
         `tx`. If `work` returns a lazy result, such as a generator, nothing is written and InvalidArgument is raised.
+
+        Inside `work`, write through `tx` or `collection.within(tx)`. A write through this client to a key that `tx` has
+        read takes effect at once, and causes a conflict and a RuntimeWarning. After the second such attempt,
+        InvalidArgument is raised.
         """
         tx = self.transaction(timeout=self.timeout if timeout is None else timeout)
         while True:
             try:
                 async with tx:
-                    return await awaitable_result(work, tx)
+                    with running(work, tx):
+                        return await awaitable_result(work, tx)
             except Exception as error:
                 tx = await tx.next_attempt(error)
 
@@ -941,6 +947,8 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         if not self._is_routed:
             return self._write_first(command, consistency, timeout, name)
         seconds = self.timeout if timeout is None else seconds_of(timeout)
+        if attempts := RUNNING.get():
+            seconds = note_write(attempts, self._write, command, seconds)
         return (self._shards or self._home).write(command, consistency, seconds, name)
 
     async def _write_first(self, command: Command, consistency: str | None, timeout: float | None, name: str) -> Any:

@@ -19,6 +19,7 @@ from aegis_replication._client.guards import LeaseLike
 from aegis_replication._client.machines import M
 from aegis_replication._client.objects.signatures import Kind
 from aegis_replication._client.rpc.statuses import NodeStatus
+from aegis_replication._client.transactions.own_writes import running
 from aegis_replication._client.transactions.recovery import RecoveryReport
 from aegis_replication._client.transactions.resources import Resource
 from aegis_replication._client.transactions.transaction import Found
@@ -558,11 +559,15 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         After a Conflict, `work` reserves its keys and reruns until it commits or times out. Avoid side effects that
         aren't idempotent, such as sending mail. `work` is never retried after OutcomeUnknown. Each attempt gets a new
         `tx`. If `work` returns a lazy result, such as a generator, nothing is written and InvalidArgument is raised.
+
+        Inside `work`, write through `tx` or `collection.within(tx)`. A write through this client to a key that `tx` has
+        read takes effect at once, and causes a conflict and a RuntimeWarning. After the second such attempt,
+        InvalidArgument is raised.
         """
         tx = self.transaction(timeout=self._inner.timeout if timeout is None else timeout)
         while True:
             try:
-                with tx:
+                with tx, running(work, tx):
                     return blocking_result(work, tx)
             except Exception as error:
                 tx = tx.next_attempt(error)

@@ -1,7 +1,7 @@
 """The history, leases and deadlines of a key-value machine, also with transactions, splits and snapshots."""
 
+import itertools
 import sys
-from itertools import count
 from random import Random
 
 import msgspec
@@ -118,12 +118,12 @@ def test_past_reads_match_a_model_while_the_history_is_trimmed(seed):
 
     group.do(co.Compact(machine.revision))
     index = machine.tracked.history.by_key
-    assert not (index._rows or index._last_removals or index._removed)
+    assert (index._rows, index._last_removals, list(index._removed)) == ({}, {}, [])
 
 
 def lines_run(work):
     """Return how many lines of Python `work()` executes."""
-    events, previous = count(), sys.gettrace()
+    events, previous = itertools.count(), sys.gettrace()
 
     def trace(*_):
         next(events)

@@ -1,8 +1,10 @@
 """Optimistic transactions: buffered writes commit atomically if the keys that were read are unchanged."""
 
 import asyncio
+import re
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Sequence
 from copy import copy
+from itertools import chain
 from random import Random
 from types import TracebackType
 from typing import Any, Final, Protocol, Self, TypeAlias
@@ -13,7 +15,7 @@ from aegis_replication._base.arguments import several
 from aegis_replication._client.arguments import Text, key_range, value_bytes, whole
 from aegis_replication._client.guards import Fence, Guards, LeaseLike, ttl_ms_of
 from aegis_replication._client.rpc.levels import QUORUM, READINGS, Reading
-from aegis_replication._client.spans import contains, range_query, scan_pages
+from aegis_replication._client.spans import contains, intersection, range_query, scan_pages
 from aegis_replication._client.transactions.decisions import Keys
 from aegis_replication._client.transactions.enlistment import Enlistment
 from aegis_replication._client.transactions.ranges import Keyspace, Ranges
@@ -51,10 +53,15 @@ from aegis_replication.state_machine.commands import (
     text_key,
 )
 from aegis_replication.state_machine.limits import INTEGER_HIGHEST, INTEGER_LOWEST, incremented
-from aegis_replication.state_machine.message import NO_KEYS, Footprint
+from aegis_replication.state_machine.message import NO_KEYS, Footprint, Span
 
 PAUSE_SECONDS: Final = 0.002
 PAUSE_SECONDS_MAX: Final = 0.25
+
+OWN_WRITE_ATTEMPTS_MAX: Final = 2
+"""How many attempts may write through the client to a key that they have read."""
+
+OWN_WRITE_ADVICE: Final = "write through tx, or through collection.within(tx)"
 
 # What errors call the requests of a transaction: its caller knows of no batch.
 READ: Final = "a read of the transaction"
@@ -100,6 +107,7 @@ class Transaction:
     __slots__ = (
         "_ahead",
         "_begun_at",
+        "_bypassed_keys",
         "_conflict",
         "_deadline",
         "_enlistment",
@@ -107,6 +115,7 @@ class Transaction:
         "_get_many",
         "_guards",
         "_incremented",
+        "_is_bypassed",
         "_keyspace",
         "_log_keys",
         "_random",
@@ -143,6 +152,7 @@ class Transaction:
         self._conflict: Conflict | None = None
         self._ticket: Ticket | None = None
         self._reserved = NO_KEYS
+        self._bypassed_keys: tuple[bytes, ...] = ()  # one for each attempt with `_is_bypassed`
         self._begin()
 
     def _begin(self) -> None:
@@ -160,6 +170,7 @@ class Transaction:
         self._ahead: ReadAhead | None = None
         self._begun_at: float | None = None  # the time of this attempt's first request
         self._submitted_at: float | None = None
+        self._is_bypassed = False  # whether this attempt's own code has written through the client to a key it read
 
     @property
     def state(self) -> TransactionState:
@@ -483,10 +494,29 @@ class Transaction:
 
         All tasks and threads of the failed attempt must have ended: their later writes would join the new attempt.
         """
+        try:
+            await self._restart_after(error)
+        except AegisError as final:
+            if self._bypassed_keys:
+                text = re.sub("nothing was written|wrote nothing", "did not commit", str(final))
+                key = self._bypassed_keys[-1][:60]
+                final.args = (f"{text}. The function's writes through the client remain, such as that of key {key!r}",)
+            raise
+
+    async def _restart_after(self, error: Exception) -> None:
+        """Reopen this transaction, or raise the error that ends it."""
         if self._conflict is not None and isinstance(error, DeadlineExceeded | Unavailable | OutcomeUnknown):
             error.args = (f"{error} (attempt {self._tries + 1}, after a conflict on key {self._conflict.key[:60]!r})",)
-        if self._state is not TransactionState.ABORTED:
+        if self._state is not TransactionState.ABORTED or (self._is_bypassed and isinstance(error, Warning)):
             raise error
+        if len(self._bypassed_keys) >= OWN_WRITE_ATTEMPTS_MAX:
+            self._release()
+            if not isinstance(error, Conflict):
+                raise error
+            raise InvalidArgument(
+                f"transact: the function aborted {OWN_WRITE_ATTEMPTS_MAX} attempts by writing through the client to a "
+                f"key that they had read: {OWN_WRITE_ADVICE}"
+            ) from None
         keys = self._keys_to_reserve()
         if isinstance(error, Conflict):
             self._conflict = error
@@ -504,6 +534,19 @@ class Transaction:
         # An attempt whose own code changes a key before reading it would fail after every read-ahead.
         if is_reserved and self._ticket is not None and not has_read_ahead:
             self._ahead = ReadAhead(self._ticket.values, earlier)
+
+    def _note_own_write(self, write: Footprint, seconds: float) -> float:
+        """Record a write that this attempt's own code sends through the client, and return that write's timeout."""
+        if self._state is not TransactionState.PREPARING:
+            return seconds
+        held = self._reserved
+        key = _first_written(write, self._read, [(each.start, each.end) for each in self._ranges.checks])
+        if key is None and _first_written(write, {*held.read, *held.written}, held.scanned + held.cleared) is None:
+            return seconds
+        if key is not None and not self._is_bypassed:
+            self._is_bypassed, self._bypassed_keys = True, (*self._bypassed_keys, key)
+        self._release()  # the write would wait until the attempt's own reservation has lapsed
+        return min(seconds, self._time_left() or seconds)
 
     def _keys_to_reserve(self) -> Footprint:
         """Return what this attempt has accessed, together with the earlier attempts unless that is too much."""
@@ -601,6 +644,16 @@ def _increments(key: bytes, by: int) -> list[Increment]:
     """Return the operations that add `by` to `key`. The difference of two 64-bit numbers may need more than one."""
     first = min(max(by, INTEGER_LOWEST), INTEGER_HIGHEST)
     return [Increment(key, first), *(_increments(key, by - first) if by != first else ())]
+
+
+def _first_written(write: Footprint, keys: Collection[bytes], spans: Sequence[Span]) -> bytes | None:
+    """Return a key of `keys` or `spans` that `write` may change, or None if there is none."""
+    found = chain(
+        (key for key in write.written if key in keys or any(contains(span, key) for span in spans)),
+        (key for cleared in write.cleared for key in keys if contains(cleared, key)),
+        (shared[0] for cleared in write.cleared for span in spans if (shared := intersection(cleared, span))),
+    )
+    return next(found, None)
 
 
 def _conflict_at(failed: Condition | Operation) -> Conflict:

@@ -196,7 +196,7 @@ async def test_work_that_failed_on_outdated_reads_runs_again(aegis_cluster: Loca
         runs += 1
         a = await tx.get("a")
         if runs == 1:  # somebody else changes both, between the two reads
-            await db.batch().put("a", "2").put("b", "2").commit()
+            await aegis_cluster.client().batch().put("a", "2").put("b", "2").commit()
         b = await tx.get("b")
         assert a is not None
         assert b is not None
@@ -478,7 +478,7 @@ async def test_a_failed_attempt_cannot_write_into_the_next(shards: int | None) -
         attempts.append(tx)
         await tx.increment("stock", -1)
         if len(attempts) == 1:
-            await db.put("stock", "10")
+            await cluster.client().put("stock", "10")
         else:
             with pytest.raises(TransactionEnded):
                 await attempts[0].increment("stock", -1)
@@ -505,7 +505,8 @@ def test_a_failed_blocking_attempt_cannot_write_into_the_next() -> None:
                 attempts[0].increment("stock", -1)
 
     with sync.open() as db:
-        db.transact(work)
+        with pytest.warns(RuntimeWarning, match="within"):
+            db.transact(work)
 
         assert db.increment("stock", 0) == 9
 

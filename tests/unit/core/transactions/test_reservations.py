@@ -234,14 +234,14 @@ async def test_a_retry_reads_again_if_a_deposed_leader_grants_an_older_value(clu
 @story
 async def test_a_single_granted_value_is_validated_and_the_next_attempt_reads_for_itself(cluster, db):
     await db.put(cluster.a, "1")
-    seen = []
+    seen, other = [], cluster.client()
 
     async def work(tx):
-        await db.increment(cluster.a)  # waits until the transaction's own reservation has lapsed
+        await other.increment(cluster.a)  # waits until the transaction's own reservation has lapsed
         seen.append((await tx.get(cluster.a)).value)
         if len(seen) == 1:
             await tx.put(cluster.a, "lost")
-            await db.increment(cluster.a)
+            await other.increment(cluster.a)
 
     await db.transact(work)
 
