@@ -34,6 +34,22 @@ async def test_it_verifies_and_keeps_its_store(directory):
     assert (directory / "store").exists()
 
 
+def described(directory):
+    """Return the contents and the time of the last change of everything below `directory`."""
+    return {path: (path.is_file() and path.read_bytes(), path.stat().st_mtime_ns) for path in directory.rglob("*")}
+
+
+def test_reading_it_offline_changes_no_file(directory):
+    before = described(directory)
+
+    with Inspection(directory) as inspection:
+        assert inspection.verify() == []
+        assert inspection.groups()
+        assert all(list(inspection.pieces(snapshot)) for snapshot in inspection.snapshots())
+
+    assert described(directory) == before
+
+
 @pytest.mark.parametrize("store", ["memory", "disk"])
 async def test_it_opens_after_a_conversion_that_ended_halfway(directory, store, monkeypatch):
     def first_group_only(snapshots, group, snapshot, full_pieces=opening.full_pieces):

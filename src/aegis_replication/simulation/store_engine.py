@@ -12,6 +12,7 @@ class SimulatedEngine:
     path = "store"
     full = ""
     size_bytes = 0
+    is_behind = False
 
     def __init__(self) -> None:
         self._flushed: dict[bytes, bytes] = {}
@@ -74,6 +75,12 @@ class SimulatedEngine:
         if not self.flush_after:
             self._flushed = dict(self._items)
         return True
+
+    def note_garbage(self, first: bytes, last: bytes, size_bytes: int) -> None:
+        pass
+
+    def reclaim(self) -> None:
+        pass
 
     def flush(self) -> None:
         if self.damage is not None:

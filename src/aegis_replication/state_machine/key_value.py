@@ -92,6 +92,7 @@ FORMAT_TRACKED: Final = 5
 PIECE_BYTES: Final = 256 * 1024
 """A piece of a snapshot ends with the value that passes this size."""
 
+_BYTES_PER_KEY: Final = 4096  # the disk store copies a deleted value, and so many bytes take as long as a key
 _BULK_PUTS: Final = 128
 """A batch of at least this many puts, and nothing else, is applied in steps of this size."""
 
@@ -113,6 +114,10 @@ class _WriteSet(msgspec.Struct, frozen=True, gc=False):
     version: int
     changes: list[Change]
     is_decided: bool  # the command resolves a committed transaction, so it must not fail
+
+    def last_value_bytes(self) -> int:
+        """Return the size of the value that the last write has replaced or deleted."""
+        return len(before[0]) if self.changes and (before := self.changes[-1][1]) else 0
 
 
 class _Head(msgspec.Struct, frozen=True, array_like=True):
@@ -392,7 +397,7 @@ class KeyValueMachine:
             if self._pending is not None:
                 self._pending.changes.extend([(key, stored, None) for key, stored in items])
             removed += len(items)
-            handled += len(items)
+            handled += len(items) + sum([len(stored[0]) for _, stored in items]) // _BYTES_PER_KEY
             if handled >= STEP_KEYS:
                 yield handled
                 handled = 0
@@ -469,6 +474,8 @@ class KeyValueMachine:
             results.append(result)
             if not count % STEP_KEYS:
                 yield STEP_KEYS
+            elif type(operation) is not Put and (work := writes.last_value_bytes() // _BYTES_PER_KEY):
+                yield work
         self._pending = None
         if failure is None and writes.changes and version > self._revision:
             self._revision = version

@@ -14,8 +14,8 @@ from aegis_replication.log import FORMAT_COORDINATION, Kind, make_entry
 from aegis_replication.shard.map import SPLIT_KEY_BYTES_MAX, token_of
 from aegis_replication.simulation.store_engine import SimulatedEngine
 from aegis_replication.state_machine._persistent import reference_in
-from aegis_replication.state_machine.base import finish
-from aegis_replication.state_machine.commands import Batch, Put
+from aegis_replication.state_machine.base import STEP_KEYS, finish
+from aegis_replication.state_machine.commands import Batch, Delete, DeleteRange, Put
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine
 from aegis_replication.storage._state.disk_store import DiskStore
@@ -324,3 +324,51 @@ def test_a_prefetched_key_survives_the_absorption_of_its_layer():
         pass
 
     assert store.get(KEYS[0]) == (b"old", 1)
+
+
+def test_keys_deleted_after_a_split_leave_no_rows_and_stay_deleted_after_a_crash():
+    lab = Lab()
+    store = filled(lab.store())
+    finish(store.split_off(b"\xff\xff", 100, is_hashed=False))
+    for key in KEYS[1:]:
+        store.delete(key)
+    with_layers = lab.checkpoint(store)
+
+    while store.absorb_layers():
+        pass
+
+    store.write_buffer()
+    assert list(store._scan(b"")) == list(store._read(b""))
+    lab.engine.flush()
+    lab.crash()
+    assert_holds(lab.store(1, with_layers), {KEYS[0]: (b"old", 1)})
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+def test_the_head_of_a_queue_is_read_without_its_deleted_keys_during_a_split(reverse, monkeypatch):
+    lab, keys = Lab(), sorted(KEYS, reverse=reverse)
+    store = filled(lab.store())
+    finish(store.split_off(b"\xff\xff", 100, is_hashed=False))
+    read = []
+    monkeypatch.setattr(lab.engine, "verify", lambda key: read.append(key) or key)
+
+    for key in keys:
+        read.clear()
+        assert next(store.keys(b"", b"\xff\xff", reverse=reverse)) == key
+        assert len(read) <= 4
+        store.delete(key)
+
+    store.put(keys[3], (b"again", 2))
+    assert list(store.keys(b"", b"\xff\xff", reverse=reverse)) == [keys[3]]
+
+
+@pytest.mark.parametrize("command", [DeleteRange(b"", None), Batch(tuple(map(Delete, KEYS)))])
+def test_deleting_large_values_takes_many_steps(command):
+    machine = KeyValueMachine()
+    filled(install_store(machine, 1, Lab().store), bytes(500_000))
+
+    work = list(machine.handlers[type(command)](command))
+
+    assert len(machine.store) == 0
+    assert sum(work) > 5 * STEP_KEYS
+    assert max(work) < 2 * STEP_KEYS

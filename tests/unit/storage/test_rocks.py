@@ -1,6 +1,7 @@
 """The behaviour of rocksdict that the disk store has to work around."""
 
-from contextlib import closing
+import tempfile
+from contextlib import closing, contextmanager
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
@@ -9,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 from aegis_replication._base import descriptors
-from aegis_replication.errors import CorruptRecord
+from aegis_replication.errors import CorruptRecord, DiskFailed, StorageError
 from aegis_replication.storage._state import rocks, rocks_options
 from aegis_replication.storage._state.disk_store import DiskStore
 from aegis_replication.storage._state.rocks import RocksEngine
@@ -183,3 +184,51 @@ def test_a_reopened_engine_has_its_cache_and_neither_pickles_nor_logs(path):
         assert not any(file.stat().st_size for file in Path(path).glob("*.log"))
         with pytest.raises(Exception, match="bytes"):
             engine.write([(b"key", ["not bytes"])])
+
+
+@contextmanager
+def no_descriptors():
+    """Let this process open no further file during the block."""
+    resource = pytest.importorskip("resource")
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))
+    try:
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+
+
+def test_without_descriptors_no_flush_begins_and_writes_resume_later(path, monkeypatch):
+    monkeypatch.setattr(rocks, "WRITE_BUFFER_BYTES", 4 * 2**20)
+    large = [(b"large", bytes(3 * 2**20))]
+    with closing(RocksEngine(path)) as engine:
+        with no_descriptors():
+            assert engine.write(ROWS[:1])
+            with pytest.raises(StorageError, match="too many open files"):
+                engine.flush()
+            assert not engine.write(large)
+            assert "ulimit -n" in engine.full
+
+        assert (engine.write(large), engine.full) == (True, "")
+        engine.flush()
+
+
+def test_a_flush_that_runs_out_of_descriptors_names_the_cause(path, monkeypatch):
+    monkeypatch.setattr(rocks, "_lacks_descriptors", lambda: False)
+    with closing(RocksEngine(path)) as engine:
+        engine.write(ROWS)
+
+        with no_descriptors(), pytest.raises(DiskFailed, match=r"too many open files.*ulimit -n"):
+            engine.flush()
+
+
+def test_a_read_only_engine_names_the_real_path_of_a_damaged_file_and_removes_its_links(path, tmp_path, monkeypatch):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    [file] = Path(path).glob("*.sst")
+    file.write_bytes(file.read_bytes().replace(ROWS[100][1], bytes(500)))
+
+    with closing(RocksEngine(path, read_only=True)) as engine, pytest.raises(CorruptRecord) as raised:
+        list(engine.scan(b"", b"9"))
+
+    assert str(file) in str(raised.value)
+    assert list(tmp_path.iterdir()) == [Path(path)]

@@ -16,7 +16,7 @@ from aegis_replication.storage._state.table_space import TableSpace
 
 
 def _write_header_later(write: Any, space: TableSpace, table: int, writes: Iterable[Write], **changes: int) -> Any:
-    space.is_refusing = space.is_refusing or not space.engine.write(writes)
+    space.is_refusing = space.is_refusing or not space.engine.write(list(writes))
     return write(space, table, (), **changes)
 
 

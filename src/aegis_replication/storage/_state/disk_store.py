@@ -31,6 +31,7 @@ from aegis_replication.state_machine.base import STEP_KEYS, Steps, finish
 from aegis_replication.state_machine.store import ROW_OVERHEAD_BYTES, OrderedStore, Row, Stored
 from aegis_replication.storage._state import indexes, tables
 from aegis_replication.storage._state.engine import Write
+from aegis_replication.storage._state.gaps import Gaps
 from aegis_replication.storage._state.table_space import TableSpace
 from aegis_replication.storage._state.tables import ABSENT, Encoded, Tally, decode_item, encode, row_bytes
 
@@ -39,6 +40,9 @@ BATCH_BYTES: Final = 256 * 1024
 
 _ROW_COST_BYTES: Final = 128
 """What each row adds to the size of a batch besides its data, so that small rows don't make long batches."""
+
+_SHRINK_FACTOR: Final = 8  # replacing an item by one that is so many times smaller counts as a deletion
+_SMALL_RANGE_KEYS: Final = 128  # so many are counted before looking whether a range holds all keys
 
 
 class DiskStore(PersistentStore):
@@ -65,8 +69,9 @@ class DiskStore(PersistentStore):
         self._is_splitting = self.needs_checkpoint = False
         self._tally: Tally | None = None  # of the running `count_from`
         self._absorbed_to = b""  # lower keys have been copied out of the layers
-        # A range that `delete_first` has emptied. Scans skip it, as the engine would step over each deleted key.
-        self._gap_start = self._gap_end = b""
+        self._swept_to: bytes | None = None  # after that, no lower key has an ABSENT row; None unless sweeping
+        self._gaps = Gaps()  # runs of ABSENT rows, which are not gaps to the engine
+        self._deleted_bytes = 0  # of the rows that were deleted since the last checkpoint began
         for index in self._indexes.values():
             index.reset()
 
@@ -89,6 +94,11 @@ class DiskStore(PersistentStore):
     def total_bytes(self) -> int:
         """The sum of `size_bytes` over this store and its siblings."""
         return sum(store.size_bytes for store in self.with_siblings())
+
+    @property
+    def deleted_bytes(self) -> int:
+        """The size of the deleted rows that only another checkpoint can release, including those of the siblings."""
+        return sum(store._deleted_bytes for store in self.with_siblings())
 
     # --- reading ---
 
@@ -119,21 +129,35 @@ class DiskStore(PersistentStore):
 
     def keys(self, start: bytes = b"", end: bytes | None = None, *, reverse: bool = False) -> Iterator[bytes]:
         """Iterate over the keys of a range."""
-        return map(itemgetter(0), self._scan(start, end, reverse))
+        return map(itemgetter(0), self._read(start, end, reverse))
 
     def items(
         self, start: bytes = b"", end: bytes | None = None, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, Stored]]:
         """Iterate over the keys and items of a range."""
-        return ((key, decode_item(encoded)) for key, encoded in self._scan(start, end, reverse))
+        return ((key, decode_item(encoded)) for key, encoded in self._read(start, end, reverse))
+
+    def _read(self, start: bytes, end: bytes | None = None, reverse: bool = False) -> Iterator[Encoded]:
+        """Iterate over the encoded rows that a range has at the time of this call. Reads the first one at once."""
+        if self._gaps.bounds:
+            start, end = self._gaps.narrow(start, end)
+        rows, first, absent = self._scan(start, end, reverse), [], None
+        for row in rows:
+            if row[1]:
+                first.append(row)
+                break
+            absent = row[0]
+        if absent is not None and not reverse:
+            self._gaps.add(start, absent + b"\0")
+        elif absent is not None and end is not None:
+            self._gaps.add(absent, end)
+        return chain(first, tables.present(rows))
 
     def _scan(
         self, start: bytes, end: bytes | None = None, reverse: bool = False, *, fill_cache: bool = True
     ) -> Iterator[Encoded]:
-        """Iterate over the encoded rows that a range has at the time of this call."""
+        """Iterate over the encoded rows that a range has at the time of this call, including ABSENT rows."""
         self.write_buffer()
-        if self._gap_start <= start < self._gap_end:
-            start = self._gap_end
         return tables.scan(
             self._engine, self._buffer, self._table, self._layers, start, end, reverse=reverse, fill_cache=fill_cache
         )
@@ -155,10 +179,15 @@ class DiskStore(PersistentStore):
 
     def count_in_steps(self, start: bytes, end: bytes | None) -> Steps:
         """Return the number of keys that a range had at the first step."""
-        if not any(self._scan(b"", start)) and (end is None or not any(self._scan(end))):
+        if not start and end is None:
             return self._keys
-        rows = self._scan(start, end)
-        count = len(self._batch_of(rows))
+        rows = self._read(start, end)
+        count = len(self._batch_of(islice(rows, _SMALL_RANGE_KEYS)))
+        if next(rows, None) is None:
+            return count
+        if not any(self._read(b"", start)) and (end is None or not any(self._read(end))):
+            return self._keys
+        count += 1 + len(self._batch_of(rows))
         while batch := self._batch_of(rows):
             count += len(batch)
             yield STEP_KEYS
@@ -187,21 +216,23 @@ class DiskStore(PersistentStore):
                 index.lowest = min(index.lowest, entry)
         self._keys += 1
         self.size_bytes += len(key) + len(item[0]) + ROW_OVERHEAD_BYTES
-        if self._gap_start <= key < self._gap_end:
-            self._gap_end = key
+        if self._gaps.bounds:
+            self._gaps.fill([key])
         self._change(key, found, encoded)
         return self._uncount(key, found) if found else None
 
     def put_all(self, items: Iterable[tuple[bytes, tuple[bytes, int]]]) -> None:
         """Call `put` for each key and its item of the short form. Keys that are new take a faster path."""
         by_key = dict(items)
-        if self._layers.tables or self._gap_end or self._tally or not self._buffer.keys().isdisjoint(by_key):
+        if self._layers.tables or self._tally or not self._buffer.keys().isdisjoint(by_key):
             new = {}
         else:
             prefix = self._prefix
             found = self._engine.get_all([prefix + key for key in by_key])
             new = {key: by_key.pop(key) for key, row in zip(list(by_key), found, strict=True) if not row}
         size = sum(map(len, new)) + sum([len(item[0]) for item in new.values()])
+        if self._gaps.bounds:
+            self._gaps.fill(new)
         self._keys += len(new)
         self.size_bytes += size + ROW_OVERHEAD_BYTES * len(new)
         self._buffer.update(zip(new, map(encode, new.values()), strict=True))
@@ -221,11 +252,9 @@ class DiskStore(PersistentStore):
 
     def delete_first(self, start: bytes, end: bytes | None, limit: int) -> list[tuple[bytes, Stored]]:
         """Remove and return at most `limit` keys and items from the start of a range, and at most one batch."""
-        rows = self._batch_of(islice(self._scan(start, end), limit))
+        rows = self._batch_of(islice(self._read(start, end), limit))
         for key, found in rows:
             self._change(key, found, ABSENT)
-        if rows:
-            self._gap_start, self._gap_end = start, rows[-1][0] + b"\0"
         return [(key, self._uncount(key, found)) for key, found in rows]
 
     def _uncount(self, key: bytes, encoded: bytes) -> Stored:
@@ -243,9 +272,17 @@ class DiskStore(PersistentStore):
         if self._tally is not None:
             self._tally.add([(key, before)], -1)
             self._tally.add([(key, after)])
-        self._buffer_bytes += len(key) + len(before) + len(after) + _ROW_COST_BYTES
+        size = len(key) + len(before) + len(after) + _ROW_COST_BYTES
+        if len(before) >= _SHRINK_FACTOR * len(after):
+            self._note_deleted(self._prefix + key, size)
+        self._buffer_bytes += size
         if self._buffer_bytes >= self._batch_bytes:
             self.write_buffer()
+
+    def _note_deleted(self, engine_key: bytes, size_bytes: int) -> None:
+        """Count a row or an undo record whose space the engine should free."""
+        self._deleted_bytes += size_bytes
+        self._engine.note_garbage(engine_key, engine_key, size_bytes)
 
     def write_buffer(self) -> bool:
         """Write the buffer and its undo record as one batch. Returns False, keeping both, if the engine refuses."""
@@ -280,6 +317,10 @@ class DiskStore(PersistentStore):
     @property
     def is_stalled(self) -> bool:
         """Whether applying must pause. On a full disk it continues in the buffer, since the log stops growing."""
+        # One entry can delete any amount, so its undo records must not outgrow the space that it frees. The host
+        # keeps waking a replica that needs a checkpoint.
+        if self.needs_checkpoint and self._engine.is_behind and self.deleted_bytes >= self._batch_bytes:
+            return not self._engine.full
         is_buffer_full = self._buffer_bytes >= self._batch_bytes and not self._engine.full
         return self._space.is_refusing and (
             self._is_waiting or is_buffer_full or any(store.is_stalled for store in self._siblings)
@@ -289,7 +330,7 @@ class DiskStore(PersistentStore):
 
     def snapshot(self, piece_bytes: int, start: bytes = b"") -> Iterator[list[Row]]:
         """Return the rows from `start` on as of this call, in pieces."""
-        return tables.decode_pieces(self._scan(start, fill_cache=False), piece_bytes)
+        return tables.decode_pieces(tables.present(self._scan(start, fill_cache=False)), piece_bytes)
 
     def restore(self, pieces: Iterable[list[Row]]) -> Iterator[None]:
         """Replace all items atomically by filling a new table. Raises ProtocolError unless the keys ascend."""
@@ -313,7 +354,8 @@ class DiskStore(PersistentStore):
             if not store.write_buffer() or (store._table and not self._space.write(store._table, ())):
                 return None
         for store in stores:
-            store._references, store.needs_checkpoint = references, False
+            self._space.releasing[store._table] += store._deleted_bytes
+            store._references, store.needs_checkpoint, store._deleted_bytes = references, False, 0
         try:
             pieces = freeze()
             self._space.on_checkpoint_begun(self._group, references)
@@ -349,6 +391,8 @@ class DiskStore(PersistentStore):
             if table == reference.table:
                 writes.append((tables.undo_key(table, batch), None))
             yield from self._insist(space.write, table, writes, batches=batch if table == reference.table else 0)
+            if table == reference.table:
+                self._note_deleted(tables.undo_key(table, batch), sum(map(len, replaced.values())))
             yield
         self._install(table, layers, reference.keys, reference.size_bytes)
 
@@ -406,7 +450,7 @@ class DiskStore(PersistentStore):
         return bool(self._layers.tables)
 
     def absorb_layers(self) -> bool:
-        """Copy one batch of rows from the layers to the store's table. Returns False if nothing can be done now.
+        """Copy one batch of rows from the layers to the store's table, or sweep one. Returns False if none can be now.
 
         The copy changes no item, so it needs no undo record.
         """
@@ -414,14 +458,26 @@ class DiskStore(PersistentStore):
             if sibling.absorb_layers():
                 self.needs_checkpoint |= sibling.needs_checkpoint
                 return True
-        if not self._layers.tables or self._is_splitting or not self.write_buffer():
+        if (not self._layers.tables and self._swept_to is None) or self._is_splitting or not self.write_buffer():
             return False
-        rows = self._batch_of(self._scan(self._absorbed_to))
-        if not rows:
-            self._layers, self.needs_checkpoint = Layers(), True
+        if self._swept_to is not None:
+            self._sweep(self._swept_to)
+        elif not (rows := self._batch_of(self._scan(self._absorbed_to))):
+            self._layers, self.needs_checkpoint, self._swept_to = Layers(), True, b""
         elif self._space.write(self._own_table(), _writes(self._table, self._layers, rows)):
             self._absorbed_to = rows[-1][0] + b"\0"
         return True
+
+    def _sweep(self, start: bytes) -> None:
+        """Remove the ABSENT rows among one batch of rows, now that they have no layers to hide.
+
+        This needs an undo record, because the last durable checkpoint may still have the layers.
+        """
+        rows = self._batch_of(self._scan(start, fill_cache=False))
+        self._swept_to = rows[-1][0] + b"\0" if rows else None
+        for key, item in rows:
+            if not item:
+                self._change(key, ABSENT, ABSENT)
 
     # --- damage ---
 

@@ -1,9 +1,12 @@
 """The interface of the embedded engine, which RocksDB and the simulator implement."""
 
-from collections.abc import Iterable, Iterator
-from typing import Protocol, TypeAlias
+from collections.abc import Collection, Iterator
+from typing import Final, Protocol, TypeAlias
 
 from aegis_replication.errors import CorruptRecord
+
+AFTER_ALL_KEYS: Final = b"\xff" * 9
+"""A bound above every key of the engine."""
 
 Write: TypeAlias = tuple[bytes, bytes | None]
 """A key and its new value. None deletes the key."""
@@ -17,7 +20,7 @@ class Engine(Protocol):
 
     path: str
     damage: CorruptRecord | None
-    full: str  # why the disk has no space for the engine; "" once a write has succeeded again
+    full: str  # why the engine lacks disk space or file descriptors; "" once a write has succeeded again
 
     @property
     def size_bytes(self) -> int:
@@ -37,11 +40,21 @@ class Engine(Protocol):
         A long scan should set `fill_cache` to False, so that it doesn't evict the data that requests read.
         """
 
-    def write(self, batch: Iterable[Write], cleared: Iterable[tuple[bytes, bytes]] = ()) -> bool:
+    def write(self, batch: list[Write], cleared: Collection[tuple[bytes, bytes]] = ()) -> bool:
         """Atomically write `batch` and delete the ranges `cleared`, without waiting.
 
         If the engine is overloaded, full or damaged, writes nothing and returns False. Raises DiskFailed.
         """
+
+    def note_garbage(self, first: bytes, last: bytes, size_bytes: int) -> None:
+        """Note that this many bytes, from the key `first` to the key `last`, are deleted before the next `reclaim`."""
+
+    def reclaim(self) -> None:
+        """Begin to free the space of deleted rows in the background, if that is worthwhile."""
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether large deletions should pause until `reclaim` has caught up."""
 
     def flush(self) -> None:
         """Make all earlier writes durable. May be called in another thread. Raises StorageError."""

@@ -3,6 +3,7 @@
 from collections.abc import Iterable
 from contextlib import suppress
 from random import Random
+from typing import Final
 
 from aegis_replication._base.ids import GroupId
 from aegis_replication.errors import CorruptRecord
@@ -11,6 +12,12 @@ from aegis_replication.storage._state.disk_store import BATCH_BYTES, DiskStore
 from aegis_replication.storage._state.engine import Engine
 from aegis_replication.storage._state.table_space import TableSpace
 from aegis_replication.storage.snapshots import FileSnapshots
+
+# Deleted rows stay in undo records until a checkpoint, which the few bytes of their log entries don't make due. So one
+# is requested once the node has deleted so many batches, or fewer if deletions have paused for some rounds.
+_DELETED_BATCHES_MAX: Final = 128
+_DELETED_BATCHES_IDLE: Final = 8
+_IDLE_ROUNDS: Final = 20
 
 
 class DiskState:
@@ -31,6 +38,7 @@ class DiskState:
         self.engine, self.snapshots, self.exports, self._batch_bytes = engine, snapshots, exports, batch_bytes
         self.space = TableSpace(engine, random)
         self.stores: dict[GroupId, DiskStore] = {}
+        self._deleted_bytes = self._idle_rounds = 0  # as of the last round of `maintain`
         for group in exports.groups():
             exports.drop(group)
         checkpoints = snapshots.checkpoints()
@@ -92,6 +100,20 @@ class DiskState:
         for store in stores:
             for each in store.with_siblings():
                 each.write_buffer()
+        if not space.is_refusing:
+            self.engine.reclaim()
+        self._request_checkpoints()
         with suppress(CorruptRecord):  # `engine.damage` reports it
             return may_absorb and any(store.absorb_layers() for store in stores)
         return False
+
+    def _request_checkpoints(self) -> None:
+        """If undo records hold too many deleted rows, request checkpoints of the groups with most of them."""
+        deleted = {store: store.deleted_bytes for store in self.stores.values()}
+        total = sum(deleted.values())
+        self._idle_rounds = self._idle_rounds + 1 if total <= self._deleted_bytes else 0
+        self._deleted_bytes = total
+        batches = _DELETED_BATCHES_IDLE if self._idle_rounds >= _IDLE_ROUNDS else _DELETED_BATCHES_MAX
+        if total >= batches * self._batch_bytes:
+            for store, size_bytes in deleted.items():
+                store.needs_checkpoint |= size_bytes * len(deleted) >= total

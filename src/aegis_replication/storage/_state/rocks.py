@@ -1,15 +1,17 @@
-"""RocksDB as the engine of the disk store. Only this module and `rocks_options` import `rocksdict`.
+"""RocksDB as the engine of the disk store. Only this module and those it uses import `rocksdict`.
 
 RocksDB's own write-ahead log is off, because a restart replays the Raft log.
 """
 
 import contextlib
 import ctypes
+import errno
 import os
 import shutil
 import sys
+import tempfile
 import time
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Collection, Generator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from itertools import chain
 from typing import Any, Final
@@ -22,17 +24,21 @@ from aegis_replication._base.forks import in_children
 from aegis_replication.errors import CorruptRecord, DiskFailed, StorageError
 from aegis_replication.storage._state.engine import Write
 from aegis_replication.storage._state.file_pacing import FilePacer
-from aegis_replication.storage._state.rocks_options import opening_options, tuning_for
+from aegis_replication.storage._state.reclaiming import BACKGROUND_ERRORS, TABLE_BYTES, Reclaimer
+from aegis_replication.storage._state.rocks_options import WRITE_BUFFER_BYTES, opening_options, tuning_for
+from aegis_replication.storage._state.rocks_scans import Scanner
 from aegis_replication.storage.files import RealFiles
 
 _BYTES_PER_TUNING: Final = 16 * 1024 * 1024  # written between two checks of the size
 _RETRY_SECONDS: Final = 3.0  # RocksDB retries a failed compaction every second
 _DESCRIPTORS: Final = 512  # half for RocksDB, half for the FilePacer
+_SPARE_DESCRIPTORS: Final = 8  # for a flush and the compaction that it may cause
 _NICENESS: Final = 10  # not the lowest priority, because the event loop may wait for a lock that such a thread holds
 
 # rocksdict raises plain exceptions, so their texts are all that tells them apart.
 _OVERLOADED: Final = "Result incomplete"
 _FULL: Final = "No space left on device"
+_NO_DESCRIPTOR: Final = "Too many open files"
 _DAMAGED: Final = ("Corruption", "No such file or directory")
 
 
@@ -58,14 +64,18 @@ class RocksEngine:
         self._scans: WeakSet[Generator[Any, None, None]] = WeakSet()
         self._closings = 0
         self._db: Any = None
+        self._scanner = Scanner(None)
         self._pacer: FilePacer | None = None
+        self._reclaimer: Reclaimer | None = None
+        self._links = ""  # the temporary directory through which a read-only database is opened
         self._open()
         in_children(self, RocksEngine._abandon)
 
     def _abandon(self) -> None:
         """Leak the database in a forked child, where its destructor would write to the parent's files."""
         ctypes.pythonapi.Py_IncRef(ctypes.py_object((self._db, *self._scans)))
-        self._db, self._pacer, self._scans = None, None, WeakSet()
+        self._db, self._pacer, self._reclaimer, self._links = None, None, None, ""
+        self._scanner, self._scans = Scanner(None), WeakSet()
 
     def _open(self) -> None:
         """Open the database, creating it if necessary. Raises StorageError for any failure other than damage."""
@@ -74,22 +84,28 @@ class RocksEngine:
         options, files = opening_options(), RealFiles()
         options.set_max_open_files(open_files_max)
         try:
-            if not self._is_read_only:
+            if self._is_read_only:
+                self._links = _link_files(self.path)
+            else:
                 files.make_directory(self.path)
                 files.sync_directory(os.path.dirname(self.path))
             # Unless the column family is named, rocksdict reopens it with saved options and a cache of its own.
             with ThreadPoolExecutor(1, "aegis-store", _lower_thread_priority) as opener:
-                self._db = opener.submit(rocksdict.Rdict, self.path, options, {"default": options}, access).result()
+                path = self._links or self.path
+                self._db = opener.submit(rocksdict.Rdict, path, options, {"default": options}, access).result()
         except Exception as error:
-            release_descriptors(self)
             failure = self._failure(error)
+            self.close()
             if self.damage is None:
                 raise failure from None
-        else:
+            return
+        self._scanner = Scanner(self._db)
+        if not self._is_read_only:
             self._peak_keys = self._peak_bytes = 0
             self._tuning: dict[str, str] = {}
             self._tune()
-            if not self._is_read_only and os.name == "posix":  # elsewhere, an open file can't be deleted
+            self._reclaimer = Reclaimer(self._db, self.path)
+            if os.name == "posix":  # elsewhere, an open file can't be deleted
                 self._pacer = FilePacer(self.path, open_files_max)
                 self._pacer.start()
 
@@ -103,7 +119,7 @@ class RocksEngine:
         self._peak_bytes = max(self._peak_bytes, self._db.property_int_value("rocksdb.live-sst-files-size"))
         if (tuning := tuning_for(self._peak_keys, self._peak_bytes, is_stuck=self._is_stuck)) != self._tuning:
             self._tuning = tuning
-            # This fails if the database is read-only or can't save the options. No data depends on them.
+            # This fails if the database can't save the options. No data depends on them.
             with contextlib.suppress(Exception):
                 self._db.set_options(tuning)
 
@@ -141,31 +157,11 @@ class RocksEngine:
 
     def _scan(self, start: bytes, end: bytes, reverse: bool, fill_cache: bool) -> Generator[Any, None, None]:
         """Yield None once the view is fixed, and then the rows."""
-        options = rocksdict.ReadOptions()
-        options.set_iterate_upper_bound(end)  # no lower bound: in rocksdict 0.3.29, it overwrites the upper one
-        options.fill_cache(fill_cache)  # type: ignore[call-arg]  # the stub lacks the parameter
         try:
-            cursor = self._db.iter(options)
-            if reverse:
-                cursor.seek_to_last()
-                yield None
-                while cursor.valid() and (key := cursor.key()) >= start:
-                    yield key, cursor.value()
-                    cursor.prev()
-            else:
-                # `items` is twice as fast as a cursor, but ends silently at an error. The cursor takes over there.
-                rows, row = self._db.items(from_key=start, read_opt=options), None
-                yield None
-                for row in rows:
-                    yield row
-                cursor.seek(start if row is None else row[0] + b"\0")
-                while cursor.valid():
-                    yield cursor.key(), cursor.value()
-                    cursor.next()
-            cursor.status()
+            yield from self._scanner.scan(start, end, reverse, fill_cache)
         except Exception as error:
-            cursor = rows = None  # the traceback must not keep the database open
-            raise self._failure(error) from None
+            # The iterators in the traceback would keep the database open.
+            raise self._failure(error.with_traceback(None)) from None
 
     def _require_open(self, closings: int) -> Iterator[tuple[bytes, bytes]]:
         """Yield nothing. Raises CorruptRecord if `close` has cut short the scan that this follows."""
@@ -173,7 +169,7 @@ class RocksEngine:
             raise CorruptRecord(self.path, 0, "the rest of a scan", "that the store was closed or replaced")
         yield from ()
 
-    def write(self, batch: Iterable[Write], cleared: Iterable[tuple[bytes, bytes]] = ()) -> bool:
+    def write(self, batch: list[Write], cleared: Collection[tuple[bytes, bytes]] = ()) -> bool:
         """Atomically write `batch` and delete the ranges `cleared`. Returns False if that isn't possible now."""
         if self._is_stuck and not self._is_compaction_failing():
             self._is_stuck = False
@@ -188,6 +184,9 @@ class RocksEngine:
                 native[key] = value
         for start, end in cleared:
             native.delete_range(start, end)
+        if self._may_flush(native.size_in_bytes()) and _lacks_descriptors():
+            self.full = self._descriptor_shortage
+            return False
         self._bytes_until_tuning -= native.size_in_bytes()
         try:
             self._db.write(native, self._write_options)
@@ -201,21 +200,53 @@ class RocksEngine:
                 return False
             raise failure from None
         self.full = ""
+        with contextlib.suppress(Exception):  # only its search for gaps can fail, and reads report such errors
+            self._scanner.on_written(batch)
+        for start, end in cleared:
+            self.note_garbage(start, end, TABLE_BYTES)
         if self._bytes_until_tuning <= 0:
             self._tune()
         return True
+
+    def _may_flush(self, size_bytes: int) -> bool:
+        """Whether a batch of this size could fill the write buffer, which RocksDB then flushes by itself."""
+        buffered: int = self._db.property_int_value("rocksdb.cur-size-active-mem-table")
+        return buffered + size_bytes >= WRITE_BUFFER_BYTES * 3 // 4
+
+    @property
+    def _descriptor_shortage(self) -> str:
+        """The message for a lack of file descriptors."""
+        return f"{self.path}: too many open files: close some, or raise the limit (ulimit -n; systemd: LimitNOFILE)"
+
+    def note_garbage(self, first: bytes, last: bytes, size_bytes: int) -> None:
+        """Note that this many bytes, from the key `first` to the key `last`, are deleted before the next `reclaim`."""
+        if self._reclaimer is not None and size_bytes:
+            self._reclaimer.note(first, last, size_bytes)
+            self._scanner.note_deleted(first, size_bytes)
+
+    def reclaim(self) -> None:
+        """Begin to free the space of deleted rows in the background, if that is worthwhile."""
+        if self._reclaimer is not None and self._reclaimer.is_due and not _lacks_descriptors():
+            self._reclaimer.start()
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether large deletions should pause until `reclaim` has caught up."""
+        return self._reclaimer is not None and self._reclaimer.is_behind
 
     def _is_compaction_failing(self) -> bool:
         """Whether RocksDB's count of background errors has grown recently.
 
         Writes report such errors themselves, except a compaction's lack of space, which only slows them more and more.
         """
-        if (errors := self._db.property_int_value("rocksdb.background-errors")) != self._errors:
+        if (errors := self._db.property_int_value(BACKGROUND_ERRORS)) != self._errors:
             self._errors, self._failing_until = errors, time.monotonic() + _RETRY_SECONDS
         return time.monotonic() < self._failing_until
 
     def flush(self) -> None:
         """Make all earlier writes durable. Releases the GIL while it waits."""
+        if _lacks_descriptors():
+            raise StorageError(self._descriptor_shortage)
         try:
             self._db.flush()
         except Exception as error:
@@ -223,7 +254,9 @@ class RocksEngine:
 
     def _failure(self, error: Exception) -> StorageError:
         """Return the error to raise for one of RocksDB, and record damage or a full disk."""
-        text = str(error)
+        text = str(error).replace(self._links or self.path, self.path)
+        if _NO_DESCRIPTOR in text:
+            return DiskFailed(f"{self._descriptor_shortage}, then start this node again")
         if _FULL in text:
             self.full = f"the disk of {self.path} is full: free some space"
             return DiskFailed(self.full)
@@ -252,10 +285,42 @@ class RocksEngine:
             rows.close()
         if self._pacer is not None:
             self._pacer.close()
-        db, self._db, self._pacer = self._db, None, None
+        if self._reclaimer is not None:
+            self._reclaimer.close()
+        db, self._db, self._pacer, self._reclaimer, self._scanner = self._db, None, None, None, Scanner(None)
         if db is not None:
             with contextlib.suppress(Exception):  # a failed last flush loses only what the log still holds
                 db.close()
+        if self._links:
+            shutil.rmtree(self._links, ignore_errors=True)
+
+
+def _link_files(path: str) -> str:
+    """Return a temporary directory with links to the files that RocksDB reads in `path`, or "" if none can be made.
+
+    rocksdict writes a file of its own into the directory of a database, even if that is opened read-only.
+    """
+    names, links = os.listdir(path), ""
+    try:
+        links = tempfile.mkdtemp(prefix="aegis-store-")
+        for name in names:
+            if name.endswith((".sst", ".log")) or name.startswith(("CURRENT", "IDENTITY", "MANIFEST-")):
+                os.symlink(os.path.abspath(os.path.join(path, name)), os.path.join(links, name))
+    except OSError:
+        shutil.rmtree(links, ignore_errors=True)
+        return ""
+    return links
+
+
+def _lacks_descriptors() -> bool:
+    """Return whether the process can open too few files for a flush. RocksDB never recovers from such a failure."""
+    with contextlib.ExitStack() as opened:
+        try:
+            for _ in range(_SPARE_DESCRIPTORS):
+                opened.callback(os.close, os.open(os.devnull, os.O_RDONLY))
+        except OSError as error:
+            return error.errno in (errno.EMFILE, errno.ENFILE)
+    return False
 
 
 def _lower_thread_priority() -> None:

@@ -7,7 +7,7 @@ import rocksdict
 _MEBIBYTE: Final = 1024 * 1024
 CACHE_BYTES: Final = 96 * _MEBIBYTE
 _BLOCK_BYTES: Final = 8 * 1024
-_WRITE_BUFFER_BYTES: Final = 48 * _MEBIBYTE  # usually enough for the writes between two checkpoints
+WRITE_BUFFER_BYTES: Final = 48 * _MEBIBYTE  # usually enough for the writes between two checkpoints
 _WRITE_BUFFERS: Final = 3
 _FILTER_BITS: Final = 24  # per key: each insert looks for a previous item, and a false positive reads the disk
 _WHOLE_FILTER_KEYS: Final = CACHE_BYTES // 2 * 8 // _FILTER_BITS  # the filters of this many keys fill half the cache
@@ -30,7 +30,7 @@ def opening_options() -> rocksdict.Options:
     blocks.set_pin_l0_filter_and_index_blocks_in_cache(True)
     options = rocksdict.Options(raw_mode=True)  # the default mode would unpickle values
     options.set_block_based_table_factory(blocks)
-    options.set_write_buffer_size(_WRITE_BUFFER_BYTES)
+    options.set_write_buffer_size(WRITE_BUFFER_BYTES)
     options.set_max_write_buffer_number(_WRITE_BUFFERS)
     options.set_memtable_whole_key_filtering(True)
     options.set_memtable_prefix_bloom_ratio(0.02)

@@ -1,9 +1,8 @@
 """The tables of one engine: which exist, which group needs which, and when they can be deleted."""
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from itertools import chain
 from random import Random
 
 from msgspec.structs import replace
@@ -31,6 +30,8 @@ class TableSpace:
         self._needed_next: defaultdict[GroupId, set[int]] = defaultdict(set)
         # By group: the references in its latest checkpoint, until that is durable.
         self._pending: dict[GroupId, list[Reference]] = {}
+        # By table: the size of the deleted rows in the undo records that a begun checkpoint will release.
+        self.releasing: Counter[int] = Counter()
         self._may_have_garbage = True
 
     def new_table(self, group: GroupId) -> int:
@@ -52,9 +53,8 @@ class TableSpace:
     def write(self, table: int, writes: Iterable[Write], **header_changes: int) -> bool:
         """Write to a table and update its header in one batch. Returns False if the engine refuses it."""
         header = replace(self.header(table), **header_changes)
-        self.is_refusing = self.is_refusing or not self.engine.write(
-            chain(writes, [(tables.header_key(table), tables.encode(header))])
-        )
+        batch = [*writes, (tables.header_key(table), tables.encode(header))]
+        self.is_refusing = self.is_refusing or not self.engine.write(batch)
         if not self.is_refusing:
             self.headers[table] = header
         return not self.is_refusing
@@ -85,7 +85,9 @@ class TableSpace:
             if header := self.headers.get(reference.table):
                 obsolete = range(header.first_undo, reference.batches)
                 writes = [(tables.undo_key(reference.table, batch), None) for batch in obsolete]
-                self.write(reference.table, writes, first_undo=reference.batches)  # if refused: at the next checkpoint
+                # If the write is refused, the next checkpoint repeats it.
+                if self.write(reference.table, writes, first_undo=reference.batches) and writes:
+                    self.engine.note_garbage(writes[0][0], writes[-1][0], self.releasing.pop(reference.table, 0))
 
     def release(self, group: GroupId) -> None:
         """Release the tables of a group whose checkpoints have been deleted."""
@@ -98,10 +100,10 @@ class TableSpace:
         if not self._may_have_garbage:
             return
         unused = sorted(set(self.headers).difference(*self._needed.values()))
-        if not unused or self.engine.write((), map(tables.key_range, unused)):
+        if not unused or self.engine.write([], list(map(tables.key_range, unused))):
             self._may_have_garbage = False
             for table in unused:
-                del self.headers[table]
+                del self.headers[table], self.releasing[table]
 
     def reset(self) -> None:
         """Replace a damaged engine by an empty one."""

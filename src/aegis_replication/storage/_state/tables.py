@@ -15,7 +15,7 @@ from aegis_replication.errors import CorruptRecord
 from aegis_replication.shard.map import token_of
 from aegis_replication.state_machine._persistent import Layers, Reference
 from aegis_replication.state_machine.store import ROW_OVERHEAD_BYTES, Row, Stored, in_pieces
-from aegis_replication.storage._state.engine import Engine, Write
+from aegis_replication.storage._state.engine import AFTER_ALL_KEYS, Engine, Write
 
 ABSENT: Final = b""
 """The encoded item of a deleted key. As a row, it hides that key in the layers below its table."""
@@ -25,7 +25,6 @@ Encoded: TypeAlias = tuple[bytes, bytes]
 
 _ID_BYTES: Final = 8
 _UNDO, _ROWS, _AFTER_ROWS, _END = b"\1", b"\2", b"\3", b"\xff"
-_AFTER_ALL_TABLES: Final = b"\xff" * (_ID_BYTES + 1)
 
 encode = msgspec.msgpack.Encoder().encode
 decode_item = msgspec.msgpack.Decoder(tuple).decode
@@ -69,7 +68,7 @@ def row_writes(table: int, rows: Iterable[Encoded], *, has_layers: bool) -> list
 def read_headers(engine: Engine) -> dict[int, Header]:
     """Return the header of each table in the engine."""
     headers, start = {}, b""
-    while found := next(engine.scan(start, _AFTER_ALL_TABLES), None):
+    while found := next(engine.scan(start, AFTER_ALL_KEYS), None):
         table = int.from_bytes(found[0][:_ID_BYTES], "big")
         if found[0] == header_key(table):
             headers[table] = msgspec.msgpack.decode(found[1], type=Header)
@@ -112,7 +111,7 @@ def scan(
     reverse: bool = False,
     fill_cache: bool = True,
 ) -> Iterator[Encoded]:
-    """Iterate over a range as of this call. `changes` take precedence over `table`, and `table` over `layers`."""
+    """Iterate over a range as of this call, including ABSENT rows. `changes` hide `table`, and that hides `layers`."""
     sources: list[Iterator[Encoded]] = []
     if changed := [row for row in changes.items() if start <= row[0] and (end is None or row[0] < end)]:
         sources.append(iter(sorted(changed, reverse=reverse)))
@@ -123,8 +122,12 @@ def scan(
     for layer in layers.tables:
         rows = _scan_table(engine, layer, start, end, reverse, fill_cache)
         sources.append((row for row in rows if owns(layers, row[0])) if layers.is_hashed else rows)
-    newest = sources[0] if len(sources) == 1 else _first_of_each(merge(*sources, key=itemgetter(0), reverse=reverse))
-    return filter(itemgetter(1), newest)
+    return sources[0] if len(sources) == 1 else _first_of_each(merge(*sources, key=itemgetter(0), reverse=reverse))
+
+
+def present(rows: Iterable[Encoded]) -> Iterator[Encoded]:
+    """Iterate over the rows that aren't ABSENT."""
+    return filter(itemgetter(1), rows)
 
 
 def lower_end(one: bytes | None, other: bytes | None) -> bytes | None:
@@ -189,7 +192,7 @@ def referenced_rows(engine: Engine, headers: Mapping[int, Header], reference: Re
     undone: dict[bytes, bytes] = {}
     for _, replaced in undo_records(engine, headers, reference):
         undone.update(replaced)
-    rows = scan(engine, undone, reference.table, reference.layers, fill_cache=False)
+    rows = present(scan(engine, undone, reference.table, reference.layers, fill_cache=False))
     pieces = decode_pieces(rows, reference.piece_bytes)
     if reference.at and reference.layers.is_hashed:
         return ([row for row in piece if token_of("hash", row[0]) >= reference.at] for piece in pieces)

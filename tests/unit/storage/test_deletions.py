@@ -1,0 +1,275 @@
+"""Deleted keys in RocksDB: scans don't step over them, and their space returns."""
+
+import os
+from contextlib import closing
+from itertools import islice
+from pathlib import Path
+from random import Random
+from types import SimpleNamespace
+
+import pytest
+
+from aegis_replication.state_machine._persistent import reference_in
+from aegis_replication.state_machine.base import finish
+from aegis_replication.storage._state import gaps, reclaiming, rocks_scans
+from aegis_replication.storage._state.disk_store import DiskStore
+from aegis_replication.storage._state.node_state import DiskState
+from aegis_replication.storage._state.reclaiming import plan
+from aegis_replication.storage._state.rocks import RocksEngine
+
+KIB, MIB = 1024, 1024 * 1024
+JOBS = [b"jobs/%05d" % number for number in range(3000)]
+NO_FILES = SimpleNamespace(groups=list, checkpoints=dict)
+
+
+class Node:
+    """A disk state on RocksDB with one store, and the host's work for it."""
+
+    def __init__(self, path, batch_bytes=16 * KIB):
+        self.engine = RocksEngine(str(path))
+        self.state = DiskState(self.engine, NO_FILES, NO_FILES, Random(0), batch_bytes)
+        self.store = self.state.open_store(1)
+        self.close = self.engine.close
+
+    def put(self, keys, value_bytes=1):
+        self.store.put_all((key, (os.urandom(value_bytes), 1)) for key in keys)
+
+    def delete(self, keys):
+        for key in keys:
+            self.store.delete(key)
+
+    def checkpoint(self):
+        [piece] = self.store.checkpoint(lambda: self.store.freeze(100))
+        self.engine.flush()
+        self.state.space.on_checkpoint_durable(1)
+        return reference_in(piece)
+
+    def idle(self):
+        for _ in range(30):
+            self.state.maintain()
+            if self.store.needs_checkpoint:
+                self.checkpoint()
+            if self.engine._reclaimer._thread is not None:
+                self.engine._reclaimer._thread.join()
+
+    @property
+    def file_bytes(self):
+        return sum(file["size"] for file in self.engine._db.live_files())
+
+
+@pytest.fixture
+def node(tmp_path, monkeypatch):
+    monkeypatch.setattr(reclaiming, "_PAUSE_SECONDS", 0)
+    monkeypatch.setattr(reclaiming, "_PAUSE_FACTOR", 0)
+    monkeypatch.setattr(reclaiming, "_WORTHWHILE_BYTES", 64 * KIB)
+    with closing(Node(tmp_path / "store")) as node:
+        yield node
+
+
+def forbid_long_walks(monkeypatch, steps=700):
+    """Make each iterator fail that would step over more deleted keys and old values than `steps`."""
+    options = rocks_scans._options
+    monkeypatch.setattr(rocks_scans, "_options", lambda end, limit, *rest: options(end, limit or steps, *rest))
+
+
+def first_key(store, prefix, *, reverse=False):
+    return next(iter(list(islice(store.keys(prefix, prefix + b"\xff", reverse=reverse), 2))), None)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_scans_equal_those_of_a_dict_across_deletions_puts_and_flushes(tmp_path, monkeypatch, seed):
+    monkeypatch.setattr(rocks_scans, "_STEPS_MAX", 2)
+    monkeypatch.setattr(gaps, "GAPS_MAX", 3 + 10 * seed)
+    random, model, open_scans = Random(seed), {}, []
+    keys = sorted(b"%02d" % number + suffix for number in range(40) for suffix in (b"", b"\0"))
+    with closing(RocksEngine(str(tmp_path / "store"))) as engine:
+        for step in range(1500):
+            low, high = sorted(random.sample(range(len(keys)), 2))
+            chance, reverse = random.random(), random.random() < 0.5
+            if chance < 0.3:
+                value = b"%d" % step if chance < 0.2 else None
+                chosen = random.sample(keys, 3) if value else keys[low:high][:20]
+                for key in () if value else chosen:
+                    engine.note_garbage(key, key, random.randrange(20 * KIB))
+                assert engine.write([(key, value) for key in chosen])
+                model.update(dict.fromkeys(chosen, value))
+            elif chance < 0.303:
+                engine.flush()
+            else:
+                expected = sorted(((key, model[key]) for key in keys[low:high] if model.get(key)), reverse=reverse)
+                rows, count = engine.scan(keys[low], keys[high], reverse=reverse), random.randrange(5)
+                assert list(islice(rows, count)) == expected[:count], f"seed {seed}, step {step}"
+                open_scans.append((rows, expected[count:]))
+            while open_scans and random.random() < 0.5:
+                rows, expected = open_scans.pop(random.randrange(len(open_scans)))
+                assert list(rows) == expected, f"seed {seed}, step {step}"
+
+
+@pytest.mark.parametrize("order", ["ascending", "descending", "random", "range"])
+def test_the_first_reads_after_many_deletions_do_not_step_over_them(node, monkeypatch, order):
+    monkeypatch.setattr(rocks_scans, "_SURVEY_BYTES", 8 * KIB)
+    store, kept = node.store, JOBS[1500]
+    node.put([b"index/1", *JOBS, b"news/1", b"news/2"])
+    deleted = sorted(set(JOBS) - {kept}, reverse=order == "descending")
+    if order == "random":
+        Random(0).shuffle(deleted)
+    if order == "range":
+        for start, end in (b"jobs/", kept), (kept + b"\0", b"jobs0"):
+            while store.delete_first(start, end, 100):
+                pass
+    node.delete(deleted)
+    store.write_buffer()
+
+    forbid_long_walks(monkeypatch)
+
+    for reverse in False, True:
+        assert sorted(store.keys(b"news/", b"news0", reverse=reverse)) == [b"news/1", b"news/2"]
+        assert list(store.keys(b"index/", b"index0", reverse=reverse)) == [b"index/1"]
+        assert first_key(store, b"jobs/", reverse=reverse) == kept
+    assert (store.count(b"news/", b"news0"), store.count(b"jobs/", b"jobs0")) == (2, 1)
+
+
+def test_another_range_is_read_without_a_walk_over_deletions_from_before_a_restart(tmp_path, monkeypatch):
+    with closing(RocksEngine(str(tmp_path / "store"))) as engine:
+        store = DiskStore(DiskState(engine, NO_FILES, NO_FILES, Random(0)).space, 1)
+        store.put_all([(b"news/1", (b"", 1))])
+        store.write_buffer()
+        engine.write([(store._prefix + key, None) for key in JOBS])  # the engine knows no gap of these
+
+        forbid_long_walks(monkeypatch)
+
+        assert list(store.keys(b"news/", b"news0", reverse=True)) == [b"news/1"]
+        assert store.count(b"news/", b"news0") == 1
+
+
+@pytest.mark.parametrize("backlog", [0, 10])
+def test_the_heads_of_interleaved_queues_stay_near_under_steady_puts_and_deletes(node, monkeypatch, backlog):
+    forbid_long_walks(monkeypatch, 200)
+    queues = [(b"fifo/", False), (b"high/", True), (b"more/", False)]
+
+    for number in range(600):
+        for prefix, reverse in queues:
+            keys = [prefix + b"%04d" % (9999 - at if reverse else at) for at in (number, number - backlog)]
+            node.put(keys[:1])
+            if number >= backlog:
+                assert first_key(node.store, prefix, reverse=reverse) == keys[1]
+                node.delete(keys[1:])
+                assert (first_key(node.store, prefix, reverse=not reverse) is None) == (backlog == 0)
+
+
+@pytest.mark.parametrize("way", ["ascending", "random", "range", "overwritten"])
+def test_an_idle_node_returns_the_space_of_deleted_rows(node, way):
+    node.put(keys := JOBS[:200], 10 * KIB)
+    node.checkpoint()
+    before = node.file_bytes
+
+    if way == "range":
+        while node.store.delete_first(b"jobs/", b"jobs0", 1000):
+            pass
+    elif way == "overwritten":
+        node.put(keys)
+    else:
+        node.delete(Random(0).sample(keys, len(keys)) if way == "random" else keys)
+    node.idle()
+
+    assert node.file_bytes < before / 20
+
+
+def test_an_idle_node_returns_the_space_of_a_dropped_group(node):
+    node.put(JOBS[:200], 10 * KIB)
+    node.checkpoint()
+    before = node.file_bytes
+
+    node.state.drop(1)
+    node.idle()
+
+    assert node.file_bytes < before / 20
+
+
+def test_space_that_was_not_freed_before_a_restart_returns_after_it(node):
+    node.put(JOBS[:200], 10 * KIB)
+    node.checkpoint()
+    before = node.file_bytes
+    node.delete(JOBS[:200])
+    reference = node.checkpoint()
+    node.close()
+
+    with closing(Node(node.engine.path)) as node:
+        node.state.space.keep(1, reference.tables)
+        finish(node.store.attach(reference))
+        node.idle()
+
+        assert node.file_bytes < before / 20
+
+
+def test_a_damaged_file_of_samples_is_ignored(node):
+    node.close()
+    Path(node.engine.path, "garbage").write_bytes(b"\x93\xc4")
+
+    with closing(Node(node.engine.path)) as node:
+        node.put(JOBS[:1])
+        node.idle()
+
+        assert list(node.store.keys()) == JOBS[:1]
+
+
+def test_puts_and_overwrites_cause_no_checkpoint_and_no_compaction(node):
+    for _ in range(3):
+        node.put(JOBS[:200], 10 * KIB)
+        node.state.maintain()
+        assert not node.store.needs_checkpoint
+        node.checkpoint()
+
+    node.idle()
+
+    assert node.engine._reclaimer._thread is None
+
+
+def test_steady_deletions_request_a_checkpoint_without_a_pause(node):
+    node.put(JOBS[:300], 10 * KIB)
+    node.checkpoint()
+
+    for key in JOBS[:300]:
+        node.store.delete(key)
+        node.state.maintain()
+        if node.store.needs_checkpoint:
+            break
+
+    assert 2 * MIB <= node.store.deleted_bytes < 2 * MIB + 11 * KIB  # 128 batches
+
+
+def test_a_large_deletion_waits_until_the_engine_begins_to_free_space(node, monkeypatch):
+    monkeypatch.setattr(reclaiming, "_BACKLOG_BYTES", MIB)
+    node.put(JOBS[:400], 10 * KIB)
+    node.delete(JOBS[:250])
+    node.state.maintain()
+    node.engine._reclaimer._thread.join()
+    assert not node.store.is_stalled
+
+    node.delete(JOBS[250:400])
+
+    assert node.store.is_stalled
+    assert node.state.needs_attention
+    node.state.maintain()
+    assert not node.store.is_stalled
+
+
+def test_the_samples_are_limited_and_keep_their_total(node, monkeypatch):
+    monkeypatch.setattr(reclaiming, "_SAMPLES_MAX", 10)
+    for key in JOBS[:101]:
+        node.engine.note_garbage(key, key, 64 * KIB)
+    reclaimer = node.engine._reclaimer
+
+    node.close()
+
+    assert len(reclaimer._garbage) <= 10
+    assert sum(each[2] for each in reclaimer._garbage) == 101 * 64 * KIB
+
+
+def test_only_files_with_a_quarter_of_garbage_are_compacted():
+    files = [{"level": 6, "start_key": start, "size": 64 * MIB} for start in (b"a", b"c", b"e", b"g", b"i")]
+    files.append({"level": 0, "start_key": b"a", "size": MIB})
+    little = (b"b", b"b", 15 * MIB)
+    garbage = [little, (b"c1", b"c1", 8 * MIB), (b"d", b"d", 8 * MIB), (b"f", b"h", 64 * MIB)]
+
+    assert plan(garbage, files) == ([[b"c", b"h"]], [little])
