@@ -1,11 +1,12 @@
-"""Soak test on real processes: histories, kill loops, pause loops and a steady overwrite load.
+"""Soak test on real processes: histories, kill loops, pause loops, a steady overwrite load and a queue load.
 
     make soak                     at most 60 minutes
     make soak SOAK_MINUTES=5      the same in short
     make soak SOAK_DOCS=1         writes the result into tests/last-runs.md
 
 Exit code 1 if any run was not linearizable, could not be decided, or did not become level again; its history is kept.
-The exit code is also 1 if disk use, memory or descriptors grow under the steady load (steady_load.py).
+The exit code is also 1 if disk use, memory or descriptors grow under the steady load (steady_load.py), or if
+deletions slow down or fill the disk store (queue_load.py).
 """
 
 import argparse
@@ -22,6 +23,7 @@ from random import Random
 
 import msgspec
 
+import queue_load
 import steady_load
 from aegis_replication import AegisError, __version__
 from aegis_replication._tools.verify.plan import KINDS, Fault
@@ -38,7 +40,7 @@ HISTORY_SHARE, KILL_SHARE, PAUSE_SHARE = 0.72, 0.15, 0.13  # of the time
 OVERHEAD_S = 7.0  # of a run: start, healing, judgement
 KILL_S, PAUSE_S = 3.0, 4.5  # one round of a loop
 ROUNDS_PER_RUN = 10
-STEADY_GIB = 3.0  # in a full hour
+STEADY_GIB, QUEUE_JOBS = 3.0, 1_000_000  # in a full hour
 
 # Which nodes and faults each history has, in turn.
 MIXES = (
@@ -116,6 +118,8 @@ class Soak:
         self.pauses = Part("pause loops", min(PAUSES, max(2, int((seconds * PAUSE_SHARE - OVERHEAD_S) / PAUSE_S))))
         self.steady_gib = max(steady_load.GIB_MIN, STEADY_GIB * minutes / 60.0)
         self.steady: list[steady_load.Result] = []
+        self.queue_jobs = max(queue_load.JOBS_MIN, int(QUEUE_JOBS * minutes / 60.0))
+        self.queues: queue_load.Result | None = None
         self.troubles: list[str] = []
         self.took_s = 0.0
         self.filesystem = ""
@@ -143,6 +147,7 @@ class Soak:
                 plan = VerifyPlan(faults=(kind,), seconds=1.0 + rounds * each_s, seed=seed)
                 self._run_one(part, plan, schedule, rounds=rounds)
         self._run_steady_load()
+        self._run_queue_load()
         self.took_s = time.monotonic() - began
 
     def _run_steady_load(self) -> None:
@@ -152,6 +157,15 @@ class Soak:
         except (AegisError, TimeoutError) as error:
             self.troubles.append(f"steady load: {error!r}")
         self.troubles += [f"steady load: {failure}" for result in self.steady for failure in result.failures()]
+
+    def _run_queue_load(self) -> None:
+        """Run the queue load, and add its failures to `troubles`."""
+        try:
+            self.queues = queue_load.run(self.queue_jobs)
+        except (AegisError, TimeoutError) as error:
+            self.troubles.append(f"queue load: {error!r}")
+        else:
+            self.troubles += [f"queue load: {failure}" for failure in self.queues.failures()]
 
     @staticmethod
     def _round(random: Random, kind: str, at_s: float) -> Fault:
@@ -212,6 +226,11 @@ def table(soak: Soak) -> Iterator[str]:
     yield ""
     yield from steady_load.table(soak.steady)
     yield ""
+    if soak.queues is not None:
+        yield f"Queue load: {soak.queue_jobs:,} jobs through {queue_load.QUEUES} queues on the disk store."
+        yield ""
+        yield from queue_load.table(soak.queues)
+        yield ""
     yield "| fault | where it is |"
     yield "| --- | --- |"
     for fault, where in ROWS:
@@ -236,7 +255,7 @@ def say(line: str) -> None:
 def main() -> int:
     """The command line."""
     parser = argparse.ArgumentParser(
-        description="Histories, kill and pause loops, and a steady load on real processes."
+        description="Histories, kill and pause loops, a steady load and a queue load on real processes."
     )
     parser.add_argument("--minutes", type=float, default=60.0, help="at most so long (60)")
     parser.add_argument("--seed", type=int, default=int(time.time()), help="of the first run; else a new one each time")
