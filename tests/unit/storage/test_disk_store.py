@@ -334,8 +334,8 @@ def test_keys_deleted_after_a_split_leave_no_rows_and_stay_deleted_after_a_crash
         store.delete(key)
     with_layers = lab.checkpoint(store)
 
-    while store.absorb_layers():
-        pass
+    while store.has_layers:
+        store.absorb_layers()
 
     store.write_buffer()
     assert list(store._scan(b"")) == list(store._read(b""))

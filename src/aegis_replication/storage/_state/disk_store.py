@@ -447,7 +447,7 @@ class DiskStore(PersistentStore):
     @property
     def has_layers(self) -> bool:
         """Whether `absorb_layers` has yet to finish."""
-        return bool(self._layers.tables)
+        return bool(self._layers.tables) or self._swept_to is not None
 
     def absorb_layers(self) -> bool:
         """Copy one batch of rows from the layers to the store's table, or sweep one. Returns False if none can be now.
@@ -458,7 +458,7 @@ class DiskStore(PersistentStore):
             if sibling.absorb_layers():
                 self.needs_checkpoint |= sibling.needs_checkpoint
                 return True
-        if (not self._layers.tables and self._swept_to is None) or self._is_splitting or not self.write_buffer():
+        if not self.has_layers or self._is_splitting or not self.write_buffer():
             return False
         if self._swept_to is not None:
             self._sweep(self._swept_to)

@@ -79,7 +79,7 @@ class DiskState:
 
     @property
     def has_layers(self) -> bool:
-        """Whether any store still reads rows from the tables of a split."""
+        """Whether any store has yet to finish absorbing the tables of a split."""
         return any(each.has_layers for store in self.stores.values() for each in store.with_siblings())
 
     def maintain(self, *, may_absorb: bool = True) -> bool:
