@@ -372,3 +372,16 @@ def test_deleting_large_values_takes_many_steps(command):
     assert len(machine.store) == 0
     assert sum(work) > 5 * STEP_KEYS
     assert max(work) < 2 * STEP_KEYS
+
+
+def test_a_bulk_load_is_visible_where_keys_were_deleted_during_a_split():
+    store = filled(Lab().store())
+    finish(store.split_off(b"\xff\xff", 100, is_hashed=False))
+    while store.delete_first(b"", None, 10):
+        pass
+    while store.absorb_layers():
+        pass
+
+    store.put_all([(KEYS[1], (b"again", 2))])
+
+    assert list(store.keys()) == [KEYS[1]]

@@ -151,12 +151,12 @@ class RocksEngine:
         if start >= end:
             return iter(())
         rows = self._scan(start, end, reverse, fill_cache)
-        next(rows)
+        next(rows, None)
         self._scans.add(rows)
         return chain(rows, self._require_open(self._closings))
 
     def _scan(self, start: bytes, end: bytes, reverse: bool, fill_cache: bool) -> Generator[Any, None, None]:
-        """Yield None once the view is fixed, and then the rows."""
+        """Yield what `Scanner.scan` yields, and translate its errors."""
         try:
             yield from self._scanner.scan(start, end, reverse, fill_cache)
         except Exception as error:

@@ -53,25 +53,25 @@ class Scanner:
             at = after_run if after_run > at + 1 else at + steps_max  # of scattered keys, a sample is enough
 
     def scan(self, start: bytes, end: bytes, reverse: bool, fill_cache: bool) -> Iterator[Any]:
-        """Yield None once the view is fixed, and then the rows of [start, end)."""
+        """Yield None once the view is fixed, and then the rows of [start, end). May yield nothing if there are none."""
         view_options = _options(end, 0, fill_cache)
-        view, writes = self._db.iter(view_options), self._writes
-        yield None
+        view, writes, opening = self._db.iter(view_options), self._writes, iter([None])
         # The gaps and new iterators show the present, so they serve only until the next write.
         while writes == self._writes:
             if (part := next(self._gaps.parts(start, end, reverse=reverse), None)) is None:
                 return
             options, row = _options(part[1], _STEPS_MAX, fill_cache), None
             if reverse:
-                with _Attempt() as attempt:
-                    for row in _walk(self._db.iter(options), *part, reverse):
-                        yield row
-                if part[0] == start and not attempt.gave_up:
-                    return
+                rows = _walk(self._db.iter(options), *part, reverse)
             else:
                 # `items` is twice as fast as a cursor, but ends silently at an error. The search meets that again.
-                for row in self._db.items(from_key=part[0], read_opt=options):
+                rows = self._db.items(from_key=part[0], read_opt=options)
+            yield from opening
+            with _Attempt() as attempt:
+                for row in rows:
                     yield row
+            if reverse and part[0] == start and not attempt.gave_up:
+                return
             start, end = _rest(start, end, row, reverse)
             if writes == self._writes:
                 if (row := self._last(start, end) if reverse else self._first(start, end)) is None:
