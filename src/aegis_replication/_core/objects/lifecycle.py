@@ -45,7 +45,7 @@ NEW: Final = Lifecycle()
 
 
 class Control(msgspec.Struct, frozen=True, array_like=True):
-    """The part of a change that deletes or collects."""
+    """The part of a change that deletes, collects, or starts an object over after a delete."""
 
     needs: Versions = {}  # the change is merged only after these
     lifecycle: Lifecycle = NEW

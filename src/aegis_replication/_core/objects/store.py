@@ -176,20 +176,22 @@ class ObjectStore:
             yield len(delta.context) // 16
         if delta.is_empty:
             return None
-        control = self._start_over(delta, dead_dots) if dead_dots else None
+        control = self._start_over(stored, delta, dead_dots) if dead_dots else None
         change = encode_change(name, delta, control)
         self._note(id, stored, self.actor, self.seen.get(self.actor, 0) + 1, change, control)
         return change
 
-    def _start_over(self, delta: Delta, dead_dots: int) -> Control | None:
+    def _start_over(self, stored: Stored, delta: Delta, dead_dots: int) -> Control:
         """Make this process's first update after a delete independent of the tombstone, which peers may have purged.
 
         The delta removes the process's earlier dots once more. For a counter, the result resets its baseline.
+        That repeats a part of the delete, so peers must merge the delete, or the collection that purged it, first.
         """
         delta.context.add_run(self.actor, 1, dead_dots)
-        if delta.kind.NAME not in RUNNING_TOTALS:
-            return None
-        return Control(lifecycle=Lifecycle(baselines={self.actor: (dead_dots + 1, 0, 0)}))
+        needs = {actor: number for actor, number in self.horizon.floor.items() if actor.startswith(COLLECTOR)}
+        advance(needs, stored.marks)
+        baselines = {self.actor: (dead_dots + 1, 0, 0)} if delta.kind.NAME in RUNNING_TOTALS else {}
+        return Control(needs, Lifecycle(baselines=baselines))
 
     def _delete(self, id: ObjectId, stored: Stored) -> Steps[bytes | None]:
         """Remove all updates that an object has here, and return the change; None if the object doesn't exist."""
@@ -232,7 +234,7 @@ class ObjectStore:
         return stored
 
     def _is_ready(self, control: Control) -> bool:
-        """Return whether the store has all changes that a delete or a collection builds on."""
+        """Return whether the store has all changes that `control` builds on."""
         return covers(self.seen, control.needs)
 
     def after_learning(self, stored: Stored, change: bytes) -> Work:

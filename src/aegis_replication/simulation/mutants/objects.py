@@ -6,7 +6,7 @@ from typing import Any
 from aegis_replication._core.engine.engine import ReplicationEngine
 from aegis_replication._core.objects import methods
 from aegis_replication._core.objects.history import History
-from aegis_replication._core.objects.lifecycle import Horizon
+from aegis_replication._core.objects.lifecycle import Control, Horizon
 from aegis_replication._core.objects.service.clients import Clients
 from aegis_replication._core.objects.service.collector import Collector
 from aegis_replication._core.objects.service.gossip import Gossip, _Fetch
@@ -140,6 +140,11 @@ OBJECTS = (
         "delete_overtakes",
         "a delete is merged after the changes that it observed",
         instead(ObjectStore, "_is_ready", lambda store, control: True),
+    ),
+    _mutant(
+        "update_overtakes_delete",
+        "the first update after a delete is merged after that delete",
+        around(ObjectStore, "_start_over", lambda start_over, *given: Control({}, start_over(*given).lifecycle)),
     ),
     _mutant(
         "objects_found_cluster",

@@ -26,6 +26,18 @@ def copies(lab, id):
     return [lab.objects(node).store.objects.get(id) for node in lab.nodes]
 
 
+def values_until_converged(lab, node, id):
+    """Return the distinct values that a node shows while it catches up, apart from that of the deleted object."""
+    values = []
+    for _ in range(3_000):
+        stored = lab.objects(node).store.objects[id]
+        value = content_of(stored) if "Counter" in id[1] else stored.replica.value()
+        if value and value not in values:
+            values.append(value)
+        lab.run(1)
+    return values
+
+
 @story(**EAGER)
 async def test_a_deleted_object_is_empty_unlisted_and_frees_its_name(lab, db):
     cart = db.crdt("cart", "ORSet")
@@ -83,6 +95,44 @@ def test_a_delete_waits_for_the_updates_that_it_observed():
     lab.converge()
 
     assert [*map(content_of, copies(lab, SET))] == [None] * 3
+
+
+@pytest.mark.parametrize(
+    ("kind", "method", "before", "after"), [("PNCounter", "increment", 3, 4), ("ORSet", "add", {1, 2}, {4})]
+)
+def test_an_update_after_a_delete_waits_for_that_delete(kind, method, before, after):
+    lab, id = Lab(), ("brief", kind)
+    lab.do("a", id, method, 1)
+    lab.do("b", id, method, 2)
+    lab.converge()
+    lab.cut("b", "c")
+    lab.do("b", id, DELETE)
+    lab.run(20)
+
+    lab.do("a", id, method, 4)
+
+    assert values_until_converged(lab, "c", id) == [before, after]
+
+
+def test_an_update_after_a_purged_delete_waits_for_that_delete_on_an_old_disk():
+    lab = Lab(**EAGER)
+    lab.do("a", COUNTER, "increment", 1)
+    lab.do("b", COUNTER, "increment", 2)
+    lab.converge()
+    old = lab.copy_disk("c")
+    lab.do("b", COUNTER, DELETE)
+    settle(lab)
+    lab.do("a", COUNTER, "increment", 4)
+    update = lab.objects("a").store.history.run_from(lab.objects("a").store.actor, 2, 1_000)
+    lab.isolate("c")
+    lab.put_back("c", old)
+    lab.run(100)
+
+    [*lab.objects("c").store.learn(update.actor, update.first, update.changes[0])]
+
+    assert content_of(copies(lab, COUNTER)[2]) == 3
+    settle(lab)
+    assert [*map(content_of, copies(lab, COUNTER))] == [4] * 3
 
 
 def test_collection_waits_for_an_absent_member_and_names_it():
