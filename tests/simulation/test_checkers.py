@@ -38,6 +38,7 @@ from aegis_replication.simulation.checkers.witness import check_in_order
 from aegis_replication.state_machine import commands as ask
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine
+from tests.support.raft_replicas import snapshot_meta
 
 
 def entry(term: int, index: int, *commands: bytes) -> Entry:
@@ -130,6 +131,28 @@ def test_a_restart_that_finds_anything_else_is_caught(hard_state: HardState, ent
 
     with pytest.raises(InvariantBroken, match="durable state lost"):
         checker.on_recovered("a", 1, RecoveredGroup(hard_state, NOTHING, entries))
+
+
+def restart_after_snapshot(snapshot: EntryId, found: HardState) -> None:
+    """Check a restart in which a received snapshot is durable, and the write of its sender's term 5 is lost."""
+    checker, meta = flushed(HELD), snapshot_meta(snapshot.term, snapshot.index)
+    checker.shadow("a", 1).write(LogWrite(1, 2, HardState(5, None)))
+    checker.shadow("a", 1).name_snapshot(snapshot)
+    checker.on_recovered("a", 1, RecoveredGroup(found, snapshot, [], meta))
+
+
+def test_a_restart_may_adopt_the_term_of_a_received_snapshot() -> None:
+    restart_after_snapshot(EntryId(4, 9), HardState(4, None))
+
+
+@pytest.mark.parametrize(
+    ("snapshot_term", "found"),
+    [(4, HardState(3, None)), (4, HardState(4, "b")), (2, HardState(2, None)), (1, HardState(1, None))],
+    ids=["another term", "vote carried over", "vote lost", "term lowered"],
+)
+def test_a_received_snapshot_excuses_no_other_term_or_vote(snapshot_term: int, found: HardState) -> None:
+    with pytest.raises(InvariantBroken, match="term and vote are"):
+        restart_after_snapshot(EntryId(snapshot_term, 9), found)
 
 
 def agreement() -> AgreementChecker:

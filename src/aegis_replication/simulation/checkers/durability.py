@@ -173,8 +173,11 @@ class DurabilityChecker:
 
 def _difference(expected: Shadow, recovered: RecoveredGroup) -> str | None:
     """Describe how `recovered` differs from `expected`, or return None if it matches."""
-    if recovered.hard_state != expected.hard_state:
-        return f"term and vote are {recovered.hard_state}, were {expected.hard_state}"
+    held = expected.hard_state
+    # A received snapshot can be durable before the write of its sender's term. Startup then adopts the snapshot's term.
+    adopted = HardState(expected.named.term, None, held.origin) if held.term < expected.named.term else held
+    if recovered.hard_state not in (held, adopted):
+        return f"term and vote are {recovered.hard_state}, were {held}"
     base = recovered.base.index
     covered = recovered.snapshot.index if recovered.snapshot is not None else 0
     wanted_snapshot = max(expected.snapshot.index, expected.named.index)
