@@ -27,6 +27,7 @@ BENCH_INSTALLED := $(VENV)/.bench-installed
 LOCK_TOOL := uv==0.13.9
 LOCK_VENV := build/lock-venv
 LOWEST_VENV := build/lowest-venv
+NEWEST_VENV := build/newest-venv
 LOCK := UV_NO_CONFIG=1 $(LOCK_VENV)/bin/uv pip compile --universal --python-version 3.11 --generate-hashes --no-header --quiet
 
 # How many examples `make laws` draws for each law and type.
@@ -43,7 +44,7 @@ TESTS ?= tests
 # pytest's processes. Two of them mostly wait for the nodes that their tests start.
 WORKERS ?= 4
 
-.PHONY: help install install-extras demo test test-long test-postgres test-manual test-grpc test-browser test-deploy check-deploy test-etcdctl test-interop bench-gateway test-lowest check format cost bench bench-python bench-peers sim sim-many soak mutants scenarios laws fuzz sync lock docs site clean
+.PHONY: help install install-extras demo test test-long test-postgres test-manual test-grpc test-browser test-deploy check-deploy test-etcdctl test-interop bench-gateway test-lowest test-newest check format cost bench bench-python bench-peers sim sim-many soak mutants scenarios laws fuzz sync lock docs site clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-13s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -86,7 +87,7 @@ demo: install ## three nodes, a real data set, the leader killed, nothing lost
 	$(BIN)/aegis demo --check
 
 # The order of a set of strings is the same in each run. `make test PYTHONHASHSEED=random` looks for what depends on it.
-test test-long: export PYTHONHASHSEED ?= 0
+test test-long test-newest: export PYTHONHASHSEED ?= 0
 
 test: install ## the tests of every change; TESTS=tests/paper for a part
 	$(BIN)/pytest $(TESTS) -m 'not long' -n $(WORKERS) --dist loadgroup
@@ -127,6 +128,13 @@ test-lowest: $(LOCK_VENV)/bin/uv ## the tests on the oldest versions that pyproj
 	$(LOWEST_VENV)/bin/python -m pip install --quiet --disable-pip-version-check --no-index --no-deps --no-build-isolation -e .
 	$(LOWEST_VENV)/bin/pytest $(TESTS) --ignore=tests/process -n $(WORKERS) --dist loadgroup
 
+test-newest: $(LOCK_VENV)/bin/uv ## the tests on the newest versions that pyproject.toml admits, as users install them
+	$(BIN)/python -m venv --clear $(NEWEST_VENV)
+	$(LOCK_VENV)/bin/uv pip install --quiet --python $(NEWEST_VENV)/bin/python --upgrade --compile-bytecode \
+		--group build --group dev -r pyproject.toml --extra all --extra test
+	$(NEWEST_VENV)/bin/python -m pip install --quiet --disable-pip-version-check --no-index --no-deps --no-build-isolation -e .
+	$(NEWEST_VENV)/bin/pytest $(TESTS) -m 'not long' -n $(WORKERS) --dist loadgroup
+
 check: install ## lint, format, types, layers, spelling
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
@@ -159,7 +167,7 @@ sim: install ## one simulated run, e.g. make sim SEED=7
 sim-many: install ## many simulated runs, e.g. make sim-many SEEDS=500
 	$(BIN)/aegis simulate --seeds $(SEEDS)
 
-soak: install ## histories, kill loops and pause loops on real processes, at most SOAK_MINUTES=60
+soak: install ## histories, kill and pause loops, steady and queue loads on real processes, at most SOAK_MINUTES=60
 	$(BIN)/python tools/soak.py --minutes $(SOAK_MINUTES) $(if $(SOAK_DOCS),--write-docs)
 
 mutants: install ## replace the seeds that no longer find their mutants; MUTANTS="half_wins" for some
