@@ -12,7 +12,7 @@ from aegis_replication._client.admin.backup import BACKUP_SECONDS
 from aegis_replication._server.offline.restoring import restore as restore_backup
 from aegis_replication._tools.demo.progress import Progress
 from aegis_replication.cli.loops import run
-from aegis_replication.cli.new_file import warn_of_misleading_name
+from aegis_replication.cli.new_file import refuse_dash, warn_of_misleading_name
 from aegis_replication.cli.options import FORMAT, Format, examples
 from aegis_replication.cli.output import print_record, report, say
 from aegis_replication.cli.progress import follow, progress
@@ -63,6 +63,7 @@ def backup(
     within
         The timeout for the whole backup, in seconds.
     """
+    refuse_dash(file)
 
     def size_bytes() -> int:
         return file.stat().st_size

@@ -99,10 +99,10 @@ def init(file: Path | None = None, /) -> None:
     Parameters
     ----------
     file
-        The output file, which must not exist. Default: standard output.
+        The output file, which must not exist. Default, or -: standard output.
     """
     text = "\n".join(_template(load_config(environment={}).rows()))
-    if file is None:
+    if file is None or str(file) == "-":
         print_bytes(text.encode())
         return
     try:

@@ -21,8 +21,15 @@ _OTHER_FORMATS: Final = {
 }
 
 
+def refuse_dash(file: Path | None) -> None:
+    """Raise InvalidArgument if an output that must be a file is named -, which stands for standard output."""
+    if str(file) == "-":
+        raise InvalidArgument("-: this output can't go to standard output: give the name of a file")
+
+
 def new_file(file: Path, *, force: bool) -> AbstractContextManager[BinaryIO]:
     """Return `atomic_output(file)`. Without `force`, raises InvalidArgument if the file exists."""
+    refuse_dash(file)
     if os.path.exists(resolve_output(file)) and not force:
         raise InvalidArgument(f"{file} already exists: give another name, or use --force")
     return atomic_output(file)

@@ -7,6 +7,7 @@ import msgspec
 from cyclopts import App, Parameter
 
 from aegis_replication.cli import exit_codes
+from aegis_replication.cli.new_file import refuse_dash
 from aegis_replication.cli.options import FORMAT, Format, examples
 from aegis_replication.cli.output import as_word, print_bytes, print_json, print_record, print_rows, say
 from aegis_replication.cli.progress import progress
@@ -98,6 +99,7 @@ def simulate(
         print_rows(rows, format.output, columns=["name", "leaves_out"], titles={"leaves_out": "injected bug"})
         return exit_codes.OK
     wanted = _seeds(seeds, seed, first_seed)
+    refuse_dash(record)
     if workers < 1:
         raise InvalidArgument(f"--workers {workers}: give 1 or more")
     done, failed = set[int](), set[int]()  # a seed is reported twice if only its second run failed

@@ -198,7 +198,7 @@ def export_file(
     Parameters
     ----------
     file
-        The output file, written atomically and readable by its owner only. Default: standard output.
+        The output file, written atomically and readable by its owner only. Default, or -: standard output.
     prefix
         Include only keys with this prefix. Default: all keys.
     force
@@ -207,7 +207,7 @@ def export_file(
     if file is not None:
         check_export_name(file)
     with progress() as shown:
-        if file is None:
+        if file is None or str(file) == "-":
             count = run(_export(sys.stdout.buffer, prefix, target, shown), "auto")
         else:
             with new_file(file, force=force) as sink:

@@ -16,6 +16,7 @@ from aegis_replication._tools.verify.run import VerifyPlan, VerifyReport, faults
 from aegis_replication._tools.verify.run import verify as run_verify
 from aegis_replication.cli import exit_codes
 from aegis_replication.cli.loops import run
+from aegis_replication.cli.new_file import refuse_dash
 from aegis_replication.cli.options import FORMAT, Format, examples
 from aegis_replication.cli.output import print_record, say
 from aegis_replication.errors import InvalidArgument
@@ -140,6 +141,7 @@ def verify(
 
 def _check_writable(history: Path) -> None:
     """Raise InvalidArgument if the history can't be written, before a long run begins."""
+    refuse_dash(history)
     try:
         tempfile.TemporaryFile(dir=os.path.dirname(resolve_output(history))).close()
     except OSError as error:

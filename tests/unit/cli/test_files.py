@@ -39,6 +39,36 @@ def test_output_goes_through_a_link_and_is_private(aegis, served, command):
     assert os.listdir("volume") == ["file"]
 
 
+@pytest.mark.parametrize("command", ["backup", "snapshot save", "crdt export", "verify --history", "simulate --record"])
+def test_a_dash_is_refused_where_the_output_must_be_a_file(aegis, served, command):
+    ran = aegis(*(f"{command}=-" if "--" in command else f"{command} -- -").split())
+
+    assert ran.code != exit_codes.OK
+    assert "can't go to standard output" in ran.err
+    assert (ran.out, os.listdir()) == ("", [])
+
+
+@pytest.mark.parametrize("command", ["export", "config init"])
+def test_a_dash_is_standard_output_where_that_is_the_default(aegis, served, command):
+    served.put("k", "v")
+
+    ran = aegis(*command.split(), "--", "-")
+
+    assert (ran.code, os.listdir()) == (exit_codes.OK, [])
+    assert ran.out == aegis(*command.split()).out != ""
+
+
+@pytest.mark.parametrize("command", [*WRITERS, "config init"])
+def test_a_bare_dash_never_names_a_file(aegis, served, command):
+    """Whether the parser takes a bare dash for an option depends on the version of cyclopts."""
+    served.put("k", "v")
+
+    ran = aegis(*command.split(), "-")
+
+    assert os.listdir() == []
+    assert bool(ran.out) == (ran.code == exit_codes.OK)
+
+
 def test_a_history_goes_through_a_dangling_link():
     Path("latest").symlink_to("file")
 
