@@ -109,6 +109,7 @@ _HOMES = {
     "StorageError": "errors",
     "ChangePending": "errors",
     "ChangeRefused": "errors",
+    "NoPeerPort": "errors",
     "CorruptRecord": "errors",
     "DirectoryInUse": "errors",
     "IncompatibleVersion": "errors",

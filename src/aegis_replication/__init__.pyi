@@ -80,6 +80,7 @@ from aegis_replication.errors import LevelNotSupported as LevelNotSupported
 from aegis_replication.errors import LimitExceeded as LimitExceeded
 from aegis_replication.errors import NodeBehind as NodeBehind
 from aegis_replication.errors import NodeFailed as NodeFailed
+from aegis_replication.errors import NoPeerPort as NoPeerPort
 from aegis_replication.errors import NotAcquired as NotAcquired
 from aegis_replication.errors import NotAnInteger as NotAnInteger
 from aegis_replication.errors import NotEnoughNodes as NotEnoughNodes

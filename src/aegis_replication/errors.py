@@ -189,6 +189,18 @@ class ChangeRefused(AegisError):
     """A membership change or leadership transfer was rejected and had no effect. The message says what to do."""
 
 
+class NoPeerPort(ChangeRefused):
+    """The leader was opened without `peer_listen`, so a node in another process can't become a member."""
+
+    @classmethod
+    def of(cls, leader: str) -> "NoPeerPort":
+        """Return the error that names `leader` and the remedy."""
+        return cls(
+            f"{leader} has no peer port that other processes can reach, so no node can join it: open it with "
+            "peer_listen='host:port'"
+        )
+
+
 class WouldLoseQuorum(ChangeRefused):
     """The change would leave no reachable majority of voters, so the cluster could not accept writes."""
 

@@ -123,10 +123,11 @@ class EmbeddedNode:
         settings: ClusterSettings | None = None,
         config: NodeConfig | None = None,
         bootstrap_refusal: str = "",
+        is_alone: bool = False,
     ) -> None:
         self.raft, self.cluster = raft, cluster
         self._addresses = addresses or Addresses()
-        self._joins = joins
+        self._joins, self._is_alone = joins, is_alone
         self._settings, self._config = settings, config or NodeConfig()
         self._bootstrap_refusal, self._tls, self._insecure = bootstrap_refusal, tls, insecure
         self._shards = shards or ShardSettings()
@@ -374,6 +375,7 @@ class EmbeddedNode:
                 founding_refusal=self._bootstrap_refusal,
                 rescue_digest=read_rescue_digest(self._config),
                 checks_peers=self.checks_peers,
+                is_alone=self._is_alone,
                 shards=self._shards,
                 store=self._store,
             ),

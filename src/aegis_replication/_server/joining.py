@@ -13,6 +13,7 @@ from aegis_replication.errors import (
     AegisError,
     ChangePending,
     IncompatibleVersion,
+    NoPeerPort,
     Retryable,
     Unauthenticated,
     WrongIdentity,
@@ -46,9 +47,10 @@ async def join(
     catalog has enough voters. A node that was removed waits until an operator adds it again.
     A cluster with users asks for the node's certificate or an admin's `login`; after a removal, for the `login`.
 
-    Raises IncompatibleVersion if the cluster writes a newer format, and WrongIdentity if the node's directory holds a
-    cluster of its own: waiting helps in neither case. Other errors are logged once, and the node asks again: the
-    cluster may have no leader for a moment, or an operator may have to remove an earlier node of this name.
+    Raises IncompatibleVersion if the cluster writes a newer format, NoPeerPort if its leader can't reach other
+    processes, and WrongIdentity if the node's directory holds a cluster of its own. Other errors are logged once, and
+    the node asks again: the cluster may have no leader for a moment, or an operator may have to remove an earlier node
+    of this name.
     """
     said = ""
     held = node.replica().raft.configuration
@@ -74,6 +76,8 @@ async def join(
             async with Client(dialer, addresses, login=login) as database:
                 members = await database.members(timeout=CONNECT_SECONDS)
                 _check_format(node, members)
+                if not any(row.address for row in members.members if row.is_leader):
+                    raise NoPeerPort.of(members.leader)
                 await database.add_node(
                     node.id,
                     node.options.introduction.peer_address,
@@ -82,7 +86,7 @@ async def join(
                     wait=False,
                     timeout=ATTEMPT_SECONDS,
                 )
-        except IncompatibleVersion:
+        except (IncompatibleVersion, NoPeerPort):
             raise
         except AegisError as error:
             if not isinstance(error, Retryable | ChangePending):

@@ -72,14 +72,22 @@ def embedded_node(
         peers = dict[str, str]({**file.peers, name: file.peer_advertise or file.peer_listen})
         refusal = "" if joins else bootstrap_refusal(file)
         addresses = replace(addresses, listen=file.node.listen, peer_listen=file.peer_listen)
+    elif not peers and (own_address := addresses.peer_advertise or addresses.peer_listen):
+        peers = {name: own_address}
     in_file = {
         key: getattr(file.node, key)
         for key, given in asdict(addresses).items()
         if not given and file.is_set(f"node.{key}")
     }
-    addresses = replace(addresses, **in_file)
     options: Mapping[str, Any] = raft if config is None else _raft_options(file, raft)
     raft_config = RaftConfig(name, peers, **options)
+    is_in_process = not raft_config.addresses and (transport is None or isinstance(transport, str))
+    if addresses.peer_listen and is_in_process:
+        raise ConfigError(
+            "peer_listen: peers without addresses run in this process, and need no port: give peers as "
+            "{name: 'host:port'}, or omit peer_listen"
+        )
+    addresses = replace(addresses, **in_file)
     if raft_config.addresses and raft_config.peers and not addresses.listen:
         raise ConfigError(
             "listen is required if peers have network addresses: give the 'host:port' at which this node accepts "
@@ -119,6 +127,7 @@ def embedded_node(
         config=file,
         store=file.storage.store if store == "auto" else store,
         bootstrap_refusal=refusal,
+        is_alone=is_alone and is_in_process,
     )
 
 

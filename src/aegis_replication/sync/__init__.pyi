@@ -41,6 +41,7 @@ from aegis_replication import NodeBehind as NodeBehind
 from aegis_replication import NodeConfig as NodeConfig
 from aegis_replication import NodeFailed as NodeFailed
 from aegis_replication import NodeStatus as NodeStatus
+from aegis_replication import NoPeerPort as NoPeerPort
 from aegis_replication import NotAcquired as NotAcquired
 from aegis_replication import NotAnInteger as NotAnInteger
 from aegis_replication import NotEnoughNodes as NotEnoughNodes

@@ -19,7 +19,7 @@ from aegis_replication._core.consensus.peer_info import CHECKS_ACCESS
 from aegis_replication._core.consensus.progress import Progress
 from aegis_replication._core.consensus.quorum import is_supported
 from aegis_replication._core.consensus.replica_state import ReplicaState
-from aegis_replication.errors import ChangePending, ChangeRefused, LearnerLags, WouldLoseQuorum
+from aegis_replication.errors import ChangePending, ChangeRefused, LearnerLags, NoPeerPort, WouldLoseQuorum
 from aegis_replication.log import FORMAT_COORDINATION
 
 
@@ -76,6 +76,8 @@ class Membership:
         wanted = apply_change(now, change, joint=joint)
         if wanted is now:
             return None
+        if self._state.is_alone and wanted.members - now.members:
+            raise NoPeerPort.of(self._state.node)
         for node in sorted(set(wanted.voters) - set(now.voters)):
             self._check_caught_up(node)
         self._check_quorum(wanted)

@@ -148,6 +148,10 @@ class Raft(ReplicaView):
         """Accept messages from all connected nodes: all members may have changed while this replica was down."""
         self._state.listens_to_all = True
 
+    def stay_alone(self) -> None:
+        """Refuse to add members, because no other node can reach this one."""
+        self._state.is_alone = True
+
     def on_known_committed(self, entry: EntryId) -> None:
         """Record that `entry` is committed: follow no leader of an earlier term, and vote for no node that lacks it.
 

@@ -39,6 +39,7 @@ class ReplicaState(PersistentState):
         "guests",
         "heard_ms",
         "peer_infos",
+        "is_alone",
         "is_halted",
         "known_committed",
         "leader",
@@ -87,6 +88,8 @@ class ReplicaState(PersistentState):
         self.guests: dict[NodeId, EntryId] = {}
         # Whether another group says who belongs to the cluster, so that no node is a stranger here.
         self.listens_to_all = False
+        # Whether this node has no transport by which another node could reach it.
+        self.is_alone = False
         # An entry that is committed, whether or not this log holds it. No log that ends before it gets this vote.
         self.known_committed = NOTHING
         # The bootstrap guard, or None if this node needs none.

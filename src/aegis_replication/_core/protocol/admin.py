@@ -23,6 +23,7 @@ from aegis_replication.errors import (
     InvalidArgument,
     LearnerLags,
     MemberExists,
+    NoPeerPort,
     ProtocolError,
     UnknownMember,
     WouldLoseQuorum,
@@ -134,7 +135,7 @@ def decode_members(body: bytes) -> MemberList:
 
 _REFUSALS: Final[dict[str, type[AegisError]]] = {
     kind.__name__: kind
-    for kind in (ChangePending, ChangeRefused, LearnerLags, MemberExists, UnknownMember, WouldLoseQuorum)
+    for kind in (ChangePending, ChangeRefused, LearnerLags, MemberExists, NoPeerPort, UnknownMember, WouldLoseQuorum)
 }
 
 

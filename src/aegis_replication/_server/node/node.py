@@ -166,6 +166,8 @@ class Node:
         for note in self.storage.notes:
             log.warning("%s", note)
         self.engine = make_engine(self.options, self.storage, self._machines, recovered, self._random)
+        if self.options.is_alone:
+            self.engine.home.raft.stay_alone()
         load_objects(self.engine, self.storage, recovered)
         if isinstance(self.engine, ShardedEngine):
             self._catalog_notifications = CatalogNotifications(self.engine, self.options.shards)

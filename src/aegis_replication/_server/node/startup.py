@@ -46,6 +46,7 @@ class NodeOptions(msgspec.Struct, frozen=True, kw_only=True):
     consistency_level: DefaultLevel | None = None  # unlike `introduction.settings`, never adopted by the cluster
     founding_refusal: str = ""  # the error for an initial voter without data; "" if it may bootstrap
     checks_peers: bool = True  # whether the node warns if its peers aren't the members that its directory knows
+    is_alone: bool = False  # whether the node has neither a peer port nor peers in its process
     rescue_digest: bytes = b""  # of a token that this node takes for an admin's, whatever the access rules say
     shards: ShardSettings = ShardSettings()
     shard_limits: KeyValueLimits | None = None  # of the machine of each shard; None: the defaults
