@@ -6,6 +6,7 @@ taken after the parent has closed them, and the other end of a connection wouldn
 
 import os
 import socket
+import threading
 from collections.abc import Callable, Iterable
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
@@ -17,6 +18,16 @@ T = TypeVar("T")
 _files: set[int] = set()
 _actions: "WeakKeyDictionary[Any, Callable[[Any], None]]" = WeakKeyDictionary()
 _inherited: list[object] = []
+_locks: dict[str, threading.Lock] = {}
+
+
+def process_lock(name: str) -> threading.Lock:
+    """Return this process's lock of that name, which is created at its first use.
+
+    An inherited lock may be held by a thread of the parent. One that is created before gevent patches a worker would
+    block all its greenlets.
+    """
+    return _locks.get(name) or _locks.setdefault(name, threading.Lock())
 
 
 def hold_file(descriptor: int) -> None:
@@ -68,6 +79,7 @@ def _after_fork() -> None:
     """Close, in a child that was just forked, everything that was registered here."""
     let_go(_files)
     _files.clear()
+    _locks.clear()
     actions = list(_actions.items())
     _actions.clear()
     for owner, action in actions:

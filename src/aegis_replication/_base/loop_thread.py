@@ -7,19 +7,22 @@ import sys
 import threading
 from _thread import LockType
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
 from contextlib import suppress
-from contextvars import copy_context
+from contextvars import ContextVar, copy_context
 from functools import partial
 from typing import Any, Final, Generic, TypeVar
 
-from aegis_replication._base.forks import belongs_to_parent
+from aegis_replication._base.forks import belongs_to_parent, process_lock
+from aegis_replication._base.greenlets import greenlet_runner, threads_are_greenlets
 from aegis_replication.errors import OutcomeUnknown, Unavailable
 
 T = TypeVar("T")
 
 ITEMS_AT_A_TIME: Final = 256  # fetched by `iterate`, since each crossing between threads costs time
 RELAY_SECONDS: Final = 0.02  # the longest that a stalled or interrupted thread can delay the calls of other threads
+
+_is_page_over: Final = ContextVar[bool]("is_page_over")
 
 
 class LoopThread:
@@ -53,7 +56,7 @@ class LoopThread:
         self._ready.wait()
 
     def _run(self) -> None:
-        with asyncio.Runner(loop_factory=self._factory) as runner:
+        with greenlet_runner() if threads_are_greenlets() else asyncio.Runner(loop_factory=self._factory) as runner:
             runner.run(self._live())
 
     async def _live(self) -> None:
@@ -146,12 +149,17 @@ class LoopThread:
         return self.call(there())
 
     def iterate(self, items: AsyncIterator[T]) -> Iterator[T]:
-        """Yield the items of an asynchronous generator, fetched many at a time.
+        """Yield the items of an asynchronous generator, many per crossing, but none beyond the end of a page.
 
         If the iterator is dropped early, the event loop closes the generator, so no finalizer waits for the loop.
         """
-        while taken := self.call(_take_some(items)):
+        while True:
+            taken, end = self.call(_take_some(items))
             yield from taken
+            if isinstance(end, StopAsyncIteration):
+                return
+            if end is not None:
+                raise end
 
     async def run(self, work: Coroutine[Any, Any, T]) -> T:
         """Run `work` on the loop, and await its result on the caller's loop."""
@@ -227,18 +235,27 @@ def _unblock(blocker: LockType) -> None:
         pass
 
 
-async def _take_some(items: AsyncIterator[T]) -> list[T]:
-    """Return the next items; [] after the last."""
+def page_items(items: Sequence[T]) -> Iterator[T]:
+    """Yield the items of a page, and mark the last one, after which `iterate` waits until its caller needs more."""
+    yield from items[:-1]
+    if items:
+        _is_page_over.set(True)
+        yield items[-1]
+
+
+async def _take_some(items: AsyncIterator[T]) -> tuple[list[T], Exception | None]:
+    """Return the next items of the current page, and the exception that has ended `items` after them, if any."""
     taken: list[T] = []
-    async for item in items:
-        taken.append(item)
-        if len(taken) == ITEMS_AT_A_TIME:
-            break
-    return taken
+    _is_page_over.set(False)
+    try:
+        while len(taken) < ITEMS_AT_A_TIME and not _is_page_over.get():
+            taken.append(await anext(items))
+    except Exception as end:
+        return taken, end
+    return taken, None
 
 
 _background: LoopThread | None = None
-_background_lock = threading.Lock()
 
 
 def background() -> LoopThread:
@@ -246,7 +263,7 @@ def background() -> LoopThread:
     global _background
     if _background is not None and (_background.is_alive or sys.is_finalizing()):
         return _background
-    with _background_lock:
+    with process_lock("background"):
         if _background is None or not _background.is_alive:
             thread = LoopThread("aegis-sync")
             thread.start()
@@ -268,13 +285,3 @@ class CurrentBackground(LoopThread):
     def call_close(self, work: Coroutine[Any, Any, None]) -> None:
         """Run `work`, which closes something, on this process's thread."""
         background().call_close(work)
-
-
-def _renew_lock() -> None:
-    """Replace the lock in a forked child, since a thread of the parent may have held it."""
-    global _background_lock
-    _background_lock = threading.Lock()
-
-
-if hasattr(os, "register_at_fork"):  # not on Windows
-    os.register_at_fork(after_in_child=_renew_lock)

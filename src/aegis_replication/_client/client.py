@@ -16,6 +16,7 @@ import msgspec
 from aegis_replication._base.arguments import several
 from aegis_replication._base.forks import in_children, keep_inherited
 from aegis_replication._base.ids import DATA_GROUP, GroupId, NodeId
+from aegis_replication._base.loop_thread import page_items
 from aegis_replication._base.options import ObjectLevel, ReadLevel, ReadReplica, WriteLevel
 from aegis_replication._client.admin.backup import BackupClient
 from aegis_replication._client.admin.users import UsersClient
@@ -492,12 +493,12 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         if self._shards is not None:
             seconds = self.timeout if timeout is None else seconds_of(timeout)
             async for items in self._shards.scan(query, where, seconds):
-                for item in items:
+                for item in page_items(items):
                     yield item
             return
         while True:
             page: Page = await self._read(query, where, timeout)
-            for item in page.items:
+            for item in page_items(page.items):
                 yield item
             if page.cursor is None:
                 return

@@ -5,6 +5,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from aegis_replication._base.loop_thread import page_items
 from aegis_replication._client.arguments import page_limit
 from aegis_replication.state_machine.commands import KeyValue, Page, Range, ReverseRange, text_key
 from aegis_replication.state_machine.message import Span
@@ -43,7 +44,7 @@ async def scan_pages(query: Range, read: Callable[[Range], Awaitable[Page]]) -> 
     """Yield all items of the range of `query`, reading one page at a time."""
     while True:
         page = await read(query)
-        for item in page.items:
+        for item in page_items(page.items):
             yield item
         if page.cursor is None:
             return

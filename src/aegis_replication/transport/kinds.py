@@ -57,9 +57,9 @@ def require_grpc(setting: str) -> None:
         raise ConfigError(f"{setting}: grpcio is not installed: python -m pip install 'aegis-replication[grpc]'")
     if sys.platform != "linux":
         raise ConfigError(f"{setting}: the gRPC transport runs on Linux only: use TCP")
-    from aegis_replication.transport.grpc.runtime import check_not_forked
+    from aegis_replication.transport.grpc.runtime import check_process
 
-    check_not_forked()
+    check_process()
 
 
 def check_kind(kind: TransportKind, what: str) -> None:

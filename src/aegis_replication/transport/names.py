@@ -15,6 +15,8 @@ from collections.abc import Callable, Iterator
 from ipaddress import ip_address
 from typing import Any, Final, TypeAlias
 
+from aegis_replication._base.forks import process_lock
+
 FALLBACK_SECONDS: Final = 0.25  # for a lookup, when an earlier one has found addresses that can be dialed
 LOOKUPS_MAX: Final = 256  # at a time, in this process
 KNOWN_MAX: Final = 1024  # names whose addresses are remembered
@@ -36,9 +38,13 @@ class Names:
     """The lookups of one process, at most one at a time for each name, and the addresses that the last ones found."""
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()  # callers may live on several event loops
         self._running: dict[str, _Lookup] = {}
         self._known: dict[str, tuple[str, ...]] = {}
+
+    @property
+    def _lock(self) -> threading.Lock:
+        """The lock of the lookups, since callers may live on several event loops."""
+        return process_lock("names")
 
     async def find(self, host: str) -> tuple[str, ...]:
         """Return the IP addresses of `host`, the preferred one first. An IP address is returned as it is.
@@ -133,8 +139,7 @@ class Names:
             self._known.pop(host, None)
 
     def forget_threads(self) -> None:
-        """Forget the parent's lookups in a forked process, which has neither their threads nor the lock's holder."""
-        self._lock = threading.Lock()
+        """Forget the parent's lookups in a forked process, which doesn't have their threads."""
         self._running = {}
 
 

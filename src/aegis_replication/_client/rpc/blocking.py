@@ -4,13 +4,13 @@ import contextlib
 import functools
 import socket
 import ssl
-import threading
 import time
 from collections.abc import Sequence
 from typing import Any
 
 import msgspec
 
+from aegis_replication._base.forks import process_lock
 from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP
 from aegis_replication._base.loop_thread import LoopThread
 from aegis_replication._client.rpc.calls import final_error
@@ -27,8 +27,6 @@ from aegis_replication.transport.kinds import (
 from aegis_replication.transport.names import NAMES
 from aegis_replication.transport.tls import Credentials, Tls, load_credentials, node_mismatch
 from aegis_replication.transport.tls_layer import certified_of, explain_failure, wrap_blocking
-
-_bridges_lock = threading.Lock()
 
 
 class Connection:
@@ -169,7 +167,7 @@ def _open_bridge(address: str, credentials: Credentials | None, timeout: float) 
     """Return a socket that leads to a gRPC stream to `address`, and the stream's relay. Raises OSError, or Refused."""
     from aegis_replication.transport.grpc.bridge import open_bridge
 
-    with _bridges_lock:
+    with process_lock("bridges"):
         thread = _bridges_thread()
     return thread.call(open_bridge(address, credentials, timeout))
 

@@ -21,6 +21,7 @@ import rocksdict
 
 from aegis_replication._base.descriptors import release_descriptors, reserve_descriptors
 from aegis_replication._base.forks import in_children
+from aegis_replication._base.greenlets import threads_are_greenlets
 from aegis_replication.errors import CorruptRecord, DiskFailed, StorageError
 from aegis_replication.storage._state.engine import Write
 from aegis_replication.storage._state.file_pacing import FilePacer
@@ -326,8 +327,8 @@ def _lacks_descriptors() -> bool:
 def _lower_thread_priority() -> None:
     """Lower the CPU priority of this thread. The flush and compaction threads that RocksDB starts from it inherit that.
 
-    Only Linux has a priority per thread.
+    Only Linux has a priority per thread. Under gevent, this thread is the application's.
     """
-    if sys.platform == "linux":
+    if sys.platform == "linux" and not threads_are_greenlets():
         with contextlib.suppress(OSError):
             os.nice(_NICENESS)

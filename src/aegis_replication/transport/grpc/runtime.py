@@ -6,6 +6,7 @@ from typing import Final
 
 import grpc
 
+from aegis_replication._base.greenlets import threads_are_greenlets
 from aegis_replication.errors import ConfigError
 from aegis_replication.transport.grpc.messages import MESSAGE_BYTES
 
@@ -24,8 +25,10 @@ _lock: Final = threading.Lock()
 _started_in = 0  # the process that has started gRPC's threads; 0: none has
 
 
-def check_not_forked() -> None:
-    """Raise ConfigError in a child that was forked while gRPC's threads ran."""
+def check_process() -> None:
+    """Raise ConfigError under gevent, and in a child that was forked while gRPC's threads ran."""
+    if threads_are_greenlets():
+        raise ConfigError("the gRPC transport needs real threads, and gevent has patched this process: use TCP")
     if _started_in not in (0, os.getpid()):
         raise ConfigError(
             f"this process was forked from process {_started_in} after it had used gRPC, which doesn't survive a "
@@ -34,12 +37,12 @@ def check_not_forked() -> None:
 
 
 def start_grpc() -> None:
-    """Start gRPC's threads, unless they run, for the rest of this process's life. Raises ConfigError after a fork.
+    """Start gRPC's threads, unless they run, for the rest of this process's life. Raises as `check_process`.
 
     By itself grpc.aio stops them when its last channel is collected, and blocks whichever thread collects it.
     """
     global _started_in
-    check_not_forked()
+    check_process()
     with _lock:
         if _started_in:
             return
