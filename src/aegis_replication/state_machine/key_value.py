@@ -190,7 +190,8 @@ class KeyValueMachine:
         }
         # The handlers of clients' writes, and of all commands. Subclasses add to the latter.
         self._writes = self._write_handlers()
-        self._handlers = self._writes | {Lift: self._lift, Track: self._track} | TrackingCommands(self).handlers()
+        self._handlers: dict[type, Callable[[Any], Any]] = {**self._writes, Lift: self._lift, Track: self._track}
+        self._handlers |= TrackingCommands(self).handlers()
         self._handlers[Txn] = partial(apply_txn, self, self._transact)
         self._handlers |= self.instances.command_handlers()
         self.handlers: Mapping[type, Callable[[Any], Any]] = self._handlers

@@ -76,7 +76,7 @@ def in_pieces(items: Iterable[tuple[bytes, Stored]], piece_bytes: int) -> Iterat
     piece: list[Row] = []
     size = 0
     for key, item in items:
-        piece.append((key, *item))
+        piece.append((key, *item))  # type: ignore[arg-type]  # mypy doesn't unpack a union of tuples
         size += len(key) + len(item[0]) + ROW_OVERHEAD_BYTES
         if size >= piece_bytes:
             yield piece

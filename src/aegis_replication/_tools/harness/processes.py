@@ -432,7 +432,8 @@ class LocalProcesses:
 def _lagging(answers: Mapping[NodeId, Mapping[str, Any] | None]) -> Iterator[str]:
     """Yield each node that gave no status, and the position of each replica that isn't at the end of a leader's log."""
     yield from (f"{name} doesn't respond" for name, answer in answers.items() if answer is None)
-    replicas = [(name, *each) for name, answer in answers.items() if answer for each in answer["groups"].items()]
+    groups = {name: answer["groups"] for name, answer in answers.items() if answer}
+    replicas = [(name, group, replica) for name in groups for group, replica in groups[name].items()]
     ends = dict(sorted((group, replica["last_index"]) for _, group, replica in replicas if replica["role"] == "leader"))
     for name, group, replica in replicas:
         if not replica["applied_index"] == ends.get(group) == replica["last_index"]:

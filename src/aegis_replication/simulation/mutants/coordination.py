@@ -38,9 +38,9 @@ def _publish_as_reserved(publish: Any, machine: KeyValueMachine, writes: Any, ca
 
 def _record_undone(roll_back: Any, machine: KeyValueMachine, changes: list[Any]) -> Any:
     """Append the rows of writes that are rolled back."""
-    for position, change in enumerate(changes if machine.tracked else ()):
+    for position, (key, before, after) in enumerate(changes if machine.tracked else ()):
         assert machine.tracked is not None, "tracking has ended"
-        machine.tracked.history.append((machine.revision, position, *change, 0 if change[2] else DELETE))
+        machine.tracked.history.append((machine.revision, position, key, before, after, 0 if after else DELETE))
     return roll_back(machine, changes)
 
 
