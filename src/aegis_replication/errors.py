@@ -306,7 +306,9 @@ class PrepareRefused(AegisError):
     """The enlisted `resource` voted against the commit, so the whole transaction was rolled back."""
 
     def __init__(self, resource: str, why: str) -> None:
-        super().__init__(f"resource {resource} can't prepare ({why}); nothing was written: correct that, and try again")
+        super().__init__(
+            f"resource {resource} can't prepare ({why}), so the transaction is aborted: correct that, and try again"
+        )
         self.resource = resource
 
 

@@ -13,7 +13,7 @@ import pytest
 
 from aegis_replication import Sharding, sync
 from tests.support.free_ports import addresses
-from tests.support.postgres import Stores, sql
+from tests.support.postgres import DRIVERS, Stores, sql
 
 
 @contextmanager
@@ -38,21 +38,23 @@ def server() -> Iterator[str]:
 
 @pytest.fixture(scope="session")
 def servers() -> Iterator[list[str]]:
-    """The connection strings of two servers, each with a table `orders`."""
+    """The connection strings of two servers, each with a table `orders`. The first has a second database, `other`."""
     with server() as first, server() as second:
-        for dsn in (first, second):
+        sql(first, "CREATE DATABASE other")
+        for dsn in (first, second, f"{first} dbname=other"):
             sql(dsn, "CREATE TABLE orders (name text UNIQUE DEFERRABLE INITIALLY DEFERRED)")
         yield [first, second]
 
 
-@pytest.fixture(params=["blocking", "async"])
+@pytest.fixture(params=DRIVERS)
 def stores(request: pytest.FixtureRequest, servers: list[str]) -> Iterator[Stores]:
     """The emptied servers and a new cluster. The variant with the async API and driver has shards."""
-    for dsn in servers:
-        for gid in sql(dsn, "SELECT gid FROM pg_prepared_xacts"):  # left by a failed test
+    for dsn in (*servers, f"{servers[0]} dbname=other"):
+        for gid in sql(dsn, "SELECT gid FROM pg_prepared_xacts WHERE database = current_database()"):
             sql(dsn, f"ROLLBACK PREPARED '{gid}'")
         sql(dsn, "DELETE FROM orders")
     (address,) = addresses(1)
     shards = Sharding(shard_count=4, replication_factor=1) if request.param == "async" else None
     with sync.open(listen=address, shards=shards, timeout=120) as db:
-        yield Stores(db, address, request.param, servers)
+        yield (stores := Stores(db, address, request.param, servers))
+    stores.close_pools()

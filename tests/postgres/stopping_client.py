@@ -9,7 +9,7 @@ from typing import Any
 import aegis_replication as aegis
 from aegis_replication import sync
 from aegis_replication.transaction import DbApiResource
-from tests.support.postgres import CONNECT, INSERT
+from tests.support.postgres import INSERT, connector
 
 ORDERS = [f"order {each}" for each in range(4)]  # enough to span shards
 
@@ -43,7 +43,7 @@ def order(address: str, resources: list[Stopping]) -> None:
         for name in ORDERS:
             tx.put(name, "")
             for resource in resources:
-                tx.enlist(resource).execute(INSERT, [name])
+                tx.enlist(resource).cursor().execute(INSERT, [name])
 
 
 async def order_async(address: str, resources: list[Stopping]) -> None:
@@ -54,16 +54,16 @@ async def order_async(address: str, resources: list[Stopping]) -> None:
                 await (await tx.enlist(resource)).execute(INSERT, [name])
 
 
-def main(job: str, step: str, address: str, api: str, *servers: str) -> str:
+def main(job: str, step: str, address: str, driver: str, *servers: str) -> str:
     """Do `job`, and return its outcome."""
     named = zip("ab", servers, strict=True)
-    resources = [Stopping(DbApiResource(name, partial(CONNECT[api], dsn)), step) for name, dsn in named]
+    resources = [Stopping(DbApiResource(name, connector(driver, dsn)), step) for name, dsn in named]
     if job == "recover":
         with sync.connect(address, timeout=120) as db:
             report = db.recover_resources(resources, grace=0)
         return "complete" if report.is_complete else repr(report)
     try:
-        asyncio.run(order_async(address, resources)) if api == "async" else order(address, resources)
+        asyncio.run(order_async(address, resources)) if driver == "async" else order(address, resources)
     except aegis.Conflict:
         return "aborted"
     return "committed"

@@ -28,7 +28,7 @@ STEPS = {
 @contextmanager
 def stopped(stores: Stores, job: str, step: str) -> Iterator[subprocess.Popen[str]]:
     """Yield a client process that has stopped at `step`, and kill it at the end of the block."""
-    command = [sys.executable, "-m", "tests.postgres.stopping_client", job, step, stores.address, stores.api]
+    command = [sys.executable, "-m", "tests.postgres.stopping_client", job, step, stores.address, stores.driver]
     root = Path(__file__).parents[2]
     with subprocess.Popen([*command, *stores.servers], cwd=root, stdout=subprocess.PIPE, text=True) as process:
         try:
@@ -66,7 +66,7 @@ def test_a_client_that_was_paused_during_a_recovery_agrees_with_it(stores: Store
     assert (outcome, stores.orders()) == (("aborted", []) if "after prepare" in step else ("committed", ORDERS))
 
 
-@pytest.mark.parametrize("stores", ["async"], indirect=True)
+@pytest.mark.parametrize("stores", ["async", "pg8000"], indirect=True)
 @pytest.mark.parametrize("step", ["after recover b", "before {} a", "after {} a", "after {} b"])
 @pytest.mark.parametrize(("left_at", "action"), [("after prepare b", "rollback"), ("before commit a", "commit")])
 class TestInterruptedRecovery:

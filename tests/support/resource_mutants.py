@@ -62,6 +62,11 @@ MUTANTS = (
         (around(Recovery, "_confirm", _confirm_later_records),),
     ),
     Mutant(
+        "receipt_ignored",
+        "recovery takes an xid that is not listed as committed, without checking its receipt",
+        (around(DecisionLog, "unconfirmed", lambda unconfirmed, *given: dict.fromkeys(unconfirmed(*given), "")),),
+    ),
+    Mutant(
         "late_prepare_kept",
         "recovery skips a transaction that an earlier recovery aborted",
         (around(Recovery, "_stalled", _without_aborted),),

@@ -5,7 +5,7 @@ Both require that key to be absent, so only one succeeds. docs/how-to/external-r
 """
 
 import os
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, Final, NamedTuple, Self
 
 import xxhash
@@ -35,7 +35,6 @@ ABORT_RECORDS_MAX: Final = 100
 """Abort records are removed this many at a time, because each removal makes the running transactions conflict."""
 
 _ABORT: Final = b"abort"
-_COMMIT: Final = b"commit "  # followed by the names of the resources that have not confirmed the commit
 
 
 class Keys(NamedTuple):
@@ -97,11 +96,11 @@ class DecisionLog:
         """Return whether `xid` is from this cluster and epoch."""
         return (xid.cluster, xid.epoch) == (self._cluster, self._epoch)
 
-    def commit_record(self, transaction: str, resources: Iterable[str]) -> Batch:
-        """Return the write and the conditions that `transaction` adds to its commit."""
+    def commit_record(self, transaction: str, receipts: Mapping[str, str]) -> Batch:
+        """Return the write and the conditions that `transaction` adds to its commit. `receipts` is by resource name."""
         key = self._records + transaction.encode()
         conditions = Condition(key, expect_version=0), self._same_epoch, self._fence
-        return Batch((Put(key, _commit_value(resources)),), conditions)
+        return Batch((Put(key, _commit_value(receipts)),), conditions)
 
     async def decide(self, transaction: str) -> bool:
         """Return True if `transaction` has a commit record. Otherwise ensure that it never gets one.
@@ -131,14 +130,16 @@ class DecisionLog:
             cursor = page.cursor
         return records
 
-    def unconfirmed(self, record: KeyValue) -> list[Xid]:
-        """Return the xids that a commit record still waits for; none for an abort record."""
+    def unconfirmed(self, record: KeyValue) -> dict[Xid, str]:
+        """Return the xids that a commit record still waits for, each with its receipt or ""; none for an abort."""
         transaction = record.key.removeprefix(self._records).decode()
-        return [self.xid(transaction, name) for name in record.value.decode().split()[1:]]
+        head, *names = record.value.decode().split()
+        receipts = dict(zip(names, head.split(",")[1:], strict=False))
+        return {self.xid(transaction, name): receipts.get(name, "") for name in names}
 
-    async def confirm(self, record: KeyValue, remaining: Sequence[Xid]) -> None:
+    async def confirm(self, record: KeyValue, remaining: Mapping[Xid, str]) -> None:
         """Reduce a commit record to `remaining`, or remove it if none remain. A record that has changed is kept."""
-        value = _commit_value(xid.resource for xid in remaining) if remaining else None
+        value = _commit_value({xid.resource: remaining[xid] for xid in remaining}) if remaining else None
         await self._keys.write(CompareAndSet(record.key, value, None, record.version))
 
     async def remove_aborts(self, records: Iterable[KeyValue]) -> None:
@@ -156,6 +157,10 @@ def _key(cluster: str, name: str) -> bytes:
     return f"{DECISIONS_PREFIX}{cluster}/{name}".encode()
 
 
-def _commit_value(resources: Iterable[str]) -> bytes:
-    """Return the value of a commit record that waits for `resources`."""
-    return _COMMIT + " ".join(resources).encode()
+def _commit_value(receipts: Mapping[str, str]) -> bytes:
+    """Return the value of a commit record that waits for the resources in `receipts`, such as `commit,R1,R2 a b`.
+
+    The receipts are part of the first word, which earlier releases skip.
+    """
+    head = ",".join(("commit", *receipts.values())).rstrip(",")
+    return " ".join((head, *receipts)).encode()

@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from aegis_replication._client.transactions.decisions import DECISIONS_PREFIX, DecisionLog, Keys
-from aegis_replication._client.transactions.resources import Resource, ResourceCalls, Xid
+from aegis_replication._client.transactions.resources import Receipt, Resource, ResourceCalls, Xid
 from aegis_replication.errors import (
     AegisError,
     CommitIncomplete,
@@ -87,9 +87,9 @@ class Enlistment:
         if log is None or not self._branches:  # no `enlist` has succeeded
             await submit(Batch((), ()))
             return
-        await self._prepare()
+        receipts = await self._prepare()
         try:
-            await submit(log.commit_record(self._id, self._branches))
+            await submit(log.commit_record(self._id, receipts))
         except NotEverywhere:
             await self._complete(log)
             raise
@@ -109,8 +109,9 @@ class Enlistment:
         self._is_open = False
         await self._tell("rollback", self._branches.values())
 
-    async def _prepare(self) -> None:
-        """Prepare the branches in the order of enlistment. If one fails, roll back all of them."""
+    async def _prepare(self) -> dict[str, str]:
+        """Prepare the branches in order, and return their receipts by name. If one fails, roll back all of them."""
+        receipts: dict[str, str] = {}
         try:
             for calls, xid, _ in self._branches.values():
                 try:
@@ -119,9 +120,11 @@ class Enlistment:
                     raise PrepareRefused(calls.name, str(error)) from error
                 if vote is False:
                     raise PrepareRefused(calls.name, "prepare() returned False")
+                receipts[calls.name] = vote if isinstance(vote, Receipt) else ""
         except (Exception, asyncio.CancelledError):
             await self.rollback()
             raise
+        return receipts
 
     async def _resolve(self, log: DecisionLog) -> None:
         """Finish the branches after a commit of unknown outcome. Without a decision, leave them to recovery."""

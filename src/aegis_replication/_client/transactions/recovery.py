@@ -8,8 +8,8 @@ import msgspec
 
 from aegis_replication._base.arguments import real_number
 from aegis_replication._client.transactions.decisions import DecisionLog, Keys
-from aegis_replication._client.transactions.resources import Resource, ResourceCalls, Xid
-from aegis_replication.errors import InvalidArgument
+from aegis_replication._client.transactions.resources import DoubtfulXid, Resource, ResourceCalls, Xid
+from aegis_replication.errors import AegisError, InvalidArgument
 from aegis_replication.state_machine.commands import KeyValue
 
 
@@ -17,8 +17,8 @@ class RecoveryReport(msgspec.Struct, frozen=True):
     """The result of `recover_resources`. The lists hold xids.
 
     * `committed`, `rolled_back`: finished by this call.
-    * `foreign`: left prepared, because they are from another cluster, or from before a restore or a loss of the log.
-    * `unconfirmed`: decided to commit, but their resource has failed or wasn't given.
+    * `foreign`: left prepared, because this cluster can't know their outcome, for example after a restore.
+    * `unconfirmed`: decided to commit, but their resource has failed, wasn't given, or can't confirm the commit.
     * `errors`: the first error of each resource that failed, by name.
     """
 
@@ -37,7 +37,7 @@ class RecoveryReport(msgspec.Struct, frozen=True):
 class Recovery:
     """One run of recovery. It is safe beside other runs and running transactions, and may stop at any point."""
 
-    __slots__ = ("_grace", "_keys", "_reachable", "_report")
+    __slots__ = ("_doubtful", "_grace", "_keys", "_reachable", "_report")
 
     def __init__(self, keys: Keys, resources: Iterable[Resource], grace: float) -> None:
         seconds = real_number(grace)
@@ -47,6 +47,7 @@ class Recovery:
             raise InvalidArgument(f"resources is of type {type(resources).__name__}: give a list of resources")
         self._keys, self._grace = keys, seconds
         self._report = RecoveryReport()
+        self._doubtful: set[Xid] = set()
         self._reachable: dict[str, ResourceCalls] = {}
         for calls in map(ResourceCalls, resources):
             if self._reachable.setdefault(calls.name, calls) is not calls:
@@ -60,13 +61,23 @@ class Recovery:
         # listing lacks is committed. An earlier listing may lack a branch that was not yet prepared.
         records = await log.records()
         prepared = await self._prepared()
+        finished = []
         for xid in sorted(prepared):
-            if not log.owns(xid):
+            is_committed = decisions.get(xid.transaction)
+            if not log.owns(xid) or (is_committed is False and xid in self._doubtful):
                 self._report.foreign.append(str(xid))
-            elif xid.transaction in decisions and await self._finish(xid, is_committed=decisions[xid.transaction]):
-                prepared.remove(xid)
+            elif is_committed is not None and await self._call("commit" if is_committed else "rollback", xid):
+                finished.append(xid)
+        if finished:
+            prepared = await self._prepared()
+        for xid in prepared.intersection(finished):
+            error = AegisError(f"{xid} is still prepared, although its resource reported success: check the resource")
+            self._report.errors.setdefault(xid.resource, error)
         for record in records:
             await self._confirm(log, record, prepared)
+        for xid in finished:
+            if xid not in prepared and xid.resource in self._reachable and str(xid) not in self._report.unconfirmed:
+                (self._report.committed if decisions[xid.transaction] else self._report.rolled_back).append(str(xid))
         await log.remove_aborts(records)
         return self._report
 
@@ -85,27 +96,34 @@ class Recovery:
     async def _prepared_in(self, calls: ResourceCalls) -> set[Xid]:
         """Return the prepared xids of one resource. If it fails, exclude it from the rest of this run."""
         try:
-            xids = map(Xid.parse, await calls.call("recover", self._keys.seconds))
-            return {xid for xid in xids if xid is not None and xid.resource == calls.name}
+            listed = {Xid.parse(text): text for text in await calls.call("recover", self._keys.seconds)}
+            xids = {xid for xid in listed if xid is not None and xid.resource == calls.name}
+            self._doubtful.update(xid for xid in xids if isinstance(listed[xid], DoubtfulXid))
+            return xids
         except Exception as error:
             self._report.errors[calls.name] = error
             del self._reachable[calls.name]
             return set()
 
-    async def _finish(self, xid: Xid, *, is_committed: bool) -> bool:
-        """Commit or roll back `xid`, and return whether its resource succeeded."""
+    async def _call(self, method: str, xid: Xid, *arguments: str) -> bool:
+        """Call `method` on the resource of `xid`, and return whether it succeeded."""
         try:
-            await self._reachable[xid.resource].call("commit" if is_committed else "rollback", self._keys.seconds, xid)
+            await self._reachable[xid.resource].call(method, self._keys.seconds, xid, *arguments)
         except Exception as error:
             self._report.errors.setdefault(xid.resource, error)
             return False
-        (self._report.committed if is_committed else self._report.rolled_back).append(str(xid))
         return True
 
     async def _confirm(self, log: DecisionLog, record: KeyValue, prepared: set[Xid]) -> None:
         """Remove the resources that are known to have committed from `record`."""
         waiting = log.unconfirmed(record)
-        remaining = [xid for xid in waiting if xid in prepared or xid.resource not in self._reachable]
+        remaining = {
+            xid: receipt
+            for xid, receipt in waiting.items()
+            if xid in prepared
+            or xid.resource not in self._reachable
+            or (receipt and not await self._call("confirm_commit", xid, receipt))
+        }
         if remaining != waiting:
             await log.confirm(record, remaining)
         healthy = self._reachable.keys() - self._report.errors.keys()

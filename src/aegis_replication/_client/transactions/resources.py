@@ -56,6 +56,21 @@ class Xid(NamedTuple):
         return ":".join(("aegis", *self))
 
 
+class DoubtfulXid(str):
+    """A prepared xid that a driver lists in a form that earlier releases overlooked.
+
+    They removed its commit record without committing it, so the lack of a record doesn't prove an abort.
+    """
+
+    __slots__ = ()
+
+
+class Receipt(str):
+    """A result of `prepare` that the commit record keeps, for the resource's `confirm_commit(xid, receipt)`."""
+
+    __slots__ = ()
+
+
 def checked_name(resource: Resource) -> str:
     """Return the name of `resource`. Raises InvalidArgument if the name is invalid or a method is missing."""
     for method in ("prepare", "commit", "rollback", "recover"):
@@ -104,7 +119,7 @@ class ResourceCalls:
         self.resource = resource
         self._worker = Worker()
 
-    async def call(self, method: str, seconds: float, *xids: Xid) -> Any:
+    async def call(self, method: str, seconds: float, *arguments: Xid | str) -> Any:
         """Return the result of `method`; None if the resource lacks it. Raises DeadlineExceeded after `seconds`."""
         function = getattr(self.resource, method, None)
         if function is None:
@@ -112,7 +127,7 @@ class ResourceCalls:
         limit = asyncio.timeout(seconds)
         try:
             async with limit:
-                result = await self._worker.call(function, *map(str, xids))
+                result = await self._worker.call(function, *map(str, arguments))
                 # The body of a generator may block, too.
                 return await self._worker.call(list, result) if isgenerator(result) else result
         except TimeoutError:

@@ -12,6 +12,7 @@ import pytest
 
 from aegis_replication import LocalCluster, Sharding
 from aegis_replication._client.transactions import decisions
+from aegis_replication._client.transactions.resources import Receipt
 from aegis_replication._client.transactions.transaction import COMMIT
 from aegis_replication.cluster import Cluster
 from aegis_replication.errors import (
@@ -246,17 +247,62 @@ async def test_a_decision_stays_until_every_resource_confirms_it(shop: Shop) -> 
 
 
 @in_shop
-async def test_a_listing_confirms_no_later_commit(shop: Shop) -> None:
-    async def commit_after_next_listing() -> None:
-        shop.b.once["after recover"] = partial(shop.order_without_b, "order 2")
-
+async def test_recovery_believes_no_commit_that_leaves_the_work_prepared(shop: Shop) -> None:
     await shop.order_without_b()
-    shop.b.once["after recover"] = commit_after_next_listing
+    shop.b.commit = lambda xid: None
+
+    report = await shop.recover()
+    del shop.b.commit
+
+    assert (report.committed, report.unconfirmed, [*report.errors]) == ([], [*shop.b.prepared], ["b"])
+    assert (await shop.recover()).is_complete
+    assert await shop.orders() == ["order"]
+
+
+@in_shop
+async def test_a_decision_with_a_receipt_stays_until_the_resource_confirms_the_receipt(shop: Shop) -> None:
+    async def prepare(xid: str) -> Receipt:
+        await FakeResource.prepare(shop.b, xid)
+        return Receipt("7/42")
+
+    confirmed = []
+    shop.b.prepare, shop.b.confirm_commit = prepare, lambda xid, receipt: confirmed.append(receipt)
+    await shop.order_without_b()
+    assert await shop.records() == [b"commit,,7/42 a b"]  # released clients read all words but the first as names
+    elsewhere = FakeResource("b")
+    elsewhere.confirm_commit = lambda xid, receipt: fail()
+
+    report = await shop.db.recover_resources([shop.a, elsewhere])
+
+    assert (report.unconfirmed, await shop.records()) == ([*shop.b.prepared], [b"commit,7/42 b"])
+    assert (await shop.recover()).is_complete
+    assert (await shop.orders(), await shop.records(), confirmed) == (["order"], [], ["7/42"])
+
+
+@in_shop
+async def test_a_commit_record_without_receipts_has_the_released_format(shop: Shop) -> None:
+    await shop.order_without_b()
+
+    assert await shop.records() == [b"commit a b"]
+
+
+@in_shop
+async def test_a_listing_confirms_no_later_commit(shop: Shop) -> None:
+    orders = ["order 0"]
+
+    async def commit_after_each_listing() -> None:
+        orders.append(f"order {len(orders)}")
+        await shop.order_without_b(orders[-1])
+        shop.b.once["after recover"] = commit_after_each_listing
+
+    await shop.order_without_b(*orders)
+    shop.b.once["after recover"] = commit_after_each_listing
 
     await shop.recover()
+    shop.b.once.clear()
     await shop.recover()
 
-    assert await shop.orders() == ["order", "order 2"]
+    assert await shop.orders() == orders
 
 
 @in_shop
@@ -438,6 +484,7 @@ FOUND_BY = {
     "resource_abort_not_logged": test_a_live_commit_loses_the_race_with_recovery,
     "decision_removed_unconfirmed": test_a_decision_stays_until_every_resource_confirms_it,
     "confirmed_by_stale_listing": test_a_listing_confirms_no_later_commit,
+    "receipt_ignored": test_a_decision_with_a_receipt_stays_until_the_resource_confirms_the_receipt,
     "late_prepare_kept": test_the_next_recovery_clears_a_late_prepare,
     "foreign_xid_aborted": test_an_xid_of_another_cluster_is_reported_and_kept,
     "lost_decision_aborted": test_a_deleted_decision_is_not_presumed_aborted,

@@ -1,0 +1,200 @@
+"""DbApiResource with imitations of drivers. tests/postgres has the tests with real ones."""
+
+import asyncio
+import re
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any
+
+import pytest
+
+from aegis_replication import sync
+from aegis_replication._client.transactions import dbapi
+from aegis_replication._client.transactions.drivers import FORMAT_ID
+from aegis_replication.transaction import CommitIncomplete, DbApiResource, PrepareRefused, RecoveryReport
+from tests.support.fake_resources import FakeResource, fail
+
+Triple = tuple[int, str, str]
+
+
+def xa_row(xid: Triple) -> tuple[int, int, int, bytes]:
+    """Return the row of XA RECOVER for an xid."""
+    return xid[0], len(xid[1]), len(xid[2]), (xid[1] + xid[2]).encode()
+
+
+ODD_FORMS: dict[str, Callable[[Triple], Any]] = {
+    "global id in a triple": lambda xid: (0, xid[1], ""),
+    "global id": lambda xid: xid[1],
+    "row": xa_row,
+    "mapping": lambda xid: dict(enumerate(xa_row(xid))),
+}
+
+
+class Server:
+    """A database whose driver lists each prepared xid as `form` returns it."""
+
+    def __init__(self, form: Callable[[Triple], Any] = tuple) -> None:
+        self.form = form
+        self.rows: list[str] = []
+        self.prepared: dict[Triple, list[str]] = {}
+        self.others: list[Any] = []  # the entries of other transaction managers
+        self.ignored: set[str] = set()  # the methods that report success without doing anything
+
+
+class Connection:
+    """A connection of an unknown driver."""
+
+    def __init__(self, server: Server) -> None:
+        self.server = server
+        self.work: list[str] = []
+        self.own: Any = None
+
+    def xid(self, *parts: Any) -> Any:
+        return parts
+
+    def tpc_begin(self, xid: Triple) -> None:
+        self.own = xid
+
+    def tpc_prepare(self) -> None:
+        if "prepare" not in self.server.ignored:
+            self.server.prepared[self.own] = self.work
+
+    def tpc_commit(self, xid: Any = None) -> None:
+        if "commit" not in self.server.ignored:
+            self.server.rows += self._take(xid or self.own)
+
+    def tpc_rollback(self, xid: Any = None) -> None:
+        self._take(xid or self.own)
+
+    def tpc_recover(self) -> list[Any]:
+        return [*self.server.others, *map(self.server.form, self.server.prepared)]
+
+    def close(self) -> None:
+        pass
+
+    def _take(self, xid: Any) -> list[str]:
+        (found,) = (each for each in self.server.prepared if xid in (each, self.server.form(each)))
+        return self.server.prepared.pop(found)
+
+
+class MariaDbConnection(Connection):
+    """A connection of MariaDB Connector/Python, which is also its cursor."""
+
+    __module__ = "mariadb.connections"
+    description = None
+    autocommit = False
+
+    def xid(self, *parts: Any) -> Any:
+        assert len(parts[1] + parts[2]) <= 64
+        return parts
+
+    def tpc_commit(self, xid: Any = None) -> None:
+        assert self.own, "Transaction not started."
+        super().tpc_commit()
+
+    def cursor(self) -> Any:
+        return self
+
+    def execute(self, statement: str) -> None:
+        if found := re.fullmatch(rf"XA commit X'(\w+)', X'(\w+)', {FORMAT_ID}", statement):
+            assert self.autocommit, "XAER_OUTSIDE"
+            super().tpc_commit((FORMAT_ID, *(bytes.fromhex(part).decode() for part in found.groups())))
+        else:
+            self.autocommit = statement.endswith("autocommit = 1")
+
+
+@pytest.fixture
+def db(monkeypatch: pytest.MonkeyPatch) -> Iterator[sync.Client]:
+    monkeypatch.setattr(dbapi, "RETRY_SECONDS", ())
+    with sync.LocalCluster(1) as cluster:
+        yield cluster.client()
+
+
+def order(db: sync.Client, resource: DbApiResource) -> None:
+    with db.transaction() as tx:
+        tx.enlist(resource).work.append("order")
+        tx.put("order", "")
+
+
+@pytest.mark.parametrize("form", [*ODD_FORMS.values(), lambda xid: ()], ids=[*ODD_FORMS, "nothing"])
+def test_an_unknown_driver_with_its_own_listing_is_refused_and_leaves_nothing_prepared(db: Any, form: Any) -> None:
+    server = Server(form)
+
+    with pytest.raises(PrepareRefused, match="the driver is unsupported"):
+        order(db, DbApiResource("a", partial(Connection, server)))
+
+    assert (db.get("order"), server.rows, server.prepared) == (None, [], {})
+
+
+def test_a_prepare_that_silently_discards_the_work_is_refused(db: Any) -> None:
+    server = Server()
+    server.ignored = {"prepare"}
+
+    with pytest.raises(PrepareRefused, match="a statement has failed"):
+        order(db, DbApiResource("a", partial(Connection, server)))
+
+    assert db.get("order") is None
+
+
+def test_a_commit_that_leaves_the_work_prepared_is_incomplete_until_it_succeeds(db: Any) -> None:
+    resource = DbApiResource("a", partial(Connection, server := Server()))
+    server.ignored = {"commit"}
+    with pytest.raises(CommitIncomplete):
+        order(db, resource)
+
+    report = db.recover_resources([resource], grace=0)
+    server.ignored = set()
+
+    assert "still prepared" in str(report.errors["a"])
+    assert db.recover_resources([resource], grace=0) == RecoveryReport(committed=report.unconfirmed)
+    assert server.rows == ["order"]
+
+
+def test_the_entries_of_other_transaction_managers_are_ignored(db: Any) -> None:
+    resource = DbApiResource("a", partial(Connection, server := Server()))
+    similar = f"aegis:{16 * '0'}:{12 * '0'}:{24 * '0'}"
+    server.others = [(None, "other", None), (7, similar, "a"), (FORMAT_ID, b"\xff", b""), (1, 1, 0, b"\xff"), "other"]
+
+    order(db, resource)
+
+    assert db.recover_resources([resource], grace=0) == RecoveryReport()
+    assert server.rows == ["order"]
+
+
+@pytest.mark.parametrize("name", ["a", 64 * "a"])
+def test_mariadb_commits_and_recovers_under_any_name(db: Any, name: str) -> None:
+    connect = partial(MariaDbConnection, server := Server(xa_row))
+    resource = DbApiResource(name, connect)
+    order(db, resource)
+    server.ignored = {"commit"}
+    with pytest.raises(CommitIncomplete):
+        order(db, resource)
+    server.ignored = set()
+
+    report = db.recover_resources([DbApiResource("b", connect), resource], grace=0)
+
+    assert (len(report.committed), report.is_complete) == (1, True)
+    assert server.rows == ["order", "order"]
+
+
+@pytest.mark.parametrize("has_record", [True, False])
+@pytest.mark.parametrize(("driver", "form"), [(MariaDbConnection, "row"), *((Connection, form) for form in ODD_FORMS)])
+def test_work_that_an_earlier_release_overlooked_is_never_presumed_aborted(
+    db: Any, driver: Any, form: str, has_record: bool
+) -> None:
+    resource = DbApiResource("a", partial(driver, server := Server(ODD_FORMS[form])))
+    earlier = FakeResource("a")
+    earlier.once["before commit"] = fail
+    with pytest.raises(CommitIncomplete):
+        db.transact(lambda tx: tx.enlist(earlier))
+    (xid,) = earlier.prepared
+    server.prepared[FORMAT_ID, *xid.rsplit(":", 1)] = ["order"]
+    if not has_record:
+        db.recover_resources([FakeResource("a")])
+
+    report = db.recover_resources([resource], grace=0)
+    if not has_record:
+        asyncio.run(resource.commit(xid))
+
+    assert report == (RecoveryReport(committed=[xid]) if has_record else RecoveryReport(foreign=[xid]))
+    assert server.rows == ["order"]
