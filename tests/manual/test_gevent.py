@@ -135,6 +135,20 @@ print(db.increment("n"))
     assert output_of(project, program) == "1\n"
 
 
+def test_the_client_works_after_a_greenlet_is_killed_at_any_step_of_a_call(project, db):
+    program = """
+db = sync.connect(os.environ["AEGIS_ENDPOINTS"], timeout=60)
+for steps in range(20):
+    db.increment("n")
+    caller = gevent.spawn(db.get, "other")
+    for _ in range(steps):
+        gevent.sleep(0)
+    caller.kill()
+print(db.increment("n"))
+"""
+    assert output_of(project, program) == "21\n"
+
+
 def test_the_parents_event_loop_does_not_run_in_a_forked_child(project, db):
     program = """
 from aegis_replication._base.loop_thread import background

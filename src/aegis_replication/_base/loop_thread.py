@@ -36,6 +36,7 @@ class LoopThread:
         self._ready = threading.Event()
         self._stop: asyncio.Event
         self._thread = threading.Thread()  # replaced by each start
+        self._running_in: int | None = None  # the process in which the thread runs
         self._jobs: deque[_Job[Any]] = deque()  # not started yet; at most one for each thread
         self._is_notified = False  # whether the loop is about to call `_start_jobs`
         self._relay = _Relay()
@@ -43,7 +44,8 @@ class LoopThread:
     @property
     def is_alive(self) -> bool:
         """Whether the thread runs: not after `stop`, in a forked child, or while the interpreter shuts down."""
-        return self._thread.is_alive() and not sys.is_finalizing()
+        # Not `Thread.is_alive`: before Python 3.13, an exception that interrupts it marks the thread as ended.
+        return self._running_in == os.getpid() and not sys.is_finalizing()
 
     def start(self) -> None:
         """Start the thread, and return when its loop runs. It may be started again after `stop`."""
@@ -56,8 +58,12 @@ class LoopThread:
         self._ready.wait()
 
     def _run(self) -> None:
-        with greenlet_runner() if threads_are_greenlets() else asyncio.Runner(loop_factory=self._factory) as runner:
-            runner.run(self._live())
+        self._running_in = os.getpid()
+        try:
+            with greenlet_runner() if threads_are_greenlets() else asyncio.Runner(loop_factory=self._factory) as runner:
+                runner.run(self._live())
+        finally:
+            self._running_in = None
 
     async def _live(self) -> None:
         """Keep the event loop running until `stop`."""

@@ -250,7 +250,7 @@ class EmbeddedNode:
             await uninterrupted(self._stop())
             raise ConfigError(
                 f"peers: the data directory of {self.id} also lists {', '.join(sorted(others))} as members, and their "
-                "addresses are unknown: list all members, as at the first start"
+                "addresses are unknown: give the peers, or the listen and peer_listen, of its last start"
             )
         if self._config.node.rescue_token_file:
             log.warning("node=%s: node.rescue_token_file grants admin rights: remove it after the rescue", self.id)

@@ -179,8 +179,11 @@ def test_an_increment_whose_key_always_comes_and_goes_times_out():
 
 
 @story
-async def test_a_failed_batch_is_not_reported_as_committed_while_a_voter_lags(cluster, db):
+async def test_a_failed_condition_is_not_reported_as_committed_while_a_voter_lags(cluster, db):
     await db.put(cluster.a, "1")
     db._shards.layouts.groups[2].wait_shown = pytest.fail
 
     assert not await db.batch().require(cluster.a, expect="2").commit(consistency="all")
+    assert not await db.cas(cluster.a, "3", expect="2", consistency="all")
+    assert not await db.cas(cluster.a, "3", expect="2", ttl=60, consistency="all")
+    assert not await db.cas(cluster.a, None, expect="2", consistency="all")

@@ -16,16 +16,18 @@ from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.admin import MemberList, Members, decode_members, encode_admin
 from aegis_replication.state_machine.commands import (
     KEYS_PER_REPLY_MAX,
-    Batch,
+    BatchResult,
     Command,
     GetMany,
     Item,
     KeyValue,
     Stats,
+    Swap,
     decode_result,
     encode_query,
 )
 
+_CONDITIONAL: Final = (Swap, BatchResult)  # results that are false if nothing was written
 _STATS: Final = encode_query(Stats())  # the shortest query about keys and values
 
 
@@ -74,11 +76,11 @@ class Group:
     async def write(self, command: Command, consistency: str | None, seconds: float, name: str = "") -> Any:
         """Send a command and return its result. At the level "all", wait until every voter has applied it.
 
-        A batch that has failed doesn't wait, because NotEverywhere would report it as committed.
+        A write whose condition has failed doesn't wait, because NotEverywhere would report it as committed.
         """
         call = self.writer.write(command, seconds, name)
         result = decode_result(type(command), await call.future)
-        if (consistency or self._exchange.consistency_level) == ALL and (type(command) is not Batch or result):
+        if (consistency or self._exchange.consistency_level) == ALL and (result or type(result) not in _CONDITIONAL):
             await self.wait_shown(call.what, call.deadline)
         return result
 

@@ -56,6 +56,16 @@ async def test_a_write_that_is_not_everywhere_stands(aegis_cluster: LocalCluster
     assert found.value == b"new"
 
 
+async def test_only_a_cas_that_succeeds_waits_for_every_voter(aegis_cluster: LocalCluster) -> None:
+    db = aegis_cluster.client()
+    await db.put("k", "old")
+    await aegis_cluster.kill(next(name for name in aegis_cluster.nodes if name != aegis_cluster.leader))
+
+    assert not await db.cas("k", "new", expect="other", consistency="all")
+    with pytest.raises(NotEverywhere):
+        await db.cas("k", "new", expect="old", consistency="all", timeout=1.0)
+
+
 async def test_a_read_that_is_not_everywhere_says_how_to_read_all_the_same(aegis_cluster: LocalCluster) -> None:
     db = aegis_cluster.client()
     await db.put("k", "v")
