@@ -50,6 +50,13 @@ def small_segments(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TEST_SEGMENT_BYTES", str(SMALL_SEGMENT_BYTES))
 
 
+@pytest.fixture
+def eager_gaps(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Disk stores in this process remember and skip even short runs of deleted keys."""
+    monkeypatch.setattr("aegis_replication.storage._state.rocks_scans._STEPS_MAX", 2)
+    monkeypatch.setattr("aegis_replication.storage._state.rocks_scans._SURVEY_BYTES", 1000)
+
+
 @pytest.fixture(scope="module", autouse=True)
 def frozen_survivors() -> Iterator[None]:
     """After each file, exempt the surviving objects from garbage collection, so that later collections stay cheap."""

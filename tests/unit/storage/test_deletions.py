@@ -1,14 +1,15 @@
 """Deleted keys in RocksDB: scans don't step over them, and their space returns."""
 
 import os
-from contextlib import closing
-from itertools import islice
+from contextlib import ExitStack, closing
+from itertools import chain, islice
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
 
 import pytest
 
+from aegis_replication.shard.map import token_of
 from aegis_replication.state_machine._persistent import reference_in
 from aegis_replication.state_machine.base import finish
 from aegis_replication.storage._state import gaps, reclaiming, rocks_scans
@@ -25,9 +26,9 @@ NO_FILES = SimpleNamespace(groups=list, checkpoints=dict)
 class Node:
     """A disk state on RocksDB with one store, and the host's work for it."""
 
-    def __init__(self, path, batch_bytes=16 * KIB):
+    def __init__(self, path, batch_bytes=16 * KIB, seed=0):
         self.engine = RocksEngine(str(path))
-        self.state = DiskState(self.engine, NO_FILES, NO_FILES, Random(0), batch_bytes)
+        self.state = DiskState(self.engine, NO_FILES, NO_FILES, Random(seed), batch_bytes)
         self.store = self.state.open_store(1)
         self.close = self.engine.close
 
@@ -39,7 +40,8 @@ class Node:
             self.store.delete(key)
 
     def checkpoint(self):
-        [piece] = self.store.checkpoint(lambda: self.store.freeze(100))
+        stores = self.store.with_siblings()
+        piece, *_ = self.store.checkpoint(lambda: chain(*[store.freeze(100) for store in stores]))
         self.engine.flush()
         self.state.space.on_checkpoint_durable(1)
         return reference_in(piece)
@@ -103,6 +105,61 @@ def test_scans_equal_those_of_a_dict_across_deletions_puts_and_flushes(tmp_path,
             while open_scans and random.random() < 0.5:
                 rows, expected = open_scans.pop(random.randrange(len(open_scans)))
                 assert list(rows) == expected, f"seed {seed}, step {step}"
+
+
+@pytest.mark.usefixtures("eager_gaps")
+@pytest.mark.parametrize("strategy", ["range", "hash"])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 4))])
+def test_a_store_equals_a_dict_across_deletions_splits_snapshots_and_crashes(tmp_path, strategy, seed):
+    random, model = Random(seed), {}
+    keys = sorted(b"%02d" % number + suffix for number in range(40) for suffix in (b"", b"\0", b"\xff"))
+    with ExitStack() as stack:
+        node = stack.enter_context(closing(Node(tmp_path / "store", 1000)))
+        saved = node.checkpoint(), {}, keys
+        for step in range(600):
+            store, chance, at, where = node.store, random.random(), random.randrange(len(keys)), (seed, step)
+            run = keys[at : at + random.randint(1, 30)]
+            if chance < 0.25:
+                items = dict.fromkeys(run[:: random.choice([1, 2, 29])], (b"short", step))
+                store.put_all(items.items())
+                model |= items
+            elif chance < 0.5:
+                model[run[0]] = (b"long", step, 1, 2, 0, random.randint(1, 50))
+                store.put(run[0], model[run[0]])
+            elif chance < 0.7:
+                for key in run[:: random.choice([1, -1])]:
+                    assert store.delete(key) == model.pop(key, None), where
+            elif chance < 0.8:
+                for key, item in store.delete_first(run[0], run[-1], 100):
+                    assert model.pop(key) == item, where
+            elif chance < 0.95:
+                node.state.maintain()
+            elif chance < 0.97:
+                saved = node.checkpoint(), dict(model), keys
+            elif chance < 0.98:
+                *keys, moved = sorted(keys, key=lambda key: token_of(strategy, key))
+                finish(store.split_off(token_of(strategy, moved), 100, is_hashed=strategy == "hash"))
+                model.pop(moved, None)
+                keys.sort()
+            elif chance < 0.985:
+                model = dict.fromkeys(random.sample(keys, 30), (b"received", step))
+                finish(store.restore([[(key, *item) for key, item in sorted(model.items())]]))
+            else:  # closing flushes the batches after the checkpoint, which `attach` then has to undo
+                node.close()
+                node = stack.enter_context(closing(Node(node.engine.path, 1000, seed=step + 1)))
+                node.state.space.keep(1, saved[0].tables)
+                finish(node.store.attach(saved[0]))
+                model, keys = dict(saved[1]), saved[2]
+
+            for _ in range(random.randrange(4)):
+                start, end = sorted(random.sample(keys, 2))
+                start, end = random.choice([(start, end), (start, None), (b"", end)])
+                reverse, limit = random.random() < 0.5, random.choice([1, 2, None])
+                rows = [row for row in sorted(model.items(), reverse=reverse) if start <= row[0] < (end or b"z")]
+                assert list(islice(node.store.items(start, end, reverse=reverse), limit)) == rows[:limit], where
+            if step % 5 == 0:
+                expiring = sorted((item[5], key) for key, item in model.items() if item[5:])
+                assert list(node.store.tracked_tables().by_expiry.irange((0, b""))) == expiring, where
 
 
 @pytest.mark.parametrize("order", ["ascending", "descending", "random", "range"])
@@ -181,6 +238,20 @@ def test_an_idle_node_returns_the_space_of_a_dropped_group(node):
     before = node.file_bytes
 
     node.state.drop(1)
+    node.idle()
+
+    assert node.file_bytes < before / 20
+
+
+def test_an_idle_node_returns_the_space_of_the_last_instances_of_a_class(node):
+    instances = node.store.open_sibling()
+    instances.put_all((key, (os.urandom(10 * KIB), 1)) for key in JOBS[:200])
+    node.checkpoint()
+    before = node.file_bytes
+
+    for key in JOBS[:200]:
+        instances.delete(key)
+    node.store.keep_siblings([])
     node.idle()
 
     assert node.file_bytes < before / 20

@@ -84,6 +84,7 @@ class DiskStore(PersistentStore):
 
     def keep_siblings(self, kept: Collection[OrderedStore]) -> None:
         """Release all siblings except `kept`. Their tables are deleted after the next checkpoint."""
+        self._deleted_bytes += sum(store._deleted_bytes for store in self._siblings if store not in kept)
         self._siblings = [store for store in self._siblings if store in kept]
 
     def with_siblings(self) -> list["DiskStore"]:
