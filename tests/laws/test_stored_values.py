@@ -3,6 +3,8 @@
 The documented exceptions for collections, which `DOCUMENTED_CHANGES` shows:
 
 - An object of a subclass comes back as the declared class.
+- A tuple in a Sequence field comes back as a list.
+- A pydantic default of another type comes back as the declared type.
 - NaN and infinity come back as None where the type allows None.
 - A time zone comes back as its offset.
 - What isn't a field isn't stored: private attributes and cached properties.

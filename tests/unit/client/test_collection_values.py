@@ -1,11 +1,12 @@
 """A collection returns the value that it accepted, and otherwise refuses the write and names the field."""
 
 from collections import deque
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass, make_dataclass
 from datetime import date
 from decimal import Decimal
-from enum import StrEnum
+from enum import Enum, StrEnum
+from pathlib import Path
 from typing import Annotated, Any, Generic, NamedTuple, NewType, NotRequired, TypedDict, TypeVar
 
 import attrs
@@ -359,3 +360,45 @@ def test_a_missing_field_of_a_nested_pydantic_dataclass_gets_its_default() -> No
     assert loaded(around(Period), b'{"item":{"start":1}}').item.notes == []
     with pytest.raises(aegis.InvalidValue, match=r"field 'item\.start'.*required"):
         loaded(around(Period), b'{"item":{}}')
+
+
+# --- conversions that lose nothing ---
+
+
+@pytest.mark.parametrize(
+    ("hint", "given", "expected"),
+    [(Sequence[int], (1, 2), [1, 2]), (dict[str, Sequence[int]] | None, {"a": ()}, {"a": []})],
+)
+def test_a_tuple_in_a_sequence_field_comes_back_as_a_list(hint, given, expected):
+    assert loaded(hint, stored(hint, given)) == expected
+    for kind in (around(hint), pydantic.create_model("Model", item=(hint, ...))):
+        assert loaded(kind, stored(kind, kind(item=given))).item == expected
+
+
+def test_a_sequence_field_does_not_exempt_other_fields():
+    kind = make_dataclass("Pair", [("items", Sequence[int]), ("other", Any)])
+    with pytest.raises(aegis.InvalidValue, match=r"field 'other'.*tuple would be read back as list"):
+        stored(kind, kind((1,), (1,)))
+
+
+Size = Enum("Size", {"SMALL": "s"})
+
+
+@pytest.mark.parametrize(("hint", "default", "expected"), [(Path, "/srv", Path("/srv")), (Size, Size.SMALL, "s")])
+def test_a_default_of_a_model_comes_back_as_pydantic_converts_it(hint, default, expected):
+    kind = pydantic.create_model("Model", __config__={"use_enum_values": True}, item=(hint, default))
+    assert loaded(kind, stored(kind, kind())).item == expected
+
+
+@pytest.mark.parametrize(
+    ("hint", "default"),
+    [
+        (Decimal | str, "007"),
+        (list[pydantic.SecretStr], (pydantic.SecretStr("a"),)),
+        (Annotated[str, pydantic.AfterValidator(lambda text: text + "#")], "a"),
+    ],
+)
+def test_a_default_that_would_lose_its_value_is_refused(hint, default):
+    kind = pydantic.create_model("Model", item=(hint, default))
+    with pytest.raises(aegis.InvalidValue, match="field 'item'"):
+        stored(kind, kind())

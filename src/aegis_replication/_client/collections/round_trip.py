@@ -2,7 +2,7 @@
 
 import math
 from collections import deque
-from collections.abc import Iterable, Mapping, Set
+from collections.abc import Iterable, Mapping, Sequence, Set
 from datetime import datetime, time
 from decimal import Decimal
 from enum import Enum
@@ -43,7 +43,7 @@ class RoundTrip:
 
     def __init__(self, kind: Any) -> None:
         parts = parts_of(kind)
-        self._is_lossy = _is_lossy(kind)
+        self._kind, self._is_lossy = kind, _is_lossy(kind)
         keys = [item for each in parts if is_typed_dict(each) for item in (field_types(each) or {}).items()]
         self._keys, self._lossy_keys = {name for name, _ in keys}, {name for name, hint in keys if _is_lossy(hint)}
         unions = (parts_of(each, in_fields=False) for each in parts if get_origin(each) in (Union, UnionType))
@@ -55,16 +55,25 @@ class RoundTrip:
     def check(self, written: Any, read: Any) -> None:
         """Raise ValueChanged unless `read` is equivalent to `written`."""
         if not (self._trusts_equality and _equal(written, read)) and not self._is_lossy:
-            self._compare(written, read)
+            self._compare(written, read, self._kind)
 
-    def _compare(self, written: Any, read: Any) -> None:
-        """Raise ValueChanged for the first difference."""
+    def _compare(self, written: Any, read: Any, hint: Any) -> None:
+        """Raise ValueChanged for the first difference. `hint` is the annotation of the enclosing field."""
+        if (
+            type(written) is tuple
+            and type(read) is list
+            and Sequence in map(_class_of, parts_of(hint, in_fields=False))
+        ):
+            written = list(written)
+        hints = _field_hints(read.__class__)
         for step, before, after in self._pairs(written, read):
             if type(before) in _ATOMS and type(after) in _ATOMS and before == after:
                 continue
             try:
-                self._compare(before, after)
+                self._compare(before, after, hints.get(step, hint))
             except ValueChanged as error:
+                if self._is_converted_default(written, step, before, after):
+                    continue
                 cause = ValueChanged("", _EXCLUDED) if _is_excluded(type(written), step, before) else error
                 raise cause.within(step) from None
 
@@ -98,6 +107,15 @@ class RoundTrip:
             if given is found and (is_equal is None or found.__eq__ is object.__eq__):
                 return [("", _state(written), _state(read))]
         raise ValueChanged("", self._reason(written, read))
+
+    def _is_converted_default(self, owner: Any, name: str | int, written: Any, read: Any) -> bool:
+        """Return whether a model's field has a default of another type, which pydantic converts only when reading."""
+        field = type(owner).model_fields.get(name) if is_model(type(owner)) else None
+        if field is None or name in owner.model_fields_set or not _equal(written, field.default):
+            return False
+        is_declared = any({type(written), type(read)} <= union for union in self._unions)
+        is_simple = isinstance(written, str | int | float | Enum) or bool(_equal(written, ()))  # no part can be lost
+        return is_simple and type(written) is not type(read) and not is_declared
 
     def _stands_for(self, written: type, read: type) -> bool:
         """Return whether `written` is the class `read`, or a subclass that no union declares as its alternative."""
@@ -143,6 +161,12 @@ def _has_own_equality(hint: Any) -> bool:
         return False
     is_generated = "__eq__" in vars(cls) and code.co_qualname.startswith("__create_fn__")  # by dataclasses
     return not is_generated and code.co_qualname != "BaseModel.__eq__"
+
+
+@lru_cache(maxsize=1024)
+def _field_hints(cls: Any) -> dict[Any, Any]:
+    """Return the annotations of the fields of a class, if it has any."""
+    return field_types(cls) or {}
 
 
 @lru_cache(maxsize=1024)
