@@ -13,7 +13,12 @@ import msgspec
 from aegis_replication._base.ids import DATA_GROUP
 from aegis_replication.config.remembered import replace_file
 from aegis_replication.errors import ConfigError
-from aegis_replication.state_machine._user.initial_values import InitialValues, differing_values, initial_values
+from aegis_replication.state_machine._user.initial_values import (
+    InitialValues,
+    differing_values,
+    initial_values,
+    read_by_commands,
+)
 from aegis_replication.state_machine.base import Machine
 from aegis_replication.state_machine.key_value import key_value_of
 from aegis_replication.storage.base import Storage
@@ -27,7 +32,8 @@ FILE_NAME: Final = "initial-values"
 def check_initial_values(storage: Storage, machine: Machine) -> None:
     """Record the initial values of a new machine in the data directory. Raises ConfigError if one has changed.
 
-    A single class with a snapshot gets only a warning, because the snapshot replaces the values that it holds.
+    A change that can't affect the replay is only a warning: no command reads the attribute, or the snapshot of a single
+    class replaces it.
     """
     if not isinstance(storage, DirectoryStorage) or not (current := initial_values(machine)):
         return
@@ -39,11 +45,11 @@ def check_initial_values(storage: Storage, machine: Machine) -> None:
         what = f"the initial value of {', '.join(changed)} differs from that at this node's last start"
         with storage_errors(storage.path):
             is_replaced = key_value_of(machine) is None and DATA_GROUP in storage.snapshots.groups()
-        if not is_replaced:
+        if not is_replaced and not read_by_commands(machine).isdisjoint(changed):
             raise ConfigError(
                 f"{what}, which would change the effect of logged commands: restore the value, and make __init__ "
                 f"deterministic. To accept the new value instead, delete {path}"
             )
-        log.warning("node=%s: %s: make __init__ deterministic", storage.identity.node, what)
+        log.warning("node=%s: %s: unless that is intended, make __init__ deterministic", storage.identity.node, what)
     if earlier | current != earlier:
         replace_file(path, msgspec.json.encode({incarnation: earlier | current}))

@@ -48,8 +48,12 @@ def user(*, is_new: bool = False, token: str = "a", color: str = "red") -> Any:
 
         @aegis.command
         def advance(self) -> status:
-            self.steps += 1
+            self.steps += self.stride
             return list(status)[-1]
+
+        @property
+        def stride(self) -> int:
+            return max(len(self.secret) for _ in range(1))
 
         @aegis.command
         def fail(self) -> None:
@@ -215,6 +219,46 @@ def test_a_node_refuses_to_replay_its_log_on_another_initial_value(tmp_path, mod
         assert await advance(user(is_new=True)) == 2  # although the initial profile has another field
         (tmp_path / "initial-values").unlink()
         assert await advance(user(is_new=True, token="b")) == 3
+
+    run(main())
+
+
+@in_each_mode
+def test_a_changed_initial_value_that_no_command_reads_is_only_a_warning(tmp_path, mode, caplog):
+    async def main():
+        for steps, color in enumerate(["red", "blue"], 1):  # commands assign `current`, and only a query reads it
+            async with aegis.open(tmp_path, **options(mode, cls := user(color=color))) as db:
+                await db.machine(cls).advance()
+                assert (await db.machine(cls).state())[0] == steps
+
+    run(main())
+
+    assert "the initial value of User.current differs from that at this node's last start" in caplog.text
+
+
+def test_the_order_of_an_initial_dict_is_not_a_change(tmp_path, caplog):
+    """A dict that is built from a set of strings has another order in each process."""
+
+    async def add(names):
+        class Tally(aegis.StateMachine):
+            counts: dict[str, dict[str, int]]
+
+            def __init__(self) -> None:
+                self.counts = {name: {other: ord(other) for other in names} for name in names}
+
+            @aegis.command
+            def add(self) -> int:
+                self.counts["a"]["a"] += 1
+                return self.counts["a"]["a"]
+
+        async with aegis.open(tmp_path, machines=[Tally]) as db:
+            return await db.machine(Tally).add()
+
+    async def main():
+        assert [await add("ab"), await add("ba")] == [98, 99]
+        assert "initial value" not in caplog.text
+        with pytest.raises(ConfigError, match=r"Tally\.counts"):
+            await add("ac")
 
     run(main())
 

@@ -70,6 +70,15 @@ def keep_fields(form: Form, data: bytes | Raw, path: str, keeps: Callable[[str, 
     return _join(is_map, kept)
 
 
+def without_order(data: bytes | Raw) -> bytes:
+    """Return `data` with the items of each map sorted, so that equal dicts give equal bytes."""
+    is_map, parts = _split(data := bytes(data))
+    inner = list(map(without_order, parts))
+    if is_map:
+        inner = [part for item in sorted(zip(inner[::2], inner[1::2], strict=True)) for part in item]
+    return _join(is_map, inner) if parts else data
+
+
 def mark_exact(call: Sequence[bytes | Raw]) -> bytes:
     """Return the call with these elements as a log holds it if no replica may ignore a field of its arguments.
 
