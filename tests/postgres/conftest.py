@@ -43,6 +43,7 @@ def servers() -> Iterator[list[str]]:
         sql(first, "CREATE DATABASE other")
         for dsn in (first, second, f"{first} dbname=other"):
             sql(dsn, "CREATE TABLE orders (name text UNIQUE DEFERRABLE INITIALLY DEFERRED)")
+        sql(second, "CREATE ROLE tenant; CREATE USER clerk IN ROLE tenant; GRANT ALL ON orders TO tenant")
         yield [first, second]
 
 

@@ -1,8 +1,8 @@
 """DbApiResource with the async client: failed statements, lost connections, pools, wrong servers and concurrency."""
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import nullcontext, suppress
+from collections.abc import AsyncIterator, Iterator
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from typing import Any
 
@@ -57,6 +57,20 @@ async def leave_prepared(stores: Stores, db: Any) -> str:
     del resource.commit
     (xid,) = await resource.recover()
     return xid
+
+
+@contextmanager
+def as_clerk(stores: Stores, *denied: str) -> Iterator[None]:
+    """Connect the last resource as an ordinary user, who lacks the privileges `denied` and may become `tenant`."""
+    dsn = stores.servers[1]
+    stores.resources[1] = stores.resource("b", f"{dsn} user=clerk")
+    for each in denied:
+        sql(dsn, f"REVOKE {each} FROM public")
+    try:
+        yield
+    finally:
+        for each in denied:
+            sql(dsn, f"GRANT {each} TO public")
 
 
 def use_one_server(stores: Stores) -> None:
@@ -341,15 +355,52 @@ async def test_a_decided_commit_that_was_rolled_back_by_hand_is_reported(stores:
 
 
 @pytest.mark.parametrize("stores", ["psycopg"], indirect=True)
-async def test_a_user_who_may_not_identify_the_server_still_commits(stores: Stores, db: Any) -> None:
-    dsn = stores.servers[1]
-    sql(dsn, "CREATE USER clerk; GRANT ALL ON orders TO clerk; REVOKE ALL ON FUNCTION pg_control_system FROM public")
-    stores.resources[1] = stores.resource("b", f"{dsn} user=clerk")
-    await leave_prepared(stores, db)
-
-    stores.recover()
+@pytest.mark.parametrize("function", ["pg_control_system", "txid_current", "txid_status"])
+async def test_a_user_who_may_not_use_receipts_still_commits(stores: Stores, db: Any, function: str) -> None:
+    with as_clerk(stores, f"EXECUTE ON FUNCTION {function}"):
+        await leave_prepared(stores, db)
+        stores.recover()
 
     assert stores.orders() == ["order"]
+
+
+@pytest.mark.parametrize("stores", ["psycopg", "psycopg2"], indirect=True)
+async def test_a_user_who_may_not_list_prepared_transactions_still_commits(stores: Stores, db: Any) -> None:
+    with as_clerk(stores, "SELECT ON pg_prepared_xacts"):
+        await db.transact(partial(fill, stores))
+
+    assert stores.orders() == ["order"]
+
+
+@pytest.mark.parametrize("statement", ["SET LOCAL ROLE tenant", "SET ROLE tenant"])
+@pytest.mark.parametrize("is_refused", [False, True])
+async def test_a_transaction_that_changes_its_role_leaves_nothing_prepared(
+    stores: Stores, db: Any, statement: str, is_refused: bool
+) -> None:
+    last = FakeResource("last")
+    if is_refused:
+        last.once["after prepare"] = fail
+
+    with as_clerk(stores), pytest.raises(ConnectionError) if is_refused else nullcontext():
+        async with db.transaction() as tx:
+            await execute(await fill(stores, tx), statement)
+            await tx.enlist(last)
+
+    assert stores.orders() == ([] if is_refused else ["order"])
+
+
+@pytest.mark.parametrize("stores", ["psycopg"], indirect=True)
+async def test_deferred_triggers_run_under_the_role_that_the_program_set(stores: Stores, db: Any) -> None:
+    with as_clerk(stores):
+        connection = await (tx := db.transaction()).enlist(stores.resource("a", stores.servers[1]))
+        connection.execute(
+            "CREATE FUNCTION tell() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN RAISE 'run by %', current_user; END$$;"
+            "CREATE CONSTRAINT TRIGGER tell AFTER INSERT ON orders INITIALLY DEFERRED FOR EACH ROW "
+            "EXECUTE FUNCTION tell(); SET LOCAL ROLE tenant; INSERT INTO orders VALUES ('order')"
+        )
+
+        with pytest.raises(psycopg.Error, match="run by tenant"):
+            await tx.commit()
 
 
 @pytest.mark.parametrize("stores", ["pg8000"], indirect=True)

@@ -142,36 +142,44 @@ class Session:
 class _Postgres(Session):
     """A connection to PostgreSQL, whose PREPARE TRANSACTION reports success even if the transaction has failed."""
 
-    __slots__ = ()
+    __slots__ = ("_role",)
 
     # The setting lasts as long as the transaction, and takes no snapshot: the caller can still set an isolation level.
     _MARK = "SET LOCAL aegis.enlisted = 'yes'"
-    _IS_MARKED = "SELECT 1 WHERE current_setting('aegis.enlisted', true) = 'yes'"
+    _ROLE_IF_MARKED = "SELECT current_setting('role') WHERE current_setting('aegis.enlisted', true) = 'yes'"
     _MAY_IDENTIFY = (
-        "SELECT 1 FROM pg_proc WHERE proname = 'pg_control_system' AND has_function_privilege(oid, 'execute')"
+        "SELECT 1 FROM unnest(ARRAY['pg_control_system()', 'txid_current()', 'txid_status(bigint)']) AS name "
+        "HAVING every(has_function_privilege(to_regprocedure(name), 'execute') IS TRUE)"
     )
 
     async def begin(self, xid: str) -> None:
         """Begin `xid` and mark it, to distinguish it from a later transaction on the same connection."""
         await super().begin(xid)
         await self._execute(self._MARK)
+        (self._role,) = await self._execute("SHOW role")
 
     async def prepare(self, xid: str, recover: Listing) -> None:
         """Check the transaction before preparing it, since a listing would take a second connection from a pool."""
         try:
-            is_marked = await self._execute(self._IS_MARKED)
+            roles = await self._execute(self._ROLE_IF_MARKED)
         except Exception as error:
             raise PrepareRefused(self.name, "a statement has failed, or the connection is closed") from error
-        if not is_marked:
-            raise PrepareRefused(
-                self.name, "the program committed or rolled back the connection, which can't be undone"
-            )
+        if not roles:
+            raise PrepareRefused(self.name, "the program committed or rolled back the connection, or ran RESET ALL")
+        if roles != [self._role]:  # only the role that prepares a transaction may finish it
+            await self._execute("SET CONSTRAINTS ALL IMMEDIATE")  # runs deferred triggers under the program's role
+            await self._execute('SET LOCAL ROLE "{}"'.format(self._role.replace('"', '""')))
         if await self._execute(self._MAY_IDENTIFY):
             (receipt,) = await self._execute(
                 "SELECT system_identifier || '/' || txid_current() FROM pg_control_system()"
             )
             self.receipt = Receipt(receipt)
         await self._call(self.connection.tpc_prepare)
+
+    async def finish_own(self, action: str, xid: str) -> None:
+        """End `xid` without a listing, which the user may be denied. The server raises unless it finishes `xid`."""
+        await self._call(getattr(self.connection, f"tpc_{action}"))
+        self._is_spoiled = False
 
     async def prepared(self) -> dict[str, Any]:
         """Return the prepared xids, without the nameless ones of other databases on the server."""
