@@ -295,8 +295,9 @@ def _validate_leases(ids: tuple[int, ...], owner: bytes) -> None:
 class Select(Message, frozen=True, tag=41):
     """Read the whole items of [start, end) as of revision `at` (0: now). Result: Selection.
 
-    The page ends after `limit` items or at REPLY_BYTES_MAX. If `at` is below the floor, or `history_id` is neither 0
-    nor the group's, the status is COMPACTED. If the replica hasn't reached `at`, the status is BEHIND.
+    The page ends after `limit` items or at REPLY_BYTES_MAX. If the replica may have lost a change of the range after
+    `at`, or `history_id` is neither 0 nor the group's, the status is COMPACTED. If the replica hasn't reached `at`, the
+    status is BEHIND.
     """
 
     start: bytes = b""
@@ -349,8 +350,9 @@ class AsOf(Message, frozen=True, tag=56):
 class Changes(Message, frozen=True, tag=42):
     """Read the changes of [start, end) from `position` in `revision` on, inclusively. Result: ChangePage.
 
-    If there are none yet, the replica delays its reply for up to `wait_ms`. If `revision` isn't above the floor, or
-    `history_id` is neither 0 nor the group's, the status is COMPACTED.
+    If there are none yet, the replica delays its reply for up to `wait_ms`. If the replica may have lost one of these
+    changes, or `history_id` is neither 0 nor the group's, the status is COMPACTED. A `revision` at or below the floor
+    isn't refused for that reason alone.
     """
 
     start: bytes

@@ -280,7 +280,8 @@ class KeyValueMachine:
             return None
         history = self.tracked.history
         history.id = make_history_id(history.id, command.revision)
-        return _returning(None, history.trim(self._revision))
+        history.trimmed.horizon = self._revision
+        return _returning(None, history.compact(self._revision))
 
     def _track(self, command: Track) -> None:
         """Turn tracking on unless it is on. Revision 0 is skipped, because it means "now" in queries."""

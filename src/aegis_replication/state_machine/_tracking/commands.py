@@ -122,11 +122,11 @@ class TrackingCommands:
         """Discard the history up to a revision that has been reached."""
         if command.revision > (current := self._machine.revision):
             return Failure(INVALID, f"revision {command.revision} is in the future: give at most {current}")
-        return state.history.trim(command.revision)
+        return state.history.compact(command.revision)
 
     def _limit_history(self, state: TrackedState, command: LimitHistory) -> Steps:
         """Change the limits of the history, and trim it."""
         history = state.history
         history.rows_max = command.rows_max or history.rows_max
         history.bytes_max = command.bytes_max or history.bytes_max
-        return history.trim()
+        return history.compact()

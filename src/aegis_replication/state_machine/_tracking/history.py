@@ -6,10 +6,17 @@ from typing import Final
 
 from aegis_replication.state_machine._tracking.key_changes import KeyChanges
 from aegis_replication.state_machine._tracking.tables import HistoryRow, RowQueue
+from aegis_replication.state_machine._tracking.trimmed import Trimmed
 from aegis_replication.state_machine.base import STEP_KEYS, Steps
 
 ROW_OVERHEAD_BYTES: Final = 64
 """The size of a row besides its key and values. Replicated state depends on it: never change it."""
+
+_KEPT_SHARE: Final = 8
+"""A replica keeps trimmed rows up to the history's limits divided by this number."""
+
+_SMALL_PUT_BYTES: Final = 4_096
+"""A row that a put up to this size displaces has reached the history's normal age, and isn't kept."""
 
 
 class History:
@@ -26,6 +33,7 @@ class History:
         "rows",
         "rows_max",
         "size_bytes",
+        "trimmed",
     )
 
     def __init__(self, rows: RowQueue, id: int, floor: int, rows_max: int, bytes_max: int) -> None:
@@ -34,6 +42,7 @@ class History:
         self.rows_max, self.bytes_max = rows_max, bytes_max
         self.count = self.size_bytes = 0
         self.appended_bytes = 0  # a running total that is not replicated
+        self.trimmed = Trimmed(floor)  # not replicated either
         self._last_shared = 0  # each later revision has only one row
 
     def append(self, row: HistoryRow) -> None:
@@ -59,6 +68,10 @@ class History:
         oldest = self.rows.pop_oldest(inf)
         assert oldest is not None, "the history is empty after an append"
         self.by_key.drop(oldest)
+        if size <= _SMALL_PUT_BYTES:
+            self.trimmed.lose(oldest)
+        else:
+            self._keep(oldest)
         self.floor = oldest[0]
         self.size_bytes = size_bytes = size_bytes - row_bytes(oldest)
         return (size_bytes > self.bytes_max or oldest[0] <= self._last_shared) and self.trim_step()
@@ -71,17 +84,31 @@ class History:
             if row is None:
                 return False
             self.by_key.drop(row)
+            self._keep(row)
             self.count -= 1
             self.size_bytes -= row_bytes(row)
             if row[0] > self.floor:
                 self.floor = row[0]
         return True
 
-    def trim(self, floor: int = 0) -> Steps:
-        """Raise the floor to at least `floor` and enforce the limits, in steps. Return the floor afterwards."""
-        self.floor = max(self.floor, floor)
+    def _keep(self, row: HistoryRow) -> None:
+        """Keep a trimmed row for the watches that haven't read it yet, as far as there is room."""
+        trimmed, rows_max, bytes_max = self.trimmed, self.rows_max // _KEPT_SHARE, self.bytes_max // _KEPT_SHARE
+        trimmed.rows.append(row)
+        trimmed.size_bytes += row_bytes(row)
+        if len(trimmed.rows) > rows_max or trimmed.size_bytes > bytes_max:
+            trimmed.shrink(rows_max // 2, bytes_max // 2, row_bytes)
+
+    def trim(self) -> Steps:
+        """Enforce the limits, in steps."""
         while self.trim_step():
             yield STEP_KEYS
+
+    def compact(self, floor: int = 0) -> Steps:
+        """Raise the floor to at least `floor`, trim, and keep no trimmed value. Return the floor afterwards."""
+        self.floor = max(self.floor, floor)
+        yield from self.trim()
+        self.trimmed.shrink(0, 0, row_bytes)
         return self.floor
 
     def extract(self, is_moved: Callable[[bytes], bool]) -> Steps:

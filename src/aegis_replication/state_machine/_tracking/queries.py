@@ -4,7 +4,8 @@ Results hold items and rows as stored tuples, which clients decode as WholeItem 
 """
 
 from collections.abc import Callable, Iterator
-from itertools import islice
+from heapq import merge
+from itertools import chain, islice
 from typing import Any, Final
 
 from aegis_replication.state_machine._reading import READERS
@@ -66,7 +67,9 @@ class TrackingQueries:
         if state is None:
             return NOT_TRACKED
         at = query.at or current
-        if failure := _check_retained(state, query.history_id, at):
+        if not query.limit:  # a watch starts
+            state.history.trimmed.watch(query.start, query.end)
+        if failure := _check_retained(state, query.history_id, at, query):
             return failure
         if at > current:
             return Failure(BEHIND, f"revision {at} is ahead of this replica, which is at {current}")
@@ -83,7 +86,13 @@ class TrackingQueries:
         self, state: TrackedState, start: bytes, end: bytes | None, revision: int
     ) -> Iterator[tuple[bytes, Stored]]:
         """Iterate over a range as of `revision`."""
-        return PastStore(self._machine.store, state, revision).items(start, end)
+        items = PastStore(self._machine.store, state, revision).items(start, end)
+        if not (rows := state.history.trimmed.since(revision + 1)):
+            return items
+        state.scanned_rows += len(rows)
+        earlier = {row[2]: row[3] for row in reversed(rows) if start <= row[2] and (end is None or row[2] < end)}
+        restored = sorted((key, item) for key, item in earlier.items() if item)
+        return merge(restored, (each for each in items if each[0] not in earlier))
 
     def _as_of(self, query: AsOf) -> PastResult | Failure:
         """Answer a query as of a revision."""
@@ -102,13 +111,17 @@ class TrackingQueries:
         state = self._machine.tracked
         if state is None:
             return NOT_TRACKED
-        if failure := _check_retained(state, query.history_id, query.revision - 1):
+        history, start, end = state.history, query.start, query.end
+        history.trimmed.watch(start, end)
+        if failure := _check_retained(state, query.history_id, query.revision - 1, query):
             return failure
-        start, end = query.start, query.end
+        rows = history.rows.since(query.revision, query.position)
+        if query.revision <= history.floor:
+            rows = chain(history.trimmed.since(query.revision, query.position), rows)
         following = max((self._machine.revision + 1, 0), (query.revision, query.position))
         changes: list[Any] = []
         size = scanned = last_revision = 0
-        for row in state.history.rows.since(query.revision, query.position):
+        for row in rows:
             if size >= REPLY_BYTES_MAX or scanned >= SCANNED_ROWS_MAX:
                 following = (row[0], row[1] if row[0] == last_revision else 0)
                 break
@@ -149,12 +162,17 @@ class TrackingQueries:
         return TrackingReport(self._header(), *sizes, len(state.leases), state.next_expiry_ms())
 
 
-def _check_retained(state: TrackedState, history_id: int, revision: int) -> Failure | None:
-    """Return a Failure unless the history has the given id and holds all changes after `revision`."""
+def _check_retained(
+    state: TrackedState, history_id: int, revision: int, only: Select | Changes | None = None
+) -> Failure | None:
+    """Return a Failure unless the history has the given id, and all changes after `revision` are known.
+
+    With `only`, changes outside the range of that query don't count.
+    """
     history = state.history
     if history_id not in (0, history.id):
         why = "the revision is from another cluster, or from before a restore or recovery"
-    elif revision < history.floor:
+    elif revision < history.floor and (only is None or history.trimmed.has_lost(only.start, only.end, revision)):
         why = f"the history reaches back to revision {history.floor}, not {revision}"
     else:
         return None

@@ -1,0 +1,125 @@
+"""What one replica remembers of the rows that have left its history, so that watches of other keys can continue.
+
+None of this is replicated or stored. It affects only the answers to queries, never the result of a command.
+"""
+
+from bisect import bisect_left
+from collections import Counter
+from collections.abc import Callable
+from operator import itemgetter
+from typing import Final, TypeAlias
+
+from aegis_replication.state_machine._tracking.tables import HistoryRow
+
+KEYS_MAX: Final = 4_096
+RANGES_MAX: Final = 1_024
+"""How many keys of lost rows are collected before they are summarized, and in how many ranges."""
+
+WATCHED_MAX: Final = 10_000
+_WATCHED_BYTES_MAX: Final = 1_024  # of the bounds of one range
+_RUN: Final = 16  # how many neighboring ranges are merged into one
+_EXAMINED_MAX: Final = 256  # keys for each watched range in one summary
+
+_Span: TypeAlias = tuple[bytes, bytes | None]
+_Range: TypeAlias = tuple[bytes, bytes, int]  # the first and the last key, and the newest revision
+
+
+class Trimmed:
+    """The trimmed rows above the revision `horizon`. Each is either kept in `rows`, or lost.
+
+    A lost row leaves its key and revision in a summary of bounded size. The summary may overstate what a range has
+    lost, but never understates it.
+    """
+
+    __slots__ = ("_keys", "_newest", "_ranges", "_watched", "horizon", "rows", "size_bytes")
+
+    def __init__(self, horizon: int) -> None:
+        self.horizon = self._newest = horizon  # `_newest` is the highest summarized revision
+        self.rows: list[HistoryRow] = []  # in the order of the history
+        self.size_bytes = 0
+        self._keys: dict[bytes, int] = {}  # not summarized yet, each with its newest lost revision
+        self._ranges: list[_Range] = []  # they may overlap; the newest comes first
+        self._watched: dict[_Span, int] = {}  # no later revision was summarized in the range; least recently used first
+
+    def has_lost(self, start: bytes, end: bytes | None, revision: int) -> bool:
+        """Return whether a row of [start, end) above `revision` may be lost."""
+        if revision < self.horizon:
+            return True
+        self._summarize()
+        if self._watched.get((start, end), self._newest) <= revision:
+            return False
+        for first, last, newest in self._ranges:
+            if newest <= revision:
+                break
+            if start <= last and (end is None or first < end):
+                return True
+        return False
+
+    def since(self, revision: int, position: int = 0) -> list[HistoryRow]:
+        """Return the kept rows from a revision and position on."""
+        return self.rows[bisect_left(self.rows, (revision, position)) :]
+
+    def watch(self, start: bytes, end: bytes | None) -> None:
+        """Account for [start, end) separately from now on, so that lost keys on both sides don't implicate it."""
+        if len(start) + len(end or b"") <= _WATCHED_BYTES_MAX:
+            watched = self._watched
+            watched[start, end] = watched.pop((start, end), self._newest)
+            if len(watched) > WATCHED_MAX:
+                del watched[next(iter(watched))]
+
+    def lose(self, row: HistoryRow) -> None:
+        """Remember only the key and the revision of a row."""
+        keys, key = self._keys, row[2]
+        if key not in keys or keys[key] < row[0]:
+            keys[key] = row[0]
+            if len(keys) >= KEYS_MAX:
+                self._summarize()
+
+    def shrink(self, rows_max: int, bytes_max: int, size_of: Callable[[HistoryRow], int]) -> None:
+        """Lose kept rows until they are within the limits: the largest revisions first, and the oldest among equals."""
+        counts, sizes = Counter(map(itemgetter(0), self.rows)), Counter[int]()
+        for row in self.rows:
+            sizes[row[0]] += size_of(row)
+        count, lost = len(self.rows), set()
+        for revision in sorted(sizes, key=lambda each: -(sizes[each] // 4_096).bit_length()):
+            if count <= rows_max and self.size_bytes <= bytes_max:
+                break
+            lost.add(revision)
+            count, self.size_bytes = count - counts[revision], self.size_bytes - sizes[revision]
+        rows, self.rows = self.rows, [row for row in self.rows if row[0] not in lost]
+        for row in rows:
+            if row[0] in lost:
+                self.lose(row)
+
+    def _summarize(self) -> None:
+        """Move the collected keys into the watched ranges and the summary."""
+        if not self._keys:
+            return
+        keys = sorted(self._keys)
+        revisions = [*map(self._keys.__getitem__, keys)]
+        self._keys, self._newest = {}, max(self._newest, *revisions)
+        for (start, end), known in self._watched.items():
+            first = bisect_left(keys, start)
+            if first < (after := len(keys) if end is None else bisect_left(keys, end)):
+                is_few = after - first <= _EXAMINED_MAX
+                self._watched[start, end] = max(known, *revisions[first:after]) if is_few else self._newest
+        ranges = [*self._ranges, *zip(keys, keys, revisions, strict=True)]
+        while len(ranges) > RANGES_MAX:
+            ranges = _merge_closest(ranges)
+        self._ranges = sorted(ranges, key=itemgetter(2), reverse=True)
+
+
+def _merge_closest(ranges: list[_Range]) -> list[_Range]:
+    """Divide `ranges` into runs of neighbors, and merge the half of the runs that have the longest common prefixes."""
+    ranges.sort(key=itemgetter(0))
+    runs = [ranges[first : first + _RUN] for first in range(0, len(ranges), _RUN)]
+    merged = [((run[0][0], max(map(itemgetter(1), run)), max(map(itemgetter(2), run))), run) for run in runs]
+    merged.sort(key=lambda each: _common_bytes(*each[0][:2]))
+    half = len(merged) // 2
+    return [each for _, run in merged[:half] for each in run] + [whole for whole, _ in merged[half:]]
+
+
+def _common_bytes(first: bytes, last: bytes) -> int:
+    """Return the length of the common prefix of two keys."""
+    length = min(len(first), len(last))
+    return length - ((int.from_bytes(first[:length]) ^ int.from_bytes(last[:length])).bit_length() + 7) // 8
