@@ -80,7 +80,7 @@ class Watches:
         return replace(
             header,
             term=replica.raft.term,
-            now_ms=max(header.now_ms, replica.wall_ms),
+            now_ms=max(header.now_ms, replica.commands.stamp_ms(replica.now_ms, replica.wall_ms)),
             lease_clock_ms=header.lease_clock_ms if clock is None else int(clock.ms),
         )
 
