@@ -228,7 +228,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         self._replicas = Replicas(self._connector, self._random)
         self._replicas.links.on_settings = self._exchange.note_settings
         self._all_links = [self._exchange.links, self._replicas.links]
-        self._polls = Polls(self._connector, self._random, self._all_links)
+        self._polls = Polls(self._exchange, self._connector, self._random, self._all_links)
         self._renewals = Renewals()
         self._contended_locks = deque(maxlen=64)
         self._routes = RouteTable(self._exchange, self._random)

@@ -47,6 +47,7 @@ class Leadership:
         "is_watching",
         "leader",
         "leader_timeout",
+        "on_found",
         "last_error",
     )
 
@@ -64,6 +65,7 @@ class Leadership:
         self._random = random
         self._on_successor = on_successor  # called with the old and the new leader
         self.leader: Link | None = None  # None: to be found
+        self.on_found: Callable[[], None] | None = None  # called when `leader` has been set to a link
         self._term = 0  # of the leader, as it says; 0: it wasn't asked
         self.leader_timeout = LeaderTimeout()
         self.last_error = "no node has answered yet"  # included in timeout errors
@@ -110,6 +112,8 @@ class Leadership:
             return False
         self.leader, self._term = link, term
         self.leader_timeout.timed_call = 0
+        if self.on_found is not None:
+            self.on_found()
         return True
 
     async def _follow_hint(self) -> Link | None:
@@ -235,6 +239,8 @@ class Leadership:
             self.last_error = f"{leader.address} was unresponsive, and {successor.address} is the leader"
             self.leader = successor
             self._on_successor(leader, successor)
+            if self.on_found is not None:
+                self.on_found()
 
     async def _ask_for_successor(self, address: str, leader: Link, found: "asyncio.Future[tuple[Link, int]]") -> None:
         """Set `found` if the node at `address` leads, or names a leader, in a later term than that of `leader`."""

@@ -1,50 +1,160 @@
 """Long polls, over connections of their own: a node stops reading from one that has too many open requests."""
 
 import asyncio
+from contextlib import suppress
 from random import Random
 from typing import Final
 
 from msgspec.structs import replace
 
 from aegis_replication._client.rpc.calls import Refusal, ShardSplit
+from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.rpc.groups import Group
 from aegis_replication._client.rpc.links import Connector, Links
 from aegis_replication._client.rpc.replicas import CONNECT_SECONDS, Replicas
 from aegis_replication._core.watch.feed import POLL_AGE_MS
-from aegis_replication.errors import DeadlineExceeded, Overloaded, Unavailable
+from aegis_replication.errors import AegisError, Compacted, DeadlineExceeded, Overloaded, Unavailable
 from aegis_replication.state_machine.commands import encode_query
-from aegis_replication.state_machine.coordination import Changes
+from aegis_replication.state_machine.coordination import WAIT_MS_MAX, Changes
+from aegis_replication.state_machine.limits import INTEGER_HIGHEST
 
 POLLS_PER_CONNECTION: Final = 500
 CONNECTIONS_MAX: Final = 100  # to each node
 
+LINGER_SECONDS: Final = 0.1
+"""How long a group's monitor outlasts the last poll. It sends nothing in twice this time after the first poll."""
+
+_PAUSE_SECONDS: Final = 0.02  # between two rounds of a monitor; doubles with each failure
+
+
+class _Pending:
+    """The pending polls of one group, and the task that monitors its leader."""
+
+    __slots__ = ("_group", "attempts", "leader", "linger", "monitor")
+
+    def __init__(self, group: Group) -> None:
+        self._group = group
+        self.leader = group.router.leader_address  # None: unknown, or it has failed a poll
+        self.attempts: dict[asyncio.Timeout, str] = {}  # each with its address; "": any replica
+        self.monitor: asyncio.Task[None]
+        self.linger: asyncio.TimerHandle | None = None
+
+    def move(self) -> None:
+        """Interrupt the attempts at other nodes than the leader that the client has just found."""
+        self.leader = self._group.router.leader_address
+        for attempt, address in self.attempts.items():
+            if address != self.leader and not attempt.expired():
+                attempt.reschedule(0)
+
 
 class Polls:
-    """A client's pool of connections for long polls. New connections are added to `all_links`."""
+    """A client's pool of connections for long polls. New connections are added to `all_links`.
 
-    def __init__(self, connector: Connector, random: Random, all_links: list[Links]) -> None:
-        self._connector, self._random, self._all_links = connector, random, all_links
+    Polls wait at the leader, which applies changes first, and move as soon as the client finds another leader.
+    """
+
+    def __init__(self, exchange: Exchange, connector: Connector, random: Random, all_links: list[Links]) -> None:
+        self._exchange, self._connector, self._random, self._all_links = exchange, connector, random, all_links
         self._open: dict[Replicas, int] = {}  # the number of polls that nodes may still hold
+        self._pending: dict[Group, _Pending] = {}
 
     async def poll(self, group: Group, query: Changes, timeout: float) -> bytes:
-        """Return a fresh replica's reply. If the poll fails, try the other replicas for `timeout` seconds."""
-        replicas, wait, locator = self._acquire(), query.wait_ms / 1000, group.locator
-        if leader := group.router.leader_address:  # the leader applies changes first
-            replicas.prefer(locator.group, leader)
+        """Return a fresh replica's reply. If the poll fails, try all replicas.
+
+        Raises DeadlineExceeded or Unavailable about `timeout` seconds after the last sign of life of a replica.
+        """
+        now = self._exchange.check_usable().time
+        pending, deadline, address = self._join(group), None, None
+        while True:
+            if address is None:
+                address = pending.leader or self._random.choice(group.locator.candidates(0))
+            began, wait = now(), query.wait_ms / 1000
+            seconds = wait + min(timeout, CONNECT_SECONDS) if deadline is None else deadline - began
+            attempt = asyncio.timeout(None)
+            pending.attempts[attempt] = address
+            try:
+                async with attempt:
+                    return await self._read(group, query, seconds, address)
+            except ShardSplit:
+                raise
+            except Compacted:  # a replica that has just loaded a snapshot knows less about trimmed rows than others
+                if address == group.router.leader_address:
+                    raise
+                return await group.send_query(replace(query, wait_ms=0), timeout, "watch")
+            except (DeadlineExceeded, Unavailable):
+                if not address:
+                    raise
+                pending.leader, address = None if pending.leader == address else pending.leader, ""
+            except TimeoutError:  # the poll was moved
+                address = None
+            finally:
+                del pending.attempts[attempt]
+                self._linger(group, pending)
+            if deadline is None:
+                silence = now() - began if now() - began > wait else 0.0
+                query, deadline = replace(query, wait_ms=0), now() + max(timeout - silence, timeout / 2)
+
+    async def _read(self, group: Group, query: Changes, seconds: float, address: str) -> bytes:
+        """Send a poll once to `address`, or if that is "", to one replica after another."""
+        replicas, wait, body = self._acquire(), query.wait_ms / 1000, encode_query(query)
         try:
-            seconds = wait + min(timeout, CONNECT_SECONDS)
-            body = await replicas.read(locator, "watch", encode_query(query), POLL_AGE_MS, seconds, wait=wait)
+            reply = await replicas.read(group.locator, "watch", body, POLL_AGE_MS, seconds, once_at=address, wait=wait)
             wait = 0.0
-        except ShardSplit:
-            raise
-        except (DeadlineExceeded, Unavailable):
-            body = await replicas.read(locator, "watch", encode_query(replace(query, wait_ms=0)), POLL_AGE_MS, timeout)
         finally:
             if wait:  # an abandoned poll stays parked until its time is up
-                asyncio.get_running_loop().call_later(wait, self._release, replicas)
+                self._exchange.loop.call_later(wait, self._release, replicas)
             else:
                 self._release(replicas)
-        return body
+        return reply
+
+    # --- the leader ---
+
+    def _join(self, group: Group) -> _Pending:
+        """Return the pending polls of `group`. The first one starts the monitor."""
+        if (pending := self._pending.get(group)) is None:
+            pending = self._pending[group] = _Pending(group)
+            pending.monitor = self._exchange.spawn(self._monitor(group, pending))
+            group.router.report_leaders(pending.move)
+        return pending
+
+    def _linger(self, group: Group, pending: _Pending) -> None:
+        """Stop the monitor of `group` unless another poll comes soon."""
+
+        def stop() -> None:
+            if not pending.attempts:
+                del self._pending[group]
+                group.router.report_leaders(None)
+                pending.monitor.cancel()
+
+        if not pending.attempts:
+            if pending.linger is not None:
+                pending.linger.cancel()
+            pending.linger = self._exchange.loop.call_later(LINGER_SECONDS, stop)
+
+    async def _monitor(self, group: Group, pending: _Pending) -> None:
+        """Look for the leader whenever a follower has lost it. A frozen leader can't report that itself.
+
+        The follower holds a poll of an empty range, which every user may read, and answers it when an election begins.
+        """
+        probe, longest = Changes(b"", b"", INTEGER_HIGHEST), WAIT_MS_MAX / 1000
+        pause, router = _PAUSE_SECONDS, group.router
+        await asyncio.sleep(2 * LINGER_SECONDS)
+        while True:
+            pause = min(2 * pause, longest)
+            with suppress(AegisError):
+                try:
+                    await group.send_query(probe, longest)
+                except (DeadlineExceeded, Unavailable):
+                    pause = _PAUSE_SECONDS  # an outage must not delay the next search
+                    raise
+                pending.leader = router.leader_address
+                if followers := [each for each in group.locator.candidates(0) if each != pending.leader]:
+                    waiting = replace(probe, wait_ms=WAIT_MS_MAX)
+                    await self._read(group, waiting, longest + CONNECT_SECONDS, self._random.choice(followers))
+                    pause = _PAUSE_SECONDS
+            await asyncio.sleep(pause)
+
+    # --- connections ---
 
     def _acquire(self) -> Replicas:
         """Count a poll on connections that have capacity, and return them."""

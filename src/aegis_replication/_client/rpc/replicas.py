@@ -40,7 +40,6 @@ class Replicas:
         self.links = Links(connector, self._waiting, self._on_replies, self._on_lost)
         self._next_number = 1
         self._chosen: dict[GroupId, str] = {}  # the address that is asked, drawn at the group's first read
-        self._preferred: dict[GroupId, str] = {}
         self._refusal: Refusal | None = None  # makes the error of every read, while the client can't be used
         self._is_closed = False
 
@@ -61,12 +60,14 @@ class Replicas:
         timeout: float,
         *,
         at: tuple[NodeId, str] | None = None,
+        once_at: str = "",
         wait: float = 0.0,
     ) -> bytes:
         """Return the answer to `query` in the group of `locator`, by any replica or the node and address `at`.
 
         Raises DeadlineExceeded or Unavailable if no replica replies in time, Overloaded if too many reads are pending,
         or the state machine's error. `what` describes the read in errors. A replica may hold it for `wait` seconds.
+        With `once_at`, there is only one attempt, at that address.
         """
         if self._refusal is not None:
             raise self._refusal()
@@ -82,7 +83,7 @@ class Replicas:
                 raise self._refusal()
             if self._is_closed:
                 raise Unavailable("this client is closed: create a new one")
-            address = self._choose(locator) if at is None else self.links.addresses().get(*at)
+            address = once_at or (self._choose(locator) if at is None else self.links.addresses().get(*at))
             try:
                 link = await self.links.get(address, min(left, CONNECT_SECONDS))
                 if at is not None:
@@ -105,6 +106,8 @@ class Replicas:
                     raise error_
                 last_error = address + (_REFUSALS.get(status) or f": {reply_text(answer)}")
             self._leave(locator, address, attempts)
+            if once_at:
+                break
             attempts += 1
             pause = PAUSE_SECONDS * min(attempts, 8) * self._random.uniform(0.5, 1.0)
             await asyncio.sleep(min(pause, max(deadline - loop.time(), 0.0)))
@@ -112,11 +115,6 @@ class Replicas:
             raise Refused(f"{what}: {why}")
         text = f"{what}: no replica could answer within {round(timeout, 2):g} s; {locator.label}{last_error}"
         raise DeadlineExceeded(text) if was_sent else Unavailable(text)
-
-    def prefer(self, group: GroupId, address: str) -> None:
-        """Send the reads of `group` to `address`, unless they have left that address since it was preferred."""
-        if self._preferred.get(group) != address:
-            self._preferred[group] = self._chosen[group] = address
 
     def _choose(self, locator: Locator) -> str:
         """Return the address of the group's current replica, chosen at random on the first read."""

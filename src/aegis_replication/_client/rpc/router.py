@@ -62,6 +62,10 @@ class Router:
         leader = self._leadership.leader
         return None if leader is None else leader.address
 
+    def report_leaders(self, on_found: Callable[[], None] | None) -> None:
+        """Call `on_found` whenever a leader has been found. None ends the reports."""
+        self._leadership.on_found = on_found
+
     def new_call(self, kind: int, asked: Any, body: bytes, timeout: float, *, is_internal: bool = False) -> Call:
         """Return a call that ends within `timeout` seconds; `send` it. Raises what `Exchange.new_call` raises."""
         call = self._exchange.new_call(self, kind, asked, body, timeout, is_internal=is_internal)
