@@ -29,6 +29,8 @@ CONFLICT: Final = 5
 OUTCOME_UNKNOWN: Final = 6
 UNHEALTHY: Final = 7
 NOT_ALLOWED: Final = 8
+CANNOT_RUN: Final = 126
+NO_SUCH_PROGRAM: Final = 127
 INTERRUPTED: Final = 130
 BROKEN_PIPE: Final = 141
 """The code that a shell reports for a process killed by SIGPIPE."""

@@ -1,41 +1,41 @@
 """The commands `aegis lock` and `aegis elect`."""
 
-import asyncio
 import os
-import signal
 import socket
-import subprocess
-import sys
-from contextlib import suppress
-from typing import Annotated, Final
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Annotated
 
 from cyclopts import App, Parameter
 
-from aegis_replication._base import clock
 from aegis_replication._client.locks.election import Leader
 from aegis_replication._client.locks.lock import Held
+from aegis_replication.cli.job_processes import run_job
+from aegis_replication.cli.job_supervisor import Supervisor
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.options import examples
 from aegis_replication.cli.output import print_bytes, print_json, text_or_base64
 from aegis_replication.cli.target import CLIENT_OPTIONS, TARGET, ClientOptions, Target
-from aegis_replication.errors import InvalidArgument, LeaseLost
+from aegis_replication.errors import InvalidArgument
 
 app = App(name="lock", help_epilogue=examples("aegis lock nightly --wait 0 -- ./report.sh"))
 elect_app = App(name="elect", help_epilogue=examples("aegis elect scheduler", "aegis elect scheduler --observe"))
 
-_CHECK_SECONDS: Final = 0.02
-# The remaining shares of the ttl at which a command gets SIGTERM and SIGKILL.
-_TERMINATE_SHARE: Final = 0.3
-_KILL_SHARE: Final = 0.1
-
 
 @app.default
 def lock(
-    name: str, /, *command: str, slots: int = 1, ttl: float = 10.0, wait: float | None = None, target: Target = TARGET
+    name: str,
+    /,
+    *command: str,
+    slots: int = 1,
+    ttl: float = 10.0,
+    wait: float | None = None,
+    ignore_daemons: Annotated[bool, Parameter(negative=())] = False,
+    target: Target = TARGET,
 ) -> int:
     """Run COMMAND while holding the lock NAME, and exit with the exit code of COMMAND.
 
-    If the lock is not acquired or is lost, the exit code is 5.
+    The lock is held until all processes of COMMAND have ended. If it is not acquired or is lost, the exit code is 5.
 
     Parameters
     ----------
@@ -50,15 +50,21 @@ def lock(
         The time in seconds after which the lock of an unreachable holder expires.
     wait
         The maximum time in seconds to wait for the lock. 0 tries once. Default: no limit.
+    ignore_daemons
+        Don't keep the lock for daemons that COMMAND leaves running, such as gpg-agent.
     """
-    if not command:
+    if not command or not command[0]:
         raise InvalidArgument("no command was given: use `aegis lock NAME -- COMMAND`")
+    _ = target.token  # its file may be the terminal, which the process that holds the lock doesn't have
 
-    async def main() -> int:
+    @asynccontextmanager
+    async def holding() -> AsyncIterator[Held]:
         async with target.connect() as db, db.semaphore(os.fsencode(name), slots, ttl=ttl, timeout=wait) as held:
-            return await _supervise(command, held)
+            yield held
 
-    return run(main())
+    return run_job(
+        command, lambda job: run(Supervisor(job, ignore_daemons=ignore_daemons).run(holding), handles_signals=True)
+    )
 
 
 @elect_app.default
@@ -108,42 +114,3 @@ def elect(
                     await held.lost.wait()
 
     run(main())
-
-
-async def _supervise(command: tuple[str, ...], held: Held) -> int:
-    """Run `command` while `held` is safe, stop its process group, and return its exit code as a shell does."""
-    lease, child = held.lease, _start(command, held.token)
-    try:
-        while (code := child.poll()) is None:
-            if lease.remaining < lease.ttl * _TERMINATE_SHARE:
-                raise LeaseLost("the lock could not be renewed, so the command was stopped: check the cluster")
-            await asyncio.sleep(_CHECK_SECONDS)
-        return code if code >= 0 else 128 - code
-    finally:
-        try:
-            _stop(child, force=False)
-            deadline = clock.now_seconds() + lease.ttl
-            while clock.now_seconds() < deadline and lease.remaining > lease.ttl * _KILL_SHARE:
-                if child.poll() is not None:
-                    break
-                await asyncio.sleep(_CHECK_SECONDS)
-        finally:
-            _stop(child, force=True)
-            child.wait()
-
-
-def _start(command: tuple[str, ...], token: int) -> "subprocess.Popen[bytes]":
-    """Start `command` in its own process group."""
-    try:
-        return subprocess.Popen(command, env={**os.environ, "AEGIS_FENCING_TOKEN": str(token)}, start_new_session=True)
-    except OSError as error:
-        raise InvalidArgument(f"can't run {command[0]!r} ({error.strerror}): check the command") from None
-
-
-def _stop(child: "subprocess.Popen[bytes]", *, force: bool) -> None:
-    """Send SIGTERM, or with `force` SIGKILL, to the process group of `child`."""
-    with suppress(ProcessLookupError, PermissionError):
-        if sys.platform == "win32":
-            child.kill()
-        else:
-            os.killpg(child.pid, signal.SIGKILL if force else signal.SIGTERM)

@@ -74,7 +74,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
     debug = _take_debug(words)
     _end_on_sigterm()
     _make_printable()
+    process = os.getpid()
     code = _run(words, debug)
+    if os.getpid() != process:  # a process that `aegis lock` forked must not return to the caller
+        os._exit(code)
     try:
         sys.stdout.flush()
     except (OSError, ValueError):  # the reason is told, and Python isn't to fail with it once more at its end

@@ -20,6 +20,19 @@ def test_lock_runs_a_command_only_while_it_holds_the_lock(aegis: Any, served: sy
         tx.fence(held).put("k", "late")
 
 
+def test_lock_reports_the_end_of_a_command_as_a_shell_does(aegis: Any, served: sync.Client, tmp_path: Path) -> None:
+    script = tmp_path / "script"
+    script.write_text('echo "$@"; kill -9 $$')
+    missing, refused = (aegis("lock", "job", "--", str(path)) for path in (tmp_path / "missing", script))
+    script.chmod(0o755)
+
+    killed = aegis("lock", "job", "--", str(script), "--help", "--debug", "--", "")
+
+    assert (missing.code, refused.code, killed.code) == (127, 126, 137)
+    assert "No such file or directory" in missing.err
+    assert killed.out == "--help --debug -- \n"
+
+
 def test_export_keeps_ttls_and_omits_leased_keys(aegis: Any, served: sync.Client, tmp_path: Path) -> None:
     lease, file = aegis("lease", "grant", "--ttl", "9999").out.strip(), str(tmp_path / "all.jsonl")
     assert aegis("kv", "put", "leased", "1", "--lease", lease).code == 0

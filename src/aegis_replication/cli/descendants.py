@@ -1,0 +1,73 @@
+"""Finding, adopting and signalling the descendants of this process."""
+
+import ctypes
+import os
+import signal
+import subprocess
+import sys
+from collections import defaultdict
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+_PR_SET_PDEATHSIG: Final = 1
+_PR_SET_CHILD_SUBREAPER: Final = 36
+
+
+def adopt_orphans() -> None:
+    """On Linux, become the parent of each descendant whose parent ends, so that none escapes."""
+    _prctl(_PR_SET_CHILD_SUBREAPER, 1)
+
+
+def die_with_parent() -> None:
+    """On Linux, have this process killed when its parent ends."""
+    _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+
+
+def descendants() -> list[int]:
+    """Return the ids of all descendants, parents first; none if the system doesn't list its processes."""
+    children = defaultdict(list)
+    with suppress(OSError):
+        for pid, parent in _parents().items():
+            children[parent].append(pid)
+    found = children.pop(os.getpid(), [])
+    for pid in found:
+        found.extend(children.pop(pid, ()))
+    return found
+
+
+def send(number: int, pids: Iterable[int], *, except_group: int | None = None) -> None:
+    """Send a signal to each of `pids` that exists, may be signalled, and is not in `except_group`."""
+    for pid in pids:
+        with suppress(ProcessLookupError, PermissionError):
+            if except_group is None or os.getpgid(pid) != except_group:
+                os.kill(pid, number)
+
+
+def kill_descendants() -> None:
+    """Send SIGKILL to all descendants, including those that are forked meanwhile."""
+    killed: set[int] = set()
+    while found := [pid for pid in descendants() if pid not in killed]:
+        send(signal.SIGKILL, found)
+        killed.update(found)
+
+
+def _parents() -> dict[int, int]:
+    """Return the parent of each process."""
+    parents = {}
+    if sys.platform != "linux":
+        with subprocess.Popen(["/bin/ps", "-A", "-o", "pid=", "-o", "ppid="], stdout=subprocess.PIPE) as ps:
+            parents = {int(pid): int(parent) for pid, parent in map(bytes.split, ps.communicate()[0].splitlines())}
+        parents.pop(ps.pid, None)
+    elif Path("/proc/self").readlink().name == str(os.getpid()):  # otherwise its ids are another namespace's
+        for file in Path("/proc").iterdir():
+            if file.name.isdigit():
+                with suppress(OSError, IndexError):  # the process has ended
+                    parents[int(file.name)] = int((file / "stat").read_bytes().rpartition(b")")[2].split()[1])
+    return parents
+
+
+def _prctl(option: int, value: int) -> None:
+    if sys.platform == "linux":
+        ctypes.CDLL(None).prctl(option, *map(ctypes.c_ulong, (value, 0, 0, 0)))

@@ -1,0 +1,154 @@
+"""The holder's part of `aegis lock`: keep the lock while the command's processes run, and stop them if it is lost."""
+
+import asyncio
+import math
+import os
+import signal
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager, suppress
+from typing import Final
+
+from aegis_replication._base import clock
+from aegis_replication._client.leases.lease import Lease
+from aegis_replication._client.locks.lock import Held
+from aegis_replication._server.observability.writing import tell
+from aegis_replication.cli.descendants import descendants, kill_descendants, send
+from aegis_replication.cli.job_processes import Job
+from aegis_replication.errors import LeaseLost
+
+_MakeLock = Callable[[], AbstractAsyncContextManager[Held]]
+
+_CHECK_SECONDS: Final = 0.02
+_SCAN_SECONDS: Final = 0.25
+_RELAY_SECONDS: Final = 0.5  # the report of a signal for the group may come this much later than its effect
+_DYING_SECONDS: Final = 1.0  # the wait for killed processes; one may belong to another user, or hang in the kernel
+# The remaining shares of the ttl at which the processes get SIGTERM and SIGKILL.
+_TERMINATE_SHARE: Final = 0.3
+_KILL_SHARE: Final = 0.1
+
+
+class Supervisor:
+    """Runs a job under a lock. With `ignore_daemons`, the lock isn't kept for processes in other sessions."""
+
+    def __init__(self, job: Job, *, ignore_daemons: bool) -> None:
+        self._job, self._ignores_daemons = job, ignore_daemons
+        self._lease: Lease | None = None
+        self._status: int | None = None  # the command's, once it has ended
+        self._received: set[int] = set()
+        self._is_terminating = self._is_lost = self._is_suspended = False
+        self._ended_at = self._kill_at = math.inf
+        self._scan_at = 0.0
+
+    async def run(self, lock: _MakeLock) -> int:
+        """Run the command under `lock` until all its processes have ended, and return its exit status."""
+        finished = asyncio.Event()
+        holding = asyncio.create_task(self._hold(lock, finished))  # a task of its own, because a loss cancels it
+        try:
+            while self._reap() and (self._check(self._lease) if self._lease else not holding.done()):
+                for number, to_group in self._job.signals():
+                    self._forward(number, to_group)
+                await asyncio.sleep(_CHECK_SECONDS)
+        except BaseException:
+            self._kill()
+            raise
+        if self._lease is None and not holding.done():
+            holding.cancel()
+            await asyncio.wait([holding])
+            raise KeyboardInterrupt
+        finished.set()
+        try:
+            await holding
+        except LeaseLost:
+            if not self._is_lost:
+                raise
+        if self._is_lost:
+            raise LeaseLost("the lock was lost or could not be renewed, so the command was stopped: check the cluster")
+        assert self._status is not None, f"process {self._job.pid} still runs"
+        return self._status
+
+    async def _hold(self, lock: _MakeLock, finished: asyncio.Event) -> None:
+        """Acquire the lock, start the command, and release the lock when `finished` is set."""
+        while self._lease is None:
+            async with lock() as held:
+                if not self._is_suspended:  # a job that was suspended while it waited must not block the others
+                    self._lease = held.lease
+                    self._job.start(held.token)
+                    await finished.wait()
+            while self._is_suspended and self._lease is None:  # noqa: ASYNC110  # `run` polls the state too
+                await asyncio.sleep(_CHECK_SECONDS)
+
+    def _reap(self) -> bool:
+        """Collect the children that have ended, note the state of the command, and return whether a child is left."""
+        with suppress(ChildProcessError):
+            while (change := os.waitpid(-1, os.WNOHANG | os.WUNTRACED | os.WCONTINUED))[0]:
+                pid, state = change
+                if pid == self._job.pid and self._status is None:
+                    self._is_suspended = os.WIFSTOPPED(state)
+                    if os.WIFEXITED(state) or os.WIFSIGNALED(state):
+                        self._status, self._ended_at = os.waitstatus_to_exitcode(state), clock.now_seconds()
+            return True
+        return False
+
+    def _forward(self, number: int, to_group: bool) -> None:
+        """Send SIGTERM to all processes, and another signal to the command, unless they got it with the group."""
+        if number == signal.SIGKILL:
+            self._kill()
+        elif number == signal.SIGTERM:
+            self._is_terminating = True
+            send(number, self._processes(), except_group=self._job.group if to_group else None)
+        elif self._status is None:
+            send(number, [self._job.pid], except_group=self._job.group if to_group else None)
+        if self._status is None or (to_group and clock.now_seconds() < self._ended_at + _RELAY_SECONDS):
+            self._received |= {number} - {signal.SIGWINCH, signal.SIGURG}
+        elif number in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM):
+            self._received.add(number)
+            self._status = -number
+            tell("aegis: interrupted, so the processes that the command left are being stopped")
+
+    def _check(self, lease: Lease) -> bool:
+        """Stop the processes or let the front exit, if that is due. Return whether to keep waiting for them."""
+        now, status, remaining = clock.now_seconds(), self._status, lease.remaining
+        if not self._is_lost and remaining < lease.ttl * _TERMINATE_SHARE:
+            self._is_lost = True
+            self._stop((remaining or lease.ttl * _TERMINATE_SHARE) * (1 - _KILL_SHARE / _TERMINATE_SHARE))
+        if now >= self._kill_at:
+            self._kill()
+            if status == 0 and not self._is_lost:
+                self._status = -signal.SIGKILL
+                tell("aegis: processes that the command left were killed, because they did not end after SIGTERM")
+            return not self._is_lost or now < self._kill_at + _DYING_SECONDS
+        if status is None or self._kill_at < math.inf:
+            return True
+        if self._is_terminating or -status in self._received:
+            self._stop(lease.ttl)
+        elif now >= self._scan_at and (self._job.can_detach or self._ignores_daemons):
+            self._scan_at = now + _SCAN_SECONDS
+            only_daemons = self._are_all_daemons()
+            if only_daemons and self._ignores_daemons:
+                return False
+            if self._job.can_detach and (only_daemons or self._received):
+                self._job.report(status, detach=True)
+        return True
+
+    def _stop(self, grace_seconds: float) -> None:
+        """Send SIGTERM to all processes, unless that was done, and schedule SIGKILL."""
+        self._kill_at = min(self._kill_at, clock.now_seconds() + grace_seconds)
+        processes = self._processes()
+        send(signal.SIGTERM, [] if self._is_terminating else processes)
+        send(signal.SIGCONT, processes)  # a suspended process can't clean up
+        self._is_terminating = True
+
+    def _kill(self) -> None:
+        """Send SIGKILL to all processes."""
+        kill_descendants()
+        send(signal.SIGKILL, [self._job.pid] if self._status is None else [])  # if the system lists no processes
+
+    def _processes(self) -> list[int]:
+        """Return the ids of the command and its descendants."""
+        return descendants() or ([self._job.pid] if self._status is None else [])
+
+    def _are_all_daemons(self) -> bool:
+        """Return whether all remaining processes have left the front's session."""
+        with suppress(ProcessLookupError):
+            return {os.getsid(pid) != self._job.session for pid in descendants()} == {True}
+        return False
