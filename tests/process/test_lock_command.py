@@ -197,6 +197,20 @@ def test_the_exit_code_is_not_0_if_background_processes_are_interrupted(jobs: Jo
 
 
 @long
+def test_under_nohup_a_hangup_does_not_stop_background_processes(jobs: Jobs) -> None:
+    process = jobs.start(f"echo $$; {REPORT} &", before=("nohup",))
+    shell, reporter = (int(line_of(process)) for _ in range(2))
+    until("the shell's end", lambda: not Path(f"/proc/{shell}").exists())
+
+    process.send_signal(signal.SIGHUP)
+    with pytest.raises(sync.NotAcquired), jobs.db.lock("job", timeout=1):
+        pass
+    os.kill(reporter, signal.SIGUSR2)
+
+    assert (process.communicate(timeout=HUNG_SECONDS), process.returncode) == ((b"", b""), 0)
+
+
+@long
 def test_aegis_exits_with_a_command_that_handled_a_signal(jobs: Jobs) -> None:
     process = jobs.start(f"trap 'exit 7' HUP; ({UNTIL_RELEASED}) & echo ready; wait")
     line_of(process)

@@ -19,6 +19,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
@@ -36,17 +37,18 @@ _TO_GROUP: Final = 0x80  # a flag in the signal number that the relay sends
 _MERGE_SECONDS: Final = 0.05  # timeout(1) signals first its child and then the group, which counts as one signal
 
 
+@dataclass(slots=True)
 class Job:
-    """The holder's connections to the other processes. `pid` is the command's, and `group` the front's."""
+    """The holder's connections to the other processes, and what it knows about them."""
 
-    __slots__ = ("_front", "_gate", "_relay", "can_detach", "group", "pid", "session")
-
-    def __init__(
-        self, pid: int, gate: socket.socket, front: socket.socket, relay: socket.socket, front_pid: int
-    ) -> None:
-        self.pid, self.group, self.session = pid, os.getpgrp(), os.getsid(0)
-        self.can_detach = front_pid != 1  # the end of process 1 kills all others
-        self._gate, self._front, self._relay = gate, front, relay
+    pid: int  # the command's
+    group: int  # the front's, as are the next three
+    session: int
+    ignored: set[Any]  # the signals that it was started to ignore
+    can_detach: bool  # whether it may exit before the holder; the end of process 1 kills all others
+    _gate: socket.socket
+    _front: socket.socket
+    _relay: socket.socket
 
     def start(self, token: int) -> None:
         """Let the command run."""
@@ -74,7 +76,7 @@ def run_job(command: tuple[str, ...], hold: Callable[[Job], int]) -> int:
 
     The call returns or raises in the holder too, so that its errors are reported like those of any command.
     """
-    front_pid, received = os.getpid(), set[int]()
+    front_pid, received, status = os.getpid(), set[int](), 0
     (to_holder, to_front), (to_relay, from_front) = socket.socketpair(), socket.socketpair()
     ignored = {number for number in signal.valid_signals() if signal.getsignal(number) == signal.SIG_IGN}
     with to_holder, to_relay, _catching(received, to_relay) as mask:
@@ -90,7 +92,7 @@ def run_job(command: tuple[str, ...], hold: Callable[[Job], int]) -> int:
         gate.close()
         _become_command(command, waiting, ignored, mask)
     waiting.close()
-    job = Job(pid, gate, to_front, to_relay, front_pid)
+    job = Job(pid, os.getpgrp(), os.getsid(0), ignored, front_pid != 1, gate, to_front, to_relay)
     os.setsid()
     to_relay.send(b"\0")
     job.report(hold(job))
@@ -105,6 +107,7 @@ def _catching(received: set[int], to_relay: socket.socket) -> Iterator[set[Any]]
     """
     front_pid, mask = os.getpid(), signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     handlers: dict[int, Any] = {}
+    wakeup = -1
     if threading.current_thread() is threading.main_thread():
         handlers = {number: signal.signal(number, lambda number, _: received.add(number)) for number in _FORWARDED}
         handlers[signal.SIGCHLD] = signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # if ignored, exit codes are lost

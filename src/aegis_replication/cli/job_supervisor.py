@@ -93,13 +93,15 @@ class Supervisor:
         """Send SIGTERM to all processes, and another signal to the command, unless they got it with the group."""
         if number == signal.SIGKILL:
             self._kill()
-        elif number == signal.SIGTERM:
-            self._is_terminating = True
-            send(number, self._processes(), except_group=self._job.group if to_group else None)
-        elif self._status is None:
-            send(number, [self._job.pid], except_group=self._job.group if to_group else None)
-        if self._status is None or (to_group and clock.now_seconds() < self._ended_at + _RELAY_SECONDS):
-            self._received |= {number} - {signal.SIGWINCH, signal.SIGURG}
+            return
+        command = [self._job.pid] if self._status is None else []
+        is_term = number == signal.SIGTERM
+        send(number, self._processes() if is_term else command, except_group=self._job.group if to_group else None)
+        if number in {*self._job.ignored, signal.SIGWINCH, signal.SIGURG}:
+            return
+        self._is_terminating |= is_term
+        if command or (to_group and clock.now_seconds() < self._ended_at + _RELAY_SECONDS):
+            self._received.add(number)
         elif number in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM):
             self._received.add(number)
             self._status = -number
