@@ -95,6 +95,12 @@ def state_of(pid: int) -> str:
     return "Z"
 
 
+def group_of(pid: int) -> int:
+    with suppress(ProcessLookupError):
+        return os.getpgid(pid)
+    return 0
+
+
 def have_ended(*pids: int) -> bool:
     return all(state_of(pid) in "ZX" for pid in pids)
 
@@ -276,8 +282,9 @@ def test_a_suspended_waiter_lets_others_pass(jobs: Jobs) -> None:
     with jobs.db.lock("job"), jobs.db.watch(prefix="locks/") as changes:
         process = jobs.start("echo ran")
         next(changes)
+        group = [pid for pid in descendants.descendants() if group_of(pid) == process.pid]
         os.killpg(process.pid, signal.SIGSTOP)
-        until("the suspension", lambda: state_of(process.pid) == "T")
+        until("the suspension", lambda: {state_of(pid) for pid in group} == {"T"})
 
     with jobs.db.lock("job", timeout=HUNG_SECONDS / 2):
         os.killpg(process.pid, signal.SIGCONT)

@@ -70,6 +70,7 @@ class Supervisor:
         """Acquire the lock, start the command, and release the lock when `finished` is set."""
         while self._lease is None:
             async with lock() as held:
+                self._reap()
                 if not self._is_suspended:  # a job that was suspended while it waited must not block the others
                     self._lease = held.lease
                     self._job.start(held.token)
