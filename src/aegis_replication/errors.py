@@ -122,7 +122,11 @@ class Compacted(AegisError):
 
 
 class LeaseLost(AegisError):
-    """A lease or lock has ended, or can no longer be trusted. A write that raises this error had no effect."""
+    """A lease or lock has ended, or can no longer be trusted. A write that raises this error had no effect.
+
+    A block that raises it keeps the writes that it has completed. If the loss has interrupted a write, the error is
+    also an OutcomeUnknown: call `settle` before retrying.
+    """
 
 
 # --- retryable errors

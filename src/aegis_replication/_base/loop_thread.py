@@ -72,8 +72,11 @@ class LoopThread:
         self._ready.set()
         await self._stop.wait()
 
-    def call(self, work: Coroutine[Any, Any, T]) -> T:
-        """Run `work` on the loop, and block the calling thread until it is done."""
+    def call(self, work: Coroutine[Any, Any, T], cancels: bool = True) -> T:
+        """Run `work` on the loop, and block the calling thread until it is done.
+
+        If the thread is interrupted, as by Ctrl-C, `cancels` decides whether the work is cancelled or continues.
+        """
         if threading.current_thread() is self._thread:
             work.close()
             raise RuntimeError("this call would deadlock: call it from another thread, or use the async API")
@@ -90,9 +93,9 @@ class LoopThread:
             if not self._relay.wake_next() and self._jobs:
                 with suppress(RuntimeError):  # the loop has been closed since
                     self._notify()
-        except BaseException:  # Ctrl-C here ends the work there, too
+        except BaseException:
             with suppress(RuntimeError):  # the loop is closed
-                self.loop.call_soon_threadsafe(self._cancel, job)
+                self.loop.call_soon_threadsafe(self._on_interrupted, job, cancels)
             raise
         try:
             return job.result()
@@ -128,14 +131,18 @@ class LoopThread:
             _unblock(blocker)
         self._start_jobs()
 
-    def _cancel(self, job: "_Job[Any]") -> None:
-        """Cancel a job. Its thread may have been interrupted before it woke the loop for the other jobs."""
+    def _on_interrupted(self, job: "_Job[Any]", cancels: bool) -> None:
+        """Cancel a job, or let it finish. Its thread may have been interrupted before it queued it or woke the loop."""
+        if job.task is None and job not in self._jobs:
+            self._jobs.append(job)
         self._start_jobs()
-        if job.task is not None:
+        assert job.task is not None, "a queued job was not started"
+        job.task.add_done_callback(lambda task: task.cancelled() or task.exception())  # nobody reads the error
+        if cancels:
             job.task.cancel()
 
     def call_close(self, work: Coroutine[Any, Any, None]) -> None:
-        """Run `work`, which closes something on the loop; do nothing if the thread isn't alive.
+        """Run `work`, which closes something on the loop and is never cancelled; do nothing if the thread isn't alive.
 
         Finalizers may call this. On the loop's own thread, where the garbage collector may run them, it doesn't wait.
         """
@@ -144,7 +151,7 @@ class LoopThread:
         elif threading.current_thread() is self._thread:
             asyncio.run_coroutine_threadsafe(work, self.loop)
         else:
-            self.call(work)
+            self.call(work, cancels=False)
 
     def call_function(self, function: Callable[..., T], *args: Any, **kwargs: Any) -> T:
         """Call a plain function on the loop, and return its result."""
@@ -284,9 +291,9 @@ class CurrentBackground(LoopThread):
         super().__init__("aegis-sync")
         background()  # started now, since the first call may come from an atexit handler, which can't start threads
 
-    def call(self, work: Coroutine[Any, Any, T]) -> T:
+    def call(self, work: Coroutine[Any, Any, T], cancels: bool = True) -> T:
         """Run `work` on this process's thread, and block until it is done."""
-        return background().call(work)
+        return background().call(work, cancels)
 
     def call_close(self, work: Coroutine[Any, Any, None]) -> None:
         """Run `work`, which closes something, on this process's thread."""

@@ -107,7 +107,7 @@ class WriteBatch:
         version for a delete, the sum for an increment, and the number of removed keys for a prefix. If a condition
         fails, nothing is written, the result is falsy, and `failed` is the condition's zero-based index.
         """
-        await self._guards.prepare()
+        timeout = await self._guards.prepare(timeout)
         if not self._ttls_ms:
             result = await self._write(self._operations, self._conditions, consistency=consistency, timeout=timeout)
         elif self._write_counters is None:

@@ -280,7 +280,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         else:
             guards = Guards()
             command = guards.put(text_key(key), value_bytes(value), ttl, lease)
-            await guards.prepare()
+            timeout = await guards.prepare(timeout)
         version: int = await self._write(command, consistency, timeout)
         return version
 
@@ -391,7 +391,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
             guards = Guards()
             expiry = guards.expiry(command.key, ttl, lease)
             command = CompareAndStore(command.key, command.value, command.expect, command.expect_version, *expiry)
-            await guards.prepare()
+            timeout = await guards.prepare(timeout)
         swap: Swap = await self._write(command, consistency, timeout)
         return swap
 

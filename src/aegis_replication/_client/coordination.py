@@ -121,9 +121,9 @@ class CoordinationClient:
             async with db.lock("nightly", timeout=60) as held:
                 await db.batch().fence(held).put("report", "done").commit()
 
-        If others hold the lock for `timeout` seconds, NotAcquired is raised; 0 tries once, and None waits indefinitely.
-        Each request has the client's timeout. If the lease is lost, the block raises LeaseLost. The lock's keys begin
-        with `root`.
+        If the lock is not acquired within `timeout` seconds, NotAcquired is raised; 0 tries once, and None waits
+        indefinitely, also through outages. If the lease is lost or the holder's key is changed, the block raises
+        LeaseLost. The lock's keys begin with `root`.
         """
         return self.semaphore(name, 1, ttl=ttl, timeout=timeout, root=root)
 

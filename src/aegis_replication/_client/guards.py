@@ -1,10 +1,12 @@
 """The ttls, leases and fences of writes."""
 
+import asyncio
 from math import ceil
 from typing import Protocol, TypeAlias
 
 from aegis_replication._base.arguments import real_number, whole_number
-from aegis_replication.errors import InvalidArgument, LeaseLost
+from aegis_replication._client.arguments import seconds_of, seconds_until
+from aegis_replication.errors import InvalidArgument, LeaseLost, Unavailable
 from aegis_replication.state_machine.commands import Condition, Put, Store
 from aegis_replication.state_machine.limits import LEASE_ID_HIGHEST, TTL_MS_MAX
 
@@ -77,10 +79,18 @@ class Guards:
         self.fences.append(Condition(held.key, expect_version=held.token))
         return self.fences[-1]
 
-    async def prepare(self) -> None:
-        """Grant the leases in the shards of their keys."""
-        for lease, key in self._leased:
-            await lease._cover(key)
+    async def prepare(self, timeout: float | None) -> float | None:
+        """Grant the leases in the shards of their keys, and return what remains of `timeout`."""
+        if not self._leased:
+            return timeout
+        deadline = None if timeout is None else asyncio.get_running_loop().time() + seconds_of(timeout)
+        try:
+            async with asyncio.timeout_at(deadline):
+                for lease, key in self._leased:
+                    await lease._cover(key)
+        except TimeoutError:
+            raise Unavailable("the lease of a write was not granted in time; nothing was written: try again") from None
+        return None if deadline is None else seconds_until(deadline)
 
     def check(self, failed: object) -> None:
         """Raise LeaseLost if the condition that has `failed` is a fence."""

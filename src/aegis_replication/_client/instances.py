@@ -9,6 +9,7 @@ from aegis_replication._client.arguments import LEADER, Text, key_range, page_li
 from aegis_replication._client.machines import InstanceProxy, M, MachineProxy, class_name_of, class_of, marked
 from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.rpc.groups import Group
+from aegis_replication._client.rpc.interruptions import unknown_if_interrupted
 from aegis_replication._client.rpc.levels import Reading, reading_of
 from aegis_replication._client.sharding.shards import Shards
 from aegis_replication.errors import InvalidCommand
@@ -154,7 +155,8 @@ class InstancesClient:
             try:
                 if kind == QUERY_KIND:
                     return await _send(found, asked, lambda each: home.ask(each, where, seconds))
-                return await _send(found, asked, lambda each: home.writer.write(each, seconds).future)
+                with unknown_if_interrupted(found.name):
+                    return await _send(found, asked, lambda each: home.writer.write(each, seconds).future)
             except InvalidCommand:
                 if not links.has_instances:  # else the nodes were restarted with classes since the last call
                     raise

@@ -98,9 +98,9 @@ class CoordinationClient:
             with db.lock("nightly", timeout=60) as held:
                 db.batch().fence(held).put("report", "done").commit()
 
-        If others hold the lock for `timeout` seconds, NotAcquired is raised; 0 tries once, and None waits indefinitely.
-        Each request has the client's timeout. If the lease is lost, the block raises LeaseLost. The lock's keys begin
-        with `root`.
+        If the lock is not acquired within `timeout` seconds, NotAcquired is raised; 0 tries once, and None waits
+        indefinitely, also through outages. If the lease is lost or the holder's key is changed, the block raises
+        LeaseLost. The lock's keys begin with `root`.
         """
         return Lock.around(self._inner.lock(name, ttl=ttl, timeout=timeout, root=root), self._thread)
 

@@ -1,6 +1,8 @@
 """Blocking leases, locks and elections. A background thread renews them, and a loss can't interrupt their block."""
 
+import asyncio
 import os
+import sys
 import threading
 from collections.abc import Iterator
 from typing import Self
@@ -10,6 +12,7 @@ from aegis_replication._client.arguments import Text
 from aegis_replication._client.leases import lease
 from aegis_replication._client.locks import election, lock
 from aegis_replication._client.locks.election import Leader
+from aegis_replication.sync._blocks import Block, tracked
 from aegis_replication.sync._twin import Twin
 
 
@@ -37,9 +40,10 @@ class Lease(Twin[lease.Lease]):
         return self._thread.call_function(lambda: self._inner.remaining) if self._process == os.getpid() else 0.0
 
     def __enter__(self) -> Self:
-        self._thread.call(self._inner._start())
+        Block(self, sys._getframe(1)).enter(self._thread, self._inner._start, self._inner._end)
         return self
 
+    @tracked
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         self._close(self._inner.__aexit__(kind, error, traceback))
 
@@ -65,10 +69,17 @@ class Lock(Twin[lock.Lock]):
     """A context manager that acquires a lock or a semaphore slot, and returns a Held. Threads may share it."""
 
     def __enter__(self) -> Held:
-        return Held(self._thread.call(self._inner._acquire(threading.current_thread())), self._thread)
+        block = Block(self, frame := sys._getframe(1))
+        entry = lock.Entry(threading.current_thread(), frame, block.is_over)
 
+        async def acquire() -> Held:
+            return Held(await self._inner._acquire(entry), self._thread)
+
+        return block.enter(self._thread, acquire, lambda: self._inner._release(entry, asyncio.CancelledError()))
+
+    @tracked
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        self._thread.call_close(self._inner._release(threading.current_thread(), error))
+        self._thread.call_close(self._inner._leave(threading.current_thread(), sys._getframe(1), error))
 
 
 class Election(Twin[election.Election]):
@@ -83,7 +94,7 @@ class Election(Twin[election.Election]):
         return self._thread.call(self._inner.leader(timeout=timeout))
 
     def observe(self) -> Iterator[Leader | None]:
-        """Yield the current leader, and then each change. None means that there is no leader."""
+        """Yield the current leader, and then each change, also after an outage. None means that there is no leader."""
         leaders = self._inner.observe()
 
         async def following() -> Leader | None:

@@ -3,27 +3,31 @@
 import asyncio
 import os
 from collections.abc import Callable, Coroutine
-from contextlib import suppress
+from copy import copy
 from typing import Any, Final, Self
 
 from aegis_replication._base import clock
 from aegis_replication._client.leases.renewal import Kept, Renewals
 from aegis_replication._client.leases.requests import grant, new_lease_id, renew, revoke
 from aegis_replication._client.rpc.calls import ShardSplit
+from aegis_replication._client.rpc.interruptions import InterruptedWrites, LeaseLostDuringWrite
 from aegis_replication._client.rpc.links import ignore_error
 from aegis_replication._client.sharding.topology import Connect, Topology
 from aegis_replication._core.leases.validity import Validity
-from aegis_replication.errors import InvalidArgument, LeaseLost, OutcomeUnknown, Unavailable
+from aegis_replication.errors import InvalidArgument, LeaseLost, OutcomeUnknown, Retryable, Unavailable
 from aegis_replication.shard.map import Shard
 
 _CHECK_SECONDS_MAX: Final = 1.0  # the event loop's clock stands still while the machine is suspended
+_HURRIED_SECONDS: Final = 0.25  # the wait for the revocation after an error, a timeout or a cancellation
+_REVOKING_SECONDS: Final = 600.0  # how long the revocation is retried in the background
 _LATE: Final = "no renewal was acknowledged in time; the cluster was unreachable, or the event loop was blocked"
 
 
 class Lease:
     """A lease that is renewed during its block and revoked at the end. Create one with `db.lease()`.
 
-    If the lease is lost, the event `lost` is set, the block is cancelled, and leaving it raises LeaseLost.
+    If the lease is lost, the event `lost` is set, the block is cancelled, and leaving it raises LeaseLost. If that
+    has interrupted a write, the error is also an OutcomeUnknown.
     """
 
     def __init__(self, connect: Connect, renewals: Renewals, ttl_ms: int, name: str = "") -> None:
@@ -41,6 +45,8 @@ class Lease:
         self._on_lost: Callable[[], object] = lambda: None
         self._last_write: Callable[[], Coroutine[Any, Any, object]] | None = None  # sent just before the revocation
         self._body: tuple[asyncio.Task[object], int] | None = None  # with its earlier cancellation requests
+        self._interrupted = InterruptedWrites()
+        self._revoking: asyncio.Task[bool] | None = None
 
     @property
     def is_valid(self) -> bool:
@@ -61,16 +67,25 @@ class Lease:
         if self._process != os.getpid():
             return
         body, self._body = self._body, None
+        cancellation = error if isinstance(error, asyncio.CancelledError) else None
         if body is not None and self.lost.is_set():
-            if not isinstance(error, asyncio.CancelledError):
-                with suppress(asyncio.CancelledError):  # the cancellation may not have been delivered yet
-                    await asyncio.sleep(0)
-            if body[0].uncancel() <= body[1] and isinstance(error, asyncio.CancelledError):
-                error = None
+            if cancellation is None:
+                try:
+                    await asyncio.sleep(0)  # the cancellation may not have been delivered yet
+                except asyncio.CancelledError as late:
+                    cancellation = late
+            if body[0].uncancel() <= body[1]:  # nobody else has cancelled the task
+                error, cancellation = None if error is cancellation else error, None
+        self._interrupted.is_over = True
         if not self.is_valid:
             self._lose(_LATE)
-        await self._end()
-        if self.lost.is_set() and error is None:
+        await self._end(self.ttl if error is None else _HURRIED_SECONDS)
+        if cancellation is not None:
+            if cancellation is not error:
+                raise cancellation
+        elif self._interrupted.errors and (error is None or isinstance(error, LeaseLost | Retryable)):
+            raise LeaseLostDuringWrite(f"{self._name} is lost: {self._why_ended}", self._interrupted.errors)
+        elif self.lost.is_set() and error is None:
             raise self._error()
 
     async def _start(self, *, is_lazy: bool = False) -> Topology:
@@ -91,6 +106,7 @@ class Lease:
         task = asyncio.current_task()
         assert task is not None, f"{self._name} is used outside of a task"
         self._body = task, task.cancelling()
+        self._interrupted.begin()
 
     async def _cover(self, key: bytes) -> None:
         """Grant the lease in the shard of `key`, unless it is there. Raises LeaseLost if the lease has ended."""
@@ -140,23 +156,26 @@ class Lease:
         """Mark the lease as lost and interrupt its block, unless it has ended."""
         if not self._why_ended:
             self._why_ended, self._validity.is_ended = why, True
+            self._interrupted.is_lost = True
             self.lost.set()
             self._on_lost()
             if self._body is not None:
                 self._body[0].cancel()
 
-    async def _end(self) -> None:
-        """Stop renewing, and revoke the lease. If the revocation fails, the lease expires by itself."""
-        seconds = self.remaining
+    async def _end(self, seconds: float = _HURRIED_SECONDS) -> None:
+        """Stop renewing, and revoke the lease. Wait for that at most `seconds`, and only while the lease is valid."""
+        seconds = min(seconds, self.remaining) if self._timer else 0.0
         self._why_ended, self._validity.is_ended = self._why_ended or "its `with` block has ended", True
         if self._timer is not None:
             self._timer.cancel()
-        if (topology := self._topology) is not None and not topology.exchange.is_closed:
+        if (topology := self._topology) is not None and not topology.exchange.is_closed and self._revoking is None:
             if self._last_write is not None:
                 topology.exchange.spawn(self._last_write()).add_done_callback(ignore_error)
-            revoking = topology.exchange.spawn(revoke(topology, self.id, self._asked))
-            revoking.add_done_callback(ignore_error)
-            await asyncio.wait([revoking], timeout=seconds if self._timer else 0)
+            patient = copy(topology)
+            patient.seconds = _REVOKING_SECONDS  # an outage stops the lease's clock, so it would outlast the outage
+            self._revoking = topology.exchange.spawn(revoke(patient, self.id, self._asked))
+            self._revoking.add_done_callback(ignore_error)
+            await asyncio.wait([self._revoking], timeout=min(seconds, topology.seconds))
 
     def _error(self) -> LeaseLost:
         """Return the error that explains why the lease is not valid."""

@@ -9,6 +9,8 @@ from typing import Final, NamedTuple
 from aegis_replication._base import clock
 from aegis_replication._client.leases.requests import renew
 from aegis_replication._client.rpc.calls import ShardSplit
+from aegis_replication._client.rpc.levels import QUORUM, READINGS
+from aegis_replication._client.rpc.links import ignore_error
 from aegis_replication._client.sharding.topology import Topology
 from aegis_replication._core.leases.validity import Validity
 from aegis_replication.errors import OutcomeUnknown, Retryable
@@ -66,7 +68,7 @@ class Renewals:
 
 
 async def _renew_due(topology: Topology, shard: Shard, leases: list[Kept]) -> None:
-    """If a lease is due, renew it together with those that are nearly due."""
+    """If a lease is due, renew it together with those that are nearly due, and check the keys of their locks."""
     now_ms = clock.now_ms()
     if all(each.validity.due_ms(shard) > now_ms + CHECK_SECONDS * 1000 for each in leases):
         return
@@ -78,3 +80,14 @@ async def _renew_due(topology: Topology, shard: Shard, leases: list[Kept]) -> No
                 lease.validity.on_acknowledged(shard, sent_ms, clock.now_ms())
             else:
                 lease.lose("it has expired or was revoked")
+    topology.exchange.spawn(_check_fences(topology, shard, due)).add_done_callback(ignore_error)
+
+
+async def _check_fences(topology: Topology, shard: Shard, leases: list[Kept]) -> None:
+    """Report the loss of each lock whose key in `shard` has changed. After an error, the next renewal tries again."""
+    find = topology.layout.map.shard_for_key
+    held = [(each, fence) for each in leases if (fence := each.validity.fence) and find(fence.key).id == shard.id]
+    items = await topology.group(shard).get_many([fence.key for _, fence in held], READINGS[QUORUM], topology.seconds)
+    for (lease, fence), item in zip(held, items, strict=True):
+        if item is None or item.version != fence.expect_version:
+            lease.lose(f"its key {fence.key!r} was deleted or overwritten")

@@ -1,13 +1,12 @@
 """Elections: locks whose holder publishes a value."""
 
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import suppress
 from typing import NamedTuple
 
 from aegis_replication._client.arguments import Text, value_bytes
-from aegis_replication._client.locks.lock import Lock
+from aegis_replication._client.locks.lock import Lock, pause_after
 from aegis_replication._client.watch.stream import Watch
-from aegis_replication.errors import Compacted
+from aegis_replication.errors import Compacted, Retryable
 from aegis_replication.state_machine.commands import Item
 
 
@@ -42,14 +41,17 @@ class Election:
         return None if item is None else Leader(item.value, item.version)
 
     async def observe(self) -> AsyncGenerator[Leader | None, None]:
-        """Yield the current leader, and then each change. None means that there is no leader."""
+        """Yield the current leader, and then each change, also after an outage. None means that there is no leader."""
         last: object = self  # differs from every result
         while True:
-            with suppress(Compacted):
-                async with self._watch() as changes:
+            changes = self._watch()
+            try:
+                async with changes:
                     if changes.is_synced and last is not None:
                         yield (last := None)
                     async for change in changes:
                         leader = None if change.value is None else Leader(change.value, change.version)
                         if leader != last:
                             yield (last := leader)
+            except (Compacted, Retryable) as error:
+                await pause_after(error, getattr(changes, "_topology", None))

@@ -1,31 +1,62 @@
 """Locks and semaphores: the requests behind the steps of a recipe."""
 
 import asyncio
+import sys
 from collections import deque
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from types import FrameType
+from typing import Any, Final
 
 from aegis_replication._base.arguments import real_number
 from aegis_replication._client.leases.lease import Lease
+from aegis_replication._client.locks.contention import Contenders, read_pages
 from aegis_replication._client.rpc.links import ignore_error
 from aegis_replication._client.sharding.topology import Topology
 from aegis_replication._client.watch.stream import Watch
 from aegis_replication._core.leases.recipes import Acquired, Read, Recipe, Wait
-from aegis_replication._core.watch.cursors import Position, Span, position_after
+from aegis_replication._core.watch.cursors import Position, Span
 from aegis_replication._core.watch.feed import Change
-from aegis_replication.errors import Compacted, InvalidArgument, LeaseLost, NotAcquired, OutcomeUnknown, Unavailable
+from aegis_replication.errors import (
+    AegisError,
+    Compacted,
+    DeadlineExceeded,
+    InvalidArgument,
+    LeaseLost,
+    NotAcquired,
+    OutcomeUnknown,
+    Retryable,
+    Unavailable,
+)
 from aegis_replication.shard.map import Shard
 from aegis_replication.state_machine.commands import Batch, Condition, Store
-from aegis_replication.state_machine.coordination import Select, Selection
+
+_REQUESTS_SECONDS_MIN: Final = 0.5  # a shorter timeout limits only the wait, so that it can acquire a free lock
+_RETRY_SECONDS: Final = 0.1
+_OWN_LOCK: Final = "call db.lock() or db.semaphore() for each request"
+
+
+class NoReply(NotAcquired, Unavailable):
+    """The timeout of an acquisition has passed before the cluster has shown that others hold the lock."""
+
+
+class Entry:
+    """One execution of a lock's block, entered by the task or thread `owner` in `frame`."""
+
+    __slots__ = ("frame", "has_waited", "is_abandoned", "owner")
+
+    def __init__(self, owner: object, frame: FrameType, is_abandoned: Callable[[], bool] = bool) -> None:
+        self.owner, self.frame = owner, frame
+        self.is_abandoned = is_abandoned  # whether the block has ended without a release
+        self.has_waited = False  # for another holder
 
 
 class Held:
     """An acquired lock, semaphore slot or leadership.
 
     `token` is the fencing token, which is higher than that of every earlier holder of `key`. The event `lost` is set
-    if the holder's `lease` is lost.
+    if the holder's `lease` is lost, or at its next renewal after somebody has deleted or overwritten `key`.
     """
 
     def __init__(self, lease: Lease, fence: Condition) -> None:
@@ -56,71 +87,148 @@ class Lock:
             raise InvalidArgument(f"timeout = {timeout!r}: give seconds, 0 to try once, or None to wait indefinitely")
         self._recipe, self._value, self._make_lease, self._write = recipe, value, make_lease, write
         self._contended = contended
-        self._holders: dict[object, Held] = {}  # by task or thread
+        self._holders: dict[Entry, Held] = {}
+        self._unmatched_exits = 0
 
     async def __aenter__(self) -> Held:
-        held = await self._acquire(asyncio.current_task())
+        held = await self._acquire(Entry(asyncio.current_task(), sys._getframe(1)))
         held.lease._guard_task()
         return held
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        await self._release(asyncio.current_task(), error)
+        await self._leave(asyncio.current_task(), sys._getframe(1), error)
 
-    async def _acquire(self, owner: object) -> Held:
-        """Acquire the lock for `owner`. A waiter that loses its lease queues again with a new one."""
-        if owner in self._holders:
-            raise InvalidArgument("locks are not reentrant: leave the block before entering it again")
-        deadline = asyncio.get_running_loop().time() + self._seconds if self._seconds else None
-        while True:
-            lease = self._make_lease()
-            try:
-                fence, handoff = await self._run_recipe(lease, deadline)
-                if not lease.is_valid:
-                    raise lease._error()
-            except BaseException as error:
-                await lease._end()
-                if isinstance(error, OutcomeUnknown):
-                    raise Unavailable(f"{lease._name} was not acquired ({error.why}): try again") from None
-                if not isinstance(error, LeaseLost):
-                    raise
+    async def _acquire(self, entry: Entry) -> Held:
+        """Acquire the lock for `entry`. After a lost lease or a failed write, queue again with a new lease."""
+        for earlier in [each for each in self._holders if each.owner is entry.owner]:
+            if not earlier.is_abandoned():
+                raise InvalidArgument(f"locks are not reentrant: leave the block first; in a thread pool, {_OWN_LOCK}")
+            await self._release(earlier, asyncio.CancelledError())
+        now = asyncio.get_running_loop().time()
+        deadline = now + self._seconds if self._seconds else None
+        lease = self._make_lease()
+        try:
+            async with asyncio.timeout_at(deadline and max(deadline, now + _REQUESTS_SECONDS_MIN)):
+                while (acquired := await self._attempt(lease, deadline, entry)) is None:
+                    await lease._end(0.0)
+                    lease = self._make_lease()
+        except BaseException as error:
+            await lease._end()
+            if type(error) is TimeoutError:
+                raise self._timeout_error(lease, entry) from None
+            raise
+        if self._recipe.prefix in self._contended:
+            self._contended.remove(self._recipe.prefix)
+        if acquired.handoff is not None:
+            self._contended.append(self._recipe.prefix)
+            lease._last_write = partial(self._write, acquired.handoff)
+        lease._validity.fence = acquired.fence
+        held = self._holders[entry] = Held(lease, acquired.fence)
+        return held
+
+    async def _leave(self, owner: object, frame: FrameType, error: BaseException | None) -> None:
+        """Release the block that was entered in `frame`, or else by `owner`, or else the only one.
+
+        A generator's frame may move between threads and tasks. If nothing identifies the block, any release could
+        take the slot of a running one, so the slots stay held until all blocks have been left.
+        """
+        entries = [*self._holders]
+        matching = [each for each in entries if each.frame is frame] or [e for e in entries if e.owner is owner]
+        if not matching:
+            self._unmatched_exits += 1
+        is_identified = bool(matching) or len(entries) == 1
+        ended = entries if self._unmatched_exits + bool(matching) >= len(entries) else matching[-1:]
+        if ended is entries:
+            self._unmatched_exits = 0
+        if len(ended) == 1:
+            await self._release(ended[0], error)
+        else:
+            await asyncio.gather(*[self._release(each, error) for each in ended])
+        if not is_identified and not ended:
+            raise InvalidArgument(f"a shared semaphore was left by another thread or task than entered it: {_OWN_LOCK}")
+
+    async def _release(self, entry: Entry, error: BaseException | None) -> None:
+        """Release the slot of `entry`, unless that has been done."""
+        if (held := self._holders.pop(entry, None)) is not None:
+            await held.lease.__aexit__(None, error, None)
+
+    async def _attempt(self, lease: Lease, deadline: float | None, entry: Entry) -> Acquired | None:
+        """Acquire the lock with `lease`. Return None if another lease must be tried."""
+        try:
+            acquired = await self._run_recipe(lease, deadline, entry)
+        except LeaseLost:
+            return None
+        except (Retryable, DeadlineExceeded, OutcomeUnknown) as error:
+            if isinstance(error, OutcomeUnknown):  # the revocation of the lease undoes the write
+                await self._pause(lease, Unavailable(f"{lease._name} was not acquired ({error.why}): try again"))
             else:
-                if self._recipe.prefix in self._contended:
-                    self._contended.remove(self._recipe.prefix)
-                if handoff is not None:
-                    self._contended.append(self._recipe.prefix)
-                    lease._last_write = partial(self._write, handoff)
-                held = self._holders[owner] = Held(lease, fence)
-                return held
+                await self._pause(lease, error)
+            return None
+        if acquired is None:
+            raise self._timeout_error(lease, entry)
+        return acquired if lease.is_valid else None
 
-    async def _release(self, owner: object, error: BaseException | None) -> None:
-        """Release the acquisition of `owner`. If there is only one, any task or thread may release it."""
-        held = self._holders.popitem()[1] if len(self._holders) == 1 else self._holders.pop(owner)
-        await held.lease.__aexit__(None, error, None)
+    def _timeout_error(self, lease: Lease, entry: Entry) -> NotAcquired:
+        """Return the error of an acquisition whose time is up."""
+        if entry.has_waited or self._seconds == 0:
+            return NotAcquired(
+                f"{lease._name} is held by others (waited {self._seconds:g} s): try again, or wait longer"
+            )
+        return NoReply(f"{lease._name}: the cluster did not grant it within {self._seconds:g} s: try again")
 
-    async def _run_recipe(self, lease: Lease, deadline: float | None) -> Acquired:
-        """Start `lease`, and execute the steps of an acquisition. Raises NotAcquired at `deadline`."""
-        topology = await lease._start(is_lazy=True)
-        is_contended = self._recipe.prefix in self._contended
-        steps = self._recipe.acquire(lease.id, self._value, waits=self._seconds != 0, is_contended=is_contended)
+    async def _pause(self, lease: Lease, error: AegisError) -> None:
+        """Pause before the retry of a request that has failed with `error`. Raises it if the caller tries once."""
+        if self._seconds == 0:
+            raise error from None
+        await pause_after(error, lease._topology)
+
+    async def _run_recipe(self, lease: Lease, deadline: float | None, entry: Entry) -> Acquired | None:
+        """Start `lease`, and execute the steps of an acquisition. Return None if others hold the lock for too long."""
+        topology, recipe = await lease._start(is_lazy=True), self._recipe
+        read, tried = read_pages, None
+        if recipe.slots > 1:
+            contenders = Contenders.of(topology.exchange, recipe.prefix)
+            read, tried = contenders.read, contenders.tried
+        is_contended = recipe.prefix in self._contended
+        steps = recipe.acquire(lease.id, self._value, waits=self._seconds != 0, is_contended=is_contended, tried=tried)
         result: Any = None
         positions: dict[Shard, Position] = {}
         while True:
             try:
                 step = steps.send(result)
             except StopIteration as end:
-                if isinstance(end.value, Acquired):
-                    return end.value
-                break
+                acquired: Acquired | None = end.value
+                return acquired
             if isinstance(step, Read):
-                result, positions = await _read(topology, step)
+                result, positions = await self._retry(partial(read, topology, step), lease)
             elif isinstance(step, Wait):
-                try:
-                    result = await _wait(topology, step, positions, lease, deadline)
-                except TimeoutError:
-                    break
+                entry.has_waited = True
+                async with asyncio.timeout_at(deadline):
+                    result = await self._wait(topology, step, positions, lease)
             else:
                 result = await self._write_with_lease(topology, step, lease)
-        raise NotAcquired(f"{lease._name} is held by others (waited {self._seconds:g} s): try again, or wait longer")
+
+    async def _retry(self, read: Callable[[], Awaitable[Any]], lease: Lease) -> Any:
+        """Return the result of `read`. A waiter keeps its place through an outage, until `lease` ends."""
+        while lease.is_valid:
+            try:
+                return await read()
+            except (Retryable, DeadlineExceeded) as error:
+                await self._pause(lease, error)
+        raise lease._error()
+
+    async def _wait(
+        self, topology: Topology, span: Span, positions: dict[Shard, Position], lease: Lease
+    ) -> Change | None:
+        """Return the first change of `span` after `positions`, or None if the history no longer has it."""
+        watch = Watch(lease._connect, span)
+        watch._follow(topology, positions)
+        change = None
+        with suppress(Compacted):
+            async with watch:
+                while (change := watch._take()) is None:
+                    await self._retry(watch._advance, lease)
+        return change
 
     async def _write_with_lease(self, topology: Topology, batch: Batch, lease: Lease) -> Any:
         """Write `batch`, and return its result. If it needs a grant of `lease`, both usually share one log entry."""
@@ -140,35 +248,9 @@ class Lock:
         return await self._write(batch)
 
 
-async def _read(topology: Topology, span: Span) -> tuple[list[Selection], dict[Shard, Position]]:
-    """Return the pages of `span`, and the positions from which a watch sees every later change."""
-
-    async def read(shard: Shard) -> list[Selection]:
-        """Return the pages of one shard."""
-        pages = [await topology.ask(shard, Select(*span))]
-        while pages[-1].cursor is not None:
-            pages.append(await topology.ask(shard, Select(pages[-1].cursor, span[1])))
-        return pages
-
-    found = await topology.each(read, span)
-    positions = {shard: position_after(shard, pages[0], initial=False) for shard, pages in found.items()}
-    return [page for pages in found.values() for page in pages], positions
-
-
-async def _wait(
-    topology: Topology, span: Span, positions: dict[Shard, Position], lease: Lease, deadline: float | None
-) -> Change | None:
-    """Return the first change of `span` after `positions`, or None if the history no longer has it.
-
-    Raises TimeoutError at `deadline`, and LeaseLost if `lease` ends.
-    """
-    watch = Watch(lease._connect, span)
-    watch._follow(topology, positions)
-    change = None
-    with suppress(Compacted):
-        async with watch, asyncio.timeout_at(deadline):
-            while (change := watch._take()) is None:
-                if not lease.is_valid:
-                    raise lease._error()
-                await watch._advance()
-    return change
+async def pause_after(error: AegisError, topology: Topology | None) -> None:
+    """Pause before a wait resumes after `error`. Raises if the client is closed, or has never reached a node."""
+    if topology is None:  # more likely a wrong address than an outage
+        raise error
+    topology.exchange.check_usable()
+    await asyncio.sleep(_RETRY_SECONDS)

@@ -11,6 +11,7 @@ from aegis_replication._base.ids import OWN_GROUP, NodeId
 from aegis_replication._client.rpc.address_book import known_addresses
 from aegis_replication._client.rpc.calls import Declined
 from aegis_replication._client.rpc.exchange import ASK_SECONDS, CALLS_MAX, Exchange
+from aegis_replication._client.rpc.interruptions import unknown_if_interrupted
 from aegis_replication._client.rpc.links import Link, ignore_error
 from aegis_replication._client.rpc.session import Session
 from aegis_replication._core.objects.requests import WINDOW, Answer, Changing, Open, Reading, Update, Wait
@@ -106,7 +107,8 @@ class ObjectCalls:
 
     async def update(self, what: str, make: Callable[..., Update], node: str | None, deadline: float) -> Answer:
         """Apply `make(session, sequence, floor)` at most once. Raises OutcomeUnknown if its node fails."""
-        return await self._at_some_node(what, node, deadline, partial(self._update_at, what, make, deadline))
+        with unknown_if_interrupted(what):
+            return await self._at_some_node(what, node, deadline, partial(self._update_at, what, make, deadline))
 
     async def reach(self, what: str, wait: Wait, node: str | None, deadline: float) -> None:
         """Repeat `wait` until its level is reached. Raises NotEverywhere."""

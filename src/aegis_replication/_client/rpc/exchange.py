@@ -232,8 +232,9 @@ class Exchange:
             del calls[number]
             if call.session is not None:
                 call.session.on_answered(call.sequence)
-            if not call.future.done():
-                call.future.set_result(body)
+            if call.future.done():  # a cancelled caller may still look for the reply: see `Writer.abandon`
+                call.future = self.loop.create_future()
+            call.future.set_result(body)
         if self._after_ended:
             self._on_calls_ended()
 

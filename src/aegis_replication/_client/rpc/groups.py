@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from aegis_replication._client.rpc.calls import ShardSplit, describe
 from aegis_replication._client.rpc.exchange import Exchange
+from aegis_replication._client.rpc.interruptions import report_interrupted
 from aegis_replication._client.rpc.levels import ALL, READINGS, Reading, Voters
 from aegis_replication._client.rpc.locators import Locator
 from aegis_replication._client.rpc.replicas import Replicas
@@ -79,9 +80,15 @@ class Group:
         A write whose condition has failed doesn't wait, because NotEverywhere would report it as committed.
         """
         call = self.writer.write(command, seconds, name)
-        result = decode_result(type(command), await call.future)
-        if (consistency or self._exchange.consistency_level) == ALL and (result or type(result) not in _CONDITIONAL):
-            await self.wait_shown(call.what, call.deadline)
+        try:
+            result = decode_result(type(command), await call.future)
+            if (consistency or self._exchange.consistency_level) == ALL and (
+                result or type(result) not in _CONDITIONAL
+            ):
+                await self.wait_shown(call.what, call.deadline)
+        except asyncio.CancelledError:
+            report_interrupted(partial(self.writer.abandon, call))
+            raise
         return result
 
     async def ask(self, query: Any, reading: Reading | None, seconds: float, name: str = "") -> bytes:

@@ -38,13 +38,12 @@ _EMPTY_RANGE: Final = DeleteRange(b"", b""), msgspec.msgpack.encode(0)
 class UnknownWrite:
     """A write that got no answer, and the call that closes its sequence."""
 
-    __slots__ = ("_closed", "_key", "_kind", "_unapplied", "_what")
+    __slots__ = ("_asked", "_closed", "_unapplied", "_what")
 
     def __init__(self, write: Call, router: Router) -> None:
         """Take over the sequence of `write`, and begin to close it. Raises what `Router.new_call` raises."""
-        self._kind, self._what = type(write.asked), write.what
-        self._key = write.asked.key if self._kind is Take else b""  # `take` returns the key with the item
-        filler, self._unapplied = _EMPTY_RANGE if self._kind is Batch else _EMPTY_BATCH
+        self._asked, self._what = write.asked, write.what
+        filler, self._unapplied = _EMPTY_RANGE if type(write.asked) is Batch else _EMPTY_BATCH
         call = router.new_call(wire.COMMAND, filler, b"", CLOSING_SECONDS, is_internal=True)
         call.session, call.sequence, write.session = write.session, write.sequence, None
         call.name, call.is_unsure = self._what, True
@@ -64,13 +63,14 @@ class UnknownWrite:
             return Settled(False)
         except AegisError as error:
             raise OutcomeUnknown(self._what, error.why if isinstance(error, OutcomeUnknown) else str(error)) from None
-        return Settled(False) if body == self._unapplied else self._outcome(body)
+        return Settled(False) if body == self._unapplied else outcome_of(self._asked, body)
 
-    def _outcome(self, body: bytes) -> Settled:
-        """Return the outcome of a write that was executed with the result `body`."""
-        result: Any = decode_result(self._kind, body)
-        if isinstance(result, Vote):
-            return Settled(result.verdict == "committed", result)
-        if isinstance(result, Item):
-            result = KeyValue(self._key, result.value, result.version)
-        return Settled(result.succeeded if isinstance(result, Swap | BatchResult) else True, result)
+
+def outcome_of(command: Any, body: bytes) -> Settled:
+    """Return the outcome of a `command` that was executed with the result `body`."""
+    result: Any = decode_result(type(command), body)
+    if isinstance(result, Vote):
+        return Settled(result.verdict == "committed", result)
+    if isinstance(result, Item):  # `take` returns the key with the item
+        result = KeyValue(command.key if type(command) is Take else b"", result.value, result.version)
+    return Settled(result.succeeded if isinstance(result, Swap | BatchResult) else True, result)

@@ -12,10 +12,11 @@ import msgspec
 from aegis_replication._base.ids import SessionId
 from aegis_replication._client.rpc.calls import OPEN_SESSION, Call, ForeignSession
 from aegis_replication._client.rpc.exchange import Exchange
+from aegis_replication._client.rpc.interruptions import WHY, known_outcome
 from aegis_replication._client.rpc.locators import Locator
 from aegis_replication._client.rpc.router import Router
 from aegis_replication._client.rpc.session import Session
-from aegis_replication._client.rpc.unknown_writes import UnknownWrite
+from aegis_replication._client.rpc.unknown_writes import UnknownWrite, outcome_of
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.transactions.commands import Commit
 from aegis_replication.errors import AegisError, InvalidArgument, OutcomeUnknown, Unavailable
@@ -87,6 +88,20 @@ class Writer:
                 break
         if queue:
             self._exchange.call_after_ended(self._send_queued)
+
+    def abandon(self, call: Call) -> OutcomeUnknown | None:
+        """End a write whose caller was cancelled. Return the error that settles it, or None if it had no effect."""
+        if not call.future.cancelled():
+            if (failure := call.future.exception()) is None:
+                return known_outcome(call.what, outcome_of(call.asked, call.future.result()))
+            return failure if isinstance(failure, OutcomeUnknown) else None
+        if not call.is_unsure and call.link is None:
+            return None
+        error = OutcomeUnknown(call.what, WHY)
+        if call.number in self._exchange.calls:
+            self._close_sequence(call, error)
+            self._exchange.end(call)
+        return error
 
     def _close_sequence(self, call: Call, error: OutcomeUnknown) -> None:
         """Start resolving the outcome of a key-value write, for `error.settle`."""

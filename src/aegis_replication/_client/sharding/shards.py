@@ -3,6 +3,7 @@
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
+from contextlib import nullcontext
 from functools import partial
 from typing import Any, Final
 
@@ -12,6 +13,7 @@ from aegis_replication._base.ids import GroupId
 from aegis_replication._client.arguments import Result, seconds_until
 from aegis_replication._client.rpc.calls import ShardSplit
 from aegis_replication._client.rpc.groups import Group, key_values
+from aegis_replication._client.rpc.interruptions import unknown_if_interrupted
 from aegis_replication._client.rpc.levels import QUORUM, READINGS, Reading
 from aegis_replication._client.rpc.links import ignore_error
 from aegis_replication._client.rpc.routes import RouteTable
@@ -224,7 +226,8 @@ class Shards:
                 errors.append(error)
                 return 0
 
-        removed = sum((await _gather({shard: delete(shard) for shard in parts})).values())
+        with unknown_if_interrupted("delete range") if len(parts) > 1 else nullcontext():
+            removed = sum((await _gather({shard: delete(shard) for shard in parts})).values())
         if not errors:
             return removed
         failed = [error for error in errors if not isinstance(error, NotEverywhere)]

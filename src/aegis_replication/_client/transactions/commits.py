@@ -9,9 +9,11 @@ import msgspec
 
 from aegis_replication._base.ids import GroupId
 from aegis_replication._client.arguments import seconds_until
+from aegis_replication._client.rpc.calls import Call
 from aegis_replication._client.rpc.groups import Group
+from aegis_replication._client.rpc.interruptions import known_outcome, report_interrupted
 from aegis_replication._client.rpc.links import ignore_error
-from aegis_replication._client.rpc.writer import Reservation, ReservationLost
+from aegis_replication._client.rpc.writer import Reservation, ReservationLost, Writer
 from aegis_replication._client.transactions.resolution import TransactionResolver
 from aegis_replication._core.transactions.commands import Commit, Prepare, Vote
 from aegis_replication._core.transactions.coordinator import Coordinator, Part
@@ -74,12 +76,20 @@ class Commits:
             self._slots.release()
         if result and groups[coordinator.anchor].is_level_all(consistency):
             try:
-                await self.resolver.complete(coordinator.end(), deadline)
-            except AegisError as error:
-                raise NotEverywhere(name, (), "a shard has not confirmed the commit") from error
-            for shard in parts:
-                await groups[shard].wait_shown(name, deadline)
+                await self._wait_shown([groups[shard] for shard in parts], coordinator, deadline, name)
+            except asyncio.CancelledError:
+                report_interrupted(partial(known_outcome, name, Settled(True, result)))
+                raise
         return result
+
+    async def _wait_shown(self, groups: list[Group], coordinator: Coordinator, deadline: float, name: str) -> None:
+        """Wait until every voter of `groups` has applied a commit. Raises NotEverywhere at `deadline`."""
+        try:
+            await self.resolver.complete(coordinator.end(), deadline)
+        except AegisError as error:
+            raise NotEverywhere(name, (), "a shard has not confirmed the commit") from error
+        for group in groups:
+            await group.wait_shown(name, deadline)
 
     async def _acquire_slot(self, deadline: float, name: str) -> None:
         """Acquire a commit slot. Raises Overloaded if none is free by `deadline`."""
@@ -98,13 +108,19 @@ class Commits:
         self, groups: Mapping[GroupId, Group], coordinator: Coordinator, deadline: float, name: str
     ) -> BatchResult | None:
         """Make one attempt, and return the batch's result; None if the attempt had no effect and may be repeated."""
-        with Reservation(groups[coordinator.anchor].commit_writer) as reservation:
+        writer = groups[coordinator.anchor].commit_writer
+        with Reservation(writer) as reservation:
             coordinator.begin(*await reservation.take(seconds_until(deadline), name))
             try:
                 while commands := coordinator.next_round():
                     if commit := commands.get(coordinator.anchor):
                         self.resolver.before_commit()
-                        answer = await reservation.write(commit, seconds_until(deadline), name).future
+                        call = reservation.write(commit, seconds_until(deadline), name)
+                        try:
+                            answer = await call.future
+                        except asyncio.CancelledError:
+                            report_interrupted(partial(_abandon, writer, call, coordinator))
+                            raise
                         coordinator.on_vote(coordinator.anchor, _VOTE.decode(answer))
                     else:
                         await self._prepare(groups, coordinator, commands, deadline, name)
@@ -138,6 +154,12 @@ class Commits:
             for answer in answers.values():
                 answer.cancel()
                 ignore_error(answer)
+
+
+def _abandon(writer: Writer, call: Call, coordinator: Coordinator) -> OutcomeUnknown | None:
+    """End the Commit of a cancelled batch, and return the batch's error; None if it had no effect."""
+    error = writer.abandon(call)
+    return error and _of_whole_batch(error, coordinator)
 
 
 def _of_whole_batch(error: OutcomeUnknown, coordinator: Coordinator) -> OutcomeUnknown:

@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
+from aegis_replication._client.rpc.interruptions import known_outcome, report_interrupted
 from aegis_replication._client.transactions.decisions import DECISIONS_PREFIX, DecisionLog, Keys
 from aegis_replication._client.transactions.resources import Receipt, Resource, ResourceCalls, Xid
 from aegis_replication.errors import (
@@ -20,6 +21,7 @@ from aegis_replication.errors import (
     PermissionDenied,
     PrepareRefused,
     Retryable,
+    Settled,
     TransactionEnded,
     Unavailable,
 )
@@ -102,7 +104,11 @@ class Enlistment:
             with suppress(AegisError):
                 await self._resolve(log)
             raise
-        await self._complete(log)
+        try:
+            await self._complete(log)
+        except asyncio.CancelledError:
+            report_interrupted(lambda: known_outcome("the transaction", Settled(True)))
+            raise
 
     async def rollback(self) -> None:
         """Roll back all branches of a transaction that can no longer commit."""

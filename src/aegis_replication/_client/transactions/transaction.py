@@ -452,7 +452,7 @@ class Transaction:
             Condition(name, expect_version=0 if item is None else item.version) for name, item in self._read.items()
         ]
         conditions += self._guards.fences
-        await self._guards.prepare()
+        await self._guards.prepare(self._time_left())
         if decision is not None:
             operations += decision.operations
             conditions += decision.conditions

@@ -64,16 +64,18 @@ class Recipe:
         return b"%b%d" % (self._holders, slot)
 
     def acquire(
-        self, lease: int, value: bytes, *, waits: bool, is_contended: bool = False
+        self, lease: int, value: bytes, *, waits: bool, is_contended: bool = False, tried: set[bytes] | None = None
     ) -> Generator[Read | Wait | Batch, Any, Acquired | None]:
         """Yield steps, each of which is sent its result, until a slot is acquired.
 
         Without `waits`, return None instead of queueing. If a step fails, the caller must revoke `lease`. If the
-        lock `is_contended`, join the queue without reading it first.
+        lock `is_contended`, join the queue without reading it first. Concurrent acquisitions that share the set
+        `tried` prefer different slots.
         """
         own, first_slot = b"%b%016x" % (self._waiters, lease), self.holder_key(0)
         accepts_handoff = self.slots == 1 and len(value) <= _HANDOFF_VALUE_BYTES_MAX
         enqueue = Batch((Store(own, _ACCEPTS_HANDOFF + value if accepts_handoff else b"", lease),))
+        tried = set() if tried is None else tried
         was_queued = waits and is_contended and self.slots == 1
         if was_queued:
             yield enqueue
@@ -85,7 +87,7 @@ class Recipe:
             self._check_size(items)
             size = items.get(self._size)
             same_size = Condition(self._size, expect_version=size.version if size else 0)
-            free = next((key for key in map(self.holder_key, range(self.slots)) if key not in items), None)
+            free = self._free_slot(items, lease % self.slots, tried)
             ahead = self._waiter_before(own, items)
             if self.slots > 1 and size is None:
                 yield Batch(
@@ -108,9 +110,20 @@ class Recipe:
                 if change is not None and change.key == first_slot and change._lease == lease:
                     return self._acquired(first_slot, change.version, own, pages)
             slot = free or first_slot  # the first waiter of a lock needs no Read to know which key is free
+            tried.add(slot)
             is_free = Condition(slot, expect_version=0)
             if result := (yield Batch((Store(slot, value, lease), Delete(own)), (is_free, same_size))):
                 return self._acquired(slot, result.results[0], own, pages)
+
+    def _free_slot(self, items: Mapping[bytes, WholeItem], first: int, tried: set[bytes]) -> bytes | None:
+        """Return a free slot, if possible an untried one. Contenders rarely collide if `first` is random."""
+        free = None
+        for offset in range(self.slots):
+            if (key := self.holder_key((first + offset) % self.slots)) not in items:
+                if key not in tried:
+                    return key
+                free = free or key
+        return free
 
     def _acquired(self, slot: bytes, token: int, own: bytes, pages: Sequence[Selection]) -> Acquired:
         """Return the fence, and the handoff to the first other waiter in `pages` if that waiter accepts one.

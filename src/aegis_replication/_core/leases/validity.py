@@ -6,6 +6,7 @@ from typing import Final
 
 from aegis_replication._core.consensus.leader_lease import SAFE_PART
 from aegis_replication.shard.map import Shard
+from aegis_replication.state_machine.commands import Condition
 
 RENEWALS_PER_TTL: Final = 3
 
@@ -16,11 +17,12 @@ class Validity:
     Trust counts from when a request was first sent, because the shard may have applied it at any later time.
     """
 
-    __slots__ = ("_sent_ms", "interval_ms", "is_ended", "ttl_ms")
+    __slots__ = ("_sent_ms", "fence", "interval_ms", "is_ended", "ttl_ms")
 
     def __init__(self, ttl_ms: int) -> None:
         self.ttl_ms, self.interval_ms = ttl_ms, ttl_ms / RENEWALS_PER_TTL
         self.is_ended = False
+        self.fence: Condition | None = None  # of the lock that is held under the lease
         self._sent_ms: dict[Shard, float] = {}
 
     @property

@@ -1,0 +1,222 @@
+"""Locks and leases report lost writes, follow their keys, and keep their deadlines in outages, in virtual time."""
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack, asynccontextmanager
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+
+import aegis_replication as aegis
+from aegis_replication import Client, LocalCluster
+from aegis_replication._client.rpc.exchange import Exchange
+from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
+from tests.support.virtual_time import run
+
+NODES = ("n1", "n2", "n3")
+
+
+def story(size: int = 1) -> Callable[..., Callable[..., None]]:
+    """Run a test with and without shards."""
+
+    async def main(test: Callable[[LocalCluster, Client], Awaitable[None]], options: dict[str, Any]) -> None:
+        async with LocalCluster(size, seed=1, **options) as cluster, asyncio.timeout(200):
+            await (db := cluster.client()).count()
+            await test(cluster, db)
+
+    def decorate(test: Callable[[LocalCluster, Client], Awaitable[None]]) -> Callable[..., None]:
+        @pytest.mark.parametrize("options", [{}, {"shards": 2}], ids=["one group", "shards"])
+        def run_story(options: dict[str, Any]) -> None:
+            run(main(test, options))
+
+        return run_story
+
+    return decorate
+
+
+def now() -> float:
+    return asyncio.get_running_loop().time()
+
+
+def isolate(cluster: LocalCluster) -> None:
+    cluster.partition(*([name] for name in NODES))
+
+
+async def enter(lock: aegis.Lock) -> None:
+    async with lock:
+        pass
+
+
+@story(3)
+async def test_a_write_that_a_lost_lock_interrupts_can_be_settled(cluster: LocalCluster, db: Client) -> None:
+    other = cluster.client()
+    await other.put("paid", "0")
+    with pytest.raises(aegis.LeaseLost) as caught:  # noqa: PT012
+        async with db.lock("outer", ttl=2), db.lock("inner", ttl=2):
+            isolate(cluster)
+            await other.increment("paid")
+    cluster.heal()
+
+    assert isinstance(caught.value, aegis.OutcomeUnknown)
+    settled = await caught.value.settle()
+    assert int((await db.get("paid")).value) == bool(settled) == (settled.result or 0)
+
+
+@story(3)
+async def test_several_interrupted_writes_are_settled_together(cluster: LocalCluster, db: Client) -> None:
+    await asyncio.gather(*(db.put(key, "0") for key in "abc"))
+    with pytest.raises(aegis.OutcomeUnknown, match="and 2 more") as caught:  # noqa: PT012
+        async with db.lock("job", ttl=2):
+            isolate(cluster)
+            await asyncio.gather(*map(db.increment, "abc"))
+    cluster.heal()
+
+    settled = await caught.value.settle()
+    assert sum(map(bool, settled.result)) == sum([int((await db.get(key)).value) for key in "abc"])
+
+
+@story()
+async def test_a_loss_at_any_step_of_a_fenced_batch_tells_whether_it_was_applied(
+    cluster: LocalCluster, db: Client
+) -> None:
+    async def lose(held: aegis.Held, steps: int) -> None:
+        for _ in range(steps):
+            await asyncio.sleep(0)
+        held.lease._lose("test")
+
+    paid = interrupted = 0
+    for steps in range(60):
+        try:
+            async with db.lock("job") as held:
+                losing = asyncio.create_task(lose(held, steps))
+                await db.batch().fence(held).increment("a").increment("b").increment("c").commit()
+                paid += 1
+                await losing
+        except aegis.OutcomeUnknown as error:
+            paid, interrupted = paid + bool(await error.settle()), interrupted + 1
+        except aegis.LeaseLost:
+            pass
+        assert [int(each.value) if each else 0 for each in await db.get_many([*"abc"])] == [paid] * 3, steps
+    assert interrupted
+
+
+@story()
+async def test_a_holder_loses_the_lock_when_its_key_changes(cluster: LocalCluster, db: Client) -> None:
+    for change in (db.delete, lambda key: db.put(key, "mine")):
+        async with db.lock("other", ttl=3) as other:
+            with pytest.raises(aegis.LeaseLost, match="deleted or overwritten"):  # noqa: PT012
+                async with db.semaphore("job", 2, ttl=3) as held:
+                    await change(held.key)
+                    await asyncio.sleep(1.5)
+            assert other.is_valid
+            assert not held.is_valid
+
+
+@story(3)
+async def test_standbys_and_observers_outlast_an_outage(cluster: LocalCluster, db: Client) -> None:
+    election = cluster.client(timeout=1).election("job", ttl=2)
+    leaders, order = election.observe(), []
+
+    async def lead(name: str, **options: float) -> None:
+        async with election.campaign(name, **options):
+            order.append(name)
+            await asyncio.sleep(1)
+
+    async with db.election("job", ttl=60).campaign("first"):
+        await anext(leaders)
+        tasks = [asyncio.ensure_future(anext(leaders))]
+        for name, options in (("loses its place", {}), ("keeps its place", {"ttl": 60, "timeout": 100})):
+            tasks.append(asyncio.create_task(lead(name, **options)))
+            await asyncio.sleep(0.1)
+        isolate(cluster)
+        tasks.append(asyncio.create_task(lead("starts in the outage")))
+        await asyncio.sleep(6)
+        cluster.heal()
+        await asyncio.sleep(3)
+    await asyncio.gather(*tasks)
+
+    assert (order[0], len(order)) == ("keeps its place", 3)
+
+
+@story(3)
+async def test_timeouts_and_cancellations_do_not_wait_for_the_revocation(cluster: LocalCluster, db: Client) -> None:
+    async def hold() -> None:
+        async with asyncio.timeout(2), db.lock("job", ttl=600):
+            await asyncio.Event().wait()
+
+    began, tasks = now(), []
+    for work in (hold(), enter(db.lock("job", ttl=600, timeout=2)), asyncio.wait_for(enter(db.lock("job")), 2)):
+        tasks.append(asyncio.create_task(work))
+        await asyncio.sleep(0.05)
+    isolate(cluster)
+    tasks.append(asyncio.create_task(enter(db.lock("free", ttl=600, timeout=2))))
+    errors = await asyncio.gather(*tasks, return_exceptions=True)
+
+    assert now() - began < 2.5
+    assert all(isinstance(each, TimeoutError) for each in errors)
+    assert [isinstance(each, aegis.Unavailable) for each in errors] == [False, False, False, True]
+    await asyncio.sleep(db.timeout + 1)
+    cluster.heal()
+    await asyncio.sleep(3)
+    assert await db.count() == 0
+
+
+@story(3)
+async def test_the_timeout_of_a_put_includes_the_grant_of_its_lease(cluster: LocalCluster, db: Client) -> None:
+    async with db.lease(60) as lease:
+        isolate(cluster)
+        began = now()
+        with pytest.raises((aegis.Unavailable, aegis.OutcomeUnknown)):
+            await db.put("a", "1", lease=lease, timeout=1)
+        assert now() - began < 1.1
+        cluster.heal()
+
+
+@story()
+async def test_a_burst_on_a_semaphore_takes_few_requests(cluster: LocalCluster, db: Client) -> None:
+    clients, tasks, all_inside = [db, cluster.client(), cluster.client()], 90, asyncio.Barrier(90)
+
+    async def work(client: Client) -> None:
+        async with client.semaphore("pool", tasks):
+            await all_inside.wait()
+
+    with patch.object(Exchange, "new_call", autospec=True, side_effect=Exchange.new_call) as new_call:
+        await asyncio.gather(*(work(clients[number % 3]) for number in range(tasks)))
+
+    kinds = [type(call.args[3]).__name__ for call in new_call.call_args_list]
+    assert kinds.count("Batch") < 4 * tasks
+    assert kinds.count("str") < tasks, "the reads are shared"
+
+
+@story()
+async def test_a_generator_releases_its_own_slot_in_any_task(cluster: LocalCluster, db: Client) -> None:
+    semaphore = db.semaphore("pool", 2)
+
+    @asynccontextmanager
+    async def request() -> AsyncIterator[aegis.Held]:
+        async with semaphore as held:
+            yield held
+
+    first, second = request(), request()
+    theirs, ours = await asyncio.create_task(first.__aenter__()), await second.__aenter__()
+    await first.__aexit__(None, None, None)
+
+    assert (theirs.is_valid, ours.is_valid) == (False, True)
+    await asyncio.create_task(second.__aexit__(None, None, None))
+    assert await db.count(prefix="locks/{pool}/holder/") == 0
+
+
+@story()
+async def test_an_exit_that_identifies_no_block_is_refused_and_released_with_the_last(
+    cluster: LocalCluster, db: Client
+) -> None:
+    semaphore, stacks = db.semaphore("pool", 2), [AsyncExitStack(), AsyncExitStack()]
+    holders = await asyncio.gather(*(stack.enter_async_context(semaphore) for stack in stacks))
+
+    with pytest.raises(aegis.InvalidArgument, match="for each request"):
+        await stacks[0].aclose()
+    assert all(each.is_valid for each in holders)
+    await stacks[1].aclose()
+
+    assert await db.count(prefix="locks/{pool}/holder/") == 0

@@ -1,0 +1,92 @@
+"""An exception from a signal handler, at any point of a blocking `with` statement, leaves nothing held."""
+
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from itertools import count
+from typing import Any
+
+import pytest
+
+from aegis_replication import sync
+from aegis_replication.sync import _blocks
+from tests.support.interruptions import Interrupted, interrupted_at
+
+# An interruption may drop a coroutine before it has been handed to the event loop.
+pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+
+
+@pytest.fixture
+def db(monkeypatch: pytest.MonkeyPatch) -> Iterator[sync.Client]:
+    monkeypatch.setattr(_blocks, "CHECK_SECONDS", 0.005)
+    with sync.open(timeout=60) as client:
+        yield client
+
+
+def interrupt_everywhere(statement: Callable[[], None]) -> Iterator[Interrupted]:
+    """Run `statement` once for each point, and yield the error, whose traceback keeps the frames alive."""
+    for point in count():
+        try:
+            with interrupted_at(point):
+                statement()
+        except Interrupted as error:
+            yield error
+        else:
+            assert point > 20
+            return
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_an_interrupted_lock_is_released(db: sync.Client, is_shared: bool) -> None:
+    shared = db.lock("job", ttl=600)
+
+    def statement() -> None:
+        with shared if is_shared else db.lock("job", ttl=600):
+            pass
+
+    for _error in interrupt_everywhere(statement):
+        with shared if is_shared else db.lock("job", timeout=60):
+            pass
+    assert db.count() == 0
+
+
+def test_an_interrupted_lease_is_not_renewed(db: sync.Client) -> None:
+    def statement() -> None:
+        with db.lease(600) as lease:
+            db.put("locks/{job}/holder/0", "", lease=lease)
+
+    for _error in interrupt_everywhere(statement):
+        with db.lock("job", timeout=60):
+            pass
+    assert not any(each.validity.is_valid(0) for kept in db._inner._renewals._kept.values() for each in kept)
+
+
+def test_a_block_that_was_entered_by_a_call_stays_held(db: sync.Client) -> None:
+    lock = db.lock("job")
+    assert hasattr(lock, "__exit__")
+    held = lock.__enter__()
+
+    with pytest.raises(sync.NotAcquired), db.lock("job", timeout=0.05):
+        pass
+
+    assert held.is_valid
+    lock.__exit__(None, None, None)
+    assert not held.is_valid
+
+
+def test_a_generator_releases_its_own_slot_in_any_thread(db: sync.Client) -> None:
+    semaphore = db.semaphore("pool", 2)
+
+    @contextmanager
+    def request() -> Iterator[Any]:
+        with semaphore as held:
+            yield held
+
+    first, second = request(), request()
+    with ThreadPoolExecutor(1) as pool:
+        theirs, ours = pool.submit(first.__enter__).result(), second.__enter__()
+        first.__exit__(None, None, None)
+        assert (theirs.is_valid, ours.is_valid) == (False, True)
+        pool.submit(second.__exit__, None, None, None).result()
+
+    assert db.count(prefix="locks/{pool}/holder/") == 0
