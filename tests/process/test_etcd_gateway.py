@@ -9,7 +9,7 @@ import grpc
 import pytest
 
 import aegis_replication as aegis
-from aegis_replication._gateway import port
+from aegis_replication._gateway import grpc_front, port
 from aegis_replication._gateway.requests import DEPTH_MAX
 from aegis_replication._gateway.schema import pb
 from aegis_replication._gateway.security import read_certificate_tokens
@@ -18,6 +18,7 @@ from aegis_replication.errors import ConfigError
 from tests.support.certificate_sets import Certificates
 from tests.support.etcd_calls import etcd_client
 from tests.support.free_ports import addresses
+from tests.support.waiting import HUNG_SECONDS
 
 ANY_PORT = "127.0.0.1:0"
 
@@ -49,6 +50,24 @@ async def test_grpc_and_json_share_the_port_and_a_watch_outlives_its_request_bod
         assert (await call("Range", key=b"k"))["kvs"] == [event["kv"]]
         assert (await call("LeaseKeepAlive", ID=-5))["TTL"] == "600"
         assert (await call("Status"))["leader"] == (await call("MemberList"))["members"][0]["ID"]
+
+
+async def test_a_connection_serves_over_a_thousand_streams_and_refuses_only_streams_at_its_limit(etcd, monkeypatch):
+    monkeypatch.setattr(grpc_front, "STREAMS_MAX", 1_100)
+
+    async def open_stream():
+        stream = etcd.stub("Watch")([pb.WatchRequest(create_request={"key": b"k"})])
+        assert (await stream.read()).created
+        return stream
+
+    async with asyncio.timeout(HUNG_SECONDS):
+        streams = await asyncio.gather(*(open_stream() for _ in range(1_100)))
+
+        assert "too many streams" in (await etcd.grpc("LeaseKeepAlive", ID=1))["message"]
+        assert "header" in await etcd.grpc("Put", key=b"other")
+        streams.pop().cancel()
+        while "header" not in await etcd.grpc("LeaseKeepAlive", ID=1):
+            pass
 
 
 @pytest.mark.filterwarnings("ignore:Sending a large body")

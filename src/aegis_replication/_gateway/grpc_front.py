@@ -1,6 +1,7 @@
 """The gRPC side of the port. Its connections are relayed to grpc.aio through a Unix socket."""
 
 import asyncio
+from collections import Counter
 from collections.abc import AsyncIterator, Mapping
 from contextlib import ExitStack, suppress
 from functools import partial
@@ -20,9 +21,19 @@ from aegis_replication.transport.grpc.relay import Relay, bound_socket, new_targ
 from aegis_replication.transport.grpc.runtime import start_grpc
 from aegis_replication.transport.grpc.stream import ENDED
 
+STREAMS_MAX: Final = 20_000
+"""The streaming calls of one connection. Further ones are refused, so that they leave room for unary calls."""
+
+_CALLS_MAX: Final = 2 * STREAMS_MAX  # beyond HTTP/2's limit, clients queue their calls without an error
+_TOO_MANY_STREAMS: Final = Status(
+    grpc.StatusCode.RESOURCE_EXHAUSTED, "aegis: this connection has too many streams: close some, or open another one"
+)
 _OPTIONS: Final = (
     ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
-    ("grpc.max_concurrent_streams", 1024),
+    ("grpc.max_concurrent_streams", _CALLS_MAX),
+    # By default gRPC cancels calls if over 1,000 arrive at once, as they do when a client reconnects.
+    ("grpc.server.max_pending_requests", _CALLS_MAX),
+    ("grpc.server.max_pending_requests_hard_limit", _CALLS_MAX),
     ("grpc.compression_enabled_algorithms_bitset", 1),  # none: a small message must not become a large one
     ("grpc.server_handshake_timeout_ms", 10_000),
     ("grpc.enable_channelz", 0),
@@ -39,6 +50,7 @@ class GrpcFront(grpc.GenericRpcHandler):
     def __init__(self, api: Api, certificate_tokens: Mapping[str, str]) -> None:
         self._api, self._certificate_tokens = api, certificate_tokens
         self._connections: dict[str, Relay] = {}  # by the address under which gRPC knows the caller
+        self._streams: Counter[str] = Counter()  # by the same address
         self._tasks: set[asyncio.Task[None]] = set()
         self._handlers: dict[str, Any] = {f"/{PACKAGE}.{method.name}": self._handler(method) for method in api.methods}
         start_grpc()
@@ -100,16 +112,24 @@ class GrpcFront(grpc.GenericRpcHandler):
     async def _stream(self, method: Method, messages: AsyncIterator[bytes], context: Any) -> None:
         """Serve a streaming call."""
         stream = Stream(
-            (_parse(method, message) async for message in messages),
+            _parse_all(method, messages),
             lambda response: context.write(response.SerializeToString()),
             dict(context.invocation_metadata()).get("hasleader") == "true",
         )
+        peer = context.peer()
+        self._streams[peer] += 1
         try:
+            if self._streams[peer] > STREAMS_MAX:
+                raise EtcdError(_TOO_MANY_STREAMS)
             await self._api.stream(method, self._token(context), stream)
         except AegisError as error:
             await context.abort(*status_of(error))
         except ENDED:
             pass
+        finally:
+            self._streams[peer] -= 1
+            if not self._streams[peer]:
+                del self._streams[peer]
 
     def _token(self, context: Any) -> str:
         """Return the caller's token. Raises EtcdError for a connection that didn't come through the port."""
@@ -127,6 +147,12 @@ def _parse(method: Method, message: bytes) -> Proto:
         return method.request.FromString(message)
     except DecodeError:
         raise EtcdError(invalid(f"aegis: the {method.request.__name__} is malformed or nested too deeply")) from None
+
+
+async def _parse_all(method: Method, messages: AsyncIterator[bytes]) -> AsyncIterator[Proto]:
+    """Decode the requests of a stream. Unlike a generator expression, this leaves those of a refused one untouched."""
+    async for message in messages:
+        yield _parse(method, message)
 
 
 async def _refuse(path: str, messages: AsyncIterator[bytes], context: Any) -> None:
