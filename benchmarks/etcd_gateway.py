@@ -30,15 +30,15 @@ REPLY_BYTES_MIN = {"Put": 20, "Range": 256}  # a failed gRPC call has the HTTP s
 
 
 @contextmanager
-def etcd(directory: Path) -> Iterator[str]:
-    """Run three etcd servers, and provide the leader's address."""
+def etcd(directory: Path) -> Iterator[tuple[str, list[int]]]:
+    """Run three etcd servers, and provide the leader's address and the process ids."""
     with Etcd(directory) as servers:
-        yield "{}:{}".format(*servers.host_and_port())
+        yield "{}:{}".format(*servers.host_and_port()), servers.pids
 
 
 @contextmanager
-def gateway(directory: Path) -> Iterator[str]:
-    """Run three nodes and a gateway, and provide the gateway's address."""
+def gateway(directory: Path) -> Iterator[tuple[str, list[int]]]:
+    """Run three nodes and a gateway, and provide the gateway's address and the process ids."""
     address = f"127.0.0.1:{free_ports(1)[0]}"
     with LocalProcesses(directory) as cluster:
         cluster.start()
@@ -49,7 +49,7 @@ def gateway(directory: Path) -> Iterator[str]:
             try:
                 if "serving" not in (line := process.stdout.readline()):
                     raise SystemExit(line)
-                yield address
+                yield address, [process.pid, *(node.pid for node in cluster.nodes.values())]
             finally:
                 process.terminate()
 
@@ -90,7 +90,7 @@ def main() -> None:
     rows, rates = list(product(REQUESTS, ("gRPC", "JSON"), map(int, options.clients.split(",")))), defaultdict(list)
     for number, server in product(range(options.rounds), (etcd, gateway)):
         print(f"round {number + 1}: {server.__name__}", file=sys.stderr)
-        with tempfile.TemporaryDirectory() as directory, server(Path(directory)) as address:
+        with tempfile.TemporaryDirectory() as directory, server(Path(directory)) as (address, _):
             for row in rows:
                 rates[server, row].append(measure(address, Path(directory, "body"), *row, options.seconds))
     print("| call | protocol | connections | gateway | etcd | ratio |\n| --- | --- | ---: | ---: | ---: | ---: |")

@@ -12,6 +12,7 @@ from aegis_replication._client.client import Client
 from aegis_replication._client.rpc.calls import ForeignSession
 from aegis_replication._client.rpc.levels import ONE, QUORUM, READINGS
 from aegis_replication._core.protocol import wire
+from aegis_replication._gateway.feeds import Feeds
 from aegis_replication._gateway.schema import Proto
 from aegis_replication._gateway.statuses import INVALID_TOKEN, NO_USER, TOO_MANY_REQUESTS, EtcdError
 from aegis_replication.errors import (
@@ -37,6 +38,7 @@ class Backend:
     def __init__(self, client: Client, member_id: int) -> None:
         self.client = client
         self.calls = 0  # in progress
+        self.feeds = Feeds(self.read, self.poll)
         self._member_id = member_id
         self._term = 0  # the highest seen
         self._owner = ANY_OWNER
@@ -77,6 +79,7 @@ class Backend:
         """Return the next changes from a replica that is in contact with the leader."""
         client = self.client
         page: ChangePage = Changes.decode_result(await client._polls.poll(client._home, query, client.timeout))
+        self._term = max(self._term, page.header.term)
         return page
 
     async def as_owner(self, request: LeaseCommand | Leases) -> Any:

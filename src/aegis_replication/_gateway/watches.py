@@ -1,81 +1,75 @@
-"""etcd's Watch service. Each watch is a cursor into the cluster's history, so a slow reader needs no buffer."""
+"""etcd's Watch service: the requests and responses of one stream. The changes come from the user's feeds."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
-from functools import partial
-from typing import Final, TypeVar
+from collections.abc import Sequence
+from math import inf
+from typing import Any, Final
 
 from aegis_replication._gateway import statuses
 from aegis_replication._gateway.backend import Backend
+from aegis_replication._gateway.feeds import RETRY_SECONDS, Inbox, Subscription, change_bytes
 from aegis_replication._gateway.kv import compacted_revision, fill_key_value
 from aegis_replication._gateway.requests import WRITE_BYTES_MAX, span_of
 from aegis_replication._gateway.schema import Proto, pb
 from aegis_replication._gateway.statuses import EtcdError
 from aegis_replication._gateway.streams import Stream
 from aegis_replication.errors import Compacted, DeadlineExceeded, PermissionDenied, Retryable
-from aegis_replication.state_machine.coordination import (
-    WAIT_MS_MAX,
-    ChangePage,
-    Changes,
-    Header,
-    KeyChange,
-    Select,
-    WholeItem,
-)
+from aegis_replication.state_machine.coordination import Header, KeyChange, Select, WholeItem
 from aegis_replication.state_machine.limits import INTEGER_HIGHEST
+from aegis_replication.state_machine.message import Message
+from aegis_replication.state_machine.txn import Txn
 
 WATCHES_MAX: Final = 10_000
 REQUEST_BYTES_MAX: Final = 4 * 1024 * 1024
-HELD_BYTES_MAX: Final = 4 * 1024 * 1024
-"""The limits of a stream: its watches, the size of their requests, and the pages that wait to be sent."""
+"""The limits of a stream: its watches, and the size of their requests."""
 
 PROGRESS_SECONDS: Final = 600.0
-"""How long a watch with `progress_notify` stays silent."""
+"""The interval at which a watch with `progress_notify` gets a notification, unless it had events."""
 
 _NO_WATCH: Final = -1
-_RETRY_SECONDS: Final = 0.1
-_CHANGE_OVERHEAD_BYTES: Final = 256
 _DENIED: Final = f"rpc error: code = PermissionDenied desc = {statuses.PERMISSION_DENIED.text}"
-
-Result = TypeVar("Result")
 
 
 async def watch(backend: Backend, stream: Stream) -> None:
     """Serve Watch until the caller disconnects. The end of its requests doesn't end the stream."""
-    async with asyncio.TaskGroup() as tasks:
-        watches = _Watches(backend, stream, tasks)
-        async for request in stream.requests:
-            await watches.handle(request)
-        await asyncio.Future()
+    watches = _Watches(backend, stream)
+    try:
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(watches.deliver())
+            tasks.create_task(watches.notify_progress())
+            if stream.requires_leader:
+                tasks.create_task(watches.require_leader())
+            async for request in stream.requests:
+                await watches.handle(request)
+    finally:
+        watches.close()
 
 
-@dataclass(slots=True)
-class _Watch:
-    """A watch and its cursor."""
+class _Watch(Subscription):
+    """A subscription with the options of its WatchCreateRequest."""
 
-    id: int
-    request: Proto
-    created: Header
-    next_revision: int  # all earlier events have been sent
-    sent_at: float
-    is_canceled: bool = False
-
-    def query(self, revision: int, position: int = 0, wait_ms: int = 0) -> Changes:
-        """Return the query for the changes from a position on."""
-        start, end = span_of(self.request.key, self.request.range_end)
-        return Changes(start, end, revision, position, wait_ms, self.created.history_id)
+    def __init__(self, inbox: Inbox, id: int, request: Proto, created: Header) -> None:
+        start = request.start_revision or created.revision + 1
+        super().__init__(inbox, span_of(request.key, request.range_end), start, created.history_id)
+        self.id, self.request, self.created = id, request, created
+        self.filters = frozenset(request.filters)
+        self.is_quiet = True  # whether it had no events in this interval of progress notifications
 
 
 class _Watches:
-    """The watches of one stream. Only the holder of `_turn` sends responses or moves cursors."""
+    """The watches of one stream. Only the holder of `_turn` sends responses or takes changes."""
 
-    def __init__(self, backend: Backend, stream: Stream, tasks: asyncio.TaskGroup) -> None:
-        self._backend, self._stream, self._tasks = backend, stream, tasks
-        self._watches: dict[int, tuple[_Watch, asyncio.Task[None]]] = {}
+    def __init__(self, backend: Backend, stream: Stream) -> None:
+        self._backend, self._stream, self._inbox = backend, stream, Inbox()
+        self._watches: dict[int, _Watch] = {}  # with those that have ended, until the caller cancels them
+        self._active: dict[Subscription, _Watch] = {}
         self._turn = asyncio.Lock()
-        self._now = asyncio.get_running_loop().time
-        self._next_id = self._request_bytes = self._held_bytes = 0
+        self._next_id = self._request_bytes = 0
+
+    def close(self) -> None:
+        """Leave all feeds."""
+        for watch in self._active:
+            watch.close()
 
     # --- requests ---
 
@@ -92,19 +86,23 @@ class _Watches:
     async def _create(self, request: Proto) -> None:
         """Start a watch, or tell the caller why it can't start."""
         request.key = request.key or b"\0"
-        probe = Select(*span_of(request.key, request.range_end), limit=0)
         try:
-            header, reason = (await self._retry(partial(self._backend.read, probe))).header, self._refusal(request)
+            header = (await self._read(Select(*span_of(request.key, request.range_end), limit=0))).header
+            reason = self._refusal(request)
         except PermissionDenied:
             header, reason = await self._header(), _DENIED
         if reason:
             await self._send(header, watch_id=_NO_WATCH, created=True, canceled=True, cancel_reason=reason)
             return
-        start = request.start_revision or header.revision + 1
-        watch = _Watch(request.watch_id or self._new_id(), request, header, start, self._now())
-        await self._send(header, watch_id=watch.id, created=True)
-        self._watches[watch.id] = watch, self._tasks.create_task(self._follow(watch))
+        watch = _Watch(self._inbox, request.watch_id or self._new_id(), request, header)
+        self._watches[watch.id] = self._active[watch] = watch
         self._request_bytes += request.ByteSize()
+        is_compacted = watch.next_revision <= header.floor
+        if not is_compacted:
+            await self._backend.feeds.join(watch, header)
+        await self._send(header, watch_id=watch.id, created=True)
+        if is_compacted:
+            await self._end(watch, is_compacted=True)
 
     def _refusal(self, request: Proto) -> str:
         """Return why a watch can't be created, or ""."""
@@ -127,89 +125,111 @@ class _Watches:
 
     async def _cancel(self, id: int) -> None:
         """End a watch after the events that are already committed. An unknown id gets no response."""
-        if id in self._watches:
-            watch, task = self._watches.pop(id)
-            task.cancel()
+        if watch := self._watches.pop(id, None):
             self._request_bytes -= watch.request.ByteSize()
-            header = await self._header()
-            await self._advance(watch, last=header.revision)
+            header = await self._catch_up([watch], pages=1)
+            self._active.pop(watch, None)
+            watch.close()
             await self._send(header, watch_id=id, canceled=True)
 
     async def _report_progress(self) -> None:
         """Bring all watches to exactly the current revision, and report that revision."""
-        header, watches = await self._header(), [watch for watch, _ in self._watches.values()]
-        for watch in watches:
-            while watch.next_revision <= header.revision and not watch.is_canceled:
-                await self._advance(watch, last=header.revision)
-        starts = [watch.request.start_revision for watch in watches if not watch.is_canceled]
+        header = await self._catch_up(list(self._active.values()))
+        starts = [watch.request.start_revision for watch in self._active.values()]
         if starts and max(starts) <= header.revision:
             await self._send(header, watch_id=_NO_WATCH)
 
+    # --- the stream's tasks ---
+
+    async def deliver(self) -> None:
+        """Send the events of the watches that have some. They take turns, one response each."""
+        inbox = self._inbox
+        while await inbox.has_news.wait():
+            inbox.has_news.clear()
+            for subscription in list(inbox.ready):
+                async with self._turn:
+                    if watch := self._active.get(subscription):
+                        del inbox.ready[watch]
+                        await self._advance(watch, INTEGER_HIGHEST)
+
+    async def notify_progress(self) -> None:
+        """Periodically report the current revision to the quiet watches that asked for it."""
+        while True:
+            await asyncio.sleep(PROGRESS_SECONDS)
+            async with self._turn:
+                due = [each for each in self._active.values() if each.request.progress_notify and each.is_quiet]
+                if due:
+                    header = await self._catch_up(due)
+                    for watch in due:
+                        if watch in self._active and watch.request.start_revision <= header.revision:
+                            await self._send(header, watch_id=watch.id)
+                for watch in self._active.values():
+                    watch.is_quiet = True
+
+    async def require_leader(self) -> None:
+        """Raise EtcdError when a feed finds no leader."""
+        await self._inbox.has_outage.wait()
+        raise EtcdError(statuses.NO_LEADER)
+
     # --- events ---
 
-    async def _follow(self, watch: _Watch) -> None:
-        """Poll for the changes of a watch, and send them. A page that can't be held is read again later."""
-        while not watch.is_canceled:
-            query, began = watch.query(watch.next_revision, wait_ms=WAIT_MS_MAX), self._now()
-            page: ChangePage | None
-            try:
-                page = await self._retry(partial(self._backend.poll, query))
-            except (Compacted, PermissionDenied):
-                page = None  # the leader decides
-            size = sum(map(_change_bytes, page.changes)) if page else 0
-            if self._held_bytes + size > HELD_BYTES_MAX and self._turn.locked():
-                page, size = None, 0
-            self._held_bytes += size
-            try:
-                async with self._turn:
-                    await self._advance(watch, page)
-            finally:
-                self._held_bytes -= size
-                page = None
-            if watch.next_revision == query.revision:  # a replica without a leader answers at once
-                await asyncio.sleep(began + _RETRY_SECONDS - self._now())
+    async def _catch_up(self, watches: Sequence[_Watch], pages: float = inf) -> Header:
+        """Send each watch's events up to the current revision, in at most `pages` responses. Return its header."""
+        header = await self._header()
+        last, feeds = header.revision, dict.fromkeys(watch.feed for watch in watches)
+        await asyncio.gather(*(feed.reach(last) for feed in feeds if feed))
+        for watch in watches:
+            sent = 0
+            while watch in self._active and watch.next_revision <= last and sent < pages:
+                if watch.feed:  # it may have changed
+                    await watch.feed.reach(last)
+                await self._advance(watch, last)
+                sent += 1
+        return header
 
-    async def _advance(self, watch: _Watch, page: ChangePage | None = None, last: int = INTEGER_HIGHEST) -> None:
-        """Send the next whole revisions up to `last`. Without `page`, read one from the leader."""
-        if watch.is_canceled or watch.next_revision > last:
-            return
+    async def _advance(self, watch: _Watch, last: int) -> None:
+        """Send a watch's next whole revisions up to `last`. If its feed has failed, join another, or end the watch."""
         try:
-            page = page or await self._read(watch.query(watch.next_revision))
-            changes = page.changes
-            while page.next_position and page.next_revision == watch.next_revision:
-                page = await self._read(watch.query(page.next_revision, page.next_position))
-                changes += page.changes
+            if watch.feed is None and not watch.has_backlog:
+                await self._backend.feeds.join(watch, (await self._read(Select(*watch.span, limit=0))).header)
+            changes = await watch.take(self._read, last)
         except (Compacted, PermissionDenied) as error:
-            watch.is_canceled, header = True, await self._header()
-            if isinstance(error, Compacted):
-                await self._send(header, 0, watch_id=watch.id, canceled=True, compact_revision=header.floor + 1)
-            else:
-                await self._send(header, watch_id=watch.id, canceled=True, cancel_reason=_DENIED)
+            await self._end(watch, is_compacted=isinstance(error, Compacted))
             return
-        first, last = watch.next_revision, min(page.next_revision - 1, last)
-        watch.next_revision = max(first, last + 1)
-        await self._send_events(watch, [each for each in changes if first <= each.revision <= last], page.header)
+        if watch.feed is None or watch.has_backlog:
+            watch.wake()
+        if changes:
+            await self._send_events(watch, changes)
 
-    async def _send_events(self, watch: _Watch, changes: list[KeyChange], header: Header) -> None:
-        """Send the changes that pass a watch's filters, or a progress notification if one is due."""
-        request, revision = watch.request, watch.next_revision - 1
-        filters, compacted = set(request.filters), min(compacted_revision(watch.created), watch.created.revision)
+    async def _end(self, watch: _Watch, *, is_compacted: bool) -> None:
+        """End a watch whose changes were compacted, or whose user has lost access."""
+        del self._active[watch]
+        watch.close()
+        header = await self._header()
+        if is_compacted:
+            await self._send(header, 0, watch_id=watch.id, canceled=True, compact_revision=header.floor + 1)
+        else:
+            await self._send(header, watch_id=watch.id, canceled=True, cancel_reason=_DENIED)
+
+    async def _send_events(self, watch: _Watch, changes: list[KeyChange]) -> None:
+        """Send the changes that pass a watch's filters."""
+        request, header, revision = watch.request, watch.created, watch.next_revision - 1
+        compacted = min(compacted_revision(header), header.revision)
         response, size = pb.WatchResponse(watch_id=watch.id), 0
         previous: dict[tuple[int, bytes], WholeItem | None] = {}  # as of the revision before, also for a second change
         for change in changes:
             before = previous.setdefault((change.revision, change.key), change.before)
-            if (request.NOPUT if change.after else request.NODELETE) in filters:
+            if (request.NOPUT if change.after else request.NODELETE) in watch.filters:
                 continue
-            if request.fragment and (size := size + _change_bytes(change)) > WRITE_BYTES_MAX and response.events:
+            if request.fragment and (size := size + change_bytes(change)) > WRITE_BYTES_MAX and response.events:
                 response.fragment = True
                 await self._stream.send(self._backend.stamp(response, header, revision))
-                response, size = pb.WatchResponse(watch_id=watch.id), _change_bytes(change)
+                response, size = pb.WatchResponse(watch_id=watch.id), change_bytes(change)
             shows_previous = request.prev_kv and change.revision > compacted
             _fill_event(response.events.add(), change, before if shows_previous else None)
-        is_due = request.progress_notify and self._now() - watch.sent_at >= PROGRESS_SECONDS
-        if response.events or (is_due and revision == header.revision):
+        if response.events:
+            watch.is_quiet = False
             await self._stream.send(self._backend.stamp(response, header, revision))
-            watch.sent_at = self._now()
 
     async def _send(self, header: Header, revision: int | None = None, **fields: object) -> None:
         """Send a response without events."""
@@ -219,22 +239,18 @@ class _Watches:
 
     async def _header(self) -> Header:
         """Return the leader's current header."""
-        return await self._retry(self._backend.header)
+        header: Header = (await self._read(Txn(()))).header
+        return header
 
-    async def _read(self, query: Changes) -> ChangePage:
-        """Return a page of changes from the leader."""
-        page: ChangePage = await self._retry(partial(self._backend.read, query))
-        return page
-
-    async def _retry(self, attempt: Callable[[], Awaitable[Result]]) -> Result:
-        """Repeat a read throughout an outage, unless the caller wants the stream to end without a leader."""
+    async def _read(self, query: Message) -> Any:
+        """Ask the leader, also throughout an outage, unless the caller wants the stream to end without a leader."""
         while True:
             try:
-                return await attempt()
+                return await self._backend.read(query)
             except (Retryable, DeadlineExceeded):
                 if self._stream.requires_leader:
                     raise EtcdError(statuses.NO_LEADER) from None
-            await asyncio.sleep(_RETRY_SECONDS)
+            await asyncio.sleep(RETRY_SECONDS)
 
 
 def _fill_event(event: Proto, change: KeyChange, previous: WholeItem | None) -> None:
@@ -245,9 +261,3 @@ def _fill_event(event: Proto, change: KeyChange, previous: WholeItem | None) -> 
         fill_key_value(event.kv, change.key, change.after)
     if previous is not None and event.kv.create_revision != change.revision:
         fill_key_value(event.prev_kv, change.key, previous)
-
-
-def _change_bytes(change: KeyChange) -> int:
-    """Return an upper bound on the size of a change's event."""
-    values = sum(len(item.value) for item in (change.before, change.after) if item is not None)
-    return _CHANGE_OVERHEAD_BYTES + 2 * len(change.key) + values

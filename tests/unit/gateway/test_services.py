@@ -7,12 +7,14 @@ from random import Random
 import pytest
 
 from aegis_replication import LocalCluster
-from aegis_replication._gateway import backend, kv, statuses, watches
+from aegis_replication._gateway import backend, feeds, kv, statuses, watches
 from aegis_replication._gateway.api import Api
+from aegis_replication._gateway.requests import span_of
 from aegis_replication._gateway.schema import pb
 from aegis_replication._gateway.streams import Stream
 from aegis_replication.errors import AegisError
 from aegis_replication.state_machine._tracking import queries, txn_plan
+from aegis_replication.state_machine.coordination import LimitHistory
 from tests.support import virtual_time
 from tests.support.etcd_calls import METHODS
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
@@ -62,6 +64,26 @@ class Watcher:
         self.requests.put_nowait(pb.WatchRequest(**fields))
         return await self.responses.get()
 
+    async def drain(self):
+        """Request progress, and return the responses before its report."""
+        responses = [await self.ask(progress_request={})]
+        while responses[-1].watch_id != -1:
+            responses.append(await self.responses.get())
+        return responses[:-1]
+
+
+def events_of(responses):
+    """Return the watch id, key and revision of each event, in the order of the ids."""
+    events = [(each.watch_id, event.kv.key, event.kv.mod_revision) for each in responses for event in each.events]
+    return sorted(events, key=lambda each: each[0])
+
+
+def record_calls(monkeypatch, owner, name):
+    """Return the list to which each call of a method adds its `self` and its first argument."""
+    calls, method = [], getattr(owner, name)
+    monkeypatch.setattr(owner, name, lambda *given, **named: calls.append(given[:2]) or method(*given, **named))
+    return calls
+
 
 def in_virtual_time(test):
     async def main(monkeypatch):
@@ -104,21 +126,165 @@ async def test_a_revision_is_divided_only_into_marked_fragments(call, monkeypatc
 
 
 @in_virtual_time
-async def test_a_watcher_that_does_not_read_holds_few_pages_and_misses_nothing(call, monkeypatch):
-    monkeypatch.setattr(watches, "HELD_BYTES_MAX", 3000)
-    watcher = await call.watch(*[ALL] * 20)
-    for _ in range(10):
-        await call.db.put("k", bytes(1000))
-    await asyncio.sleep(1)
+async def test_a_stream_that_is_not_read_holds_little_misses_nothing_and_delays_no_other(call, monkeypatch):
+    monkeypatch.setattr(feeds, "HELD_BYTES_MAX", 9000)
+    offers = record_calls(monkeypatch, feeds.Subscription, "offer")
+    slow, quick = await call.watch(*[ALL] * 20), await call.watch(ALL)
 
-    frames = [task.get_coro().cr_frame for task in asyncio.all_tasks()]
-    assert 1 <= sum(frame.f_locals.get("page") is not None for frame in frames) <= 3
-    seen, response = {id: [] for id in range(20)}, await watcher.ask(progress_request={})
-    while response.watch_id != -1:
-        seen[response.watch_id] += [event.kv.mod_revision for event in response.events]
-        response = await watcher.responses.get()
-    assert list(seen.values()) == [list(range(2, 12))] * 20
-    assert response.header.revision == 11
+    for _ in range(10):
+        revision = await call.db.put("k", bytes(1000))
+        assert events_of([await quick.responses.get()]) == [(0, b"k", revision)]
+
+    assert 0 < sum(len(watch._held) for watch in dict(offers)) <= 4
+    assert events_of(await slow.drain()) == [(id, b"k", each) for id in range(20) for each in range(2, 12)]
+    assert not any(watch.inbox.held_bytes for watch, _ in offers)
+
+
+@in_virtual_time
+async def test_watches_of_one_key_share_one_poll_which_ends_with_the_last_of_them(call, monkeypatch):
+    polls = record_calls(monkeypatch, backend.Backend, "poll")
+    watchers = [await call.watch({"key": b"k"}) for _ in range(20)]
+
+    await call.db.put("k", "")
+
+    assert [events_of([await each.responses.get()]) for each in watchers] == [[(0, b"k", 2)]] * 20
+    for watcher in watchers:
+        watcher.task.cancel()
+    await asyncio.sleep(12)
+    assert len(polls) == 2
+
+
+@in_virtual_time
+async def test_many_idle_watches_need_few_polls_and_their_progress_few_reads(call, monkeypatch):
+    polls, reads = (record_calls(monkeypatch, backend.Backend, name) for name in ("poll", "read"))
+    watcher = await call.watch({"key": b"leader"}, *({"key": b"service/%d" % each} for each in range(500)))
+    await call.db.put("other", "")
+    del polls[:], reads[:]
+
+    assert await watcher.drain() == []
+    await asyncio.sleep(5.5)
+
+    assert 0 < len(reads) <= 80
+    assert 0 < len(polls) <= 80
+    assert all(query.start.startswith((b"leader", b"service/")) for _, query in polls)
+
+
+@in_virtual_time
+async def test_a_bulk_delete_ends_only_the_watches_of_its_keys_on_a_shared_feed(call, monkeypatch):
+    monkeypatch.setattr(feeds, "EXACT_FEEDS_MAX", 2)
+    await call("Txn", success=[{"request_put": {"key": b"m%d" % each}} for each in range(30)])
+    await call.db._write(LimitHistory(rows_max=16), None, None)
+    watcher = await call.watch(*({"key": key} for key in (b"a", b"m1", b"z")))
+
+    await call("DeleteRange", key=b"m", range_end=b"n")
+    await call("Put", key=b"z")
+
+    responses = await watcher.drain()
+    assert [(each.watch_id, each.compact_revision) for each in responses if each.canceled] == [(1, 4)]
+    assert events_of(responses) == [(2, b"z", 4)]
+
+
+@in_virtual_time
+async def test_an_idle_watch_survives_compactions_before_progress_a_failover_and_its_cancellation(call, monkeypatch):
+    async def compact():
+        revisions = [await call.db.put("other", "") for _ in range(3)]
+        await call("Compact", revision=revisions[-1])
+
+    watcher = await call.watch({"key": b"k"})
+    await compact()
+    assert await watcher.drain() == []
+
+    await compact()
+    await call.cluster.kill(call.cluster.leader)
+    revision = await call.db.put("k", "")
+    assert events_of([await watcher.responses.get()]) == [(0, b"k", revision)]
+
+    await compact()
+    response = await watcher.ask(cancel_request={"watch_id": 0})
+    assert (response.canceled, response.compact_revision) == (True, 0)
+    late = await call.watch({"key": b"k", "start_revision": revision + 1})
+    assert (await late.responses.get()).compact_revision == revision + 3
+
+
+@in_virtual_time
+async def test_shared_feeds_keep_to_the_rights_of_each_user(call, monkeypatch):
+    monkeypatch.setattr(feeds, "EXACT_FEEDS_MAX", 2)
+    polls = record_calls(monkeypatch, backend.Backend, "poll")
+    root, shop = await call.db.add_user("root", "admin"), await call.db.add_user("shop", "read", prefix="a/")
+    for prefix in ("b/", "b/1", "c/"):
+        await call.db.grant_role("shop", "read", prefix=prefix)
+    keys = [b"a/1", b"b/1", b"c/1", b"b/2", b"b/3"]
+    everything = await call.watch(ALL, token=root)
+    watcher = await call.watch(*({"key": key} for key in keys), {"key": b"secret"}, token=shop)
+    assert [each.canceled for each in watcher.created] == [False] * 5 + [True]
+    assert polls[-1][1].start == b"b/"
+
+    await call.db.revoke_role("shop", "read", prefix="b/")
+    await call("Txn", root, success=[{"request_put": {"key": key}} for key in (*keys, b"secret")])
+
+    responses = await watcher.drain()
+    assert {each.watch_id for each in responses if "permission denied" in each.cancel_reason} == {3, 4}
+    assert events_of(responses) == [(0, b"a/1", 2), (1, b"b/1", 2), (2, b"c/1", 2)]
+    assert len(events_of(await everything.drain())) == 6
+
+
+@pytest.mark.parametrize("seed", [*range(4), *(pytest.param(each, marks=pytest.mark.long) for each in range(4, 60))])
+def test_each_watch_gets_the_whole_revisions_of_its_range_in_order_and_before_their_progress(seed, monkeypatch):
+    random, keys = Random(seed), [bytes(each) for length in (1, 2, 3) for each in product(b"ab", repeat=length)]
+    monkeypatch.setattr(feeds, "EXACT_FEEDS_MAX", random.choice([2, 4, 64]))
+    monkeypatch.setattr(feeds, "HELD_BYTES_MAX", random.choice([1, 2000, 10**6]))
+    monkeypatch.setattr(feeds, "REPLY_BYTES_MAX", random.choice([1, 10**6]))
+    monkeypatch.setattr(queries, "SCANNED_ROWS_MAX", random.choice([2, 1000]))
+    history, requests = [], {}
+
+    async def write(call):
+        for revision in range(2, 60):
+            written = random.sample(keys, random.randint(1, 4))
+            history.extend((key, revision) for key in written)
+            await call("Txn", success=[{"request_put": {"key": key}} for key in written])
+            await asyncio.sleep(random.choice([0, 0, 0.05]))
+
+    async def ask(watcher, writing):
+        while not writing.done():
+            id, key = len(requests) + 1, random.choice(keys)
+            end = random.choice([b"", b"", key + b"b", key[:-1] + b"c", b"\0"])
+            requests[id] = {"key": key, "range_end": end, "start_revision": random.choice([0, random.randint(1, 59)])}
+            watcher.requests.put_nowait(pb.WatchRequest(create_request=requests[id] | {"watch_id": id}))
+            other = random.choice([{}, {"progress_request": {}}, {"cancel_request": {"watch_id": id - 3}}])
+            watcher.requests.put_nowait(pb.WatchRequest(**other))
+            await asyncio.sleep(random.uniform(0, 0.1))
+        watcher.requests.put_nowait(pb.WatchRequest(create_request={"key": b"c"}))
+        watcher.requests.put_nowait(pb.WatchRequest(progress_request={}))
+
+    def expected(id, first, last):
+        start, end = span_of(requests[id]["key"], requests[id]["range_end"])
+        return [(id, key, at) for key, at in history if first <= at <= last and start <= key < (end or b"z")]
+
+    async def check(watcher):
+        cursors, is_last = {}, False
+        while True:
+            await asyncio.sleep(random.choice([0] * 20 + [0.3]))
+            response = await watcher.responses.get()
+            id, revision = response.watch_id, response.header.revision
+            if id == 0:
+                is_last = True
+            elif response.created:
+                cursors[id] = requests[id]["start_revision"] or revision + 1
+            elif response.canceled:
+                del cursors[id]
+            elif response.events:
+                assert events_of([response]) == expected(id, cursors[id], revision)
+                cursors[id] = revision + 1
+            else:
+                assert not any(expected(id, first, revision) or first > revision + 1 for id, first in cursors.items())
+                if is_last:
+                    return
+
+    async def main(call, monkeypatch):
+        watchers, writing = [await call.watch() for _ in range(3)], asyncio.create_task(write(call))
+        await asyncio.gather(writing, *map(check, watchers), *(ask(each, writing) for each in watchers))
+
+    in_virtual_time(main)(monkeypatch)
 
 
 @in_virtual_time

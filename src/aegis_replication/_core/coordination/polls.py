@@ -77,7 +77,7 @@ class Polls:
             self._written_bytes, self._turnover = history.appended_bytes, 0.0
         self._number += 1
         self._size_bytes += size_bytes
-        prefix = _common_prefix(query.start, query.end)
+        prefix = common_prefix(query.start, query.end)
         poll = self.parked[self._number] = _Poll(caller, query, prefix, now_ms + query.wait_ms, size_bytes)
         self._by_prefix.setdefault(len(prefix), {}).setdefault(prefix, set()).add(self._number)
         self._deadlines.add((poll.deadline_ms, self._number))
@@ -137,7 +137,7 @@ class Polls:
             del self._by_prefix[len(prefix)]
 
 
-def _common_prefix(start: bytes, end: bytes | None) -> bytes:
+def common_prefix(start: bytes, end: bytes | None) -> bytes:
     """Return the longest prefix, up to _PREFIX_BYTES_MAX, that all keys of [start, end) share."""
     prefix = start[:_PREFIX_BYTES_MAX]
     while (after := prefix_end(prefix)) is not None and (end is None or after < end):
