@@ -225,7 +225,7 @@ class ShardedEngine(ReplicationEngine):
                     replica.prepare_for_split()
                 parent = self.replicas.get(placement.parent)
                 if isinstance(parent, ShardReplica) and not parent.snapshot_flow.is_state_lost:
-                    replica.inherit(parent.state.split_off, effects)
+                    replica.inherit(parent, effects)
                 self._reconcile(replica)
                 is_due = self.now_ms >= self._transfer_retry_ms.get(shard, 0.0)
                 if is_due and reconciliation.transfer_to_preferred_leader(replica.raft, self.catalog):

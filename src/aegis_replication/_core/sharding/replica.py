@@ -20,6 +20,7 @@ from aegis_replication._core.transactions.commands import Prepare, Resolution, V
 from aegis_replication.log import NOTHING, EntryId
 from aegis_replication.shard.catalog import Placement
 from aegis_replication.shard.reports import ReplicaReport
+from aegis_replication.state_machine._tracking.trimmed import Trimmed
 from aegis_replication.state_machine.commands import encode_command
 
 _SPLITS: Final = "the shard is splitting: send again"
@@ -37,6 +38,7 @@ class ShardReplica(Replica):
         "_saved",
         "_split_off",
         "_splitter",
+        "_trimmed",
         "has_split",
         "state",
     )
@@ -51,6 +53,7 @@ class ShardReplica(Replica):
         # The keys that the host is writing as this shard's first snapshot, and whether they are being loaded.
         self._inherited: SplitOff | None = None
         self._is_new = False
+        self._trimmed: tuple[int, Trimmed] | None = None  # the parent's `History.split_off`, until the keys are loaded
         self._released_at = 0  # the entry of a release that no snapshot was begun for yet; 0: none
         self.has_split = False  # since the engine looked last
 
@@ -162,6 +165,10 @@ class ShardReplica(Replica):
     def _advance_machine(self, effects: Effects) -> None:
         """Change the state, and look for a split before any request is served."""
         super()._advance_machine(effects)
+        if self._trimmed is not None and (tracked := self.state.tracked) is not None:
+            (floor, trimmed), self._trimmed = self._trimmed, None
+            if tracked.history.floor == floor:  # otherwise, the keys are from a leader's later snapshot
+                tracked.history.trimmed = trimmed
         self._note_split(effects)
 
     def _drop_released(self, effects: Effects) -> None:
@@ -205,14 +212,15 @@ class ShardReplica(Replica):
 
     # --- the beginning of a shard that is split off ---
 
-    def inherit(self, split_off: SplitOff | None, effects: Effects) -> None:
+    def inherit(self, parent: "ShardReplica", effects: Effects) -> None:
         """Have keys that the parent split off saved as the first snapshot, if they are this empty replica's."""
+        split_off, tracked = parent.state.split_off, parent.state.tracked
         is_empty = not self.raft.log.last_index and self.raft.leader is None
         if is_empty and self._inherited is None and split_off and split_off.at == self._placement.shard.start:
             store, pieces = self.store, split_off.first_snapshot()
             saved = pieces if store is None else store.checkpoint(lambda: store.resolve(pieces))
             assert saved is not None, "the store of an empty replica has nothing to write"
-            self._inherited = split_off
+            self._inherited, self._trimmed = split_off, None if tracked is None else tracked.history.split_off
             meta = self.snapshots.saving = first_snapshot(self._placement, split_off)
             kind: Final = "full" if store is None else "checkpoint"
             effects.snapshot_requests.append(SaveSnapshot(self.group, meta, saved, is_urgent=True, kind=kind))

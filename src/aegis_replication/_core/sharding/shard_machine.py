@@ -249,6 +249,8 @@ class ShardState(Participant):
     def _release(self, command: Release) -> None:
         """Forget the keys that were split off."""
         self.split_off = None
+        if self.tracked is not None:
+            self.tracked.history.split_off = None
 
     # --- snapshots ---
 

@@ -5,15 +5,9 @@ from math import inf
 from typing import Final
 
 from aegis_replication.state_machine._tracking.key_changes import KeyChanges
-from aegis_replication.state_machine._tracking.tables import HistoryRow, RowQueue
+from aegis_replication.state_machine._tracking.tables import HistoryRow, RowQueue, row_bytes
 from aegis_replication.state_machine._tracking.trimmed import Trimmed
 from aegis_replication.state_machine.base import STEP_KEYS, Steps
-
-ROW_OVERHEAD_BYTES: Final = 64
-"""The size of a row besides its key and values. Replicated state depends on it: never change it."""
-
-_KEPT_SHARE: Final = 8
-"""A replica keeps trimmed rows up to the history's limits divided by this number."""
 
 _SMALL_PUT_BYTES: Final = 4_096
 """A row that a put up to this size displaces has reached the history's normal age, and isn't kept."""
@@ -33,6 +27,7 @@ class History:
         "rows",
         "rows_max",
         "size_bytes",
+        "split_off",
         "trimmed",
     )
 
@@ -43,6 +38,7 @@ class History:
         self.count = self.size_bytes = 0
         self.appended_bytes = 0  # a running total that is not replicated
         self.trimmed = Trimmed(floor)  # not replicated either
+        self.split_off: tuple[int, Trimmed] | None = None  # the floor at the last split, and the new shard's part
         self._last_shared = 0  # each later revision has only one row
 
     def append(self, row: HistoryRow) -> None:
@@ -71,7 +67,7 @@ class History:
         if size <= _SMALL_PUT_BYTES:
             self.trimmed.lose(oldest)
         else:
-            self._keep(oldest)
+            self.trimmed.keep(oldest, self.rows_max, self.bytes_max)
         self.floor = oldest[0]
         self.size_bytes = size_bytes = size_bytes - row_bytes(oldest)
         return (size_bytes > self.bytes_max or oldest[0] <= self._last_shared) and self.trim_step()
@@ -84,20 +80,12 @@ class History:
             if row is None:
                 return False
             self.by_key.drop(row)
-            self._keep(row)
+            self.trimmed.keep(row, self.rows_max, self.bytes_max)
             self.count -= 1
             self.size_bytes -= row_bytes(row)
             if row[0] > self.floor:
                 self.floor = row[0]
         return True
-
-    def _keep(self, row: HistoryRow) -> None:
-        """Keep a trimmed row for the watches that haven't read it yet, as far as there is room."""
-        trimmed, rows_max, bytes_max = self.trimmed, self.rows_max // _KEPT_SHARE, self.bytes_max // _KEPT_SHARE
-        trimmed.rows.append(row)
-        trimmed.size_bytes += row_bytes(row)
-        if len(trimmed.rows) > rows_max or trimmed.size_bytes > bytes_max:
-            trimmed.shrink(rows_max // 2, bytes_max // 2, row_bytes)
 
     def trim(self) -> Steps:
         """Enforce the limits, in steps."""
@@ -108,11 +96,12 @@ class History:
         """Raise the floor to at least `floor`, trim, and keep no trimmed value. Return the floor afterwards."""
         self.floor = max(self.floor, floor)
         yield from self.trim()
-        self.trimmed.shrink(0, 0, row_bytes)
+        self.trimmed.lose_all()
         return self.floor
 
     def extract(self, is_moved: Callable[[bytes], bool]) -> Steps:
         """Remove and return the rows of the keys that a split moves, in steps."""
+        self.split_off = self.floor, self.trimmed.split_off(is_moved)
         moved: list[HistoryRow] = []
         kept: list[HistoryRow] = []
         while row := self.rows.pop_oldest(inf):
@@ -124,9 +113,3 @@ class History:
             self.append(row)
             yield 1
         return moved
-
-
-def row_bytes(row: HistoryRow) -> int:
-    """Return the size that a row counts for in the history, in replies and in snapshot pieces."""
-    _, _, key, before, after, _ = row
-    return ROW_OVERHEAD_BYTES + len(key) + (len(before[0]) if before else 0) + (len(after[0]) if after else 0)

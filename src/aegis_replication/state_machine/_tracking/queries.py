@@ -9,9 +9,9 @@ from itertools import chain, islice
 from typing import Any, Final
 
 from aegis_replication.state_machine._reading import READERS
-from aegis_replication.state_machine._tracking.history import row_bytes
 from aegis_replication.state_machine._tracking.past import PastStore
 from aegis_replication.state_machine._tracking.state import NOT_TRACKED, TrackedState, TrackingMachine
+from aegis_replication.state_machine._tracking.tables import row_bytes
 from aegis_replication.state_machine.base import BEHIND, COMPACTED, Failure
 from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX, REPLY_BYTES_MAX, KeyPage
 from aegis_replication.state_machine.coordination import (

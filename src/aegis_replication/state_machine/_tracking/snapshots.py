@@ -11,10 +11,9 @@ import msgspec
 from msgspec.structs import astuple
 
 from aegis_replication.errors import ProtocolError
-from aegis_replication.state_machine._tracking.history import row_bytes
 from aegis_replication.state_machine._tracking.items import make_item
 from aegis_replication.state_machine._tracking.state import TrackedState
-from aegis_replication.state_machine._tracking.tables import HistoryRow, Tables
+from aegis_replication.state_machine._tracking.tables import HistoryRow, Tables, row_bytes
 from aegis_replication.state_machine.coordination import KeyChange, Lease, WholeItem
 from aegis_replication.state_machine.store import Row, Stored
 

@@ -2,7 +2,7 @@
 
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Final, Protocol, TypeAlias
 
 import msgspec
 from sortedcontainers import SortedList  # type: ignore[import-untyped]
@@ -11,6 +11,15 @@ from aegis_replication.state_machine.store import Stored
 
 HistoryRow: TypeAlias = tuple[int, int, bytes, Stored | None, Stored | None, int]
 """The fields of a KeyChange: revision, position, key, item before, item after, cause."""
+
+ROW_OVERHEAD_BYTES: Final = 64
+"""The size of a row besides its key and values. Replicated state depends on it: never change it."""
+
+
+def row_bytes(row: HistoryRow) -> int:
+    """Return the size that a row counts for in the history, in replies and in snapshot pieces."""
+    _, _, key, before, after, _ = row
+    return ROW_OVERHEAD_BYTES + len(key) + (len(before[0]) if before else 0) + (len(after[0]) if after else 0)
 
 
 class RowQueue(Protocol):

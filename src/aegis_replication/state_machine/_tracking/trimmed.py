@@ -9,11 +9,14 @@ from collections.abc import Callable
 from operator import itemgetter
 from typing import Final, TypeAlias
 
-from aegis_replication.state_machine._tracking.tables import HistoryRow
+from aegis_replication.state_machine._tracking.tables import HistoryRow, row_bytes
 
 KEYS_MAX: Final = 4_096
 RANGES_MAX: Final = 1_024
 """How many keys of lost rows are collected before they are summarized, and in how many ranges."""
+
+_KEPT_SHARE: Final = 8
+"""A replica keeps trimmed rows up to the history's limits divided by this number."""
 
 WATCHED_MAX: Final = 10_000
 _WATCHED_BYTES_MAX: Final = 1_024  # of the bounds of one range
@@ -31,12 +34,13 @@ class Trimmed:
     lost, but never understates it.
     """
 
-    __slots__ = ("_keys", "_newest", "_ranges", "_watched", "horizon", "rows", "size_bytes")
+    __slots__ = ("_dropped", "_keys", "_newest", "_ranges", "_size_bytes", "_watched", "horizon", "rows")
 
     def __init__(self, horizon: int) -> None:
         self.horizon = self._newest = horizon  # `_newest` is the highest summarized revision
         self.rows: list[HistoryRow] = []  # in the order of the history
-        self.size_bytes = 0
+        self._size_bytes = 0
+        self._dropped = 0  # the revision that `_shrink` has dropped while more of its rows may follow
         self._keys: dict[bytes, int] = {}  # not summarized yet, each with its newest lost revision
         self._ranges: list[_Range] = []  # they may overlap; the newest comes first
         self._watched: dict[_Span, int] = {}  # no later revision was summarized in the range; least recently used first
@@ -67,6 +71,16 @@ class Trimmed:
             if len(watched) > WATCHED_MAX:
                 del watched[next(iter(watched))]
 
+    def keep(self, row: HistoryRow, rows_max: int, bytes_max: int) -> None:
+        """Keep a row for the watches that haven't read it yet, within a share of the history's limits."""
+        if row[0] == self._dropped:
+            self.lose(row)
+            return
+        self.rows.append(row)
+        self._size_bytes += row_bytes(row)
+        if len(self.rows) * _KEPT_SHARE > rows_max or self._size_bytes * _KEPT_SHARE > bytes_max:
+            self._shrink(rows_max / _KEPT_SHARE / 2, bytes_max / _KEPT_SHARE / 2)
+
     def lose(self, row: HistoryRow) -> None:
         """Remember only the key and the revision of a row."""
         keys, key = self._keys, row[2]
@@ -75,18 +89,36 @@ class Trimmed:
             if len(keys) >= KEYS_MAX:
                 self._summarize()
 
-    def shrink(self, rows_max: int, bytes_max: int, size_of: Callable[[HistoryRow], int]) -> None:
-        """Lose kept rows until they are within the limits: the largest revisions first, and the oldest among equals."""
+    def lose_all(self) -> None:
+        """Lose all kept rows."""
+        for row in self.rows:
+            self.lose(row)
+        self.rows, self._size_bytes = [], 0
+
+    def split_off(self, is_moved: Callable[[bytes], bool]) -> "Trimmed":
+        """Remove the kept rows of the keys that a split moves, and return them with a copy of the summary."""
+        self._summarize()
+        other, rows, self.rows = Trimmed(self.horizon), self.rows, []
+        other._newest, other._ranges, other._watched = self._newest, self._ranges.copy(), self._watched.copy()
+        for row in rows:
+            (other if is_moved(row[2]) else self).rows.append(row)
+        other._size_bytes = sum(map(row_bytes, other.rows))
+        self._size_bytes -= other._size_bytes
+        return other
+
+    def _shrink(self, rows_max: float, bytes_max: float) -> None:
+        """Lose whole revisions until the kept rows are within the limits: large ones first, then the oldest."""
         counts, sizes = Counter(map(itemgetter(0), self.rows)), Counter[int]()
         for row in self.rows:
-            sizes[row[0]] += size_of(row)
+            sizes[row[0]] += row_bytes(row)
+        large = {each: int(16 * max(counts[each] / rows_max, size / bytes_max)) for each, size in sizes.items()}
         count, lost = len(self.rows), set()
-        for revision in sorted(sizes, key=lambda each: -(sizes[each] // 4_096).bit_length()):
-            if count <= rows_max and self.size_bytes <= bytes_max:
+        for revision in sorted(large, key=large.__getitem__, reverse=True):
+            if count <= rows_max and self._size_bytes <= bytes_max:
                 break
             lost.add(revision)
-            count, self.size_bytes = count - counts[revision], self.size_bytes - sizes[revision]
-        rows, self.rows = self.rows, [row for row in self.rows if row[0] not in lost]
+            count, self._size_bytes = count - counts[revision], self._size_bytes - sizes[revision]
+        rows, self.rows, self._dropped = self.rows, [row for row in self.rows if row[0] not in lost], max(lost)
         for row in rows:
             if row[0] in lost:
                 self.lose(row)

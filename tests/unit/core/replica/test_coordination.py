@@ -267,3 +267,28 @@ def test_a_split_returns_polls_and_both_shards_expire_the_lease_after_a_restart(
     cluster.pass_time(8000)
     count = wire.GENERATION.pack(2) + encode(kv.Count())
     assert [cluster.ask_leader(wire.QUERY, shard, count) for shard in (SHARD, SHARD + 1)] == [(wire.OK, 0)] * 2
+
+
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_a_parked_poll_passes_a_revision_that_exceeds_the_history(cluster, role):
+    cluster.do(co.LimitHistory(rows_max=1))
+    number = cluster.poll(getattr(cluster, role))
+
+    cluster.do(kv.batch([kv.Put(b"0", b""), kv.Put(b"x", b"")]))
+    cluster.pass_time(100)
+
+    assert (cluster.page(number).changes, cluster.page(number).next_revision) == ([], 3)
+
+
+def test_the_time_in_headers_advances_after_a_clock_was_set_back():
+    cluster = Cluster()
+    cluster.ahead_ms = dict.fromkeys(cluster.names, 86_400_000)
+    cluster.pass_time(61_000)
+    cluster.do(co.LimitHistory())
+    cluster.ahead_ms = {}
+    cluster.pass_time(61_000)
+    before = cluster.page(cluster.poll(cluster.leader, wait_ms=0)).header.now_ms
+
+    cluster.pass_time(1_000)
+
+    assert cluster.page(cluster.poll(cluster.leader, wait_ms=0)).header.now_ms - before == pytest.approx(900, abs=10)
