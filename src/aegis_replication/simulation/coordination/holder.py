@@ -17,12 +17,20 @@ from aegis_replication.simulation.shards.transaction_clients import Script
 from aegis_replication.state_machine import commands as ask
 from aegis_replication.state_machine.coordination import Grant, LimitHistory, Renew, Revoke, Select
 
-COUNTED: Final = ("lock_acquired", "lock_handed_over", "lease_abandoned", "lease_lost", "write_fenced_off")
+COUNTED: Final = (
+    "lock_acquired",
+    "lock_handed_over",
+    "lease_abandoned",
+    "lease_lost",
+    "write_fenced_off",
+    "history_flooded",
+)
 
 TTL_MS_MAX: Final = 1_500
 RECIPES: Final = (Recipe(b"locks", b"one"), Recipe(b"locks", b"two", 2))
 KEYS: Final = [b"%b/%d" % (name, number) for name in (b"expiring", b"leased") for number in range(4)]
 
+_FLOOD_KEYS: Final = [b"flood/%02d" % number for number in range(45)]
 _TRUST: Final = "no lease expires while its client trusts it"
 _ROUNDING_MS: Final = 1.0  # a Tick carries whole milliseconds
 
@@ -53,11 +61,13 @@ class Holder(CoordinatingClient):
         self._lease: Lease
 
     def _work(self) -> Script:
-        """Write expiring keys, limit the history, or work under a new lease."""
+        """Write expiring keys, limit or flood the history, or work under a new lease."""
         random, chance = self._random, self._random.random()
         self._splits_of(())
         if chance < 0.05:
             yield {random.choice(self._ranges.shards).id: LimitHistory(random.choice((8, 40, 200)))}
+            if chance < 0.03:
+                yield from self._flood()
         elif chance < 0.45:
             key, ttl_ms = random.choice(KEYS), random.choice((1, 50, 400))
             single = random.choice((ask.Put(key, b"kept"), ask.Touch(key, ttl_ms), ask.Store(key, b"", 0, ttl_ms)))
@@ -78,6 +88,14 @@ class Holder(CoordinatingClient):
                 result = yield from self._commit(acquired.handoff)
                 self._cluster.faults["lock_handed_over"] += isinstance(result, ask.BatchResult) and bool(result)
             yield from self._ask_each(dict.fromkeys(self._current_shards(), Revoke(lease.id)))
+
+    def _flood(self) -> Script:
+        """Write and delete more keys than a small history holds, each in one revision. No lock waiter watches them."""
+        shard = self._shard_of(_FLOOD_KEYS[0])
+        keys = [key for key in _FLOOD_KEYS if self._shard_of(key) == shard]
+        for batch in (ask.batch(ask.Put(key, b"") for key in keys), ask.batch(map(ask.Delete, keys))):
+            yield {shard: batch}
+        self._cluster.faults["history_flooded"] += 1
 
     # --- leases ---
 

@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from contextlib import suppress
 from math import inf
+from random import Random
 from typing import Any, Final
 
 from aegis_replication._core.replica.replica import Replica
@@ -20,7 +21,9 @@ from aegis_replication.simulation.replication import ReplicationRun
 from aegis_replication.simulation.shards.scenario import ShardedRun
 from aegis_replication.simulation.shards.transactions import TransactionRun
 from aegis_replication.simulation.subject import KeyValueSubject
-from aegis_replication.state_machine.base import Machine
+from aegis_replication.state_machine.base import Failure, Machine
+from aegis_replication.state_machine.commands import encode_query
+from aegis_replication.state_machine.coordination import Changes
 from aegis_replication.state_machine.key_value import key_value_of
 
 _COUNTED: Final = (*watcher.COUNTED, *holder.COUNTED)
@@ -36,7 +39,7 @@ class _Coordination:
     """The watchers and holders of one run, and the checks of the replicas' tracked states."""
 
     def __init__(self, cluster: Cluster, ledger: Ledger, timeout_ms: float) -> None:
-        self._cluster = cluster
+        self._cluster, self._random = cluster, cluster.clock.random("trimmed rows")
         first, slots = max(cluster.clients) + 1, holder.Slots()
         self._clients: list[CoordinatingClient] = [
             watcher.Watcher(index, cluster, ledger, timeout_ms)
@@ -89,6 +92,7 @@ class _Coordination:
                 if replica.applied >= checker.last_checked and not is_busy and not checker.altered:
                     with suppress(CorruptRecord):
                         _compare(replica, checker.model)
+                        _probe_trimmed(replica, checker.model, self._random)
 
 
 def _compare(replica: Replica, model: Any) -> None:
@@ -106,6 +110,28 @@ def _compare(replica: Replica, model: Any) -> None:
         if found != expected:
             detail = f"{replica.node} has the {what} {found} in group {replica.group}, expected {expected}"
             raise InvariantBroken("leases and indexes match the items", detail)
+
+
+def _probe_trimmed(replica: Replica, model: Any, random: Random) -> None:
+    """Ask for the changes of one key from below the floor. Raises InvariantBroken if the answer is wrong.
+
+    An answer must be complete, and a refusal needs a trimmed change of that key.
+    """
+    machine, keys = key_value_of(replica.machine), [*model.items]
+    if machine is None or (state := machine.tracked) is None or not keys:
+        return
+    first = max(state.history.trimmed.horizon + 1, model.floor - 30)
+    key, revision = random.choice(keys), random.randint(first, max(first, model.floor))
+    due = [row.revision for row in model.changes[key] if row.revision >= revision]
+    page = machine.query(encode_query(Changes(key, key + b"\0", revision)))
+    asked = (
+        f"{replica.node} answers for {key!r} from revision {revision}, with the floor {model.floor} and changes {due}"
+    )
+    if type(page) is not Failure:
+        if sorted({row[0] for row in page.changes}) != due:
+            raise InvariantBroken("a watcher gets exactly the committed changes", f"{asked}: {page}")
+    elif not due or due[0] > model.floor:
+        raise InvariantBroken("a watch depends only on its own range", f"{asked}: {page}")
 
 
 class _Subject(KeyValueSubject):

@@ -18,6 +18,7 @@ from aegis_replication.state_machine._tracking.history import History
 from aegis_replication.state_machine._tracking.items import expiry_of
 from aegis_replication.state_machine._tracking.queries import TrackingQueries
 from aegis_replication.state_machine._tracking.state import TrackedState
+from aegis_replication.state_machine._tracking.trimmed import Trimmed
 from aegis_replication.state_machine.base import LEASE_NOT_FOUND, Failure, Steps
 from aegis_replication.state_machine.commands import Store, encode_query
 from aegis_replication.state_machine.coordination import DELETE, Changes, Renew, Tick
@@ -109,6 +110,16 @@ COORDINATION = (
         "a shard that is split off has no history",
         around(History, "extract", _extract_nothing),
         needs_shards=True,
+    ),
+    _mutant(
+        "lost_rows_leave_no_trace",
+        "a watch skips the trimmed changes of its own range",
+        instead(Trimmed, "lose", lambda trimmed, row: None),
+    ),
+    _mutant(
+        "floor_ends_all_watches",
+        "a watch below the floor is refused although its range has lost nothing",
+        instead(Trimmed, "has_lost", lambda trimmed, start, end, revision: True),
     ),
     _mutant(
         "later_pages_read_the_present",
