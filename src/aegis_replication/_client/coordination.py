@@ -57,8 +57,9 @@ class CoordinationClient:
         `initial`, the existing keys come first. `since` resumes at a cursor instead. If a key or range is given, the
         cursor must be from a watch of it, or InvalidArgument is raised; otherwise the cursor determines the range.
 
-        Raises Compacted if the history no longer has the next change, and Unavailable if no current replica is
-        reachable for `timeout` seconds.
+        Raises Compacted if an undelivered change of these keys has left the history. Raises Unavailable if the start
+        takes `timeout` seconds, or if no current replica answers for that long later. Without `timeout`, the start has
+        the client's timeout, and the iteration outlasts any outage.
         """
         has_range = (prefix, start, end) != (None, None, None)
         if key is not None and has_range:
@@ -66,9 +67,10 @@ class CoordinationClient:
         span = key_range(prefix, start, end) if key is None else (text_key(key), text_key(key) + b"\0")
         if span[1] is not None and span[1] <= span[0]:
             raise InvalidArgument(f"the range from {start!r} to {end!r} is empty: give an end after the start")
-        connect = partial(self._topology, "watch", None if timeout is None else seconds_of(timeout))
+        seconds = None if timeout is None else seconds_of(timeout)
+        connect = partial(self._topology, "watch", seconds)
         if since is None:
-            return Watch(connect, span, initial=initial)
+            return Watch(connect, span, initial=initial, timeout=seconds)
         if initial:
             raise InvalidArgument("a watch starts either with the initial keys or at a cursor: give initial or since")
         watched, positions = decode_cursor(since)
@@ -76,7 +78,7 @@ class CoordinationClient:
             raise InvalidArgument(
                 f"the cursor belongs to a watch of another range, starting at {watched[0]!r}: watch the same range"
             )
-        return Watch(connect, watched, since=positions)
+        return Watch(connect, watched, since=positions, timeout=seconds)
 
     def mirror(self, prefix: Text, *, timeout: float | None = None) -> Mirror:
         """Return a read-only mapping of the keys that begin with `prefix`, which stays current during its block.
@@ -84,9 +86,11 @@ class CoordinationClient:
             async with db.mirror("cfg/") as config:
                 print(config.get("cfg/level"))
 
-        The mirror recovers from outages and from Compacted automatically. `timeout` is that of `watch`.
+        The mirror recovers from outages and from Compacted automatically. Entering the block raises Unavailable if
+        the keys aren't loaded within `timeout` seconds. Without `timeout`, the first request has the client's timeout.
         """
-        return Mirror(partial(self.watch, prefix=text_key(prefix), initial=True, timeout=timeout))
+        seconds, span = None if timeout is None else seconds_of(timeout), key_range(text_key(prefix), None, None)
+        return Mirror(partial(Watch, partial(self._topology, "watch", seconds), span, initial=True), seconds)
 
     async def ttl(self, key: Text, *, timeout: float | None = None) -> float | None:
         """Return the seconds until `key` expires: `math.inf` if it never does, and None if it is absent.

@@ -339,7 +339,8 @@ def watch(
 ) -> None:
     """Print changes to keys, one per line, until interrupted.
 
-    If the next change has already been compacted from the history, the exit code is 5.
+    If the next change has already been compacted from the history, the exit code is 5. The command outlasts
+    outages of the cluster, unless --timeout is given.
 
     Parameters
     ----------
@@ -352,7 +353,12 @@ def watch(
     """
 
     async def follow(db: Client) -> None:
-        async with db.watch(prefix=os.fsencode(prefix) or None, initial=initial, since=since) as changes:
+        timeout = (
+            None if options.timeout is CLIENT_OPTIONS.timeout else options.timeout
+        )  # a parsed value is a new object
+        async with db.watch(
+            prefix=os.fsencode(prefix) or None, initial=initial, since=since, timeout=timeout
+        ) as changes:
             async for change in changes:
                 if options.output == "table":
                     parts = [shown(each, VALUE_BYTES_MAX) for each in (change.key, change.value) if each is not None]

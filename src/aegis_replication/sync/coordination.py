@@ -48,8 +48,9 @@ class CoordinationClient:
         `initial`, the existing keys come first. `since` resumes at a cursor instead. If a key or range is given, the
         cursor must be from a watch of it, or InvalidArgument is raised; otherwise the cursor determines the range.
 
-        Raises Compacted if the history no longer has the next change, and Unavailable if no current replica is
-        reachable for `timeout` seconds.
+        Raises Compacted if an undelivered change of these keys has left the history. Raises Unavailable if the start
+        takes `timeout` seconds, or if no current replica answers for that long later. Without `timeout`, the start has
+        the client's timeout, and the iteration outlasts any outage.
         """
         return Watch.around(
             self._inner.watch(key, prefix=prefix, start=start, end=end, initial=initial, since=since, timeout=timeout),
@@ -62,7 +63,8 @@ class CoordinationClient:
             with db.mirror("cfg/") as config:
                 print(config.get("cfg/level"))
 
-        The mirror recovers from outages and from Compacted automatically. `timeout` is that of `watch`.
+        The mirror recovers from outages and from Compacted automatically. Entering the block raises Unavailable if
+        the keys aren't loaded within `timeout` seconds. Without `timeout`, the first request has the client's timeout.
         """
         return Mirror.around(self._inner.mirror(prefix, timeout=timeout), self._thread)
 

@@ -79,7 +79,14 @@ class Mirror(Twin[mirror.Mirror], Mapping[Any, bytes]):
         return len(self._own())
 
     def __enter__(self) -> Self:
-        self._thread.call(self._own().__aenter__())
+        inner = self._own()
+        was_started = inner._task is not None
+        try:
+            self._thread.call(inner.__aenter__())
+        except BaseException:  # a signal handler may raise after the mirror has started
+            if not was_started:
+                self.__exit__()
+            raise
         return self
 
     def __exit__(self, *error: object) -> None:

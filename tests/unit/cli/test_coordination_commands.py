@@ -3,10 +3,12 @@
 from itertools import product
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
-from aegis_replication import sync
+from aegis_replication import Client, sync
+from aegis_replication._base.loop_thread import LoopThread
 
 
 def test_lock_runs_a_command_only_while_it_holds_the_lock(aegis: Any, served: sync.Client) -> None:
@@ -75,3 +77,31 @@ def test_kv_incr_and_cas_set_a_ttl(aegis: Any, served: sync.Client) -> None:
 
     assert sums == ["1", "2"]
     assert [served.ttl("rate"), served.ttl("owner")] == pytest.approx([1000, 1000], rel=0.2)
+
+
+@pytest.mark.parametrize(("words", "timeout"), [((), None), (("--timeout", "5"), 5)])
+def test_kv_watch_has_a_timeout_only_if_one_is_given(
+    aegis: Any, served: sync.Client, words: Any, timeout: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("AEGIS_TIMEOUT")
+
+    with patch.object(Client, "watch", side_effect=sync.Compacted("too old")) as watch:
+        assert aegis("kv", "watch", *words).code == 5
+
+    assert watch.call_args.kwargs["timeout"] == timeout
+
+
+def test_an_interrupted_start_stops_a_blocking_mirror(served: sync.Client) -> None:
+    mirror, call = served.mirror("cfg/"), LoopThread.call
+    interruptions = [KeyboardInterrupt()]
+
+    def interrupted(thread: LoopThread, work: Any, **options: Any) -> None:
+        call(thread, work, **options)
+        if interruptions:
+            raise interruptions.pop()
+
+    with patch.object(LoopThread, "call", interrupted), pytest.raises(KeyboardInterrupt):
+        mirror.__enter__()
+
+    with pytest.raises(sync.Unavailable, match="closed"):
+        mirror.changed(timeout=0.01)

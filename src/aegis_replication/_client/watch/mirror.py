@@ -2,17 +2,16 @@
 
 import asyncio
 from collections.abc import Callable, ItemsView, Iterator, Mapping, ValuesView
+from contextlib import suppress
 from copy import copy
-from typing import Any, Final, Self
+from typing import Any, Self
 
 from aegis_replication._client.arguments import Text, seconds_of
 from aegis_replication._client.rpc.exchange import Exchange
-from aegis_replication._client.watch.stream import Watch
+from aegis_replication._client.watch.stream import RETRY_SECONDS, Watch, starting
 from aegis_replication._core.watch.feed import Change
 from aegis_replication.errors import Compacted, InvalidArgument, Retryable, Unavailable
 from aegis_replication.state_machine.commands import text_key
-
-RETRY_SECONDS: Final = 0.1
 
 
 class Mirror(Mapping[Any, bytes]):
@@ -22,8 +21,8 @@ class Mirror(Mapping[Any, bytes]):
     permanent error, such as PermissionDenied, reads raise that error.
     """
 
-    def __init__(self, watch: Callable[[], Watch]) -> None:
-        self._make_watch = watch
+    def __init__(self, watch: Callable[[], Watch], timeout: float | None = None) -> None:
+        self._make_watch, self._timeout = watch, timeout
         self._items: dict[bytes, bytes] = {}
         self._error: Exception | None = InvalidArgument("this mirror has not started: enter its block first")
         self._is_current = False
@@ -67,7 +66,8 @@ class Mirror(Mapping[Any, bytes]):
     async def __aenter__(self) -> Self:
         if self._task is not None:
             raise InvalidArgument("this mirror has already been started: call mirror() again")
-        watch = await self._load()
+        async with starting("mirror", self._timeout):
+            watch = await self._load()
         self._error = None
         self._changed.clear()
         exchange = watch._topology.exchange
@@ -93,6 +93,13 @@ class Mirror(Mapping[Any, bytes]):
 
     async def _load(self) -> Watch:
         """Replace the contents by the current keys, and return the watch that continues from them."""
+        while True:
+            with suppress(Compacted):
+                return await self._load_once()
+            await asyncio.sleep(RETRY_SECONDS)
+
+    async def _load_once(self) -> Watch:
+        """Make one attempt of `_load`. Raises Compacted if the keys change faster than they are read."""
         watch, items = await self._make_watch().__aenter__(), {}
         try:
             while not watch.is_synced:
@@ -107,7 +114,7 @@ class Mirror(Mapping[Any, bytes]):
         return watch
 
     async def _run(self, watch: Watch | None, exchange: Exchange) -> None:
-        """Follow the cluster, and reload the keys after a compaction or an outage."""
+        """Follow the cluster, and reload the keys if changes were missed."""
         while True:
             try:
                 async with watch or await self._load() as changes:
@@ -122,6 +129,7 @@ class Mirror(Mapping[Any, bytes]):
         pending: list[Change] = []
         while True:
             await changes._advance()
+            self._is_current = not changes._unreachable
             pending += iter(changes._take, None)
             if pending and not any(position.row for position in changes._positions.values()):
                 for each in pending:

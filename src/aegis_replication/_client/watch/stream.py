@@ -2,8 +2,9 @@
 
 import asyncio
 from collections import deque
-from collections.abc import Mapping
-from typing import Any, Self
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
+from typing import Any, Final, Self
 
 from msgspec.structs import replace
 
@@ -16,6 +17,11 @@ from aegis_replication.errors import DeadlineExceeded, InvalidArgument, Unavaila
 from aegis_replication.shard.map import Shard
 from aegis_replication.state_machine.coordination import WAIT_MS_MAX, Changes, Select
 
+RETRY_SECONDS: Final = 0.1
+
+_FAILOVER_SECONDS: Final = 2.0  # after a failed poll, until a watch without a timeout counts a shard as unreachable
+_GRACE_SECONDS: Final = 0.05  # lets a request that times out together with its call report the cause
+
 
 class Watch:
     """An iterator over the changes of a range of keys. Create one with `db.watch()`.
@@ -25,9 +31,17 @@ class Watch:
     """
 
     def __init__(
-        self, connect: Connect, span: Span, *, initial: bool = False, since: list[Position] | None = None
+        self,
+        connect: Connect,
+        span: Span,
+        *,
+        initial: bool = False,
+        since: list[Position] | None = None,
+        timeout: float | None = None,
     ) -> None:
         self._connect, self._span, self._initial, self._since = connect, span, initial, since
+        self._timeout = timeout  # None: the iteration outlasts any outage
+        self._unreachable: set[Shard] = set()  # the shards whose last fetch has failed
         self._topology: Topology
         self._feeds: dict[Shard, Feed] = {}
         self._fetches: dict[Shard, asyncio.Task[Any]] = {}
@@ -60,11 +74,9 @@ class Watch:
         if self._is_closed:
             raise InvalidArgument("this watch is closed: call watch() again, with since= to resume")
         if not self._feeds:
-            topology = self._topology = await self._connect()
-            try:
+            async with starting("watch", self._timeout):
+                topology = self._topology = await self._connect()
                 positions = await topology.each(self._start_in, self._span)
-            except DeadlineExceeded as error:
-                raise Unavailable(str(error)) from None
             if not self._feeds:
                 self._follow(topology, positions)
         return self
@@ -99,6 +111,8 @@ class Watch:
             return position_after(shard, found, initial=self._initial)
         position = position_in(shard, self._since)
         position.check(found.header)
+        if position.revision <= found.header.floor:  # raises Compacted if the range has lost a change
+            await self._topology.ask(shard, Feed(self._span, position).query(0))
         return await self._skip_empty_listing(shard, position)
 
     async def _skip_empty_listing(self, shard: Shard, position: Position) -> Position:
@@ -115,12 +129,12 @@ class Watch:
         self._positions = {shard.start: feed.position for shard, feed in self._feeds.items()}
 
     async def _advance(self) -> None:
-        """Wait for the next reply of any shard, and buffer its changes. All initial keys precede the first poll."""
+        """Wait for the next reply or failure of any shard, and buffer its changes. Initial keys precede all polls."""
         if not self._feeds:
             await self.__aenter__()
         exchange, fetches, is_synced = self._topology.exchange, self._fetches, self.is_synced
         exchange.check_usable()
-        if self._ready:
+        if self._needs_no_page():
             return
         for shard, feed in self._feeds.items():
             if shard not in fetches and (feed.position.listing is not None or is_synced):
@@ -130,12 +144,18 @@ class Watch:
             self._has_fetched.clear()
             await self._has_fetched.wait()
             oldest = self._oldest_fetched()
-        if oldest is None or self._ready or self._is_closed or (fetch := fetches.pop(oldest)).cancelled():
+        if oldest is None or self._needs_no_page() or (fetch := fetches.pop(oldest)).cancelled():
             return
         try:
             self._accept(oldest, fetch.result())
-        except DeadlineExceeded as error:
-            raise Unavailable(str(error)) from None
+        except (DeadlineExceeded, Unavailable) as error:
+            if self._timeout is not None:
+                raise Unavailable(str(error)) from None
+            self._unreachable.add(oldest)
+
+    def _needs_no_page(self) -> bool:
+        """Return whether changes are buffered, or the watch is closed."""
+        return bool(self._ready) or self._is_closed
 
     def _oldest_fetched(self) -> Shard | None:
         """Return the shard of the oldest fetch that has ended, if there is one."""
@@ -151,6 +171,7 @@ class Watch:
 
     def _accept(self, shard: Shard, result: Any) -> None:
         """Apply the result of `_fetch`."""
+        self._unreachable.discard(shard)
         if isinstance(result, dict):
             del self._feeds[shard]
             self._follow(self._topology, result)
@@ -162,12 +183,16 @@ class Watch:
     async def _fetch(self, shard: Shard, feed: Feed) -> Any:
         """Return the next page of `feed` or, if `shard` has split, a dict with the position of each part."""
         topology = self._topology
-        query = feed.query(int(min(WAIT_MS_MAX, max(topology.seconds / 2, 0.1) * 1000)))
+        wait_ms = int(min(WAIT_MS_MAX, max(topology.seconds / 2, 0.1) * 1000))
+        if shard in self._unreachable:
+            wait_ms = 0
+            await asyncio.sleep(RETRY_SECONDS)
+        query, seconds = feed.query(wait_ms), self._timeout or min(topology.seconds, _FAILOVER_SECONDS)
         try:
             if isinstance(query, Changes):
                 await asyncio.sleep(0)  # the application's requests leave first; the poll misses nothing by waiting
                 group = topology.group(shard)
-                page = Changes.decode_result(await topology.polls.poll(group, query, topology.seconds))
+                page = Changes.decode_result(await topology.polls.poll(group, query, seconds))
                 if page.header.term > self._terms.setdefault(shard.id, page.header.term):
                     # This query finds the new leader for later polls. Followers learn of a commit with a delay.
                     self._terms[shard.id] = page.header.term
@@ -181,3 +206,14 @@ class Watch:
             )
         self._has_fetched.set()  # one iteration of the event loop earlier than the task's callback
         return page
+
+
+@asynccontextmanager
+async def starting(what: str, timeout: float | None) -> AsyncIterator[None]:
+    """Limit the start of a watch or mirror to `timeout` seconds, and raise Unavailable for any timeout in it."""
+    try:
+        async with asyncio.timeout(timeout and timeout + _GRACE_SECONDS):
+            yield
+    except TimeoutError as error:
+        why = str(error) or f"{what}: it didn't start within {timeout:g} s: try again, or give a longer timeout"
+        raise Unavailable(why) from None

@@ -29,15 +29,9 @@ class Position(msgspec.Struct, frozen=True, gc=False, array_like=True):
     listing: bytes | None = None  # the next initial key, as of the previous revision; None: all were delivered
 
     def check(self, header: Header) -> None:
-        """Raise Compacted unless the history that the linearizable `header` describes contains this position."""
+        """Raise Compacted unless this position belongs to the history that the linearizable `header` describes."""
         if self.history_id != header.history_id or self.revision > header.revision + 1:
             raise Compacted(_FOREIGN, header.floor)
-        if self.revision <= header.floor:
-            raise Compacted(
-                f"the cursor is at revision {self.revision}, and the history begins after {header.floor}: read the "
-                "current keys, and continue from there",
-                header.floor,
-            )
 
 
 def position_after(shard: Shard, found: Selection, *, initial: bool) -> Position:
