@@ -121,6 +121,7 @@ class Polls:
         """Stop the monitor of `group` unless another poll comes soon."""
 
         def stop() -> None:
+            """Stop the monitor if there is still no poll."""
             if not pending.attempts:
                 del self._pending[group]
                 group.router.report_leaders(None)
