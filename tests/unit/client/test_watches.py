@@ -208,3 +208,21 @@ async def test_nothing_polls_after_a_cancellation_at_any_time(cluster: LocalClus
     with patch.object(Replicas, "_ask") as ask:
         await asyncio.sleep(12)
     assert (ask.call_count, db._polls._pending, sum(db._polls._open.values())) == (0, {}, 0)
+
+
+@story
+async def test_a_lock_waiter_and_an_observer_leave_a_frozen_leader(cluster: LocalCluster, db: Client) -> None:
+    with muting() as muted:
+        observed = cluster.client().election("job").observe()
+        async with db.election("job").campaign("first"):
+            await anext(observed)
+            campaign = cluster.client().election("job").campaign("second")
+            waiting = asyncio.gather(campaign.__aenter__(), anext(observed))
+            await asyncio.sleep(1)
+            muted.add(leader := await leader_of(db))
+            cluster.partition([leader])
+
+        held, _ = await asyncio.wait_for(waiting, 0.5)
+        assert held.is_valid
+        await campaign.__aexit__(None, None, None)
+        await observed.aclose()

@@ -40,11 +40,12 @@ _LIFTING: Final = Failure(wire.REFUSED, "the group's history is not ready yet af
 class Watches:
     """The queries of one replica that wait for a change, or for tracking to begin."""
 
-    __slots__ = ("_early_bytes", "_replica", "_ticker", "early", "machine", "polls")
+    __slots__ = ("_early_bytes", "_replica", "_term", "_ticker", "early", "machine", "polls")
 
     def __init__(self, replica: ReplicaView, machine: KeyValueMachine, ticker: Ticker) -> None:
         self._replica, self.machine, self._ticker = replica, machine, ticker
         self.polls = Polls()
+        self._term = 0  # in which the parked polls arrived
         # The queries that wait for a pending Track, and their total size.
         self.early: list[tuple[Caller, bytes]] = []
         self._early_bytes = 0
@@ -65,6 +66,8 @@ class Watches:
             if query.wait_ms and replica.raft.leader is None:  # after an empty page, the client would poll in a loop
                 return Failure(wire.NOT_LEADER, replica.leader_hint())
             if query.wait_ms:
+                if not self.polls.parked:
+                    self._term = replica.raft.term
                 is_parked = self.polls.park(caller, query, state.history, self.machine.revision, replica.now_ms)
                 return PARKED if is_parked else _TOO_MANY
         return replace(result, header=self._update(result.header))
@@ -109,9 +112,9 @@ class Watches:
         return [] if self.machine.tracked is None and self._ticker.pending else self._take_early()
 
     def take_polls(self) -> list[tuple[Caller, bytes]]:
-        """Remove and return the polls that are to be answered now. Without a leader, that is all of them."""
+        """Remove and return the polls that are to be answered now: all of them if their leader is gone."""
         replica, state = self._replica, self.machine.tracked
-        if state is None or replica.raft.leader is None:
+        if state is None or replica.raft.leader is None or replica.raft.term != self._term:
             return self.polls.take_all()
         return self.polls.take_ready(state.history, self.machine.revision, replica.now_ms)
 

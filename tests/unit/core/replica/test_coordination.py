@@ -292,3 +292,19 @@ def test_the_time_in_headers_advances_after_a_clock_was_set_back():
     cluster.pass_time(1_000)
 
     assert cluster.page(cluster.poll(cluster.leader, wait_ms=0)).header.now_ms - before == pytest.approx(900, abs=10)
+
+
+def test_a_follower_that_missed_an_election_answers_its_polls(cluster):
+    old, follower = cluster.leader, cluster.follower
+    number = cluster.poll(follower)
+    successor = next(name for name in cluster.names if name not in (old, follower))
+    cluster.cut = {follower}
+    cluster.replica(old).raft.transfer(successor)
+    cluster.tell(old, PeerConnected(successor, PeerInfo(format_highest=FORMAT_HIGHEST)))
+    cluster.pass_time(10)
+    assert not cluster.is_answered(number)
+
+    cluster.cut = set()
+    cluster.pass_time(100)
+
+    assert cluster.page(number).header.term == cluster.replica(successor).raft.term
