@@ -61,6 +61,15 @@ if ! grep -qs "\"version\": \"$NODE_CLIENT\"" "$root/node/node_modules/etcd3/pac
     npm install --prefix "$root/node" --ignore-scripts --no-audit --no-fund etcd3@$NODE_CLIENT
 fi
 
+if ! cmp -s tests/interop/pom.xml "$root/java/pom.xml"; then
+    need mvn "Maven and a JDK"
+    echo "installing jetcd"
+    rm -rf "$root/java"
+    mvn --quiet --batch-mode --strict-checksums --file tests/interop/pom.xml -DoutputDirectory="$root/java" \
+        org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies
+    cp tests/interop/pom.xml "$root/java/"
+fi
+
 if ! cmp -s requirements/interop.txt "$root/patroni/installed.txt"; then
     # Under root the test runs Patroni as nobody, who may not be able to read root's own Python.
     base=$python

@@ -4,6 +4,7 @@ ETCD_SEEDS is a number of seeds, or FIRST:END. Ids, terms, remaining seconds and
 """
 
 import asyncio
+import json
 import os
 from collections import defaultdict
 from contextlib import suppress
@@ -221,3 +222,77 @@ async def test_the_gateway_answers_like_etcd(seed, etcd_url):
         etcd_client(url) as ours,
     ):
         await compare(seed, theirs, ours)
+
+
+async def lock_and_elect(etcd, call):
+    """Return the answers to a fixed sequence of calls of the Lock and Election services."""
+    answers, watch = [], etcd.stub("Watch")([pb.WatchRequest(create_request={"key": b"a/", "range_end": b"c"})])
+    await watch.read()
+
+    async def step(name, /, **fields):
+        answers.append(comparable(await call(name, **fields)))
+
+    async def until_event(kind, key):
+        while (kind, key) not in [(each.type, each.kv.key) for each in (await watch.read()).events]:
+            pass
+
+    async def queue_up(method, name, lease, **fields):
+        task = asyncio.create_task(call(method, name=name, lease=lease, **fields))
+        await until_event(pb.Event.PUT, b"%b/%x" % (name, lease))
+        return task
+
+    for lease in (26, -27, 28, 29, 30):
+        await call("LeaseGrant", ID=lease, TTL=600)
+    for name, fields in [("Lock", {"lease": 7}), ("Campaign", {"lease": 7}), ("Unlock", {"key": b"absent"})]:
+        await step(name, **fields)
+    for name in ("Unlock", "Leader", "Proclaim", "Resign", "AuthStatus"):
+        await step(name)
+    await step("Lock", name=b"a", lease=26)
+    cancelled, expired, waiter = [await queue_up("Lock", b"a", lease) for lease in (28, 29, -27)]
+    cancelled.cancel()
+    await until_event(pb.Event.DELETE, b"a/1c")
+    await step("LeaseRevoke", ID=29)
+    await step("Unlock", key=b"a/1a")
+    answers += [comparable(await task) for task in (expired, waiter)]
+
+    await step("Campaign", name=b"b", lease=26, value=b"first")
+    leader = {"name": b"b", "key": b"b/1a", "rev": int(answers[-1]["leader"]["rev"]), "lease": 26}
+    observer = etcd.stub("Observe")([pb.LeaderRequest(name=b"b")])
+    answers.append(comparable(as_dict(await observer.read())))
+    successor = await queue_up("Campaign", b"b", 30, value=b"second")
+    for name, fields in [("Proclaim", {"value": b"again"}), ("Resign", {})]:
+        await step(name, leader=leader | {"rev": 1}, **fields)
+        await step(name, leader=leader, **fields)
+        answers.append(comparable(as_dict(await observer.read())))
+    answers.append(comparable(await successor))
+    await step("Proclaim", leader=leader)
+    await step("Leader", name=b"b")
+    await step("Range", key=b"a", range_end=b"c", token="Basic YTpi")
+    async with etcd.session.post("/v3/election/observe", json={"name": "Yg=="}) as stream:
+        answers.append(comparable(json.loads(await stream.content.readline())["result"]))
+    return answers
+
+
+async def check_health(etcd):
+    """Return the answers to health checks."""
+    answers = []
+    for path in ("/livez", "/livez?verbose", "/readyz?verbose&exclude=non_learner", "/readyz/linearizable_read"):
+        async with etcd.session.get(path) as reply:
+            answers.append((reply.status, sorted((await reply.text()).splitlines())))
+    for request in (b"", b"\n\1x"):
+        check = etcd.channel.unary_unary("/grpc.health.v1.Health/Check")(request)
+        answers.append((await check.code(), await check.details() or await check))
+        answers.append(await etcd.channel.unary_stream("/grpc.health.v1.Health/Watch")(request).read())
+    return answers
+
+
+@pytest.mark.parametrize("protocol", ["grpc", "json"])
+async def test_locks_elections_and_health_checks_answer_like_etcd(protocol, etcd_url):
+    answers = []
+    async with LocalCluster(1) as cluster, serve_etcd(lambda token: cluster.client(token=token), "127.0.0.1:0") as url:
+        for each in (etcd_url, url):
+            async with etcd_client(each) as etcd, asyncio.timeout(HUNG_SECONDS):
+                answers.append(await lock_and_elect(etcd, getattr(etcd, protocol)) + await check_health(etcd))
+
+    for number, (expected, found) in enumerate(zip(*answers, strict=True)):
+        assert found == expected, f"answer {number}"

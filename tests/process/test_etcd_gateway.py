@@ -1,15 +1,17 @@
 """The port of the etcd gateway: both protocols, their limits, TLS, and the refusals at the start."""
 
 import asyncio
+import gzip
 import json
 import ssl
+from functools import partial
 
 import aiohttp
 import grpc
 import pytest
 
 import aegis_replication as aegis
-from aegis_replication._gateway import grpc_front, port
+from aegis_replication._gateway import grpc_front, port, statuses
 from aegis_replication._gateway.requests import DEPTH_MAX
 from aegis_replication._gateway.schema import pb
 from aegis_replication._gateway.security import read_certificate_tokens
@@ -89,6 +91,46 @@ async def test_bad_requests_are_refused_with_their_reason(etcd):
     assert "base64" in (await etcd.post("kv/put", '{"key": "a b c d"}'))["message"]
     assert (await etcd.post("watch", "{"))["http"] == 400
     assert (await etcd.post("kv/put", '{"key": "aw=="}', {"Origin": "null"}))["http"] == 403
+
+
+async def test_a_gzip_request_is_decompressed_by_the_gateway_within_the_size_limit(etcd):
+    put = partial(etcd.stub("Put"), compression=grpc.Compression.Gzip)
+
+    await put(pb.PutRequest(key=b"k", value=bytes(100_000)))
+
+    assert (await etcd.stub("Range")(pb.RangeRequest(key=b"k"))).kvs[0].value == bytes(100_000)
+    with pytest.raises(grpc.RpcError, match=f"(?s)RESOURCE_EXHAUSTED.*{statuses.MESSAGE_TOO_LARGE.text}"):
+        await put(pb.PutRequest(key=b"k", value=bytes(3 * 2**20)))
+    with pytest.raises(grpc.RpcError, match="malformed"):
+        await etcd.channel.unary_unary("/etcdserverpb.KV/Put")(gzip.compress(b"\n\1k")[:-1])
+
+
+async def test_health_checks_and_peer_urls_are_served(etcd):
+    check = etcd.channel.unary_unary("/grpc.health.v1.Health/Check")
+    watch = etcd.channel.unary_stream("/grpc.health.v1.Health/Watch")
+
+    assert await check(b"") == await watch(b"").read() == b"\x08\x01"
+    with pytest.raises(grpc.RpcError, match="NOT_FOUND"):
+        await check(b"\n\1x")
+    for path in ("/livez", "/readyz", "/readyz/linearizable_read"):
+        assert await (await etcd.session.get(path)).text() == "ok\n"
+    (member,) = (await etcd.json("MemberList"))["members"]
+    assert member["peerURLs"] == member["clientURLs"]
+
+
+@pytest.mark.parametrize("protocol", ["grpc", "json"])
+async def test_a_caller_that_cancels_its_lock_call_leaves_the_queue(etcd, protocol):
+    call = getattr(etcd, protocol)
+    await call("Lock", name=b"job")
+    watch = etcd.stub("Watch")([pb.WatchRequest(create_request={"key": b"job/", "range_end": b"job0"})])
+    await watch.read()
+    waiter = asyncio.create_task(call("Lock", name=b"job"))
+    (joined,) = (await watch.read()).events
+
+    waiter.cancel()
+
+    (left,) = (await watch.read()).events
+    assert (left.type, left.kv.key) == (left.DELETE, joined.kv.key)
 
 
 async def test_a_malformed_header_is_not_logged(etcd, caplog):

@@ -31,7 +31,7 @@ class Etcd:
         method = METHODS[name]
         response = getattr(pb, method.request.__name__.replace("Request", "Response"))
         make = self.channel.stream_stream if method.is_stream else self.channel.unary_unary
-        return make(f"/etcdserverpb.{method.name}", method.request.SerializeToString, response.FromString)
+        return make(f"/{method.package}.{method.name}", method.request.SerializeToString, response.FromString)
 
     async def grpc(self, name, /, token="", **fields):
         request, options = METHODS[name].request(**fields), {"metadata": [("token", token)] if token else []}

@@ -6,9 +6,9 @@ from typing import Any, Final, NamedTuple
 
 from grpc import StatusCode
 
-from aegis_replication._gateway import kv, leases, members, statuses, watches
+from aegis_replication._gateway import kv, leases, locks, members, statuses, watches
 from aegis_replication._gateway.backend import Backend, Backends
-from aegis_replication._gateway.schema import Proto, pb
+from aegis_replication._gateway.schema import PACKAGE, Proto, pb
 from aegis_replication._gateway.statuses import EtcdError, Status, status_of
 from aegis_replication._gateway.streams import Stream
 from aegis_replication.errors import AegisError
@@ -17,14 +17,13 @@ from aegis_replication.errors import AegisError
 _ALTERNATIVES: Final = {
     "auth": "use `aegis auth`",
     "member": "use `aegis node`",
-    "election": "use `aegis elect`, or the election of your client library",
-    "lock": "use `aegis lock`, or the lock of your client library",
     "snapshot": "use `aegis backup`",
     "leader": "use `aegis cluster transfer-leader`",
     "defragment": "nodes reclaim space automatically; see `aegis status`",
     "hash": "replicas compare their states automatically; see `aegis status`",
     "": "see `aegis --help`",
 }
+_RECIPE_PACKAGES: Final = {"Lock": "v3lockpb", "Election": "v3electionpb"}
 
 
 class Method(NamedTuple):
@@ -35,6 +34,11 @@ class Method(NamedTuple):
     request: Any
     serve: Callable[[Backend, Any], Awaitable[Any]]
     is_stream: bool = False
+
+    @property
+    def package(self) -> str:
+        """The protobuf package of the method's service."""
+        return _RECIPE_PACKAGES.get(self.name.partition("/")[0], PACKAGE)
 
 
 class Api:
@@ -60,6 +64,14 @@ class Api:
             Method("Maintenance/Status", "maintenance/status", pb.StatusRequest, partial(members.report_status, urls)),
             Method("Maintenance/Alarm", "maintenance/alarm", pb.AlarmRequest, members.list_alarms),
             Method("Auth/Authenticate", "auth/authenticate", pb.AuthenticateRequest, _authenticate),
+            Method("Auth/AuthStatus", "auth/status", pb.AuthStatusRequest, _auth_status),
+            Method("Lock/Lock", "lock/lock", pb.LockRequest, locks.lock),
+            Method("Lock/Unlock", "lock/unlock", pb.UnlockRequest, locks.unlock),
+            Method("Election/Campaign", "election/campaign", pb.CampaignRequest, locks.campaign),
+            Method("Election/Proclaim", "election/proclaim", pb.ProclaimRequest, locks.proclaim),
+            Method("Election/Leader", "election/leader", pb.LeaderRequest, locks.get_leader),
+            Method("Election/Observe", "election/observe", pb.LeaderRequest, locks.observe, True),
+            Method("Election/Resign", "election/resign", pb.ResignRequest, locks.resign),
         )
 
     async def call(self, method: Method, token: str, request: Proto) -> Proto:
@@ -74,6 +86,8 @@ class Api:
                 raise EtcdError(statuses.WRONG_PASSWORD if await self.has_users() else statuses.AUTH_DISABLED) from None
             if method.request is pb.MemberListRequest and status == statuses.NO_USER:
                 return members.describe_members(self._urls)  # clients discover the members before they log in
+            if method.package != PACKAGE and status.code != StatusCode.UNAVAILABLE:
+                raise EtcdError(Status(StatusCode.UNKNOWN, status.text)) from None  # as etcd's own client reports it
             raise
 
     async def stream(self, method: Method, token: str, stream: Stream) -> None:
@@ -84,11 +98,11 @@ class Api:
             except ExceptionGroup as group:
                 raise group.exceptions[0] from None
 
-    async def has_users(self) -> bool:
+    async def has_users(self, *, is_serializable: bool = False) -> bool:
         """Read as an anonymous caller, and return whether the cluster demands a user. Raises any other error."""
         try:
             async with self._backends.use("") as backend:
-                await backend.header()
+                await backend.header(is_serializable=is_serializable)
         except EtcdError as error:
             if error.status != statuses.NO_USER:
                 raise
@@ -108,3 +122,9 @@ async def _authenticate(backend: Backend, request: Proto) -> Proto:
     if not user or user != request.name:
         raise EtcdError(statuses.WRONG_PASSWORD if user else statuses.AUTH_DISABLED)
     return backend.stamp(pb.AuthenticateResponse(token=request.password), await backend.header())
+
+
+async def _auth_status(backend: Backend, request: Proto) -> Proto:
+    """Serve AuthStatus. Tokens don't depend on a revision of the users, so it is always the first."""
+    response = pb.AuthStatusResponse(enabled=bool(await backend.user()), authRevision=1)
+    return backend.stamp(response, await backend.header())

@@ -1,9 +1,9 @@
 """The gateway's access to the cluster: one client for each token, in a bounded pool."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -12,14 +12,16 @@ from aegis_replication._client.client import Client
 from aegis_replication._client.rpc.calls import ForeignSession
 from aegis_replication._client.rpc.levels import ONE, QUORUM, READINGS
 from aegis_replication._core.protocol import wire
-from aegis_replication._gateway.feeds import Feeds
+from aegis_replication._gateway.feeds import RETRY_SECONDS, Feeds
 from aegis_replication._gateway.schema import Proto
-from aegis_replication._gateway.statuses import INVALID_TOKEN, NO_USER, TOO_MANY_REQUESTS, EtcdError
+from aegis_replication._gateway.statuses import INVALID_TOKEN, NO_LEADER, NO_USER, TOO_MANY_REQUESTS, EtcdError
 from aegis_replication.errors import (
     ConfigError,
     DeadlineExceeded,
     InvalidArgument,
+    OutcomeUnknown,
     Refused,
+    Retryable,
     Unauthenticated,
     Unavailable,
 )
@@ -31,6 +33,8 @@ CLIENTS_MAX: Final = 128
 _LOGINS_MAX: Final = 16  # tokens that are being verified at a time
 _LEADER_SECONDS: Final = 0.5  # after which a serializable read accepts any replica
 
+Result = TypeVar("Result")
+
 
 class Backend:
     """Sends the commands and queries of one user. Only this class uses the client's private methods."""
@@ -39,6 +43,7 @@ class Backend:
         self.client = client
         self.calls = 0  # in progress
         self.feeds = Feeds(self.read, self.poll)
+        self.is_stopping = False
         self._member_id = member_id
         self._term = 0  # the highest seen
         self._owner = ANY_OWNER
@@ -66,6 +71,17 @@ class Backend:
         """Apply a command exactly once, and return its result."""
         return await self.client._write(command, None, None)
 
+    async def write_and_settle(self, command: Any) -> Any:
+        """Like `write`, but if the outcome is unknown, wait until the cluster reveals it."""
+        attempt = self.write(command)
+        while True:
+            try:
+                return await attempt
+            except OutcomeUnknown as error:
+                if error.settler is None or self.is_stopping:
+                    raise
+                attempt = _settled_result(error)
+
     async def read(self, query: Message, *, is_serializable: bool = False) -> Any:
         """Return the result of a linearizable query. A serializable query falls back to any replica."""
         ask, decode, seconds = self.client._home.ask, type(query).decode_result, self.client.timeout
@@ -81,6 +97,16 @@ class Backend:
         page: ChangePage = Changes.decode_result(await client._polls.poll(client._home, query, client.timeout))
         self._term = max(self._term, page.header.term)
         return page
+
+    async def persist(self, attempt: Callable[[], Awaitable[Result]], requires_leader: bool = False) -> Result:
+        """Repeat an idempotent request throughout an outage. With `requires_leader`, raise EtcdError instead."""
+        while True:
+            try:
+                return await attempt()
+            except (Retryable, DeadlineExceeded, OutcomeUnknown):
+                if requires_leader or self.is_stopping:
+                    raise EtcdError(NO_LEADER) from None
+            await asyncio.sleep(RETRY_SECONDS)
 
     async def as_owner(self, request: LeaseCommand | Leases) -> Any:
         """Send a request about the user's leases. The first refusal tells a user who is no admin its owner id."""
@@ -116,9 +142,11 @@ class Backends:
     @asynccontextmanager
     async def use(self, token: str) -> AsyncIterator[Backend]:
         """Provide the backend of a token for one call. A backend that the cluster refuses is discarded."""
-        backend = None
+        backend, is_anonymous = None, not token
         try:
-            backend = self._pool[token] = self._pool.pop(token) if token in self._pool else await self._open(token)
+            if token not in self._pool:
+                token = await self._admit(token)
+            backend = self._pool[token] = self._pool.pop(token)
             backend.calls += 1
             if len(self._pool) > CLIENTS_MAX:
                 await self._evict(token)
@@ -126,7 +154,7 @@ class Backends:
         except Refused as error:  # the token was revoked, or the cluster was restored under a new id
             if backend is not None and self._pool.get(token) is backend:
                 del self._pool[token]
-            if isinstance(error, Unauthenticated) and not token:
+            if isinstance(error, Unauthenticated) and is_anonymous:
                 raise EtcdError(NO_USER) from None
             raise
         finally:
@@ -135,23 +163,31 @@ class Backends:
                 if not backend.calls and self._pool.get(token) is not backend:
                     await backend.client.close()
 
-    async def _open(self, token: str) -> Backend:
-        """Return a verified backend, so that wrong tokens never displace those of users."""
+    async def _admit(self, token: str) -> str:
+        """Open a backend, and return its token. A cluster without users ignores a token that can't be sent to it."""
+        try:
+            await self._open(token)
+        except (InvalidArgument, Refused) as error:
+            if not token or isinstance(error, Unauthenticated):
+                raise
+            try:
+                await self._open("")
+            except Unauthenticated:
+                raise (EtcdError(INVALID_TOKEN) if isinstance(error, InvalidArgument) else error) from None
+            return ""
+        return token
+
+    async def _open(self, token: str) -> None:
+        """Add a backend to the pool after verifying it, so that wrong tokens never displace those of users."""
         async with self._logins:
             while token not in self._pool:
-                try:
-                    backend = Backend(self._connect(token), self._member_id)
-                except InvalidArgument:
-                    if token:
-                        raise EtcdError(INVALID_TOKEN) from None
-                    raise
+                backend = Backend(self._connect(token), self._member_id)
                 try:
                     await backend.verify()
                     self._pool.setdefault(token, backend)
                 finally:
                     if self._pool.get(token) is not backend:
                         await backend.client.close()
-            return self._pool[token]
 
     async def _evict(self, newest: str) -> None:
         """Close the backend that has been idle longest. If none is idle, refuse the token `newest`."""
@@ -163,4 +199,14 @@ class Backends:
     async def close(self) -> None:
         """Close all clients."""
         while self._pool:
-            await self._pool.popitem()[1].client.close()
+            _, backend = self._pool.popitem()
+            backend.is_stopping = True
+            await backend.client.close()
+
+
+async def _settled_result(error: OutcomeUnknown) -> Any:
+    """Return the result of a write whose reply was late. Raises EtcdError if it was not applied."""
+    settled = await error.settle()
+    if not settled.is_applied:
+        raise EtcdError(NO_LEADER)
+    return settled.result

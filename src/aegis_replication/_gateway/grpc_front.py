@@ -1,6 +1,7 @@
 """The gRPC side of the port. Its connections are relayed to grpc.aio through a Unix socket."""
 
 import asyncio
+import zlib
 from collections import Counter
 from collections.abc import AsyncIterator, Mapping
 from contextlib import ExitStack, suppress
@@ -11,8 +12,9 @@ import grpc
 from google.protobuf.message import DecodeError
 
 from aegis_replication._gateway.api import Api, Method, unimplemented
-from aegis_replication._gateway.requests import MESSAGE_BYTES_MAX
-from aegis_replication._gateway.schema import PACKAGE, Proto
+from aegis_replication._gateway.health import GRPC_HANDLERS
+from aegis_replication._gateway.requests import MESSAGE_BYTES_MAX, decompress
+from aegis_replication._gateway.schema import Proto
 from aegis_replication._gateway.security import token_of
 from aegis_replication._gateway.statuses import EtcdError, Status, invalid, status_of
 from aegis_replication._gateway.streams import Stream
@@ -34,7 +36,8 @@ _OPTIONS: Final = (
     # By default gRPC cancels calls if over 1,000 arrive at once, as they do when a client reconnects.
     ("grpc.server.max_pending_requests", _CALLS_MAX),
     ("grpc.server.max_pending_requests_hard_limit", _CALLS_MAX),
-    ("grpc.compression_enabled_algorithms_bitset", 1),  # none: a small message must not become a large one
+    ("grpc.compression_enabled_algorithms_bitset", 0b101),  # none and gzip
+    ("grpc.per_message_decompression", 0),  # `_parse` does it, and stops at the size limit
     ("grpc.server_handshake_timeout_ms", 10_000),
     ("grpc.enable_channelz", 0),
     # By default gRPC disconnects callers that ping as often as etcd's clients do.
@@ -52,7 +55,8 @@ class GrpcFront(grpc.GenericRpcHandler):
         self._connections: dict[str, Relay] = {}  # by the address under which gRPC knows the caller
         self._streams: Counter[str] = Counter()  # by the same address
         self._tasks: set[asyncio.Task[None]] = set()
-        self._handlers: dict[str, Any] = {f"/{PACKAGE}.{method.name}": self._handler(method) for method in api.methods}
+        self._handlers: dict[str, Any] = {f"/{each.package}.{each.name}": self._handler(each) for each in api.methods}
+        self._handlers |= GRPC_HANDLERS
         start_grpc()
         self._target = new_target()
         self._server = grpc.aio.server(handlers=[self], options=_OPTIONS)
@@ -142,10 +146,10 @@ class GrpcFront(grpc.GenericRpcHandler):
 
 
 def _parse(method: Method, message: bytes) -> Proto:
-    """Decode a request. Raises EtcdError if it is malformed."""
+    """Decode a request. Raises EtcdError if it is malformed, or too large after decompression."""
     try:
-        return method.request.FromString(message)
-    except DecodeError:
+        return method.request.FromString(decompress(message))
+    except (DecodeError, zlib.error):
         raise EtcdError(invalid(f"aegis: the {method.request.__name__} is malformed or nested too deeply")) from None
 
 

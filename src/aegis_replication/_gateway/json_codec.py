@@ -8,16 +8,16 @@ import msgspec
 from google.protobuf import json_format
 
 from aegis_replication._gateway.requests import MESSAGE_BYTES_MAX
-from aegis_replication._gateway.schema import Proto
+from aegis_replication._gateway.schema import Proto, pb
 from aegis_replication._gateway.statuses import REQUEST_TOO_LARGE, EtcdError, invalid
 
 BODY_BYTES_MAX: Final = MESSAGE_BYTES_MAX * 3 // 2
 """The size of one request, allowing for base64."""
 
 _MARKS_MAX: Final = 100_000  # the punctuation of one request, which bounds the work of parsing it
-_MARK: Final = re.compile(rb'[{}\[\]",\\]')
+_MARK: Final = re.compile(rb'(?:\\.[^"\\]*){1,1000}|[{}\[\]",\\]', re.DOTALL)  # a run of escapes is one mark
 _BASE64: Final = re.compile(r"[\w+/\r\n-]*=?=?\s?", re.ASCII)
-_BYTES_FIELDS: Final = ("key", "value", "range_end", "rangeEnd")
+_BYTES_FIELDS: Final = ("key", "value", "range_end", "rangeEnd", "name")
 
 
 async def split_objects(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
@@ -51,7 +51,8 @@ def parse_request(kind: Any, text: bytes) -> Proto:
     """Return a message of the class `kind`. Unknown fields are ignored. Raises EtcdError if `text` is malformed."""
     try:
         fields = msgspec.json.decode(text, type=dict[str, Any])
-        _check_base64(fields)
+        if kind is not pb.AuthenticateRequest:  # whose name is text
+            _check_base64(fields)
         return json_format.ParseDict(fields, kind(), ignore_unknown_fields=True)
     except (msgspec.MsgspecError, json_format.Error, ValueError, TypeError, OverflowError, RecursionError) as error:
         reason = str(error)[-200:].encode(errors="replace").decode()

@@ -1,4 +1,4 @@
-"""The HTTP/1.1 side of the port: the API as JSON, /version and /health."""
+"""The HTTP/1.1 side of the port: the API as JSON, /version and the health checks."""
 
 import asyncio
 import logging
@@ -12,6 +12,7 @@ from aiohttp.http import HttpProcessingError
 from grpc import StatusCode
 
 from aegis_replication._gateway.api import Api, Method, unimplemented
+from aegis_replication._gateway.health import PROBES, probe
 from aegis_replication._gateway.json_codec import BODY_BYTES_MAX, format_response, parse_request, split_objects
 from aegis_replication._gateway.members import VERSION
 from aegis_replication._gateway.schema import Proto
@@ -29,6 +30,7 @@ _HTTP_STATUSES: Final = {  # all others are 400
     StatusCode.PERMISSION_DENIED: 403,
     StatusCode.NOT_FOUND: 404,
     StatusCode.RESOURCE_EXHAUSTED: 429,
+    StatusCode.UNKNOWN: 500,
     StatusCode.UNIMPLEMENTED: 501,
     StatusCode.UNAVAILABLE: 503,
 }
@@ -64,6 +66,8 @@ class JsonFront:
             return _respond({"etcdserver": VERSION, "etcdcluster": VERSION, "storage": VERSION})
         if request.path == "/health":
             return await self._health()
+        if request.path in PROBES:
+            return await probe(self._api, request)
         try:
             method = self._route(request)
             if request.headers.get("Expect", "").lower() == "100-continue":

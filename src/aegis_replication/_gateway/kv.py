@@ -28,17 +28,9 @@ _STATUSES: Final[dict[TxnError, Status]] = {
 
 
 async def get_range(backend: Backend, request: Proto) -> Proto:
-    """Serve Range. A range that is too large for one query is read in pages."""
-    read = read_step(request)
-    result: TxnResult = await backend.read(Txn((read,)), is_serializable=request.serializable)
-    if result.error == "too_large":
-        try:
-            outcome = await _read_pages(backend, read, result.header, is_serializable=request.serializable)
-        except Aborted:
-            raise EtcdError(statuses.RESULT_TOO_LARGE) from None
-    else:
-        outcome = _only_outcome(result)
-    return backend.stamp(_fill_range(pb.RangeResponse(), outcome), result.header)
+    """Serve Range."""
+    header, outcome = await read(backend, read_step(request), is_serializable=request.serializable)
+    return backend.stamp(_fill_range(pb.RangeResponse(), outcome), header)
 
 
 async def put(backend: Backend, request: Proto) -> Proto:
@@ -77,6 +69,17 @@ async def compact(backend: Backend, request: Proto) -> Proto:
     return backend.stamp(pb.CompactionResponse(), header)
 
 
+async def read(backend: Backend, step: Read, *, is_serializable: bool = False) -> tuple[Header, Outcome]:
+    """Evaluate a Read. A range that is too large for one query is read in pages."""
+    result: TxnResult = await backend.read(Txn((step,)), is_serializable=is_serializable)
+    if result.error != "too_large":
+        return result.header, _only_outcome(result)
+    try:
+        return result.header, await _read_pages(backend, step, result.header, is_serializable=is_serializable)
+    except Aborted:
+        raise EtcdError(statuses.RESULT_TOO_LARGE) from None
+
+
 def compacted_revision(header: Header) -> int:
     """Return the oldest revision that can be read or watched, or -1 if the history is complete."""
     return header.floor + 1 if header.floor else -1
@@ -112,7 +115,7 @@ async def _read_pages(backend: Backend, read: Read, header: Header, *, is_serial
     return Outcome(header.revision, [(key, WholeItem(*item)) for key, item in pairs], count, has_more)
 
 
-def _outcomes(result: TxnResult) -> list[Outcome | bool | None]:
+def outcomes_of(result: TxnResult) -> list[Outcome | bool | None]:
     """Return the outcomes of a Txn, or raise its error."""
     if result.error is not None:
         raise EtcdError(_STATUSES[result.error])
@@ -121,7 +124,7 @@ def _outcomes(result: TxnResult) -> list[Outcome | bool | None]:
 
 def _only_outcome(result: TxnResult) -> Outcome:
     """Return the outcome of a Txn with one operation, or raise its error."""
-    (outcome,) = _outcomes(result)
+    (outcome,) = outcomes_of(result)
     assert isinstance(outcome, Outcome), f"an unconditional step has the outcome {outcome}"
     return outcome
 
@@ -129,7 +132,7 @@ def _only_outcome(result: TxnResult) -> Outcome:
 def _txn_response(txn: Txn, result: TxnResult) -> Proto:
     """Return the nested TxnResponse for the flat outcomes of a Txn."""
     responses: dict[int, Proto] = {}  # by the number of their If
-    for number, (step, outcome) in enumerate(zip(txn.steps, _outcomes(result), strict=True), 1):
+    for number, (step, outcome) in enumerate(zip(txn.steps, outcomes_of(result), strict=True), 1):
         if outcome is None:
             continue
         slot = responses[abs(step.branch)].responses.add() if step.branch else pb.ResponseOp()

@@ -22,10 +22,10 @@ def member_id(url: str) -> int:
 
 
 def describe_members(urls: Sequence[str]) -> Proto:
-    """Return a MemberListResponse without a header."""
+    """Return a MemberListResponse without a header. A gateway has no peer port, so its URL is also its peer URL."""
     response = pb.MemberListResponse()
     for url in sorted(urls, key=member_id):
-        response.members.add(ID=member_id(url), name=url.partition("://")[2], clientURLs=[url])
+        response.members.add(ID=member_id(url), name=url.partition("://")[2], peerURLs=[url], clientURLs=[url])
     return response
 
 

@@ -1,5 +1,6 @@
 """Validation of etcd's key-value requests, and their translation into the steps of a Txn."""
 
+import zlib
 from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from typing import Final
@@ -29,6 +30,19 @@ _COMPARED: Final[dict[int, tuple[Field, str]]] = {
     3: ("value", "value"),
     4: ("lease", "lease"),
 }
+
+
+def decompress(message: bytes) -> bytes:
+    """Return a gRPC message without its gzip compression, if any. Raises zlib.error, or EtcdError if too large."""
+    if not message.startswith(b"\x1f\x8b"):  # no protobuf message starts with gzip's magic number
+        return message
+    inflater = zlib.decompressobj(16 + zlib.MAX_WBITS)
+    content = inflater.decompress(message, MESSAGE_BYTES_MAX + 1)
+    if len(content) > MESSAGE_BYTES_MAX:
+        raise EtcdError(statuses.MESSAGE_TOO_LARGE)
+    if not inflater.eof or inflater.unused_data:
+        raise zlib.error("not exactly one gzip member")
+    return content
 
 
 def span_of(key: bytes, range_end: bytes) -> Span:

@@ -68,6 +68,23 @@ _MESSAGES: Final = {
     "AlarmResponse": "2:alarms:AlarmMember*",
     "AuthenticateRequest": "1:name:string 2:password:string",
     "AuthenticateResponse": "2:token:string",
+    "AuthStatusRequest": "",
+    "AuthStatusResponse": "2:enabled:bool 3:authRevision:uint64",
+    "LockRequest": "1:name:bytes 2:lease:int64",
+    "LockResponse": "2:key:bytes",
+    "UnlockRequest": "1:key:bytes",
+    "UnlockResponse": "",
+    "LeaderKey": "1:name:bytes 2:key:bytes 3:rev:int64 4:lease:int64",
+    "CampaignRequest": "1:name:bytes 2:lease:int64 3:value:bytes",
+    "CampaignResponse": "2:leader:LeaderKey",
+    "ProclaimRequest": "1:leader:LeaderKey 2:value:bytes",
+    "ProclaimResponse": "",
+    "LeaderRequest": "1:name:bytes",
+    "LeaderResponse": "2:kv:KeyValue",
+    "ResignRequest": "1:leader:LeaderKey",
+    "ResignResponse": "",
+    "HealthCheckRequest": "1:service:string",
+    "HealthStatus": "1:status:ServingStatus",
 }
 
 # The values of an enum are numbered from 0.
@@ -80,6 +97,7 @@ _ENUMS: Final = {
     "FilterType": "NOPUT NODELETE",
     "AlarmAction": "GET ACTIVATE DEACTIVATE",
     "AlarmType": "NONE NOSPACE CORRUPT",
+    "ServingStatus": "UNKNOWN SERVING NOT_SERVING SERVICE_UNKNOWN",
 }
 
 

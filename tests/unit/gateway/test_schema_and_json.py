@@ -1,15 +1,30 @@
 """The gateway's schema against that of an etcd client, and the framing of JSON requests."""
 
+import gzip
+import tracemalloc
 from random import Random
 
 import pytest
 from aetcd.rpc import kv_pb2, rpc_pb2
 
 from aegis_replication._gateway.json_codec import parse_request, split_objects
+from aegis_replication._gateway.requests import MESSAGE_BYTES_MAX, decompress
 from aegis_replication._gateway.schema import pb
 from aegis_replication._gateway.statuses import EtcdError
 
 NEWER_THAN_THE_CLIENT = {"storageVersion", "dbSizeQuota", "downgradeInfo"}
+# tests/interop checks these messages against etcd.
+UNKNOWN_TO_THE_CLIENT = (
+    "Downgrade",
+    "AuthStatus",
+    "Health",
+    "Lock",
+    "Unlock",
+    "Campaign",
+    "Proclaim",
+    "Leader",
+    "Resign",
+)
 
 
 def describe(message):
@@ -33,7 +48,8 @@ async def split(*chunks):
 
 
 def test_every_field_matches_the_descriptors_of_a_client():
-    theirs, names = vars(kv_pb2) | vars(rpc_pb2), vars(pb).keys() - {"DowngradeInfo"}
+    theirs = vars(kv_pb2) | vars(rpc_pb2)
+    names = {name for name in vars(pb) if name in theirs or not name.startswith(UNKNOWN_TO_THE_CLIENT)}
 
     assert {name: describe(getattr(pb, name)) for name in names} == {name: describe(theirs[name]) for name in names}
 
@@ -50,6 +66,34 @@ async def test_objects_are_found_wherever_a_body_is_cut():
 async def test_an_oversized_object_is_refused_before_it_ends(body):
     with pytest.raises(EtcdError, match="too large"):
         await split(body)
+
+
+@pytest.mark.parametrize("slash", [rb"\/", rb"\u002f"])
+async def test_escapes_in_a_string_do_not_count_as_parts(slash):
+    body = b'{"value": "%b"}' % (slash * 400_000)
+
+    (text,) = await split(body[:100_001], body[100_001:])
+
+    assert parse_request(pb.PutRequest, text).value == b"\xff" * 300_000
+
+
+def test_the_name_of_a_lock_is_base64_and_that_of_a_user_is_text():
+    assert parse_request(pb.AuthenticateRequest, b'{"name": "a.b c"}').name == "a.b c"
+    with pytest.raises(EtcdError, match="name must be encoded in base64"):
+        parse_request(pb.LockRequest, b'{"name": "my.locks!"}')
+
+
+def test_decompression_stops_at_the_size_limit():
+    largest, oversized = gzip.compress(bytes(MESSAGE_BYTES_MAX)), gzip.compress(bytes(10 * MESSAGE_BYTES_MAX), 1)
+    assert len(decompress(largest)) == MESSAGE_BYTES_MAX
+
+    tracemalloc.start()
+    try:
+        with pytest.raises(EtcdError, match="after decompression"):
+            decompress(oversized)
+        assert tracemalloc.get_traced_memory()[1] < 3 * MESSAGE_BYTES_MAX
+    finally:
+        tracemalloc.stop()
 
 
 @pytest.mark.filterwarnings("ignore::FutureWarning")

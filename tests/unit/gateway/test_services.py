@@ -5,14 +5,15 @@ from itertools import product
 from random import Random
 
 import pytest
+from aiohttp.test_utils import make_mocked_request
 
 from aegis_replication import LocalCluster
-from aegis_replication._gateway import backend, feeds, kv, statuses, watches
+from aegis_replication._gateway import backend, feeds, health, kv, statuses, watches
 from aegis_replication._gateway.api import Api
 from aegis_replication._gateway.requests import span_of
 from aegis_replication._gateway.schema import pb
 from aegis_replication._gateway.streams import Stream
-from aegis_replication.errors import AegisError
+from aegis_replication.errors import AegisError, Refused
 from aegis_replication.state_machine._tracking import queries, txn_plan
 from aegis_replication.state_machine.coordination import LimitHistory
 from tests.support import virtual_time
@@ -88,7 +89,11 @@ def record_calls(monkeypatch, owner, name):
 def in_virtual_time(test):
     async def main(monkeypatch):
         async with LocalCluster(3) as cluster, asyncio.timeout(60):
-            await test(Gateway(cluster), monkeypatch)
+            gateway = Gateway(cluster)
+            try:
+                await test(gateway, monkeypatch)
+            finally:
+                await gateway.api._backends.close()
 
     def wrapper(monkeypatch):
         virtual_time.run(main(monkeypatch))
@@ -340,6 +345,234 @@ async def test_a_caller_has_the_rights_of_its_token(call, monkeypatch):
     await call.db.remove_user("shop")
     with pytest.raises(AegisError, match="not authenticated"):
         await watcher.task
+
+
+@in_virtual_time
+async def test_a_token_that_cannot_be_sent_is_ignored_until_the_cluster_has_users(call, monkeypatch):
+    def connect(token):
+        if token == "u" * 40:
+            raise Refused("the token would cross the network unencrypted")
+        return call.cluster.client(token=token or "-" * 40)
+
+    call.api = Api(backend.Backends(connect, 1), ())
+    for token in ("Basic YTpi", "u" * 40):
+        assert not (await call("AuthStatus", token)).enabled
+
+    root = await call.db.add_user("root", "admin")
+
+    for _ in range(2):  # with the anonymous client of before, and without
+        assert await call("Put", "Basic YTpi", key=b"k") == statuses.INVALID_TOKEN
+    assert "unencrypted" in (await call("Put", "u" * 40, key=b"k")).text
+    assert (await call("AuthStatus", root)).enabled
+
+
+@in_virtual_time
+async def test_without_a_majority_a_gateway_is_live_but_not_ready(call, monkeypatch):
+    await call("Put", key=b"k")
+    await call.lose_majority()
+    await asyncio.sleep(5)
+
+    paths = "/livez", "/readyz?exclude=linearizable_read", "/readyz"
+    responses = [await health.probe(call.api, make_mocked_request("GET", path)) for path in paths]
+
+    assert [each.status for each in responses] == [200, 200, 503]
+    assert "[-]linearizable_read failed" in responses[2].text
+
+
+async def queue_up(call, method, *leases, token="", **fields):
+    """Call Lock or Campaign for the name "job" with each lease in turn, and return the tasks."""
+    tasks = []
+    for lease in leases:
+        await call("LeaseGrant", token, ID=lease, TTL=600)
+        tasks.append(asyncio.create_task(call(method, token, name=b"job", lease=lease, **fields)))
+        await asyncio.sleep(0.5)
+    return tasks
+
+
+async def queued(call):
+    return [each.key for each in (await call("Range", **ALL, sort_target="CREATE", sort_order="ASCEND")).kvs]
+
+
+@in_virtual_time
+async def test_a_lock_is_granted_in_the_order_of_the_calls_under_the_keys_of_the_go_client(call, monkeypatch):
+    monkeypatch.setattr(txn_plan, "QUERY_ROWS_MAX", 2)  # the queue is read in pages
+    tasks = await queue_up(call, "Lock", 255, 16, -3, 1)
+
+    for number, key in enumerate([b"job/ff", b"job/10", b"job/-3", b"job/1"]):
+        assert [task.done() for task in tasks] == [each <= number for each in range(4)]
+        assert tasks[number].result().key == key
+        await call("Unlock", key=key)
+        await asyncio.sleep(0.5)
+
+
+@in_virtual_time
+async def test_a_lock_without_a_lease_gets_one_and_an_unknown_lease_is_refused(call, monkeypatch):
+    key = (await call("Lock", name=b"job")).key
+
+    assert (await call("LeaseTimeToLive", ID=int(key[4:], 16))).grantedTTL == 60
+    assert (await call("Lock", name=b"job", lease=5)).text == statuses.LEASE_NOT_FOUND.text
+
+
+@in_virtual_time
+async def test_a_waiter_whose_lease_ended_is_not_granted_and_lets_nobody_pass(call, monkeypatch):
+    for method, status in (("Lock", statuses.SESSION_EXPIRED), ("Campaign", statuses.NOT_ELECTED)):
+        _, expired, last = await queue_up(call, method, 1, 2, 3)
+
+        await call("LeaseRevoke", ID=2)
+        await asyncio.sleep(1)
+        assert not last.done()
+        await call("LeaseRevoke", ID=1)
+
+        assert await expired == status
+        assert (await last).header.revision
+        await call("LeaseRevoke", ID=3)
+
+
+@in_virtual_time
+async def test_a_call_cancelled_at_any_step_leaves_the_queue_but_keeps_a_lock_held_before(call, monkeypatch):
+    await queue_up(call, "Lock", 1)
+    await call("LeaseGrant", ID=2, TTL=600)
+
+    for (name, lease), turns in product([(b"job", 1), (b"job", 2), (b"free", 2)], range(1, 60, 3)):
+        task = asyncio.create_task(call("Lock", name=name, lease=lease))
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        if not task.cancel() and name == b"free":
+            await call("Unlock", key=task.result().key)
+        await asyncio.wait([task])
+
+        assert await queued(call) == [b"job/1"], (name, lease, turns)
+
+
+@in_virtual_time
+async def test_waiters_outlast_an_outage_and_those_cancelled_in_it_leave_afterwards(call, monkeypatch):
+    _, cancelled, waiter = await queue_up(call, "Lock", 1, 2, 3)
+    await call("LeaseGrant", ID=4, TTL=600)
+    followers = await call.lose_majority()
+    in_flight = asyncio.create_task(call("Lock", name=b"job", lease=4))
+    await asyncio.sleep(10)
+    for task in (cancelled, in_flight):
+        task.cancel()
+    await asyncio.sleep(20)
+
+    await call.cluster.start(followers[0])
+
+    await asyncio.wait([cancelled, in_flight])
+    assert await queued(call) == [b"job/1", b"job/3"]
+    assert not waiter.done()
+    await call("Unlock", key=b"job/1")
+    assert (await waiter).key == b"job/3"
+
+
+@in_virtual_time
+async def test_the_late_cleanup_of_a_cancelled_call_does_not_release_the_lock_of_its_retry(call, monkeypatch):
+    other_gateway, connected = Gateway(call.cluster), asyncio.Event()
+    async with other_gateway.api._backends.use("") as cut_off:
+        write = cut_off.write
+
+    async def write_when_connected(command):
+        await connected.wait()
+        return await write(command)
+
+    cut_off.write = write_when_connected
+    connected.set()
+    for gateways in ((other_gateway, call), (call, other_gateway)):  # either call may reach the cluster first
+        await queue_up(call, "Lock", 1)
+        calls = {gateway: (await queue_up(gateway, "Lock", 2))[0] for gateway in gateways}
+        connected.clear()
+        calls[other_gateway].cancel()
+        await call("Unlock", key=b"job/1")
+        assert (await calls[call]).key == b"job/2"
+
+        connected.set()
+
+        await asyncio.wait(calls.values())
+        assert await queued(call) == [b"job/2"]
+        await call("Unlock", key=b"job/2")
+
+
+@in_virtual_time
+async def test_a_waiter_and_an_observer_continue_when_the_history_is_compacted(call, monkeypatch):
+    poll, compacted = backend.Backend.poll, asyncio.Event()
+
+    async def poll_late(self, query):
+        await compacted.wait()
+        return await poll(self, query)
+
+    monkeypatch.setattr(backend.Backend, "poll", poll_late)
+    first, second = await queue_up(call, "Campaign", 1, 2)
+    observer = Observer(call.api)
+    await asyncio.sleep(1)
+    for _ in range(3):
+        revision = (await call("Put", key=b"other")).header.revision
+    await call("Compact", revision=revision)
+    compacted.set()
+    await asyncio.sleep(1)
+
+    assert not second.done()
+    await call("Resign", leader=first.result().leader)
+    assert (await second).leader.key == b"job/2"
+    assert await observer.seen() == [(b"job/1", b""), (b"job/2", b"")]
+
+
+class Observer:
+    """An Observe stream for the name "job"."""
+
+    def __init__(self, api, requires_leader=False):
+        self.responses = asyncio.Queue()
+        stream = Stream(self.iterate(), self.responses.put, requires_leader)
+        self.task = asyncio.create_task(api.stream(METHODS["Observe"], "", stream))
+
+    async def iterate(self):
+        yield pb.LeaderRequest(name=b"job")
+
+    async def seen(self):
+        await asyncio.sleep(1)
+        leaders = [self.responses.get_nowait().kv for _ in range(self.responses.qsize())]
+        return [(each.key, each.value) for each in leaders]
+
+
+@in_virtual_time
+async def test_an_observer_sees_each_value_of_each_leader_also_after_an_outage(call, monkeypatch):
+    observer, strict = Observer(call.api), Observer(call.api, requires_leader=True)
+    assert await call("Leader", name=b"job") == statuses.NOBODY_ELECTED
+    first, second = await queue_up(call, "Campaign", 1, 2, value=b"a")
+    leader = first.result().leader
+    followers = await call.lose_majority()
+    with pytest.raises(AegisError, match="no leader"):
+        await strict.task
+    await call.cluster.start(followers[0])
+    await call.db.put("jobless", "")
+
+    await call("Proclaim", leader=leader, value=b"b")
+    await call("Proclaim", leader={"key": leader.key, "rev": leader.rev}, value=b"c")
+    assert (await call("Leader", name=b"job")).kv.lease == 1
+    await call("Resign", leader=leader)
+
+    assert await observer.seen() == [(b"job/1", b"a"), (b"job/1", b"b"), (b"job/1", b"c"), (b"job/2", b"a")]
+    assert await call("Proclaim", leader=leader) == statuses.NOT_ELECTED
+    await call("Resign", leader={"key": b"job/2", "rev": leader.rev})
+    assert (await call("Leader", name=b"job")).kv.create_revision == second.result().leader.rev
+    assert await call("Proclaim") == await call("Resign") == statuses.NO_LEADER_KEY
+
+
+@in_virtual_time
+async def test_a_lock_needs_write_access_to_its_name(call, monkeypatch):
+    root, db = await call.db.add_user("root", "admin"), call.db
+    writer, reader = await db.add_user("w", "write", prefix="job/"), await db.add_user("r", "read", prefix="job/")
+    holder, waiter = await queue_up(call, "Lock", 1, 2, token=writer)
+
+    assert (await call("Leader", reader, name=b"job")).kv.key == holder.result().key
+    for refused in (
+        call("Lock", writer, name=b"x"),
+        call("Lock", reader, name=b"job"),
+        call("Unlock", reader, key=b"job/1"),
+    ):
+        assert (await refused).text == statuses.PERMISSION_DENIED.text
+    assert (await call("Lock", name=b"job")).text == statuses.NO_USER.text
+    await db.remove_user("w")
+    await call("Unlock", root, key=b"job/1")
+    assert (await waiter).text == statuses.INVALID_TOKEN.text
 
 
 @in_virtual_time

@@ -21,6 +21,7 @@ from aegis_replication._core.protocol import wire
 from aegis_replication._core.transactions.commands import Commit
 from aegis_replication.errors import AegisError, InvalidArgument, OutcomeUnknown, Unavailable
 from aegis_replication.state_machine.commands import SESSION_BYTES, Command, encode_command, encode_open
+from aegis_replication.state_machine.txn import Txn
 
 
 class Writer:
@@ -105,7 +106,7 @@ class Writer:
 
     def _close_sequence(self, call: Call, error: OutcomeUnknown) -> None:
         """Start resolving the outcome of a key-value write, for `error.settle`."""
-        if call.session is not None and call.session.is_open and isinstance(call.asked, Command | Commit):
+        if call.session is not None and call.session.is_open and isinstance(call.asked, Command | Commit | Txn):
             with suppress(AegisError):  # the client is closed
                 error.settler = UnknownWrite(call, self.router).settle
 
