@@ -77,6 +77,7 @@ async def serve_etcd(
         grpc, json = GrpcFront(api, certificate_tokens or {}), JsonFront(api, certificate_tokens or {})
         stack.push_async_callback(json.stop)
         stack.push_async_callback(grpc.stop)
+        stack.push_async_callback(backends.close)  # also before the fronts, whose calls may be waiting out an outage
         await grpc.start()
         connections = Connections(grpc.adopt, json.adopt, requires_tls=tls is not None)
         stack.callback(connections.abort)
