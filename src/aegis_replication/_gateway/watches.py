@@ -2,18 +2,19 @@
 
 import asyncio
 from collections.abc import Sequence
+from functools import partial
 from math import inf
 from typing import Any, Final
 
 from aegis_replication._gateway import statuses
 from aegis_replication._gateway.backend import Backend
-from aegis_replication._gateway.feeds import RETRY_SECONDS, Inbox, Subscription, change_bytes
+from aegis_replication._gateway.feeds import Inbox, Subscription, change_bytes
 from aegis_replication._gateway.kv import compacted_revision, fill_key_value
 from aegis_replication._gateway.requests import WRITE_BYTES_MAX, span_of
 from aegis_replication._gateway.schema import Proto, pb
 from aegis_replication._gateway.statuses import EtcdError
 from aegis_replication._gateway.streams import Stream
-from aegis_replication.errors import Compacted, DeadlineExceeded, PermissionDenied, Retryable
+from aegis_replication.errors import Compacted, PermissionDenied
 from aegis_replication.state_machine.coordination import Header, KeyChange, Select, WholeItem
 from aegis_replication.state_machine.limits import INTEGER_HIGHEST
 from aegis_replication.state_machine.message import Message
@@ -244,13 +245,7 @@ class _Watches:
 
     async def _read(self, query: Message) -> Any:
         """Ask the leader, also throughout an outage, unless the caller wants the stream to end without a leader."""
-        while True:
-            try:
-                return await self._backend.read(query)
-            except (Retryable, DeadlineExceeded):
-                if self._stream.requires_leader:
-                    raise EtcdError(statuses.NO_LEADER) from None
-            await asyncio.sleep(RETRY_SECONDS)
+        return await self._backend.persist(partial(self._backend.read, query), self._stream.requires_leader)
 
 
 def _fill_event(event: Proto, change: KeyChange, previous: WholeItem | None) -> None:
