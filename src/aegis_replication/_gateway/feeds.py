@@ -6,7 +6,7 @@ use the user's own client, so the cluster checks the user's rights for the whole
 
 import asyncio
 from collections import defaultdict, deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from typing import Any, Final, TypeAlias
 
@@ -19,13 +19,14 @@ from aegis_replication.state_machine.commands import REPLY_BYTES_MAX, prefix_end
 from aegis_replication.state_machine.coordination import WAIT_MS_MAX, ChangePage, Changes, Header, KeyChange, Select
 
 HELD_BYTES_MAX: Final = 4 * 1024 * 1024
-"""The size of the changes that may wait for one stream. Further changes are read from the history later."""
+"""When this much waits for one stream, further changes are left to be read from the history."""
 
 EXACT_FEEDS_MAX: Final = 64
 """The number of ranges with a feed of their own. Beyond it, the closest half of them get one common feed."""
 
 RETRY_SECONDS: Final = 0.1
 _CHANGE_OVERHEAD_BYTES: Final = 256
+_REFERENCE_BYTES: Final = 8
 
 Read: TypeAlias = Callable[[Any], Awaitable[Any]]
 
@@ -37,6 +38,16 @@ class Inbox:
         self.ready: dict[Subscription, None] = {}  # those that need the stream's attention, in the order of arrival
         self.held_bytes = 0
         self.has_news, self.has_outage = asyncio.Event(), asyncio.Event()
+        self._holders: dict[int, int] = {}  # how many subscriptions hold each change, by its id
+
+    def count(self, changes: Iterable[KeyChange], step: int) -> None:
+        """Count one holder more (1) or less (-1) for each change. Its size counts once, however many hold it."""
+        holders = self._holders
+        for change in changes:
+            before = holders.pop(id(change), 0)
+            if after := before + step:
+                holders[id(change)] = after
+            self.held_bytes += step * (_REFERENCE_BYTES if before and after else change_bytes(change))
 
 
 class Subscription:
@@ -74,7 +85,7 @@ class Subscription:
                 break
             changes.append(held.popleft())
             size += change_bytes(changes[-1])
-        self.inbox.held_bytes -= size
+        self.inbox.count(changes, -1)
         offered = max(self._wanted, self.feed.next_revision if self.feed else 0)
         self.next_revision = min(held[0].revision if held else offered, last + 1)
         return changes
@@ -84,12 +95,11 @@ class Subscription:
         (start, end), first = self.span, self._wanted
         changes = [c for c in changes if c.revision >= first and start <= c.key and (end is None or c.key < end)]
         if changes:
-            inbox, size = self.inbox, sum(map(change_bytes, changes))
-            if inbox.held_bytes and inbox.held_bytes + size > HELD_BYTES_MAX:
+            if self.inbox.held_bytes >= HELD_BYTES_MAX:
                 self._miss(changes[0].revision, changes[-1].revision + 1)
             else:
                 self._held += changes
-                inbox.held_bytes += size
+                self.inbox.count(changes, 1)
             self.wake()
 
     def attach(self, feed: "_Feed") -> None:
@@ -126,7 +136,7 @@ class Subscription:
 
     def _drop_held(self) -> None:
         """Discard the held changes."""
-        self.inbox.held_bytes -= sum(map(change_bytes, self._held))
+        self.inbox.count(self._held, -1)
         self._held.clear()
 
 

@@ -139,10 +139,21 @@ async def test_a_stream_that_is_not_read_holds_little_misses_nothing_and_delays_
     for _ in range(10):
         revision = await call.db.put("k", bytes(1000))
         assert events_of([await quick.responses.get()]) == [(0, b"k", revision)]
+        assert len({change.revision for watch, _ in offers for change in watch._held}) <= 4
 
-    assert 0 < sum(len(watch._held) for watch in dict(offers)) <= 4
     assert events_of(await slow.drain()) == [(id, b"k", each) for id in range(20) for each in range(2, 12)]
     assert not any(watch.inbox.held_bytes for watch, _ in offers)
+
+
+@in_virtual_time
+async def test_a_large_change_for_many_watches_of_a_stream_is_read_once(call, monkeypatch):
+    watcher = await call.watch(*[ALL] * 20)
+    reads = record_calls(monkeypatch, backend.Backend, "read")
+
+    await call.db.put("k", bytes(feeds.HELD_BYTES_MAX // 10))
+
+    assert events_of([await watcher.responses.get() for _ in range(20)]) == [(id, b"k", 2) for id in range(20)]
+    assert not reads
 
 
 @in_virtual_time
@@ -184,7 +195,7 @@ async def test_a_bulk_delete_ends_only_the_watches_of_its_keys_on_a_shared_feed(
     await call("DeleteRange", key=b"m", range_end=b"n")
     await call("Put", key=b"z")
 
-    responses = await watcher.drain()
+    responses = [await watcher.responses.get() for _ in range(2)]
     assert [(each.watch_id, each.compact_revision) for each in responses if each.canceled] == [(1, 4)]
     assert events_of(responses) == [(2, b"z", 4)]
 
@@ -214,7 +225,7 @@ async def test_an_idle_watch_survives_compactions_before_progress_a_failover_and
 @in_virtual_time
 async def test_shared_feeds_keep_to_the_rights_of_each_user(call, monkeypatch):
     monkeypatch.setattr(feeds, "EXACT_FEEDS_MAX", 2)
-    polls = record_calls(monkeypatch, backend.Backend, "poll")
+    polls, reads = (record_calls(monkeypatch, backend.Backend, name) for name in ("poll", "read"))
     root, shop = await call.db.add_user("root", "admin"), await call.db.add_user("shop", "read", prefix="a/")
     for prefix in ("b/", "b/1", "c/"):
         await call.db.grant_role("shop", "read", prefix=prefix)
@@ -223,6 +234,7 @@ async def test_shared_feeds_keep_to_the_rights_of_each_user(call, monkeypatch):
     watcher = await call.watch(*({"key": key} for key in keys), {"key": b"secret"}, token=shop)
     assert [each.canceled for each in watcher.created] == [False] * 5 + [True]
     assert polls[-1][1].start == b"b/"
+    assert sum(getattr(query, "start", None) == b"" for _, query in reads) == 1  # a denied prefix isn't tried again
 
     await call.db.revoke_role("shop", "read", prefix="b/")
     await call("Txn", root, success=[{"request_put": {"key": key}} for key in (*keys, b"secret")])
