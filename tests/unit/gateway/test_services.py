@@ -227,10 +227,10 @@ async def test_shared_feeds_keep_to_the_rights_of_each_user(call, monkeypatch):
     monkeypatch.setattr(feeds, "EXACT_FEEDS_MAX", 2)
     polls, reads = (record_calls(monkeypatch, backend.Backend, name) for name in ("poll", "read"))
     root, shop = await call.db.add_user("root", "admin"), await call.db.add_user("shop", "read", prefix="a/")
-    for prefix in ("b/", "b/1", "c/"):
+    for prefix in ("b/", "b/1", "c/", "d/"):
         await call.db.grant_role("shop", "read", prefix=prefix)
     keys = [b"a/1", b"b/1", b"c/1", b"b/2", b"b/3"]
-    everything = await call.watch(ALL, token=root)
+    everything, _ = await call.watch(ALL, token=root), await call.watch({"key": b"d/1"}, token=shop)
     watcher = await call.watch(*({"key": key} for key in keys), {"key": b"secret"}, token=shop)
     assert [each.canceled for each in watcher.created] == [False] * 5 + [True]
     assert polls[-1][1].start == b"b/"
