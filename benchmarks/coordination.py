@@ -1,11 +1,13 @@
 """Measure watches, locks and expiry on three durable nodes, beside three etcd nodes, from one Python program.
 
-    python benchmarks/coordination.py [--parts writes,clients,failover,expiry] [--rounds 3] [--seconds 2]
+    python benchmarks/coordination.py [--parts writes,clients,burst,failover,expiry] [--rounds 3] [--seconds 2]
 
 writes    Writes of 64 clients without a history, with one, and with 1,000 idle watchers; and those of the commit
           `--before`, which has no watches. The load generator is that of `aegis bench kv`.
 clients   The time from a put to its event, events to 100 watchers, and lock handoffs among 16 contenders. etcd is used
           through aetcd, and its locks through its own Lock service, with one lease for each contender.
+burst     The CPU time until 1,000 tasks hold a semaphore with 1,000 slots, and until they hold 1,000 separate locks.
+          The node runs in this process, so its time is included.
 failover  One watcher follows the full write speed for a minute, during which the leader is killed.
 expiry    100,000 keys expire at the same time.
 
@@ -39,6 +41,7 @@ VALUE = bytes(256)
 IDLE_WATCHERS = 1_000
 WATCHERS = 100
 WRITERS = CONTENDERS = 16
+BURST_TASKS = 1_000
 EXPIRING_KEYS = 100_000
 BATCH_KEYS = 1_000
 
@@ -279,6 +282,29 @@ async def measure_clients(options: argparse.Namespace, directory: Path) -> list[
     return rows
 
 
+async def burst(is_semaphore: bool) -> float:
+    """Return the CPU seconds until all tasks hold a slot of one new semaphore, or each its own lock."""
+    all_inside, inside_at = asyncio.Barrier(BURST_TASKS), []
+
+    async def work(number: int) -> None:
+        """Hold a slot until all tasks have one."""
+        async with db.semaphore("pool", BURST_TASKS) if is_semaphore else db.lock(f"own{number}"):
+            inside_at.append(time.process_time())
+            await all_inside.wait()
+
+    async with aegis.open() as db, db.lock("warm-up"):
+        began = time.process_time()
+        await asyncio.gather(*map(work, range(BURST_TASKS)))
+    return max(inside_at) - began
+
+
+async def measure_burst(options: argparse.Namespace, directory: Path) -> list[Row]:
+    """Compare a burst on a semaphore with as many separate locks."""
+    got = await medians(options.rounds, {"semaphore": partial(burst, True), "locks": partial(burst, False)})
+    figure, other = f"CPU seconds of a burst of {BURST_TASKS:,} on a semaphore", f"separate locks: {got['locks']:.2f}"
+    return [Row(figure, f"{got['semaphore']:.2f}", other, "at most 3 times", got["semaphore"] <= 3 * got["locks"])]
+
+
 # --- failover and expiry ---
 
 
@@ -363,7 +389,13 @@ async def measure_expiry(options: argparse.Namespace, directory: Path) -> list[R
     return [Row(f"{EXPIRING_KEYS:,} keys expire at once", ours, "", "no election", not elections)]
 
 
-PARTS = {"writes": measure_writes, "clients": measure_clients, "failover": measure_failover, "expiry": measure_expiry}
+PARTS = {
+    "writes": measure_writes,
+    "clients": measure_clients,
+    "burst": measure_burst,
+    "failover": measure_failover,
+    "expiry": measure_expiry,
+}
 
 
 def main() -> None:

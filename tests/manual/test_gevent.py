@@ -149,6 +149,29 @@ print(db.increment("n"))
     assert output_of(project, program) == "21\n"
 
 
+def test_a_lock_is_released_after_a_greenlet_is_killed_at_any_step(project, db):
+    program = """
+db = sync.connect(os.environ["AEGIS_ENDPOINTS"], timeout=60)
+lock = db.lock("job", ttl=600, timeout=60)
+gevent.get_hub().NOT_ERROR += (gevent.Timeout,)
+
+def contend():
+    while True:
+        with lock:
+            gevent.sleep(0)
+
+for steps in range(60):
+    holder = gevent.spawn(contend)
+    for _ in range(steps):
+        gevent.sleep(0.0001)
+    holder.kill(gevent.Timeout() if steps % 2 else gevent.GreenletExit)
+    with lock as held:
+        db.batch().fence(held).increment("n").commit()
+print(db.get("n").value)
+"""
+    assert output_of(project, program) == "b'60'\n"
+
+
 def test_the_parents_event_loop_does_not_run_in_a_forked_child(project, db):
     program = """
 from aegis_replication._base.loop_thread import background

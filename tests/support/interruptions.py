@@ -1,10 +1,19 @@
-"""Raise an exception at a chosen point of the current thread, as a signal handler would."""
+"""Raise an exception at a chosen point of the current thread, as a signal handler would, and step threads."""
 
+import asyncio
 import inspect
+import os
 import sys
-from collections.abc import Iterator
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
 from contextlib import contextmanager
+from queue import SimpleQueue
 from types import FrameType
+from typing import Any, Self
+from unittest.mock import patch
+
+from aegis_replication._base.loop_thread import LoopThread, _Job
 
 _RESUMABLE = inspect.CO_COROUTINE | inspect.CO_GENERATOR  # finalizers run them, and swallow exceptions
 
@@ -36,3 +45,56 @@ def interrupted_at(point: int) -> Iterator[None]:
         yield
     finally:
         sys.setprofile(previous)
+
+
+class SteppedThreads(LoopThread):
+    """The running event loop as the background thread of blocking calls. Only one thread runs at a time.
+
+    A thread runs until it waits for a call, so a run is deterministic and may use virtual time.
+    """
+
+    def __init__(self) -> None:
+        super().__init__("stepped")
+        self.loop, self._running_in = asyncio.get_running_loop(), os.getpid()
+        self._paused = threading.Semaphore(0)
+        self._local = threading.local()
+        self._awaited: _Job[Any] | None = None
+        self._patch = patch.object(_Job, "wait", lambda job: self._wait(job))
+
+    def __enter__(self) -> Self:
+        self._patch.start()
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self._patch.stop()
+
+    async def run(self, work: Any) -> Any:
+        """Return the result of the function `work` in a new thread. A cancellation raises Interrupted there."""
+        result, turn = Future[Any](), SimpleQueue[bool]()
+        threading.Thread(target=self._main, args=(work, result, turn), daemon=True).start()
+        while self._paused.acquire() and not result.done():
+            job = self._awaited
+            assert job is not None
+            try:
+                while job.task is None:  # noqa: ASYNC110
+                    await asyncio.sleep(0.001)
+                await asyncio.wait([job.task])
+            except asyncio.CancelledError:
+                turn.put(True)
+            else:
+                turn.put(False)
+        return result.result()
+
+    def _main(self, work: Callable[[], Any], result: Future[Any], turn: SimpleQueue[bool]) -> None:
+        self._local.turn = turn
+        try:
+            result.set_result(work())
+        except BaseException as error:
+            result.set_exception(error)
+        self._paused.release()
+
+    def _wait(self, job: _Job[Any]) -> None:
+        self._awaited = job
+        self._paused.release()
+        if self._local.turn.get():
+            raise Interrupted

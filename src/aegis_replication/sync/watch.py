@@ -1,6 +1,7 @@
 """Blocking watches and mirrors."""
 
 import os
+import sys
 from collections.abc import ItemsView, Iterator, Mapping, ValuesView
 from typing import Any, Self
 
@@ -8,6 +9,7 @@ from aegis_replication._base.forks import belongs_to_parent
 from aegis_replication._client.arguments import Text
 from aegis_replication._client.watch import mirror, stream
 from aegis_replication._core.watch.feed import Change
+from aegis_replication.sync._blocks import Block, tracked
 from aegis_replication.sync._twin import Twin
 
 
@@ -80,15 +82,10 @@ class Mirror(Twin[mirror.Mirror], Mapping[Any, bytes]):
 
     def __enter__(self) -> Self:
         inner = self._own()
-        was_started = inner._task is not None
-        try:
-            self._thread.call(inner.__aenter__())
-        except BaseException:  # a signal handler may raise after the mirror has started
-            if not was_started:
-                self.__exit__()
-            raise
+        Block(self, sys._getframe(1)).enter(self._thread, inner.__aenter__, inner.__aexit__)
         return self
 
+    @tracked
     def __exit__(self, *error: object) -> None:
         self._close(self._inner.__aexit__())
 
