@@ -13,7 +13,7 @@ from aegis_replication._gateway.api import Api
 from aegis_replication._gateway.requests import span_of
 from aegis_replication._gateway.schema import pb
 from aegis_replication._gateway.streams import Stream
-from aegis_replication.errors import AegisError, Refused
+from aegis_replication.errors import AegisError, Compacted, Refused
 from aegis_replication.state_machine._tracking import queries, txn_plan
 from aegis_replication.state_machine.coordination import LimitHistory
 from tests.support import virtual_time
@@ -504,20 +504,20 @@ async def test_the_late_cleanup_of_a_cancelled_call_does_not_release_the_lock_of
 
 
 @in_virtual_time
-async def test_a_waiter_and_an_observer_continue_when_the_history_is_compacted(call, monkeypatch):
+async def test_a_waiter_and_an_observer_continue_after_their_polls_fell_behind_the_history(call, monkeypatch):
     poll, compacted = backend.Backend.poll, asyncio.Event()
 
     async def poll_late(self, query):
+        if compacted.is_set():
+            return await poll(self, query)
         await compacted.wait()
-        return await poll(self, query)
+        raise Compacted("the history has lost changes of this range")
 
     monkeypatch.setattr(backend.Backend, "poll", poll_late)
     first, second = await queue_up(call, "Campaign", 1, 2)
     observer = Observer(call.api)
     await asyncio.sleep(1)
-    for _ in range(3):
-        revision = (await call("Put", key=b"other")).header.revision
-    await call("Compact", revision=revision)
+
     compacted.set()
     await asyncio.sleep(1)
 
