@@ -122,6 +122,42 @@ async def test_the_leader_decides_if_a_follower_reports_compacted(cluster: Local
 
 
 @story
+async def test_compacted_from_a_follower_lets_the_client_find_the_leader(cluster: LocalCluster, db: Client) -> None:
+    await limit_history(db)
+    async with (idle := cluster.client()).watch("level") as changes:
+        topology = await idle._topology("leader")
+        group = topology.group(topology.shards()[0])
+        await db.put("level", "1")
+        await flood(db)
+        await cluster.kill(killed := await leader_of(db))
+        leader = await leader_of(db)
+        await asyncio.sleep(1)
+        idle._polls._join(group).leader = next(node for node in NODES if node not in (killed, leader))
+
+        with patch.object(Trimmed, "has_lost", side_effect=[True, False]):
+            assert (await asyncio.wait_for(anext(changes), 0.1)).value == b"1"
+
+
+@story
+async def test_a_revision_of_several_pages_arrives_over_a_slow_link(cluster: LocalCluster, db: Client) -> None:
+    dial, call_later = LocalDialer.dial, asyncio.get_running_loop().call_later
+
+    async def slow_dial(dialer: LocalDialer, address: str, *, on_replies: Any, **options: Any) -> Any:
+        def delay(packets: Any) -> None:
+            call_later(sum(map(len, packets)) / 500_000, on_replies, packets)
+
+        return await dial(dialer, address, on_replies=delay, **options)
+
+    for number in range(6):
+        await db.put(f"file/{number}", bytes(400_000))
+    with patch.object(LocalDialer, "dial", slow_dial):
+        async with cluster.client().watch(prefix="file/") as changes:
+            await db.delete_range(prefix="file/")
+
+            assert [(await anext(changes)).key for _ in range(6)] == [b"file/%d" % number for number in range(6)]
+
+
+@story
 async def test_a_client_that_only_watches_leaves_a_frozen_leader(cluster: LocalCluster, db: Client) -> None:
     with muting() as muted:
         async with cluster.client().watch("level") as changes:

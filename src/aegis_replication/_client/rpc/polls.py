@@ -58,29 +58,31 @@ class Polls:
         self._open: dict[Replicas, int] = {}  # the number of polls that nodes may still hold
         self._pending: dict[Group, _Pending] = {}
 
-    async def poll(self, group: Group, query: Changes, timeout: float) -> bytes:
+    async def poll(self, group: Group, query: Changes, timeout: float, patience: float = 0.0) -> bytes:
         """Return a fresh replica's reply. If the poll fails, try all replicas.
 
+        The first replica has at least `patience` seconds, even if the query doesn't wait: a full page may be slow.
         Raises DeadlineExceeded or Unavailable about `timeout` seconds after the last sign of life of a replica.
         """
         now = self._exchange.check_usable().time
         pending, deadline, address = self._join(group), None, None
+        wait = max(query.wait_ms / 1000, patience)
         while True:
             if address is None:
                 address = pending.leader or self._random.choice(group.locator.candidates(0))
-            began, wait = now(), query.wait_ms / 1000
+            began = now()
             seconds = wait + min(timeout, CONNECT_SECONDS) if deadline is None else deadline - began
             attempt = asyncio.timeout(None)
             pending.attempts[attempt] = address
             try:
                 async with attempt:
-                    return await self._read(group, query, seconds, address)
+                    return await self._read(group, query, wait, seconds, address)
             except ShardSplit:
                 raise
             except Compacted:  # a replica that has just loaded a snapshot knows less about trimmed rows than others
                 if address == group.router.leader_address:
                     raise
-                return await group.send_query(replace(query, wait_ms=0), timeout, "watch")
+                break
             except (DeadlineExceeded, Unavailable):
                 if not address:
                     raise
@@ -92,11 +94,12 @@ class Polls:
                 self._linger(group, pending)
             if deadline is None:
                 silence = now() - began if now() - began > wait else 0.0
-                query, deadline = replace(query, wait_ms=0), now() + max(timeout - silence, timeout / 2)
+                query, wait, deadline = replace(query, wait_ms=0), 0.0, now() + max(timeout - silence, timeout / 2)
+        return await group.send_query(replace(query, wait_ms=0), timeout, "watch")
 
-    async def _read(self, group: Group, query: Changes, seconds: float, address: str) -> bytes:
+    async def _read(self, group: Group, query: Changes, wait: float, seconds: float, address: str) -> bytes:
         """Send a poll once to `address`, or if that is "", to one replica after another."""
-        replicas, wait, body = self._acquire(), query.wait_ms / 1000, encode_query(query)
+        replicas, body = self._acquire(), encode_query(query)
         try:
             reply = await replicas.read(group.locator, "watch", body, POLL_AGE_MS, seconds, once_at=address, wait=wait)
             wait = 0.0
@@ -138,7 +141,7 @@ class Polls:
         The follower holds a poll of an empty range, which every user may read, and answers it when an election begins.
         """
         probe, longest = Changes(b"", b"", INTEGER_HIGHEST), WAIT_MS_MAX / 1000
-        pause, router = _PAUSE_SECONDS, group.router
+        pause = _PAUSE_SECONDS
         await asyncio.sleep(2 * LINGER_SECONDS)
         while True:
             pause = min(2 * pause, longest)
@@ -148,10 +151,10 @@ class Polls:
                 except (DeadlineExceeded, Unavailable):
                     pause = _PAUSE_SECONDS  # an outage must not delay the next search
                     raise
-                pending.leader = router.leader_address
+                pending.move()
                 if followers := [each for each in group.locator.candidates(0) if each != pending.leader]:
                     waiting = replace(probe, wait_ms=WAIT_MS_MAX)
-                    await self._read(group, waiting, longest + CONNECT_SECONDS, self._random.choice(followers))
+                    await self._read(group, waiting, longest, longest + CONNECT_SECONDS, self._random.choice(followers))
                     pause = _PAUSE_SECONDS
             await asyncio.sleep(pause)
 

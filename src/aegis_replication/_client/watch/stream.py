@@ -183,7 +183,7 @@ class Watch:
     async def _fetch(self, shard: Shard, feed: Feed) -> Any:
         """Return the next page of `feed` or, if `shard` has split, a dict with the position of each part."""
         topology = self._topology
-        wait_ms = int(min(WAIT_MS_MAX, max(topology.seconds / 2, 0.1) * 1000))
+        wait_ms = patience_ms = int(min(WAIT_MS_MAX, max(topology.seconds / 2, 0.1) * 1000))
         if shard in self._unreachable:
             wait_ms = 0
             await asyncio.sleep(RETRY_SECONDS)
@@ -192,7 +192,7 @@ class Watch:
             if isinstance(query, Changes):
                 await asyncio.sleep(0)  # the application's requests leave first; the poll misses nothing by waiting
                 group = topology.group(shard)
-                page = Changes.decode_result(await topology.polls.poll(group, query, seconds))
+                page = Changes.decode_result(await topology.polls.poll(group, query, seconds, patience_ms / 1000))
                 if page.header.term > self._terms.setdefault(shard.id, page.header.term):
                     # This query finds the new leader for later polls. Followers learn of a commit with a delay.
                     self._terms[shard.id] = page.header.term
