@@ -1,6 +1,7 @@
 """Locks and leases report lost writes, follow their keys, and keep their deadlines in outages, in virtual time."""
 
 import asyncio
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any
@@ -11,6 +12,7 @@ import pytest
 import aegis_replication as aegis
 from aegis_replication import Client, LocalCluster
 from aegis_replication._client.rpc.exchange import Exchange
+from aegis_replication._client.rpc.polls import Polls
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
 
@@ -137,6 +139,28 @@ async def test_standbys_and_observers_outlast_an_outage(cluster: LocalCluster, d
     await asyncio.gather(*tasks)
 
     assert (order[0], len(order)) == ("keeps its place", 3)
+
+
+@story(3)
+async def test_a_watch_polls_leaderless_replicas_at_a_limited_rate(cluster: LocalCluster, db: Client) -> None:
+    polls, read = Counter[int](), Polls._read
+
+    async def counted(*arguments: Any) -> bytes:
+        polls[int(now() * 100)] += 1
+        assert max(polls.values()) <= 6, "polls in 10 ms"
+        return await read(*arguments)
+
+    async with cluster.client(timeout=0.2).watch("a") as changes:
+        with patch.object(Polls, "_read", counted):
+            waiting = asyncio.ensure_future(anext(changes))
+            await db.put("b", "1")
+            for _ in range(2):
+                isolate(cluster)
+                await asyncio.sleep(0.9)
+                cluster.heal()
+                await db.put("b", "2")
+            await db.put("a", "1")
+            assert (await waiting).value == b"1"
 
 
 @story(3)

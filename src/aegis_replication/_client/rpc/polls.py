@@ -24,6 +24,7 @@ CONNECTIONS_MAX: Final = 100  # to each node
 LINGER_SECONDS: Final = 0.1
 """How long a group's monitor outlasts the last poll. It sends nothing in twice this time after the first poll."""
 
+_LEADERLESS_SECONDS: Final = 0.05  # between polls while replicas have no leader: they answer, but refuse to wait
 _PAUSE_SECONDS: Final = 0.02  # between two rounds of a monitor; doubles with each failure
 
 
@@ -65,7 +66,7 @@ class Polls:
         Raises DeadlineExceeded or Unavailable about `timeout` seconds after the last sign of life of a replica.
         """
         now = self._exchange.check_usable().time
-        pending, deadline, address = self._join(group), None, None
+        pending, deadline, address, pause = self._join(group), None, None, 0.0
         wait = max(query.wait_ms / 1000, patience)
         while True:
             if address is None:
@@ -76,6 +77,8 @@ class Polls:
             pending.attempts[attempt] = address
             try:
                 async with attempt:
+                    if pause and not address:
+                        await asyncio.sleep(pause)
                     return await self._read(group, query, wait, seconds, address)
             except ShardSplit:
                 raise
@@ -86,6 +89,7 @@ class Polls:
             except (DeadlineExceeded, Unavailable):
                 if not address:
                     raise
+                pause = 0.0 if pending.leader else _LEADERLESS_SECONDS
                 pending.leader, address = None if pending.leader == address else pending.leader, ""
             except TimeoutError:  # the poll was moved
                 address = None
@@ -103,6 +107,9 @@ class Polls:
         try:
             reply = await replicas.read(group.locator, "watch", body, POLL_AGE_MS, seconds, once_at=address, wait=wait)
             wait = 0.0
+        except AegisError:  # refused or timed out, so no node holds it
+            wait = 0.0
+            raise
         finally:
             if wait:  # an abandoned poll stays parked until its time is up
                 self._exchange.loop.call_later(wait, self._release, replicas)
