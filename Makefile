@@ -117,7 +117,7 @@ check-deploy: install ## each file of deploy/ with its own tool; installs the to
 test-etcdctl: install ## the etcd gateway with the etcdctl on PATH
 	$(BIN)/pytest tests/interop/test_etcdctl.py
 
-test-interop: install ## the etcd gateway against etcd, and with etcdctl, Node, Patroni and kube-apiserver
+test-interop: install ## the etcd gateway against etcd, and with etcdctl, jetcd, etcd-client-py, Node, Patroni and kube-apiserver
 	bash tests/interop/install.sh $(BIN)/python
 	$(BIN)/pytest -v $(if $(filter tests,$(TESTS)),tests/interop,$(TESTS))
 
@@ -155,9 +155,10 @@ bench: install ## three durable nodes on this disk under load
 bench-python: $(BENCH_INSTALLED) ## one Python program's writes and reads, beside the etcd and Redis on PATH and PySyncObj
 	$(BIN)/python benchmarks/versus_python.py
 
-bench-gateway: install ## the etcd gateway's calls a second beside etcd's; needs h2load
+bench-gateway: install ## the etcd gateway's calls and watches beside etcd's; needs h2load
 	bash tests/interop/install.sh $(BIN)/python etcd
 	PATH="$(CURDIR)/build/interop/bin:$$PATH" $(BIN)/python benchmarks/etcd_gateway.py
+	PATH="$(CURDIR)/build/interop/bin:$$PATH" $(BIN)/python benchmarks/etcd_watches.py
 
 bench-peers: $(BENCH_INSTALLED) ## add the packages that benchmarks/ compares with to .venv
 
