@@ -1,59 +1,29 @@
 """`with` blocks that release what they hold even if a signal handler or gevent raises an exception in their thread.
 
-No `try` can catch an exception that is raised at the first instruction of `__exit__`. But a `with` statement has the
-only reference to its bound `__exit__`, so the end of that object shows that the statement is over.
+No `try` can catch an exception that is raised at the first instruction of `__exit__`, so the event loop checks whether
+the `with` statement is over.
 """
 
 import asyncio
-import sys
-import threading
-import weakref
 from collections.abc import Awaitable, Callable, Coroutine
-from functools import partial
 from types import FrameType
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, TypeVar
 
 from aegis_replication._base.loop_thread import LoopThread
+from aegis_replication._client.locks.statements import Statement
 
 T = TypeVar("T")
-Method = TypeVar("Method", bound=Callable[..., None])
 
 CHECK_SECONDS: Final = 0.25
 
-_last_lookup: Final = threading.local()  # a `with` statement looks up `__exit__` just before it calls `__enter__`
 
-
-def tracked(method: Method) -> Method:
-    """Decorate an `__exit__` method, so that `Block` can tell when its `with` statement is over."""
-    return cast(Method, _TrackedExit(method))
-
-
-class _TrackedExit:
-    """A method that remembers where it was last bound."""
-
-    def __init__(self, method: Callable[..., None]) -> None:
-        self._method = method
-
-    def __get__(self, manager: object, kind: object = None) -> Callable[..., None]:
-        if manager is None:
-            return self._method
-        bound = partial(self._method, manager)  # unlike a bound method, it lives until the call has returned
-        _last_lookup.found = _place(manager, sys._getframe(1)), weakref.ref(bound)
-        return bound
-
-
-class Block:
+class Block(Statement):
     """One execution of a block of `manager`, which is entered in `frame`."""
 
     def __init__(self, manager: object, frame: FrameType) -> None:
-        place, bound = vars(_last_lookup).pop("found", (None, None))
-        self._exit = bound if place == _place(manager, frame) and bound() is not None else None
+        super().__init__(manager, frame)
         self._entering: asyncio.Task[Any] | None = None
         self._is_entered = False
-
-    def is_over(self) -> bool:
-        """Return whether the `with` statement has ended. Always false if the program has called `__enter__` itself."""
-        return self._exit is not None and self._exit() is None
 
     def enter(
         self, thread: LoopThread, acquire: Callable[[], Awaitable[T]], release: Callable[[], Coroutine[Any, Any, None]]
@@ -73,7 +43,7 @@ class Block:
         self._entering = asyncio.current_task()
         result = await acquire()
         self._is_entered = True
-        if self._exit is not None:
+        if self.is_with:
             asyncio.get_running_loop().call_later(CHECK_SECONDS, self._check, release)
         return result
 
@@ -96,8 +66,3 @@ async def _release_last(release: Callable[[], Coroutine[Any, Any, None]]) -> Non
     """Call `release` after the work that an interrupted `__exit__` has queued."""
     await asyncio.sleep(0)
     await release()
-
-
-def _place(manager: object, frame: FrameType) -> tuple[int, int, int]:
-    """Return what identifies the statement that `frame` is executing with `manager`."""
-    return id(manager), id(frame), frame.f_lineno

@@ -12,7 +12,8 @@ from aegis_replication._client.arguments import Text
 from aegis_replication._client.leases import lease
 from aegis_replication._client.locks import election, lock
 from aegis_replication._client.locks.election import Leader
-from aegis_replication.sync._blocks import Block, tracked
+from aegis_replication._client.locks.statements import tracked
+from aegis_replication.sync._blocks import Block
 from aegis_replication.sync._twin import Twin
 
 
@@ -69,8 +70,8 @@ class Lock(Twin[lock.Lock]):
     """A context manager that acquires a lock or a semaphore slot, and returns a Held. Threads may share it."""
 
     def __enter__(self) -> Held:
-        block = Block(self, frame := sys._getframe(1))
-        entry = lock.Entry(threading.current_thread(), frame, block.is_over)
+        block = Block(self, sys._getframe(1))
+        entry = lock.Entry(threading.current_thread(), block)
 
         async def acquire() -> Held:
             return Held(await self._inner._acquire(entry), self._thread)
@@ -78,8 +79,8 @@ class Lock(Twin[lock.Lock]):
         return block.enter(self._thread, acquire, lambda: self._inner._release(entry, asyncio.CancelledError()))
 
     @tracked
-    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        self._thread.call_close(self._inner._leave(threading.current_thread(), sys._getframe(1), error))
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object, _key: object = None) -> None:
+        self._thread.call_close(self._inner._leave(threading.current_thread(), _key, error))
 
 
 class Election(Twin[election.Election]):

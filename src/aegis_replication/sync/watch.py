@@ -7,9 +7,10 @@ from typing import Any, Self
 
 from aegis_replication._base.forks import belongs_to_parent
 from aegis_replication._client.arguments import Text
+from aegis_replication._client.locks.statements import tracked
 from aegis_replication._client.watch import mirror, stream
 from aegis_replication._core.watch.feed import Change
-from aegis_replication.sync._blocks import Block, tracked
+from aegis_replication.sync._blocks import Block
 from aegis_replication.sync._twin import Twin
 
 

@@ -235,12 +235,28 @@ async def test_a_generator_releases_its_own_slot_in_any_task(cluster: LocalClust
 async def test_an_exit_that_identifies_no_block_is_refused_and_released_with_the_last(
     cluster: LocalCluster, db: Client
 ) -> None:
-    semaphore, stacks = db.semaphore("pool", 2), [AsyncExitStack(), AsyncExitStack()]
-    holders = await asyncio.gather(*(stack.enter_async_context(semaphore) for stack in stacks))
+    semaphore = db.semaphore("pool", 2)
+    holders = await asyncio.gather(semaphore.__aenter__(), semaphore.__aenter__())
 
     with pytest.raises(aegis.InvalidArgument, match="for each request"):
-        await stacks[0].aclose()
+        await semaphore.__aexit__(None, None, None)
     assert all(each.is_valid for each in holders)
-    await stacks[1].aclose()
+    await semaphore.__aexit__(None, None, None)
+
+    assert await db.count(prefix="locks/{pool}/holder/") == 0
+
+
+@story()
+async def test_an_exit_stack_releases_its_own_slot_in_a_task_that_holds_another(
+    cluster: LocalCluster, db: Client
+) -> None:
+    semaphore, first, second = db.semaphore("pool", 2), AsyncExitStack(), AsyncExitStack()
+    theirs = await asyncio.create_task(first.enter_async_context(semaphore))
+    ours = await second.enter_async_context(semaphore)
+
+    await first.pop_all().aclose()
+
+    assert (theirs.is_valid, ours.is_valid) == (False, True)
+    await second.aclose()
 
     assert await db.count(prefix="locks/{pool}/holder/") == 0

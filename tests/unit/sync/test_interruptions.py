@@ -1,8 +1,10 @@
 """An exception from a signal handler, at any point of a blocking `with` statement, leaves nothing held."""
 
+import gc
+import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from itertools import count
 from typing import Any
 
@@ -90,3 +92,68 @@ def test_a_generator_releases_its_own_slot_in_any_thread(db: sync.Client) -> Non
         pool.submit(second.__exit__, None, None, None).result()
 
     assert db.count(prefix="locks/{pool}/holder/") == 0
+
+
+def test_an_exit_stack_releases_its_own_slot_in_a_thread_that_holds_another(db: sync.Client) -> None:
+    semaphore, stack = db.semaphore("pool", 2), ExitStack()
+    with ThreadPoolExecutor(1) as pool:
+        theirs = pool.submit(stack.enter_context, semaphore).result()
+
+    with semaphore as ours:
+        stack.close()
+        assert (theirs.is_valid, ours.is_valid) == (False, True)
+
+
+def test_an_exit_without_an_entry_does_not_release_the_block_of_another_thread(db: sync.Client) -> None:
+    lock = db.lock("job")
+
+    with lock as held, ThreadPoolExecutor(1) as pool:
+        with pytest.raises(sync.InvalidArgument, match="has not entered"):
+            pool.submit(lock.__exit__, None, None, None).result()
+        assert held.is_valid
+
+
+def test_a_thread_may_leave_and_enter_a_lock_within_its_with_statement(db: sync.Client) -> None:
+    lock = db.lock("job")
+
+    with lock as first:
+        lock.__exit__(None, None, None)
+        second = lock.__enter__()
+        assert (first.is_valid, second.is_valid) == (False, True)
+
+    assert not second.is_valid
+
+
+def test_a_collected_generator_keeps_its_lock_during_its_cleanup(db: sync.Client) -> None:
+    was_held = []
+
+    def rows(cycle: list[object]) -> Iterator[None]:
+        with db.lock("job") as held:
+            try:
+                yield
+            finally:
+                with pytest.raises(sync.NotAcquired), db.lock("job", timeout=0.05):
+                    pass
+                was_held.append(held.is_valid)
+
+    cycle: list[Any] = []
+    cycle.append(rows(cycle))
+    next(cycle[0])
+    del cycle
+    gc.collect()
+
+    assert was_held == [True]
+    assert db.count() == 0
+
+
+def test_a_held_lock_does_not_keep_its_wrapper_alive(db: sync.Client) -> None:
+    lock = db.lock("job")
+
+    class Guard:
+        def __init__(self) -> None:
+            lock.__enter__()
+            weakref.finalize(self, lock.__exit__, None, None, None)
+
+    Guard()
+
+    assert db.count() == 0

@@ -6,12 +6,12 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from functools import partial
-from types import FrameType
 from typing import Any, Final
 
 from aegis_replication._base.arguments import real_number
 from aegis_replication._client.leases.lease import Lease
 from aegis_replication._client.locks.contention import Contenders, read_pages
+from aegis_replication._client.locks.statements import Statement, tracked
 from aegis_replication._client.rpc.links import ignore_error
 from aegis_replication._client.sharding.topology import Topology
 from aegis_replication._client.watch.stream import Watch
@@ -42,13 +42,13 @@ class NoReply(NotAcquired, Unavailable):
 
 
 class Entry:
-    """One execution of a lock's block, entered by the task or thread `owner` in `frame`."""
+    """One execution of a lock's block, entered by the task or thread `owner`."""
 
-    __slots__ = ("frame", "has_waited", "is_abandoned", "owner")
+    __slots__ = ("has_waited", "key", "owner", "statement")
 
-    def __init__(self, owner: object, frame: FrameType, is_abandoned: Callable[[], bool] = bool) -> None:
-        self.owner, self.frame = owner, frame
-        self.is_abandoned = is_abandoned  # whether the block has ended without a release
+    def __init__(self, owner: object, statement: Statement) -> None:
+        self.owner, self.statement, self.key = owner, statement, object()
+        statement.pass_to_exit(_key=self.key)
         self.has_waited = False  # for another holder
 
 
@@ -91,17 +91,20 @@ class Lock:
         self._unmatched_exits = 0
 
     async def __aenter__(self) -> Held:
-        held = await self._acquire(Entry(asyncio.current_task(), sys._getframe(1)))
+        held = await self._acquire(Entry(asyncio.current_task(), Statement(self, sys._getframe(1))))
         held.lease._guard_task()
         return held
 
-    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        await self._leave(asyncio.current_task(), sys._getframe(1), error)
+    @tracked
+    async def __aexit__(
+        self, kind: object, error: BaseException | None, traceback: object, _key: object = None
+    ) -> None:
+        await self._leave(asyncio.current_task(), _key, error)
 
     async def _acquire(self, entry: Entry) -> Held:
         """Acquire the lock for `entry`. After a lost lease or a failed write, queue again with a new lease."""
         for earlier in [each for each in self._holders if each.owner is entry.owner]:
-            if not earlier.is_abandoned():
+            if not earlier.statement.is_over():
                 raise InvalidArgument(f"locks are not reentrant: leave the block first; in a thread pool, {_OWN_LOCK}")
             await self._release(earlier, asyncio.CancelledError())
         now = asyncio.get_running_loop().time()
@@ -126,26 +129,26 @@ class Lock:
         held = self._holders[entry] = Held(lease, acquired.fence)
         return held
 
-    async def _leave(self, owner: object, frame: FrameType, error: BaseException | None) -> None:
-        """Release the block that was entered in `frame`, or else by `owner`, or else the only one.
+    async def _leave(self, owner: object, key: object, error: BaseException | None) -> None:
+        """Release the block with `key`, or else that of `owner`. No other exit ends another owner's `with` statement.
 
-        A generator's frame may move between threads and tasks. If nothing identifies the block, any release could
-        take the slot of a running one, so the slots stay held until all blocks have been left.
+        If nothing identifies the block, any release could take the slot of a running one, so the slots of the
+        candidates stay held until all of them have been left.
         """
-        entries = [*self._holders]
-        matching = [each for each in entries if each.frame is frame] or [e for e in entries if e.owner is owner]
-        if not matching:
+        candidates = [each for each in self._holders if not each.statement.is_with]
+        ended = [each for each in self._holders if each.key is key]
+        ended = ended or [each for each in candidates or self._holders if each.owner is owner]
+        if candidates and not ended and key is None:
             self._unmatched_exits += 1
-        is_identified = bool(matching) or len(entries) == 1
-        ended = entries if self._unmatched_exits + bool(matching) >= len(entries) else matching[-1:]
-        if ended is entries:
-            self._unmatched_exits = 0
+        others = [each for each in candidates if each not in ended]
+        if self._unmatched_exits >= len(others):
+            ended, self._unmatched_exits = ended + others, 0
+        if not ended:
+            raise InvalidArgument(f"this thread or task has not entered the lock that it leaves: {_OWN_LOCK}")
         if len(ended) == 1:
             await self._release(ended[0], error)
         else:
             await asyncio.gather(*[self._release(each, error) for each in ended])
-        if not is_identified and not ended:
-            raise InvalidArgument(f"a shared semaphore was left by another thread or task than entered it: {_OWN_LOCK}")
 
     async def _release(self, entry: Entry, error: BaseException | None) -> None:
         """Release the slot of `entry`, unless that has been done."""
