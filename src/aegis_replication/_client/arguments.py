@@ -66,6 +66,11 @@ def seconds_of(timeout: float) -> float:
     return seconds
 
 
+def deadline_in(seconds: float) -> float:
+    """Return the event loop's time in `seconds` from now. Each request of a call gets `seconds_until` that deadline."""
+    return asyncio.get_running_loop().time() + seconds
+
+
 def seconds_until(deadline: float) -> float:
     """Return the seconds until `deadline`, at least 1 ms so that a late request fails with its usual error."""
     return max(deadline - asyncio.get_running_loop().time(), 0.001)

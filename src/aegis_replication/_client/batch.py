@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable
 from typing import Self
 
 from aegis_replication._base.options import WriteLevel
-from aegis_replication._client.arguments import value_bytes, whole
+from aegis_replication._client.arguments import TIMEOUT_SECONDS, value_bytes, whole
 from aegis_replication._client.guards import Fence, Guards, LeaseLike, ttl_ms_of
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.state_machine.commands import (
@@ -30,14 +30,15 @@ class WriteBatch:
     commit applies all of its writes again.
     """
 
-    __slots__ = ("_conditions", "_guards", "_operations", "_ttls_ms", "_write", "_write_counters")
+    __slots__ = ("_conditions", "_guards", "_operations", "_timeout", "_ttls_ms", "_write", "_write_counters")
 
     def __init__(
         self,
         write: Callable[..., Awaitable[BatchResult]],
         write_counters: Callable[..., Awaitable[BatchResult]] | None = None,
+        timeout: float = TIMEOUT_SECONDS,
     ) -> None:
-        self._write, self._write_counters = write, write_counters
+        self._write, self._write_counters, self._timeout = write, write_counters, timeout
         self._ttls_ms: dict[int, int] = {}  # of increments, by their positions
         self._guards = Guards()
         self._operations: list[Operation] = []
@@ -107,7 +108,7 @@ class WriteBatch:
         version for a delete, the sum for an increment, and the number of removed keys for a prefix. If a condition
         fails, nothing is written, the result is falsy, and `failed` is the condition's zero-based index.
         """
-        timeout = await self._guards.prepare(timeout)
+        timeout = await self._guards.prepare(timeout, self._timeout)
         if not self._ttls_ms:
             result = await self._write(self._operations, self._conditions, consistency=consistency, timeout=timeout)
         elif self._write_counters is None:

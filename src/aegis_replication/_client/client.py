@@ -280,7 +280,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         else:
             guards = Guards()
             command = guards.put(text_key(key), value_bytes(value), ttl, lease)
-            timeout = await guards.prepare(timeout)
+            timeout = await guards.prepare(timeout, self.timeout)
         version: int = await self._write(command, consistency, timeout)
         return version
 
@@ -391,7 +391,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
             guards = Guards()
             expiry = guards.expiry(command.key, ttl, lease)
             command = CompareAndStore(command.key, command.value, command.expect, command.expect_version, *expiry)
-            timeout = await guards.prepare(timeout)
+            timeout = await guards.prepare(timeout, self.timeout)
         swap: Swap = await self._write(command, consistency, timeout)
         return swap
 
@@ -579,7 +579,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         `kind` is a dataclass, a msgspec struct, a pydantic model, or a plain type such as `list[Decimal]`. Values are
         stored as JSON, unless `codec` provides `encode(value)` and `decode(data)`. This call sends nothing.
         """
-        return Collection(self, Schema(prefix, kind, codec))
+        return Collection(self, Schema(prefix, kind, codec), lambda: self.timeout)
 
     # --- batches and transactions ---
 
@@ -591,7 +591,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
 
         Nothing is sent before `commit`. For writes that depend on reads, use `transaction`.
         """
-        return WriteBatch(self.write_batch, self._write_counters)
+        return WriteBatch(self.write_batch, self._write_counters, self.timeout)
 
     async def write_batch(
         self,
@@ -720,8 +720,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         """
         from aegis_replication._client.objects.handle import list_objects
 
-        seconds = self.timeout if timeout is None else seconds_of(timeout)
-        return await list_objects(self._object_calls, prefix, limit, node, seconds)
+        return await list_objects(self._object_calls, prefix, limit, node, self._deadline(timeout))
 
     async def export_crdts(
         self, *, consistency: ObjectLevel = "quorum", node: str | None = None, timeout: float | None = None

@@ -32,6 +32,7 @@ class CoordinationClient:
 
     _renewals: Renewals
     _contended_locks: deque[bytes]
+    _deadline: Callable[[float | None], float]
     _topology: Callable[..., Awaitable[Topology]]
     _read: Callable[..., Awaitable[Any]]
     _write: Callable[..., Coroutine[Any, Any, Any]]
@@ -97,8 +98,10 @@ class CoordinationClient:
 
         For a leased key, this is the time left without another renewal, or 0 if the lease is another user's.
         """
-        name = text_key(key)
-        return await time_to_live(await self._topology("ttl", timeout), name)
+        name, deadline = text_key(key), self._deadline(timeout)
+        topology = await self._topology("ttl", timeout)
+        topology.deadline = deadline
+        return await time_to_live(topology, name)
 
     async def touch(
         self, key: Text, ttl: float | None, *, consistency: WriteLevel | None = None, timeout: float | None = None

@@ -5,7 +5,7 @@ from math import ceil
 from typing import Protocol, TypeAlias
 
 from aegis_replication._base.arguments import real_number, whole_number
-from aegis_replication._client.arguments import seconds_of, seconds_until
+from aegis_replication._client.arguments import deadline_in, seconds_of, seconds_until
 from aegis_replication.errors import InvalidArgument, LeaseLost, Unavailable
 from aegis_replication.state_machine.commands import Condition, Put, Store
 from aegis_replication.state_machine.limits import LEASE_ID_HIGHEST, TTL_MS_MAX
@@ -79,11 +79,12 @@ class Guards:
         self.fences.append(Condition(held.key, expect_version=held.token))
         return self.fences[-1]
 
-    async def prepare(self, timeout: float | None) -> float | None:
-        """Grant the leases in the shards of their keys, and return what remains of `timeout`."""
+    async def prepare(self, timeout: float | None, default: float | None = None) -> float | None:
+        """Grant the leases in the shards of their keys, and return what remains of `timeout`, or else of `default`."""
         if not self._leased:
             return timeout
-        deadline = None if timeout is None else asyncio.get_running_loop().time() + seconds_of(timeout)
+        seconds = default if timeout is None else seconds_of(timeout)
+        deadline = None if seconds is None else deadline_in(seconds)
         try:
             async with asyncio.timeout_at(deadline):
                 for lease, key in self._leased:

@@ -5,7 +5,7 @@ from functools import partial
 from typing import Any, Final, cast
 
 from aegis_replication._base.options import ReadLevel, ReadReplica, WriteLevel
-from aegis_replication._client.arguments import LEADER, Text, key_range, page_limit, seconds_of
+from aegis_replication._client.arguments import LEADER, Text, key_range, page_limit, seconds_of, seconds_until
 from aegis_replication._client.machines import InstanceProxy, M, MachineProxy, class_name_of, class_of, marked
 from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.rpc.groups import Group
@@ -31,6 +31,7 @@ class InstancesClient:
     """The methods of Client for replicated StateMachine classes."""
 
     timeout: float
+    _deadline: Callable[[float | None], float]
     _exchange: Exchange
     _home: Group
     _shards: Shards | None
@@ -149,19 +150,20 @@ class InstancesClient:
         found, arguments = marked(method, kind=kind), dict(kwargs)
         where = _pop_reading(arguments) if kind == QUERY_KIND else None
         asked = call(method, *args, **arguments)
-        seconds = await self._route(asked, timeout)
+        deadline = self._deadline(await self._route(asked, timeout))
         links, home = self._exchange.links, self._home
         if not links.has_instances:
             try:
                 if kind == QUERY_KIND:
-                    return await _send(found, asked, lambda each: home.ask(each, where, seconds))
+                    return await _send(found, asked, deadline, lambda each, left: home.ask(each, where, left))
                 with unknown_if_interrupted(found.name):
-                    return await _send(found, asked, lambda each: home.writer.write(each, seconds).future)
+                    return await _send(found, asked, deadline, lambda each, left: home.writer.write(each, left).future)
             except InvalidCommand:
                 if not links.has_instances:  # else the nodes were restarted with classes since the last call
                     raise
         run = self._query_instance if kind == QUERY_KIND else self._call_instance
-        return await run((cls or class_of(method)).__name__, _NO_KEY, method, *args, timeout=seconds, **kwargs)
+        name = (cls or class_of(method)).__name__
+        return await run(name, _NO_KEY, method, *args, timeout=seconds_until(deadline), **kwargs)
 
     async def _call_instance(
         self, name: str, key: bytes, method: Any, /, *args: Any, timeout: float | None, **kwargs: Any
@@ -172,7 +174,8 @@ class InstancesClient:
         return await _send(
             found,
             asked,
-            lambda each: self._write(CallInstance(name, key, encode_query(each)), None, timeout, name=what),
+            self._deadline(timeout),
+            lambda each, left: self._write(CallInstance(name, key, encode_query(each)), None, left, name=what),
         )
 
     async def _query_instance(
@@ -182,7 +185,10 @@ class InstancesClient:
         found, where = marked(method, kind=QUERY_KIND), _pop_reading(kwargs)
         asked = call(method, *args, **kwargs)
         return await _send(
-            found, asked, lambda each: self._read(QueryInstance(name, key, encode_query(each)), where, timeout)
+            found,
+            asked,
+            self._deadline(timeout),
+            lambda each, left: self._read(QueryInstance(name, key, encode_query(each)), where, left),
         )
 
     # --- implemented by Client ---
@@ -202,14 +208,14 @@ class InstancesClient:
         raise NotImplementedError
 
 
-async def _send(method: Method, asked: Any, send: Callable[[Any], Awaitable[bytes]]) -> Any:
+async def _send(method: Method, asked: Any, deadline: float, send: Callable[[Any, float], Awaitable[bytes]]) -> Any:
     """Send a call, and return its result. If an older node refuses fields that have their defaults, leave them out."""
     try:
-        body = await send(asked)
+        body = await send(asked, seconds_until(deadline))
     except InvalidCommand as error:
         if (shorter := method.without_refused_defaults(asked, str(error))) is None:
             raise
-        body = await send(shorter)
+        body = await send(shorter, seconds_until(deadline))
     return method.decode_result(body)
 
 

@@ -497,7 +497,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         `kind` is a dataclass, a msgspec struct, a pydantic model, or a plain type such as `list[Decimal]`. Values are
         stored as JSON, unless `codec` provides `encode(value)` and `decode(data)`. This call sends nothing.
         """
-        return Collection(self, Schema(prefix, kind, codec))
+        return Collection(self, Schema(prefix, kind, codec), lambda: self._inner.timeout)
 
     def batch(self) -> WriteBatch:
         """Return an empty batch, whose writes are applied atomically.

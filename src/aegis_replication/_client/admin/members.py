@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Final, TypeAlias
 
 from aegis_replication._base.ids import NodeId, node_id
-from aegis_replication._client.arguments import TIMEOUT_SECONDS, seconds_of, seconds_until
+from aegis_replication._client.arguments import TIMEOUT_SECONDS, deadline_in, seconds_of, seconds_until
 from aegis_replication._client.rpc.router import Router
 from aegis_replication._core.consensus.changes import (
     AddLearner,
@@ -43,6 +43,7 @@ from aegis_replication.errors import (
     DeadlineExceeded,
     InvalidArgument,
     Refused,
+    Retryable,
     UnknownMember,
 )
 from aegis_replication.transport.addresses import parse_address
@@ -182,7 +183,7 @@ class MembersClient:
         """
         deadline = self._deadline(timeout)
         await self._administer(Transfer(target), deadline)
-        return decode_members(await self._administer(Members(), deadline)).leader
+        return (await self._members_after("leadership was transferred", deadline)).leader
 
     async def set_lease(self, on: bool, *, timeout: float | None = None) -> MemberList:
         """Turn lease reads on or off for the cluster, and return the members, whose `lease_ms` is 0 if they are off.
@@ -217,8 +218,7 @@ class MembersClient:
 
     def _deadline(self, timeout: float | None) -> float:
         """Return the deadline, in event loop time, of a call that starts now."""
-        seconds = self.timeout if timeout is None else seconds_of(timeout)
-        return asyncio.get_running_loop().time() + seconds
+        return deadline_in(self.timeout if timeout is None else seconds_of(timeout))
 
     async def _hand_over_objects(self, node: NodeId, deadline: float) -> None:
         """Preserve the CRDT updates of a node before its removal. `Client` overrides this hook."""
@@ -249,12 +249,19 @@ class MembersClient:
                     raise
             await asyncio.sleep(PAUSE_SECONDS)
 
+    async def _members_after(self, done: str, deadline: float) -> MemberList:
+        """Return the members after the change `done`. Raises no Retryable error, which would mean "no effect"."""
+        try:
+            return decode_members(await self._administer(Members(), deadline))
+        except Retryable as error:
+            raise DeadlineExceeded(f"{done}, but no leader has answered since ({error}): see `aegis status`") from None
+
     async def _wait_for_role(
         self, node: NodeId, role: str, deadline: float, on_progress: OnProgress | None, begun: str
     ) -> MemberList:
         """Wait until `node` has `role` and the change is over; return the members. `begun` is for errors."""
         loop = asyncio.get_running_loop()
-        members = decode_members(await self._administer(Members(), deadline))
+        members = await self._members_after(begun, deadline)
         while True:
             row = members.find(node)
             if row is None:

@@ -1,10 +1,12 @@
 """Collection, a typed view of the keys under a prefix."""
 
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from typing import Any, Generic, Protocol, Unpack, overload
 
+from aegis_replication._base import clock
 from aegis_replication._base.arguments import several
 from aegis_replication._base.options import ReadOptions, WriteOptions
+from aegis_replication._client.arguments import TIMEOUT_SECONDS
 from aegis_replication._client.batch import WriteBatch
 from aegis_replication._client.collections.codecs import T
 from aegis_replication._client.collections.schema import Entry, Schema
@@ -31,8 +33,10 @@ class Collection(Generic[T]):
     value would be read back as another one; see `Lossy`.
     """
 
-    def __init__(self, client: "_Client", schema: Schema[T]) -> None:
-        self._client, self._schema = client, schema
+    def __init__(
+        self, client: "_Client", schema: Schema[T], default_timeout: Callable[[], float] = lambda: TIMEOUT_SECONDS
+    ) -> None:
+        self._client, self._schema, self._default_timeout = client, schema, default_timeout
 
     def __repr__(self) -> str:
         return f"<Collection {self._schema!r}>"
@@ -115,15 +119,17 @@ class Collection(Generic[T]):
         """Compare and set: set `key` to `new` if it has the version `expect_version`, or an object equal to `expect`.
 
         `new=None` removes the key, and `expect_version=0` requires it to be absent. The result is truthy if the key was
-        set. Equal objects may be stored as different bytes, so `expect` costs an extra read with its own `timeout`.
+        set. Equal objects may be stored as different bytes, so `expect` costs an extra read within the same `timeout`.
         """
         name, stored = self.key(key), None
         data = None if new is None else self._schema.encode(name, new)
         if expect is not None:
-            found = await self._client.get(name, consistency="quorum", timeout=options.get("timeout"))
+            timeout, began = options.get("timeout"), clock.now_seconds()
+            found = await self._client.get(name, consistency="quorum", timeout=timeout)
             if found is None or not self._schema.holds(found, expect):
                 return Swap(False, 0 if found is None else found.version)
-            stored = found.value
+            stored, seconds = found.value, float(self._default_timeout() if timeout is None else timeout)
+            options["timeout"] = max(began + seconds - clock.now_seconds(), 0.001)
         return await self._client.cas(
             name, data, expect=stored, expect_version=expect_version, ttl=ttl, lease=lease, **options
         )

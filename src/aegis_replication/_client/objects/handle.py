@@ -195,9 +195,9 @@ class ObjectHandle(ObjectMethods[K_co]):
 
 
 async def list_objects(
-    calls: ObjectCalls, prefix: str, limit: int | None, node: str | None, seconds: float
+    calls: ObjectCalls, prefix: str, limit: int | None, node: str | None, deadline: float
 ) -> list[tuple[str, str]]:
-    """Return the objects of a node whose names begin with `prefix`, with `seconds` for each page."""
+    """Return the objects of a node whose names begin with `prefix`."""
     if prefix != "":
         check_name(prefix)
     if limit is not None and (type(limit) is not int or limit < 1):
@@ -205,7 +205,7 @@ async def list_objects(
     found: list[tuple[str, str]] = []
     while True:
         request = Listing(prefix, found[-1]) if found else Listing(prefix)
-        page = await calls.read("list objects", request, node_of(node), asyncio.get_running_loop().time() + seconds)
+        page = await calls.read("list objects", request, node_of(node), deadline)
         found += [(name, kind) for name, kind in page.result]
         if len(page.result) < ROWS_PER_PAGE or (limit is not None and len(found) >= limit):
             return found[:limit]

@@ -6,6 +6,7 @@ from functools import cached_property, partial
 from random import Random
 from typing import Any, Final
 
+from aegis_replication._client.arguments import deadline_in, seconds_until
 from aegis_replication._client.rpc.calls import ShardSplit, describe
 from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.rpc.interruptions import report_interrupted
@@ -94,7 +95,10 @@ class Group:
     async def ask(self, query: Any, reading: Reading | None, seconds: float, name: str = "") -> bytes:
         """Run a query with the options `reading` (None: the cluster's default), and return the reply body."""
         if reading is None:
-            level = self._exchange.consistency_level or await self._exchange.learn_consistency_level(seconds)
+            if not (level := self._exchange.consistency_level):
+                deadline = deadline_in(seconds)
+                level = await self._exchange.learn_consistency_level(seconds)
+                seconds = seconds_until(deadline)
             reading = READINGS[level]
         if reading.staleness_ms is not None:
             self._exchange.check_usable()
@@ -115,11 +119,12 @@ class Group:
     async def get_many(
         self, keys: list[bytes], reading: Reading | None, seconds: float, name: str = ""
     ) -> list[KeyValue | None]:
-        """Return what `keys` hold, in their order. Large answers take several requests, with `seconds` for each."""
+        """Return what `keys` hold, in their order. Large answers take several requests, which share `seconds`."""
         found: list[Item | None] = []
+        deadline = deadline_in(seconds)
         while len(found) < len(keys):
             query = GetMany(tuple(keys[len(found) : len(found) + KEYS_PER_REPLY_MAX]))
-            found += decode_result(GetMany, await self.ask(query, reading, seconds, name))
+            found += decode_result(GetMany, await self.ask(query, reading, seconds_until(deadline), name))
         return key_values(keys, found)
 
     async def _members(self, *, timeout: float) -> MemberList:

@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 
 from aegis_replication._base.ids import NodeId
+from aegis_replication._client.arguments import deadline_in, seconds_until
 from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.rpc.links import SETUP_SECONDS_MAX
 from aegis_replication.errors import AegisError
@@ -44,12 +45,13 @@ class NodeStatus(msgspec.Struct, frozen=True):
 async def ask_statuses(exchange: Exchange, seconds: float, *, is_adaptive: bool) -> tuple[NodeStatus, ...]:
     """Return one status of each node, ordered by name. Former addresses that don't answer are left out.
 
-    Each node has `seconds` to reply; `is_adaptive` shortens that timeout according to the node's latency.
+    All nodes must reply within `seconds`; `is_adaptive` shortens each node's timeout according to its latency.
     """
+    deadline = deadline_in(seconds)
 
     async def ask(address: str) -> NodeStatus:
         """Return the status of the node at `address`, or why it gave none."""
-        timeout = min(seconds, exchange.ask_seconds(address)) if is_adaptive else seconds
+        timeout = min(seconds_until(deadline), exchange.ask_seconds(address) if is_adaptive else seconds)
         try:
             _, report = await exchange.ask_status(address, timeout, allow_unverified=True)
         except AegisError as error:

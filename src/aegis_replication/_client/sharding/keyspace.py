@@ -5,10 +5,10 @@ from functools import partial
 from typing import Protocol
 
 from aegis_replication._base.ids import GroupId
-from aegis_replication._client.arguments import Result
+from aegis_replication._client.arguments import Result, deadline_in
 from aegis_replication._client.rpc.levels import QUORUM, READINGS
 from aegis_replication._client.sharding.layouts import Layout
-from aegis_replication._client.sharding.shards import _ask_each, _deadline
+from aegis_replication._client.sharding.shards import _ask_each
 from aegis_replication._client.spans import contains, covered, intersection
 from aegis_replication._client.transactions.tickets import Ticket
 from aegis_replication._client.transactions.transaction import READ
@@ -47,14 +47,14 @@ class ClusterKeyspace:
         async def attempt(layout: Layout, seconds: float) -> bool:
             """Reserve the keys in the shards of `layout`."""
             parts = layout.divide(keys)
-            return bool(parts) and await ticket.acquire(layout.groups, parts, work_seconds, _deadline(seconds))
+            return bool(parts) and await ticket.acquire(layout.groups, parts, work_seconds, deadline_in(seconds))
 
         return await self._on_layout(attempt, timeout, READ)
 
 
 async def read_page(query: Range, name: str, layout: Layout, seconds: float) -> tuple[Page, list[CheckRange]]:
     """Return the first page of `query` over all shards, and the checks that validate it."""
-    merge, items, deadline = layout.merge_for(query), list[KeyValue](), _deadline(seconds)
+    merge, items, deadline = layout.merge_for(query), list[KeyValue](), deadline_in(seconds)
     replies: list[tuple[GroupId, Range, Page]] = []
     while (page := merge.page(items, query.limit)) is None:
         requests = merge.requests(query.limit - len(items))
@@ -79,7 +79,7 @@ def _check_of(layout: Layout, shard: GroupId, span: Span, reply: Page) -> CheckR
 
 async def count_keys(span: Span, name: str, layout: Layout, seconds: float) -> list[CheckRange]:
     """Count the keys of `span` in parts, and return a check for each part."""
-    requests, deadline = dict.fromkeys(layout.ids_of_range(*span), Summarize(*span)), _deadline(seconds)
+    requests, deadline = dict.fromkeys(layout.ids_of_range(*span), Summarize(*span)), deadline_in(seconds)
     checks = []
     while requests:
         for shard, part in (await _ask_each(layout, requests, READINGS[QUORUM], deadline, name)).items():

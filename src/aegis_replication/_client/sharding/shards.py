@@ -10,7 +10,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from aegis_replication._base.ids import GroupId
-from aegis_replication._client.arguments import Result, seconds_until
+from aegis_replication._client.arguments import Result, deadline_in, seconds_until
 from aegis_replication._client.rpc.calls import ShardSplit
 from aegis_replication._client.rpc.groups import Group, key_values
 from aegis_replication._client.rpc.interruptions import unknown_if_interrupted
@@ -78,7 +78,7 @@ class Shards:
 
     async def _retry_on_split(self, attempt: Callable[[Layout, float], Awaitable[Result]], seconds: float) -> Result:
         """Return the result of the first attempt that meets no split. Each gets a layout and the seconds left."""
-        layout, deadline = self._layouts.newest(), _deadline(seconds)
+        layout, deadline = self._layouts.newest(), deadline_in(seconds)
         while True:
             try:
                 return await attempt(layout, seconds)
@@ -112,7 +112,7 @@ class Shards:
         layout = self._layouts.newest()
         merge = layout.merge_for(query)
         while not merge.is_done:
-            deadline = _deadline(seconds)
+            deadline = deadline_in(seconds)
             queries = merge.requests(query.limit)
             if make_query is not None:
                 queries = {shard: make_query(each.start, each.end, each.limit) for shard, each in queries.items()}
@@ -145,7 +145,7 @@ class Shards:
         batch.check_length()
         parts = divide(batch, layout.ids_of_piece)
         if len(parts) > 1:
-            return self._commit(batch, parts, consistency, name or "batch", layout, _deadline(seconds))
+            return self._commit(batch, parts, consistency, name or "batch", layout, deadline_in(seconds))
         return layout.groups[next(iter(parts or layout.groups))].write(batch, consistency, seconds, name)
 
     async def _commit(
@@ -188,7 +188,7 @@ class Shards:
         self, command: DeleteRange, within: Shard, consistency: str | None, layout: Layout, seconds: float
     ) -> int:
         """Remove the keys of a range that have the tokens of `within`, shard by shard; return how many they were."""
-        wanted, deadline = set(layout.ids_of_range(command.start, command.end)), _deadline(seconds)
+        wanted, deadline = set(layout.ids_of_range(command.start, command.end)), deadline_in(seconds)
         shards = [shard.id for shard in layout.map.shards_within(within) if shard.id in wanted]
         if command.limit <= 0 or len(shards) == 1:
             return await self._delete(layout, dict.fromkeys(shards, command), consistency, deadline)
@@ -246,7 +246,7 @@ class Shards:
 
     async def resolve(self, transaction: TransactionId, seconds: float) -> bool | None:
         """Resolve a transaction now, and return whether it committed; None if it was already resolved."""
-        deadline = _deadline(seconds)
+        deadline = deadline_in(seconds)
         found = await self.unsettled(transaction, seconds / 2)
         if not found.transactions:
             if found.silent_shards:
@@ -275,11 +275,13 @@ async def read_keys(
     queries = {shard: GetMany(tuple(part[:KEYS_PER_REPLY_MAX])) for shard, part in parts.items()}
     found: dict[GroupId, list[KeyValue | None]] = {}
     unread: dict[GroupId, list[bytes]] = {}
-    for shard, items in (await _ask_each(layout, queries, reading, _deadline(seconds), name)).items():
+    deadline = deadline_in(seconds)
+    for shard, items in (await _ask_each(layout, queries, reading, deadline, name)).items():
         found[shard] = key_values(parts[shard], items)
         if len(items) < len(parts[shard]):
             unread[shard] = parts[shard][len(items) :]
     if unread:
+        seconds = seconds_until(deadline)
         rests = await _gather({id_: groups[id_].get_many(unread[id_], reading, seconds, name) for id_ in unread})
         for shard, rest in rests.items():
             found[shard] += rest
@@ -293,7 +295,7 @@ async def _read(
     """Return the result of a query from the shards of `layout`."""
     if isinstance(query, (Get, QueryInstance)):
         return decode_result(type(query), await layout.group_of(query.key).ask(query, reading, seconds))
-    shards, deadline = layout.ids_of_range(query.start, query.end), _deadline(seconds)
+    shards, deadline = layout.ids_of_range(query.start, query.end), deadline_in(seconds)
     if isinstance(query, Count):
         return sum((await _ask_each(layout, dict.fromkeys(shards, query), reading, deadline)).values())
     merge, items = layout.merge_for(query), list[KeyValue]()
@@ -338,11 +340,6 @@ async def _divide_limit(
             last = item.key
             counts[layout.id_of(last)] += 1
     return {shard: DeleteRange(command.start, last + b"\0", count) for shard, count in counts.items()}
-
-
-def _deadline(seconds: float) -> float:
-    """Return the time of the event loop in `seconds` from now."""
-    return asyncio.get_running_loop().time() + seconds
 
 
 async def _gather(calls: Mapping[GroupId, Coroutine[Any, Any, Result]]) -> dict[GroupId, Result]:

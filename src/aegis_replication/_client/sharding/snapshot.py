@@ -10,12 +10,12 @@ from typing import Any, Final, Self, TypeAlias
 import msgspec
 
 from aegis_replication._base.arguments import several
-from aegis_replication._client.arguments import Result, Text, key_range, seconds_until
+from aegis_replication._client.arguments import Result, Text, deadline_in, key_range, seconds_until
 from aegis_replication._client.rpc.groups import Group
 from aegis_replication._client.rpc.levels import QUORUM, READINGS, Reading
 from aegis_replication._client.sharding.keyspace import OnLayout, count_keys, read_page
 from aegis_replication._client.sharding.layouts import Layout
-from aegis_replication._client.sharding.shards import _deadline, read_keys
+from aegis_replication._client.sharding.shards import read_keys
 from aegis_replication._client.spans import contains, intersection, range_query, scan_pages
 from aegis_replication._client.transactions.transaction import Found, Write
 from aegis_replication.errors import Compacted, Conflict, DeadlineExceeded, InvalidArgument, OutcomeUnknown
@@ -96,7 +96,7 @@ class Snapshot:
     async def __aenter__(self) -> Self:
         if self._marks:
             raise InvalidArgument("this snapshot is already open: call db.snapshot() for another one")
-        deadline = _deadline(self._timeout)
+        deadline = deadline_in(self._timeout)
         while not self._marks:
             with suppress(Conflict):  # a shard has split, and the client has learned the new layout
                 self._marks = await self._on_layout(self._mark, seconds_until(deadline), _OPEN)

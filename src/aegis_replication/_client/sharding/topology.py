@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Final
 
 from aegis_replication._base.ids import DATA_GROUP
-from aegis_replication._client.arguments import Result
+from aegis_replication._client.arguments import Result, seconds_until
 from aegis_replication._client.rpc.calls import ForeignSession, ShardSplit
 from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.rpc.groups import Group
@@ -28,6 +28,11 @@ class Topology:
     def __init__(self, exchange: Exchange, polls: Polls, groups: Group | Layouts, name: str, seconds: float) -> None:
         self.exchange, self.polls, self._groups = exchange, polls, groups
         self.name, self.seconds = name, seconds
+        self.deadline: float | None = None  # if set, all requests share it instead of taking `seconds` each
+
+    def _timeout(self) -> float:
+        """Return the timeout of the next request."""
+        return self.seconds if self.deadline is None else seconds_until(self.deadline)
 
     @property
     def layout(self) -> Layout:
@@ -51,7 +56,7 @@ class Topology:
     async def parts(self, shard: Shard, span: Span = ALL_KEYS) -> list[Shard]:
         """Return the shards into which `shard` has split, if they may hold keys of `span`."""
         assert isinstance(self._groups, Layouts), "a cluster without shards has split"
-        deadline = self.exchange.loop.time() + self.seconds
+        deadline = self.exchange.loop.time() + self._timeout()
         layout = await self._groups.after_split(shard.id, shard.generation, self.name, deadline)
         wanted = set(layout.ids_of_range(*span))
         return [part for part in layout.map.shards_within(shard) if part.id in wanted]
@@ -80,11 +85,12 @@ class Topology:
 
     async def ask(self, shard: Shard, query: Message) -> Any:
         """Return the result of a linearizable query."""
-        return type(query).decode_result(await self.group(shard).ask(query, READINGS[QUORUM], self.seconds, self.name))
+        body = await self.group(shard).ask(query, READINGS[QUORUM], self._timeout(), self.name)
+        return type(query).decode_result(body)
 
     async def write(self, shard: Shard, command: Message) -> Any:
         """Return the result of a command without keys."""
-        call = self.group(shard).lease_writer.write(command, self.seconds, self.name)
+        call = self.group(shard).lease_writer.write(command, self._timeout(), self.name)
         return type(command).decode_result(await call.future)
 
     async def as_owner(self, send: Callable[[bytes], Awaitable[Result]]) -> Result:
