@@ -192,3 +192,13 @@ async def test_watches_and_locks_hold_while_nodes_and_clients_are_killed_and_pau
     assert report.is_good, f"seed {SEED}: {report.why}"
     assert report.operations >= 3
     assert report.clients_paused + report.clients_killed > 0
+
+
+@pytest.mark.long
+async def test_a_flood_that_fills_the_history_does_not_count_as_unbounded_growth(tmp_path):
+    plan = VerifyPlan(seconds=5.0, faults=("flood",), seed=SEED, workload="lock", clients=2, keys=1)
+
+    report, _ = await verify(plan, tmp_path / "cluster", say, faults=[Fault("flood", 1.0, 3.5, 1, 2, True)])
+
+    assert report.is_good, f"seed {SEED}: {report.why}"
+    assert report.faults == {"flood": 1}

@@ -5,9 +5,10 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Final
 
-from aegis_replication._client.client import connect
+from aegis_replication._client.client import Client, connect
 from aegis_replication._tools.harness.processes import NodeProcess
 from aegis_replication.errors import DeadlineExceeded, OutcomeUnknown, Overloaded, Retryable
+from aegis_replication.state_machine.coordination import LimitHistory
 
 UNCOMMITTED_BYTES_MAX: Final = 1024 * 1024
 """The leader's limit on uncommitted bytes during a verification."""
@@ -15,10 +16,17 @@ UNCOMMITTED_BYTES_MAX: Final = 1024 * 1024
 GROWTH_BYTES_MAX: Final = 128 * 1024 * 1024
 """Memory growth above this limit counts as a failure of backpressure."""
 
+_HISTORY_BYTES: Final = 8 * 1024 * 1024
 _TIMES: Final = 10
 _VALUE_BYTES: Final = 64 * 1024
 _KEYS: Final = 16
 _POLL_SECONDS: Final = 0.1
+
+
+async def limit_history(database: Client) -> None:
+    """Limit the history of changes, which a flood would otherwise fill beyond GROWTH_BYTES_MAX with its snapshots."""
+    topology = await database._topology("the limit of the history")
+    await topology.each(lambda shard: topology.write(shard, LimitHistory(bytes_max=_HISTORY_BYTES)))
 
 
 async def flood(endpoints: str, cluster: str, seconds: float) -> Counter[str]:

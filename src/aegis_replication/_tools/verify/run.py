@@ -22,7 +22,7 @@ from aegis_replication._tools.verify.bank import ANOMALIES_MAX, Bank, BankClient
 from aegis_replication._tools.verify.changes import CLUSTER, fault_path
 from aegis_replication._tools.verify.coordination import LockWorkload, Setup, WatchWorkload, Workload
 from aegis_replication._tools.verify.faulty_node import ENVIRONMENT
-from aegis_replication._tools.verify.flood import UNCOMMITTED_BYTES_MAX
+from aegis_replication._tools.verify.flood import UNCOMMITTED_BYTES_MAX, limit_history
 from aegis_replication._tools.verify.history import History
 from aegis_replication._tools.verify.judgement import Judgement, judge
 from aegis_replication._tools.verify.nemesis import Nemesis
@@ -289,6 +289,9 @@ class _Run:
         if any(fault.kind == "drift" for fault in self.faults):  # only leases trust that clock
             async with self._connect() as operator:
                 await operator.set_lease(True)
+        if (self.coordination or self.lists) and any(fault.kind == "flood" for fault in self.faults):
+            async with self._connect() as operator:
+                await limit_history(operator)
 
     async def run_workload(self, stack: AsyncExitStack) -> None:
         """Run the clients while faults are injected, then heal the cluster and stop the clients."""
