@@ -1,4 +1,4 @@
-"""What the acquisitions of one client share, so that contention costs few requests."""
+"""The state that one client's acquisitions share, so that contention costs few requests."""
 
 import asyncio
 from typing import ClassVar, TypeAlias

@@ -1,4 +1,4 @@
-"""What one replica remembers of the rows that have left its history, so that watches of other keys can continue.
+"""One replica's record of the rows that have left its history, so that watches of other keys can continue.
 
 None of this is replicated or stored. It affects only the answers to queries, never the result of a command.
 """
