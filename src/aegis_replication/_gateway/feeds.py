@@ -32,7 +32,7 @@ Read: TypeAlias = Callable[[Any], Awaitable[Any]]
 
 
 class Inbox:
-    """What the feeds have left for one stream."""
+    """The subscriptions of one stream that need attention, and the size of the changes that they hold."""
 
     def __init__(self) -> None:
         self.ready: dict[Subscription, None] = {}  # those that need the stream's attention, in the order of arrival
