@@ -1,0 +1,58 @@
+"""The optional files of a data directory keep their meaning: `initial-values` and `store/garbage`."""
+
+import json
+import shutil
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+import aegis_replication as aegis
+from aegis_replication.storage._state.reclaiming import Reclaimer
+
+GOLDEN = Path(__file__).parent
+
+
+@dataclass(frozen=True)
+class Plan:
+    name: str
+    seats: int
+
+
+def account_with(first_balance):
+    class Account(aegis.StateMachine):
+        balance: int
+        plan: Plan
+        limits: dict[str, float]
+
+        def __init__(self) -> None:
+            self.balance, self.plan, self.limits = first_balance, Plan("free", 1), {"day": 1.5, "week": 7.0}
+
+        @aegis.command
+        def deposit(self, amount: int) -> int:
+            self.balance += amount
+            return self.balance
+
+    return Account
+
+
+async def test_golden_initial_values_match_the_same_class_and_refuse_another_value(tmp_path):
+    async with aegis.open(tmp_path, machines=[account_with(10)]):
+        file = tmp_path / "initial-values"
+    ((incarnation, digests),) = json.loads(file.read_text()).items()
+    (golden,) = json.loads((GOLDEN / "initial-values-1.json").read_text()).values()
+
+    file.write_text(json.dumps({incarnation: golden}))
+
+    assert digests == golden
+    with pytest.raises(aegis.ConfigError, match=r"initial value of Account\.balance differs"):
+        await aegis.open(tmp_path, machines=[account_with(11)]).start()
+
+
+def test_golden_garbage_hint_yields_its_ranges(tmp_path):
+    shutil.copy(GOLDEN / "garbage-1", tmp_path / "garbage")
+
+    reclaimer = Reclaimer(None, str(tmp_path))
+
+    assert reclaimer._garbage == [(b"\1jobs/0", b"\1jobs/9", 3_000_000), (b"\1k", b"\1k", 65_536)]
+    assert reclaimer.is_due
