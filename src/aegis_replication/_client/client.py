@@ -63,7 +63,7 @@ from aegis_replication._client.sharding.layouts import Layout
 from aegis_replication._client.sharding.shards import Shards
 from aegis_replication._client.sharding.snapshot import Snapshot
 from aegis_replication._client.sharding.topology import Topology
-from aegis_replication._client.spans import range_query, resumed
+from aegis_replication._client.spans import range_query, scan_pages
 from aegis_replication._client.transactions.decisions import Keys
 from aegis_replication._client.transactions.own_writes import RUNNING, note_write, running
 from aegis_replication._client.transactions.recovery import Recovery, RecoveryReport
@@ -495,14 +495,9 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
             async for items in self._shards.scan(query, where, seconds):
                 for item in page_items(items):
                     yield item
-            return
-        while True:
-            page: Page = await self._read(query, where, timeout)
-            for item in page_items(page.items):
+        else:
+            async for item in scan_pages(query, lambda each: self._read(each, where, timeout)):
                 yield item
-            if page.cursor is None:
-                return
-            query = resumed(query, page.cursor)
 
     async def count(
         self,

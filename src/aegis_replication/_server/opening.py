@@ -107,15 +107,15 @@ def embedded_node(
         cluster = file.cluster.name if file.names_cluster else _stored_cluster(path)
     if cluster is None:
         cluster = "" if file.cluster.join else file.cluster.name
-    is_alone = not raft_config.peers or not cluster
+    has_own_network = not raft_config.peers or not cluster
     return EmbeddedNode(
         raft_config,
         path,
         cluster=cluster,
         state_machine=state_machine,
         machines=machines or import_classes(file.node.machines),
-        network=MemoryNetwork() if is_alone else None,
-        local_ports=LocalPorts() if is_alone else None,
+        network=MemoryNetwork() if has_own_network else None,
+        local_ports=LocalPorts() if has_own_network else None,
         addresses=addresses,
         http=http or file.node.http,
         transport=file.transport.kind if transport is None else transport,
@@ -127,7 +127,7 @@ def embedded_node(
         config=file,
         store=file.storage.store if store == "auto" else store,
         bootstrap_refusal=refusal,
-        is_alone=is_alone and is_in_process,
+        is_alone=has_own_network and is_in_process,
     )
 
 
