@@ -178,7 +178,7 @@ scenarios: install ## rewrite the expected halves of tests/scenarios; review the
 	$(BIN)/pytest tests/scenarios --rewrite
 
 laws: install ## the property tests alone, with EXAMPLES=10000 for each law and type
-	LAW_EXAMPLES=$(EXAMPLES) $(BIN)/pytest tests/laws --hypothesis-profile=laws --timeout 3600 -n $(WORKERS) --dist worksteal
+	LAW_EXAMPLES=$(EXAMPLES) $(BIN)/pytest tests/properties --hypothesis-profile=laws --timeout 3600 -n $(WORKERS) --dist worksteal
 
 fuzz: install ## INPUTS=10000000 generated inputs for each decoder; DECODERS="frame query" for some
 	$(BIN)/python -m tests.fuzz.run_fuzz --inputs $(INPUTS) --seed $(SEED) $(DECODERS)
@@ -200,7 +200,7 @@ $(LOCK_VENV)/bin/uv: | $(BIN)/python
 	$(LOCK_VENV)/bin/python -m pip install --quiet --disable-pip-version-check $(LOCK_TOOL)
 
 docs: install ## run every Python block of README.md and docs/
-	$(BIN)/pytest tests/house/test_documents.py
+	$(BIN)/pytest tests/conventions/test_documents.py
 
 site: install $(DOCS_INSTALLED) ## build the manual as a website in site/; a broken link fails
 	$(BIN)/python tools/site/stage.py build/site

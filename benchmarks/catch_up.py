@@ -33,7 +33,7 @@ VALUE_BYTES = 32 * 1024  # of the state
 ENTRY_VALUE_BYTES = 100  # of the log's entries
 FILLING_TASKS = 64
 LOADING_TASKS = 16
-PATIENCE_SECONDS = 1200.0
+TIMEOUT_SECONDS = 1200.0
 
 
 def main() -> None:
@@ -100,7 +100,7 @@ async def _measure(cluster: LocalProcesses, what: str, asked: argparse.Namespace
         for name in others:
             cluster.nodes[name].start()
     leader = await _settled(cluster, others)
-    async with connect(f"aegis://{cluster.endpoints}", timeout=PATIENCE_SECONDS) as database:
+    async with connect(f"aegis://{cluster.endpoints}", timeout=TIMEOUT_SECONDS) as database:
         load = _Load(database)
         running = asyncio.create_task(load.run())
         await asyncio.sleep(2.0)
@@ -124,8 +124,8 @@ async def _catch_up(cluster: LocalProcesses, leader: str, late: str, load: "_Loa
         found = (await asyncio.to_thread(cluster.status, [late]))[late]
         if found and home_of(found)["applied_index"] >= before["committed_index"]:
             break
-        if time.monotonic() - start > PATIENCE_SECONDS:
-            raise SystemExit(f"{late} is still at {found and found['groups']['1']} after {PATIENCE_SECONDS:.0f} s")
+        if time.monotonic() - start > TIMEOUT_SECONDS:
+            raise SystemExit(f"{late} is still at {found and found['groups']['1']} after {TIMEOUT_SECONDS:.0f} s")
     seconds = time.monotonic() - start
     after, snapshot_index = _group(cluster, leader), home_of(found)["snapshot_index"]
     return {
@@ -180,7 +180,7 @@ async def _fill(cluster: LocalProcesses, keys: int) -> None:
             with suppress(OutcomeUnknown):
                 await database.put(b"large/%08d" % number, random.randbytes(VALUE_BYTES))
 
-    async with connect(f"aegis://{cluster.endpoints}", timeout=PATIENCE_SECONDS) as database:
+    async with connect(f"aegis://{cluster.endpoints}", timeout=TIMEOUT_SECONDS) as database:
         await asyncio.gather(*(write(database) for _ in range(FILLING_TASKS)))
     _say(f"{keys} values of {VALUE_BYTES // 1024} KiB written in {time.monotonic() - start:.0f} s")
 
@@ -214,8 +214,8 @@ def _payload(number: int) -> bytes:
 
 async def _settled(cluster: LocalProcesses, names: list[str]) -> str:
     """Wait until these show all that is in their logs; who leads them."""
-    cluster.wait_leader(timeout=PATIENCE_SECONDS)
-    cluster.wait_caught_up(timeout=PATIENCE_SECONDS)
+    cluster.wait_leader(timeout=TIMEOUT_SECONDS)
+    cluster.wait_caught_up(timeout=TIMEOUT_SECONDS)
     await asyncio.sleep(5.0)  # a snapshot that is due by now is written
     leader = cluster.wait_leader()
     assert leader in names, f"{leader} leads, and is not one of {names}"

@@ -32,7 +32,7 @@ steady_time.install()
 gc.set_threshold(50_000, 10, 10)
 
 # Folders whose files take long. They begin first, so that no worker is left alone with one of them at the end.
-FIRST = ("tests/process/", "tests/simulation/", "tests/laws/", "tests/simulation/stories/")
+FIRST = ("tests/process/", "tests/simulation/", "tests/properties/", "tests/simulation/stories/")
 
 # These tests need other programs, and run only when their path is named.
 collect_ignore = ["browser", "deploy", "interop", "manual"]
@@ -53,8 +53,8 @@ def small_segments(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def eager_gaps(monkeypatch: pytest.MonkeyPatch) -> None:
     """Disk stores in this process remember and skip even short runs of deleted keys."""
-    monkeypatch.setattr("aegis_replication.storage._state.rocks_scans._STEPS_MAX", 2)
-    monkeypatch.setattr("aegis_replication.storage._state.rocks_scans._SURVEY_BYTES", 1000)
+    monkeypatch.setattr("aegis_replication.storage._disk_store.rocks_scans._STEPS_MAX", 2)
+    monkeypatch.setattr("aegis_replication.storage._disk_store.rocks_scans._SURVEY_BYTES", 1000)
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -106,7 +106,7 @@ async def measure(nodes: list[Any], request: Callable[[str], Awaitable[object]],
         return sum(node.turns for node in nodes)
 
     def packets() -> int:
-        return sum(node.peer_transport.counts["sent"] + 2 * node.news.requests for node in nodes)
+        return sum(node.peer_transport.counts["sent"] + 2 * node.notifications.requests for node in nodes)
 
     for _ in range(ROUNDS):  # warm-up: creates the keys on all nodes, and completes periodic work
         await run_round()

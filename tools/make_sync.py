@@ -1,6 +1,6 @@
 """Write the blocking API from the async one: same names, same signatures, same words.
 
-`make sync` writes the files of sync/ that are listed here; tests/house notices when that is due.
+`make sync` writes the files of sync/ that are listed here; tests/conventions notices when that is due.
 """
 
 import ast
@@ -20,7 +20,7 @@ FILES = {
         ("UsersClient", "_client.admin.users"),
         ("BackupClient", "_client.admin.backup"),
     ),
-    "sync/coordination.py": (("CoordinationClient", "_client.coordination"),),
+    "sync/coordination.py": (("CoordinationClient", "_client.coordination.calls"),),
     "sync/transactions.py": (
         ("WriteBatch", "_client.batch"),
         ("Transaction", "_client.transactions.transaction"),

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from aegis_replication.log import Entry, Kind, make_entry
-from aegis_replication.state_machine import commands as ask
+from aegis_replication.state_machine import commands
 from aegis_replication.state_machine._user.api import StateMachine, call, command, query
 from aegis_replication.state_machine._user.machine import machine_for
 from aegis_replication.state_machine.base import Failure, Machine
@@ -68,14 +68,17 @@ def key_value_commands(random: Random) -> Iterator[Any]:
         key = b"%d" % random.randrange(40)
         yield random.choice(
             (
-                ask.Put(key, random.randbytes(random.choice((1, 20_000)))),
-                ask.Put(key, b"%d" % random.randrange(5)),
-                ask.Delete(key),
-                ask.Take(key),
-                ask.Increment(key, random.randrange(-5, 5)),
-                ask.CompareAndSet(key, random.choice((None, b"1")), expect=b"%d" % random.randrange(5)),
-                ask.DeleteRange(key, None, random.randrange(3)),
-                ask.Batch((ask.Put(key, b"b"), ask.Increment(b"9"), ask.Delete(b"8")), (ask.Condition(b"7", None, 0),)),
+                commands.Put(key, random.randbytes(random.choice((1, 20_000)))),
+                commands.Put(key, b"%d" % random.randrange(5)),
+                commands.Delete(key),
+                commands.Take(key),
+                commands.Increment(key, random.randrange(-5, 5)),
+                commands.CompareAndSet(key, random.choice((None, b"1")), expect=b"%d" % random.randrange(5)),
+                commands.DeleteRange(key, None, random.randrange(3)),
+                commands.Batch(
+                    (commands.Put(key, b"b"), commands.Increment(b"9"), commands.Delete(b"8")),
+                    (commands.Condition(b"7", None, 0),),
+                ),
             )
         )
 
@@ -104,7 +107,7 @@ class Kit:
         random = Random(seed)
         bodies = self.bodies(random)
         maker = self.make()
-        sent: list[bytes] = [ask.encode_open(bytes(16))]
+        sent: list[bytes] = [commands.encode_open(bytes(16))]
         entries = []
         for index in range(1, ENTRIES + 1):
             batch: list[bytes] = []
@@ -114,9 +117,9 @@ class Kit:
                 batch.append(
                     random.choice(
                         (
-                            ask.encode_open(name),
-                            ask.encode_command(ask.NO_SESSION, 0, 0, next(bodies)),
-                            ask.encode_command(name, sequence, random.randrange(sequence + 1), next(bodies)),
+                            commands.encode_open(name),
+                            commands.encode_command(commands.NO_SESSION, 0, 0, next(bodies)),
+                            commands.encode_command(name, sequence, random.randrange(sequence + 1), next(bodies)),
                             random.choice(sent),
                         )
                     )
@@ -131,9 +134,11 @@ class Kit:
 
 KITS = {
     "key-value": Kit(
-        lambda: SessionMachine(KeyValueMachine(), sessions_max=4), key_value_commands, ask.encode_query(ask.Range())
+        lambda: SessionMachine(KeyValueMachine(), sessions_max=4),
+        key_value_commands,
+        commands.encode_query(commands.Range()),
     ),
-    "user's": Kit(lambda: machine_for(Bank), bank_commands, ask.encode_query(call(Bank.total))),
+    "user's": Kit(lambda: machine_for(Bank), bank_commands, commands.encode_query(call(Bank.total))),
 }
 
 

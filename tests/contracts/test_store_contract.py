@@ -14,9 +14,9 @@ from aegis_replication.state_machine.commands import Put
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.memory_store import MemoryStore
 from aegis_replication.state_machine.store import OrderedStore
-from aegis_replication.storage._state.disk_store import DiskStore
-from aegis_replication.storage._state.rocks import RocksEngine
-from aegis_replication.storage._state.table_space import TableSpace
+from aegis_replication.storage._disk_store.disk_store import DiskStore
+from aegis_replication.storage._disk_store.rocks import RocksEngine
+from aegis_replication.storage._disk_store.table_space import TableSpace
 
 KEYS = sorted(bytes(key) for length in range(4) for key in product(b"\x00a\xff", repeat=length))
 ITEM = (b"v", 1)

@@ -8,7 +8,7 @@ from pathlib import Path
 import aegis_replication as aegis
 from aegis_replication.cluster import Cluster
 from aegis_replication.shard.catalog import Sharding
-from aegis_replication.storage._state.disk_store import DiskStore
+from aegis_replication.storage._disk_store.disk_store import DiskStore
 from aegis_replication.storage.directory import DirectoryStorage
 
 

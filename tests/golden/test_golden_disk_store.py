@@ -7,7 +7,7 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication.errors import ConfigError, StorageError
-from aegis_replication.storage._state import opening
+from aegis_replication.storage._disk_store import opening
 from aegis_replication.storage.inspection import Inspection
 
 EXPECTED = [b"1", *(b"%d" % number for number in range(1, 99)), None]

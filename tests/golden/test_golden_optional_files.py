@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import aegis_replication as aegis
-from aegis_replication.storage._state.reclaiming import Reclaimer
+from aegis_replication.storage._disk_store.reclaiming import Reclaimer
 
 GOLDEN = Path(__file__).parent
 

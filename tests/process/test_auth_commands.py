@@ -109,7 +109,7 @@ async def test_a_certificate_counts_as_the_user_of_its_name_and_a_nodes_as_an_ad
     async with open_database(listen="127.0.0.1:0", tls=own, transport=transport, timeout=HUNG_SECONDS) as db:
         root = await db.add_user("root", "admin")
         await db.add_user("alice", "write", prefix="a/", token=False)
-        address = f"{scheme}://{db.node.options.introduction.client_address}"
+        address = f"{scheme}://{db.node.options.peer_info.client_address}"
 
         async def put(key: str, tls: Tls, token: str = "") -> None:
             async with connect(address, tls=tls, token=token, timeout=HUNG_SECONDS) as client:

@@ -107,7 +107,7 @@ async def test_a_store_without_space_refuses_writes_and_recovers_in_the_same_pro
 FORKING = """
 import os, sys
 from aegis_replication.errors import StorageError
-from aegis_replication.storage._state.rocks import RocksEngine
+from aegis_replication.storage._disk_store.rocks import RocksEngine
 engine = RocksEngine(sys.argv[1] + "/parent")
 engine.write([(b"key", b"value")])
 if not os.fork():

@@ -68,7 +68,7 @@ async def test_a_joiner_waits_for_its_cluster_and_takes_its_kind(
     checks = node.readiness()
     await node.stop()
 
-    assert (node.options.introduction.is_sharded, node.options.introduction.sharding) == (True, "")
+    assert (node.options.peer_info.is_sharded, node.options.peer_info.sharding) == (True, "")
     assert node.storage.identity.joins
     assert checks["shards"] == "has not received the shard map yet"
 
@@ -93,7 +93,7 @@ async def test_a_node_takes_the_shards_of_one_that_is_decommissioned(
         await until(lambda: cluster.leader == new and not any(cluster.nodes[new].readiness().values()))
 
         assert "is decommissioned" in old.readiness()["member"]
-        assert {*old.engine.replicas, *old.news.leader_changes} == {0}
+        assert {*old.engine.replicas, *old.notifications.leader_changes} == {0}
         assert not {2, 3} & {*old.storage.snapshots.groups()}
 
     assert not [event async for event in usual if getattr(event, "group", 0) or isinstance(event, SnapshotMade)]

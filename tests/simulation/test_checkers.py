@@ -35,16 +35,16 @@ from aegis_replication.simulation.checkers.linearizability import FOREVER, Opera
 from aegis_replication.simulation.checkers.machines import MachineChecker
 from aegis_replication.simulation.checkers.model import KeyValueModel
 from aegis_replication.simulation.checkers.witness import check_in_order
-from aegis_replication.state_machine import commands as ask
+from aegis_replication.state_machine import commands
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine
 from tests.support.raft_replicas import snapshot_meta
 
 
-def entry(term: int, index: int, *commands: bytes) -> Entry:
-    payload = ask.join_commands(commands) if commands else b""
-    kind = Kind.COMMANDS if commands else Kind.NO_OP
-    return make_entry(1, term, index, kind, payload, count=len(commands), stamp=index)
+def entry(term: int, index: int, *payloads: bytes) -> Entry:
+    payload = commands.join_commands(payloads) if payloads else b""
+    kind = Kind.COMMANDS if payloads else Kind.NO_OP
+    return make_entry(1, term, index, kind, payload, count=len(payloads), stamp=index)
 
 
 def flushed(*writes: LogWrite) -> DurabilityChecker:
@@ -244,31 +244,34 @@ def machines() -> MachineChecker:
     return MachineChecker(1, KeyValueModel(sessions_max=2, idle_ms=3_600_000))
 
 
-def commands(*bodies: Any) -> list[bytes]:
-    return [ask.encode_open(SESSION), *(ask.encode_command(SESSION, at + 1, 0, body) for at, body in enumerate(bodies))]
+def encoded(*bodies: Any) -> list[bytes]:
+    return [
+        commands.encode_open(SESSION),
+        *(commands.encode_command(SESSION, at + 1, 0, body) for at, body in enumerate(bodies)),
+    ]
 
 
 EVERYTHING = (
-    ask.Put(b"k", b"1"),
-    ask.Increment(b"k", 4),
-    ask.CompareAndSet(b"k", b"7", expect=b"5"),
-    ask.CompareAndSet(b"k", b"8", expect_version=0),
-    ask.CompareAndSet(b"k", None, expect=b"7"),
-    ask.Put(b"a", b"text"),
-    ask.Increment(b"a"),
-    ask.batch([ask.Put(b"b", b"2"), ask.Increment(b"b", 1), ask.Delete(b"a")]),
-    ask.batch([ask.Put(b"c", b"3")], [ask.Condition(b"b", expect=b"2")]),
-    ask.batch([ask.Put(b"c", b"3"), ask.CompareAndSet(b"b", b"4", expect=b"2")]),
-    ask.Delete(b"nothing"),
-    ask.Take(b"b"),
-    ask.DeleteRange(b"a", None),
+    commands.Put(b"k", b"1"),
+    commands.Increment(b"k", 4),
+    commands.CompareAndSet(b"k", b"7", expect=b"5"),
+    commands.CompareAndSet(b"k", b"8", expect_version=0),
+    commands.CompareAndSet(b"k", None, expect=b"7"),
+    commands.Put(b"a", b"text"),
+    commands.Increment(b"a"),
+    commands.batch([commands.Put(b"b", b"2"), commands.Increment(b"b", 1), commands.Delete(b"a")]),
+    commands.batch([commands.Put(b"c", b"3")], [commands.Condition(b"b", expect=b"2")]),
+    commands.batch([commands.Put(b"c", b"3"), commands.CompareAndSet(b"b", b"4", expect=b"2")]),
+    commands.Delete(b"nothing"),
+    commands.Take(b"b"),
+    commands.DeleteRange(b"a", None),
 )
 
 
 def test_the_model_and_the_machine_agree_on_every_command() -> None:
     machine, checker = SessionMachine(KeyValueMachine()), machines()
-    one = entry(1, 1, *commands(*EVERYTHING))
-    again = entry(1, 2, *commands(*EVERYTHING))
+    one = entry(1, 1, *encoded(*EVERYTHING))
+    again = entry(1, 2, *encoded(*EVERYTHING))
 
     checker.on_applied("a", one, machine.apply(one), machine)
     checker.on_applied("a", again, machine.apply(again), machine)
@@ -276,7 +279,7 @@ def test_the_model_and_the_machine_agree_on_every_command() -> None:
 
 def test_a_machine_that_answers_otherwise_is_caught() -> None:
     machine, checker = SessionMachine(KeyValueMachine()), machines()
-    one = entry(1, 1, *commands(ask.Put(b"k", b"1")))
+    one = entry(1, 1, *encoded(commands.Put(b"k", b"1")))
 
     with pytest.raises(InvariantBroken, match="exactly once"):
         checker.on_applied("a", one, [*machine.apply(one)[:-1], 99], machine)
@@ -292,7 +295,7 @@ def test_machines_that_differ_are_caught() -> None:
 
 def test_an_acknowledgement_without_a_committed_entry_is_caught() -> None:
     machine, checker = SessionMachine(KeyValueMachine()), machines()
-    one = entry(1, 1, *commands(ask.Put(b"k", b"1")))
+    one = entry(1, 1, *encoded(commands.Put(b"k", b"1")))
     checker.on_applied("a", one, machine.apply(one), machine)
 
     checker.on_acknowledged(SESSION, 1, 1, committed=1)
@@ -305,7 +308,11 @@ def test_a_list_that_mixes_two_states_is_caught() -> None:
     machine, checker = SessionMachine(KeyValueMachine()), machines()
     for index in (1, 2):
         each = entry(
-            1, index, ask.encode_command(b"", 0, 0, ask.batch([ask.Put(b"x", b"%d" % index), ask.Put(b"y", b"")]))
+            1,
+            index,
+            commands.encode_command(
+                b"", 0, 0, commands.batch([commands.Put(b"x", b"%d" % index), commands.Put(b"y", b"")])
+            ),
         )
         checker.on_applied("a", each, machine.apply(each), machine)
 

@@ -66,7 +66,7 @@ class Lab(ObjectCluster):
         if not host.is_up:
             raise Unavailable(f"{address} can't be reached")
         self.connections[site] = SimpleNamespace(
-            hello=wire.own_hello("simulated", address, host.introduction, wire.Limits()),
+            hello=wire.own_hello("simulated", address, host.peer_info, wire.Limits()),
             send=lambda packet: self._send(site, address, packet),
             close=lambda: self.connections.pop(site, None),
             on_replies=on_replies,

@@ -64,10 +64,10 @@ class ShardedEngines:
         if is_new:
             self.disks[name] = MemoryStorage(Identity("aegis", name, next(self._numbers), joins=joins))
         disk = self.disks[name]
-        introduction = PeerInfo(
+        peer_info = PeerInfo(
             disk.identity.incarnation, is_sharded=True, client_address=name, format_highest=self.format_highest
         )
-        options = NodeOptions(config=RaftConfig(name, self.founders, **raft), introduction=introduction)
+        options = NodeOptions(config=RaftConfig(name, self.founders, **raft), peer_info=peer_info)
         found = disk.recover()
         self.engines[name] = ShardedEngine(
             node=name,
@@ -195,7 +195,7 @@ class ShardedEngines:
             self.run()
 
     def _connect(self):
-        told = {name: engine.introduction for name, engine in self.engines.items()}
+        told = {name: engine.peer_info for name, engine in self.engines.items()}
         taken = {(a, b) for a in told for b in told if a != b and not self.engines[a].peer_refusal(b, told[b])}
         links = {(a, b) for a, b in taken if (b, a) in taken}
         for name, peer in sorted(links ^ self._links):

@@ -36,11 +36,11 @@ from aegis_replication._client.batch import WriteBatch
 from aegis_replication._client.collections.codecs import Codec, T
 from aegis_replication._client.collections.collection import Collection
 from aegis_replication._client.collections.schema import Schema
-from aegis_replication._client.coordination import CoordinationClient
+from aegis_replication._client.coordination.calls import CoordinationClient
+from aegis_replication._client.coordination.renewal import Renewals
 from aegis_replication._client.counters import write_counters
 from aegis_replication._client.guards import Guards, LeaseLike, ttl_ms_of
 from aegis_replication._client.instances import InstancesClient
-from aegis_replication._client.leases.renewal import Renewals
 from aegis_replication._client.objects.signatures import Kind
 from aegis_replication._client.rpc.address_book import AddressBook
 from aegis_replication._client.rpc.calls import Refusal, describe

@@ -12,8 +12,8 @@ from typing import Any, Final, TypeAlias
 
 from msgspec.structs import replace
 
-from aegis_replication._core.coordination.polls import common_prefix
-from aegis_replication._core.watch.cursors import Span
+from aegis_replication._core.coordination.client.cursors import Span
+from aegis_replication._core.coordination.server.polls import common_prefix
 from aegis_replication.errors import AegisError, DeadlineExceeded, PermissionDenied, Retryable
 from aegis_replication.state_machine.commands import REPLY_BYTES_MAX, prefix_end
 from aegis_replication.state_machine.coordination import WAIT_MS_MAX, ChangePage, Changes, Header, KeyChange, Select
@@ -37,7 +37,7 @@ class Inbox:
     def __init__(self) -> None:
         self.ready: dict[Subscription, None] = {}  # those that need the stream's attention, in the order of arrival
         self.held_bytes = 0
-        self.has_news, self.has_outage = asyncio.Event(), asyncio.Event()
+        self.has_updates, self.has_outage = asyncio.Event(), asyncio.Event()
         self._holders: dict[int, int] = {}  # how many subscriptions hold each change, by its id
 
     def count(self, changes: Iterable[KeyChange], step: int) -> None:
@@ -125,7 +125,7 @@ class Subscription:
     def wake(self) -> None:
         """Ask for the stream's attention."""
         self.inbox.ready[self] = None
-        self.inbox.has_news.set()
+        self.inbox.has_updates.set()
 
     def _miss(self, first: int, end: int) -> None:
         """Leave the revisions [first, end), and the held ones before them, to the history."""

@@ -145,8 +145,8 @@ class _Watches:
     async def deliver(self) -> None:
         """Send the events of the watches that have some. They take turns, one response each."""
         inbox = self._inbox
-        while await inbox.has_news.wait():
-            inbox.has_news.clear()
+        while await inbox.has_updates.wait():
+            inbox.has_updates.clear()
             for subscription in list(inbox.ready):
                 async with self._turn:
                     if watch := self._active.get(subscription):

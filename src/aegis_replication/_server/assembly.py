@@ -64,9 +64,9 @@ async def make_node(config: NodeConfig) -> Node:
     Raises StorageError when the directory can't be used, and ConfigError for a configuration that can't work.
     """
     config = with_stored_names(config)
-    founding_refusal = bootstrap_refusal(config)
-    if founding_refusal and not holds_data(config.node.data):
-        raise ConfigError(founding_refusal)
+    bootstrap_error = bootstrap_refusal(config)
+    if bootstrap_error and not holds_data(config.node.data):
+        raise ConfigError(bootstrap_error)
     raft, shards, joins = config.raft_config(), config.shard_settings(), bool(config.cluster.join)
     credentials, rescue_digest = preflight(config)
     with contextlib.ExitStack() as unless_made:
@@ -86,7 +86,7 @@ async def make_node(config: NodeConfig) -> Node:
         clients, peers = ports or await _take_ports(config, unless_made)
         unless_made.pop_all()
     config = config.listening_at(clients=clients.number, peers=peers.number)
-    introduction = make_peer_info(
+    peer_info = make_peer_info(
         raft,
         storage,
         machine,
@@ -95,16 +95,16 @@ async def make_node(config: NodeConfig) -> Node:
         peer_address=config.peer_advertise,
         settings=config.explicit_settings(),
     )
-    own = wire.own_hello(config.cluster.name, config.node_id, introduction, wire.limits_for(None))
+    own = wire.own_hello(config.cluster.name, config.node_id, peer_info, wire.limits_for(None))
     make_peers, make_clients = port_makers(config.transport.kind)
     node = Node(
         NodeOptions(
             config=raft,
             cluster=config.cluster.name,
-            introduction=introduction,
+            peer_info=peer_info,
             listening_seconds=called_within(config.peer_listen),
             transport_iterations=ITERATIONS[config.transport.kind],
-            founding_refusal=founding_refusal,
+            bootstrap_error=bootstrap_error,
             shards=shards,
             rescue_digest=rescue_digest,
             store=config.storage.store,
@@ -152,7 +152,7 @@ def preflight(config: NodeConfig) -> tuple[Credentials | None, bytes]:
     if identity := stored_identity(config.node.data):
         check_identity(str(data), identity, Identity(config.cluster.name, config.node_id, identity.incarnation))
     elif config.cluster.peers:
-        config.shard_settings().check_founding(len(config.peers) + 1)
+        config.shard_settings().check_initial_voters(len(config.peers) + 1)
     return credentials, rescue_digest
 
 
@@ -342,7 +342,7 @@ def make_peer_info(
     settings: ClusterSettings | None = None,
 ) -> PeerInfo:
     """Return the peer info that a node with this storage and machine sends in its first handshakes."""
-    founding = bootstrap_settings(shards, storage.identity)
+    initial_sharding = bootstrap_settings(shards, storage.identity)
     classes = classes_of(machine)
     return PeerInfo(
         incarnation=storage.identity.incarnation,
@@ -354,6 +354,6 @@ def make_peer_info(
         commands=describe_commands(with_classes(shard_machine(), classes) if storage.identity.is_sharded else machine),
         python=platform.python_version(),
         is_sharded=storage.identity.is_sharded,
-        sharding=founding.describe() if founding else "",
+        sharding=initial_sharding.describe() if initial_sharding else "",
         settings=settings,
     )

@@ -307,7 +307,7 @@ class EmbeddedNode:
         if self._bootstrap_refusal and not (self._directory and holds_data(self._directory)):
             raise ConfigError(self._bootstrap_refusal)
         if not (self._joins or (isinstance(given, str | os.PathLike) and has_identity(given))):
-            self._shards.check_founding(len(self.raft.voters))
+            self._shards.check_initial_voters(len(self.raft.voters))
         storage = open_storage(given, self.cluster, self.id, joins=self._joins, is_sharded=is_sharded)
         if storage.identity.is_sharded and self._is_one_group:
             storage.close()
@@ -345,7 +345,7 @@ class EmbeddedNode:
         """Return the node for one start. `port` is that for clients of other programs."""
         raft = self.raft
         client_address, peer_address = self._advertised(0 if port is None else port.number)
-        introduction = make_peer_info(
+        peer_info = make_peer_info(
             raft,
             storage,
             machine,
@@ -354,7 +354,7 @@ class EmbeddedNode:
             peer_address=peer_address,
             settings=self._settings,
         )
-        own = wire.own_hello(self.cluster, self.id, introduction, wire.limits_for(None))
+        own = wire.own_hello(self.cluster, self.id, peer_info, wire.limits_for(None))
         local_port = MemoryClientPort(own)
         self.local_ports[self.id] = LocalPort(local_port, asyncio.get_running_loop())
         client_ports: list[ClientPort] = [local_port]
@@ -369,10 +369,10 @@ class EmbeddedNode:
             NodeOptions(
                 config=raft,
                 cluster=self.cluster,
-                introduction=introduction,
+                peer_info=peer_info,
                 listening_seconds=called_within(self._peer_listen) if self._peer_listen else 0.0,
                 transport_iterations=ITERATIONS[self.kind],
-                founding_refusal=self._bootstrap_refusal,
+                bootstrap_error=self._bootstrap_refusal,
                 rescue_digest=read_rescue_digest(self._config),
                 checks_peers=self.checks_peers,
                 is_alone=self._is_alone,

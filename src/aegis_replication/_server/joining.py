@@ -63,7 +63,7 @@ async def join(
         log.warning(
             "node=%s: its data directory doesn't list it as a member: it hasn't caught up yet, or was removed. It "
             "won't rejoin automatically: run `aegis node add %s=%s`, or start it with an empty directory",
-            *(node.id, node.id, node.options.introduction.peer_address),
+            *(node.id, node.id, node.options.peer_info.peer_address),
         )
         while not (_is_member(node) or node.failure):
             await _wait_member(node, REFUSED_PAUSE_SECONDS)
@@ -80,7 +80,7 @@ async def join(
                     raise NoPeerPort.of(members.leader)
                 await database.add_node(
                     node.id,
-                    node.options.introduction.peer_address,
+                    node.options.peer_info.peer_address,
                     voter=as_voter and is_vote_free(node, members),
                     incarnation=node.storage.identity.incarnation,
                     wait=False,

@@ -17,7 +17,7 @@ from aegis_replication._base.lifecycle import LifecycleLock, uninterrupted
 from aegis_replication._base.loop_thread import LoopThread
 from aegis_replication._client.arguments import TIMEOUT_SECONDS
 from aegis_replication._client.client import Client, TcpDialer
-from aegis_replication._client.leases.requests import wait_expired
+from aegis_replication._client.coordination.lease_requests import wait_expired
 from aegis_replication._client.rpc.calls import why_leaderless
 from aegis_replication._client.rpc.local_ports import LocalDialer
 from aegis_replication._client.rpc.tokens import Login

@@ -9,8 +9,8 @@ from contextlib import AbstractAsyncContextManager, suppress
 from typing import Final
 
 from aegis_replication._base import clock
-from aegis_replication._client.leases.lease import Lease
-from aegis_replication._client.locks.lock import Held
+from aegis_replication._client.coordination.lease import Lease
+from aegis_replication._client.coordination.lock import Held
 from aegis_replication._server.observability.writing import tell
 from aegis_replication.cli.descendants import descendants, kill_descendants, send
 from aegis_replication.cli.job_processes import Job

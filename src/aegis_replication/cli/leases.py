@@ -8,10 +8,10 @@ from typing import Any
 from cyclopts import App
 
 from aegis_replication._client.arguments import Result
+from aegis_replication._client.coordination import lease_requests
 from aegis_replication._client.guards import ttl_ms_of
-from aegis_replication._client.leases import requests
 from aegis_replication._client.sharding.topology import Topology
-from aegis_replication._core.leases.validity import RENEWALS_PER_TTL
+from aegis_replication._core.coordination.client.validity import RENEWALS_PER_TTL
 from aegis_replication.cli.exit_codes import NotFound
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.options import examples
@@ -36,8 +36,8 @@ def grant(ttl: float = 10.0, *, options: ClientOptions = CLIENT_OPTIONS) -> None
     ttl
         The time in seconds after which the lease expires unless it is renewed.
     """
-    id, ttl_ms = requests.new_lease_id(), ttl_ms_of(ttl, LEASE_TTL_MS_MIN)
-    _in_shards(options, lambda topology, shard: requests.grant(topology, shard, id, ttl_ms))
+    id, ttl_ms = lease_requests.new_lease_id(), ttl_ms_of(ttl, LEASE_TTL_MS_MIN)
+    _in_shards(options, lambda topology, shard: lease_requests.grant(topology, shard, id, ttl_ms))
     if options.output == "table":
         print_bytes(b"%016x" % id)
     else:
@@ -59,7 +59,7 @@ def keep(id: str, /, *, target: Target = TARGET) -> None:
         async with target.connect() as db:
             topology = await db._topology("renew lease")
             while True:
-                [ttl_ms] = min((await topology.each(lambda at: requests.renew(topology, at, number))).values())
+                [ttl_ms] = min((await topology.each(lambda at: lease_requests.renew(topology, at, number))).values())
                 if not ttl_ms:
                     break
                 await asyncio.sleep(ttl_ms / 1000 / RENEWALS_PER_TTL)
@@ -78,7 +78,7 @@ def revoke(id: str, /, *, target: Target = TARGET) -> None:
         The lease id, as printed by `aegis lease grant`.
     """
     number = lease_id(id)
-    if not any(_in_shards(target, lambda topology, shard: requests.revoke(topology, number, [shard])).values()):
+    if not any(_in_shards(target, lambda topology, shard: lease_requests.revoke(topology, number, [shard])).values()):
         raise NotFound(f"there is no lease {id}: see `aegis lease list`")
 
 
@@ -90,7 +90,7 @@ def list_(*, options: ClientOptions = CLIENT_OPTIONS) -> None:
     async def read(topology: Topology, shard: Shard) -> None:
         first: int | None = 1
         while first is not None:
-            page = await requests.lease_page(topology, shard, first)
+            page = await lease_requests.lease_page(topology, shard, first)
             for each in page.leases:
                 left = max(each.deadline_ms - page.header.lease_clock_ms, 0) / 1000
                 if each.id not in rows or left < rows[each.id]["remaining"]:

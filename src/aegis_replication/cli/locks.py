@@ -8,8 +8,8 @@ from typing import Annotated
 
 from cyclopts import App, Parameter
 
-from aegis_replication._client.locks.election import Leader
-from aegis_replication._client.locks.lock import Held
+from aegis_replication._client.coordination.election import Leader
+from aegis_replication._client.coordination.lock import Held
 from aegis_replication.cli.job_processes import run_job
 from aegis_replication.cli.job_supervisor import Supervisor
 from aegis_replication.cli.loops import run

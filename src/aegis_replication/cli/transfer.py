@@ -12,7 +12,7 @@ import msgspec
 from cyclopts import App, Parameter
 
 from aegis_replication._client.client import Client
-from aegis_replication._client.leases.requests import scan_unleased
+from aegis_replication._client.coordination.lease_requests import scan_unleased
 from aegis_replication._tools.demo.progress import Progress
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.new_file import check_export_name, new_file

@@ -52,7 +52,7 @@ class ShardSettings(msgspec.Struct, frozen=True):
             if type(value) is not int or not least <= value <= most:
                 raise ConfigError(f"{name} = {value!r}: must be a whole number from {least} to {most}; try {usual}")
 
-    def check_founding(self, founders: int) -> None:
+    def check_initial_voters(self, founders: int) -> None:
         """Raise ConfigError unless the given number of initial voters can bootstrap with these settings.
 
         The default replication factor is always accepted: shards get their remaining replicas when nodes join.

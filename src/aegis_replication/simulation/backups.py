@@ -17,7 +17,7 @@ from aegis_replication.simulation.disk import ROOT, SimulatedDisk
 from aegis_replication.simulation.host_settings import WALL_EPOCH_MS
 from aegis_replication.simulation.operator import OperatorRequest, RawRequest, Task
 from aegis_replication.simulation.subject import Workload
-from aegis_replication.state_machine import commands as ask
+from aegis_replication.state_machine import commands
 from aegis_replication.storage.backup_file import BackupHead, BackupWriter, CorruptBackup
 
 COUNTED: Final = ("backup_taken", "backup_restored", *lifts.COUNTED)
@@ -151,7 +151,7 @@ def restore_cluster(cluster: Cluster, backup_client: BackupClient, workload: Wor
     lifts.check_next_version(cluster, issued)
     second = cluster.add_node()
     requests: list[OperatorRequest] = [RawRequest(wire.COMMAND, command) for command in answered]
-    requests.append(AddLearner(second.node, second.introduction.peer_address, promote=True))
+    requests.append(AddLearner(second.node, second.peer_info.peer_address, promote=True))
     operator = cluster.add_operator()
     for request in requests:
         operator.do(Task([request], lambda request, done: None, must=False))
@@ -170,7 +170,7 @@ def _last_of_each_session(cluster: Cluster, snapshot: EntryId) -> list[bytes]:
     for pending, _ in cluster.journal.answered:
         session, sequence = pending.session, pending.sequence
         if session is not None and 0 < model.answers.get((session.name, sequence), (0, None))[0] <= snapshot.index:
-            newest[session.name] = ask.encode_command(session.name, sequence, sequence, pending.asked.body)
+            newest[session.name] = commands.encode_command(session.name, sequence, sequence, pending.asked.body)
     return list(newest.values())
 
 

@@ -7,7 +7,7 @@ from typing import Any, Final
 from aegis_replication._base.ids import GroupId
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.simulation.workload import Ask, Client
-from aegis_replication.state_machine import commands as ask
+from aegis_replication.state_machine import commands
 
 ACCOUNTS: Final = tuple(b"account/%d" % number for number in range(4))
 OPENING_BALANCE: Final = 100
@@ -43,7 +43,7 @@ class BankWorkload:
         view = self._views.setdefault(client.index, {})
         missing = [account for account in ACCOUNTS if account not in view]
         if missing:
-            read = ask.GetMany(ACCOUNTS) if random.random() < 0.5 else ask.Get(missing[0])
+            read = commands.GetMany(ACCOUNTS) if random.random() < 0.5 else commands.Get(missing[0])
             return BankAsk(group, read, (), is_query=True, client=client.index)
         self._views[client.index] = {}
         if not all(version for _, version in view.values()):
@@ -59,18 +59,18 @@ class BankWorkload:
     def _commit(
         self, client: Client, group: GroupId, read: View, written: dict[bytes, int], *, audited: int | None = None
     ) -> Ask:
-        puts = [ask.Put(account, b"%d" % balance) for account, balance in written.items()]
-        conditions = [ask.Condition(account, expect_version=version) for account, (_, version) in read.items()]
-        return BankAsk(group, ask.batch(puts, conditions), (), client=client.index, audited=audited)
+        puts = [commands.Put(account, b"%d" % balance) for account, balance in written.items()]
+        conditions = [commands.Condition(account, expect_version=version) for account, (_, version) in read.items()]
+        return BankAsk(group, commands.batch(puts, conditions), (), client=client.index, audited=audited)
 
     def learn(self, asked: Ask, result: Any) -> None:
         """Record what was read. Raises InvariantBroken if an atomic read or a committed audit has the wrong sum."""
         assert isinstance(asked, BankAsk), "a request that no bank made"
-        if isinstance(asked.body, ask.Batch):
+        if isinstance(asked.body, commands.Batch):
             if result[0] and asked.audited is not None:
                 _check(asked.audited, "a committed transaction")
             return
-        is_whole = isinstance(asked.body, ask.GetMany)
+        is_whole = isinstance(asked.body, commands.GetMany)
         found = zip(ACCOUNTS, result, strict=True) if is_whole else [(asked.body.key, result)]
         seen = {account: (0, 0) if item is None else (int(item[0]), item[1]) for account, item in found}
         if is_whole and any(version for _, version in seen.values()):
@@ -79,7 +79,7 @@ class BankWorkload:
 
     def read_all(self) -> list[Ask]:
         """Return a read request for each account."""
-        return [Ask(group, ask.Get(account), (), is_query=True) for group in self._groups for account in ACCOUNTS]
+        return [Ask(group, commands.Get(account), (), is_query=True) for group in self._groups for account in ACCOUNTS]
 
 
 def _check(total: int, what: str) -> None:

@@ -34,7 +34,7 @@ from aegis_replication.simulation.operator import Operator, OperatorRequest, Tas
 from aegis_replication.simulation.subject import KeyValueSubject, Subject, UserSubject, check_size
 from aegis_replication.simulation.trace import Trace
 from aegis_replication.simulation.workload import Ask, Client, Journal, Pending
-from aegis_replication.state_machine import commands as ask
+from aegis_replication.state_machine import commands
 from aegis_replication.state_machine._user.api import QUERY_KIND, StateMachine, call, decode_answer, method_of
 from aegis_replication.state_machine.sessions import IDLE_MS, SESSIONS_MAX
 from aegis_replication.storage.base import FORMAT_FIRST, Identity, Storage
@@ -108,7 +108,7 @@ class Cluster:
         self._lease_ms, self._clock_error = int(lease) * int(config.election_timeout_min_ms), clock_error
         self.hosts: dict[NodeId, Host] = self.watch.hosts
         for name in names:
-            self._make_host(name, is_founder=True)
+            self._make_host(name, is_initial_voter=True)
         self.operators: dict[int, Operator] = {}
         self.clients: dict[int, Client] = {}
         self._answers: dict[tuple[int, int], Any] = {}  # by client and request, until `ask` returns them
@@ -118,7 +118,7 @@ class Cluster:
         for name in names:
             self.start(name)
 
-    def _make_host(self, name: NodeId, *, is_founder: bool) -> Host:
+    def _make_host(self, name: NodeId, *, is_initial_voter: bool) -> Host:
         """Make a node with an empty disk. It is not started yet."""
         settings = HostSettings(
             self._config.replace(priority=self._priorities.get(name, 1)),
@@ -132,7 +132,7 @@ class Cluster:
         disk = SimulatedDisk(self.clock.random(f"disk {name}"), self.faults, self._speed)
         incarnation = self.clock.random(f"incarnation {name}").getrandbits(64)
         parts = (name, settings, self.clock, disk, self._send, self.watch, self.trace)
-        host = self.hosts[name] = self._host_type(*parts, incarnation=incarnation, is_founder=is_founder)
+        host = self.hosts[name] = self._host_type(*parts, incarnation=incarnation, is_initial_voter=is_initial_voter)
         return host
 
     def _open_storage(self, disk: SimulatedDisk, node: NodeId) -> Storage:
@@ -198,7 +198,7 @@ class Cluster:
             name = next(letter for letter in "abcdefghijklmnopqrstuvwxyz" if letter not in self.hosts)
         if name in self.hosts:
             raise InvalidArgument(f"node {name!r} already exists: give another name")
-        host = self._make_host(name, is_founder=False)
+        host = self._make_host(name, is_initial_voter=False)
         for client in self.clients.values():
             client.nodes.append(name)
         self.start(name)
@@ -225,7 +225,7 @@ class Cluster:
         """Change the state of one replica without a command. Its answers are no longer checked."""
         self.watch.machines[group].altered.add(node)
         machine = self._host(node).replica(group).machine
-        machine.inner.inner.handlers[ask.Put](ask.Put(b"altered", b""))  # type: ignore[attr-defined]
+        machine.inner.inner.handlers[commands.Put](commands.Put(b"altered", b""))  # type: ignore[attr-defined]
         self.trace.note(node, "has another state than it should")
 
     def retire(self, node: NodeId) -> None:
@@ -400,15 +400,15 @@ class Cluster:
         Like the methods below, this one lets time pass until there is an answer, and tries other nodes if necessary. It
         raises OutcomeUnknown if no answer comes.
         """
-        name, text = ask.text_key(key), ask.text_key(value)
-        version: int = self.ask(Ask(self.group_of(name), ask.Put(name, text), ((name, ("put", text)),)))
+        name, text = commands.text_key(key), commands.text_key(value)
+        version: int = self.ask(Ask(self.group_of(name), commands.Put(name, text), ((name, ("put", text)),)))
         return version
 
     def send(self, key: str | bytes, value: str | bytes, *, at: NodeId) -> None:
         """Ask the node `at` to set `key`, without waiting for an answer."""
-        name, text = ask.text_key(key), ask.text_key(value)
+        name, text = commands.text_key(key), commands.text_key(value)
         self._client_at(at).ask(
-            Ask(self.group_of(name), ask.Put(name, text), ((name, ("put", text)),)), timeout_ms=1_000.0
+            Ask(self.group_of(name), commands.Put(name, text), ((name, ("put", text)),)), timeout_ms=1_000.0
         )
 
     def get(
@@ -425,31 +425,36 @@ class Cluster:
         `at` asks only this node. With `anywhere` a follower may answer too, and with `staleness_ms` the value may be
         that stale.
         """
-        name = ask.text_key(key)
+        name = commands.text_key(key)
         asked = Ask(
-            self.group_of(name), ask.Get(name), ((name, ("get",)),), True, anywhere or staleness_ms > 0, staleness_ms
+            self.group_of(name),
+            commands.Get(name),
+            ((name, ("get",)),),
+            True,
+            anywhere or staleness_ms > 0,
+            staleness_ms,
         )
         item = self.ask(asked, at=at, within_ms=within_ms)
         return None if item is None else item[0]
 
     def increment(self, key: str | bytes, by: int = 1) -> int:
         """Add to the number in `key`, and return the sum."""
-        name = ask.text_key(key)
-        total: int = self.ask(Ask(self.group_of(name), ask.Increment(name, by), ((name, ("increment", by)),)))
+        name = commands.text_key(key)
+        total: int = self.ask(Ask(self.group_of(name), commands.Increment(name, by), ((name, ("increment", by)),)))
         return total
 
     def cas(self, key: str | bytes, value: str | bytes, *, expect: str | bytes | None) -> bool:
         """Set `key` if it holds `expect`, or if it is absent and `expect` is None. Returns whether it was set."""
-        name, text = ask.text_key(key), ask.text_key(value)
-        expected = None if expect is None else ask.text_key(expect)
+        name, text = commands.text_key(key), commands.text_key(value)
+        expected = None if expect is None else commands.text_key(expect)
         version = 0 if expected is None else None
-        swap = ask.CompareAndSet(name, text, expect=expected, expect_version=version)
+        swap = commands.CompareAndSet(name, text, expect=expected, expect_version=version)
         return bool(self.ask(Ask(self.group_of(name), swap, ((name, ("cas", text, expected)),)))[0])
 
     def delete(self, key: str | bytes) -> bool:
         """Remove `key`, and return whether it existed."""
-        name = ask.text_key(key)
-        return bool(self.ask(Ask(self.group_of(name), ask.Delete(name), ((name, ("delete",)),))))
+        name = commands.text_key(key)
+        return bool(self.ask(Ask(self.group_of(name), commands.Delete(name), ((name, ("delete",)),))))
 
     def call(self, method: Callable[..., Any], *arguments: Any) -> Any:
         """Run a command or query of your own state machine, such as `cluster.call(Inventory.reserve, "teapot", 1)`.

@@ -33,7 +33,7 @@ from aegis_replication.simulation.snapshot_saving import SnapshotSaving
 from aegis_replication.simulation.store_work import open_state
 from aegis_replication.simulation.trace import Trace
 from aegis_replication.simulation.turn_host import TurnHost
-from aegis_replication.storage._state.node_state import DiskState
+from aegis_replication.storage._disk_store.node_state import DiskState
 from aegis_replication.storage.base import SnapshotStore, Storage
 
 
@@ -68,7 +68,7 @@ class Host:
         "engine",
         "flushes",
         "incarnation",
-        "is_founder",
+        "is_initial_voter",
         "is_retired",
         "life",
         "listening_ms",
@@ -96,7 +96,7 @@ class Host:
         trace: Trace,
         *,
         incarnation: int = 0,
-        is_founder: bool = True,
+        is_initial_voter: bool = True,
     ) -> None:
         self.node = node
         self.settings = settings
@@ -107,8 +107,8 @@ class Host:
         self.trace = trace
         self.incarnation = incarnation  # of the data directory on its disk
         # Whether the node is an initial voter, which starts with the list of peers. Others wait to be added.
-        self.is_founder = is_founder
-        if not is_founder:
+        self.is_initial_voter = is_initial_voter
+        if not is_initial_voter:
             self.upgrade()
         # If not 0, the node starts as the only initial voter, and listens this long before it bootstraps.
         self.listening_ms = 0.0
@@ -204,7 +204,7 @@ class Host:
         self._held_snapshots = {}
         self._busy_until_ms = self._turn_at_ms = 0.0
         self.disk.spent_ms = 0.0
-        self.peers, self.connections, self.announced_peer_info = {}, {}, self.engine.introduction
+        self.peers, self.connections, self.announced_peer_info = {}, {}, self.engine.peer_info
         self.flushes = 0
         self._schedule_turn(self.clock.now_ms)
 
@@ -223,11 +223,11 @@ class Host:
             config,
             self.settings.make_machine(self.node, group),
             recovered,
-            bootstrap=self.settings.first_configuration(config) if self.is_founder else None,
+            bootstrap=self.settings.first_configuration(config) if self.is_initial_voter else None,
             listening_ms=self.listening_ms,
             snapshot_pieces=pieces,
             limits=self.settings.limits,
-            introduction=self.introduction,
+            peer_info=self.peer_info,
             open_store=None if self.disk_state is None else self.disk_state.open_store,
         )
 
@@ -239,7 +239,7 @@ class Host:
     # --- connections with peers ---
 
     @property
-    def introduction(self) -> PeerInfo:
+    def peer_info(self) -> PeerInfo:
         """The peer info that the node sends in a handshake. While it isn't up, members and cluster id are absent."""
         if self.is_up:
             return self.announced_peer_info
@@ -259,19 +259,19 @@ class Host:
         """Return why this node refuses a connection with `other`. "" if it doesn't, or if it isn't up."""
         if not self.is_up:
             return ""
-        refusal = self.engine.peer_refusal(other.node, other.introduction)
+        refusal = self.engine.peer_refusal(other.node, other.peer_info)
         self.engine.note_refusal(other.node, refusal)
         return refusal.reason if refusal else ""
 
     def connect_with(self, other: "Host") -> None:
         """Note a new connection with the current process of `other`."""
         self.connections[other.node] = other.process_id
-        self.queue_peer_event(PeerConnected(other.node, other.introduction))
+        self.queue_peer_event(PeerConnected(other.node, other.peer_info))
 
     @property
     def process_id(self) -> ProcessId:
         """What tells the current process from others of this node."""
-        return ProcessId(self.incarnation, self.life, self.is_founder or self.engine.has_log)
+        return ProcessId(self.incarnation, self.life, self.is_initial_voter or self.engine.has_log)
 
     def connection_refusal(self, other: "Host") -> str:
         """Return why this node and `other` have no connection, or "". A node that is refused notes by whom."""
@@ -284,8 +284,8 @@ class Host:
 
     def note_refusal_by(self, other: "Host") -> None:
         """Tell the engine that `other` refuses this node, if the node is bootstrapping or leads."""
-        if self.is_up and (self.engine.founding is not None or self.leads):
-            self.queue_peer_event(PeerRefused(other.node, other.introduction))
+        if self.is_up and (self.engine.bootstrap_guard is not None or self.leads):
+            self.queue_peer_event(PeerRefused(other.node, other.peer_info))
 
     # --- the end of a process ---
 

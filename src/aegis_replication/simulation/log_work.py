@@ -132,13 +132,13 @@ class LogWork:
         host.storage.maintain()
         self._size_checker.check()
         written = [writes for writes, _ in self._backlog.retry()]
-        news = self._backlog.space_change()
+        change = self._backlog.space_change()
         for writes in written:
             (self._queue_flush if host.settings.aside else self._answer_durable)(writes)
-        if news is not None:
-            host.trace.note(host.node, "has room for", news[0])
-            host.disk.faults["disk_regained"] += news[0] is None
-            host.queue_answer(DiskSpaceChanged(*news))
+        if change is not None:
+            host.trace.note(host.node, "has free bytes", change[0])
+            host.disk.faults["disk_regained"] += change[0] is None
+            host.queue_answer(DiskSpaceChanged(*change))
 
     def mark_when_quiet(self) -> None:
         """Write a mark record if the log has been quiet for long enough. It shows that the last batch was flushed."""

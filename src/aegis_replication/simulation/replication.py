@@ -7,38 +7,37 @@ import msgspec
 
 from aegis_replication._core.replica.spec import ReplicaLimits
 from aegis_replication.errors import InvariantBroken, Unavailable
-from aegis_replication.simulation import (
-    altered,
-    backpressure,
-    backups,
-    churn,
-    clocks,
-    disaster_recovery,
-    foreign,
-    isolated_leader,
-    mounts,
-    older_copies,
-    own_disk,
-    stale_acks,
-    transfers,
-    upgrades,
-)
+from aegis_replication.simulation import backups, own_disk
 from aegis_replication.simulation.bank import is_bank
-from aegis_replication.simulation.clocks import ClockPlan, draw_clock_plan, elsewhere
 from aegis_replication.simulation.cluster import Cluster
 from aegis_replication.simulation.disk import DiskSpeed
 from aegis_replication.simulation.driver import Options, Run
-from aegis_replication.simulation.faults import Nemesis
+from aegis_replication.simulation.faults import (
+    backpressure,
+    churn,
+    disaster_recovery,
+    foreign_data,
+    isolated_leader,
+    mounts,
+    older_copies,
+    snapshot_transfers,
+    stale_acks,
+    state_corruption,
+    timing,
+    upgrades,
+)
+from aegis_replication.simulation.faults.nemesis import Nemesis
+from aegis_replication.simulation.faults.timing import ClockPlan, draw_clock_plan, elsewhere
+from aegis_replication.simulation.faults.upgrades import UpgradePlan, Upgrades, draw_upgrade_plan
 from aegis_replication.simulation.own_disk import keeps_its_state
 from aegis_replication.simulation.plan import COUNTED as PLANNED
 from aegis_replication.simulation.plan import Plan, draw_plan
 from aegis_replication.simulation.subject import KeyValueSubject, Subject, Workload, find_subject
-from aegis_replication.simulation.upgrades import UpgradePlan, Upgrades, draw_upgrade_plan
 from aegis_replication.simulation.variants import Variant, draw_variant
 
 _PARTS = (
     churn,
-    clocks,
+    timing,
     stale_acks,
     mounts,
     backpressure,
@@ -46,11 +45,11 @@ _PARTS = (
     upgrades,
     own_disk,
     disaster_recovery,
-    transfers,
+    snapshot_transfers,
     backups,
-    foreign,
+    foreign_data,
     older_copies,
-    altered,
+    state_corruption,
 )
 COUNTED: tuple[str, ...] = (*PLANNED, *(kind for part in _PARTS for kind in part.COUNTED))
 """Every kind of fault that a report counts; each must happen in a hundred seeds."""
@@ -91,14 +90,14 @@ class ReplicationRun(Run):
         drawn = draw_clock_plan(Random(f"{seed}/clocks"), self.plan.kinds)
         self.clocks: ClockPlan = ClockPlan() if variant else drawn
         upgrade_plan: UpgradePlan = draw_upgrade_plan(Random(f"{seed}/upgrades"), is_off=not plan.may_upgrade)
-        of_transfers = transfers.draw_transfer_plan(Random(f"{seed}/transfers"))
-        transfer_plan = transfers.TransferPlan() if variant or self.clocks.is_alone else of_transfers
+        of_transfers = snapshot_transfers.draw_transfer_plan(Random(f"{seed}/transfers"))
+        transfer_plan = snapshot_transfers.TransferPlan() if variant or self.clocks.is_alone else of_transfers
         groups = tuple(range(1, plan.groups + 1))
-        compare_every_ms = plan.compare_every_ms or altered.compare_every_ms(Random(f"{seed}/comparison"))
+        compare_every_ms = plan.compare_every_ms or state_corruption.compare_every_ms(Random(f"{seed}/comparison"))
         self.cluster = Cluster(
             plan.nodes,
             seed=seed,
-            config=transfers.with_transfer_settings(plan.config(), transfer_plan).replace(
+            config=snapshot_transfers.with_transfer_settings(plan.config(), transfer_plan).replace(
                 format_highest=upgrade_plan.format_highest
             ),
             groups=groups,
@@ -202,7 +201,7 @@ class ReplicationRun(Run):
         try:
             self.cluster.recover(within_ms=RECOVERY_MS)
         except InvariantBroken:
-            transfer_ms = transfers.paced_transfer_ms(self.cluster)
+            transfer_ms = snapshot_transfers.paced_transfer_ms(self.cluster)
             if self.plan.config().append_bytes_max <= SMALL_APPEND_BYTES:
                 for client in self.cluster.clients.values():
                     client.pause_ms = max(client.pause_ms, 200.0)

@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator
 
 from aegis_replication.errors import CorruptRecord, DiskFailed
-from aegis_replication.storage._state.engine import Write
+from aegis_replication.storage._disk_store.engine import Write
 
 
 class SimulatedEngine:

@@ -5,8 +5,8 @@ from itertools import chain
 from typing import Any, Final
 
 from aegis_replication._core.replica.events import StoreChanged
-from aegis_replication.storage._state.node_state import DiskState
-from aegis_replication.storage._state.opening import EXPORTS_NAME, expand_checkpoints
+from aegis_replication.storage._disk_store.node_state import DiskState
+from aegis_replication.storage._disk_store.opening import EXPORTS_NAME, expand_checkpoints
 from aegis_replication.storage.directory import storage_errors
 from aegis_replication.storage.snapshots import FileSnapshots
 

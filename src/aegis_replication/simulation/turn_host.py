@@ -40,7 +40,7 @@ class TurnHost:
     def set_peers(self, peers: Mapping[NodeId, str]) -> None:
         """Keep connections to these nodes only."""
         host = self._host
-        host.peers, host.announced_peer_info = peers, host.engine.introduction
+        host.peers, host.announced_peer_info = peers, host.engine.peer_info
         host.connections = {node: process for node, process in host.connections.items() if node in peers}
 
     def tell(self, effects: Effects) -> None:

@@ -6,16 +6,16 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from aegis_replication.simulation.altered import AlteredState
-from aegis_replication.simulation.backpressure import PRESSURE
 from aegis_replication.simulation.cluster import Cluster
-from aegis_replication.simulation.foreign import ForeignData
-from aegis_replication.simulation.isolated_leader import SOLITUDE
-from aegis_replication.simulation.mounts import Mounts
+from aegis_replication.simulation.faults.backpressure import PRESSURE
+from aegis_replication.simulation.faults.foreign_data import ForeignData
+from aegis_replication.simulation.faults.isolated_leader import SOLITUDE
+from aegis_replication.simulation.faults.mounts import Mounts
+from aegis_replication.simulation.faults.older_copies import OLDER_COPY
+from aegis_replication.simulation.faults.stale_acks import ECHO
+from aegis_replication.simulation.faults.state_corruption import AlteredState
 from aegis_replication.simulation.network import CALM, Weather
-from aegis_replication.simulation.older_copies import OLDER_COPY
 from aegis_replication.simulation.plan import Plan, TornWrites
-from aegis_replication.simulation.stale_acks import ECHO
 
 _COMPARE_EVERY_MS: Final = 100.0
 

@@ -14,7 +14,7 @@ from aegis_replication._base.ids import GroupId, NodeId
 from aegis_replication._core.protocol import wire
 from aegis_replication.simulation.checkers.linearizability import FOREVER, UNKNOWN, Operation
 from aegis_replication.simulation.clock import Clock
-from aegis_replication.state_machine import commands as ask
+from aegis_replication.state_machine import commands
 from aegis_replication.state_machine.sessions import WINDOW
 
 # fmt: off
@@ -43,7 +43,7 @@ class Ask(msgspec.Struct, frozen=True):
 
 def _is_unique(asked: Ask) -> bool:
     """Return whether the request writes a unique value. Only such commands are sent without a session."""
-    return bool(asked.actions) and isinstance(asked.body, ask.Put | ask.CompareAndSet | ask.Batch)
+    return bool(asked.actions) and isinstance(asked.body, commands.Put | commands.CompareAndSet | commands.Batch)
 
 
 class Session:
@@ -226,7 +226,7 @@ class Client:
 
     def _open(self, group: GroupId) -> Session:
         """Create a session and send the request that opens it."""
-        session = self.sessions[group] = Session(self._random.randbytes(ask.SESSION_BYTES))
+        session = self.sessions[group] = Session(self._random.randbytes(commands.SESSION_BYTES))
         self._number += 1
         number = self._number
         self.pending[number] = Pending(number, Ask(group, None, ()), session, 0, 0, self.clock.now_ms + 60_000.0)
@@ -250,7 +250,7 @@ class Client:
                 return  # sent as soon as the session is open
             if waiting.open_attempts:
                 # Use a new name for each attempt, so that a delayed earlier attempt can't revive an expired session.
-                session.name = self._random.randbytes(ask.SESSION_BYTES)
+                session.name = self._random.randbytes(commands.SESSION_BYTES)
                 # Use a new number too, so that a late reply to an earlier attempt doesn't confirm the new name.
                 self._number += 1
                 self.pending[self._number] = self.pending.pop(number)
@@ -263,10 +263,10 @@ class Client:
             target = self._target[group] = self._draw_node(group)
         if waiting.asked.is_anywhere:
             target = self._draw_node(group)
-            body = wire.encode_read(waiting.asked.staleness_ms, ask.encode_query(waiting.asked.body))
+            body = wire.encode_read(waiting.asked.staleness_ms, commands.encode_query(waiting.asked.body))
             packet = self._packet(wire.READ, group, number, body)
         elif waiting.asked.is_query:
-            packet = self._packet(wire.QUERY, group, number, ask.encode_query(waiting.asked.body))
+            packet = self._packet(wire.QUERY, group, number, commands.encode_query(waiting.asked.body))
         else:
             packet = self._packet(wire.COMMAND, group, number, self._command(waiting))
         self.send(self.site, target, packet)
@@ -285,9 +285,9 @@ class Client:
     def _command(self, waiting: Pending) -> bytes:
         session, sequence = waiting.session, waiting.sequence
         if session is None:
-            return ask.encode_command(ask.NO_SESSION, 0, 0, waiting.asked.body)
+            return commands.encode_command(commands.NO_SESSION, 0, 0, waiting.asked.body)
         alike = [each.sequence for each in self.pending.values() if each.session is session and each.sequence]
-        return ask.encode_command(session.name, sequence, min(alike) if sequence else 0, waiting.asked.body)
+        return commands.encode_command(session.name, sequence, min(alike) if sequence else 0, waiting.asked.body)
 
     def _retry_on_timeout(self, number: int, turn: int) -> None:
         waiting = self.pending.get(number)
@@ -376,18 +376,18 @@ def answers(asked: Ask, result: Any) -> list[tuple[bytes, tuple[Any, ...], Any]]
     body = asked.body
     if not asked.actions:
         return []
-    if isinstance(body, ask.Get | ask.Take):
+    if isinstance(body, commands.Get | commands.Take):
         values = [result[0] if result is not None else None]
-    elif isinstance(body, ask.GetMany):
+    elif isinstance(body, commands.GetMany):
         values = [item[0] if item is not None else None for item in result]
-    elif isinstance(body, ask.Range):
+    elif isinstance(body, commands.Range):
         held = {key: value for key, value, _ in result[0]}
         values = [held.get(key) for key, _ in asked.actions]
-    elif isinstance(body, ask.Delete):
+    elif isinstance(body, commands.Delete):
         values = [result > 0]
-    elif isinstance(body, ask.CompareAndSet):
+    elif isinstance(body, commands.CompareAndSet):
         values = [result[0]]
-    elif isinstance(body, ask.Increment):
+    elif isinstance(body, commands.Increment):
         values = ["not an integer" if isinstance(result, tuple) else result]
     else:  # puts, alone or in a batch, and cleared ranges always succeed
         values = [True] * len(asked.actions)
@@ -421,39 +421,43 @@ class KeyValueWorkload:
             number = number.ljust(random.randint(10, 1500), b"~")
         chance = random.random()
         if chance < 0.28:
-            return Ask(group, ask.Get(key), ((key, ("get",)),), is_query=True)
+            return Ask(group, commands.Get(key), ((key, ("get",)),), is_query=True)
         if chance < 0.33:
-            return Ask(group, ask.Range(b"", None, 100), tuple((each, ("get",)) for each in self.keys), is_query=True)
+            return Ask(
+                group, commands.Range(b"", None, 100), tuple((each, ("get",)) for each in self.keys), is_query=True
+            )
         if chance < 0.36:
             return Ask(
-                group, ask.GetMany(tuple(self.keys)), tuple((each, ("get",)) for each in self.keys), is_query=True
+                group, commands.GetMany(tuple(self.keys)), tuple((each, ("get",)) for each in self.keys), is_query=True
             )
         if self.is_uniform:
             value = number[:20].ljust(20, b"~")
-            return Ask(group, ask.Put(key, value), ((key, ("put", value)),))
+            return Ask(group, commands.Put(key, value), ((key, ("put", value)),))
         if key.startswith(b"n") or chance < 0.38:
             by = random.randint(1, 9)
-            return Ask(group, ask.Increment(key, by), ((key, ("increment", by)),))
+            return Ask(group, commands.Increment(key, by), ((key, ("increment", by)),))
         return self._write(group, key, number, chance, random)
 
     def _write(self, group: GroupId, key: bytes, value: bytes, chance: float, random: Random) -> Ask:
         if chance < 0.62:
-            return Ask(group, ask.Put(key, value), ((key, ("put", value)),))
+            return Ask(group, commands.Put(key, value), ((key, ("put", value)),))
         if chance < 0.82:
             expected = self.seen.get((group, key))
             if expected is None:
-                swap = ask.CompareAndSet(key, value, expect_version=0)
+                swap = commands.CompareAndSet(key, value, expect_version=0)
             else:
-                swap = ask.CompareAndSet(key, value, expect=expected)
+                swap = commands.CompareAndSet(key, value, expect=expected)
             return Ask(group, swap, ((key, ("cas", value, expected)),))
         if chance < 0.88:
-            return Ask(group, ask.Delete(key), ((key, ("delete",)),))
+            return Ask(group, commands.Delete(key), ((key, ("delete",)),))
         if chance < 0.92:
-            return Ask(group, ask.Take(key), ((key, ("take",)),))
+            return Ask(group, commands.Take(key), ((key, ("take",)),))
         if chance < 0.94 or len(self.keys) == 1:
-            return Ask(group, ask.DeleteRange(key, key + b"\0"), ((key, ("clear",)),))
+            return Ask(group, commands.DeleteRange(key, key + b"\0"), ((key, ("clear",)),))
         other = random.choice([each for each in self.keys if each != key])
-        puts = ask.batch([ask.Put(key, value), ask.Put(other, b"7" if other.startswith(b"n") else value)])
+        puts = commands.batch(
+            [commands.Put(key, value), commands.Put(other, b"7" if other.startswith(b"n") else value)]
+        )
         return Ask(group, puts, tuple((put.key, ("put", put.value)) for put in puts.operations))  # type: ignore[union-attr]
 
     def learn(self, asked: Ask, result: Any) -> None:
@@ -467,5 +471,7 @@ class KeyValueWorkload:
     def read_all(self) -> list[Ask]:
         """Return a read request for each key."""
         return [
-            Ask(group, ask.Get(key), ((key, ("get",)),), is_query=True) for group in self.groups for key in self.keys
+            Ask(group, commands.Get(key), ((key, ("get",)),), is_query=True)
+            for group in self.groups
+            for key in self.keys
         ]

@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 
 from aegis_replication.errors import CorruptRecord
-from aegis_replication.state_machine._tracking.tables import Tables
+from aegis_replication.state_machine._coordination.tables import Tables
 from aegis_replication.state_machine.base import Steps
 from aegis_replication.state_machine.store import OrderedStore
 

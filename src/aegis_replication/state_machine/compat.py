@@ -10,7 +10,7 @@ from typing import Any, NoReturn
 import msgspec
 
 from aegis_replication.errors import AegisError, InvalidCommand
-from aegis_replication.state_machine import commands as ask
+from aegis_replication.state_machine import commands
 
 EXPECTED = "expected"
 """The key of `metadata` that holds what a compare-and-swap expects. Without it, the key must have no value."""
@@ -146,16 +146,16 @@ class Command(msgspec.Struct, frozen=True):
         key = self.key.encode()
         match self.command_type:
             case CommandType.GET:
-                return ask.Get(key)
+                return commands.Get(key)
             case CommandType.SET:
-                return ask.Put(key, self.value or b"")
+                return commands.Put(key, self.value or b"")
             case CommandType.DELETE:
-                return ask.Take(key)
+                return commands.Take(key)
             case CommandType.INCREMENT:
-                return ask.Increment(key)
+                return commands.Increment(key)
         if EXPECTED in self.metadata:
-            return ask.CompareAndSet(key, self.value, expect=self.metadata[EXPECTED].encode())
-        return ask.CompareAndSet(key, self.value, expect_version=0)
+            return commands.CompareAndSet(key, self.value, expect=self.metadata[EXPECTED].encode())
+        return commands.CompareAndSet(key, self.value, expect_version=0)
 
     def to_bytes(self) -> bytes:
         """Return the command as JSON. The value is base64, not an array of numbers as in the original."""

@@ -27,17 +27,17 @@ from aegis_replication.errors import (
     WrongIdentity,
 )
 from aegis_replication.log import Entry
+from aegis_replication.state_machine._coordination.commands import TrackingCommands
+from aegis_replication.state_machine._coordination.items import OVERDUE_MS, expiry_of, next_item
+from aegis_replication.state_machine._coordination.queries import TrackingQueries
+from aegis_replication.state_machine._coordination.snapshots import freeze_tracked, restore_items, restore_tracked
+from aegis_replication.state_machine._coordination.state import NOT_TRACKED, TrackedState
+from aegis_replication.state_machine._coordination.tables import ROW_OVERHEAD_BYTES, Tables
+from aegis_replication.state_machine._coordination.txn_plan import answer_txn, apply_txn
 from aegis_replication.state_machine._instances.messages import InstanceQuery
 from aegis_replication.state_machine._instances.state import Instances
 from aegis_replication.state_machine._persistent import PersistentStore, reference_in
 from aegis_replication.state_machine._reading import READERS, check_range
-from aegis_replication.state_machine._tracking.commands import TrackingCommands
-from aegis_replication.state_machine._tracking.items import OVERDUE_MS, expiry_of, next_item
-from aegis_replication.state_machine._tracking.queries import TrackingQueries
-from aegis_replication.state_machine._tracking.snapshots import freeze_tracked, restore_items, restore_tracked
-from aegis_replication.state_machine._tracking.state import NOT_TRACKED, TrackedState
-from aegis_replication.state_machine._tracking.tables import ROW_OVERHEAD_BYTES, Tables
-from aegis_replication.state_machine._tracking.txn_plan import answer_txn, apply_txn
 from aegis_replication.state_machine.base import (
     INVALID,
     LEASE_NOT_FOUND,

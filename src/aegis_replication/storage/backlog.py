@@ -71,8 +71,8 @@ class Backlog:
         The space is in bytes, and None if the disk isn't full. With it comes the reason for which the disk counts as
         full, or "".
         """
-        room_bytes = self._storage.room_bytes
-        if room_bytes == self.reported_bytes:
+        free_bytes = self._storage.room_bytes
+        if free_bytes == self.reported_bytes:
             return None
-        self.reported_bytes = room_bytes
-        return room_bytes, self._storage.stats().full
+        self.reported_bytes = free_bytes
+        return free_bytes, self._storage.stats().full

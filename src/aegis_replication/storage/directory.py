@@ -26,8 +26,8 @@ from aegis_replication.errors import (
     cure_of,
 )
 from aegis_replication.log import NOTHING, HardState, LogWrite, RecoveredGroup
-from aegis_replication.storage._state.node_state import DiskState
-from aegis_replication.storage._state.opening import open_state
+from aegis_replication.storage._disk_store.node_state import DiskState
+from aegis_replication.storage._disk_store.opening import open_state
 from aegis_replication.storage.base import FORMAT_OBJECTS, FORMAT_VERSION, Identity, StorageStats, StoreKind
 from aegis_replication.storage.files import Files, RealFiles
 from aegis_replication.storage.flush_policy import FlushPolicy
@@ -172,7 +172,7 @@ class DirectoryStorage:
         """How many bytes of entries may still be written while the disk is full; None if it isn't full."""
         if self.state is not None and self.state.engine.full:
             return 0
-        return self._wal.room_bytes
+        return self._wal.free_bytes
 
     def flush(self) -> None:
         """Make everything durable that was written to the log so far."""
@@ -214,9 +214,11 @@ class DirectoryStorage:
 
     def maintain(self) -> bool:
         """Do one short step of recycling segments, and return whether there is more to do."""
-        room = self._wal.room
-        room.is_slow = self.flushes.mode == "aside"
-        room.jobs.start_flush = self.start_flush if self.flushes.in_use == "aside" and not room.full else None
+        preallocation = self._wal.preallocation
+        preallocation.is_slow = self.flushes.mode == "aside"
+        preallocation.jobs.start_flush = (
+            self.start_flush if self.flushes.in_use == "aside" and not preallocation.full else None
+        )
         return self._recycler.step()
 
     def stats(self) -> StorageStats:
@@ -237,7 +239,7 @@ class DirectoryStorage:
             allocated_bytes=wal.allocated_bytes + state_bytes,
             segments=wal.segment_count,
             filesystem=self._filesystem,
-            full=wal.room.full or (state.engine.full if state else ""),
+            full=wal.preallocation.full or (state.engine.full if state else ""),
             reserve_bytes=wal.segments.segment_bytes if wal.segments.has_reserve else 0,
             free_bytes=free_bytes,
             size_bytes=size_bytes,

@@ -11,7 +11,7 @@ import msgspec
 from aegis_replication._base.ids import GroupId, LogIndex, Term
 from aegis_replication.errors import AegisError, CorruptRecord, WrongIdentity
 from aegis_replication.log import NOTHING, Entry, HardState, Kind, RecoveredGroup, SnapshotMeta, read_frame_header
-from aegis_replication.storage._state.opening import full_pieces
+from aegis_replication.storage._disk_store.opening import full_pieces
 from aegis_replication.storage.directory import (
     LOG_NAME,
     SNAPSHOTS_NAME,

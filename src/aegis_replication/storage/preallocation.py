@@ -57,8 +57,10 @@ class Preallocation:
         if not is_full(error):
             raise error
         missing = max(1, (not self._segments.has_reserve) + (not self.ready))
-        room_mib = math.ceil(missing * self._segments.segment_bytes / 2**20)
-        self.full = readable(f"{self._segments.path}: the disk is full ({error.strerror}): free {room_mib} MiB or more")
+        needed_mib = math.ceil(missing * self._segments.segment_bytes / 2**20)
+        self.full = readable(
+            f"{self._segments.path}: the disk is full ({error.strerror}): free {needed_mib} MiB or more"
+        )
         return DiskFull(self.full)
 
     def prepare(self, writes: Sequence[LogWrite], segment: int, offset: int, limit: int) -> None:

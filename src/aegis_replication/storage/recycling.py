@@ -58,7 +58,7 @@ class Recycler:
     __slots__ = ("_announced", "_carrying", "_files", "_jobs", "_last_end", "_wal")
 
     def __init__(self, files: Files, wal: Wal) -> None:
-        self._files, self._wal, self._jobs = files, wal, wal.room.jobs
+        self._files, self._wal, self._jobs = files, wal, wal.preallocation.jobs
         # None while nothing is carried forward.
         self._carrying: _Carrying | None = None
         self._announced = _Announcement(0, 0)
@@ -95,13 +95,13 @@ class Recycler:
         wal = self._wal
         if self._jobs.is_in_background and self._exceeds_bound() and self._free_oldest():
             return True
-        has_prepared = not wal.room.full and wal.room.prepare_ahead(wal.current.id, wal.used_bytes)
+        has_prepared = not wal.preallocation.full and wal.preallocation.prepare_ahead(wal.current.id, wal.used_bytes)
         # Under heavy load, filling the next segment is due at every step, and must not starve the other jobs.
         if has_prepared and (self._jobs.is_in_background or not wal.segments.filled_bytes):
             return True
         if self._free_oldest() or self._carry_forward():
             return True
-        if not wal.room.full:
+        if not wal.preallocation.full:
             return wal.segments.drop_free(_FREE_KEPT) or has_prepared
         wal.regain_space()
         return True
@@ -122,7 +122,7 @@ class Recycler:
             return
         for _ in range(0, budget, size):
             self._free_oldest()
-            if not wal.room.full:
+            if not wal.preallocation.full:
                 wal.segments.drop_free(_FREE_KEPT)
 
     def _exceeds_bound(self) -> bool:

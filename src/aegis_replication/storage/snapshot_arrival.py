@@ -157,10 +157,10 @@ class Arrival:
         if len(buffer) < PIECE.size:
             return used
         size, self._expected = PIECE.unpack(buffer)
-        room = self._total_bytes - TRAILER_BYTES - self.taken - used
+        free_bytes = self._total_bytes - TRAILER_BYTES - self.taken - used
         if size == 0:
-            return used if room + PIECE.size == 0 else 0
-        if size > min(room, PIECE_BYTES_MAX):
+            return used if free_bytes + PIECE.size == 0 else 0
+        if size > min(free_bytes, PIECE_BYTES_MAX):
             return 0
         self._state, self._left, self._checksum = _PIECE, size, 0
         return used

@@ -64,7 +64,7 @@ class Wal:
         "_writing",
         "current",
         "live",
-        "room",
+        "preallocation",
         "segment_ids",
         "segments",
     )
@@ -81,7 +81,7 @@ class Wal:
         # Ids of the written segments, from the oldest needed one to `current`. The recycler removes the oldest.
         self.segment_ids: deque[int] = deque()
         # The prepared segments after `current`, and whether the disk has space for more.
-        self.room = Preallocation(self.segments)
+        self.preallocation = Preallocation(self.segments)
         self.current: Segment
         # Where the next record goes in the current segment, and the offset that records must not pass.
         self._offset = self._limit = RECORDS_START
@@ -142,7 +142,9 @@ class Wal:
     @property
     def segment_count(self) -> int:
         """The number of files that the log has: written, prepared and free ones, and the reserve."""
-        return len(self.segment_ids) + len(self.room.ready) + self.segments.free_count + self.segments.has_reserve
+        return (
+            len(self.segment_ids) + len(self.preallocation.ready) + self.segments.free_count + self.segments.has_reserve
+        )
 
     @property
     def allocated_bytes(self) -> int:
@@ -150,15 +152,15 @@ class Wal:
         return self.segment_count * self.segments.segment_bytes
 
     @property
-    def room_bytes(self) -> int | None:
+    def free_bytes(self) -> int | None:
         """How many bytes of entries may still be written while the disk is full; None if it isn't full."""
-        return self.room.left_bytes(self._limit - self._offset) if self.room.full else None
+        return self.preallocation.left_bytes(self._limit - self._offset) if self.preallocation.full else None
 
     def append_after(self, chain: Chain, segments: Sequence[int]) -> None:
         """Have the next record follow the last one of `chain`. `segments` are the ids of all segments, ascending."""
         current = segment_of(chain.end)
         self.segment_ids = deque(segment for segment in segments if segment <= current)
-        self.room.ready = deque(segment for segment in segments if segment > current)
+        self.preallocation.ready = deque(segment for segment in segments if segment > current)
         self._enter_segment(self.segments.open(current), offset_of(chain.end))
         self._last_checksum, self._last_type = chain.previous or 0, chain.last_type
         self._flushed = chain.end
@@ -175,7 +177,7 @@ class Wal:
             raise DiskFailed(self._failure)
         try:
             if not self._is_gathered:
-                self.room.prepare(writes, self.current.id, self._offset, self._limit)
+                self.preallocation.prepare(writes, self.current.id, self._offset, self._limit)
                 for write in writes:
                     self._append(write)
                 self._is_gathered = True
@@ -235,12 +237,12 @@ class Wal:
 
         The next segment has its durable name before that record is written.
         """
-        if not self.room.ready:
-            self.room.prepare_next(self.current.id)
+        if not self.preallocation.ready:
+            self.preallocation.prepare_next(self.current.id)
         self.append_record(RecordType.END, b"", 0)
         self._unwritten.append((self.current, self._buffers_start, self._buffers))
         self._buffers = []
-        segment = self.room.ready.popleft()
+        segment = self.preallocation.ready.popleft()
         self.segment_ids.append(segment)
         self._enter_segment(self.segments.open(segment), RECORDS_START)
 
@@ -268,7 +270,7 @@ class Wal:
             try:
                 self._files.pwritev(segment.plain if is_plain else segment.durable, buffers, start)
             except OSError as error:
-                raise self.room.note_full(error) from error
+                raise self.preallocation.note_full(error) from error
             if is_plain:
                 self._unflushed[segment] = position_of(segment.id, start + sum(map(len, buffers)))
             del unwritten[0]
@@ -320,7 +322,7 @@ class Wal:
         Raises DiskFull if there is no space for one of these. Otherwise the disk no longer counts as full.
         """
         self.write_gathered(durable=False)
-        self.room.regain(self.current.id)
+        self.preallocation.regain(self.current.id)
 
     def mark(self, *, durable: bool = True) -> None:
         """Write a mark, unless the last record is one. It shows that everything before it was flushed.
@@ -353,7 +355,7 @@ class Wal:
     def close(self) -> None:
         """Close all handles. Makes nothing durable."""
         with suppress(DiskFull, OSError):  # the next start finishes or repeats the job
-            self.room.jobs.wait()
+            self.preallocation.jobs.wait()
         self.segments.stop()
         if self.segment_ids:
             for segment in {*self._unflushed, *self._to_close, self.current}:

@@ -10,7 +10,7 @@ from types import FrameType
 from typing import Any, Final, TypeVar
 
 from aegis_replication._base.loop_thread import LoopThread
-from aegis_replication._client.locks.statements import Statement
+from aegis_replication._client.coordination.statements import Statement
 
 T = TypeVar("T")
 

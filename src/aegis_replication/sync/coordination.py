@@ -7,9 +7,9 @@ from typing import Any, Self
 
 from aegis_replication._base.loop_thread import LoopThread
 from aegis_replication._base.options import WriteLevel
-from aegis_replication._client import coordination
 from aegis_replication._client.arguments import Text
-from aegis_replication._client.coordination import ROOT, TTL_SECONDS
+from aegis_replication._client.coordination import calls
+from aegis_replication._client.coordination.calls import ROOT, TTL_SECONDS
 from aegis_replication.sync.locks import Election, Lease, Lock
 from aegis_replication.sync.watch import Mirror, Watch
 
@@ -17,7 +17,7 @@ from aegis_replication.sync.watch import Mirror, Watch
 class CoordinationClient:
     """The part of Client that watches keys, lets them expire, and holds locks."""
 
-    _inner: coordination.CoordinationClient
+    _inner: calls.CoordinationClient
     _thread: LoopThread
 
     @classmethod

@@ -9,10 +9,9 @@ from typing import Self
 
 from aegis_replication._base.loop_thread import LoopThread
 from aegis_replication._client.arguments import Text
-from aegis_replication._client.leases import lease
-from aegis_replication._client.locks import election, lock
-from aegis_replication._client.locks.election import Leader
-from aegis_replication._client.locks.statements import tracked
+from aegis_replication._client.coordination import election, lease, lock
+from aegis_replication._client.coordination.election import Leader
+from aegis_replication._client.coordination.statements import tracked
 from aegis_replication.sync._blocks import Block
 from aegis_replication.sync._twin import Twin
 

@@ -7,14 +7,14 @@ from typing import Any, Self
 
 from aegis_replication._base.forks import belongs_to_parent
 from aegis_replication._client.arguments import Text
-from aegis_replication._client.locks.statements import tracked
-from aegis_replication._client.watch import mirror, stream
-from aegis_replication._core.watch.feed import Change
+from aegis_replication._client.coordination import mirror, watch
+from aegis_replication._client.coordination.statements import tracked
+from aegis_replication._core.coordination.client.feed import Change
 from aegis_replication.sync._blocks import Block
 from aegis_replication.sync._twin import Twin
 
 
-class Watch(Twin[stream.Watch]):
+class Watch(Twin[watch.Watch]):
     """An iterator over the changes of a range of keys, for one thread at a time. Create one with `db.watch()`."""
 
     @property

@@ -377,15 +377,15 @@ class AcceptedClient(WatchedProtocol):
 
         Closing the connection instead would have the client ask for all of them again, for ever.
         """
-        room = self._port.limits.reply_bytes_max - self.transport.get_write_buffer_size()
-        if len(packets) <= room:
+        free_bytes = self._port.limits.reply_bytes_max - self.transport.get_write_buffer_size()
+        if len(packets) <= free_bytes:
             return packets
         sent = []
         for packet in split_packets(packets, len(packets))[0]:
-            if len(packet) > room and len(packet) > _TOLD_BYTES_MAX:
+            if len(packet) > free_bytes and len(packet) > _TOLD_BYTES_MAX:
                 packet = encode_reply(decode_reply(packet)[0], UNKNOWN, _TOO_MUCH)[LENGTH.size :]
             sent += [LENGTH.pack(len(packet)), packet]
-            room -= len(packet)
+            free_bytes -= len(packet)
         return b"".join(sent)
 
     def send_keepalive(self) -> None:

@@ -7,7 +7,7 @@ from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication._core.replica.spec import ReplicaLimits
 from aegis_replication.errors import CommandFailed, InvariantBroken, LimitExceeded, OutcomeUnknown, Unavailable
 from aegis_replication.simulation import Cluster, DiskSpeed
-from aegis_replication.simulation.transfers import paced_transfer_ms
+from aegis_replication.simulation.faults.snapshot_transfers import paced_transfer_ms
 
 SMALL_SNAPSHOTS = RaftConfig(snapshot_threshold=10, trailing_entries=0)
 

@@ -24,7 +24,7 @@ def knows_everybody(cluster: Cluster) -> bool:
 
 def join(cluster: Cluster, name: str, *, promote: bool = True) -> bool:
     host = cluster.add_node(name)
-    told = host.introduction
+    told = host.peer_info
     return cluster.administer(AddLearner(name, told.peer_address, told.incarnation, promote=promote))
 
 
@@ -62,7 +62,7 @@ def test_a_voter_that_was_replaced_is_missed_by_nobody() -> None:
     cluster.crash(dead)
     new = cluster.add_node("d")
 
-    assert cluster.administer(Replace(dead, "d", new.introduction.peer_address, new.incarnation))
+    assert cluster.administer(Replace(dead, "d", new.peer_info.peer_address, new.incarnation))
     cluster.wait_until(lambda: dead not in configuration(cluster).members, "new voter in its place")
     cluster.crash(next(node for node in others(cluster) if node != "d"))
 

@@ -7,7 +7,7 @@ import pytest
 from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication.errors import OutcomeUnknown
 from aegis_replication.simulation import Cluster
-from aegis_replication.simulation.bit_rot import BitRot
+from aegis_replication.simulation.faults.bit_rot import BitRot
 
 SMALL_SNAPSHOTS = RaftConfig(snapshot_threshold=10, trailing_entries=0)
 SNAPSHOTS = "disk/data/snapshots"

@@ -86,7 +86,7 @@ def test_messages_of_long_ago_bring_back_no_removed_replica() -> None:
     cluster = Cluster(3, seed=5)
     cluster.put("k", "1")
     host = cluster.add_node("d")
-    told = host.introduction
+    told = host.peer_info
     heard: list[tuple[str, str, bytes]] = []
     deliver = cluster.network._deliver
 

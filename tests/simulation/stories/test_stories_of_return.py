@@ -17,7 +17,7 @@ def raft(cluster: Cluster, node: str) -> Raft:
 
 def add(cluster: Cluster, node: str) -> None:
     """As operators do, who don't know its directory; then time for it to become a voter."""
-    assert cluster.administer(AddLearner(node, cluster.hosts[node].introduction.peer_address, promote=True))
+    assert cluster.administer(AddLearner(node, cluster.hosts[node].peer_info.peer_address, promote=True))
     cluster.run(3_000.0)
 
 

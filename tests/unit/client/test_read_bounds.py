@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from aegis_replication import InvalidArgument, crdt, sync
-from aegis_replication._core.watch.cursors import decode_cursor, encode_cursor
+from aegis_replication._core.coordination.client.cursors import decode_cursor, encode_cursor
 from tests.support import engine_clients
 from tests.support.instance_lab import Account
 

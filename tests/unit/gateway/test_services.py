@@ -14,7 +14,7 @@ from aegis_replication._gateway.requests import span_of
 from aegis_replication._gateway.schema import pb
 from aegis_replication._gateway.streams import Stream
 from aegis_replication.errors import AegisError, Compacted, Refused
-from aegis_replication.state_machine._tracking import queries, txn_plan
+from aegis_replication.state_machine._coordination import queries, txn_plan
 from aegis_replication.state_machine.coordination import LimitHistory
 from tests.support import virtual_time
 from tests.support.etcd_calls import METHODS

@@ -13,7 +13,7 @@ from aegis_replication.errors import StorageError
 from aegis_replication.log import EntryId, Kind, make_entry
 from aegis_replication.simulation.disk import SimulatedDisk
 from aegis_replication.simulation.own_disk import KeyValueOnDisk, own_disk
-from aegis_replication.state_machine import commands as ask
+from aegis_replication.state_machine import commands
 from aegis_replication.state_machine._user.machine import machine_for
 from aegis_replication.state_machine.base import DurableMachine, SessionRows
 from aegis_replication.state_machine.durable_sessions import DurableSessionMachine
@@ -22,7 +22,7 @@ from aegis_replication.state_machine.sessions import SessionMachine
 from aegis_replication.testing import check_durable_machine
 from tests.support.variants import long
 
-INCREMENTS = [ask.Increment(b"n%d" % (number % 3), number) for number in range(1, 40)]
+INCREMENTS = [commands.Increment(b"n%d" % (number % 3), number) for number in range(1, 40)]
 
 
 class Disks:
@@ -134,17 +134,17 @@ def test_too_few_commands_prove_nothing() -> None:
 # --- sessions ---
 
 
-def entry(index: int, *commands: bytes, stamp: int = 0) -> Any:
-    payload = ask.join_commands(commands)
-    return make_entry(1, 1, index, Kind.COMMANDS, payload, count=len(commands), stamp=(stamp or index) << 16)
+def entry(index: int, *payloads: bytes, stamp: int = 0) -> Any:
+    payload = commands.join_commands(payloads)
+    return make_entry(1, 1, index, Kind.COMMANDS, payload, count=len(payloads), stamp=(stamp or index) << 16)
 
 
 def opened(name: bytes) -> bytes:
-    return ask.encode_command(name * 16, 0, 0, None)
+    return commands.encode_command(name * 16, 0, 0, None)
 
 
 def increment(name: bytes, sequence: int) -> bytes:
-    return ask.encode_command(name * 16, sequence, 1, ask.Increment(b"n"))
+    return commands.encode_command(name * 16, sequence, 1, commands.Increment(b"n"))
 
 
 @pytest.mark.parametrize("seed", [2, *long(0, 1, 3)])
@@ -181,7 +181,7 @@ def test_restarts_and_power_cuts_leave_the_sessions_as_one_in_memory_has_them(se
 class AnswersAtLength(KeyValueOnDisk):
     def __init__(self) -> None:
         super().__init__()
-        self.handlers = {**self.handlers, ask.Increment: lambda command: bytes(500)}
+        self.handlers = {**self.handlers, commands.Increment: lambda command: bytes(500)}
 
 
 @pytest.mark.parametrize("is_restored", [False, True])

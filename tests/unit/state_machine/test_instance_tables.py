@@ -18,8 +18,8 @@ from aegis_replication.state_machine._user import member_programs
 from aegis_replication.state_machine._user.instance_classes import ClassRunner
 from aegis_replication.state_machine._user.member_programs import MemberPrograms, describe_commands
 from aegis_replication.state_machine.commands import encode_command
-from aegis_replication.storage._state.disk_store import DiskStore
-from aegis_replication.storage._state.table_space import TableSpace
+from aegis_replication.storage._disk_store.disk_store import DiskStore
+from aegis_replication.storage._disk_store.table_space import TableSpace
 from tests.support.instance_lab import Account, Lab, Notes, message
 
 KEYS = [bytes([byte]) for byte in range(0, 256, 32)]

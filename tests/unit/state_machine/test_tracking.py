@@ -15,7 +15,7 @@ from aegis_replication.errors import InvalidArgument, ProtocolError
 from aegis_replication.log import Kind, make_entry
 from aegis_replication.state_machine import commands as kv
 from aegis_replication.state_machine import coordination as co
-from aegis_replication.state_machine._tracking.txn_plan import answer_txn
+from aegis_replication.state_machine._coordination.txn_plan import answer_txn
 from aegis_replication.state_machine.base import BEHIND, COMPACTED, INVALID, LEASE_NOT_FOUND, REFUSED, Failure
 from aegis_replication.state_machine.txn import Read, Txn
 
@@ -205,7 +205,7 @@ def test_a_lease_expires_by_the_lease_clock_of_the_current_term():
 
 
 def test_a_lease_belongs_to_its_owner_and_the_number_of_leases_is_limited(monkeypatch):
-    monkeypatch.setattr("aegis_replication.state_machine._tracking.commands.LEASES_MAX", 2)
+    monkeypatch.setattr("aegis_replication.state_machine._coordination.commands.LEASES_MAX", 2)
     group = Group()
     group.do(co.Grant(1, 1000, b"ada"), co.Grant(2, 1000, b"bob"))
 

@@ -14,9 +14,9 @@ from aegis_replication._core.protocol import wire
 from aegis_replication._core.sharding.catalog_machine import shard_machine
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.log import Kind, make_entry
-from aegis_replication.state_machine._tracking import txn_plan
-from aegis_replication.state_machine._tracking.selector import Selector
-from aegis_replication.state_machine._tracking.txn_plan import TxnPlan
+from aegis_replication.state_machine._coordination import txn_plan
+from aegis_replication.state_machine._coordination.selector import Selector
+from aegis_replication.state_machine._coordination.txn_plan import TxnPlan
 from aegis_replication.state_machine.base import INVALID
 from aegis_replication.state_machine.commands import Store
 from aegis_replication.state_machine.coordination import Compact, Grant, Select, Track, WholeItem

@@ -1,4 +1,4 @@
-"""Writes that found no room keep their order."""
+"""Writes that found no capacity keep their order."""
 
 from collections.abc import Sequence
 
@@ -14,15 +14,15 @@ def writes(index: int) -> Sequence[LogWrite]:
 
 
 class Disk:
-    """A disk with room for `room` calls. It remembers what was written."""
+    """A disk with capacity for `capacity` calls. It remembers what was written."""
 
-    def __init__(self, room: int) -> None:
-        self.room, self.written = room, list[int]()
+    def __init__(self, capacity: int) -> None:
+        self.capacity, self.written = capacity, list[int]()
 
     def write(self, some: Sequence[LogWrite]) -> bool:
-        if not self.room:
-            raise DiskFull("no room")
-        self.room -= 1
+        if not self.capacity:
+            raise DiskFull("no capacity")
+        self.capacity -= 1
         self.written.append(some[0].number)
         return True
 
@@ -32,11 +32,11 @@ def backlog_on(disk: Disk) -> Backlog:
 
 
 def test_a_write_behind_one_that_waits_waits_too_even_if_there_is_room_again() -> None:
-    disk = Disk(room=1)
+    disk = Disk(capacity=1)
     backlog = backlog_on(disk)
     assert [backlog.write(writes(1)), backlog.write(writes(2))] == [True, False]
 
-    disk.room = 9
+    disk.capacity = 9
     is_written = backlog.write(writes(3))
     retried = [some[0].number for some, _ in backlog.retry()]
 
@@ -44,27 +44,27 @@ def test_a_write_behind_one_that_waits_waits_too_even_if_there_is_room_again() -
 
 
 def test_what_finds_no_room_again_goes_on_waiting() -> None:
-    disk = Disk(room=0)
+    disk = Disk(capacity=0)
     backlog = backlog_on(disk)
     for index in (1, 2, 3):
         backlog.write(writes(index))
 
-    disk.room = 1
+    disk.capacity = 1
     first = [some[0].number for some, _ in backlog.retry()]
-    disk.room = 9
+    disk.capacity = 9
     then = [some[0].number for some, _ in backlog.retry()]
 
     assert (first, then, disk.written) == ([1], [2, 3], [1, 2, 3])
 
 
 def test_nothing_is_marked_as_flushed_while_something_waits() -> None:
-    disk = Disk(room=0)
+    disk = Disk(capacity=0)
     backlog = backlog_on(disk)
     assert not backlog.space_change()
 
     backlog.write(writes(1))
 
     assert not backlog.mark()
-    disk.room = 1
+    disk.capacity = 1
     assert len(list(backlog.retry())) == 1
     assert backlog.mark()

@@ -12,11 +12,11 @@ import pytest
 from aegis_replication.shard.map import token_of
 from aegis_replication.state_machine._persistent import reference_in
 from aegis_replication.state_machine.base import finish
-from aegis_replication.storage._state import gaps, reclaiming, rocks_scans
-from aegis_replication.storage._state.disk_store import DiskStore
-from aegis_replication.storage._state.node_state import DiskState
-from aegis_replication.storage._state.reclaiming import plan
-from aegis_replication.storage._state.rocks import RocksEngine
+from aegis_replication.storage._disk_store import gaps, reclaiming, rocks_scans
+from aegis_replication.storage._disk_store.disk_store import DiskStore
+from aegis_replication.storage._disk_store.node_state import DiskState
+from aegis_replication.storage._disk_store.reclaiming import plan
+from aegis_replication.storage._disk_store.rocks import RocksEngine
 
 KIB, MIB = 1024, 1024 * 1024
 JOBS = [b"jobs/%05d" % number for number in range(3000)]

@@ -373,7 +373,7 @@ def test_messages_about_a_directory_whose_name_is_no_utf_8_can_be_sent(tmp_path:
     storage = DirectoryStorage.open(path, IDENTITY, segment_bytes=SEGMENT)
     storage.recover()
 
-    full = storage._wal.room.note_full(OSError(errno.ENOSPC, "no space left"))
+    full = storage._wal.preallocation.note_full(OSError(errno.ENOSPC, "no space left"))
     damage = CorruptRecord(str(path), 1, "this", "that")
 
     for text in (str(full), storage.stats().full, damage.what, str(damage)):

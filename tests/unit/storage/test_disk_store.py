@@ -18,8 +18,8 @@ from aegis_replication.state_machine.base import STEP_KEYS, finish
 from aegis_replication.state_machine.commands import Batch, Delete, DeleteRange, Put
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine
-from aegis_replication.storage._state.disk_store import DiskStore
-from aegis_replication.storage._state.table_space import TableSpace
+from aegis_replication.storage._disk_store.disk_store import DiskStore
+from aegis_replication.storage._disk_store.table_space import TableSpace
 
 KEYS = [bytes([byte]) for byte in range(0, 256, 5)]
 

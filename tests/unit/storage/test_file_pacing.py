@@ -5,8 +5,8 @@ from contextlib import closing
 
 import pytest
 
-from aegis_replication.storage._state import file_pacing
-from aegis_replication.storage._state.file_pacing import STEP_BYTES, FilePacer
+from aegis_replication.storage._disk_store import file_pacing
+from aegis_replication.storage._disk_store.file_pacing import STEP_BYTES, FilePacer
 
 
 @pytest.fixture

@@ -213,7 +213,7 @@ def test_the_next_segment_is_filled_a_little_ahead_of_the_writer_not_all_at_once
     for first in range(1, 460, 10):
         lab.write(lab.append(first, first + 10, size=2_000))
         lab.maintain()
-        filled.append((wal.used_bytes, wal.segments.filled_bytes, len(wal.room.ready)))
+        filled.append((wal.used_bytes, wal.segments.filled_bytes, len(wal.preallocation.ready)))
 
     early = [size for used, size, _ in filled if used < FILL_STEP_BYTES // 2]
     assert early
@@ -234,7 +234,7 @@ def test_on_a_slow_disk_no_flush_of_the_next_segment_holds_up_the_node() -> None
         filled.add(wal.segments.filled_bytes)
 
     assert filled == {0}
-    assert len(wal.room.ready) == 1
+    assert len(wal.preallocation.ready) == 1
 
 
 def test_nothing_is_given_free_while_a_flush_is_under_way_elsewhere(lab: Lab) -> None:

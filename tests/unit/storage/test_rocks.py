@@ -11,11 +11,11 @@ import pytest
 
 from aegis_replication._base import descriptors
 from aegis_replication.errors import CorruptRecord, DiskFailed, StorageError
-from aegis_replication.storage._state import rocks, rocks_options
-from aegis_replication.storage._state.disk_store import DiskStore
-from aegis_replication.storage._state.rocks import RocksEngine
-from aegis_replication.storage._state.rocks_options import CACHE_BYTES
-from aegis_replication.storage._state.table_space import TableSpace
+from aegis_replication.storage._disk_store import rocks, rocks_options
+from aegis_replication.storage._disk_store.disk_store import DiskStore
+from aegis_replication.storage._disk_store.rocks import RocksEngine
+from aegis_replication.storage._disk_store.rocks_options import CACHE_BYTES
+from aegis_replication.storage._disk_store.table_space import TableSpace
 
 ROWS = [(b"%04d" % number, Random(number).randbytes(500)) for number in range(200)]
 

@@ -194,7 +194,7 @@ def test_a_job_that_finds_the_disk_full_refuses_writes_until_there_is_space(monk
         node.lab.storage.maintain()
 
     assert node.lab.storage.room_bytes is None
-    assert list(node.wal.room.ready) == [node.wal.current.id + 1]
+    assert list(node.wal.preallocation.ready) == [node.wal.current.id + 1]
 
 
 def test_closing_waits_for_the_job(monkeypatch):

@@ -39,9 +39,9 @@ def received(hello: Any) -> PeerInfo:
 
 
 def test_each_field_of_an_introduction_is_in_the_handshake() -> None:
-    introduction = PeerInfo(**SAID)
+    peer_info = PeerInfo(**SAID)
 
-    assert received(own_hello("c", "n1", introduction, Limits())) == introduction
+    assert received(own_hello("c", "n1", peer_info, Limits())) == peer_info
 
 
 def test_a_later_introduction_takes_the_place_of_the_first_but_for_the_commands() -> None:

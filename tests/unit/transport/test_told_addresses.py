@@ -86,7 +86,7 @@ async def test_a_port_that_the_system_chooses_is_told(tmp_path: Path, monkeypatc
 
     node = await make_node(load_config(flags=flags, environment={}))
     await node.start()
-    port, peers, told = node.client_ports[0], node.peer_transport, node.options.introduction
+    port, peers, told = node.client_ports[0], node.peer_transport, node.options.peer_info
     await node.stop()
 
     assert (told.client_address, told.peer_address) == (port.address, peers.address)

@@ -12,11 +12,11 @@ from aegis_replication._client.collections.codecs import T
 from aegis_replication._client.collections.schema import Entry, Schema
 from aegis_replication._client.collections.streams import CollectionMirror, CollectionWatch
 from aegis_replication._client.collections.views import CollectionBatch, CollectionReader, CollectionTransaction
+from aegis_replication._client.coordination.mirror import Mirror
+from aegis_replication._client.coordination.watch import Watch
 from aegis_replication._client.guards import LeaseLike
 from aegis_replication._client.sharding.snapshot import Snapshot
 from aegis_replication._client.transactions.transaction import Transaction
-from aegis_replication._client.watch.mirror import Mirror
-from aegis_replication._client.watch.stream import Watch
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.state_machine.commands import KeyValue, Swap
 

@@ -7,7 +7,7 @@ from aegis_replication._client.arguments import Text
 from aegis_replication._client.collections.codecs import Codec, T, json_codec, name_of
 from aegis_replication._client.collections.field_errors import FieldError
 from aegis_replication._client.collections.round_trip import ValueChanged
-from aegis_replication._core.watch.feed import Change, Kind
+from aegis_replication._core.coordination.client.feed import Change, Kind
 from aegis_replication.errors import InvalidArgument, InvalidValue
 from aegis_replication.state_machine.commands import KeyValue, prefix_end, text_key
 

@@ -5,8 +5,8 @@ from typing import Generic, Self
 
 from aegis_replication._client.collections.codecs import T
 from aegis_replication._client.collections.schema import EntryChange, Schema
-from aegis_replication._client.watch.mirror import Mirror
-from aegis_replication._client.watch.stream import Watch
+from aegis_replication._client.coordination.mirror import Mirror
+from aegis_replication._client.coordination.watch import Watch
 
 
 class CollectionWatch(Generic[T]):

@@ -12,7 +12,7 @@ from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.rpc.groups import Group
 from aegis_replication._client.rpc.links import Connector, Links
 from aegis_replication._client.rpc.replicas import CONNECT_SECONDS, Replicas
-from aegis_replication._core.watch.feed import POLL_AGE_MS
+from aegis_replication._core.coordination.client.feed import POLL_AGE_MS
 from aegis_replication.errors import AegisError, Compacted, DeadlineExceeded, Overloaded, Unavailable
 from aegis_replication.state_machine.commands import encode_query
 from aegis_replication.state_machine.coordination import WAIT_MS_MAX, Changes
@@ -59,15 +59,15 @@ class Polls:
         self._open: dict[Replicas, int] = {}  # the number of polls that nodes may still hold
         self._pending: dict[Group, _Pending] = {}
 
-    async def poll(self, group: Group, query: Changes, timeout: float, patience: float = 0.0) -> bytes:
+    async def poll(self, group: Group, query: Changes, timeout: float, wait_min: float = 0.0) -> bytes:
         """Return a fresh replica's reply. If the poll fails, try all replicas.
 
-        The first replica has at least `patience` seconds, even if the query doesn't wait: a full page may be slow.
+        The first replica has at least `wait_min` seconds, even if the query doesn't wait: a full page may be slow.
         Raises DeadlineExceeded or Unavailable about `timeout` seconds after the last sign of life of a replica.
         """
         now = self._exchange.check_usable().time
         pending, deadline, address, pause = self._join(group), None, None, 0.0
-        wait = max(query.wait_ms / 1000, patience)
+        wait = max(query.wait_ms / 1000, wait_min)
         while True:
             if address is None:
                 address = pending.leader or self._random.choice(group.locator.candidates(0))

@@ -12,7 +12,7 @@ from aegis_replication._client.rpc.groups import Group
 from aegis_replication._client.rpc.levels import QUORUM, READINGS
 from aegis_replication._client.rpc.polls import Polls
 from aegis_replication._client.sharding.layouts import Layout, Layouts
-from aegis_replication._core.watch.cursors import Span
+from aegis_replication._core.coordination.client.cursors import Span
 from aegis_replication.shard.map import Shard, ShardMap
 from aegis_replication.state_machine.coordination import ANY_OWNER
 from aegis_replication.state_machine.message import Message

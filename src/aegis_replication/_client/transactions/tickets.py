@@ -13,7 +13,7 @@ from aegis_replication._client.arguments import seconds_until
 from aegis_replication._client.rpc.groups import Group
 from aegis_replication._client.rpc.links import ignore_error
 from aegis_replication._core.protocol import wire
-from aegis_replication._core.transactions.commands import PATIENCE_MS_MAX
+from aegis_replication._core.transactions.commands import ABORT_AFTER_MS_MAX
 from aegis_replication._core.transactions.reservations import POLL_MS, Reserve, Standing
 from aegis_replication.errors import AegisError
 from aegis_replication.state_machine.commands import KeyValue, Priority
@@ -45,7 +45,7 @@ class Ticket:
 
         Returns False, holding nothing, at `deadline` or if a leader takes no reservations.
         """
-        hold_ms = min(POLL_MS + int(2000 * work_seconds), PATIENCE_MS_MAX)
+        hold_ms = min(POLL_MS + int(2000 * work_seconds), ABORT_AFTER_MS_MAX)
         is_granted = False
 
         async def ask(wanted: Mapping[GroupId, Footprint]) -> bool:

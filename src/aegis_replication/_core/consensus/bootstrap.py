@@ -12,7 +12,7 @@ from typing import Final
 
 from aegis_replication._base.ids import LogIndex, NodeId
 
-PATIENCE: Final = 10.0
+BOOTSTRAP_WAIT_TIMEOUTS: Final = 10.0
 """How long an initial voter waits for unreachable peers, in maximum election timeouts."""
 
 

@@ -202,8 +202,8 @@ class ConfigurationStack:
         known = having[-1].incarnations.get(node) if having else None
         return known == incarnation if known else self.index > 1 and bool(having)
 
-    def member_refusal(self, node: NodeId, introduction: PeerInfo) -> PeerRefusal | None:
-        """Return why this group refuses `node`, whose peer info is `introduction`, or None if it is accepted.
+    def member_refusal(self, node: NodeId, peer_info: PeerInfo) -> PeerRefusal | None:
+        """Return why this group refuses `node`, whose peer info is `peer_info`, or None if it is accepted.
 
         A peer with a newer configuration is accepted even if it is not a member here or is known by another directory.
         This lets a replica rejoin after missing membership changes. Configurations are ordered like log entries
@@ -211,19 +211,19 @@ class ConfigurationStack:
         older configuration, and a recreated directory has none. A peer that cannot read the group's format is always
         refused.
         """
-        if introduction.format_highest < self.current.format:
+        if peer_info.format_highest < self.current.format:
             return PeerRefusal(
                 Cause.FORMAT,
-                f"{node} supports formats up to {introduction.format_highest}, but this group writes format "
+                f"{node} supports formats up to {peer_info.format_highest}, but this group writes format "
                 f"{self.current.format}: upgrade {node}, or raise its format_highest",
             )
-        if self.current.access and not introduction.features & CHECKS_ACCESS:
+        if self.current.access and not peer_info.features & CHECKS_ACCESS:
             return PeerRefusal(
                 Cause.FORMAT, f"this cluster has users, but {node} runs a version without access control: upgrade it"
             )
-        if introduction.configuration > self.newest:
+        if peer_info.configuration > self.newest:
             return None
-        known, incarnation = self.current.incarnations.get(node), introduction.incarnation
+        known, incarnation = self.current.incarnations.get(node), peer_info.incarnation
         if known is not None and incarnation != known:
             return PeerRefusal(
                 Cause.DIRECTORY,

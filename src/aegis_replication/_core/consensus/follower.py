@@ -83,7 +83,7 @@ class Follower(Role):
         if is_new_round:
             self.round = message.round
         has_previous = log.matches(message.previous)
-        has_capacity = state.room_bytes is None or (state.reserve_space(entries) if has_previous else not self.verified)
+        has_capacity = state.free_bytes is None or (state.reserve_space(entries) if has_previous else not self.verified)
         if entries and (state.state_damage or not has_capacity):
             # These entries cannot be stored, so reply as to a heartbeat; the leader retries after a timeout. A
             # rejection with a hint would make it retry immediately for as long as the disk is full. A hint is therefore

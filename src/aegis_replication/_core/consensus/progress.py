@@ -38,7 +38,7 @@ class Progress:
         "moved_ms",
         "next",
         "owed_ms",
-        "patience_ms",
+        "resend_after_ms",
         "round",
     )
 
@@ -69,7 +69,7 @@ class Progress:
         self.owed_ms: float | None = None
         # The retransmission timeout: twice the last acknowledgement's delay, doubled after each expiry, so that a slow
         # link is not mistaken for a lossy one.
-        self.patience_ms = 0.0
+        self.resend_after_ms = 0.0
         # Highest round that the follower has answered in this term. Only rises.
         self.round = 0
         # Incarnation of the follower's data directory, as the configuration has it; 0: not known yet.
@@ -90,12 +90,12 @@ class Progress:
             return told is not None and told.incarnation not in (0, incarnation)
         return self.incarnation not in (0, incarnation)
 
-    def check_catching_up(self, last_index: LogIndex, now_ms: float, patience_ms: float) -> None:
+    def check_catching_up(self, last_index: LogIndex, now_ms: float, timeout_ms: float) -> None:
         """Find out whether the follower has caught up. Called at each heartbeat.
 
         If a round of catching up is complete, the next one begins (thesis §4.2.1).
         """
-        is_in_time = now_ms - self.goal_ms <= patience_ms and now_ms - self.heard_ms <= patience_ms
+        is_in_time = now_ms - self.goal_ms <= timeout_ms and now_ms - self.heard_ms <= timeout_ms
         if self.match >= self.goal:
             self.has_caught_up = is_in_time
             self.goal, self.goal_ms = last_index, now_ms
@@ -126,7 +126,7 @@ class Progress:
             self.match = matched
             self.moved_ms = now_ms
             if self.owed_ms is not None:
-                self.patience_ms = 2.0 * (now_ms - self.owed_ms)
+                self.resend_after_ms = 2.0 * (now_ms - self.owed_ms)
         if self.mode is REPLICATE:
             in_flight = self.in_flight
             while in_flight and in_flight[0][0] <= matched:
@@ -156,10 +156,10 @@ class Progress:
 
         If so, the timeout doubles, up to `most_ms`.
         """
-        patience_ms = max(least_ms, self.patience_ms)
-        if now_ms - self.moved_ms < patience_ms:
+        resend_after_ms = max(least_ms, self.resend_after_ms)
+        if now_ms - self.moved_ms < resend_after_ms:
             return False
-        self.patience_ms = min(2.0 * patience_ms, most_ms)
+        self.resend_after_ms = min(2.0 * resend_after_ms, most_ms)
         return True
 
     def start_probing(self, next_index: LogIndex, now_ms: float, *, is_searching: bool = False) -> None:

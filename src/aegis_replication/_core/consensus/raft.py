@@ -69,7 +69,7 @@ class Raft(ReplicaView):
         the reason why the recovered snapshot could not be loaded. Raises StorageError if the state is inconsistent.
         """
         state = recover(node, group, config, recovered, random, now_ms, applied, state_damage)
-        state.founding = founding
+        state.bootstrap_guard = founding
         super().__init__(state, Follower(state, to_follower(None, "started")))
         # Fetches damaged entries and state from peers.
         self.repair = Repair(state)
@@ -93,9 +93,9 @@ class Raft(ReplicaView):
         state = self._state
         if now_ms > state.now_ms:
             state.now_ms = now_ms
-        if state.founding is not None and not state.founding.is_over:
-            state.founding.tick(state.now_ms, state.config.election_timeout_max_ms)
-            if self._first_configuration is not None and state.founding.may_begin(state.now_ms):
+        if state.bootstrap_guard is not None and not state.bootstrap_guard.is_over:
+            state.bootstrap_guard.tick(state.now_ms, state.config.election_timeout_max_ms)
+            if self._first_configuration is not None and state.bootstrap_guard.may_begin(state.now_ms):
                 self._make_first_entry()
         if state.now_ms >= self.current_role.deadline_ms:
             self._change_role(self.current_role.on_deadline())
@@ -255,7 +255,7 @@ class Raft(ReplicaView):
 
     def on_room_changed(self, room_bytes: int | None) -> None:
         """Record that this node's disk is full and has space for only `room_bytes` of entries; None: it isn't full."""
-        self._state.room_bytes = room_bytes
+        self._state.free_bytes = room_bytes
 
     def on_snapshot_saved(self, meta: SnapshotMeta, keep_entries_from: LogIndex) -> None:
         """Compact the log below `keep_entries_from`, now that this replica's own snapshot is durable."""

@@ -34,7 +34,7 @@ class ReplicaState(PersistentState):
         "configurations",
         "contradiction",
         "dropped",
-        "founding",
+        "bootstrap_guard",
         "freshness",
         "guests",
         "heard_ms",
@@ -48,7 +48,7 @@ class ReplicaState(PersistentState):
         "random",
         "repaired",
         "role_name",
-        "room_bytes",
+        "free_bytes",
         "started_ms",
         "state_damage",
     )
@@ -93,7 +93,7 @@ class ReplicaState(PersistentState):
         # An entry that is committed, whether or not this log holds it. No log that ends before it gets this vote.
         self.known_committed = NOTHING
         # The bootstrap guard, or None if this node needs none.
-        self.founding: Bootstrap | None = None
+        self.bootstrap_guard: Bootstrap | None = None
         # Messages from peers that made no sense and were dropped.
         self.dropped = 0
         # What is wrong with the snapshot, on this disk, that the log begins after; "" while nothing is. Until a leader
@@ -106,7 +106,7 @@ class ReplicaState(PersistentState):
         # Whether the machine can apply nothing: its state is still being loaded, or this program lacks a command.
         self.is_halted = False
         # How many bytes of entries this node's full disk still takes; None: it isn't full.
-        self.room_bytes: int | None = None
+        self.free_bytes: int | None = None
 
     # --- members and other nodes ---
 
@@ -191,17 +191,17 @@ class ReplicaState(PersistentState):
     @property
     def is_full(self) -> bool:
         """Whether this node's disk is full. Then it leads only if nobody else does, and takes few entries more."""
-        return self.room_bytes is not None
+        return self.free_bytes is not None
 
     def reserve_space(self, entries: Sequence[Entry]) -> bool:
         """Reserve disk space for the `entries` that are not in the log yet. Return False if they don't fit."""
-        if self.room_bytes is None:
+        if self.free_bytes is None:
             return True
         log = self.log
         new = [len(entry.frame) + RECORD_BYTES for entry in entries if log.term_at(entry.index) != entry.term]
-        if sum(new) > self.room_bytes:
+        if sum(new) > self.free_bytes:
             return False
-        self.room_bytes -= sum(new)
+        self.free_bytes -= sum(new)
         return True
 
     @property

@@ -146,7 +146,7 @@ class Replication:
         """Treat messages in flight to `peer` as lost, and probe its log when it responds again."""
         if (progress := self.progress.get(peer)) is not None:
             progress.start_probing(progress.match + 1, self._state.now_ms)
-            progress.is_probing, progress.patience_ms, progress.owed_ms = True, 0.0, None
+            progress.is_probing, progress.resend_after_ms, progress.owed_ms = True, 0.0, None
 
     def on_heartbeat(self) -> None:
         """Expire overdue messages in flight, and check which followers have caught up."""

@@ -42,7 +42,7 @@ def _may_elect(state: ReplicaState, last_index: LogIndex) -> bool:
     """Whether this node may help to elect one whose log ends at `last_index`. With a new directory it asks first."""
     own = state.peer_infos.get(state.node)
     is_known = own is not None and state.configurations.knows(state.node, own.incarnation)
-    return state.founding is None or state.founding.may_elect(last_index, state.now_ms, is_known=is_known)
+    return state.bootstrap_guard is None or state.bootstrap_guard.may_elect(last_index, state.now_ms, is_known=is_known)
 
 
 def would_vote(state: ReplicaState, last: EntryId) -> bool:

@@ -1,1 +1,1 @@
-"""The unreplicated state behind watches and leases: parked polls, and the lease clock of a leader."""
+"""Watches, leases and locks without I/O."""

@@ -12,7 +12,7 @@ import msgspec
 
 from aegis_replication._base.ids import OWN_GROUP, GroupId, NodeId
 from aegis_replication._base.renamed import Renamed
-from aegis_replication._core.consensus.bootstrap import PATIENCE, Bootstrap
+from aegis_replication._core.consensus.bootstrap import BOOTSTRAP_WAIT_TIMEOUTS, Bootstrap
 from aegis_replication._core.consensus.messages import AppendReply
 from aegis_replication._core.consensus.peer_info import USES_DISK_STORE, Cause, PeerInfo, PeerRefusal
 from aegis_replication._core.consensus.recovery import is_unused
@@ -71,7 +71,7 @@ class ReplicationEngine:
         "_value_bytes",
         "_wall_clock",
         "addresses",
-        "founding",
+        "bootstrap_guard",
         "has_log",
         "home",
         "node",
@@ -92,12 +92,14 @@ class ReplicationEngine:
         self.now_ms = now_ms
         # Where the clients of each peer connect, as it said last.
         self.addresses: dict[NodeId, str] = {}
-        self.founding = _bootstrap_guard(node, groups, now_ms)
+        self.bootstrap_guard = _bootstrap_guard(node, groups, now_ms)
         self._random = random
         self._value_bytes: int | None = None  # None: each machine keeps the limit that it was made with
         self._pace = Pace(min(spec.config.snapshot_bytes_per_second for spec in groups.values()))
         self._digest_pace = DigestPace()
-        self.replicas = {group: self._make_replica(group, groups[group], self.founding) for group in sorted(groups)}
+        self.replicas = {
+            group: self._make_replica(group, groups[group], self.bootstrap_guard) for group in sorted(groups)
+        }
         # The replica of the group that says who belongs to the cluster: the one with the lowest id.
         self.home = self.replicas[min(groups)]
         # No replica but `home` is due before this time. The others are told the time when they have something to do.
@@ -107,7 +109,7 @@ class ReplicationEngine:
         # The cluster id according to the home group, or 0 if unknown. Once set, it never changes.
         self.origin = self.home.raft.origin
         # This node's peer info at startup, which is the same in all groups.
-        self._own_peer_info = own = next(iter(groups.values())).introduction
+        self._own_peer_info = own = next(iter(groups.values())).peer_info
         if any(spec.open_store for spec in groups.values()):
             self._own_peer_info = msgspec.structs.replace(own, features=own.features | USES_DISK_STORE)
         # The peer addresses and own peer info last reported to the host.
@@ -139,7 +141,7 @@ class ReplicationEngine:
             ChunkStored: self._on_chunk_stored,
         }
 
-    def _make_replica(self, group: GroupId, spec: GroupSpec, founding: Bootstrap | None) -> Replica:
+    def _make_replica(self, group: GroupId, spec: GroupSpec, bootstrap_guard: Bootstrap | None) -> Replica:
         """Return a new replica of `group` on this node."""
         self._limit_values(spec.machine)
         return self._replica_type(group)(
@@ -151,7 +153,7 @@ class ReplicationEngine:
             addresses=self.addresses,
             pace=self._pace,
             digest_pace=self._digest_pace,
-            founding=founding,
+            founding=bootstrap_guard,
         )
 
     def set_value_limit(self, value_bytes: int | None) -> None:
@@ -273,16 +275,16 @@ class ReplicationEngine:
     def _end_bootstrap(self) -> None:
         """Record that this node holds data, so that no group keeps waiting for the other initial voters."""
         self.has_log = True
-        if self.founding is not None:
-            self.founding.is_over = True
+        if self.bootstrap_guard is not None:
+            self.bootstrap_guard.is_over = True
 
     def _tell_peers(self, effects: Effects) -> None:
         """Tell the host who the peers are if they, or what this node says to them, have changed."""
         self.home.has_new_members = False
-        peers, introduction = self.peer_addresses, self.introduction
+        peers, peer_info = self.peer_addresses, self.peer_info
         # The peer info includes the newest configuration, so that peers that were offline learn of it.
-        if (peers, introduction) != self._told:
-            self._told, effects.peer_addresses = (peers, introduction), peers
+        if (peers, peer_info) != self._told:
+            self._told, effects.peer_addresses = (peers, peer_info), peers
             for gone in self.addresses.keys() - peers.keys():
                 del self.addresses[gone]
 
@@ -313,15 +315,13 @@ class ReplicationEngine:
             )
         return self.home.raft.configurations.member_refusal(node, introduction)
 
-    def _sharding_refusal(self, node: NodeId, introduction: PeerInfo) -> PeerRefusal | None:
+    def _sharding_refusal(self, node: NodeId, peer_info: PeerInfo) -> PeerRefusal | None:
         """Return how `node` and this one disagree about shards; None if they don't. Later the catalog decides."""
         own = self._own_peer_info
-        is_bootstrapping = own.sharding and introduction.sharding and not (self.has_log and introduction.has_log)
-        if own.is_sharded == introduction.is_sharded and not (
-            is_bootstrapping and own.sharding != introduction.sharding
-        ):
+        is_bootstrapping = own.sharding and peer_info.sharding and not (self.has_log and peer_info.has_log)
+        if own.is_sharded == peer_info.is_sharded and not (is_bootstrapping and own.sharding != peer_info.sharding):
             return None
-        theirs, mine = (each.sharding or ("shards" if each.is_sharded else "none") for each in (introduction, own))
+        theirs, mine = (each.sharding or ("shards" if each.is_sharded else "none") for each in (peer_info, own))
         return PeerRefusal(
             Cause.SHARDING,
             f"{node} and {self.node} disagree about [sharding]: {node} has {theirs}; {self.node} has {mine}. Correct "
@@ -333,7 +333,7 @@ class ReplicationEngine:
         self.home.administration.note_refusal(node, refusal.reason if refusal else "")
 
     @property
-    def introduction(self) -> PeerInfo:
+    def peer_info(self) -> PeerInfo:
         """The peer info that this node currently sends in handshakes."""
         return msgspec.structs.replace(
             self._own_peer_info,
@@ -365,7 +365,7 @@ class ReplicationEngine:
         if self.objects is not None:
             self.objects.begin_turn()
         if leapt := self._wall_clock.tick(event.now_ms, event.wall_ms):
-            self._effects.news.append(leapt)
+            self._effects.events.append(leapt)
         home, dirty, now_ms = self.home, self._dirty, event.now_ms
         if now_ms >= home.deadline_ms:
             dirty[home.group] = home
@@ -419,12 +419,12 @@ class ReplicationEngine:
 
     def _on_peer_refused(self, event: PeerRefused) -> None:
         """Note who refuses this node, and whether this node refuses that peer too."""
-        refusal = self.peer_refusal(event.peer, event.introduction)
-        if self.founding is not None:
-            self.founding.note_log(event.peer, event.introduction.has_log)
+        refusal = self.peer_refusal(event.peer, event.peer_info)
+        if self.bootstrap_guard is not None:
+            self.bootstrap_guard.note_log(event.peer, event.peer_info.has_log)
             # Other settings say nothing about this node's directory.
-            self.founding.is_refused |= refusal is None or refusal.cause is not Cause.SHARDING
-        if event.introduction.configuration > self.home.raft.configurations.newest:
+            self.bootstrap_guard.is_refused |= refusal is None or refusal.cause is not Cause.SHARDING
+        if event.peer_info.configuration > self.home.raft.configurations.newest:
             self._refusers.add(event.peer)
         # Where the two refuse each other, operators see this node's reason.
         self.note_refusal(event.peer, refusal)
@@ -434,17 +434,17 @@ class ReplicationEngine:
     def _on_peer_connected(self, event: PeerConnected) -> None:
         """Pass a connected peer's info to all replicas."""
         self._refusers.discard(event.peer)
-        if self.founding is not None:
-            self.founding.note_log(event.peer, event.introduction.has_log)
-        if event.introduction.client_address:
-            self.addresses[event.peer] = event.introduction.client_address
+        if self.bootstrap_guard is not None:
+            self.bootstrap_guard.note_log(event.peer, event.peer_info.has_log)
+        if event.peer_info.client_address:
+            self.addresses[event.peer] = event.peer_info.client_address
         for replica in self._all_replicas():
-            self._pass_peer_info(replica, event.peer, event.introduction)
+            self._pass_peer_info(replica, event.peer, event.peer_info)
 
-    def _pass_peer_info(self, replica: Replica, peer: NodeId, introduction: PeerInfo) -> None:
+    def _pass_peer_info(self, replica: Replica, peer: NodeId, peer_info: PeerInfo) -> None:
         """Pass a peer's info to one replica."""
-        replica.on_introduction(peer, introduction)
-        replica.compare_python(peer, introduction.python, self._effects)
+        replica.on_introduction(peer, peer_info)
+        replica.compare_python(peer, peer_info.python, self._effects)
 
     def _on_leaving_soon(self, event: LeavingSoon) -> None:
         """Transfer leadership of all groups that this node leads."""
@@ -453,10 +453,10 @@ class ReplicationEngine:
 
     def _on_disk_space_changed(self, event: DiskSpaceChanged) -> None:
         """Tell all replicas whether the disk is full, and divide the remaining space among them."""
-        is_full = event.room_bytes is not None
+        is_full = event.free_bytes is not None
         if is_full != any(replica.full for replica in self.replicas.values()):
-            self._effects.news.append(DiskFilled(event.why) if is_full else DiskHasRoom())
-        share = None if event.room_bytes is None else event.room_bytes // len(self.replicas)
+            self._effects.events.append(DiskFilled(event.why) if is_full else DiskHasRoom())
+        share = None if event.free_bytes is None else event.free_bytes // len(self.replicas)
         for replica in self._all_replicas():
             replica.on_room_changed(share, event.why, self._effects)
 
@@ -489,6 +489,9 @@ class ReplicationEngine:
     peers = Renamed("peer_addresses")
     configuration = Renamed("home.raft.configurations.newest")
 
+    founding = Renamed("bootstrap_guard")
+    introduction = Renamed("peer_info")
+
     def why_not(self, node: NodeId, introduction: PeerInfo) -> str:
         """Return the reason in `peer_refusal`; "" if there is none."""
         refusal = self.peer_refusal(node, introduction)
@@ -508,7 +511,7 @@ def _bootstrap_guard(node: NodeId, groups: Mapping[GroupId, GroupSpec], now_ms: 
             return None
         if spec.bootstrap is not None:
             initial_voters.update(spec.bootstrap.voters)
-        timeout_ms = PATIENCE * spec.config.election_timeout_max_ms
+        timeout_ms = BOOTSTRAP_WAIT_TIMEOUTS * spec.config.election_timeout_max_ms
         listening_ms = max(listening_ms, spec.listening_ms)
     if initial_voters == {node}:
         return Bootstrap((), now_ms + listening_ms, is_alone=True) if listening_ms else None

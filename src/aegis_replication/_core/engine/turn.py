@@ -115,7 +115,7 @@ class Turn:
             host.send_messages(effects)
             if effects.peer_addresses is not None:
                 host.set_peers(effects.peer_addresses)
-            if effects.changes or effects.configurations or effects.news:
+            if effects.changes or effects.configurations or effects.events:
                 host.tell(effects)
             if effects.replies:
                 host.send_replies(effects.replies)

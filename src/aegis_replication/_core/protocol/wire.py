@@ -254,26 +254,26 @@ def is_refused_as_second(hello: Hello) -> bool:
     return hello.refusal_code == REFUSED_AS_SECOND
 
 
-def own_hello(cluster: str, node: NodeId, introduction: PeerInfo, limits: Limits) -> Hello:
-    """Return a node's handshake, which carries the peer info `introduction`."""
+def own_hello(cluster: str, node: NodeId, peer_info: PeerInfo, limits: Limits) -> Hello:
+    """Return a node's handshake, which carries the peer info `peer_info`."""
     return Hello(
         "peer",
-        PROTOCOL_SHARDED if introduction.is_sharded else PROTOCOL_LOWEST,
+        PROTOCOL_SHARDED if peer_info.is_sharded else PROTOCOL_LOWEST,
         PROTOCOL_HIGHEST,
         cluster=cluster,
         node=node,
         limits=limits,
-        **_hello_fields(introduction),
+        **_hello_fields(peer_info),
     )
 
 
-def with_peer_info(own: Hello, introduction: PeerInfo) -> Hello:
+def with_peer_info(own: Hello, peer_info: PeerInfo) -> Hello:
     """Return `own` updated with the node's current peer info.
 
     The command descriptions are kept: they are constant within a process, and a transport may have omitted them for
     lack of space.
     """
-    return msgspec.structs.replace(own, **{**_hello_fields(introduction), "commands": own.commands})
+    return msgspec.structs.replace(own, **{**_hello_fields(peer_info), "commands": own.commands})
 
 
 def encode_origin_notice(origin: int) -> bytes:
@@ -301,10 +301,10 @@ _SHARED_FIELDS: Final = tuple(name for name in PeerInfo.__struct_fields__ if nam
 """The fields with the same name in PeerInfo and Hello. Hello stores an entry id as two numbers."""
 
 
-def _hello_fields(introduction: PeerInfo) -> dict[str, Any]:
+def _hello_fields(peer_info: PeerInfo) -> dict[str, Any]:
     """Return the fields of Hello that carry the peer info."""
-    entry = introduction.configuration
-    facts = {name: getattr(introduction, name) for name in _SHARED_FIELDS}
+    entry = peer_info.configuration
+    facts = {name: getattr(peer_info, name) for name in _SHARED_FIELDS}
     return {**facts, "configuration": entry.index, "configuration_term": entry.term}
 
 

@@ -32,7 +32,7 @@ from aegis_replication.state_machine.base import Machine, comparable_pieces
 SHARE: Final = 25
 """The pause after a digest, as a multiple of its duration. With pacing, comparisons use about 1 % of a node's time."""
 
-PATIENCE: Final = 6
+TIMEOUT_INTERVALS: Final = 6
 """The reply timeout, as a multiple of the comparison interval or the leader's hashing time, whichever is longer."""
 
 TURN_BYTES: Final = 128 * 1024
@@ -47,7 +47,7 @@ DISK_STEP_COST: Final = 8
 """A step counts this many times on the disk store, whose digest may take minutes and must not slow writes meanwhile."""
 
 DISK_WRITE_SLOWDOWN: Final = 4
-"""A further factor for a step on the disk store while writes are in progress. It must be less than PATIENCE."""
+"""A further factor for a step on the disk store while writes are in progress. It must be below TIMEOUT_INTERVALS."""
 
 NAMED_MAX: Final = 16
 """How many differing replicas one message names, so that it stays small."""
@@ -254,7 +254,7 @@ class StateComparison:
             self._current.answers[asker] = digest
             took_ms = now_ms - self._began_ms if digest else 0.0
             self._current.pause_ms = max(self._every_ms, SHARE * took_ms / self._step_cost)
-            self._current.until_ms = now_ms + PATIENCE * max(self._every_ms, took_ms)
+            self._current.until_ms = now_ms + TIMEOUT_INTERVALS * max(self._every_ms, took_ms)
 
     # --- the leader's part ---
 
@@ -302,10 +302,10 @@ class StateComparison:
         group = self._raft.group
         if differing:
             self._log(self.describe(), effects)
-            effects.news.append(StatesDiffer(group, max(differing.values()), tuple(sorted(differing))))
+            effects.events.append(StatesDiffer(group, max(differing.values()), tuple(sorted(differing))))
         else:
             self._log("all replicas hold the same state again", effects, is_alarming=False)
-            effects.news.append(StatesAgree(group))
+            effects.events.append(StatesAgree(group))
 
     def describe(self) -> str:
         """Say for operators which replicas differ and what to do; "" if none is known to differ."""

@@ -115,7 +115,7 @@ class Effects(msgspec.Struct):
     snapshot_requests: list[SnapshotRequest] = []
     changes: list[RoleChanged] = []
     configurations: list[ConfigurationChanged] = []
-    news: list[NodeEvent] = []  # what else happened, for observers of this node
+    events: list[NodeEvent] = []  # what else happened, for observers of this node
     leased: list[LeasedReplies] = []  # for ReplicationEngine.release_leased, with a clock read after these effects
     peer_addresses: dict[NodeId, str] | None = None  # of all other nodes ("": as at start); None: no change
 
@@ -127,7 +127,7 @@ class Effects(msgspec.Struct):
             or self.snapshot_requests
             or self.changes
             or self.configurations
-            or self.news
+            or self.events
             or self.leased
             or self.peer_addresses is not None
         )

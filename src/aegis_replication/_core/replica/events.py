@@ -53,7 +53,7 @@ class PeerRefused(_NodeWide, frozen=True, gc=False):
     """A peer identified itself and refused the connection."""
 
     peer: NodeId
-    introduction: PeerInfo
+    peer_info: PeerInfo
 
 
 class PeerDisconnected(_NodeWide, frozen=True, gc=False):
@@ -63,10 +63,10 @@ class PeerDisconnected(_NodeWide, frozen=True, gc=False):
 
 
 class PeerConnected(_NodeWide, frozen=True, gc=False):
-    """A connection to or from a peer is established. `introduction` is the peer info from its handshake."""
+    """A connection to or from a peer is established. `peer_info` is the peer info from its handshake."""
 
     peer: NodeId
-    introduction: PeerInfo = PeerInfo()
+    peer_info: PeerInfo = PeerInfo()
 
 
 class LeavingSoon(_NodeWide, frozen=True, gc=False):
@@ -76,7 +76,7 @@ class LeavingSoon(_NodeWide, frozen=True, gc=False):
 class DiskSpaceChanged(_NodeWide, frozen=True, gc=False):
     """The disk is full, or has free space again."""
 
-    room_bytes: int | None  # how many bytes of entries a full disk still takes; None: it isn't full
+    free_bytes: int | None  # how many bytes of entries a full disk still takes; None: it isn't full
     why: str = ""  # what clients are told whose writes are refused
 
 

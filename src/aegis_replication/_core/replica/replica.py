@@ -145,7 +145,7 @@ class Replica:
         self._is_mistaken = False
         # The other version of Python on each node that was warned of.
         self._warned_pythons: dict[NodeId, str] = {}
-        self.on_introduction(node, spec.introduction)
+        self.on_introduction(node, spec.peer_info)
         # The requests that wait for the locks of transactions; None unless the group is a shard.
         intents = intents_of(self.machine)
         self.waits = None if intents is None else LockWaits(intents)

@@ -108,7 +108,7 @@ class SnapshotFlow:
     def on_saved(self, event: SnapshotSaved, effects: Effects) -> None:
         """Use this node's own snapshot, which is on disk now."""
         if self.snapshots.on_saved(event):
-            effects.news.append(SnapshotMade(self._raft.group, event.meta.term, event.meta.index, event.size_bytes))
+            effects.events.append(SnapshotMade(self._raft.group, event.meta.term, event.meta.index, event.size_bytes))
 
     # --- sending them to followers ---
 
@@ -198,7 +198,7 @@ class SnapshotFlow:
             self._raft.go_on()
         self.restoring = None
         if restoring.installed is not None:
-            effects.news.append(restoring.installed)
+            effects.events.append(restoring.installed)
         if restoring.cleanup is not None:
             effects.snapshot_requests.append(FreeMemory(self._raft.group, restoring.cleanup))
 

@@ -50,5 +50,5 @@ class GroupSpec(msgspec.Struct):
     snapshot_pieces: Iterable[bytes] | None = None  # the machine's state in `recovered.snapshot`
     snapshot_bytes: int = 0  # size of that snapshot, to say how much of it is loaded
     limits: ReplicaLimits = ReplicaLimits()
-    introduction: PeerInfo = PeerInfo()  # what this node says of itself
+    peer_info: PeerInfo = PeerInfo()  # what this node says of itself
     open_store: Callable[[GroupId], PersistentStore] | None = None  # None: the machine keeps its rows in memory

@@ -7,7 +7,7 @@ from aegis_replication.events import ClockLeapt
 LEAP_MS: Final = 1_000.0
 """A change this large in the offset between the wall clock and the monotonic clock counts as a clock jump."""
 
-PATIENCE_MS: Final = 60_000.0
+LEAP_CONFIRM_MS: Final = 60_000.0
 """A wall clock jump that persists this long is treated as a correction, and timestamps follow it."""
 
 SLOWED: Final = 0.9
@@ -28,7 +28,7 @@ class SteadyWallClock:
         self._leapt_offset_ms = 0.0
         self._leapt_at_ms: float | None = None
         # When a leap was reported last.
-        self._reported_ms = -PATIENCE_MS
+        self._reported_ms = -LEAP_CONFIRM_MS
 
     def tick(self, now_ms: float, wall_ms: int) -> ClockLeapt | None:
         """Set `ms` from the time of both clocks. Returns an event for operators if the wall clock leapt."""
@@ -39,11 +39,11 @@ class SteadyWallClock:
         if self._leapt_at_ms is None or abs(offset_ms - self._leapt_offset_ms) >= LEAP_MS:
             self._leapt_at_ms = now_ms
         self._leapt_offset_ms = offset_ms
-        is_followed = now_ms - self._leapt_at_ms >= PATIENCE_MS
+        is_followed = now_ms - self._leapt_at_ms >= LEAP_CONFIRM_MS
         if is_followed:
             self._offset_ms, self._leapt_at_ms = offset_ms, None
         self.ms = int(now_ms + (offset_ms if is_followed else steady_offset_ms))
-        if not is_followed and now_ms - self._reported_ms < PATIENCE_MS:
+        if not is_followed and now_ms - self._reported_ms < LEAP_CONFIRM_MS:
             return None
         self._reported_ms = now_ms
         return ClockLeapt(round(offset_ms - steady_offset_ms), is_followed)

@@ -5,14 +5,14 @@ from typing import Final, Protocol
 
 from aegis_replication._base.ids import GroupId, LogIndex, NodeId
 from aegis_replication._core.consensus.raft import Raft
-from aegis_replication._core.coordination.lease_clock import LeaseClock
+from aegis_replication._core.coordination.server.lease_clock import LeaseClock
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import Reply
 from aegis_replication._core.replica.commands import Commands
 from aegis_replication._core.replica.intake import Intake
 from aegis_replication._core.transactions.lock_waits import LockWaits
 from aegis_replication.log import FORMAT_COORDINATION
-from aegis_replication.state_machine._tracking.state import TrackedState
+from aegis_replication.state_machine._coordination.state import TrackedState
 from aegis_replication.state_machine.base import Failure
 from aegis_replication.state_machine.commands import NO_SESSION, encode_command
 from aegis_replication.state_machine.coordination import HISTORY_BYTES, SHARD_HISTORY_BYTES, Grant, Renew, Tick, Track

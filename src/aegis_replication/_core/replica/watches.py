@@ -5,12 +5,12 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from aegis_replication._core.coordination.polls import POLL_BYTES_MAX, POLLS_MAX, Polls
+from aegis_replication._core.coordination.server.polls import POLL_BYTES_MAX, POLLS_MAX, Polls
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import Caller
 from aegis_replication._core.replica.ticking import ReplicaView, Ticker
 from aegis_replication._core.transactions.commands import IGNORING_LOCKS
-from aegis_replication.state_machine._tracking.state import NOT_TRACKED
+from aegis_replication.state_machine._coordination.state import NOT_TRACKED
 from aegis_replication.state_machine.base import Failure
 from aegis_replication.state_machine.coordination import (
     ChangePage,

@@ -102,7 +102,7 @@ class ShardedEngine(ReplicationEngine):
         # The catalog's term at the last report. A new leader gets a report at once, because its period may be shorter.
         self._reported_term = 0
         self.freeing = Freeing(_PAUSE_PERIODS * self._period_ms)
-        self.manager = Manager(self.home, options.founding)
+        self.manager = Manager(self.home, options.initial_sharding)
         self._requests = ShardRequests(self.home, self.manager)
         # The latest peer info of each peer, in the form passed to shards.
         self._peer_infos: dict[NodeId, PeerInfo] = {}
@@ -237,10 +237,10 @@ class ShardedEngine(ReplicationEngine):
         spec = self._closed.pop(shard, None) or replace(self._empty_spec, machine=self._options.make_machine())
         replica = self.replicas[shard] = self._make_replica(shard, shard_spec(spec, placement, self.catalog), None)
         replica.raft.listen_to_all()
-        for peer, introduction in self._peer_infos.items():
+        for peer, peer_info in self._peer_infos.items():
             if peer in self.home.raft.peer_infos:  # still connected
-                replica.on_introduction(peer, introduction)
-        if self._disk_space.room_bytes is not None:
+                replica.on_introduction(peer, peer_info)
+        if self._disk_space.free_bytes is not None:
             replica.on_room_changed(0, self._disk_space.why, effects)
 
     def _free(self, shard: GroupId, effects: Effects) -> None:
@@ -345,14 +345,14 @@ class ShardedEngine(ReplicationEngine):
 
     def _on_peer_connected(self, event: PeerConnected) -> None:
         """Store the peer's info and pass it to all replicas."""
-        self._peer_infos[event.peer] = shard_peer_info(event.introduction)
+        self._peer_infos[event.peer] = shard_peer_info(event.peer_info)
         if event.peer == self.home.raft.leader:
             self._reported_term = 0  # the last report may have been lost with the connection
         super()._on_peer_connected(event)
 
-    def _pass_peer_info(self, replica: Replica, peer: NodeId, introduction: PeerInfo) -> None:
+    def _pass_peer_info(self, replica: Replica, peer: NodeId, peer_info: PeerInfo) -> None:
         """Pass a peer's info to one replica. The command descriptions in it apply only to shards."""
-        told = replace(introduction, commands=b"") if replica is self.home else self._peer_infos[peer]
+        told = replace(peer_info, commands=b"") if replica is self.home else self._peer_infos[peer]
         replica.on_introduction(peer, told)
 
     def _on_leaving_soon(self, event: LeavingSoon) -> None:

@@ -34,8 +34,8 @@ class Manager:
 
     __slots__ = ("_due_ms", "_initial_sharding", "_home", "_requests", "_node_reports", "_term", "_unanswered")
 
-    def __init__(self, home: Replica, founding: Sharding | None) -> None:
-        self._home, self._initial_sharding = home, founding
+    def __init__(self, home: Replica, initial_sharding: Sharding | None) -> None:
+        self._home, self._initial_sharding = home, initial_sharding
         # The term that `_node_reports` is of; 0: this node doesn't lead.
         self._term = 0
         self._node_reports = NodeReports(home.raft.config.election_timeout_max_ms, home.now_ms)
@@ -223,6 +223,8 @@ def _log_lines(old: Catalog, new: Catalog) -> Iterator[tuple[str, bool]]:
             yield f"shard {shard} moves to {voters}: {placement.why}", False
         elif before.settled_version not in (0, placement.settled_version):
             yield f"shard {shard} has moved to {voters}", False
-    was_founded, is_founded = (all(each.settled_version for each in side.placements.values()) for side in (old, new))
-    if is_founded and not was_founded and not new.splits:
+    was_bootstrapped, is_bootstrapped = (
+        all(each.settled_version for each in side.placements.values()) for side in (old, new)
+    )
+    if is_bootstrapped and not was_bootstrapped and not new.splits:
         yield f"all {len(new.placements)} shards have leaders", False

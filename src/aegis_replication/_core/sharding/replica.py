@@ -20,7 +20,7 @@ from aegis_replication._core.transactions.commands import Prepare, Resolution, V
 from aegis_replication.log import NOTHING, EntryId
 from aegis_replication.shard.catalog import Placement
 from aegis_replication.shard.reports import ReplicaReport
-from aegis_replication.state_machine._tracking.trimmed import Trimmed
+from aegis_replication.state_machine._coordination.trimmed import Trimmed
 from aegis_replication.state_machine.commands import encode_command
 
 _SPLITS: Final = "the shard is splitting: send again"

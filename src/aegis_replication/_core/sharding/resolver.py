@@ -14,7 +14,7 @@ from aegis_replication._core.replica.events import Requested
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding.saved_catalog import SavedCatalog
 from aegis_replication._core.transactions import resolution
-from aegis_replication._core.transactions.commands import PATIENCE_MS, Resolution
+from aegis_replication._core.transactions.commands import ABORT_AFTER_MS, Resolution
 from aegis_replication._core.transactions.lock_waits import LockWaits
 from aegis_replication.errors import UNDECODABLE
 from aegis_replication.shard.reports import Settle
@@ -133,9 +133,9 @@ def _overdue(shard: GroupId, waits: LockWaits) -> Iterator[resolution.Step]:
     awaited = {waiter.holder for waiter in waits.waiters}
     for transaction, intent in waits.intents.prepared.items():
         grace_ms = 0.0 if transaction in awaited else GRACE_MS
-        if waits.age_ms(transaction) >= intent.prepare.patience_ms + grace_ms:
+        if waits.age_ms(transaction) >= intent.prepare.abort_after_ms + grace_ms:
             yield resolution.ask_primary(transaction, shard)
     for transaction, record in waits.intents.records.items():
-        if waits.age_ms(transaction) < PATIENCE_MS + GRACE_MS:
+        if waits.age_ms(transaction) < ABORT_AFTER_MS + GRACE_MS:
             break  # the others are younger
         yield from (resolution.tell(transaction, other, is_committed=True) for other in record.untold)

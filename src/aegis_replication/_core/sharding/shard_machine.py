@@ -16,10 +16,10 @@ from aegis_replication._core.transactions.participant import Participant
 from aegis_replication.errors import InvalidCommand
 from aegis_replication.log import FORMAT_COORDINATION, FORMAT_LOWEST, Entry
 from aegis_replication.shard.map import Strategy, token_of
+from aegis_replication.state_machine._coordination.snapshots import freeze_tracked
 from aegis_replication.state_machine._instances.snapshots import Cut
 from aegis_replication.state_machine._instances.state import is_head
 from aegis_replication.state_machine._persistent import PersistentStore, Totals, reference_in
-from aegis_replication.state_machine._tracking.snapshots import freeze_tracked
 from aegis_replication.state_machine.base import OUTDATED, STEP_KEYS, Failure, Machine, Steps
 from aegis_replication.state_machine.limits import KeyValueLimits
 from aegis_replication.state_machine.message import NO_KEYS, Footprint, Message

@@ -27,7 +27,9 @@ _BUDGETS: Final = ("max_uncommitted_bytes", "max_unapplied_bytes", "snapshot_log
 class ShardOptions(msgspec.Struct, frozen=True):
     """What the engine of a sharded cluster is given beside its groups."""
 
-    founding: Sharding | None = None  # the settings of a new cluster; None: this node leaves the bootstrap to others
+    initial_sharding: Sharding | None = (
+        None  # the settings of a new cluster; None: this node leaves the bootstrap to others
+    )
     site: Site = Site()
     make_machine: Callable[[], Machine] = shard_machine  # for a shard that the disk holds nothing of
 
@@ -40,7 +42,7 @@ def shard_spec(spec: GroupSpec, placement: Placement, catalog: Catalog) -> Group
         config=shard_config(spec.config, catalog),
         limits=replace(spec.limits, waiting_read_bytes=read_bytes),
         bootstrap=None if placement.parent else first_configuration(placement),
-        introduction=shard_peer_info(spec.introduction),
+        peer_info=shard_peer_info(spec.peer_info),
     )
 
 
@@ -85,8 +87,8 @@ def first_snapshot(placement: Placement, split_off: SplitOff) -> SnapshotMeta:
     return SnapshotMeta(FIRST_ENTRY.term, FIRST_ENTRY.index, 1, configuration.encode(), FIRST_ENTRY.index)
 
 
-def shard_peer_info(introduction: PeerInfo) -> PeerInfo:
+def shard_peer_info(peer_info: PeerInfo) -> PeerInfo:
     """Return the peer info passed to shards. The catalog chooses their leaders, so only priority 0 matters."""
     return replace(
-        introduction, peer_address="", configuration=NOTHING, settings=None, priority=min(introduction.priority, 1)
+        peer_info, peer_address="", configuration=NOTHING, settings=None, priority=min(peer_info.priority, 1)
     )

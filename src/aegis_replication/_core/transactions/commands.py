@@ -14,8 +14,8 @@ from aegis_replication.state_machine.commands import SESSION_BYTES, Batch, _Resu
 from aegis_replication.state_machine.limits import KeyValueLimits
 from aegis_replication.state_machine.message import NO_KEYS, Footprint, Message
 
-PATIENCE_MS: Final = 1_000
-PATIENCE_MS_MAX: Final = 16_000
+ABORT_AFTER_MS: Final = 1_000
+ABORT_AFTER_MS_MAX: Final = 16_000
 """How long a transaction may block others before it is resolved: at its first attempt, and at most."""
 
 ITEMS_MAX: Final = 1_000
@@ -55,7 +55,7 @@ class Prepare(Message, frozen=True, tag=8):
     transaction: TransactionId
     part: Batch
     may_wait: bool = True
-    patience_ms: Annotated[int, msgspec.Meta(ge=1, le=PATIENCE_MS_MAX)] = PATIENCE_MS
+    abort_after_ms: Annotated[int, msgspec.Meta(ge=1, le=ABORT_AFTER_MS_MAX)] = ABORT_AFTER_MS
 
     result = Vote
 

@@ -9,8 +9,8 @@ from typing import Any, NamedTuple
 
 from aegis_replication._base.ids import GroupId, SessionId
 from aegis_replication._core.transactions.commands import (
-    PATIENCE_MS,
-    PATIENCE_MS_MAX,
+    ABORT_AFTER_MS,
+    ABORT_AFTER_MS_MAX,
     Commit,
     Prepare,
     Vote,
@@ -56,17 +56,17 @@ class Coordinator:
         "_is_in_order",
         "_others",
         "_parts",
-        "_patience_ms",
+        "_abort_after_ms",
         "_prepared",
         "_votes",
         "anchor",
         "transaction",
     )
 
-    def __init__(self, parts: Mapping[GroupId, Part], patience_ms: int = PATIENCE_MS) -> None:
+    def __init__(self, parts: Mapping[GroupId, Part], abort_after_ms: int = ABORT_AFTER_MS) -> None:
         self._parts = parts
         *self._others, self.anchor = sorted(parts)
-        self._patience_ms = patience_ms
+        self._abort_after_ms = abort_after_ms
         # Whether shards prepare one after the other and wait for locks, or all at once without waiting.
         self._is_in_order = len(self._others) == 1
         # Of the present attempt: its id, the shards that were sent a command, and their answers.
@@ -91,7 +91,7 @@ class Coordinator:
         shards = left[:1] if self._is_in_order else left
         self._asked += shards
         return {
-            shard: Prepare(self.transaction, self._parts[shard].batch, self._is_in_order, self._patience_ms)
+            shard: Prepare(self.transaction, self._parts[shard].batch, self._is_in_order, self._abort_after_ms)
             for shard in shards
         }
 
@@ -103,7 +103,7 @@ class Coordinator:
         elif vote.verdict == "locked":
             self._is_in_order = True
         elif vote.verdict == "abandoned":  # else a transaction that needs longer would never commit
-            self._patience_ms = min(2 * self._patience_ms, PATIENCE_MS_MAX)
+            self._abort_after_ms = min(2 * self._abort_after_ms, ABORT_AFTER_MS_MAX)
 
     @property
     def is_in_doubt(self) -> bool:

@@ -27,8 +27,8 @@ from aegis_replication._core.transactions.commands import (
 )
 from aegis_replication._core.transactions.intents import Intent, Intents, Record
 from aegis_replication.errors import UNDECODABLE
+from aegis_replication.state_machine._coordination.items import expiry_of
 from aegis_replication.state_machine._instances.messages import InstanceQuery
-from aegis_replication.state_machine._tracking.items import expiry_of
 from aegis_replication.state_machine.base import INVALID, REFUSED, Failure, Machine, Steps
 from aegis_replication.state_machine.commands import Query
 from aegis_replication.state_machine.coordination import EXPIRY, TrackingQuery

@@ -16,7 +16,7 @@ from aegis_replication._base.ids import LogIndex
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import Caller, Reply, reply_with
-from aegis_replication._core.transactions.commands import PATIENCE_MS_MAX, Commit, Defer, Prepare, Vote
+from aegis_replication._core.transactions.commands import ABORT_AFTER_MS_MAX, Commit, Defer, Prepare, Vote
 from aegis_replication._core.transactions.lock_waits import STUCK_MS, WAITERS_MAX, WAITING_BYTES_MAX
 from aegis_replication.errors import UNDECODABLE, InvalidArgument
 from aegis_replication.log import FORMAT_COORDINATION
@@ -43,7 +43,7 @@ class Reserve(StrictArray, frozen=True):
 
     owner: int  # a random number
     since_us: int = 0  # from the first Standing in any shard; 0 in the first request
-    hold_ms: Annotated[int, msgspec.Meta(ge=0, le=PATIENCE_MS_MAX)] = 0
+    hold_ms: Annotated[int, msgspec.Meta(ge=0, le=ABORT_AFTER_MS_MAX)] = 0
     keys: Footprint = NO_KEYS
 
     def footprint(self) -> Footprint:

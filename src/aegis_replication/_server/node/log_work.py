@@ -92,10 +92,10 @@ class LogWork:
     def _report_free_space(self) -> None:
         """If the free space on a full disk has changed, log it and call `on_capacity`."""
         was_full = self._backlog.is_full
-        news = self._backlog.space_change()
-        if news is None:
+        change = self._backlog.space_change()
+        if change is None:
             return
-        room_bytes, why_full = news
+        free_bytes, why_full = change
         if why_full and not was_full:
             log.warning(
                 "node=%s: %s; writes are refused until then. A leader still serves reads; a follower falls behind and "
@@ -105,7 +105,7 @@ class LogWork:
             )
         elif not why_full:
             log.info("node=%s: the disk has free space again: writes resume", self._storage.identity.node)
-        self._on_capacity(DiskSpaceChanged(room_bytes, why_full))
+        self._on_capacity(DiskSpaceChanged(free_bytes, why_full))
 
     def _flush_in_background(self) -> None:
         """Start a background flush of everything written so far, unless one is running."""

@@ -17,13 +17,13 @@ def node_metrics(node: Node) -> Iterator[MetricSample]:
     """Yield the values of all metrics of a node. Before its start there are only a few."""
     yield MetricSample("aegis_build_info", 1, (__version__, platform.python_version()))
     yield MetricSample("aegis_node_ready", not any(node.readiness().values()))
-    news = node.news
-    yield MetricSample("aegis_loop_lag_seconds", news.loop_lag)
+    notifications = node.notifications
+    yield MetricSample("aegis_loop_lag_seconds", notifications.loop_lag)
     yield MetricSample("aegis_loop_turns_total", node.turns)
-    yield MetricSample("aegis_wal_bytes_total", news.written_bytes)
-    yield MetricSample("aegis_snapshot_duration_seconds", news.snapshot_durations)
-    yield MetricSample("aegis_snapshot_failures_total", news.snapshot_failures)
-    yield MetricSample("aegis_door_requests_total", news.requests, ("clients",))
+    yield MetricSample("aegis_wal_bytes_total", notifications.written_bytes)
+    yield MetricSample("aegis_snapshot_duration_seconds", notifications.snapshot_durations)
+    yield MetricSample("aegis_snapshot_failures_total", notifications.snapshot_failures)
+    yield MetricSample("aegis_door_requests_total", notifications.requests, ("clients",))
     if not node.has_started:
         return
     yield from _disk_metrics(node)
@@ -35,8 +35,8 @@ def node_metrics(node: Node) -> Iterator[MetricSample]:
         yield MetricSample("aegis_peer_connected", peer in connected, (peer,))
     for group, replica in node.engine.replicas.items():
         labels = (str(group),)
-        yield MetricSample("aegis_raft_leader_changes_total", news.leader_changes[group], labels)
-        yield MetricSample("aegis_raft_elections_total", news.elections[group], labels)
+        yield MetricSample("aegis_raft_leader_changes_total", notifications.leader_changes[group], labels)
+        yield MetricSample("aegis_raft_elections_total", notifications.elections[group], labels)
         yield from _replica_metrics(replica, labels)
         yield from _follower_metrics(replica)
         if replica.watches is not None:

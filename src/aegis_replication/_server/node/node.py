@@ -100,7 +100,7 @@ class Node:
         self.storage = storage
         self.peer_transport = peers
         self.client_ports = list(client_ports)
-        self.news = Notifications(self.id, joins=storage.identity.joins)
+        self.notifications = Notifications(self.id, joins=storage.identity.joins)
         self._machines = dict(machines)
         self._random = random or Random()
         self._phase = Phase.NEW
@@ -156,7 +156,7 @@ class Node:
             on_capacity=self._queue_event,
         )
         self._snapshot_work = SnapshotWork(
-            self.id, self.storage, self._loop, answer=self._on_snapshot_answer, news=self.news
+            self.id, self.storage, self._loop, answer=self._on_snapshot_answer, notifications=self.notifications
         )
         self._backup_work = BackupWork(self.storage, self._loop, self._snapshot_work.sendable)
         self._phase = Phase.READING
@@ -180,7 +180,7 @@ class Node:
             peers=self.peer_transport,
             client_ports=self.client_ports,
             audit=self.guard.audit,
-            news=self.news,
+            notifications=self.notifications,
             log_work=self._log_work,
             snapshot_work=self._snapshot_work,
         )
@@ -252,7 +252,7 @@ class Node:
         self._backup_work.stop()
         self.storage.close()
         close_machines(self._machines.values())
-        self.news.streams.close()
+        self.notifications.streams.close()
 
     async def drain(self, *, timeout: float | None = None) -> bool:
         """Transfer all leaderships to other nodes before a stop. Return whether this node now leads no group.
@@ -269,7 +269,7 @@ class Node:
         if self.has_successors:
             outcome = "drained: it no longer leads any group" if is_done else "leadership transfer did not complete"
             log.info("node=%s: %s", self.id, outcome)
-        self.news.streams.tell([Drained(is_done)])
+        self.notifications.streams.tell([Drained(is_done)])
         return is_done
 
     @property
@@ -376,7 +376,7 @@ class Node:
         Requests for the status and for a snapshot's bytes are answered at once. The others wait for the next turn,
         which may run within this call if `may_run_turn` is true.
         """
-        self.news.requests += len(requests)
+        self.notifications.requests += len(requests)
         is_guarded = bool(self.guard.users)
         for kind, group, number, body in self.guard.admit(connection, requests) if is_guarded else requests:
             if kind in _ABOUT_ACCESS and not is_guarded:
@@ -412,7 +412,7 @@ class Node:
     def _on_snapshot_answer(self, event: Event) -> None:
         """Handle `event` in the next turn. If it says that a shard is freed, forget what was noted of that shard."""
         if isinstance(event, SnapshotsDropped):
-            self.news.on_freed(event.group)
+            self.notifications.on_freed(event.group)
             self._readiness.forget(event.group)
         self._queue_event(event)
 
@@ -468,7 +468,7 @@ class Node:
         """Run the turn that is due, and write a mark to the log if one is due."""
         if not self._scheduler.is_open:
             return
-        self.news.loop_lag.observe(max(late_ms, 0.0) / 1000.0)
+        self.notifications.loop_lag.observe(max(late_ms, 0.0) / 1000.0)
         if late_ms > self.options.config.heartbeat_interval_ms / 2:
             self.slow_turns += 1
             self._warn_of_election(late_ms)
@@ -519,7 +519,7 @@ class Node:
 
     def observe(self, observer: Callable[[Any], None]) -> None:
         """Call `observer` with every RoleChanged from now on."""
-        self.news.observers.append(observer)
+        self.notifications.observers.append(observer)
 
     def events(self, *, buffer: int = BUFFER, shards: bool = False) -> EventStream:
         """Return a stream of what changes on this node from now on: values of `aegis_replication.events`.
@@ -528,7 +528,7 @@ class Node:
         The node never waits for a reader: beyond `buffer` unread events the oldest are dropped, and EventsMissed says
         how many. Leaders, members and snapshots of single shards are reported only with `shards=True`.
         """
-        return self.news.streams.subscribe(buffer, shards=shards)
+        return self.notifications.streams.subscribe(buffer, shards=shards)
 
     @property
     def has_started(self) -> bool:
@@ -554,7 +554,7 @@ class Node:
     def sample_activity(self) -> None:
         """Record a started node's throughput and latency since the last call, for the status page."""
         proposals = [replica.proposals for replica in self.engine.replicas.values()]
-        self._activity.sample(time.time(), self.news.requests, proposals)
+        self._activity.sample(time.time(), self.notifications.requests, proposals)
 
     def status(self, *, with_activity: bool = False) -> dict[str, Any]:
         """Return the status of a started node as plain values, and optionally the samples of `sample_activity`."""
@@ -570,14 +570,15 @@ class Node:
                 "turns": self.turns,
                 "slow_turns": self.slow_turns,
                 "protocol_errors": self.protocol_errors,
-                "elections": self.news.all_elections,
+                "elections": self.notifications.all_elections,
             },
         )
         if with_activity:
-            age_seconds = None if self.engine.founding is None else status["uptime_s"]
+            age_seconds = None if self.engine.bootstrap_guard is None else status["uptime_s"]
             status["activity"] = msgspec.to_builtins(self._activity.report(time.time(), age_seconds))
         return status | self._settings.status()
 
     # Names of earlier releases.
     doors = Renamed("client_ports")
     peers = Renamed("peer_transport")
+    news = Renamed("notifications")

@@ -69,11 +69,11 @@ class Notifications:
             self.streams.on_role_changed(change)
         for configuration in effects.configurations:
             self._report_members(configuration)
-        if effects.news:
-            for event in effects.news:
+        if effects.events:
+            for event in effects.events:
                 if isinstance(event, ClockLeapt):
                     self._log_clock_leap(event)
-            self.streams.tell(effects.news)
+            self.streams.tell(effects.events)
 
     def _log_clock_leap(self, event: ClockLeapt) -> None:
         """Warn that this machine's wall clock was set to another time."""

@@ -20,7 +20,7 @@ class NodeSettings:
     def __init__(self, options: NodeOptions, engine: ReplicationEngine, ports: Sequence[ClientPort]) -> None:
         self._options, self._engine = options, engine
         self._ports = [port for port in ports if isinstance(port, ReportsSettings)]
-        self._explicit = merged(options.introduction.settings, ClusterSettings(options.consistency_level))
+        self._explicit = merged(options.peer_info.settings, ClusterSettings(options.consistency_level))
         self._effective = DEFAULT_SETTINGS
         self.replicated: ClusterSettings | None = None  # the cluster's settings at the last `apply`
         self.apply()

@@ -33,7 +33,7 @@ from aegis_replication._server.node.notifications import Notifications
 from aegis_replication._server.node.store_work import StoreWork
 from aegis_replication.errors import CorruptRecord, DiskFailed, DiskFull, StorageError
 from aegis_replication.log import EntryId
-from aegis_replication.storage._state.node_state import DiskState
+from aegis_replication.storage._disk_store.node_state import DiskState
 from aegis_replication.storage.base import SnapshotStore, SnapshotWriter, Storage
 
 log = logging.getLogger("aegis.node")
@@ -56,9 +56,15 @@ class SnapshotWork:
         loop: asyncio.AbstractEventLoop,
         *,
         answer: Callable[[Event], None],
-        news: Notifications,
+        notifications: Notifications,
     ) -> None:
-        self._node, self._storage, self._loop, self._answer, self._notifications = node, storage, loop, answer, news
+        self._node, self._storage, self._loop, self._answer, self._notifications = (
+            node,
+            storage,
+            loop,
+            answer,
+            notifications,
+        )
         self._tasks: dict[asyncio.Task[None], GroupId | None] = {}
         # Held while a state is saved. Many at once would block the event loop, each with a piece between two turns.
         self._saving = asyncio.Lock()

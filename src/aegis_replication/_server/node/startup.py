@@ -28,8 +28,8 @@ from aegis_replication.shard.catalog import Sharding
 from aegis_replication.state_machine._user.instance_classes import classes_of, with_classes
 from aegis_replication.state_machine.base import DurableMachine, Machine
 from aegis_replication.state_machine.limits import KeyValueLimits
-from aegis_replication.storage._state.node_state import DiskState
-from aegis_replication.storage._state.opening import require_engine
+from aegis_replication.storage._disk_store.node_state import DiskState
+from aegis_replication.storage._disk_store.opening import require_engine
 from aegis_replication.storage.base import Identity, Storage, StoreKind
 from aegis_replication.storage.directory import DirectoryStorage
 
@@ -39,12 +39,12 @@ class NodeOptions(msgspec.Struct, frozen=True, kw_only=True):
 
     config: RaftConfig
     cluster: str = "aegis"
-    introduction: PeerInfo = PeerInfo()  # the peer info for the first handshakes
+    peer_info: PeerInfo = PeerInfo()  # the peer info for the first handshakes
     listening_seconds: float = 0.0  # how long a sole initial voter waits for calls from an earlier cluster
     transport_iterations: int = 0  # of the event loop, which are left to the transports after a long turn
     remember_events: int = 0  # how many of its last events the node logs when an invariant is broken
-    consistency_level: DefaultLevel | None = None  # unlike `introduction.settings`, never adopted by the cluster
-    founding_refusal: str = ""  # the error for an initial voter without data; "" if it may bootstrap
+    consistency_level: DefaultLevel | None = None  # unlike `peer_info.settings`, never adopted by the cluster
+    bootstrap_error: str = ""  # the error for an initial voter without data; "" if it may bootstrap
     checks_peers: bool = True  # whether the node warns if its peers aren't the members that its directory knows
     is_alone: bool = False  # whether the node has neither a peer port nor peers in its process
     rescue_digest: bytes = b""  # of a token that this node takes for an admin's, whatever the access rules say
@@ -131,8 +131,8 @@ def group_spec(
     config = options.config
     recovered = found or RecoveredGroup(HardState(), NOTHING, [])
     identity = storage.identity
-    if options.founding_refusal and not (identity.joins or recovered.entries or recovered.snapshot):
-        raise ConfigError(options.founding_refusal)
+    if options.bootstrap_error and not (identity.joins or recovered.entries or recovered.snapshot):
+        raise ConfigError(options.bootstrap_error)
     # Names only: were addresses among them, two spellings of one host would make two different first entries.
     bootstrap = None if identity.joins else Configuration(config.voters)
     if bootstrap is not None and _holds_only_other_bootstrap(recovered, bootstrap):
@@ -166,7 +166,7 @@ def _stored_spec(
         listening_ms=1000.0 * options.listening_seconds,
         snapshot_pieces=pieces,
         snapshot_bytes=snapshot_bytes,
-        introduction=options.introduction,
+        peer_info=options.peer_info,
         open_store=None if state is None else state.open_store,
     )
 

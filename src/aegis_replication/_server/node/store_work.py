@@ -9,7 +9,7 @@ from typing import Final
 from aegis_replication._base.clock import now_seconds
 from aegis_replication._base.ids import GroupId, NodeId
 from aegis_replication._core.replica.effects import SaveSnapshot
-from aegis_replication.storage._state.node_state import DiskState
+from aegis_replication.storage._disk_store.node_state import DiskState
 from aegis_replication.storage.base import SnapshotWriter
 
 log = logging.getLogger("aegis.node")

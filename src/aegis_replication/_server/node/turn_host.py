@@ -29,11 +29,11 @@ class TurnHost:
         peers: PeerTransport,
         client_ports: Sequence[ClientPort],
         audit: Audit,
-        news: Notifications,
+        notifications: Notifications,
         log_work: LogWork,
         snapshot_work: SnapshotWork,
     ) -> None:
-        self._engine, self._peers, self._client_ports, self._notifications = engine, peers, client_ports, news
+        self._engine, self._peers, self._client_ports, self._notifications = engine, peers, client_ports, notifications
         self._audit = audit
         self._log_work, self._snapshot_work = log_work, snapshot_work
         self._report_origin()
@@ -69,7 +69,7 @@ class TurnHost:
 
     def set_peers(self, peers: Mapping[NodeId, str]) -> None:
         """Set the peers and their addresses, and update the peer info sent in handshakes."""
-        self._peers.set_introduction(self._engine.introduction)
+        self._peers.set_introduction(self._engine.peer_info)
         self._peers.set_peers(peers)
         self._report_origin()
 

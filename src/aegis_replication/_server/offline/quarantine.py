@@ -10,7 +10,7 @@ import msgspec
 
 from aegis_replication._base.ids import NodeId
 from aegis_replication.errors import StorageError
-from aegis_replication.storage._state.opening import EXPORTS_NAME, STORE_NAME
+from aegis_replication.storage._disk_store.opening import EXPORTS_NAME, STORE_NAME
 from aegis_replication.storage.base import Identity
 from aegis_replication.storage.directory import (
     IDENTITY_NAME,

@@ -21,7 +21,7 @@ from aegis_replication._server.offline.recovering import last_stamp
 from aegis_replication._server.offline.survivors import Directory, GroupSurvival, Survivors, read_directory
 from aegis_replication.errors import ChangeRefused, InvalidArgument
 from aegis_replication.log import HardState, LogWrite, SnapshotMeta
-from aegis_replication.storage._state.opening import full_pieces
+from aegis_replication.storage._disk_store.opening import full_pieces
 from aegis_replication.storage.directory import DirectoryStorage, storage_errors, write_identity
 from aegis_replication.storage.files import RealFiles
 from aegis_replication.storage.inspection import Inspection

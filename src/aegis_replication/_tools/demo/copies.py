@@ -12,7 +12,7 @@ from aegis_replication.errors import StorageError
 from aegis_replication.log import NOTHING, HardState, Kind, RecoveredGroup
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine
-from aegis_replication.storage._state.opening import full_pieces
+from aegis_replication.storage._disk_store.opening import full_pieces
 from aegis_replication.storage.directory import DirectoryStorage
 
 

@@ -9,7 +9,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from aegis_replication._client.client import Client
-from aegis_replication._client.locks.lock import Held, Lock
+from aegis_replication._client.coordination.lock import Held, Lock
 from aegis_replication._tools.verify.lock_history import Fenced, Lost, Released, Trusted, Waiting
 from aegis_replication._tools.verify.workers import emit, run_worker
 from aegis_replication.errors import DeadlineExceeded, LeaseLost, OutcomeUnknown, Retryable, SessionExpired

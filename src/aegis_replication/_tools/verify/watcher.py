@@ -6,7 +6,7 @@ from random import Random
 from typing import Final
 
 from aegis_replication._client.client import Client
-from aegis_replication._core.watch.feed import Change
+from aegis_replication._core.coordination.client.feed import Change
 from aegis_replication._tools.verify.watch_history import Dropped, Seen, Started
 from aegis_replication._tools.verify.workers import emit, run_worker
 from aegis_replication.errors import Compacted, Retryable

@@ -37,14 +37,14 @@ class BackpressureChecker:
         taken, commands = (0, 0) if log.uncommitted_bytes + replica.intake.size_bytes <= most else _taken(replica)
         if taken > most and commands > 1:
             raise InvariantBroken(
-                "a leader holds what it has room for",
+                "a leader's backlog stays within its limits",
                 f"{node} has taken {taken:,} bytes of commands that no majority has, the limit is {most:,}",
             )
         # A whole tail may commit at once, in addition to the entries being applied.
         most = max(raft.config.max_unapplied_bytes, unapplied_bytes) + 2 * most
         if unapplied > most:
             raise InvariantBroken(
-                "a leader holds what it has room for",
+                "a leader's backlog stays within its limits",
                 f"{node} has {unapplied:,} bytes of committed entries to apply, the limit is {most:,}",
             )
 

@@ -33,7 +33,7 @@ from aegis_replication.simulation.host import Host
 from aegis_replication.simulation.host_settings import empty_group
 from aegis_replication.simulation.own_disk import KeyValueOnDisk, own_disk
 from aegis_replication.simulation.workload import Client, Journal, Pending
-from aegis_replication.state_machine import commands as ask
+from aegis_replication.state_machine import commands
 from aegis_replication.state_machine.base import Machine
 from aegis_replication.state_machine.durable_sessions import DurableSessionMachine
 
@@ -138,7 +138,7 @@ class InvariantChecker:
             host.disk.faults["entry_repaired"] += len(write.repairs)
             agreement[write.group].on_write(node, write, host.replica(write.group))
             self.members[write.group].on_write(node, write, host.replica(write.group))
-        for event in effects.news:
+        for event in effects.events:
             if isinstance(event, StatesDiffer) and self.machines[event.group].altered.isdisjoint(event.nodes):
                 raise InvariantBroken("equal states are not called different", f"{node} says {event}")
         for change in effects.changes:
@@ -240,17 +240,17 @@ class InvariantChecker:
             self.acknowledged[group].note(client.clock.now_ms, machine.acknowledged)
         if pending.asked.staleness_ms:
             pending.since = self.acknowledged[group].before(pending.called_ms - pending.asked.staleness_ms)
-            if isinstance(body, ask.Get):
+            if isinstance(body, commands.Get):
                 page = {} if result is None else {body.key: (result[0], result[1])}
                 machine.on_page(page, [body.key], pending.since, committed)
-        if isinstance(body, ask.Range):
+        if isinstance(body, commands.Range):
             page = {key: (value, version) for key, value, version in result[0]}
             machine.on_page(page, [key for key, _ in pending.asked.actions], pending.since, committed)
-        elif isinstance(body, ask.GetMany):
+        elif isinstance(body, commands.GetMany):
             page = {key: (item[0], item[1]) for key, item in zip(body.keys, result, strict=True) if item is not None}
             machine.on_page(page, body.keys, pending.since, committed)
         elif isinstance(machine.model, UserModel) and pending.asked.is_query:
-            machine.model.on_query(Query(ask.encode_query(body), result, pending.since, committed))
+            machine.model.on_query(Query(commands.encode_query(body), result, pending.since, committed))
 
     # --- at the end ---
 
@@ -304,11 +304,11 @@ class InvariantChecker:
     def _check_real_time(self, journal: Journal) -> None:
         """Check that a command that returned before another was called took effect first."""
         for group in self.groups:
-            commands = [
+            answered = [
                 each for each in journal.answered if each[0].asked.group == group and not each[0].asked.is_query
             ]
             latest: Pending | None = None
-            for pending, returned in sorted(commands, key=lambda each: self._position(each[0])):
+            for pending, returned in sorted(answered, key=lambda each: self._position(each[0])):
                 if latest is not None and returned < latest.called:
                     raise InvariantBroken(
                         "effects in the order of real time",

@@ -35,7 +35,7 @@ class LogSizeChecker:
         before, self._count = self._count, wal.segment_count
         is_within = (self._count - _SPARE_SEGMENTS) * size <= 2 * needed
         self._needed_bytes = needed if is_within else max(needed, self._needed_bytes)
-        if wal.room.full or (not is_within and any(records.damaged for records in wal.live.groups.values())):
+        if wal.preallocation.full or (not is_within and any(records.damaged for records in wal.live.groups.values())):
             self._needed_bytes = max(self._needed_bytes, wal.allocated_bytes // 2)  # nothing may be freed now
         if self._count <= before:
             return

@@ -11,12 +11,12 @@ import msgspec
 
 from aegis_replication._core.protocol.wire import INVALID, NOT_AN_INTEGER, REFUSED, SESSION_EXPIRED
 from aegis_replication.log import Entry
-from aegis_replication.state_machine import commands as ask
+from aegis_replication.state_machine import commands
 from aegis_replication.state_machine.base import Failure
 
 _encode = msgspec.msgpack.Encoder().encode
 _plain = msgspec.msgpack.Decoder().decode
-_decode = msgspec.msgpack.Decoder(list[tuple[bytes, int, int, ask.Command | ask.Lift | None]]).decode
+_decode = msgspec.msgpack.Decoder(list[tuple[bytes, int, int, commands.Command | commands.Lift | None]]).decode
 
 Answer = Any
 """A result as plain values (Swap as [succeeded, version]), or ("failure", status)."""
@@ -166,7 +166,7 @@ class KeyValueModel(SessionModel):
     def carry_out(self, body: Any) -> Answer:
         if body is None:
             return failure(INVALID)
-        if isinstance(body, ask.Lift):
+        if isinstance(body, commands.Lift):
             self.revision = max(self.revision, body.revision)
             return None
         items, revision = dict(self.items), self.revision
@@ -181,31 +181,31 @@ class KeyValueModel(SessionModel):
         """Return an operation's result and whether it wrote. If it didn't, the caller discards its changes."""
         items = self.items
         match body:
-            case ask.Put(key, value):
+            case commands.Put(key, value):
                 items[key] = (value, version)
                 return version, True
-            case ask.Delete(key):
+            case commands.Delete(key):
                 gone = items.pop(key, None)
                 return (gone[1] if gone else 0), gone is not None
-            case ask.Take(key):
+            case commands.Take(key):
                 gone = items.pop(key, None)
                 return (list(gone) if gone else None), gone is not None
-            case ask.CompareAndSet(key, value, expect, expect_version):
+            case commands.CompareAndSet(key, value, expect, expect_version):
                 if not _as_expected(items.get(key), expect, expect_version):
                     return [False, items[key][1] if key in items else 0], False
                 if value is None:
                     return [True, 0], items.pop(key, None) is not None
                 items[key] = (value, version)
                 return [True, version], True
-            case ask.Increment(key, by):
+            case commands.Increment(key, by):
                 return self._increment(key, by, version)
-            case ask.DeleteRange(start, end, limit):
+            case commands.DeleteRange(start, end, limit):
                 keys = sorted(key for key in items if key >= start and (end is None or key < end))
                 keys = keys[:limit] if limit else keys
                 for key in keys:
                     del items[key]
                 return len(keys), bool(keys)
-            case ask.Batch(operations, conditions):
+            case commands.Batch(operations, conditions):
                 return self._batch(operations, conditions, version)
         raise AssertionError(f"the model knows no {body!r}")
 
@@ -228,7 +228,7 @@ class KeyValueModel(SessionModel):
             answer, changed = self._operation(operation, version)
             if isinstance(answer, tuple):  # a failure
                 return answer, False
-            if isinstance(operation, ask.CompareAndSet) and not answer[0]:
+            if isinstance(operation, commands.CompareAndSet) and not answer[0]:
                 return [False, [], len(conditions) + position], False
             answers.append(answer)
             wrote = wrote or changed

@@ -11,7 +11,7 @@ from aegis_replication._core.transactions.commands import Defer
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.simulation.checkers.model import Answer, failure
 from aegis_replication.simulation.checkers.transactions import Items, Ledger, ShardModel, Writes, _Body
-from aegis_replication.state_machine import commands as ask
+from aegis_replication.state_machine import commands
 from aegis_replication.state_machine.coordination import Track
 
 _decode = msgspec.msgpack.Decoder(list[tuple[bytes, int, int, _Body | Track | Defer]]).decode
@@ -25,16 +25,16 @@ class RangeModel(ShardModel):
     def __init__(self, ledger: Ledger, sessions_max: int, idle_ms: int) -> None:
         super().__init__(ledger, sessions_max, idle_ms)
         self.history_id = 0
-        self.seen: dict[ask.CheckRange, Items] = {}  # what a client read before it made each check
+        self.seen: dict[commands.CheckRange, Items] = {}  # what a client read before it made each check
 
     def decode(self, payload: memoryview) -> list[tuple[bytes, int, int, Any]]:
         """Return the commands of an entry."""
         return _decode(payload)
 
-    def take_effect(self, batch: ask.Batch, writes: Writes) -> None:
+    def take_effect(self, batch: commands.Batch, writes: Writes) -> None:
         """Also check that each range is exactly as its client read it, at this point of the serial order."""
         for each in batch.operations:
-            if isinstance(each, ask.CheckRange) and (now := _within(self.serial[-1], each)) != self.seen[each]:
+            if isinstance(each, commands.CheckRange) and (now := _within(self.serial[-1], each)) != self.seen[each]:
                 raise InvariantBroken("no phantoms", f"a transaction read {self.seen[each]}, and commits beside {now}")
         super().take_effect(batch, writes)
 
@@ -50,17 +50,17 @@ class RangeModel(ShardModel):
     def _batch(self, operations: Sequence[Any], conditions: Sequence[Any], version: int) -> tuple[Answer, bool]:
         """Fail a batch if a range differs from what was read. The model compares items, not counts and versions."""
         for position, each in enumerate(operations, len(conditions)):
-            if isinstance(each, ask.CheckRange) and _within(self.items, each) != self.seen[each]:
+            if isinstance(each, commands.CheckRange) and _within(self.items, each) != self.seen[each]:
                 return [False, [], position], False
-            if isinstance(each, ask.MarkRevision) and not self.history_id:
+            if isinstance(each, commands.MarkRevision) and not self.history_id:
                 return failure(REFUSED), False
         return super()._batch(operations, conditions, version)
 
     def _operation(self, body: Any, version: int) -> tuple[Answer, bool]:
         """Return an operation's result and whether it wrote."""
-        if isinstance(body, ask.CheckRange):
+        if isinstance(body, commands.CheckRange):
             return [True, 0], False
-        if isinstance(body, ask.MarkRevision):
+        if isinstance(body, commands.MarkRevision):
             return [self.history_id, self.revision], False
         return super()._operation(body, version)
 
@@ -79,6 +79,6 @@ class RangeModel(ShardModel):
         return True
 
 
-def _within(items: Items, check: ask.CheckRange) -> Items:
+def _within(items: Items, check: commands.CheckRange) -> Items:
     """Return the items in the range of `check`."""
     return {key: item for key, item in items.items() if check.start <= key and (check.end is None or key < check.end)}

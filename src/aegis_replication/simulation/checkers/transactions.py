@@ -25,13 +25,13 @@ from aegis_replication._core.transactions.commands import (
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.shard.map import token_of
 from aegis_replication.simulation.checkers.model import Answer, KeyValueModel, _as_expected, failure
-from aegis_replication.state_machine import commands as ask
+from aegis_replication.state_machine import commands
 
 Items: TypeAlias = dict[bytes, tuple[bytes, int]]
 Writes: TypeAlias = dict[bytes, tuple[bytes, int] | None]
 
 _Body: TypeAlias = (
-    ask.Command | ask.Lift | Prepare | Commit | Resolution | Split | CountedSplit | Release | Outdated | None
+    commands.Command | commands.Lift | Prepare | Commit | Resolution | Split | CountedSplit | Release | Outdated | None
 )
 _decode = msgspec.msgpack.Decoder(list[tuple[bytes, int, int, _Body]]).decode
 
@@ -75,7 +75,7 @@ class ShardModel(KeyValueModel):
         super().__init__(sessions_max, idle_ms)
         self._ledger = ledger
         ledger.shards.append(self)
-        self.prepared: dict[bytes, tuple[ask.Batch, Writes]] = {}
+        self.prepared: dict[bytes, tuple[commands.Batch, Writes]] = {}
         self.records: dict[bytes, set[int]] = {}
         self.serial: list[Items] = [{}]  # the oldest first
         self._last_split: Split | None = None
@@ -87,7 +87,7 @@ class ShardModel(KeyValueModel):
 
     # --- the serial order ---
 
-    def take_effect(self, batch: ask.Batch, writes: Writes) -> None:
+    def take_effect(self, batch: commands.Batch, writes: Writes) -> None:
         """Append the state after a batch, whose conditions must hold in the state before it."""
         state = self.serial[-1]
         for each in batch.conditions:
@@ -115,7 +115,7 @@ class ShardModel(KeyValueModel):
                 return None
             case Split():
                 return not self.prepared and self._split(body)
-            case ask.Lift():
+            case commands.Lift():
                 return super().carry_out(body)
             case Release():
                 return None
@@ -141,8 +141,8 @@ class ShardModel(KeyValueModel):
     def _write(self, body: Any) -> Answer:
         """Return the answer to a command about keys."""
         plain = getattr(body, "part", body)
-        batch = plain if isinstance(plain, ask.Batch) else ask.Batch((plain,))
-        if any(map(self._has_left, ask.keys_of(batch))):
+        batch = plain if isinstance(plain, commands.Batch) else commands.Batch((plain,))
+        if any(map(self._has_left, commands.keys_of(batch))):
             raise InvariantBroken("each key has one shard", f"{body!r:.200} is executed after a split")
         if any(_conflict(batch, held) for held, _ in self.prepared.values()):
             return failure(REFUSED) if getattr(body, "may_wait", True) else ["locked", [], None]
@@ -190,18 +190,18 @@ def _written(items: Items, writes: Writes) -> Items:
     return {key: item for key, item in {**items, **writes}.items() if item is not None}
 
 
-def _conflict(one: ask.Batch, other: ask.Batch) -> bool:
+def _conflict(one: commands.Batch, other: commands.Batch) -> bool:
     """Whether one of two batches writes a key that the other reads or writes."""
     return any(
         max(start, other_start) < min(end, other_end)
         for writer, toucher in ((one, other), (other, one))
-        for start, end in [_span(each) for each in writer.operations if not isinstance(each, ask.Guard)]
+        for start, end in [_span(each) for each in writer.operations if not isinstance(each, commands.Guard)]
         for other_start, other_end in map(_span, toucher.operations + toucher.conditions)
     )
 
 
 def _span(piece: Any) -> tuple[bytes, bytes]:
     """Return the keys of a condition or operation as a range."""
-    if isinstance(piece, ask.DeleteRange | ask.CheckRange | ask.MarkRevision):
+    if isinstance(piece, commands.DeleteRange | commands.CheckRange | commands.MarkRevision):
         return piece.start, b"\xff" if piece.end is None else piece.end
     return piece.key, piece.key + b"\0"

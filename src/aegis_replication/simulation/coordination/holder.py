@@ -3,10 +3,10 @@
 from typing import Any, Final
 
 from aegis_replication._core.consensus.leader_lease import SAFE_PART
-from aegis_replication._core.leases.recipes import Acquired, Read, Recipe, Wait
-from aegis_replication._core.leases.validity import Validity
-from aegis_replication._core.watch.cursors import Position, position_after
-from aegis_replication._core.watch.feed import Feed
+from aegis_replication._core.coordination.client.cursors import Position, position_after
+from aegis_replication._core.coordination.client.feed import Feed
+from aegis_replication._core.coordination.client.recipes import Acquired, Read, Recipe, Wait
+from aegis_replication._core.coordination.client.validity import Validity
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.shard.map import Shard
 from aegis_replication.simulation.checkers.transactions import Ledger
@@ -14,7 +14,7 @@ from aegis_replication.simulation.clock import drawn_clock
 from aegis_replication.simulation.cluster import Cluster
 from aegis_replication.simulation.coordination.client import COMPACTED, CoordinatingClient
 from aegis_replication.simulation.shards.transaction_clients import Script
-from aegis_replication.state_machine import commands as ask
+from aegis_replication.state_machine import commands
 from aegis_replication.state_machine.coordination import Grant, LimitHistory, Renew, Revoke, Select
 
 COUNTED: Final = (
@@ -70,9 +70,13 @@ class Holder(CoordinatingClient):
                 yield from self._flood()
         elif chance < 0.45:
             key, ttl_ms = random.choice(KEYS), random.choice((1, 50, 400))
-            single = random.choice((ask.Put(key, b"kept"), ask.Touch(key, ttl_ms), ask.Store(key, b"", 0, ttl_ms)))
+            single = random.choice(
+                (commands.Put(key, b"kept"), commands.Touch(key, ttl_ms), commands.Store(key, b"", 0, ttl_ms))
+            )
             yield {self._shard_of(key): single}
-            yield from self._commit(ask.batch(ask.Store(key, b"", 0, ttl_ms) for key in random.sample(KEYS, 2)))
+            yield from self._commit(
+                commands.batch(commands.Store(key, b"", 0, ttl_ms) for key in random.sample(KEYS, 2))
+            )
         else:
             lease = self._lease = Lease(random.getrandbits(62) + 1, random.choice((1_000, TTL_MS_MAX)), self)
             acquired = yield from self._acquire(random.choice(RECIPES))
@@ -86,14 +90,17 @@ class Holder(CoordinatingClient):
             lease.validity.is_ended = True
             if acquired is not None and acquired.handoff is not None:
                 result = yield from self._commit(acquired.handoff)
-                self._cluster.faults["lock_handed_over"] += isinstance(result, ask.BatchResult) and bool(result)
+                self._cluster.faults["lock_handed_over"] += isinstance(result, commands.BatchResult) and bool(result)
             yield from self._ask_each(dict.fromkeys(self._current_shards(), Revoke(lease.id)))
 
     def _flood(self) -> Script:
         """Write and delete more keys than a small history holds, each in one revision. No lock waiter watches them."""
         shard = self._shard_of(_FLOOD_KEYS[0])
         keys = [key for key in _FLOOD_KEYS if self._shard_of(key) == shard]
-        for batch in (ask.batch(ask.Put(key, b"") for key in keys), ask.batch(map(ask.Delete, keys))):
+        for batch in (
+            commands.batch(commands.Put(key, b"") for key in keys),
+            commands.batch(map(commands.Delete, keys)),
+        ):
             yield {shard: batch}
         self._cluster.faults["history_flooded"] += 1
 
@@ -118,10 +125,10 @@ class Holder(CoordinatingClient):
                     self._on_acknowledged(shard, sent_ms)
         return lease.is_valid and not self.stopped
 
-    def _write(self, batch: ask.Batch) -> Script:
+    def _write(self, batch: commands.Batch) -> Script:
         """Grant the lease in the shards of the leased keys, and commit. Return None if the outcome is unknown."""
         lease = self._lease
-        for key in [each.key for each in batch.operations if isinstance(each, ask.Store)]:
+        for key in [each.key for each in batch.operations if isinstance(each, commands.Store)]:
             if not lease.validity.covers(self._ranges.token(key)):
                 shard, sent_ms = self._ranges.shard_for_key(key), self.own_clock.now_ms
                 if not (yield from self._ask_each({shard: Grant(lease.id, lease.validity.ttl_ms)})).get(shard):
@@ -129,7 +136,7 @@ class Holder(CoordinatingClient):
                 lease.shards.append(shard)
                 self._on_acknowledged(shard, sent_ms)
         result = yield from self._commit(batch)
-        return result if isinstance(result, ask.BatchResult) else None
+        return result if isinstance(result, commands.BatchResult) else None
 
     def _on_acknowledged(self, shard: Shard, sent_ms: float) -> None:
         """Extend the trust in the lease, and schedule a check for its last moment."""
@@ -212,7 +219,7 @@ class Holder(CoordinatingClient):
         self.successes += 1
         return acquired
 
-    def _hold(self, fence: ask.Condition) -> Script:
+    def _hold(self, fence: commands.Condition) -> Script:
         """Write under the fence. After a stall, the holder writes without looking at its lease."""
         random = self._random
         for _ in range(random.choice((1, 2, 8))):
@@ -221,8 +228,8 @@ class Holder(CoordinatingClient):
             yield random.uniform(0.0, 2.0 * TTL_MS_MAX if random.random() < 0.05 else 100.0)
             is_replaced = self._slots[fence.key][0] != fence.expect_version
             key, value = random.choice(KEYS), b"%d" % (fence.expect_version or 0)
-            write: Any = random.choice((ask.Put(key, value), ask.Store(key, value, self._lease.id)))
-            result = yield from self._write(ask.batch([write], [fence]))
+            write: Any = random.choice((commands.Put(key, value), commands.Store(key, value, self._lease.id)))
+            result = yield from self._write(commands.batch([write], [fence]))
             if result and is_replaced:
                 raise InvariantBroken("fences hold", f"{self.name} commits under {fence} after a later acquisition")
             if not result:

@@ -14,7 +14,7 @@ from aegis_replication.log import Entry
 from aegis_replication.simulation.checkers.model import Answer, failure
 from aegis_replication.simulation.checkers.ranges import RangeModel
 from aegis_replication.simulation.checkers.transactions import Items, Ledger, _Body, _conflict
-from aegis_replication.state_machine import commands as ask
+from aegis_replication.state_machine import commands
 from aegis_replication.state_machine.coordination import Grant, LimitHistory, Renew, Revoke, Tick, Track
 from aegis_replication.state_machine.key_value import make_history_id
 
@@ -94,7 +94,7 @@ class CoordinationModel(RangeModel):
         if isinstance(body, Track) and not self.history_id:
             self.floor, self._rows_max = self.revision, body.rows_max
         answer = super().carry_out(body)
-        if isinstance(body, ask.Lift) and self.history_id:
+        if isinstance(body, commands.Lift) and self.history_id:
             self.history_id = make_history_id(self.history_id, body.revision)
             self.floor, self._retained = self.revision, []
         return answer
@@ -129,12 +129,12 @@ class CoordinationModel(RangeModel):
 
     def _operation(self, body: Any, version: int) -> tuple[Answer, bool]:
         """Return an operation's result and whether it wrote."""
-        if not isinstance(body, ask.Store | ask.Touch):
+        if not isinstance(body, commands.Store | commands.Touch):
             return super()._operation(body, version)
-        if isinstance(body, ask.Touch):
+        if isinstance(body, commands.Touch):
             if body.key not in self.items:
                 return 0, False
-            body = ask.Store(body.key, self.items[body.key][0], 0, body.ttl_ms)
+            body = commands.Store(body.key, self.items[body.key][0], 0, body.ttl_ms)
         if not self.history_id:
             return failure(REFUSED), False
         if body.lease and body.lease not in self.leases:
@@ -142,7 +142,7 @@ class CoordinationModel(RangeModel):
         self.items[body.key] = self._stored(body, version)
         return version, True
 
-    def _stored(self, store: ask.Store, version: int) -> _Expiring:
+    def _stored(self, store: commands.Store, version: int) -> _Expiring:
         """Return the item that `store` writes now. If its lease has ended, the item is overdue."""
         if store.lease and store.lease not in self.leases:
             return _Expiring((store.value, version), 0, OVERDUE_MS)
@@ -163,7 +163,7 @@ class CoordinationModel(RangeModel):
             return False
         batch, writes = self.prepared[transaction]
         for each in batch.operations:
-            if isinstance(each, ask.Store) and (item := writes[each.key]):
+            if isinstance(each, commands.Store) and (item := writes[each.key]):
                 writes[each.key] = self._stored(each, item[1])
         before = dict(self.items)
         super()._resolve(transaction, is_committed)
@@ -186,11 +186,11 @@ class CoordinationModel(RangeModel):
 
     def _is_locked(self, key: bytes) -> bool:
         """Return whether a prepared transaction reads or writes `key`."""
-        return any(_conflict(ask.Batch((ask.Delete(key),)), held) for held, _ in self.prepared.values())
+        return any(_conflict(commands.Batch((commands.Delete(key),)), held) for held, _ in self.prepared.values())
 
-    def _due_in(self, batch: ask.Batch) -> list[bytes]:
+    def _due_in(self, batch: commands.Batch) -> list[bytes]:
         """Return the due keys that `batch` names."""
-        return [key for key in self.due_keys(self._now_ms) if key in ask.keys_of(batch)]
+        return [key for key in self.due_keys(self._now_ms) if key in commands.keys_of(batch)]
 
     def _end_lease(self, id: int, kind: str) -> bool:
         """Remove a lease and its unlocked keys, mark its other keys as overdue, and return True."""
@@ -205,7 +205,7 @@ class CoordinationModel(RangeModel):
         if unlocked := [key for key in keys if not self._is_locked(key)]:
             before, self.revision = self.items, self.revision + 1
             self.items = {key: item for key, item in before.items() if key not in unlocked}
-            self.take_effect(ask.Batch(()), dict.fromkeys(unlocked))
+            self.take_effect(commands.Batch(()), dict.fromkeys(unlocked))
             self._record(before, kind)
 
     # --- the history ---

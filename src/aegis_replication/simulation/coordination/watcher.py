@@ -6,8 +6,14 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from aegis_replication._core.watch.cursors import Position, Span, decode_cursor, position_after, position_in
-from aegis_replication._core.watch.feed import Change, Feed
+from aegis_replication._core.coordination.client.cursors import (
+    Position,
+    Span,
+    decode_cursor,
+    position_after,
+    position_in,
+)
+from aegis_replication._core.coordination.client.feed import Change, Feed
 from aegis_replication.errors import Compacted, InvariantBroken
 from aegis_replication.shard.map import Shard
 from aegis_replication.simulation.coordination.client import COMPACTED, CoordinatingClient

@@ -5,20 +5,20 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from aegis_replication._core.coordination.lease_clock import LeaseClock
-from aegis_replication._core.leases.recipes import Acquired, Recipe
-from aegis_replication._core.leases.validity import Validity
+from aegis_replication._core.coordination.client.recipes import Acquired, Recipe
+from aegis_replication._core.coordination.client.validity import Validity
+from aegis_replication._core.coordination.server.lease_clock import LeaseClock
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.replica.reads import Reads
 from aegis_replication._core.replica.ticking import Ticker
 from aegis_replication._core.transactions.participant import Participant
 from aegis_replication.simulation.mutants.mutant import Mutant, Patch, around, instead
-from aegis_replication.state_machine._tracking.commands import TrackingCommands
-from aegis_replication.state_machine._tracking.history import History
-from aegis_replication.state_machine._tracking.items import expiry_of
-from aegis_replication.state_machine._tracking.queries import TrackingQueries
-from aegis_replication.state_machine._tracking.state import TrackedState
-from aegis_replication.state_machine._tracking.trimmed import Trimmed
+from aegis_replication.state_machine._coordination.commands import TrackingCommands
+from aegis_replication.state_machine._coordination.history import History
+from aegis_replication.state_machine._coordination.items import expiry_of
+from aegis_replication.state_machine._coordination.queries import TrackingQueries
+from aegis_replication.state_machine._coordination.state import TrackedState
+from aegis_replication.state_machine._coordination.trimmed import Trimmed
 from aegis_replication.state_machine.base import LEASE_NOT_FOUND, Failure, Steps
 from aegis_replication.state_machine.commands import Store, encode_query
 from aegis_replication.state_machine.coordination import DELETE, Changes, Renew, Tick

@@ -8,11 +8,11 @@ from aegis_replication._core.consensus.replica_state import ReplicaState
 from aegis_replication.simulation.mutants.mutant import Mutant, Patch, around, instead
 from aegis_replication.state_machine._persistent import Layers, Reference
 from aegis_replication.state_machine.store import Row
-from aegis_replication.storage._state import tables
-from aegis_replication.storage._state.disk_store import DiskStore
-from aegis_replication.storage._state.engine import Write
-from aegis_replication.storage._state.node_state import DiskState
-from aegis_replication.storage._state.table_space import TableSpace
+from aegis_replication.storage._disk_store import tables
+from aegis_replication.storage._disk_store.disk_store import DiskStore
+from aegis_replication.storage._disk_store.engine import Write
+from aegis_replication.storage._disk_store.node_state import DiskState
+from aegis_replication.storage._disk_store.table_space import TableSpace
 
 
 def _write_header_later(write: Any, space: TableSpace, table: int, writes: Iterable[Write], **changes: int) -> Any:

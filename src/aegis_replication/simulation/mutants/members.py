@@ -115,15 +115,15 @@ def _stay(take_step: Any, leader: Leader) -> Transition | None:
 # --- disks made anew ------------------------------------------------------------------------------------------------
 
 
-def _know_nobody(stack: ConfigurationStack, node: NodeId, introduction: PeerInfo) -> None:
+def _know_nobody(stack: ConfigurationStack, node: NodeId, peer_info: PeerInfo) -> None:
     return None
 
 
 # --- data of another cluster ----------------------------------------------------------------------------------------
 
 
-def _accept_any_cluster_id(peer_refusal: Any, engine: ReplicationEngine, node: NodeId, introduction: PeerInfo) -> Any:
-    return peer_refusal(engine, node, msgspec.structs.replace(introduction, origin=0))
+def _accept_any_cluster_id(peer_refusal: Any, engine: ReplicationEngine, node: NodeId, peer_info: PeerInfo) -> Any:
+    return peer_refusal(engine, node, msgspec.structs.replace(peer_info, origin=0))
 
 
 def _without_cluster_id(
@@ -161,12 +161,12 @@ def _may_always_propose(may_propose: Any, commands: Commands) -> bool:
     return not commands.write_in_flight and commands._raft.is_leader
 
 
-def _elect_all_the_same(founding: Bootstrap, last_index: LogIndex, now_ms: float, *, is_known: bool) -> bool:
-    return last_index > 1 or founding.may_begin(now_ms)
+def _elect_all_the_same(bootstrap_guard: Bootstrap, last_index: LogIndex, now_ms: float, *, is_known: bool) -> bool:
+    return last_index > 1 or bootstrap_guard.may_begin(now_ms)
 
 
-def _bootstrap_at_once(has_asked: Any, founding: Bootstrap, now_ms: float) -> bool:
-    return founding.is_alone or has_asked(founding, now_ms)
+def _bootstrap_at_once(has_asked: Any, bootstrap_guard: Bootstrap, now_ms: float) -> bool:
+    return bootstrap_guard.is_alone or has_asked(bootstrap_guard, now_ms)
 
 
 # --- a newer format -------------------------------------------------------------------------------------------------
@@ -272,7 +272,7 @@ MEMBERS = (
     Mutant(
         "founded_without_asking",
         "initial voters whose directories are new elect one another without asking who holds entries",
-        (instead(Bootstrap, "may_elect", lambda founding, last_index, now_ms, *, is_known: True),),
+        (instead(Bootstrap, "may_elect", lambda bootstrap_guard, last_index, now_ms, *, is_known: True),),
     ),
     Mutant(
         "founded_without_listening",

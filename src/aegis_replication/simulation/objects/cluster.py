@@ -79,9 +79,9 @@ class ObjectCluster(Cluster):
         self.spread: Versions = {}  # the changes that a majority has acknowledged
         super().__init__(nodes, config=_CONFIG, **options)
 
-    def _make_host(self, name: NodeId, *, is_founder: bool) -> Host:
+    def _make_host(self, name: NodeId, *, is_initial_voter: bool) -> Host:
         """Make a node with an empty disk and this cluster's limits."""
-        host = super()._make_host(name, is_founder=is_founder)
+        host = super()._make_host(name, is_initial_voter=is_initial_voter)
         assert isinstance(host, ObjectHost), f"{name} is a {type(host).__name__}"
         host.object_limits = self._object_limits
         return host

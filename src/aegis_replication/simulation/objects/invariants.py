@@ -123,7 +123,7 @@ class ObjectWatch(InvariantChecker):
         for target, _, message in effects.messages:
             if isinstance(message, wire.Gossip):
                 advance(told, _versions_in(decode_gossip(message.body)))
-                if not self.hosts[target].introduction.features & wire.SERVES_OBJECTS:
+                if not self.hosts[target].peer_info.features & wire.SERVES_OBJECTS:
                     raise InvariantBroken("older programs get no gossip", f"{host.node} sends some to {target}")
         for _, packet in effects.replies:
             _, status, body = wire.decode_reply(packet[wire.LENGTH.size :])

@@ -73,11 +73,11 @@ class ShardedCluster(Cluster):
         super().__init__(nodes, groups=[CATALOG_GROUP, *(shard.id for shard in self.ranges)], **options)
         self.period_ms = self._config.election_timeout_max_ms
 
-    def _make_host(self, name: NodeId, *, is_founder: bool) -> Host:
+    def _make_host(self, name: NodeId, *, is_initial_voter: bool) -> Host:
         """Create a node with an empty disk. Only initial voters get the sharding settings."""
-        super()._make_host(name, is_founder=is_founder)
+        super()._make_host(name, is_initial_voter=is_initial_voter)
         host, site = self.hosts[name], Site(zone=f"zone {len(self.hosts) % self._zones}")
-        host.options = ShardOptions(self.sharding if is_founder else None, site)
+        host.options = ShardOptions(self.sharding if is_initial_voter else None, site)
         host.commands = self.commands
         host.settings.limits = replace(host.settings.limits, chunk_bytes=_CHUNK_BYTES)
         return host
@@ -104,7 +104,7 @@ class ShardedCluster(Cluster):
     def joining(self, node: NodeId) -> AddLearner:
         """Return the request by which `node` joins the cluster."""
         host, promote = self.hosts[node], len(set(self.members.voters) - {node}) < CATALOG_VOTERS
-        return AddLearner(node, host.introduction.peer_address, host.incarnation, promote)
+        return AddLearner(node, host.peer_info.peer_address, host.incarnation, promote)
 
     def bring_back(self, node: NodeId) -> None:
         """Start a node again that `retire` has switched off."""

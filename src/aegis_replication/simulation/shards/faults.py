@@ -14,9 +14,9 @@ from aegis_replication._core.protocol.management import (
     SetReplicationFactor,
     SplitShard,
 )
-from aegis_replication.simulation.bit_rot import BitRot
 from aegis_replication.simulation.clock import Agenda
 from aegis_replication.simulation.cluster_state import holding, running
+from aegis_replication.simulation.faults.bit_rot import BitRot
 from aegis_replication.simulation.host import Host
 from aegis_replication.simulation.operator import Operator, OperatorRequest, Task
 from aegis_replication.simulation.shards.cluster import ShardedCluster, order

@@ -31,11 +31,11 @@ class WatchedEngine(ShardedEngine):
         self.touched: dict[GroupId, Replica] = {}
         super().__init__(**arguments)
 
-    def _make_replica(self, group: GroupId, spec: GroupSpec, founding: Bootstrap | None) -> Replica:
+    def _make_replica(self, group: GroupId, spec: GroupSpec, bootstrap_guard: Bootstrap | None) -> Replica:
         """Return a new replica, whose machine reports to the checker of its group."""
         watched = replace(spec, machine=self._make_machine(self.node, group))
-        replica = self.opened[group] = super()._make_replica(group, watched, founding)
-        if spec.introduction.commands and isinstance(watched.machine, WatchedMachine):
+        replica = self.opened[group] = super()._make_replica(group, watched, bootstrap_guard)
+        if spec.peer_info.commands and isinstance(watched.machine, WatchedMachine):
             replica.programs = MemberPrograms(watched.machine.inner)
         return replica
 
@@ -80,12 +80,12 @@ class ShardedHost(Host):
         return self.engine.home.raft.is_leader
 
     @property
-    def introduction(self) -> PeerInfo:
+    def peer_info(self) -> PeerInfo:
         """The peer info that the node sends in a handshake."""
         if self.is_up:
             return self.announced_peer_info
-        sharding = self.options.founding.describe() if self.options.founding else ""
-        return replace(super().introduction, is_sharded=True, sharding=sharding, commands=self.commands)
+        sharding = self.options.initial_sharding.describe() if self.options.initial_sharding else ""
+        return replace(super().peer_info, is_sharded=True, sharding=sharding, commands=self.commands)
 
     def stall_snapshots(self, duration_ms: float) -> None:
         """Write no snapshot for `duration_ms`, as behind a large one. The node acts on an old catalog meanwhile."""

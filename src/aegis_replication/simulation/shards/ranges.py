@@ -11,7 +11,7 @@ from aegis_replication.simulation.checkers.transactions import Items
 from aegis_replication.simulation.shards.scenario import ShardedRun
 from aegis_replication.simulation.shards.transaction_clients import _ACCOUNTS, Script, Teller, check_sum
 from aegis_replication.simulation.shards.transactions import TransactionRun
-from aegis_replication.state_machine import commands as ask
+from aegis_replication.state_machine import commands
 from aegis_replication.state_machine.coordination import AsOf
 from aegis_replication.state_machine.message import Footprint
 
@@ -29,10 +29,10 @@ class RangeTeller(Teller):
 
     def _sweep(self) -> Script:
         """Scan all accounts in small pages, and move one whole balance to another account."""
-        kind = self._random.choice((ask.Range, ask.ReverseRange))
+        kind = self._random.choice((commands.Range, commands.ReverseRange))
         requests = {shard.id: kind(*_ACCOUNTS, 2) for shard in self._ranges.shards_for_range(*_ACCOUNTS)}
         found: Items = {}
-        operations: list[ask.Operation] = []
+        operations: list[commands.Operation] = []
         while requests:
             if len(answers := (yield requests)) < len(requests):
                 return
@@ -40,32 +40,36 @@ class RangeTeller(Teller):
                 asked = requests.pop(shard)
                 span = asked.start, asked.end
                 if cursor is not None:
-                    span, rest = [(asked.start, cursor), (cursor, asked.end)][:: 1 if kind is ask.Range else -1]
+                    span, rest = [(asked.start, cursor), (cursor, asked.end)][:: 1 if kind is commands.Range else -1]
                     requests[shard] = kind(*rest, 2)
                 newest, model = max([row[2] for row in rows], default=0), self._model(shard)
                 operations.append(
-                    check := ask.CheckRange(shard, self._ranges[shard].generation, *span, len(rows), newest)
+                    check := commands.CheckRange(shard, self._ranges[shard].generation, *span, len(rows), newest)
                 )
                 assert isinstance(model, RangeModel), f"shard {shard} has a {type(model).__name__}"
                 model.seen[check] = {key: (value, version) for key, value, version in rows}
                 found |= model.seen[check]
         payer, payee = self._random.sample(self.accounts, 2)
         total = sum(int(found[key][0]) for key in (payer, payee) if key in found)
-        if (yield from self._commit(ask.batch([*operations, ask.Delete(payer), ask.Put(payee, b"%d" % total)]))):
+        if (
+            yield from self._commit(
+                commands.batch([*operations, commands.Delete(payer), commands.Put(payee, b"%d" % total)])
+            )
+        ):
             check_sum(found, "a committed scan")
 
     def _snapshot(self) -> Script:
         """Take a snapshot, let others write, and add up all accounts as of the snapshot."""
         shards = self._ranges.shards_for_range(*_ACCOUNTS)
         done = yield from self._commit(
-            ask.batch(ask.MarkRevision(each.id, each.generation, *_ACCOUNTS) for each in shards)
+            commands.batch(commands.MarkRevision(each.id, each.generation, *_ACCOUNTS) for each in shards)
         )
         if not done:
             return
         yield self._random.uniform(0.0, 200.0)
         self._ranges = self.map or self._ranges
         requests = {
-            part.id: AsOf(history_id, revision, ask.Range(*_ACCOUNTS))
+            part.id: AsOf(history_id, revision, commands.Range(*_ACCOUNTS))
             for shard, (history_id, revision) in zip(shards, done.results, strict=True)
             for part in self._ranges.shards_within(shard)
         }
@@ -77,7 +81,7 @@ class RangeTeller(Teller):
         """Reserve an account at whichever node leads its shard, and never release it."""
         self._cluster.faults["reservation_abandoned"] += 1
         key = self._random.choice(self.accounts)
-        shard, body = self._shard_of(key), ask.encode_query(Reserve(self.index, 0, 500, Footprint((key,), (key,))))
+        shard, body = self._shard_of(key), commands.encode_query(Reserve(self.index, 0, 500, Footprint((key,), (key,))))
         number = _RESERVE_NUMBER + 256 * shard + self.accounts.index(key)
         for node in self.nodes:
             self.send(self.site, node, wire.encode_request(wire.RESERVE, shard, number, body))

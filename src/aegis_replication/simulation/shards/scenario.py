@@ -9,23 +9,23 @@ from aegis_replication._core.consensus.leader_lease import CLOCK_ERROR
 from aegis_replication._core.replica.spec import ReplicaLimits
 from aegis_replication.errors import InvariantBroken, Unavailable
 from aegis_replication.shard.catalog import SPLIT_BYTES_MIN, Sharding
-from aegis_replication.simulation import clocks, transfers
-from aegis_replication.simulation.clocks import ClockPlan, elsewhere
 from aegis_replication.simulation.cluster_state import describe_hosts
 from aegis_replication.simulation.disk import DiskSpeed
 from aegis_replication.simulation.driver import Options, Run
-from aegis_replication.simulation.faults import Nemesis
+from aegis_replication.simulation.faults import snapshot_transfers, timing
+from aegis_replication.simulation.faults.nemesis import Nemesis
+from aegis_replication.simulation.faults.snapshot_transfers import TransferPlan
+from aegis_replication.simulation.faults.timing import ClockPlan, elsewhere
 from aegis_replication.simulation.plan import COUNTED, KINDS, Plan, draw_plan
 from aegis_replication.simulation.shards import backups, faults
 from aegis_replication.simulation.shards.clients import ShardWorkload
 from aegis_replication.simulation.shards.cluster import ShardedCluster
 from aegis_replication.simulation.subject import Subject
-from aegis_replication.simulation.transfers import TransferPlan
 
 SHARDED_COUNTED: Final = (
     *(kind for kind in COUNTED if kind != "stranger"),
-    *clocks.COUNTED,
-    *transfers.COUNTED,
+    *timing.COUNTED,
+    *snapshot_transfers.COUNTED,
     "states_compared",
     *faults.COUNTED,
     *backups.COUNTED,
@@ -49,7 +49,7 @@ class ShardedRun(Run):
         random, splitting = Random(f"{seed}/shards"), Random(f"{seed}/splits")
         plan = self.plan = _draw_plan(random)
         clock_plan = _draw_clock_plan(random)
-        transfer_plan = transfers.draw_transfer_plan(random) if random.random() < 0.6 else TransferPlan()
+        transfer_plan = snapshot_transfers.draw_transfer_plan(random) if random.random() < 0.6 else TransferPlan()
         sharding = Sharding(
             strategy="range" if splitting.random() < 0.2 else "hash",
             split_bytes=splitting.choice((0, SPLIT_BYTES_MIN, 2 * SPLIT_BYTES_MIN)),
@@ -64,7 +64,7 @@ class ShardedRun(Run):
             zones=random.choice((1, 1, 1, 2, 3)),
             seed=seed,
             machine=subject,
-            config=transfers.with_transfer_settings(plan.config(), transfer_plan),
+            config=snapshot_transfers.with_transfer_settings(plan.config(), transfer_plan),
             weather=plan.weather,
             speed=DiskSpeed(plan.flush_ms),
             flush_aside=plan.flush_aside,
@@ -170,5 +170,5 @@ def _draw_clock_plan(random: Random) -> ClockPlan:
         lease=random.random() < 0.6,
         clock_error=random.choice((0.01, CLOCK_ERROR)),
         reads_elsewhere=random.choice((0.0, 0.5)),
-        kinds=tuple(random.sample(list(clocks.INJECTORS), 2)),
+        kinds=tuple(random.sample(list(timing.INJECTORS), 2)),
     )

@@ -6,16 +6,16 @@ from typing import Any, Final, TypeAlias
 import msgspec
 
 from aegis_replication._base.ids import GroupId
+from aegis_replication._core.coordination.client import feed
 from aegis_replication._core.transactions import resolution
-from aegis_replication._core.transactions.commands import PATIENCE_MS, Commit, Prepare, Resolution, Vote
+from aegis_replication._core.transactions.commands import ABORT_AFTER_MS, Commit, Prepare, Resolution, Vote
 from aegis_replication._core.transactions.coordinator import Coordinator, divide
-from aegis_replication._core.watch import feed
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.simulation.checkers.transactions import Items, Ledger, ShardModel
 from aegis_replication.simulation.cluster import Cluster
 from aegis_replication.simulation.shards.clients import RoutingClient, key_in
 from aegis_replication.simulation.workload import BEYOND_WINDOW, Ask, Pending
-from aegis_replication.state_machine import commands as ask
+from aegis_replication.state_machine import commands
 from aegis_replication.state_machine.coordination import Changes, TrackingQuery
 
 COUNTED: Final = (
@@ -71,24 +71,24 @@ class ScriptedClient(RoutingClient):
         assert isinstance(model, ShardModel), f"shard {shard} has a {type(model).__name__}"
         return model
 
-    def _commit(self, batch: ask.Batch) -> Script:
+    def _commit(self, batch: commands.Batch) -> Script:
         """Carry out a batch as the real client does; returns a true BatchResult if it is known to be committed."""
         marked = sorted(set(map(self._shard_of, self._marks)))
         parts = divide(
             batch,
             lambda each: (
                 [each.shard]
-                if isinstance(each, ask.Guard)
-                else [self._shard_of(key) for key in ask.keys_of(each)] or marked
+                if isinstance(each, commands.Guard)
+                else [self._shard_of(key) for key in commands.keys_of(each)] or marked
             ),
         )
         if len(parts) == 1:
             answers = yield dict.fromkeys(parts, batch)
-            return next((ask.BatchResult(*answer) for answer in answers.values()), False)
-        coordinator = Coordinator(parts, self._random.choice((1, 100, 100, PATIENCE_MS)))
+            return next((commands.BatchResult(*answer) for answer in answers.values()), False)
+        coordinator = Coordinator(parts, self._random.choice((1, 100, 100, ABORT_AFTER_MS)))
         for _ in range(3):
             if coordinator.anchor not in self.sessions:
-                yield {coordinator.anchor: ask.Batch(())}
+                yield {coordinator.anchor: commands.Batch(())}
             if (session := self.sessions.get(coordinator.anchor)) is None or not session.is_open:
                 return False
             session.next_sequence += 1 + BEYOND_WINDOW * (self._random.random() < 0.3)
@@ -110,8 +110,8 @@ class ScriptedClient(RoutingClient):
         session = self.sessions[coordinator.anchor]
         reserved = session.next_sequence
         try:
-            while commands := coordinator.next_round():
-                for shard, answer in (yield commands).items():
+            while requests := coordinator.next_round():
+                for shard, answer in (yield requests).items():
                     coordinator.on_vote(shard, vote := msgspec.convert(answer, Vote))
                     faults["commit_abandoned"] += vote.verdict == "abandoned"
                 if random.random() < self._fault_rate:
@@ -164,7 +164,7 @@ class ScriptedClient(RoutingClient):
 
     def _post(self, shard: GroupId, body: Any) -> int:
         """Send a request, and return its number. Some Prepare and Commit commands are given up early."""
-        is_query = isinstance(body, ask.Query | TrackingQuery)
+        is_query = isinstance(body, commands.Query | TrackingQuery)
         session, sequence = None, 0
         if not is_query and not isinstance(body, Resolution):
             session = self.sessions.get(shard) or self._open(shard)
@@ -235,15 +235,19 @@ class Teller(ScriptedClient):
         if chance < 0.35:
             yield from self._transfer(payer, payee, random.choice(([], [witness], [mark])))
         elif chance < 0.55:
-            extra: Any = random.choice(([], [], [ask.Put(mark, b"1")], [ask.DeleteRange(*_MARKS)]))
-            yield from self._commit(ask.batch([ask.Increment(payer, -1), ask.Increment(payee, 1), *extra]))
+            extra: Any = random.choice(([], [], [commands.Put(mark, b"1")], [commands.DeleteRange(*_MARKS)]))
+            yield from self._commit(
+                commands.batch([commands.Increment(payer, -1), commands.Increment(payee, 1), *extra])
+            )
         elif chance < 0.62:
             yield from self._audit()
         elif chance < 0.8:
             yield from self._read(self.accounts, is_scan=True)
         else:
-            write: Any = random.choice((ask.Increment(payer, 0), ask.Put(mark, b"2"), ask.DeleteRange(*_MARKS)))
-            yield {self._shard_of(mark if isinstance(write, ask.DeleteRange) else write.key): write}
+            write: Any = random.choice(
+                (commands.Increment(payer, 0), commands.Put(mark, b"2"), commands.DeleteRange(*_MARKS))
+            )
+            yield {self._shard_of(mark if isinstance(write, commands.DeleteRange) else write.key): write}
 
     def _transfer(self, payer: bytes, payee: bytes, also_read: list[bytes]) -> Script:
         """Move money in a transaction: often all that the payer has, so that keys come and go."""
@@ -252,13 +256,15 @@ class Teller(ScriptedClient):
             paying, paid = (int(found[key][0]) if key in found else 0 for key in (payer, payee))
             amount = paying or self._random.randint(1, 9)
             balances = {payer: paying - amount, payee: paid + amount}
-            writes = [ask.Put(key, b"%d" % left) if left else ask.Delete(key) for key, left in balances.items()]
-            yield from self._commit(ask.batch(writes, _unchanged(keys, found)))
+            writes = [
+                commands.Put(key, b"%d" % left) if left else commands.Delete(key) for key, left in balances.items()
+            ]
+            yield from self._commit(commands.batch(writes, _unchanged(keys, found)))
 
     def _audit(self) -> Script:
         """Add up all accounts in a transaction."""
         found = yield from self._read(self.accounts)
-        if found is not None and (yield from self._commit(ask.batch((), _unchanged(self.accounts, found)))):
+        if found is not None and (yield from self._commit(commands.batch((), _unchanged(self.accounts, found)))):
             check_sum(found, "a committed transaction")
 
     def _read(self, keys: list[bytes], *, is_scan: bool = False) -> Script:
@@ -267,7 +273,9 @@ class Teller(ScriptedClient):
         for key in keys:
             parts.setdefault(self._shard_of(key), []).append(key)
         since = {shard: len(self._model(shard).serial) - 1 for shard in parts}
-        answers = yield {id_: ask.Range(*_ACCOUNTS) if is_scan else ask.GetMany(tuple(parts[id_])) for id_ in parts}
+        answers = yield {
+            id_: commands.Range(*_ACCOUNTS) if is_scan else commands.GetMany(tuple(parts[id_])) for id_ in parts
+        }
         found: Items = {}
         for shard, answer in answers.items():
             lines = [(key, item) for key, *item in answer[0]] if is_scan else zip(parts[shard], answer, strict=True)
@@ -283,6 +291,6 @@ def check_sum(items: Items, what: str) -> None:
         raise InvariantBroken("no money is lost", f"{what} shows {total} instead of 0")
 
 
-def _unchanged(keys: list[bytes], found: Items) -> list[ask.Condition]:
+def _unchanged(keys: list[bytes], found: Items) -> list[commands.Condition]:
     """Return the conditions that `keys` are still as they were found."""
-    return [ask.Condition(key, expect_version=found[key][1] if key in found else 0) for key in keys]
+    return [commands.Condition(key, expect_version=found[key][1] if key in found else 0) for key in keys]

@@ -309,7 +309,7 @@ class UserMachine:
         """Return the function that carries out a command, or undoes it and returns a Failure if it raises."""
         journal, answer, values_of = self._journal, method.answer, _arguments_of(method)
 
-        def handle(call: Any, *, has_all_room: bool = False) -> Any:
+        def handle(call: Any, *, has_full_stack: bool = False) -> Any:
             """Run the command and return its result; if it raises, undo its changes and return a Failure."""
             journal.mode = Mode.COMMAND
             try:
@@ -323,7 +323,7 @@ class UserMachine:
             except RecursionError as error:
                 journal.rollback()
                 # How much of the stack was left for this call differs between nodes, and from start to start.
-                return _failure(error) if has_all_room else with_all_room(lambda: handle(call, has_all_room=True))
+                return _failure(error) if has_full_stack else with_full_stack(lambda: handle(call, has_full_stack=True))
             except KeyboardInterrupt:  # meant for the program, not raised by the command
                 raise
             except BaseException as error:
@@ -447,18 +447,18 @@ def _pieces(head: _Head, frozen: list[tuple[str, Iterator[bytes]]]) -> Iterator[
             yield _ENCODER.encode(_Piece(name, part))
 
 
-def with_all_room(run: Callable[[], Any]) -> Any:
+def with_full_stack(run: Callable[[], Any]) -> Any:
     """Return what `run` returns. It may nest calls as deeply as Python allows in all, however deep the stack is now."""
 
-    def room_from(depth: int) -> int:
+    def frames_left(depth: int) -> int:
         """Recurse until Python refuses, and return the depth that was reached."""
         try:
-            return room_from(depth + 1)
+            return frames_left(depth + 1)
         except RecursionError:
             return depth
 
     limit = sys.getrecursionlimit()
-    sys.setrecursionlimit(2 * limit - room_from(0))
+    sys.setrecursionlimit(2 * limit - frames_left(0))
     try:
         return run()
     finally:

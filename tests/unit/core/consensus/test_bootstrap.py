@@ -12,12 +12,12 @@ from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication.log import NOTHING, EntryId, HardState, Kind, RecoveredGroup, make_entry
 
-PATIENCE_MS = 1000.0
+ABORT_AFTER_MS = 1000.0
 FIRST = EntryId(1, 1)
 
 
 def founding() -> Bootstrap:
-    return Bootstrap(("b", "c"), PATIENCE_MS)
+    return Bootstrap(("b", "c"), ABORT_AFTER_MS)
 
 
 def founder(founding: Bootstrap) -> Raft:
@@ -57,11 +57,11 @@ def test_those_who_cannot_be_reached_are_not_waited_for_for_ever() -> None:
     asked = founding()
     asked.note_log("b", False)
 
-    assert not asked.may_begin(PATIENCE_MS - 1.0)
-    assert asked.may_begin(PATIENCE_MS)
+    assert not asked.may_begin(ABORT_AFTER_MS - 1.0)
+    assert asked.may_begin(ABORT_AFTER_MS)
 
 
-@pytest.mark.parametrize("now_ms", [0.0, PATIENCE_MS, 1e9])
+@pytest.mark.parametrize("now_ms", [0.0, ABORT_AFTER_MS, 1e9])
 def test_one_that_holds_entries_is_enough_to_forbid_it_for_good(now_ms: float) -> None:
     asked = founding()
     asked.note_log("b", False)
@@ -75,11 +75,11 @@ def test_one_that_holds_entries_is_enough_to_forbid_it_for_good(now_ms: float) -
 def test_one_that_is_heard_late_forbids_it_too() -> None:
     asked = founding()
     asked.note_log("b", False)
-    assert asked.may_begin(PATIENCE_MS)
+    assert asked.may_begin(ABORT_AFTER_MS)
 
     asked.note_log("c", True)
 
-    assert not asked.may_begin(PATIENCE_MS)
+    assert not asked.may_begin(ABORT_AFTER_MS)
 
 
 def test_what_one_says_first_counts() -> None:
@@ -180,7 +180,7 @@ def test_an_unlisted_member_that_calls_forbids_it_too() -> None:
     asked.note_log("b", False)
     asked.note_log("c", False)
 
-    assert not asked.may_begin(PATIENCE_MS)
+    assert not asked.may_begin(ABORT_AFTER_MS)
 
 
 # --- a founder that was told of no others ----------------------------------------------------------------------------
@@ -206,22 +206,22 @@ def pass_time(raft: Raft, *, until_ms: float, since_ms: float = 0.0) -> None:
 
 
 def test_a_lone_founder_listens_and_then_leads() -> None:
-    raft = lone(Bootstrap((), PATIENCE_MS, is_alone=True))
+    raft = lone(Bootstrap((), ABORT_AFTER_MS, is_alone=True))
 
-    pass_time(raft, until_ms=PATIENCE_MS)
+    pass_time(raft, until_ms=ABORT_AFTER_MS)
     before = raft.log.last_index
-    pass_time(raft, until_ms=2 * PATIENCE_MS, since_ms=PATIENCE_MS)
+    pass_time(raft, until_ms=2 * ABORT_AFTER_MS, since_ms=ABORT_AFTER_MS)
 
     assert before == 0  # members of an earlier cluster began with another first entry
     assert raft.is_leader
 
 
 def test_a_lone_founder_that_a_member_calls_begins_nothing_and_takes_that_clusters_first_entry() -> None:
-    asked = Bootstrap((), PATIENCE_MS, is_alone=True)
+    asked = Bootstrap((), ABORT_AFTER_MS, is_alone=True)
     raft = lone(asked)
 
     asked.note_log("b", True)
-    pass_time(raft, until_ms=5 * PATIENCE_MS)
+    pass_time(raft, until_ms=5 * ABORT_AFTER_MS)
     assert (raft.role, raft.log.last_index) == ("follower", 0)
 
     first = make_entry(1, 1, 1, Kind.CONFIGURATION, make_configuration("abc").encode(), count=0, stamp=1)
@@ -230,10 +230,10 @@ def test_a_lone_founder_that_a_member_calls_begins_nothing_and_takes_that_cluste
 
 
 def test_time_in_which_it_heard_nobody_since_it_was_busy_is_no_listening() -> None:
-    raft = lone(Bootstrap((), PATIENCE_MS, is_alone=True))
+    raft = lone(Bootstrap((), ABORT_AFTER_MS, is_alone=True))
 
     raft.tick(0.0)
-    raft.tick(10 * PATIENCE_MS)
+    raft.tick(10 * ABORT_AFTER_MS)
 
     assert raft.log.last_index == 0
 

@@ -31,11 +31,11 @@ pytestmark = pytest.mark.usefixtures("small_segments")
 async def test_ones_own_group_says_nothing_of_the_cluster():
     async with aegis.open(None, node_id="n1", peers=["n1", "n2", "n3"], cluster="never founded", timeout=HUNG) as db:
         node = db.node
-        before = node.engine.introduction
+        before = node.engine.peer_info
 
         await db.crdt("visits", PNCounter).increment()
 
-        assert node.engine.introduction == before
+        assert node.engine.peer_info == before
         assert not node.is_leader
         assert [*node.status()["groups"]] == ["1"]
         assert not any(str(OWN_GROUP) in figure.labels for figure in node_metrics(node))

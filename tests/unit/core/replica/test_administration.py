@@ -255,8 +255,8 @@ def test_too_many_operators_are_told_to_come_back(cluster: Engines):
 
 def test_the_host_is_told_whom_to_speak_with_and_where(cluster: Engines):
     leader = cluster.leader
-    introduction = PeerInfo(5, "10.0.0.2:7481", client_address="c:1")
-    cluster.tell(leader, PeerConnected("n2" if leader != "n2" else "n3", introduction))
+    peer_info = PeerInfo(5, "10.0.0.2:7481", client_address="c:1")
+    cluster.tell(leader, PeerConnected("n2" if leader != "n2" else "n3", peer_info))
     engine = cluster.engines[leader]
 
     effects = engine.take_effects()

@@ -179,7 +179,7 @@ def test_a_poll_accepted_by_an_old_time_needs_a_majority(cluster):
 
 
 def test_the_number_of_polls_is_limited(cluster, monkeypatch):
-    monkeypatch.setattr("aegis_replication._core.coordination.polls.POLLS_MAX", 1)
+    monkeypatch.setattr("aegis_replication._core.coordination.server.polls.POLLS_MAX", 1)
     cluster.poll(cluster.leader)
 
     assert cluster.answer(cluster.poll(cluster.leader))[0] == wire.OVERLOADED

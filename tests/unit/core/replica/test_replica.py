@@ -395,7 +395,7 @@ def test_an_installed_snapshot_is_told_when_its_state_shows(monkeypatch: pytest.
         effects = take_effects(engine)
         if engine.node == late:
             replica = cluster.replica(late)
-            turns.append((bool(replica.loading), replica.applied, list(effects.news)))
+            turns.append((bool(replica.loading), replica.applied, list(effects.events)))
         return effects
 
     monkeypatch.setattr(ReplicationEngine, "take_effects", watched)

@@ -10,14 +10,14 @@ from aegis_replication.errors import StorageError
 from aegis_replication.log import NOTHING, Entry, EntryId, HardState, Kind, RecoveredGroup, SnapshotMeta, make_entry
 from aegis_replication.simulation.disk import SimulatedDisk
 from aegis_replication.simulation.own_disk import KeyValueOnDisk, own_disk
-from aegis_replication.state_machine import commands as ask
+from aegis_replication.state_machine import commands
 from aegis_replication.state_machine.durable_sessions import DurableSessionMachine
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine
 
 
 def increment(term: int, index: int) -> Entry:
-    payload = ask.join_commands([ask.encode_command(b"", 0, 0, ask.Increment(b"n"))])
+    payload = commands.join_commands([commands.encode_command(b"", 0, 0, commands.Increment(b"n"))])
     return make_entry(1, term, index, Kind.COMMANDS, payload, count=1, stamp=index)
 
 
@@ -41,7 +41,7 @@ def log_of(*entries: Entry, base: EntryId = NOTHING, snapshot: SnapshotMeta | No
 
 
 def value(machine: SessionMachine) -> bytes | None:
-    item = machine.query(ask.encode_query(ask.Get(b"n")))
+    item = machine.query(commands.encode_query(commands.Get(b"n")))
     return None if item is None else item[0]
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from aegis_replication._core.replica.stamps import LEAP_MS, PATIENCE_MS, SteadyWallClock
+from aegis_replication._core.replica.stamps import LEAP_CONFIRM_MS, LEAP_MS, SteadyWallClock
 from aegis_replication.events import ClockLeapt
 from tests.support.engines import Engines
 
@@ -58,7 +58,7 @@ def test_a_leap_that_lasts_is_followed_and_told() -> None:
 
     def pass_time(since_ms: int, ahead_ms: int) -> int:
         """What the clock shows after a minute and a second more."""
-        for now_ms in range(since_ms, since_ms + int(PATIENCE_MS) + 1_100, 100):
+        for now_ms in range(since_ms, since_ms + int(LEAP_CONFIRM_MS) + 1_100, 100):
             if event := clock.tick(float(now_ms), HOUR_MS + now_ms + ahead_ms):
                 told.append((now_ms - since_ms, event))
         return clock.ms - now_ms - HOUR_MS
@@ -68,9 +68,9 @@ def test_a_leap_that_lasts_is_followed_and_told() -> None:
     assert shown == [0, 5_000, -5_000, -4_500]
     assert told == [
         (0, ClockLeapt(5_000, False)),
-        (PATIENCE_MS, ClockLeapt(5_000, True)),
+        (LEAP_CONFIRM_MS, ClockLeapt(5_000, True)),
         (0, ClockLeapt(-10_000, False)),
-        (PATIENCE_MS, ClockLeapt(-10_000, True)),
+        (LEAP_CONFIRM_MS, ClockLeapt(-10_000, True)),
     ]
 
 

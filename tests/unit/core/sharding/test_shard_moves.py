@@ -48,8 +48,8 @@ def test_only_home_says_who_belongs(cluster):
     engine = cluster.engines["n1"]
     newest = engine.home.raft.configurations.newest
 
-    assert cluster.raft("n1").configurations.newest > newest == engine.introduction.configuration
-    assert engine.peer_refusal("n5", cluster.engines["n5"].introduction) is None
+    assert cluster.raft("n1").configurations.newest > newest == engine.peer_info.configuration
+    assert engine.peer_refusal("n5", cluster.engines["n5"].peer_info) is None
     assert "not a member" in engine.peer_refusal("n9", PeerInfo(9, configuration=newest, is_sharded=True)).reason
 
 

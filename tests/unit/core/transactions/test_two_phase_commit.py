@@ -260,7 +260,7 @@ async def test_a_slow_transaction_is_aborted_and_gets_more_time(cluster, db):
     cluster.deliver()
 
     assert (await work).results == (2, 1)
-    assert [each.patience_ms for each in cluster.commands if isinstance(each, Prepare)] == [1000, 2000]
+    assert [each.abort_after_ms for each in cluster.commands if isinstance(each, Prepare)] == [1000, 2000]
 
 
 @story

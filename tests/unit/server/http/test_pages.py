@@ -33,7 +33,7 @@ from aegis_replication.transport.memory import MemoryNetwork
 def make_node() -> Node:
     """A single voter, not started."""
     return Node(
-        NodeOptions(config=RaftConfig("n1"), cluster="tests", introduction=PeerInfo(client_address="10.0.0.1:7480")),
+        NodeOptions(config=RaftConfig("n1"), cluster="tests", peer_info=PeerInfo(client_address="10.0.0.1:7480")),
         storage=MemoryStorage(Identity("tests", "n1", 1)),
         peers=MemoryNetwork().transport(Hello("peer", 1, 1, cluster="tests", node="n1"), []),
         client_ports=[],

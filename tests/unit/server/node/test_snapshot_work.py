@@ -104,7 +104,9 @@ async def test_only_the_event_loop_changes_the_tables_of_snapshots() -> None:
     vars(snapshots).update(tables)
     tables["_parts"] = snapshots.receiver._parts = WatchedTable(snapshots.receiver._parts)
     answers: asyncio.Queue[Any] = asyncio.Queue()
-    work = SnapshotWork("n2", storage, asyncio.get_running_loop(), answer=answers.put_nowait, news=Notifications("n2"))
+    work = SnapshotWork(
+        "n2", storage, asyncio.get_running_loop(), answer=answers.put_nowait, notifications=Notifications("n2")
+    )
 
     async with asyncio.timeout(60):
         work.begin(SaveSnapshot(DATA_GROUP, META, iter([b"x"])))
@@ -134,7 +136,9 @@ async def test_a_disk_that_can_not_give_back_what_came_a_moment_ago_has_failed(
     size = writer.finish()
     data, _ = leader.snapshots.read(DATA_GROUP, META.id, 0, size)
     answered: asyncio.Future[Event] = asyncio.get_running_loop().create_future()
-    work = SnapshotWork("n2", storage, asyncio.get_running_loop(), answer=answered.set_result, news=Notifications("n2"))
+    work = SnapshotWork(
+        "n2", storage, asyncio.get_running_loop(), answer=answered.set_result, notifications=Notifications("n2")
+    )
 
     work.begin(StoreChunk(DATA_GROUP, "n1", META, 0, size, data))
     async with asyncio.timeout(60):
@@ -154,7 +158,11 @@ def started_work() -> tuple[SnapshotWork, MemoryStorage, asyncio.Queue[Any]]:
     """Return the work on the snapshots of a new storage, that storage, and the answers."""
     storage, answers = MemoryStorage(Identity("tests", "n1", 1)), asyncio.Queue[Any]()
     loop = asyncio.get_running_loop()
-    return SnapshotWork("n1", storage, loop, answer=answers.put_nowait, news=Notifications("n1")), storage, answers
+    return (
+        SnapshotWork("n1", storage, loop, answer=answers.put_nowait, notifications=Notifications("n1")),
+        storage,
+        answers,
+    )
 
 
 @pytest.mark.parametrize("urgent", [CATALOG_GROUP, 5])

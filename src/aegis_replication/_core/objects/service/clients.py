@@ -243,7 +243,7 @@ class Clients:
         if request.name or request.kind:
             check_name(request.name)
             methods.type_of(request.kind)
-        if not self._waits.has_room_for(request):
+        if not self._waits.has_capacity_for(request):
             raise Overloaded(f"too many object requests are pending on node {self._home.node}: send fewer at a time")
 
 

@@ -120,7 +120,7 @@ class Gossip:
         "_store",
         "_warn",
         "copies",
-        "has_news",
+        "has_updates",
         "peers",
         "question",
     )
@@ -141,7 +141,7 @@ class Gossip:
         self._round_due_ms = 0.0
         # The last question. It begins anywhere, so that an answer to an earlier process fits none of this one.
         self.question = random.getrandbits(60)
-        self.has_news = False  # whether a peer has said something since the last `advance`
+        self.has_updates = False  # whether a peer has said something since the last `advance`
         self.copies = 0  # that this process has merged
 
     @property
@@ -181,7 +181,7 @@ class Gossip:
         elif is_round or new:
             self._log.send(connected if is_round else new, Seen(self._store.seen))
         self._continue_fetch(connected if has_capacity else [], now_ms)
-        self.has_news = False
+        self.has_updates = False
 
     def _forget(self, connected: list[NodeId], now_ms: float) -> None:
         """Forget the peers that are gone, and the copies that aren't fetched any more."""
@@ -200,8 +200,8 @@ class Gossip:
                 sources = [node for node in sources if node != fetch.peer]
                 if fetch.peer in self.peers:
                     self.peers[fetch.peer].seen = {}
-                fetch, self.has_news = None, True
-        if fetch is None and self.has_news:
+                fetch, self.has_updates = None, True
+        if fetch is None and self.has_updates:
             ready = [node for node in sources if now_ms >= self.peers[node].paused_until_ms]
             if ahead := [node for node in ready if not covers(seen, self.peers[node].seen)]:
                 fetch = _Fetch(self._random.choice(ahead), self._random.getrandbits(60))
@@ -236,7 +236,7 @@ class Gossip:
         elif has_capacity:
             yield from self._learn(source, peer, message)
             advance(peer.seen, {message.actor: message.last})  # so a gap is fetched
-        self.has_news = True
+        self.has_updates = True
 
     def _on_seen(self, source: NodeId, peer: Peer, message: Seen) -> None:
         """Note what a peer has, and answer its question."""

@@ -145,9 +145,9 @@ class ObjectService:
         if self.log.has_capacity and not self._has_used_turn:
             self._work()
         if self._may_speak:
-            has_news = self.gossip.has_news
+            has_updates = self.gossip.has_updates
             self.gossip.advance(connected, home.now_ms, has_capacity=not home.full)
-            self._waits.advance(home.raft.configuration.members, connected, home.now_ms, has_news=has_news)
+            self._waits.advance(home.raft.configuration.members, connected, home.now_ms, has_updates=has_updates)
             if sweep := self.collector.advance(connected):
                 self._jobs.append((sweep, 0))
         self.log.write(effects)

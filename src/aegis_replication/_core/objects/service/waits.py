@@ -51,7 +51,7 @@ class Waits:
         """When `advance` has something to do at the latest."""
         return min(self._ask_ms if self._levels else inf, self._sweep_ms if self._watchers else inf)
 
-    def has_room_for(self, request: Wait) -> bool:
+    def has_capacity_for(self, request: Wait) -> bool:
         """Return whether one more request may wait."""
         return self._weight + _weight_of(request) <= self._store.limits.waits
 
@@ -66,9 +66,11 @@ class Waits:
         elif not self._end_if_changed(waiter, id, now_ms):
             self._watchers.setdefault(id, []).append(waiter)
 
-    def advance(self, members: Collection[NodeId], connected: list[NodeId], now_ms: float, *, has_news: bool) -> None:
+    def advance(
+        self, members: Collection[NodeId], connected: list[NodeId], now_ms: float, *, has_updates: bool
+    ) -> None:
         """Answer the requests that are done, and ask the peers on behalf of the others."""
-        if self._levels and (has_news or now_ms >= self._ask_ms):
+        if self._levels and (has_updates or now_ms >= self._ask_ms):
             self._levels = [each for each in self._levels if not self._end_if_reached(each, members, now_ms)]
             if self._levels and now_ms >= self._ask_ms:
                 self._ask_ms = now_ms + _ASK_AGAIN_MS

@@ -1,0 +1,1 @@
+"""Watches, mirrors, leases, locks, semaphores and elections."""

@@ -1,0 +1,117 @@
+"""The requests about leases and expiry."""
+
+import asyncio
+import secrets
+from collections.abc import AsyncIterator, Iterable
+from functools import partial
+from math import inf
+from typing import Final
+
+from aegis_replication._client.arguments import key_range
+from aegis_replication._client.sharding.topology import Topology
+from aegis_replication.errors import InvalidCommand, PermissionDenied
+from aegis_replication.shard.map import Shard
+from aegis_replication.state_machine._coordination.items import OVERDUE_MS
+from aegis_replication.state_machine.commands import KeyValue
+from aegis_replication.state_machine.coordination import (
+    Grant,
+    LeasePage,
+    Leases,
+    Renew,
+    Revoke,
+    Select,
+    Selection,
+    TrackingStats,
+)
+
+_EXPIRY_CHECK_SECONDS: Final = 0.01
+
+
+def new_lease_id() -> int:
+    """Return a random lease id that fits a signed 64-bit integer."""
+    return secrets.randbelow(2**63 - 1) + 1
+
+
+async def grant(topology: Topology, shard: Shard, id: int, ttl_ms: int) -> bool:
+    """Create a lease in `shard`. Return False if it exists there."""
+    return bool(await topology.as_owner(lambda owner: topology.write(shard, Grant(id, ttl_ms, owner))))
+
+
+async def renew(topology: Topology, shard: Shard, *ids: int) -> list[int]:
+    """Renew leases in `shard`, and return the ttl of each in milliseconds, or 0 if it has ended."""
+    return list(await topology.as_owner(lambda owner: topology.write(shard, Renew(ids, owner))))
+
+
+async def revoke(topology: Topology, id: int, shards: Iterable[Shard] | None = None) -> bool:
+    """End a lease in `shards`, by default in all, and return whether any of them had it."""
+    results = await topology.each(
+        lambda shard: topology.as_owner(lambda owner: topology.write(shard, Revoke(id, owner))), shards=shards
+    )
+    return any(results.values())
+
+
+async def lease_page(topology: Topology, shard: Shard, first: int, limit: int = 1_000) -> LeasePage:
+    """Return the leases of `shard` from the id `first` on that this user may see."""
+    page: LeasePage = await topology.as_owner(lambda owner: topology.ask(shard, Leases(first, limit, owner)))
+    return page
+
+
+async def time_to_live(topology: Topology, key: bytes) -> float | None:
+    """Return the result of `Client.ttl`."""
+    span = key, key + b"\0"
+
+    async def read(shard: Shard) -> float | None:
+        """Return the time that the key has left in one shard."""
+        found: Selection = await topology.ask(shard, Select(*span))
+        if not found.items:
+            return None
+        item = found.items[0][1]
+        if not item.lease:
+            return max(item.expires_ms - found.header.now_ms, 0) / 1000 if item.expires_ms else inf
+        page = await lease_page(topology, shard, item.lease, 1)
+        deadline_ms = next((each.deadline_ms for each in page.leases if each.id == item.lease), 0)
+        return max(deadline_ms - page.header.lease_clock_ms, 0) / 1000
+
+    return next((left for left in (await topology.each(read, span)).values() if left is not None), None)
+
+
+async def scan_unleased(
+    topology: Topology, prefix: bytes | None, plain: AsyncIterator[KeyValue]
+) -> AsyncIterator[tuple[KeyValue, int]]:
+    """Yield the keys of `prefix` that have no lease, in order, each with its `expires_ms`.
+
+    If no shard tracks expiry, the scan `plain` is used, so that tracking stays off.
+    """
+    start, end = key_range(prefix, None, None)
+    try:
+        reports = await topology.each(lambda shard: topology.ask(shard, TrackingStats()), (start, end))
+    except (InvalidCommand, PermissionDenied):  # older nodes don't know the query
+        reports = {}
+    if not any(report.header.history_id for report in reports.values()):
+        async for each in plain:
+            yield each, 0
+        return
+    cursor: bytes | None = start
+    while cursor is not None:
+        pages = (await topology.each(partial(topology.ask, query=Select(cursor, end)), (cursor, end))).values()
+        cursor = min((page.cursor for page in pages if page.cursor is not None), default=None)
+        for key, item in sorted(pair for page in pages for pair in page.items):
+            if (cursor is None or key < cursor) and not item.lease and item.expires_ms != OVERDUE_MS:
+                yield KeyValue(key, item.value, item.version), item.expires_ms
+
+
+async def wait_expired(topology: Topology) -> None:
+    """Wait until the keys that are overdue now have been deleted, or expiry has stalled for a request's timeout."""
+    now = topology.exchange.loop.time
+
+    async def wait(shard: Shard) -> None:
+        """Wait for the overdue keys of one shard."""
+        report = await topology.ask(shard, TrackingStats())
+        began_ms, progress_at = report.header.now_ms, now()
+        while 0 < report.next_expiry_ms <= began_ms and now() < progress_at + topology.seconds:
+            await asyncio.sleep(_EXPIRY_CHECK_SECONDS)
+            revision, report = report.header.revision, await topology.ask(shard, TrackingStats())
+            if report.header.revision != revision:
+                progress_at = now()
+
+    await topology.each(wait)

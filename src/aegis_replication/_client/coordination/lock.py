@@ -1,0 +1,259 @@
+"""Locks and semaphores: the requests behind the steps of a recipe."""
+
+import asyncio
+import sys
+from collections import deque
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+
+from aegis_replication._base.arguments import real_number
+from aegis_replication._client.coordination.contention import Contenders, read_pages
+from aegis_replication._client.coordination.lease import Lease
+from aegis_replication._client.coordination.statements import Statement, tracked
+from aegis_replication._client.coordination.watch import Watch
+from aegis_replication._client.rpc.links import ignore_error
+from aegis_replication._client.sharding.topology import Topology
+from aegis_replication._core.coordination.client.cursors import Position, Span
+from aegis_replication._core.coordination.client.feed import Change
+from aegis_replication._core.coordination.client.recipes import Acquired, Read, Recipe, Wait
+from aegis_replication.errors import (
+    AegisError,
+    Compacted,
+    DeadlineExceeded,
+    InvalidArgument,
+    LeaseLost,
+    NotAcquired,
+    OutcomeUnknown,
+    Retryable,
+    Unavailable,
+)
+from aegis_replication.shard.map import Shard
+from aegis_replication.state_machine.commands import Batch, Condition, Store
+
+_REQUESTS_SECONDS_MIN: Final = 0.5  # a shorter timeout limits only the wait, so that it can acquire a free lock
+_RETRY_SECONDS: Final = 0.1
+_OWN_LOCK: Final = "call db.lock() or db.semaphore() for each request"
+
+
+class NoReply(NotAcquired, Unavailable):
+    """The timeout of an acquisition has passed before the cluster has shown that others hold the lock."""
+
+
+class Entry:
+    """One execution of a lock's block, entered by the task or thread `owner`."""
+
+    __slots__ = ("has_waited", "key", "owner", "statement")
+
+    def __init__(self, owner: object, statement: Statement) -> None:
+        self.owner, self.statement, self.key = owner, statement, object()
+        statement.pass_to_exit(_key=self.key)
+        self.has_waited = False  # for another holder
+
+
+class Held:
+    """An acquired lock, semaphore slot or leadership.
+
+    `token` is the fencing token, which is higher than that of every earlier holder of `key`. The event `lost` is set
+    if the holder's `lease` is lost, or at its next renewal after somebody has deleted or overwritten `key`.
+    """
+
+    def __init__(self, lease: Lease, fence: Condition) -> None:
+        self.lease, self.lost = lease, lease.lost
+        self.key, self.token = fence.key, fence.expect_version or 0
+
+    @property
+    def is_valid(self) -> bool:
+        """Whether the holder's lease can still be trusted. Only a fence protects a write against a later pause."""
+        return self.lease.is_valid
+
+
+class Lock:
+    """A context manager that acquires a lock or a semaphore slot, and returns a Held. Tasks may share it."""
+
+    def __init__(
+        self,
+        recipe: Recipe,
+        value: bytes,
+        timeout: float | None,
+        make_lease: Callable[[], Lease],
+        write: Callable[[Batch], Coroutine[Any, Any, Any]],
+        contended: deque[bytes],
+    ) -> None:
+        """`contended` holds the prefixes of the locks that had waiters when this client last acquired them."""
+        self._seconds = None if timeout is None else real_number(timeout)
+        if timeout is not None and (self._seconds is None or not self._seconds >= 0):
+            raise InvalidArgument(f"timeout = {timeout!r}: give seconds, 0 to try once, or None to wait indefinitely")
+        self._recipe, self._value, self._make_lease, self._write = recipe, value, make_lease, write
+        self._contended = contended
+        self._holders: dict[Entry, Held] = {}
+        self._unmatched_exits = 0
+
+    async def __aenter__(self) -> Held:
+        held = await self._acquire(Entry(asyncio.current_task(), Statement(self, sys._getframe(1))))
+        held.lease._guard_task()
+        return held
+
+    @tracked
+    async def __aexit__(
+        self, kind: object, error: BaseException | None, traceback: object, _key: object = None
+    ) -> None:
+        await self._leave(asyncio.current_task(), _key, error)
+
+    async def _acquire(self, entry: Entry) -> Held:
+        """Acquire the lock for `entry`. After a lost lease or a failed write, queue again with a new lease."""
+        for earlier in [each for each in self._holders if each.owner is entry.owner]:
+            if not earlier.statement.is_over():
+                raise InvalidArgument(f"locks are not reentrant: leave the block first; in a thread pool, {_OWN_LOCK}")
+            await self._release(earlier, asyncio.CancelledError())
+        now = asyncio.get_running_loop().time()
+        deadline = now + self._seconds if self._seconds else None
+        lease = self._make_lease()
+        try:
+            async with asyncio.timeout_at(deadline and max(deadline, now + _REQUESTS_SECONDS_MIN)):
+                while (acquired := await self._attempt(lease, deadline, entry)) is None:
+                    await lease._end(0.0)
+                    lease = self._make_lease()
+        except BaseException as error:
+            await lease._end()
+            if type(error) is TimeoutError:
+                raise self._timeout_error(lease, entry) from None
+            raise
+        if self._recipe.prefix in self._contended:
+            self._contended.remove(self._recipe.prefix)
+        if acquired.handoff is not None:
+            self._contended.append(self._recipe.prefix)
+            lease._last_write = partial(self._write, acquired.handoff)
+        lease._validity.fence = acquired.fence
+        held = self._holders[entry] = Held(lease, acquired.fence)
+        return held
+
+    async def _leave(self, owner: object, key: object, error: BaseException | None) -> None:
+        """Release the block with `key`, or else that of `owner`. No other exit ends another owner's `with` statement.
+
+        If nothing identifies the block, any release could take the slot of a running one, so the slots of the
+        candidates stay held until all of them have been left.
+        """
+        candidates = [each for each in self._holders if not each.statement.is_with]
+        ended = [each for each in self._holders if each.key is key]
+        ended = ended or [each for each in candidates or self._holders if each.owner is owner]
+        if candidates and not ended and key is None:
+            self._unmatched_exits += 1
+        others = [each for each in candidates if each not in ended]
+        if self._unmatched_exits >= len(others):
+            ended, self._unmatched_exits = ended + others, 0
+        if not ended:
+            raise InvalidArgument(f"this thread or task has not entered the lock that it leaves: {_OWN_LOCK}")
+        if len(ended) == 1:
+            await self._release(ended[0], error)
+        else:
+            await asyncio.gather(*[self._release(each, error) for each in ended])
+
+    async def _release(self, entry: Entry, error: BaseException | None) -> None:
+        """Release the slot of `entry`, unless that has been done."""
+        if (held := self._holders.pop(entry, None)) is not None:
+            await held.lease.__aexit__(None, error, None)
+
+    async def _attempt(self, lease: Lease, deadline: float | None, entry: Entry) -> Acquired | None:
+        """Acquire the lock with `lease`. Return None if another lease must be tried."""
+        try:
+            acquired = await self._run_recipe(lease, deadline, entry)
+        except LeaseLost:
+            return None
+        except (Retryable, DeadlineExceeded, OutcomeUnknown) as error:
+            if isinstance(error, OutcomeUnknown):  # the revocation of the lease undoes the write
+                await self._pause(lease, Unavailable(f"{lease._name} was not acquired ({error.why}): try again"))
+            else:
+                await self._pause(lease, error)
+            return None
+        if acquired is None:
+            raise self._timeout_error(lease, entry)
+        return acquired if lease.is_valid else None
+
+    def _timeout_error(self, lease: Lease, entry: Entry) -> NotAcquired:
+        """Return the error of an acquisition whose time is up."""
+        if entry.has_waited or self._seconds == 0:
+            return NotAcquired(
+                f"{lease._name} is held by others (waited {self._seconds:g} s): try again, or wait longer"
+            )
+        return NoReply(f"{lease._name}: the cluster did not grant it within {self._seconds:g} s: try again")
+
+    async def _pause(self, lease: Lease, error: AegisError) -> None:
+        """Pause before the retry of a request that has failed with `error`. Raises it if the caller tries once."""
+        if self._seconds == 0:
+            raise error from None
+        await pause_after(error, lease._topology)
+
+    async def _run_recipe(self, lease: Lease, deadline: float | None, entry: Entry) -> Acquired | None:
+        """Start `lease`, and execute the steps of an acquisition. Return None if others hold the lock for too long."""
+        topology, recipe = await lease._start(is_lazy=True), self._recipe
+        read, tried = read_pages, None
+        if recipe.slots > 1:
+            contenders = Contenders.of(topology.exchange, recipe.prefix)
+            read, tried = contenders.read, contenders.tried
+        is_contended = recipe.prefix in self._contended
+        steps = recipe.acquire(lease.id, self._value, waits=self._seconds != 0, is_contended=is_contended, tried=tried)
+        result: Any = None
+        positions: dict[Shard, Position] = {}
+        while True:
+            try:
+                step = steps.send(result)
+            except StopIteration as end:
+                acquired: Acquired | None = end.value
+                return acquired
+            if isinstance(step, Read):
+                result, positions = await self._retry(partial(read, topology, step), lease)
+            elif isinstance(step, Wait):
+                entry.has_waited = True
+                async with asyncio.timeout_at(deadline):
+                    result = await self._wait(topology, step, positions, lease)
+            else:
+                result = await self._write_with_lease(topology, step, lease)
+
+    async def _retry(self, read: Callable[[], Awaitable[Any]], lease: Lease) -> Any:
+        """Return the result of `read`. A waiter keeps its place through an outage, until `lease` ends."""
+        while lease.is_valid:
+            try:
+                return await read()
+            except (Retryable, DeadlineExceeded) as error:
+                await self._pause(lease, error)
+        raise lease._error()
+
+    async def _wait(
+        self, topology: Topology, span: Span, positions: dict[Shard, Position], lease: Lease
+    ) -> Change | None:
+        """Return the first change of `span` after `positions`, or None if the history no longer has it."""
+        watch = Watch(lease._connect, span)
+        watch._follow(topology, positions)
+        change = None
+        with suppress(Compacted):
+            async with watch:
+                while (change := watch._take()) is None:
+                    await self._retry(watch._advance, lease)
+        return change
+
+    async def _write_with_lease(self, topology: Topology, batch: Batch, lease: Lease) -> Any:
+        """Write `batch`, and return its result. If it needs a grant of `lease`, both usually share one log entry."""
+        key = next((operation.key for operation in batch.operations if isinstance(operation, Store)), None)
+        if key is None:
+            return await self._write(batch)
+        # Both tasks start in one iteration of the event loop, so their requests leave together and in this order.
+        granting, writing = map(topology.exchange.loop.create_task, (lease._cover(key), self._write(batch)))
+        try:
+            await granting
+            with suppress(LeaseLost):  # the batch may have overtaken the grant, and had no effect then
+                return await writing
+        finally:
+            for task in (granting, writing):
+                task.cancel()
+                task.add_done_callback(ignore_error)
+        return await self._write(batch)
+
+
+async def pause_after(error: AegisError, topology: Topology | None) -> None:
+    """Pause before a wait resumes after `error`. Raises if the client is closed, or has never reached a node."""
+    if topology is None:  # more likely a wrong address than an outage
+        raise error
+    topology.exchange.check_usable()
+    await asyncio.sleep(_RETRY_SECONDS)

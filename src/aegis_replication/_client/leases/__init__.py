@@ -1,1 +1,0 @@
-"""Leases, their renewal, and the expiry of keys."""

@@ -1,1 +1,0 @@
-"""Locks, semaphores and elections."""

@@ -1,0 +1,97 @@
+"""The changes that a watch delivers, and the queries that fetch them from one shard."""
+
+from collections.abc import Mapping
+from typing import Final, Literal, TypeAlias
+
+import msgspec
+from msgspec.structs import replace
+
+from aegis_replication._core.coordination.client.cursors import Position, Span, encode_cursor
+from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX
+from aegis_replication.state_machine.coordination import ChangePage, Changes, KeyChange, Select, Selection
+
+Kind: TypeAlias = Literal["put", "delete", "expire"]
+
+POLL_AGE_MS: Final = 1_000
+"""The maximum staleness of a replica that accepts a poll."""
+
+_KINDS: Final[tuple[Kind, ...]] = ("put", "delete", "expire")  # by cause
+
+
+class Change(msgspec.Struct, frozen=True, gc=False):
+    """One change of a key. An initial key is a "put" without `previous`."""
+
+    kind: Kind
+    key: bytes
+    value: bytes | None  # None: the key was removed
+    previous: bytes | None  # None: the key was absent
+    version: int  # of the key after the change; 0: removed
+    revision: int  # of the key's shard; the changes of one batch share it
+    ends_revision: bool  # whether this is the watch's last change of that revision
+    _after: Position
+    _watch: tuple[Span, Mapping[bytes, Position]]
+    _lease: int = 0  # of the key after the change; not set for initial keys
+
+    @property
+    def cursor(self) -> str:
+        """The value of `since=` that resumes the watch after this change."""
+        span, positions = self._watch
+        return encode_cursor(span, {**positions, self._after.start: self._after}.values())
+
+    def __repr__(self) -> str:
+        return f"Change({self.kind!r}, key={self.key!r}, value={self.value!r}, revision={self.revision})"
+
+
+class Feed:
+    """Pages through the initial keys and the changes of one shard: send `query`, `accept` its result, and repeat.
+
+    After a split, each part gets a new Feed at `position`, which follows the last change that `accept` returned.
+    """
+
+    __slots__ = ("_held", "_next", "_span", "position")
+
+    def __init__(self, span: Span, position: Position) -> None:
+        self._span, self.position = span, position
+        self._next = position.revision, position.row
+        self._held: list[KeyChange] = []  # the last row of a page, until it is known whether it ends its revision
+
+    def query(self, wait_ms: int) -> Select | Changes:
+        """Return the next query. It may be sent any number of times."""
+        at = self.position
+        if at.listing is not None:
+            start = max(at.listing, self._span[0])  # a cursor's checksum doesn't prevent forgery
+            return Select(start, self._span[1], at.revision - 1, KEYS_PER_REPLY_MAX, at.history_id)
+        return Changes(*self._span, *self._next, 0 if self._next[1] else wait_ms, at.history_id)
+
+    def accept(self, page: Selection | ChangePage, positions: Mapping[bytes, Position]) -> list[Change]:
+        """Advance past `page`, and return its changes. `positions` has those of all shards, by first token."""
+        watch = self._span, dict(positions)
+        return self._list(page, watch) if isinstance(page, Selection) else self._follow(page, watch)
+
+    def _list(self, page: Selection, watch: tuple[Span, Mapping[bytes, Position]]) -> list[Change]:
+        """Return a page of initial keys as changes."""
+        at = self.position = replace(self.position, listing=page.cursor)
+        changes = []
+        for count, (key, item) in enumerate(page.items, 1):
+            after = at if count == len(page.items) else replace(at, listing=key + b"\0")
+            is_last = after.listing is None
+            changes.append(Change("put", key, item.value, None, item.version, at.revision - 1, is_last, after, watch))
+        return changes
+
+    def _follow(self, page: ChangePage, watch: tuple[Span, Mapping[bytes, Position]]) -> list[Change]:
+        """Return a page of the history as changes."""
+        rows, at = self._held + page.changes, self.position
+        self._next = page.next_revision, page.next_position
+        self._held = [rows.pop()] if rows and rows[-1].revision == page.next_revision else []
+        next_row = self._held[0].position if self._held else page.next_position
+        self.position = replace(at, revision=page.next_revision, row=next_row)
+        changes = []
+        for row, following in zip(rows, [each.revision for each in rows[1:]] + [page.next_revision], strict=False):
+            is_last = following != row.revision
+            place = (row.revision + 1, 0) if is_last else (row.revision, row.position + 1)
+            after = Position(at.start, at.end, at.history_id, *place)
+            value, version, lease = (row.after.value, row.after.version, row.after.lease) if row.after else (None, 0, 0)
+            previous = row.before.value if row.before else None
+            kind = _KINDS[row.cause]
+            changes.append(Change(kind, row.key, value, previous, version, row.revision, is_last, after, watch, lease))
+        return changes

@@ -1,0 +1,1 @@
+"""The unreplicated state behind watches and leases: parked polls, and the lease clock of a leader."""

@@ -1,1 +1,0 @@
-"""The client side of leases and locks without I/O: validity, and the steps of an acquisition."""

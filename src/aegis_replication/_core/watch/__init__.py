@@ -1,1 +1,0 @@
-"""The client side of a watch without I/O: cursors, and the paging through one shard."""

@@ -1,0 +1,125 @@
+"""Fault: the permanent loss of a majority. One survivor is recovered as the only voter, and a new node joins it."""
+
+from random import Random
+
+from aegis_replication._base.ids import GroupId, NodeId
+from aegis_replication._core.consensus.changes import AddLearner
+from aegis_replication._core.consensus.configuration import Configuration
+from aegis_replication._server.offline import recovering
+from aegis_replication.errors import ChangeRefused, InvariantBroken
+from aegis_replication.log import LogWrite, RecoveredGroup
+from aegis_replication.simulation import lifts
+from aegis_replication.simulation.cluster import GROUP, Cluster
+from aegis_replication.simulation.disk import ROOT, PowerCut
+from aegis_replication.simulation.host_settings import WALL_EPOCH_MS
+from aegis_replication.simulation.subject import Workload
+from aegis_replication.simulation.workload import Ask
+from aegis_replication.storage.directory import read_identity
+from aegis_replication.storage.inspection import Inspection
+
+COUNTED = ("majority_lost",)
+
+_DIRECTORY = f"{ROOT}/data"
+
+
+def is_tried(groups: int, random: Random) -> bool:
+    """Draw whether this run ends with the loss of a majority."""
+    return groups == 1 and random.random() < 0.12
+
+
+def lose_majority(cluster: Cluster, workload: Workload, random: Random) -> None:
+    """Cut all power, retire all nodes but one voter, and recover that node as the only voter.
+
+    All replicas have caught up before, so the survivor must hold every acknowledged write. Raises InvariantBroken.
+    """
+    leader = cluster.leader()
+    configuration = cluster.hosts[leader].replica(GROUP).raft.configuration
+    if len(configuration.voters) < 2 or configuration.is_joint:
+        return
+    survivor = random.choice(configuration.voters)
+    cluster.run(cluster.network.weather.straggle_max_ms)  # abandoned requests may still arrive and take effect
+    before = [_answer(cluster, asked) for asked in workload.read_all()]
+    cluster.faults["majority_lost"] += 1
+    for name in cluster.nodes:
+        if name == survivor:
+            cluster.crash(name, losing="unsynced")
+        else:
+            cluster.retire(name)
+    issued = lifts.highest_version(cluster) + 1  # the survivor can't know that the lost voters took no further write
+    cluster.upgrade_all()
+    _recover(cluster, survivor, random)
+    lifts.start_with_power_cuts(cluster, survivor)
+    cluster.wait_until(lambda: _leads(cluster, survivor), "survivor that leads alone")
+    _check(cluster, survivor, before, workload)
+    lifts.check_next_version(cluster, issued)
+    _grow(cluster, survivor)
+
+
+def _grow(cluster: Cluster, survivor: NodeId) -> None:
+    """Check that a new node becomes a voter, although much of the log predates the recovery."""
+    host = cluster.add_node()
+    cluster.administer(AddLearner(host.node, host.peer_info.peer_address, promote=True))
+    cluster.run(5.0)
+    host.crash("some")
+    cluster.recover()
+    voters = _configuration(cluster, survivor).voters
+    if host.node not in voters:
+        raise InvariantBroken("liveness", f"{host.node} joins {survivor}, recovered alone, and the voters are {voters}")
+
+
+def _answer(cluster: Cluster, asked: Ask) -> object:
+    return cluster.ask(asked)
+
+
+def _recover(cluster: Cluster, survivor: NodeId, random: Random) -> None:
+    """Do what `aegis cluster recover --unsafe` does, retrying after each injected power cut."""
+    # Check that the power cut preserved all flushed data. After that, only the tool writes.
+    cluster.watch.on_recovered(cluster.hosts[survivor], _groups(cluster, survivor))
+    host, now_ms = cluster.hosts[survivor], WALL_EPOCH_MS + int(cluster.clock.now_ms)
+    segment_bytes = cluster.segment_bytes
+    for attempt in range(4):
+        host.disk.cut_at = host.disk.calls + random.randint(1, 12) if attempt < 3 else 0
+        try:
+            recovering.recover_alone(
+                _DIRECTORY, now_ms=now_ms, random=random, files=host.disk, segment_bytes=segment_bytes
+            )
+            break
+        except PowerCut:
+            cluster.trace.note(survivor, "loses its power while it is recovered")
+            host.disk.cut_power("some")
+        except ChangeRefused:
+            break  # the recovery completed before the power cut
+    host.disk.cut_power("unsynced")
+    identity = read_identity(host.disk, _DIRECTORY)
+    assert identity is not None, f"{survivor} has lost its identity"
+    host.incarnation = identity.incarnation
+    # From now on the disk must also hold the entry and the term that the recovery wrote.
+    found = _groups(cluster, survivor)[GROUP]
+    shadow = cluster.watch.durability.shadow(survivor, GROUP)
+    shadow.write(LogWrite(GROUP, 1, hard_state=found.hard_state, entries=tuple(found.entries[-1:])))
+    shadow.settle(1)
+
+
+def _groups(cluster: Cluster, survivor: NodeId) -> dict[GroupId, RecoveredGroup]:
+    with Inspection(_DIRECTORY, files=cluster.hosts[survivor].disk) as inspection:
+        return inspection.groups()
+
+
+def _leads(cluster: Cluster, survivor: NodeId) -> bool:
+    host = cluster.hosts[survivor]
+    return host.is_up and host.replica(GROUP).raft.is_leader and _configuration(cluster, survivor).voters == (survivor,)
+
+
+def _configuration(cluster: Cluster, node: NodeId) -> Configuration:
+    return cluster.hosts[node].replica(GROUP).raft.configuration
+
+
+def _check(cluster: Cluster, survivor: NodeId, before: list[object], workload: Workload) -> None:
+    after = [_answer(cluster, asked) for asked in workload.read_all()]
+    if after != before:
+        raise InvariantBroken(
+            "a survivor knows what it knew", f"{survivor}, made the only voter, answers {after!r}, before {before!r}"
+        )
+    told = [each.what for each in _configuration(cluster, survivor).interventions]
+    if told[-1:] != ["recovered"]:
+        raise InvariantBroken("an intervention is never forgotten", f"{survivor} leads alone and tells of {told}")

@@ -1,0 +1,63 @@
+"""Fault: a node is added that holds another cluster's data, with entries of the same terms and indexes."""
+
+from random import Random
+from typing import Final
+
+from aegis_replication._core.consensus.changes import AddLearner, Remove
+from aegis_replication.simulation.cluster import Cluster
+from aegis_replication.simulation.host import Host
+from aegis_replication.simulation.operator import Task
+
+COUNTED: Final = ("foreign_data",)
+
+
+class ForeignData:
+    """Adds a node with foreign data, and later removes, wipes and re-adds it."""
+
+    __slots__ = ("_cluster", "_operator", "_random")
+
+    def __init__(self, cluster: Cluster, random: Random) -> None:
+        self._cluster, self._random = cluster, random
+        self._operator = cluster.add_operator()
+
+    def begin(self) -> None:
+        """Schedule the fault for after the bootstrap, which would otherwise wait for the new node."""
+        cluster = self._cluster
+        has_begun = all(host.engine.origin for host in cluster.hosts.values())
+        cluster.clock.after(self._random.uniform(10.0, 200.0), self._bring if has_begun else self.begin)
+
+    def _bring(self) -> None:
+        """Add a node from another three-node cluster, whose other two nodes share names with nodes here."""
+        cluster = self._cluster
+        namesakes = cluster.nodes[:2]
+        host = cluster.add_node()
+        config = host.settings.config
+        other = Cluster(
+            [host.node, *namesakes],
+            seed=self._random.getrandbits(32),
+            config=config,
+            segment_bytes=cluster.segment_bytes,
+        )
+        other.wait_until(lambda: all(each.engine.origin for each in other.hosts.values()), "cluster that knows itself")
+        other.run(config.heartbeat_interval_ms)
+        other.crash(host.node, losing="unsynced")
+        cluster.wipe(host.node)
+        cluster.watch.bring(host.node, other.watch)
+        host.renew(other.hosts[host.node].disk, other.hosts[host.node].incarnation)
+        cluster.start(host.node)
+        self._ask(host)
+        cluster.clock.after(6.0 * config.election_timeout_max_ms, self._ask_to_empty, host)
+
+    def _ask(self, host: Host) -> None:
+        request = AddLearner(host.node, host.peer_info.peer_address, promote=True)
+        self._operator.do(Task([request], lambda asked, done: None, must=True))
+
+    def _ask_to_empty(self, host: Host) -> None:
+        self._operator.do(Task([Remove(host.node)], lambda asked, done: self._empty(host), must=True))
+
+    def _empty(self, host: Host) -> None:
+        cluster = self._cluster
+        cluster.wipe(host.node)
+        cluster.start(host.node)
+        self._ask(host)
+        cluster.faults["foreign_data"] += 1

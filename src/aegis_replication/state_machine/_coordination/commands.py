@@ -1,0 +1,132 @@
+"""The handlers of the commands that manage leases, expire keys and trim the history."""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from aegis_replication.state_machine._coordination.items import OVERDUE_MS
+from aegis_replication.state_machine._coordination.state import NOT_TRACKED, TrackedState, TrackingMachine
+from aegis_replication.state_machine.base import INVALID, Failure, Steps
+from aegis_replication.state_machine.coordination import (
+    DELETE,
+    EXPIRY,
+    Compact,
+    Grant,
+    Lease,
+    LimitHistory,
+    Renew,
+    Revoke,
+    Tick,
+)
+
+LEASES_MAX: Final = 100_000
+EXPIRIES_PER_TICK: Final = 1_000
+"""The most leases of a group, and the batch size of a Tick. Replicated state depends on both: never change them."""
+
+
+class TrackingCommands:
+    """Applies commands to the tracked state of `machine`. While tracking is off, they are refused."""
+
+    __slots__ = ("_machine",)
+
+    def __init__(self, machine: TrackingMachine) -> None:
+        self._machine = machine
+
+    def handlers(self) -> dict[type, Callable[[Any], Any]]:
+        """Return the handler of each command."""
+        methods: dict[type, Callable[[TrackedState, Any], Any]] = {
+            Grant: self._grant,
+            Renew: self._renew,
+            Revoke: self._revoke,
+            Tick: self._tick,
+            Compact: self._compact,
+            LimitHistory: self._limit_history,
+        }
+        return {kind: partial(self._apply, method) for kind, method in methods.items()}
+
+    def _apply(self, method: Callable[[TrackedState, Any], Any], command: Any) -> Any:
+        """Call a handler with the tracked state, or refuse the command if there is none."""
+        state = self._machine.tracked
+        return NOT_TRACKED if state is None else method(state, command)
+
+    def _grant(self, state: TrackedState, command: Grant) -> bool | Failure:
+        """Create a lease unless its id is in use."""
+        leases = state.leases
+        if leases.get(command.id):
+            return False
+        if len(leases) >= LEASES_MAX:
+            return Failure(INVALID, f"the group has its limit of {LEASES_MAX:,} leases: share leases, or use a ttl")
+        leases.put(Lease(command.id, command.ttl_ms, leases.clock_ms + command.ttl_ms, command.owner))
+        return True
+
+    def _renew(self, state: TrackedState, command: Renew) -> Steps:
+        """Restart the ttl of each lease that exists, and return the ttls."""
+        leases, ttls = state.leases, []
+        for id in command.ids:
+            if lease := leases.get(id, command.owner):
+                leases.put(replace(lease, deadline_ms=leases.clock_ms + lease.ttl_ms))
+            ttls.append(lease.ttl_ms if lease else 0)
+        yield len(ttls)
+        return ttls
+
+    def _revoke(self, state: TrackedState, command: Revoke) -> Steps:
+        """End a lease, and return whether it existed."""
+        if state.leases.get(command.id, command.owner) is None:
+            return False
+        yield from self._end_lease(state, command.id, DELETE)
+        return True
+
+    def _tick(self, state: TrackedState, command: Tick) -> Steps:
+        """Advance the lease clock, then expire the leases and keys that are due until the batch is full."""
+        machine, leases, budget = self._machine, state.leases, EXPIRIES_PER_TICK
+        if command.term != machine.term:
+            return
+        leases.clock_ms = max(leases.clock_ms, command.lease_clock_ms)
+        while budget > 0 and (lease := leases.earliest()) and lease.deadline_ms <= leases.clock_ms:
+            budget -= max((yield from self._end_lease(state, lease.id, EXPIRY)), 1)
+        keys: list[bytes] = []
+        has_locked = False
+        for key in state.due_keys(machine.now_ms):
+            if len(keys) >= budget:
+                break
+            if machine.is_key_locked(key):
+                has_locked = True
+            else:
+                keys.append(key)
+            yield 1
+        state.is_expiry_blocked = has_locked and len(keys) < budget
+        yield from machine.remove_keys(keys, EXPIRY)
+
+    def _end_lease(self, state: TrackedState, id: int, cause: int) -> Steps:
+        """Remove a lease, delete its unlocked keys in one revision and mark the others as due. Return the key count."""
+        machine = self._machine
+        state.leases.remove(id)
+        locked: list[bytes] = []
+        unlocked: list[bytes] = []
+        for key in state.keys_of(id):
+            (locked if machine.is_key_locked(key) else unlocked).append(key)
+            yield 1
+        for key in locked:
+            item = machine.store.get(key)
+            assert item is not None, f"the index of lease {id} lists an absent key"
+            assert len(item) == 6, f"the index of lease {id} lists a key without a lease"
+            overdue = (*item[:4], 0, OVERDUE_MS)
+            state.reindex(key, machine.store.put(key, overdue), overdue)
+            yield 1
+        yield from machine.remove_keys(unlocked, cause)
+        return len(locked) + len(unlocked)
+
+    def _compact(self, state: TrackedState, command: Compact) -> Steps | Failure:
+        """Discard the history up to a revision that has been reached."""
+        if command.revision > (current := self._machine.revision):
+            return Failure(INVALID, f"revision {command.revision} is in the future: give at most {current}")
+        return state.history.compact(command.revision)
+
+    def _limit_history(self, state: TrackedState, command: LimitHistory) -> Steps:
+        """Change the limits of the history, and trim it."""
+        history = state.history
+        history.rows_max = command.rows_max or history.rows_max
+        history.bytes_max = command.bytes_max or history.bytes_max
+        return history.compact()

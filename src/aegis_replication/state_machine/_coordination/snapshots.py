@@ -1,0 +1,114 @@
+"""The pieces that hold the tracked state in a snapshot: a head, the leases, then the history.
+
+The indexes aren't written. They are rebuilt from the items, which follow these pieces.
+"""
+
+from collections.abc import Callable, Generator, Iterable, Iterator
+from itertools import chain
+from typing import Any, Final
+
+import msgspec
+from msgspec.structs import astuple
+
+from aegis_replication.errors import ProtocolError
+from aegis_replication.state_machine._coordination.items import make_item
+from aegis_replication.state_machine._coordination.state import TrackedState
+from aegis_replication.state_machine._coordination.tables import HistoryRow, Tables, row_bytes
+from aegis_replication.state_machine.coordination import KeyChange, Lease, WholeItem
+from aegis_replication.state_machine.store import Row, Stored
+
+_PIECE_BYTES: Final = 128 * 1024
+_LEASE_BYTES: Final = 128
+"""The size of a piece, and what a lease counts for in it. Replicated state depends on both: never change them."""
+
+
+class _Head(msgspec.Struct, frozen=True, array_like=True):
+    """The scalars of the tracked state, and the numbers of leases and history rows that follow."""
+
+    history_id: int
+    floor: int
+    rows_max: int
+    bytes_max: int
+    lease_clock_ms: int
+    now_ms: int
+    leases: int
+    rows: int
+
+
+class _ItemRow(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """A key and the fields of its item, in the short or the long form."""
+
+    key: bytes
+    value: bytes
+    version: int
+    created: int = 0
+    writes: int = 1
+    lease: int = 0
+    expires_ms: int = 0
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_HEAD: Final = msgspec.msgpack.Decoder(_Head)
+_LEASES: Final = msgspec.msgpack.Decoder(list[Lease])
+_CHANGES: Final = msgspec.msgpack.Decoder(list[KeyChange])
+_ITEMS: Final = msgspec.msgpack.Decoder(list[_ItemRow])
+
+
+def freeze_tracked(state: TrackedState, now_ms: int, only: list[HistoryRow] | None = None) -> Iterator[bytes]:
+    """Return the pieces of the state as of this call. For a shard that is split off, `only` replaces the history."""
+    history, leases = state.history, state.leases
+    rows, count = (history.rows.snapshot(), history.count) if only is None else (only, len(only))
+    limits = (history.rows_max, history.bytes_max)
+    head = _Head(history.id, history.floor, *limits, leases.clock_ms, now_ms, len(leases), count)
+    return chain([_encode(head)], _pieces(leases.snapshot(), lambda lease: _LEASE_BYTES), _pieces(rows, row_bytes))
+
+
+def restore_tracked(stream: Iterator[bytes], tables: Tables) -> Generator[None, None, tuple[TrackedState, int]]:
+    """Read the pieces of `freeze_tracked` into empty tables, one a step. Return the state and its `now_ms`."""
+    head = _HEAD.decode(next(stream, b""))
+    state = TrackedState(tables, head.history_id, head.floor, head.rows_max, head.bytes_max)
+    state.leases.clock_ms = head.lease_clock_ms
+    while len(state.leases) < head.leases:
+        for lease in _LEASES.decode(next(stream, b"")):
+            state.leases.put(lease)
+        yield
+    last = (head.floor + 1, -1)
+    while state.history.count < head.rows:
+        for change in _CHANGES.decode(next(stream, b"")):
+            if (change.revision, change.position) <= last:
+                raise ProtocolError(f"not a key-value snapshot: its history is out of order at {change.revision}")
+            last = (change.revision, change.position)
+            state.history.append((*last, change.key, _stored(change.before), _stored(change.after), change.cause))
+        yield
+    if (len(state.leases), state.history.count) != (head.leases, head.rows):
+        raise ProtocolError(f"a key-value snapshot has more than its {head.leases} leases and {head.rows} changes")
+    return state, head.now_ms
+
+
+def restore_items(state: TrackedState, piece: bytes) -> list[Row]:
+    """Decode a piece of items, and add them to the indexes of `state`."""
+    rows: list[Any] = []
+    for row in _ITEMS.decode(piece):
+        item = make_item(row.value, row.version, row.created, row.writes, row.lease, row.expires_ms)
+        if row.lease or row.expires_ms:
+            state.reindex(row.key, None, item)
+        rows.append((row.key, *item))
+    return rows
+
+
+def _stored(item: WholeItem | None) -> Stored | None:
+    """Return a decoded item as it is stored."""
+    return None if item is None else make_item(*astuple(item))
+
+
+def _pieces(rows: Iterable[Any], size_of: Callable[[Any], int]) -> Iterator[bytes]:
+    """Yield encoded lists of rows. Each list ends with the row that brings its size to _PIECE_BYTES."""
+    piece, size = [], 0
+    for row in rows:
+        piece.append(row)
+        size += size_of(row)
+        if size >= _PIECE_BYTES:
+            yield _encode(piece)
+            piece, size = [], 0
+    if piece:
+        yield _encode(piece)

@@ -1,0 +1,119 @@
+"""The disk stores of one node, and the background work that a host has to drive for them."""
+
+from collections.abc import Iterable
+from contextlib import suppress
+from random import Random
+from typing import Final
+
+from aegis_replication._base.ids import GroupId
+from aegis_replication.errors import CorruptRecord
+from aegis_replication.state_machine._persistent import reference_in
+from aegis_replication.storage._disk_store.disk_store import BATCH_BYTES, DiskStore
+from aegis_replication.storage._disk_store.engine import Engine
+from aegis_replication.storage._disk_store.table_space import TableSpace
+from aegis_replication.storage.snapshots import FileSnapshots
+
+# Deleted rows stay in undo records until a checkpoint, which the few bytes of their log entries don't make due. So one
+# is requested once the node has deleted so many batches, or fewer if deletions have paused for some rounds.
+_DELETED_BATCHES_MAX: Final = 128
+_DELETED_BATCHES_IDLE: Final = 8
+_IDLE_ROUNDS: Final = 20
+
+
+class DiskState:
+    """An engine, a store on it for each group, and the full snapshots that were exported from them.
+
+    To save a checkpoint, a host calls `flush`, publishes the file, and then calls `space.on_checkpoint_durable`.
+    """
+
+    def __init__(
+        self,
+        engine: Engine,
+        snapshots: FileSnapshots,
+        exports: FileSnapshots,
+        random: Random,
+        batch_bytes: int = BATCH_BYTES,
+    ) -> None:
+        """`snapshots` must have been recovered. The files that an earlier process left in `exports` are deleted."""
+        self.engine, self.snapshots, self.exports, self._batch_bytes = engine, snapshots, exports, batch_bytes
+        self.space = TableSpace(engine, random)
+        self.stores: dict[GroupId, DiskStore] = {}
+        self._deleted_bytes = self._idle_rounds = 0  # as of the last round of `maintain`
+        for group in exports.groups():
+            exports.drop(group)
+        checkpoints = snapshots.checkpoints()
+        for group, meta in checkpoints.items():
+            self._keep_tables(group, snapshots.pieces(group, meta.id))
+        if engine.damage is not None and not checkpoints:
+            self.space.reset()
+
+    def _keep_tables(self, group: GroupId, checkpoint: Iterable[bytes]) -> None:
+        """Keep the tables that a checkpoint refers to."""
+        with suppress(CorruptRecord):  # the replica meets the same error, and repairs its state
+            for reference in filter(None, map(reference_in, checkpoint)):
+                self.space.keep(group, reference.tables)
+
+    def open_store(self, group: GroupId) -> DiskStore:
+        """Return a new, empty store for the replica of `group`."""
+        store = self.stores[group] = DiskStore(self.space, group, self._batch_bytes)
+        return store
+
+    def flush(self) -> None:
+        """Make the rows of all checkpoints so far durable. May be called in another thread. Raises StorageError."""
+        self.engine.flush()
+
+    def sendable(self, group: GroupId) -> FileSnapshots:
+        """Return where the snapshots of `group` are that followers and backups can be sent."""
+        return self.exports if group in self.stores else self.snapshots
+
+    def drop(self, group: GroupId) -> None:
+        """Release the store of a group whose snapshots have been deleted."""
+        self.stores.pop(group, None)
+        self.space.release(group)
+
+    @property
+    def needs_attention(self) -> bool:
+        """Whether replicas may be waiting for the engine or have to act, so that the host must wake them."""
+        is_checkpoint_due = any(store.needs_checkpoint for store in self.stores.values())
+        return is_checkpoint_due or self.space.is_refusing or bool(self.engine.damage or self.engine.full)
+
+    @property
+    def has_layers(self) -> bool:
+        """Whether any store has yet to finish absorbing the tables of a split."""
+        return any(each.has_layers for store in self.stores.values() for each in store.with_siblings())
+
+    def maintain(self, *, may_absorb: bool = True) -> bool:
+        """Do one short step of background work, and return whether there is more. Raises DiskFailed.
+
+        If the engine is damaged, this may replace it, so it must not be flushing then.
+        """
+        space, stores = self.space, self.stores.values()
+        if self.engine.damage is not None:
+            if any(store.damage for store in stores):
+                return False
+            space.reset()
+        if space.is_refusing or self.engine.full:
+            space.probe()
+        if space.is_refusing:
+            return False
+        space.collect_garbage()
+        for store in stores:
+            for each in store.with_siblings():
+                each.write_buffer()
+        if not space.is_refusing:
+            self.engine.reclaim()
+        self._request_checkpoints()
+        with suppress(CorruptRecord):  # `engine.damage` reports it
+            return may_absorb and any(store.absorb_layers() for store in stores)
+        return False
+
+    def _request_checkpoints(self) -> None:
+        """If undo records hold too many deleted rows, request checkpoints of the groups with most of them."""
+        deleted = {store: store.deleted_bytes for store in self.stores.values()}
+        total = sum(deleted.values())
+        self._idle_rounds = self._idle_rounds + 1 if total <= self._deleted_bytes else 0
+        self._deleted_bytes = total
+        batches = _DELETED_BATCHES_IDLE if self._idle_rounds >= _IDLE_ROUNDS else _DELETED_BATCHES_MAX
+        if total >= batches * self._batch_bytes:
+            for store, size_bytes in deleted.items():
+                store.needs_checkpoint |= size_bytes * len(deleted) >= total

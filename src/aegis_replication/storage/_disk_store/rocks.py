@@ -1,0 +1,334 @@
+"""RocksDB as the engine of the disk store. Only this module and those it uses import `rocksdict`.
+
+RocksDB's own write-ahead log is off, because a restart replays the Raft log.
+"""
+
+import contextlib
+import ctypes
+import errno
+import os
+import shutil
+import sys
+import tempfile
+import time
+from collections.abc import Collection, Generator, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from itertools import chain
+from typing import Any, Final
+from weakref import WeakSet
+
+import rocksdict
+
+from aegis_replication._base.descriptors import release_descriptors, reserve_descriptors
+from aegis_replication._base.forks import in_children
+from aegis_replication._base.greenlets import threads_are_greenlets
+from aegis_replication.errors import CorruptRecord, DiskFailed, StorageError
+from aegis_replication.storage._disk_store.engine import Write
+from aegis_replication.storage._disk_store.file_pacing import FilePacer
+from aegis_replication.storage._disk_store.reclaiming import BACKGROUND_ERRORS, TABLE_BYTES, Reclaimer
+from aegis_replication.storage._disk_store.rocks_options import WRITE_BUFFER_BYTES, opening_options, tuning_for
+from aegis_replication.storage._disk_store.rocks_scans import Scanner
+from aegis_replication.storage.files import RealFiles
+
+_BYTES_PER_TUNING: Final = 16 * 1024 * 1024  # written between two checks of the size
+_RETRY_SECONDS: Final = 3.0  # RocksDB retries a failed compaction every second
+_DESCRIPTORS: Final = 512  # half for RocksDB, half for the FilePacer
+_SPARE_DESCRIPTORS: Final = 8  # for a flush and the compaction that it may cause
+_NICENESS: Final = 10  # not the lowest priority, because the event loop may wait for a lock that such a thread holds
+
+# rocksdict raises plain exceptions, so their texts are all that tells them apart.
+_OVERLOADED: Final = "Result incomplete"
+_FULL: Final = "No space left on device"
+_NO_DESCRIPTOR: Final = "Too many open files"
+_DAMAGED: Final = ("Corruption", "No such file or directory")
+
+
+class RocksEngine:
+    """An Engine in the directory `path`. Damage that is found on opening is reported by `damage`."""
+
+    # The process that has started RocksDB's threads. A forked child has none, so its flushes would wait forever.
+    _process = 0
+
+    def __init__(self, path: str, *, read_only: bool = False) -> None:
+        RocksEngine._process = RocksEngine._process or os.getpid()
+        if os.getpid() != RocksEngine._process:
+            raise StorageError(f"{path}: this process was forked from one that uses the disk store: spawn it instead")
+        self.path, self._is_read_only = path, read_only
+        self.damage: CorruptRecord | None = None
+        self.full = ""
+        self._is_stuck = False  # whether writes wait for a compaction that doesn't fit on the disk
+        self._errors, self._failing_until = 0, 0.0  # of flushes and compactions
+        self._write_options = rocksdict.WriteOptions()
+        for option in ("disable_wal", "no_slowdown"):
+            setattr(self._write_options, option, True)
+        # Open scans keep the database and its lock alive, so `close` ends them.
+        self._scans: WeakSet[Generator[Any, None, None]] = WeakSet()
+        self._closings = 0
+        self._db: Any = None
+        self._scanner = Scanner(None)
+        self._pacer: FilePacer | None = None
+        self._reclaimer: Reclaimer | None = None
+        self._links = ""  # the temporary directory through which a read-only database is opened
+        self._open()
+        in_children(self, RocksEngine._abandon)
+
+    def _abandon(self) -> None:
+        """Leak the database in a forked child, where its destructor would write to the parent's files."""
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object((self._db, *self._scans)))
+        self._db, self._pacer, self._reclaimer, self._links = None, None, None, ""
+        self._scanner, self._scans = Scanner(None), WeakSet()
+
+    def _open(self) -> None:
+        """Open the database, creating it if necessary. Raises StorageError for any failure other than damage."""
+        access = rocksdict.AccessType.read_only(False) if self._is_read_only else rocksdict.AccessType.read_write()
+        open_files_max = max(reserve_descriptors(self, _DESCRIPTORS) // 2, 1)
+        options, files = opening_options(), RealFiles()
+        options.set_max_open_files(open_files_max)
+        try:
+            if self._is_read_only:
+                self._links = _link_files(self.path)
+            else:
+                files.make_directory(self.path)
+                files.sync_directory(os.path.dirname(self.path))
+            # Unless the column family is named, rocksdict reopens it with saved options and a cache of its own.
+            with ThreadPoolExecutor(1, "aegis-store", _lower_thread_priority) as opener:
+                path = self._links or self.path
+                self._db = opener.submit(rocksdict.Rdict, path, options, {"default": options}, access).result()
+        except Exception as error:
+            failure = self._failure(error)
+            self.close()
+            if self.damage is None:
+                raise failure from None
+            return
+        self._scanner = Scanner(self._db)
+        if not self._is_read_only:
+            self._peak_keys = self._peak_bytes = 0
+            self._tuning: dict[str, str] = {}
+            self._tune()
+            self._reclaimer = Reclaimer(self._db, self.path)
+            if os.name == "posix":  # elsewhere, an open file can't be deleted
+                self._pacer = FilePacer(self.path, open_files_max)
+                self._pacer.start()
+
+    def _tune(self) -> None:
+        """Apply the options for the largest size since opening.
+
+        A change makes RocksDB flush its options file. Using the peak size limits that to a few times per process.
+        """
+        self._bytes_until_tuning = _BYTES_PER_TUNING
+        self._peak_keys = max(self._peak_keys, self._db.property_int_value("rocksdb.estimate-num-keys"))
+        self._peak_bytes = max(self._peak_bytes, self._db.property_int_value("rocksdb.live-sst-files-size"))
+        if (tuning := tuning_for(self._peak_keys, self._peak_bytes, is_stuck=self._is_stuck)) != self._tuning:
+            self._tuning = tuning
+            # This fails if the database can't save the options. No data depends on them.
+            with contextlib.suppress(Exception):
+                self._db.set_options(tuning)
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of the table files."""
+        return 0 if self._db is None else self._db.property_int_value("rocksdb.total-sst-files-size") or 0
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return the value of `key`, or None."""
+        try:
+            value: bytes | None = self._db.get(key)
+        except Exception as error:
+            raise self._failure(error) from None
+        return value
+
+    def get_all(self, keys: list[bytes]) -> list[bytes | None]:
+        """Return what `get` returns for each of `keys`."""
+        try:
+            values: list[bytes | None] = self._db.get(keys)
+        except Exception as error:
+            raise self._failure(error) from None
+        return values
+
+    def scan(
+        self, start: bytes, end: bytes, *, reverse: bool = False, fill_cache: bool = True
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """Iterate over the keys and values that [start, end) has at the time of this call."""
+        if start >= end:
+            return iter(())
+        rows = self._scan(start, end, reverse, fill_cache)
+        next(rows, None)
+        self._scans.add(rows)
+        return chain(rows, self._require_open(self._closings))
+
+    def _scan(self, start: bytes, end: bytes, reverse: bool, fill_cache: bool) -> Generator[Any, None, None]:
+        """Yield what `Scanner.scan` yields, and translate its errors."""
+        try:
+            yield from self._scanner.scan(start, end, reverse, fill_cache)
+        except Exception as error:
+            # The iterators in the traceback would keep the database open.
+            raise self._failure(error.with_traceback(None)) from None
+
+    def _require_open(self, closings: int) -> Iterator[tuple[bytes, bytes]]:
+        """Yield nothing. Raises CorruptRecord if `close` has cut short the scan that this follows."""
+        if closings != self._closings:
+            raise CorruptRecord(self.path, 0, "the rest of a scan", "that the store was closed or replaced")
+        yield from ()
+
+    def write(self, batch: list[Write], cleared: Collection[tuple[bytes, bytes]] = ()) -> bool:
+        """Atomically write `batch` and delete the ranges `cleared`. Returns False if that isn't possible now."""
+        if self._is_stuck and not self._is_compaction_failing():
+            self._is_stuck = False
+            self._tune()
+        if self.damage is not None or self._is_stuck:
+            return False
+        native = rocksdict.WriteBatch(raw_mode=True)
+        for key, value in batch:
+            if value is None:
+                native.delete(key)
+            else:
+                native[key] = value
+        for start, end in cleared:
+            native.delete_range(start, end)
+        if self._may_flush(native.size_in_bytes()) and _lacks_descriptors():
+            self.full = self._descriptor_shortage
+            return False
+        self._bytes_until_tuning -= native.size_in_bytes()
+        try:
+            self._db.write(native, self._write_options)
+        except Exception as error:
+            failure = self._failure(error)
+            if _OVERLOADED in str(error) and self._is_compaction_failing():
+                self._is_stuck = True
+                self.full = f"the disk of {self.path} is too full for a compaction: free up to 3 GiB"
+                self._tune()
+            if isinstance(failure, CorruptRecord) or _OVERLOADED in str(error) or _FULL in str(error):
+                return False
+            raise failure from None
+        self.full = ""
+        with contextlib.suppress(Exception):  # only its search for gaps can fail, and reads report such errors
+            self._scanner.on_written(batch)
+        for start, end in cleared:
+            self.note_garbage(start, end, TABLE_BYTES)
+        if self._bytes_until_tuning <= 0:
+            self._tune()
+        return True
+
+    def _may_flush(self, size_bytes: int) -> bool:
+        """Whether a batch of this size could fill the write buffer, which RocksDB then flushes by itself."""
+        buffered: int = self._db.property_int_value("rocksdb.cur-size-active-mem-table")
+        return buffered + size_bytes >= WRITE_BUFFER_BYTES * 3 // 4
+
+    @property
+    def _descriptor_shortage(self) -> str:
+        """The message for a lack of file descriptors."""
+        return f"{self.path}: too many open files: close some, or raise the limit (ulimit -n; systemd: LimitNOFILE)"
+
+    def note_garbage(self, first: bytes, last: bytes, size_bytes: int) -> None:
+        """Note that this many bytes, from the key `first` to the key `last`, are deleted before the next `reclaim`."""
+        if self._reclaimer is not None and size_bytes:
+            self._reclaimer.note(first, last, size_bytes)
+            self._scanner.note_deleted(first, size_bytes)
+
+    def reclaim(self) -> None:
+        """Begin to free the space of deleted rows in the background, if that is worthwhile."""
+        if self._reclaimer is not None and self._reclaimer.is_due and not _lacks_descriptors():
+            self._reclaimer.start()
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether large deletions should pause until `reclaim` has caught up."""
+        return self._reclaimer is not None and self._reclaimer.is_behind
+
+    def _is_compaction_failing(self) -> bool:
+        """Whether RocksDB's count of background errors has grown recently.
+
+        Writes report such errors themselves, except a compaction's lack of space, which only slows them more and more.
+        """
+        if (errors := self._db.property_int_value(BACKGROUND_ERRORS)) != self._errors:
+            self._errors, self._failing_until = errors, time.monotonic() + _RETRY_SECONDS
+        return time.monotonic() < self._failing_until
+
+    def flush(self) -> None:
+        """Make all earlier writes durable. Releases the GIL while it waits."""
+        if _lacks_descriptors():
+            raise StorageError(self._descriptor_shortage)
+        try:
+            self._db.flush()
+        except Exception as error:
+            raise self._failure(error) from None
+
+    def _failure(self, error: Exception) -> StorageError:
+        """Return the error to raise for one of RocksDB, and record damage or a full disk."""
+        text = str(error).replace(self._links or self.path, self.path)
+        if _NO_DESCRIPTOR in text:
+            return DiskFailed(f"{self._descriptor_shortage}, then start this node again")
+        if _FULL in text:
+            self.full = f"the disk of {self.path} is full: free some space"
+            return DiskFailed(self.full)
+        if self.damage is None and any(sign in text for sign in _DAMAGED):
+            self.damage = CorruptRecord(self.path, 0, "intact RocksDB files", text)
+        if self.damage is not None:
+            return self.damage.with_traceback(None)
+        return DiskFailed(f"{self.path}: {text}: check the disk, then start this node again")
+
+    def reset(self) -> None:
+        """Move the files to `<path>.damaged`, replacing earlier ones there, and open an empty database."""
+        self.close()
+        shutil.rmtree(f"{self.path}.damaged", ignore_errors=True)
+        try:
+            os.rename(self.path, f"{self.path}.damaged")
+        except OSError as error:
+            raise DiskFailed(f"{self.path} is damaged and can't be moved aside: {error}: check the disk") from error
+        self.damage, self._errors, self._is_stuck = None, 0, False
+        self._open()
+
+    def close(self) -> None:
+        """End all scans and close the database."""
+        self._closings += 1
+        release_descriptors(self)
+        for rows in list(self._scans):
+            rows.close()
+        if self._pacer is not None:
+            self._pacer.close()
+        if self._reclaimer is not None:
+            self._reclaimer.close()
+        db, self._db, self._pacer, self._reclaimer, self._scanner = self._db, None, None, None, Scanner(None)
+        if db is not None:
+            with contextlib.suppress(Exception):  # a failed last flush loses only what the log still holds
+                db.close()
+        if self._links:
+            shutil.rmtree(self._links, ignore_errors=True)
+
+
+def _link_files(path: str) -> str:
+    """Return a temporary directory with links to the files that RocksDB reads in `path`, or "" if none can be made.
+
+    rocksdict writes a file of its own into the directory of a database, even if that is opened read-only.
+    """
+    names, links = os.listdir(path), ""
+    try:
+        links = tempfile.mkdtemp(prefix="aegis-store-")
+        for name in names:
+            if name.endswith((".sst", ".log")) or name.startswith(("CURRENT", "IDENTITY", "MANIFEST-")):
+                os.symlink(os.path.abspath(os.path.join(path, name)), os.path.join(links, name))
+    except OSError:
+        shutil.rmtree(links, ignore_errors=True)
+        return ""
+    return links
+
+
+def _lacks_descriptors() -> bool:
+    """Return whether the process can open too few files for a flush. RocksDB never recovers from such a failure."""
+    with contextlib.ExitStack() as opened:
+        try:
+            for _ in range(_SPARE_DESCRIPTORS):
+                opened.callback(os.close, os.open(os.devnull, os.O_RDONLY))
+        except OSError as error:
+            return error.errno in (errno.EMFILE, errno.ENFILE)
+    return False
+
+
+def _lower_thread_priority() -> None:
+    """Lower the CPU priority of this thread. The flush and compaction threads that RocksDB starts from it inherit that.
+
+    Only Linux has a priority per thread. Under gevent, this thread is the application's.
+    """
+    if sys.platform == "linux" and not threads_are_greenlets():
+        with contextlib.suppress(OSError):
+            os.nice(_NICENESS)

@@ -1,0 +1,254 @@
+"""Watches, leases and locks keep their promises through failovers, splits and cancellation, in virtual time."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from math import inf
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+
+import aegis_replication as aegis
+from aegis_replication import Client, Cluster, LocalCluster
+from aegis_replication._core.coordination.client.recipes import Recipe
+from aegis_replication.state_machine.coordination import LimitHistory
+from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
+from tests.support.virtual_time import run
+
+RANGES = aegis.Sharding("range", 1, replication_factor=1)
+
+
+def story(size: int = 1, **options: Any) -> Callable[..., Callable[[], None]]:
+    async def main(test: Callable[[LocalCluster, Client], Awaitable[None]]) -> None:
+        async with LocalCluster(size, seed=1, **options) as cluster, asyncio.timeout(60):
+            await test(cluster, cluster.client())
+
+    return lambda test: lambda: run(main(test))
+
+
+async def take(changes: aegis.Watch, count: int) -> list[aegis.Change]:
+    return [await anext(changes) for _ in range(count)]
+
+
+@story(3)
+async def test_a_watch_leaves_a_partitioned_node_and_raises_without_a_majority(
+    cluster: LocalCluster, db: Client
+) -> None:
+    await db.put("a", "0")
+    async with db.watch("a", initial=True, timeout=2) as changes:
+        await db.put("a", "1")
+        assert [each.value for each in await take(changes, 2)] == [b"0", b"1"]
+        cluster.partition([cluster.leader])
+        await db.delete("a")
+        assert [(each.kind, each.previous) for each in await take(changes, 1)] == [("delete", b"1")]
+
+        cluster.partition(["n1"], ["n2"])
+        with pytest.raises(aegis.Unavailable):
+            await anext(changes)
+        cluster.heal()
+        await db.put("a", "2")
+        assert (await anext(changes)).value == b"2"
+
+
+@story(shards=RANGES)
+async def test_watches_cursors_and_leases_survive_a_split(cluster: LocalCluster, db: Client) -> None:
+    await db.batch().put("a", "0").put("b", "0").commit()
+    async with db.watch(initial=True) as changes, db.lease(2) as lease:
+        await db.batch().put("a", "1", lease=lease).put("z", "1", lease=lease).commit()
+        seen = await take(changes, 3)
+        await Cluster(cluster.client()).split(2, at="m")
+        await db.batch().put("b", "2").put("y", "2", lease=lease).commit()
+        seen += await take(changes, 3)
+        await asyncio.sleep(3)
+        assert await db.count() == 4
+        assert sorted(each.key + each.value for each in seen) == [b"a0", b"a1", b"b0", b"b2", b"y2", b"z1"]
+
+        for count, change in enumerate(seen, 1):
+            async with db.watch(since=change.cursor) as resumed:
+                assert sorted(map(repr, await take(resumed, 6 - count))) == sorted(map(repr, seen[count:]))
+    assert await db.count() == 1
+
+
+@story()
+async def test_a_revision_of_several_pages_ends_once(cluster: LocalCluster, db: Client) -> None:
+    for key in "abcde":
+        await db.put(key, bytes(600_000))
+    async with db.watch(end="e") as changes, db.mirror("") as mirror:
+        await db.delete_range(start="")
+
+        await mirror.changed()
+        assert not mirror
+        assert [each.ends_revision for each in await take(changes, 4)] == [False, False, False, True]
+
+
+@story()
+async def test_compaction_ends_a_watch_but_not_a_mirror(cluster: LocalCluster, db: Client) -> None:
+    topology = await db._topology("limit")
+    await topology.each(lambda shard: topology.write(shard, LimitHistory(1)))
+    async with db.watch() as changes, db.mirror("") as mirror:
+        await asyncio.gather(*(db.put(key, key) for key in "abcd"))
+
+        with pytest.raises(aegis.Compacted):
+            await anext(changes)
+        while len(mirror) < 4:
+            await mirror.changed()
+        assert mirror["d"] == b"d"
+
+
+@story(shards=2)
+async def test_ttls_are_set_read_and_extended(cluster: LocalCluster, db: Client) -> None:
+    await db.put("a", "1", ttl=1e5)
+    await db.cas("b", "1", expect_version=0, ttl=1e5)
+    await db.batch().put("c", "1", ttl=1e5).commit()
+    await db.touch("a", 1e6)
+
+    assert [await db.ttl(key) for key in "abc"] == pytest.approx([1e6, 1e5, 1e5], rel=0.1)
+    assert await db.touch("a", None)
+    assert (await db.ttl("a"), await db.ttl("x"), await db.touch("x", 1)) == (inf, None, 0)
+
+
+@story(3)
+async def test_a_lock_survives_a_failover_and_an_outage_cancels_its_block(cluster: LocalCluster, db: Client) -> None:
+    with pytest.raises(aegis.LeaseLost, match="no renewal"):  # noqa: PT012
+        async with db.lock("job", ttl=2) as first:
+            cluster.partition([cluster.leader])
+            await asyncio.sleep(3)
+            await db.batch().fence(first).put("k", "1").commit()
+            cluster.partition(["n1"], ["n2"])
+            await asyncio.Event().wait()
+    cluster.heal()
+
+    async with db.lock("job") as second:
+        assert second.token > first.token
+        with pytest.raises(aegis.LeaseLost):
+            await db.batch().fence(first).put("k", "2").commit()
+    assert (await db.get("k")).value == b"1"
+
+
+@story(shards=2)
+async def test_a_lock_is_fair_and_waiters_that_give_up_leave_nothing(cluster: LocalCluster, db: Client) -> None:
+    lock, order, tasks = db.lock("job"), [], []
+
+    async def work(number: int) -> None:
+        async with lock:
+            order.append(number)
+
+    async with lock:
+        for number in range(4):
+            tasks.append(asyncio.create_task(work(number)))
+            await asyncio.sleep(0.1)
+        tasks[1].cancel()
+        for timeout in (0, 0.2):
+            with pytest.raises(aegis.NotAcquired):
+                await db.lock("job", timeout=timeout).__aenter__()
+        assert not order
+    await asyncio.wait(tasks)
+
+    assert (order, await db.count()) == ([0, 2, 3], 0)
+
+
+@story()
+async def test_a_lock_is_acquired_if_its_write_overtakes_the_grant(cluster: LocalCluster, db: Client) -> None:
+    cover = aegis.Lease._cover
+
+    async def late(lease: aegis.Lease, key: bytes) -> None:
+        await asyncio.sleep(0.1)
+        await cover(lease, key)
+
+    with patch.object(aegis.Lease, "_cover", late):
+        async with db.lock("job") as held:
+            assert await db.batch().fence(held).put("k", "1").commit()
+
+
+@story()
+async def test_a_client_queues_at_once_only_while_a_lock_has_waiters(cluster: LocalCluster, db: Client) -> None:
+    async def acquire(times: int) -> None:
+        for _ in range(times):
+            async with db.lock("job"):
+                await asyncio.sleep(0.1)
+
+    with patch.object(Recipe, "acquire", autospec=True, side_effect=Recipe.acquire) as recipe:
+        await asyncio.gather(*[acquire(3) for _ in range(4)])
+        await acquire(1)
+
+    *shared, alone = [call.kwargs["is_contended"] for call in recipe.call_args_list]
+    assert (shared[0], shared[-1], alone) == (False, True, False)
+
+
+@story()
+async def test_leadership_passes_to_a_known_successor_in_one_revision(cluster: LocalCluster, db: Client) -> None:
+    election, tasks, tokens = db.election("job"), [], []
+
+    async def lead(name: str) -> None:
+        async with election.campaign(name) as held:
+            assert await db.batch().fence(held).put("by", name).commit()
+            tokens.append(held.token)
+
+    async with election.campaign("a"), db.watch("locks/{job}/holder/0") as changes:
+        for name in "bcd":
+            tasks.append(asyncio.create_task(lead(name)))
+            await asyncio.sleep(0.1)
+        cursor = changes.cursor
+    await asyncio.gather(*tasks)
+
+    async with db.watch(since=cursor) as changes:
+        seen = await take(changes, 6)
+    assert [each.value for each in seen] == [None, b"b", None, b"c", b"d", None], "only c has seen a successor"
+    assert tokens == [each.version for each in seen if each.value]
+
+
+@story(3)
+async def test_a_watch_follows_the_leadership(cluster: LocalCluster, db: Client) -> None:
+    writer, now = cluster.client(), asyncio.get_running_loop().time
+    async with db.watch("a") as changes:
+        await writer.put("a", "0")
+        await anext(changes)
+        await Cluster(writer).transfer()
+        for _ in range(3):
+            await writer.put("a", "1")
+            written_at = now()
+            await anext(changes)
+            delay = now() - written_at
+            await asyncio.sleep(0.107)
+
+    assert delay < 0.001
+
+
+@story()
+async def test_a_semaphore_admits_its_stored_number(cluster: LocalCluster, db: Client) -> None:
+    async with db.semaphore("s", 2), db.semaphore("s", 2):
+        with pytest.raises(aegis.NotAcquired):
+            await db.semaphore("s", 2, timeout=0).__aenter__()
+        with pytest.raises(aegis.InvalidArgument, match="has 2 slots, not 3"):
+            await db.semaphore("s", 3).__aenter__()
+
+
+@story()
+async def test_closing_a_client_ends_its_leadership_and_watches(cluster: LocalCluster, db: Client) -> None:
+    leaders = cluster.client().election("e").observe()
+    assert await anext(leaders) is None
+    waiting = asyncio.ensure_future(anext(db.watch("quiet")))
+
+    with pytest.raises(aegis.LeaseLost, match="closed"):  # noqa: PT012
+        async with db.election("e", ttl=1).campaign("me") as held:
+            assert await anext(leaders) == await db.election("e").leader() == (b"me", held.token)
+            await db.close()
+
+    assert await anext(leaders) is None
+    with pytest.raises(aegis.Unavailable, match="closed"):
+        await waiting
+
+
+@story()
+async def test_bad_arguments_are_named(cluster: LocalCluster, db: Client) -> None:
+    for name, value in [*(("ttl", each) for each in (0, -1, inf, "5", True)), ("lease", 0), ("lease", "x")]:
+        with pytest.raises(aegis.InvalidArgument, match=f"{name} = "):
+            await db.put("k", "v", **{name: value})
+    with pytest.raises(aegis.LeaseLost):
+        await db.put("k", "v", lease=7)
+    async with db.watch("k") as changes:
+        for cursor in (7, "é", *(changes.cursor[:length] for length in range(len(changes.cursor)))):
+            with pytest.raises(aegis.InvalidArgument, match="not a cursor"):
+                db.watch(since=cursor)
+        with pytest.raises(aegis.InvalidArgument, match="another range"):
+            db.watch("j", since=changes.cursor)

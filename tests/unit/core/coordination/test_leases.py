@@ -1,0 +1,73 @@
+"""How long a client trusts a lease, and the steps by which it acquires a lock."""
+
+import pytest
+
+from aegis_replication._core.consensus.leader_lease import SAFE_PART
+from aegis_replication._core.coordination.client.recipes import Read, Recipe, Wait
+from aegis_replication._core.coordination.client.validity import Validity
+from aegis_replication.shard.map import Shard
+from aegis_replication.state_machine.commands import Batch, BatchResult, Condition, Delete, Store
+from aegis_replication.state_machine.coordination import Header, Selection, WholeItem
+
+SHARD = Shard(1)
+HOLDER = b"locks/{a}/holder/0"
+
+
+def waiter(lease, version, value=b"+"):
+    return b"locks/{a}/waiting/%016x" % lease, WholeItem(value, version, lease=lease)
+
+
+def page(*items):
+    return Selection(Header(1, 9, 0, 1, 0, 0), [*items], None)
+
+
+def handoff_after(*pages):
+    steps = Recipe(b"locks", b"a").acquire(7, b"", waits=True)
+    next(steps)
+    with pytest.raises(StopIteration) as end:
+        steps.send(pages)
+    return end.value.value.handoff
+
+
+def test_trust_counts_from_the_request_and_a_late_reply_revives_nothing():
+    validity = Validity(1000)
+
+    validity.on_acknowledged(SHARD, 100, 600)
+    assert validity.until_ms == 100 + 1000 * SAFE_PART
+    validity.on_acknowledged(SHARD, 700, 1100)
+
+    assert not validity.is_valid(1100)
+
+
+def test_the_first_waiter_of_a_lock_tries_without_another_read_and_reads_if_that_fails():
+    steps = Recipe(b"locks", b"a").acquire(7, b"", waits=True)
+    items = [page((HOLDER, WholeItem(b"", 1)), waiter(7, 2))]
+
+    taken = [steps.send(result) for result in (None, items, None, BatchResult(False, (), 0))]
+
+    assert [*map(type, taken)] == [Read, Wait, Batch, Read]
+
+
+def test_a_contended_lock_is_queued_for_before_it_is_read_unless_the_caller_does_not_wait():
+    recipe = Recipe(b"locks", b"a")
+
+    first, trying = (next(recipe.acquire(7, b"", waits=waits, is_contended=True)) for waits in (True, False))
+
+    assert first.operations == (Store(waiter(7, 1)[0], b"+", 7),)
+    assert trying.start == recipe.prefix
+
+
+def test_a_handoff_depends_on_the_fence_and_on_the_first_waiter():
+    first = waiter(9, 3, b"+name")
+
+    handoff = handoff_after(page((HOLDER, WholeItem(b"", 5, lease=7)), waiter(8, 4), first))
+
+    assert handoff.operations == (Store(HOLDER, b"name", 9), Delete(first[0]))
+    assert handoff.conditions == (Condition(HOLDER, expect_version=5), Condition(first[0], expect_version=3))
+
+
+def test_no_handoff_goes_to_a_waiter_that_accepts_none_or_may_not_be_first():
+    held = HOLDER, WholeItem(b"", 5, lease=7)
+
+    assert handoff_after(page(held, waiter(8, 3, b""), waiter(9, 4))) is None
+    assert handoff_after(page(held, waiter(8, 4)), page(waiter(9, 3))) is None
