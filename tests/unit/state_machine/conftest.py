@@ -1,4 +1,4 @@
-"""A node with a store that the tests of this directory start from."""
+"""Fixtures for the state machine tests: a node with a replicated Store."""
 
 import pytest
 

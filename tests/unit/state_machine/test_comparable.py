@@ -1,4 +1,6 @@
-"""Replicas that applied the same entries are equal byte by byte, whatever their program and history."""
+"""Tests of state comparison: replicas that applied the same entries have equal bytes, whatever their version or
+history.
+"""
 
 from collections.abc import Callable
 from typing import Any
@@ -15,7 +17,7 @@ SESSION = b"s" * SESSION_BYTES
 
 
 def votes(message: str = "nobody") -> type[StateMachine]:
-    """A class whose error has this text, as two versions of Python word one error differently."""
+    """Return a class whose error has this text. Two Python versions can word the same error differently."""
 
     class Votes(StateMachine):
         cast: dict[str, int] = {}  # noqa: RUF012
@@ -31,7 +33,7 @@ def votes(message: str = "nobody") -> type[StateMachine]:
 
 
 def later_votes() -> type[StateMachine]:
-    """The next version of that class."""
+    """Return the next version of the class from `votes`."""
 
     class Votes(votes()):
         closed_at: int = 0
@@ -48,12 +50,12 @@ def entry(index: int, *commands: bytes) -> Entry:
 
 
 def in_session(function: Callable[..., Any], *arguments: Any) -> list[Entry]:
-    """Entries that open a session, then call `function` with each of the arguments, none of them acknowledged."""
+    """Return entries that open a session and call `function` with each argument, without acknowledging any result."""
     calls = [encode_command(SESSION, n, 1, call(function, each)) for n, each in enumerate(arguments, start=1)]
     return [entry(n, each) for n, each in enumerate([encode_command(SESSION, 0, 0, None), *calls], start=1)]
 
 
-def test_a_replica_that_restored_a_snapshot_is_equal_to_one_that_applied_everything() -> None:
+def test_restored_replica_equals_replica_that_applied_all_entries() -> None:
     cls = votes()
     steady, restored = machine_for(cls), machine_for(cls)
     entries = in_session(cls.vote, "ada", "", "bob", "ada")
@@ -69,7 +71,7 @@ def test_a_replica_that_restored_a_snapshot_is_equal_to_one_that_applied_everyth
     assert steady.digest() == restored.digest()
 
 
-def test_the_text_of_an_error_makes_no_difference() -> None:
+def test_error_text_is_excluded_from_state_comparison() -> None:
     one, other = machine_for(votes("nobody")), machine_for(votes("a name can't be empty"))
 
     results = [[machine.apply(each)[0] for each in in_session(votes().vote, "ada", "")] for machine in (one, other)]
@@ -79,7 +81,7 @@ def test_the_text_of_an_error_makes_no_difference() -> None:
     assert b"".join(comparable_pieces(one)) == b"".join(comparable_pieces(other))
 
 
-def test_the_text_of_an_error_does_not_decide_when_a_session_is_full() -> None:
+def test_error_text_does_not_count_towards_session_byte_limit() -> None:
     machines = [SessionMachine(UserMachine(votes(text)()), result_bytes_max=3_000) for text in ("x", "x" * 900)]
     entries = in_session(votes().vote, "", "", "", "ada")
 
@@ -98,8 +100,8 @@ def bounded(each: Entry) -> Entry:
     )
 
 
-def test_a_new_attribute_makes_no_difference_until_a_command_uses_it() -> None:
-    """In a rolling update, programs with and without it run side by side."""
+def test_new_attribute_affects_digest_only_after_it_is_written() -> None:
+    """During a rolling update, versions with and without the attribute run side by side."""
     old, new = Node(votes()), Node(later_votes())
 
     for node in (old, new):
@@ -111,7 +113,7 @@ def test_a_new_attribute_makes_no_difference_until_a_command_uses_it() -> None:
     assert new.machine.digest() != before[1]
 
 
-def test_any_difference_in_the_state_is_one() -> None:
+def test_different_states_have_different_digests() -> None:
     one, other = Node(votes()), Node(votes())
 
     one(votes().vote, "ada")

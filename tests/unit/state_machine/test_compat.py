@@ -1,4 +1,4 @@
-"""The original's commands mean the same here, or are refused with advice on what to use."""
+"""Tests of the compatibility Command API: supported commands keep their meaning, and the others name a replacement."""
 
 from typing import Any
 
@@ -11,7 +11,7 @@ from aegis_replication.state_machine.key_value import KeyValueMachine
 
 
 def do(machine: KeyValueMachine, command: Command) -> CommandResult:
-    """The command as a node carries it out, its result as the original gives it."""
+    """Apply `command` as a node does, and return its CommandResult."""
     native = command.native()
     if not command.is_write:
         return CommandResult.of(command, machine.query(encode_query(native)))
@@ -24,7 +24,7 @@ def machine() -> KeyValueMachine:
     return KeyValueMachine()
 
 
-def test_set_get_and_delete_answer_values(machine: KeyValueMachine) -> None:
+def test_set_get_and_delete_return_command_results(machine: KeyValueMachine) -> None:
     assert do(machine, Command.set("a", b"1")) == CommandResult(True)
     assert do(machine, Command.get("a")) == CommandResult(True, b"1")
     assert do(machine, Command.delete("a")) == CommandResult(True, b"1")
@@ -32,7 +32,7 @@ def test_set_get_and_delete_answer_values(machine: KeyValueMachine) -> None:
     assert do(machine, Command.get("a")) == CommandResult(True)
 
 
-def test_compare_and_swap_answers_true_or_false(machine: KeyValueMachine) -> None:
+def test_compare_and_swap_returns_true_or_false(machine: KeyValueMachine) -> None:
     assert do(machine, Command.compare_and_swap("a", None, b"1")).value == b"true"
     assert do(machine, Command.compare_and_swap("a", None, b"2")).value == b"false"
     assert do(machine, Command.compare_and_swap("a", "1", b"2")).value == b"true"
@@ -40,11 +40,11 @@ def test_compare_and_swap_answers_true_or_false(machine: KeyValueMachine) -> Non
     assert do(machine, Command.get("a")).value == b"2"
 
 
-def test_increment_counts_from_zero_in_text(machine: KeyValueMachine) -> None:
+def test_increment_starts_at_zero_and_returns_decimal_text(machine: KeyValueMachine) -> None:
     assert [do(machine, Command.increment("n")).value for _ in range(3)] == [b"1", b"2", b"3"]
 
 
-def test_an_error_becomes_a_result_that_says_so() -> None:
+def test_error_is_converted_to_failed_command_result() -> None:
     assert CommandResult.of(Command.increment("n"), NotAnInteger("n holds x")) == CommandResult(
         False, None, "n holds x"
     )
@@ -54,7 +54,7 @@ def test_an_error_becomes_a_result_that_says_so() -> None:
     "command",
     [Command.get("a"), Command.set("ä", b"\x00\xff"), Command.compare_and_swap("a", "1", b"2"), Command.increment("n")],
 )
-def test_a_command_comes_back_from_its_bytes(command: Command) -> None:
+def test_command_round_trips_through_bytes(command: Command) -> None:
     assert Command.from_bytes(command.to_bytes()) == command
 
 
@@ -62,13 +62,13 @@ def test_a_command_comes_back_from_its_bytes(command: Command) -> None:
     "data",
     [b"", b"{}", b'{"command_type": "Set", "key": "a"}', b'{"command_type": "SqlExecute", "key": ""}'],
 )
-def test_bytes_that_are_no_command_are_refused(data: bytes) -> None:
+def test_from_bytes_rejects_malformed_data(data: bytes) -> None:
     with pytest.raises(InvalidCommand):
         Command.from_bytes(data)
 
 
 @pytest.mark.parametrize("command_type", list(CommandType)[5:])
-def test_the_other_kinds_are_refused_with_what_to_use_instead(command_type: CommandType) -> None:
+def test_unsupported_command_types_raise_invalid_command(command_type: CommandType) -> None:
     with pytest.raises(InvalidCommand, match=f"{command_type.value} is not supported: "):
         Command(command_type, "a", b"")
 
@@ -87,6 +87,6 @@ def test_the_other_kinds_are_refused_with_what_to_use_instead(command_type: Comm
         Command.tx_rollback,
     ],
 )
-def test_their_makers_are_there_and_refuse(maker: Any) -> None:
+def test_factories_of_unsupported_commands_raise_invalid_command(maker: Any) -> None:
     with pytest.raises(InvalidCommand, match="is not supported"):
         maker("anything", 1)

@@ -1,4 +1,4 @@
-"""A machine on a disk of its own carries out each command once, and the checks find a careless one."""
+"""Tests of durable machines: each command is applied once, and check_durable_machine detects contract violations."""
 
 from collections.abc import Iterable, Iterator
 from importlib.util import module_from_spec, spec_from_file_location
@@ -52,11 +52,11 @@ def example() -> ModuleType:
     return module
 
 
-def test_the_simulated_machine_keeps_the_contract() -> None:
+def test_simulated_machine_passes_contract_check() -> None:
     check_durable_machine(Disks().make, INCREMENTS)
 
 
-def test_the_example_on_sqlite_keeps_the_contract(tmp_path: Path) -> None:
+def test_sqlite_example_passes_contract_check(tmp_path: Path) -> None:
     accounts = example()
     commands: list[Any] = []
     for number in range(1, 30):
@@ -121,12 +121,12 @@ class SyncsElsewhere(KeyValueOnDisk):
         (SyncsElsewhere, "`sync` must persist its position"),
     ],
 )
-def test_a_careless_machine_is_told_what_it_breaks(careless: type[KeyValueOnDisk], sentence: str) -> None:
+def test_contract_check_names_the_violated_rule(careless: type[KeyValueOnDisk], sentence: str) -> None:
     with pytest.raises(AssertionError, match=sentence):
         check_durable_machine(Disks(careless).make, INCREMENTS)
 
 
-def test_too_few_commands_prove_nothing() -> None:
+def test_contract_check_rejects_too_few_commands() -> None:
     with pytest.raises(AssertionError, match="too few"):
         check_durable_machine(Disks().make, INCREMENTS[:5])
 
@@ -148,8 +148,8 @@ def increment(name: bytes, sequence: int) -> bytes:
 
 
 @pytest.mark.parametrize("seed", [2, *long(0, 1, 3)])
-def test_restarts_and_power_cuts_leave_the_sessions_as_one_in_memory_has_them(seed: int) -> None:
-    """Also which one is forgotten next, which depends on the order of their use."""
+def test_sessions_match_in_memory_machine_after_restarts_and_power_cuts(seed: int) -> None:
+    """This includes the eviction order, which depends on when each session was last used."""
     random, disks = Random(seed), Disks()
     steady = SessionMachine(KeyValueMachine(), sessions_max=4, idle_ms=60)
     entries = []
@@ -185,8 +185,8 @@ class AnswersAtLength(KeyValueOnDisk):
 
 
 @pytest.mark.parametrize("is_restored", [False, True])
-def test_kept_results_weigh_the_same_after_a_restart(is_restored: bool) -> None:
-    """Else a replica that was restarted would refuse, or forget, other sessions than the rest do."""
+def test_cached_result_bytes_are_unchanged_after_restart(is_restored: bool) -> None:
+    """Otherwise a restarted replica would reject or evict different sessions than the other replicas."""
     disks = Disks(AnswersAtLength)
     machine = DurableSessionMachine(disks.make("d"))
     machine.open()
@@ -201,7 +201,7 @@ def test_kept_results_weigh_the_same_after_a_restart(is_restored: bool) -> None:
     assert again.result_bytes == before > 1500
 
 
-def test_rows_that_are_no_sessions_are_refused_with_one_clear_error() -> None:
+def test_open_raises_storage_error_for_corrupt_session_row() -> None:
     disks = Disks()
     disks.make("d").commit(1, 5, {b"x" * 16: b"nonsense"})
 
@@ -209,6 +209,6 @@ def test_rows_that_are_no_sessions_are_refused_with_one_clear_error() -> None:
         DurableSessionMachine(disks.make("d")).open()
 
 
-def test_it_is_known_by_what_it_can_do() -> None:
+def test_durable_machine_is_recognized_by_its_methods() -> None:
     assert isinstance(machine_for(KeyValueOnDisk()), DurableMachine)
     assert not isinstance(machine_for(), DurableMachine)

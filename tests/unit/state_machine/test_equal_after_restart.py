@@ -1,4 +1,4 @@
-"""A state that lives on is the one that comes back from a snapshot, even if bytes can't tell them apart."""
+"""Tests that live state behaves like state restored from a snapshot, even where equal bytes could hide a difference."""
 
 import asyncio
 from collections.abc import Callable
@@ -164,7 +164,7 @@ class Mute(Exception):
 
 
 class Own(BaseException):
-    """Of no use to anybody, and a program may have one."""
+    """An unusual exception type that a program may define."""
 
 
 _FAILURES: dict[str, BaseException] = {
@@ -181,35 +181,35 @@ def node() -> Node:
 
 
 def again(node: Node) -> Node:
-    """The same replica, started from its snapshot."""
+    """Return the same replica, restarted from its snapshot."""
     other = Node(Queue)
     other.machine.restore(list(node.machine.freeze()))
     other.index = node.index
     return other
 
 
-def test_a_value_that_only_encodes_alike_is_the_one_it_stands_for(node: Node) -> None:
-    """The second time, the bytes are what they were, and a text stood where a snapshot gives back a member."""
+def test_string_assigned_to_enum_field_becomes_enum_member(node: Node) -> None:
+    """The second command leaves the bytes unchanged, but stores a string where a snapshot restores an enum member."""
     node(Queue.end, "a", "done")
     node(Queue.end, "a", "done")
 
     assert node.ask(Queue.done) == again(node).ask(Queue.done) == ["a"]
 
 
-def test_a_dict_beside_a_set_has_one_order(node: Node) -> None:
+def test_dict_next_to_set_keeps_its_order_after_restart(node: Node) -> None:
     for who in ("zoe", "bob", "ann", "bob"):
         node(Queue.see, "a", who)
 
     assert node.ask(Queue.look) == again(node).ask(Queue.look)
 
 
-def test_a_key_that_only_equals_what_would_come_back_is_refused(node: Node) -> None:
+def test_dict_key_that_would_change_type_on_restore_is_rejected(node: Node) -> None:
     result: Any = node(Queue.mark, 1, 2)
 
     assert result == Failure(FAILED, ["TypeError", "Queue.cells[(1, 2)]: this key would come back as (1.0, 2.0)"])
 
 
-def test_what_a_command_removed_before_it_raised_has_the_same_place_on_every_node(node: Node) -> None:
+def test_key_order_after_rolled_back_removal_survives_restart(node: Node) -> None:
     node(Queue.claim, 1)
     after_failure = node.ask(Queue.waiting)
     claimed = node(Queue.claim, 0), node(Queue.claim, 1), node(Queue.claim, 0)
@@ -219,7 +219,7 @@ def test_what_a_command_removed_before_it_raised_has_the_same_place_on_every_nod
     assert node.ask(Queue.waiting) == again(node).ask(Queue.waiting) == ["new", "c"]
 
 
-def test_what_a_command_removed_from_the_end_before_it_raised_is_there_again(node: Node) -> None:
+def test_rollback_restores_items_removed_from_the_end(node: Node) -> None:
     assert node(Queue.start_over, 2).status == FAILED
     assert node.ask(Queue.waiting) == ["a", "b", "c"]
     assert node(Queue.start_over, 3).status == FAILED
@@ -227,7 +227,7 @@ def test_what_a_command_removed_from_the_end_before_it_raised_is_there_again(nod
 
 
 @pytest.mark.parametrize("how", _FAILURES)
-def test_whatever_a_command_raises_is_its_failure_and_not_the_nodes(node: Node, how: str) -> None:
+def test_exception_fails_the_command_without_stopping_the_node(node: Node, how: str) -> None:
     result: Any = node(Queue.fail, how)
 
     assert result.status == FAILED
@@ -235,8 +235,8 @@ def test_whatever_a_command_raises_is_its_failure_and_not_the_nodes(node: Node, 
     assert type(node.ask(Queue.stumble)) is Failure
 
 
-def test_a_key_that_was_there_stays_the_very_one_whatever_it_was_asked_for_by(node: Node) -> None:
-    """True == 1, and no snapshot could hold it for a number: putting it back once ended every node."""
+def test_rollback_keeps_original_key_when_accessed_by_equal_key(node: Node) -> None:
+    """True == 1, but a snapshot can't store True as an int key. A rollback that inserted it would stop every node."""
     for number in (0, 1):
         node(Queue.group, number)
 
@@ -246,12 +246,12 @@ def test_a_key_that_was_there_stays_the_very_one_whatever_it_was_asked_for_by(no
     assert [type(key) for key in node.ask(Queue.numbers)] == [int]
 
 
-def test_a_key_that_compares_itself_with_its_like_alone_can_be_removed(node: Node) -> None:
+def test_key_comparable_only_with_its_own_type_can_be_removed(node: Node) -> None:
     assert node(Queue.forget_seat, 3) is True
     assert node.ask(Queue.seated) == 0
 
 
-def test_no_command_sees_the_context_of_who_sends_it(node: Node) -> None:
+def test_command_ignores_callers_decimal_context(node: Node) -> None:
     with localcontext() as context:
         context.prec = 3
         found = node(Queue.third)
@@ -259,7 +259,7 @@ def test_no_command_sees_the_context_of_who_sends_it(node: Node) -> None:
     assert found == again(node)(Queue.third)
 
 
-def test_a_result_that_only_its_type_can_read_comes_back_from_a_snapshot(node: Node) -> None:
+def test_cached_result_that_needs_typed_decoding_survives_snapshot(node: Node) -> None:
     session = b"s" * 16
     node.machine.apply(entry_of(node, session, 0, None))
     first = node.machine.apply(entry_of(node, session, 1, call(Queue.places)))
@@ -270,8 +270,8 @@ def test_a_result_that_only_its_type_can_read_comes_back_from_a_snapshot(node: N
 
 
 @pytest.mark.parametrize("nested", [300, 600, 900, 980, 5000])
-def test_what_nests_too_deeply_for_any_node_gets_into_no_log(node: Node, nested: int) -> None:
-    """A field that the type doesn't know is skipped, by the log's decoder as by the port's, from another depth."""
+def test_deeply_nested_argument_is_either_rejected_or_applied(node: Node, nested: int) -> None:
+    """Both `check` and `apply` skip unknown fields recursively, but they start from different stack depths."""
     price = msgspec.msgpack.encode({"cents": 5, "more": 0})[:-1] + nested * b"\x91" + b"\x00"
     body = encode_command(NO_SESSION, 0, 0, call(Queue.pay, Price(5)))
     wanted = body.replace(msgspec.msgpack.encode({"cents": 5}), price)
@@ -289,7 +289,7 @@ def below(depth: int, run: Callable[[], Any]) -> Any:
     return run() if not depth else below(depth - 1, run)
 
 
-def test_an_argument_that_its_own_class_refuses_is_refused_at_the_port(node: Node) -> None:
+def test_check_rejects_argument_that_fails_its_own_validation(node: Node) -> None:
     body = encode_command(NO_SESSION, 0, 0, call(Queue.pay, Price(5)))
     wrong = body.replace(msgspec.msgpack.encode({"cents": 5}), msgspec.msgpack.encode({"cents": -5}))
 
@@ -297,7 +297,7 @@ def test_an_argument_that_its_own_class_refuses_is_refused_at_the_port(node: Nod
         node.machine.check(wrong)
 
 
-def test_state_that_no_snapshot_would_hold_is_refused_by_name() -> None:
+def test_unannotated_mutable_class_attribute_is_rejected() -> None:
     with pytest.raises(InvalidArgument, match=r"Log\.lines is a list that no snapshot would hold: annotate it"):
 
         class Log(StateMachine):
@@ -310,7 +310,7 @@ def entry_of(node: Node, session: bytes, sequence: int, body: Any) -> Any:
     return make_entry(1, 1, node.index, Kind.COMMANDS, packed, count=1, stamp=1 << 16)
 
 
-def test_ctrl_c_is_not_a_commands_failure(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_keyboard_interrupt_propagates_out_of_a_command(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(_FAILURES, "stop", KeyboardInterrupt())
 
     with pytest.raises(KeyboardInterrupt):

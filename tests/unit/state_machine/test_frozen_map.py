@@ -1,4 +1,4 @@
-"""A copy made piece by piece is the state of one moment, whatever is written meanwhile."""
+"""Tests of incremental snapshots: they show one point in time, regardless of concurrent writes."""
 
 from random import Random
 
@@ -24,7 +24,7 @@ def a_command(random: Random) -> object:
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_a_copy_under_writes_is_byte_for_byte_that_of_its_moment(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_snapshot_bytes_are_unaffected_by_concurrent_writes(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(key_value, "PIECE_BYTES", 150)
     random = Random(seed)
     machine = KeyValueMachine()
@@ -52,7 +52,7 @@ def test_a_copy_under_writes_is_byte_for_byte_that_of_its_moment(seed: int, monk
     assert not machine.store._frozen.alive, "a copy that nobody pulls any more costs nothing"
 
 
-def test_a_restore_in_steps_shows_the_former_state_until_the_last(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_incremental_restore_shows_old_state_until_it_finishes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(key_value, "PIECE_BYTES", 150)
     source, target = KeyValueMachine(), KeyValueMachine()
     for number in range(100):

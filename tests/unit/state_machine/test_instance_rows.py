@@ -1,4 +1,4 @@
-"""A row is compared by the same parts as a resident instance with the same state."""
+"""Tests that an encoded row and a resident instance with the same state are compared by the same parts."""
 
 import pytest
 
@@ -16,7 +16,7 @@ from tests.support.instance_lab import Account, Notes
         (Notes, call(Notes.write, "title", "text"), ["pages"]),
     ],
 )
-def test_a_normalized_row_has_the_parts_of_its_changed_attributes(cls, command, changed):
+def test_normalized_row_contains_only_changed_attributes(cls, command, changed):
     runner = ClassRunner(cls)
     instance = runner.create()
     runner.run_command(instance, 1, encode_query(command))

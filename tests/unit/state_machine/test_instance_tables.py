@@ -55,7 +55,7 @@ def test_residency_affects_neither_results_nor_digests():
     assert 0 < len(table.oversized) < len(table.rows) - len(table.active)
 
 
-def test_a_snapshot_shows_the_moment_of_its_start_and_restores_an_equal_replica():
+def test_point_in_time_snapshot_restores_an_equal_replica():
     lab = worked()
 
     pieces = lab.machine.freeze()
@@ -75,13 +75,13 @@ def test_a_command_on_a_large_instance_does_not_encode_it():
         assert lab.call(b"k", Notes.write, "short", "y") == 2
 
 
-def test_the_clock_of_an_instance_never_falls():
+def test_instance_clock_never_goes_backwards():
     lab = Lab(Wallet)
 
     assert [lab.call(b"k", Wallet.add, "a", 1, now_ms=ms) for ms in (9, 5)] == [(1, 1, 9), (2, 2, 9)]
 
 
-def test_a_state_without_instances_has_the_earlier_format():
+def test_snapshot_without_instances_keeps_the_earlier_format():
     lab = Lab(Account)
     lab.call(b"k", Account.deposit)
 
@@ -104,7 +104,7 @@ def test_a_split_moves_instances_with_their_keys(strategy):
         assert other.query(key, Wallet.contents) == []
 
 
-def test_commands_that_were_replayed_and_split_without_the_class_run_at_the_next_restore():
+def test_commands_replayed_without_the_class_run_at_next_restore():
     live = worked()
     offline = Lab(pieces=live.freeze())
     assert offline.freeze() == live.freeze()
@@ -122,7 +122,7 @@ def test_commands_that_were_replayed_and_split_without_the_class_run_at_the_next
 
 @pytest.mark.parametrize("strategy", ["hash", "range"])
 @pytest.mark.parametrize("absorbs", [False, True])
-def test_rows_on_disk_return_to_the_checkpoint_after_a_split_and_a_crash(strategy, absorbs):
+def test_disk_rows_revert_to_checkpoint_after_split_and_crash(strategy, absorbs):
     engine, kept = SimulatedEngine(), [key for key in KEYS if token_of(strategy, key) < b"\x80"]
     store = DiskStore(space := TableSpace(engine, Random(0)), 2, batch_bytes=3000)
     memory, disk = worked(), worked(store=store)
@@ -168,7 +168,7 @@ def version(number):
     return Cart
 
 
-def test_rows_that_two_versions_of_a_class_wrote_compare_equal_after_the_update():
+def test_rows_written_by_different_class_versions_compare_equal():
     old, new = version(1), version(2)
     early, late = Lab(new, residency=Residency()), Lab(old, residency=Residency())
     for lab in (early, late):
@@ -182,7 +182,7 @@ def test_rows_that_two_versions_of_a_class_wrote_compare_equal_after_the_update(
     assert updated.call(b"k", new.add, 5) == 2
 
 
-def test_data_that_a_node_cannot_read_stops_it_instead_of_changing_results():
+def test_unreadable_instance_data_raises_incompatible_version():
     lab = Lab(cart := version(2), residency=Residency())
     lab.call(b"k", cart.add, 5)
 
@@ -203,7 +203,7 @@ def logged(own, other, command):
     return programs.complete_for_instance(encode_command(b"", 0, 0, command), command, "n1")
 
 
-def test_a_leader_logs_its_own_defaults_and_only_calls_that_all_members_can_read():
+def test_leader_fills_defaults_and_rejects_calls_unknown_to_a_member():
     old, new = version(1), version(2)
 
     completed = logged(new, old, message(CallInstance, b"k", new.add))
@@ -223,7 +223,7 @@ def test_a_malformed_call_is_not_logged(call):
         logged(version(1), version(1), CallInstance("Cart", b"k", call))
 
 
-def test_the_most_classes_are_all_named_in_a_handshake():
+def test_handshake_fits_the_maximum_number_of_classes():
     classes = [type(f"Account{number:011}", (Account,), {}) for number in range(64)]
 
     description = describe_commands(Lab(*classes).machine)

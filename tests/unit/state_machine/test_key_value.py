@@ -1,4 +1,4 @@
-"""Each command does to keys, values and versions what its docstring says."""
+"""Tests of KeyValueMachine: commands, queries, limits and snapshots."""
 
 from collections.abc import Callable
 from typing import Any
@@ -51,7 +51,7 @@ def machine() -> KeyValueMachine:
 
 
 def do(machine: KeyValueMachine, *commands: Any) -> list[Any]:
-    """Each command checked and carried out; its results."""
+    """Check and apply each command, and return the results."""
     results = []
     for command in commands:
         machine.check(command)
@@ -60,7 +60,7 @@ def do(machine: KeyValueMachine, *commands: Any) -> list[Any]:
 
 
 def ask(machine: KeyValueMachine, query: Any) -> Any:
-    """The query's result as a client gets it."""
+    """Return the query's result as a client receives it."""
     result = machine.query(encode_query(query))
     return result if type(result) is Failure else decode_result(type(query), msgspec.msgpack.encode(result))
 
@@ -79,14 +79,14 @@ def filled(machine: KeyValueMachine, *keys: bytes) -> KeyValueMachine:
 # --- single commands ---
 
 
-def test_a_put_sets_the_value_and_answers_its_version(machine: KeyValueMachine) -> None:
+def test_put_sets_value_and_returns_version(machine: KeyValueMachine) -> None:
     results = do(machine, Put(b"a", b"1"), Put(b"b", b"2"), Put(b"a", b"3"))
 
     assert results == [1, 2, 3]
     assert contents(machine) == {b"a": (b"3", 3), b"b": (b"2", 2)}
 
 
-def test_a_delete_answers_the_version_that_was_there_and_counts_only_if_there_was_one(machine: KeyValueMachine) -> None:
+def test_delete_returns_old_version_and_ignores_absent_keys(machine: KeyValueMachine) -> None:
     filled(machine, b"a")
 
     assert do(machine, Delete(b"a"), Delete(b"a"), Delete(b"never")) == [1, 0, 0]
@@ -94,13 +94,13 @@ def test_a_delete_answers_the_version_that_was_there_and_counts_only_if_there_wa
     assert contents(machine) == {}
 
 
-def test_a_key_that_comes_back_gets_a_version_it_never_had(machine: KeyValueMachine) -> None:
+def test_recreated_key_gets_a_new_version(machine: KeyValueMachine) -> None:
     results = do(machine, Put(b"a", b"1"), Delete(b"a"), Put(b"a", b"1"))
 
     assert results == [1, 1, 3]
 
 
-def test_take_answers_what_it_removed(machine: KeyValueMachine) -> None:
+def test_take_removes_key_and_returns_its_item(machine: KeyValueMachine) -> None:
     filled(machine, b"a")
 
     assert do(machine, Take(b"a"), Take(b"a")) == [(b"v-a", 1), None]
@@ -145,7 +145,7 @@ def test_compare_and_set_of_an_absent_key(
     assert contents(machine).get(b"a") == after
 
 
-def test_a_comparison_that_fails_leaves_the_revision_alone(machine: KeyValueMachine) -> None:
+def test_failed_compare_and_set_leaves_revision_unchanged(machine: KeyValueMachine) -> None:
     filled(machine, b"a")
 
     do(machine, CompareAndSet(b"a", b"new", expect=b"other"), CompareAndSet(b"b", None, expect_version=0))
@@ -153,7 +153,7 @@ def test_a_comparison_that_fails_leaves_the_revision_alone(machine: KeyValueMach
     assert machine.revision == 1
 
 
-def test_an_increment_counts_in_decimal_text_from_zero(machine: KeyValueMachine) -> None:
+def test_increment_starts_at_zero_and_stores_decimal_text(machine: KeyValueMachine) -> None:
     results = do(machine, Increment(b"n"), Increment(b"n", 41), Increment(b"n", -50))
 
     assert results == [1, 42, -8]
@@ -161,7 +161,7 @@ def test_an_increment_counts_in_decimal_text_from_zero(machine: KeyValueMachine)
 
 
 @pytest.mark.parametrize("text", [b"7", b"+7", b"007", b"-0"])
-def test_an_increment_reads_what_is_a_decimal_integer(machine: KeyValueMachine, text: bytes) -> None:
+def test_increment_accepts_decimal_integer_values(machine: KeyValueMachine, text: bytes) -> None:
     do(machine, Put(b"n", text))
 
     assert do(machine, Increment(b"n")) == [int(text) + 1]
@@ -170,7 +170,7 @@ def test_an_increment_reads_what_is_a_decimal_integer(machine: KeyValueMachine, 
 @pytest.mark.parametrize(
     "text", [b"", b"x", b"1_0", b" 7", b"7\n", b"0x1", b"1.0", b"--1", "٣".encode(), b"1" * 20, b"9223372036854775807"]
 )
-def test_an_increment_of_anything_else_is_refused_and_changes_nothing(machine: KeyValueMachine, text: bytes) -> None:
+def test_increment_of_non_integer_fails_without_effect(machine: KeyValueMachine, text: bytes) -> None:
     do(machine, Put(b"n", text))
 
     [result] = do(machine, Increment(b"n"))
@@ -181,7 +181,7 @@ def test_an_increment_of_anything_else_is_refused_and_changes_nothing(machine: K
     assert machine.revision == 1
 
 
-def test_delete_range_removes_from_start_up_to_but_without_end(machine: KeyValueMachine) -> None:
+def test_delete_range_includes_start_and_excludes_end(machine: KeyValueMachine) -> None:
     filled(machine, b"a", b"b", b"c", b"d")
 
     assert do(machine, DeleteRange(b"b", b"d"), DeleteRange(b"b", b"d")) == [2, 0]
@@ -189,7 +189,7 @@ def test_delete_range_removes_from_start_up_to_but_without_end(machine: KeyValue
     assert machine.revision == 5  # one for the range, none for the range that was empty
 
 
-def test_delete_range_takes_a_limit_and_an_open_end(machine: KeyValueMachine) -> None:
+def test_delete_range_supports_limit_and_open_end(machine: KeyValueMachine) -> None:
     filled(machine, b"a", b"b", b"c", b"d")
 
     assert do(machine, DeleteRange(b"a", None, 3), DeleteRange(b""), DeleteRange(b"z", b"a")) == [3, 1, 0]
@@ -199,7 +199,7 @@ def test_delete_range_takes_a_limit_and_an_open_end(machine: KeyValueMachine) ->
 # --- batches ---
 
 
-def test_a_batch_does_all_its_operations_under_one_version(machine: KeyValueMachine) -> None:
+def test_batch_applies_all_operations_at_one_revision(machine: KeyValueMachine) -> None:
     filled(machine, b"a", b"b")
 
     [result] = do(
@@ -222,7 +222,7 @@ def test_a_batch_does_all_its_operations_under_one_version(machine: KeyValueMach
     assert machine.revision == 3
 
 
-def test_a_batch_without_effect_leaves_the_revision_alone(machine: KeyValueMachine) -> None:
+def test_batch_without_effect_leaves_revision_unchanged(machine: KeyValueMachine) -> None:
     assert do(machine, Batch((Delete(b"a"),)), Batch(())) == [BatchResult(True, (0,)), BatchResult(True, ())]
     assert machine.revision == 0
 
@@ -241,9 +241,7 @@ def test_a_batch_without_effect_leaves_the_revision_alone(machine: KeyValueMachi
         ),
     ],
 )
-def test_a_batch_that_fails_anywhere_leaves_everything_as_it_was(
-    machine: KeyValueMachine, batch: Batch, failed: int
-) -> None:
+def test_failed_batch_leaves_state_unchanged(machine: KeyValueMachine, batch: Batch, failed: int) -> None:
     filled(machine, b"a", b"b")
     before = list(machine.freeze())
 
@@ -252,7 +250,7 @@ def test_a_batch_that_fails_anywhere_leaves_everything_as_it_was(
     assert contents(machine) == {b"a": (b"v-a", 1), b"b": (b"v-b", 2)}
 
 
-def test_a_batch_whose_increment_fails_says_so_and_leaves_everything_as_it_was(machine: KeyValueMachine) -> None:
+def test_batch_with_failing_increment_is_rolled_back(machine: KeyValueMachine) -> None:
     filled(machine, b"a", b"b")
     before = list(machine.freeze())
 
@@ -266,7 +264,7 @@ def test_a_batch_whose_increment_fails_says_so_and_leaves_everything_as_it_was(m
 # --- queries ---
 
 
-def test_get_and_get_many_answer_values_with_versions(machine: KeyValueMachine) -> None:
+def test_get_and_get_many_return_values_with_versions(machine: KeyValueMachine) -> None:
     filled(machine, b"a", b"b")
 
     assert ask(machine, Get(b"b")).version == 2
@@ -274,7 +272,7 @@ def test_get_and_get_many_answer_values_with_versions(machine: KeyValueMachine) 
     assert [item and item.value for item in ask(machine, GetMany((b"b", b"z", b"a")))] == [b"v-b", None, b"v-a"]
 
 
-def test_a_range_is_in_order_and_goes_on_at_its_cursor(machine: KeyValueMachine) -> None:
+def test_range_is_sorted_and_resumes_at_cursor(machine: KeyValueMachine) -> None:
     filled(machine, b"d", b"b", b"a", b"c", b"b\0")
 
     first = ask(machine, Range(b"a", b"d", limit=2))
@@ -284,7 +282,7 @@ def test_a_range_is_in_order_and_goes_on_at_its_cursor(machine: KeyValueMachine)
     assert second == Page((KeyValue(b"b\0", b"v-b\0", 5), KeyValue(b"c", b"v-c", 4)), None)
 
 
-def test_a_range_of_keys_only_and_a_count_see_the_same_keys(machine: KeyValueMachine) -> None:
+def test_keys_and_count_respect_range_bounds(machine: KeyValueMachine) -> None:
     filled(machine, b"a", b"b", b"c")
 
     page = ask(machine, Keys(b"a", b"c", limit=1))
@@ -294,7 +292,7 @@ def test_a_range_of_keys_only_and_a_count_see_the_same_keys(machine: KeyValueMac
     assert [ask(machine, Count(*ends)) for ends in [(b"", None), (b"a", b"c"), (b"b", b"a")]] == [3, 2, 0]
 
 
-def test_replies_end_after_the_value_that_passes_the_limit_and_the_rest_can_be_asked_for(
+def test_replies_are_truncated_at_byte_limit_and_can_be_resumed(
     machine: KeyValueMachine,
 ) -> None:
     value = b"x" * (REPLY_BYTES_MAX // 2)
@@ -309,12 +307,12 @@ def test_replies_end_after_the_value_that_passes_the_limit_and_the_rest_can_be_a
 
 
 @pytest.mark.parametrize("query", [Range(limit=0), Range(limit=10_001), Keys(limit=-1), GetMany((b"",) * 10_001)])
-def test_a_query_out_of_bounds_is_answered_as_invalid(machine: KeyValueMachine, query: Any) -> None:
+def test_query_beyond_limits_returns_invalid(machine: KeyValueMachine, query: Any) -> None:
     assert ask(machine, query).status == INVALID
 
 
 @pytest.mark.parametrize("query", [b"", b"\xc1", b"\x90", b"\x91\x01", b"\x92\x21\xa1a", b"\x93\x21\xc4\x00\xc4\x00"])
-def test_bytes_that_are_no_query_are_answered_as_invalid(machine: KeyValueMachine, query: bytes) -> None:
+def test_malformed_query_returns_invalid(machine: KeyValueMachine, query: bytes) -> None:
     assert machine.query(query).status == INVALID
 
 
@@ -328,7 +326,7 @@ def test_stats_counts_keys_and_writes(machine: KeyValueMachine) -> None:
 @pytest.mark.parametrize(
     ("prefix", "end"), [(b"a", b"b"), (b"a\xff", b"b"), (b"", None), (b"\xff\xff", None), (b"a\xfe", b"a\xff")]
 )
-def test_the_end_of_a_prefix_is_the_first_key_after_it(prefix: bytes, end: bytes | None) -> None:
+def test_prefix_end_returns_first_key_after_prefix(prefix: bytes, end: bytes | None) -> None:
     assert prefix_end(prefix) == end
 
 
@@ -347,7 +345,7 @@ def test_the_end_of_a_prefix_is_the_first_key_after_it(prefix: bytes, end: bytes
         lambda key: Batch((), (Condition(key, b""),)),
     ],
 )
-def test_a_key_over_its_limit_is_refused_and_one_at_it_is_not(make: Callable[[bytes], Any]) -> None:
+def test_check_enforces_key_size_limit(make: Callable[[bytes], Any]) -> None:
     machine = KeyValueMachine(KeyValueLimits(key_bytes=10, value_bytes=10))
 
     machine.check(make(b"k" * 10))
@@ -364,7 +362,7 @@ def test_a_key_over_its_limit_is_refused_and_one_at_it_is_not(make: Callable[[by
         lambda value: Batch((Put(b"", value),)),
     ],
 )
-def test_a_value_over_its_limit_is_refused_and_one_at_it_is_not(make: Callable[[bytes], Any]) -> None:
+def test_check_enforces_value_size_limit(make: Callable[[bytes], Any]) -> None:
     machine = KeyValueMachine(KeyValueLimits(value_bytes=10))
 
     machine.check(make(b"v" * 10))
@@ -384,18 +382,18 @@ def test_a_value_over_its_limit_is_refused_and_one_at_it_is_not(make: Callable[[
         DeleteRange(b"", None, -1),
     ],
 )
-def test_a_command_that_makes_no_sense_is_refused_at_the_port(machine: KeyValueMachine, command: Any) -> None:
+def test_check_rejects_invalid_commands(machine: KeyValueMachine, command: Any) -> None:
     with pytest.raises(InvalidCommand):
         machine.check(command)
 
 
-def test_a_batch_over_its_limit_is_refused(machine: KeyValueMachine) -> None:
+def test_check_rejects_batch_with_too_many_operations(machine: KeyValueMachine) -> None:
     with pytest.raises(LimitExceeded, match="operations"):
         machine.check(Batch((Delete(b""),) * 10_001))
 
 
 @pytest.mark.parametrize("limits", [{"value_bytes": 8 * 1024 * 1024 + 1}, {"value_bytes": 0}, {"key_bytes": 65_537}])
-def test_limits_have_limits(limits: dict[str, int]) -> None:
+def test_key_value_limits_reject_out_of_range_values(limits: dict[str, int]) -> None:
     with pytest.raises(InvalidArgument, match=next(iter(limits))):
         KeyValueLimits(**limits)
 
@@ -403,7 +401,7 @@ def test_limits_have_limits(limits: dict[str, int]) -> None:
 # --- snapshots ---
 
 
-def test_equal_states_freeze_to_equal_pieces_whatever_their_past() -> None:
+def test_equal_states_have_equal_snapshots_regardless_of_history() -> None:
     one, other = KeyValueMachine(), KeyValueMachine()
 
     do(one, Put(b"x", b""), Delete(b"x"), Put(b"b", b"2"), Put(b"a", b"1"))
@@ -412,7 +410,7 @@ def test_equal_states_freeze_to_equal_pieces_whatever_their_past() -> None:
     assert list(one.freeze()) == list(other.freeze())
 
 
-def test_states_that_differ_in_a_version_or_the_revision_alone_freeze_differently() -> None:
+def test_snapshots_differ_when_only_the_revision_differs() -> None:
     one, other = KeyValueMachine(), KeyValueMachine()
 
     do(one, Put(b"a", b""), Delete(b"a"))
@@ -421,7 +419,7 @@ def test_states_that_differ_in_a_version_or_the_revision_alone_freeze_differentl
     assert list(one.freeze()) != list(other.freeze())
 
 
-def test_pieces_are_bounded_and_made_as_they_are_pulled(machine: KeyValueMachine) -> None:
+def test_snapshot_pieces_have_bounded_size(machine: KeyValueMachine) -> None:
     do(machine, *[Put(b"%05d" % number, b"v" * 1000) for number in range(1000)])
 
     pieces = list(machine.freeze())
@@ -430,7 +428,7 @@ def test_pieces_are_bounded_and_made_as_they_are_pulled(machine: KeyValueMachine
     assert max(map(len, pieces)) <= key_value.PIECE_BYTES + 2000
 
 
-def test_a_frozen_state_does_not_see_later_writes(machine: KeyValueMachine) -> None:
+def test_snapshot_ignores_later_writes(machine: KeyValueMachine) -> None:
     do(machine, *[Put(b"%05d" % number, b"v" * 1000) for number in range(1000)])
     expected = list(machine.freeze())
 
@@ -452,7 +450,7 @@ def test_a_frozen_state_does_not_see_later_writes(machine: KeyValueMachine) -> N
         ([b"\x94\xa9key-value\x01\x01\x01", b"\x91\x01"], msgspec.DecodeError),
     ],
 )
-def test_a_snapshot_that_is_not_one_is_refused_and_the_state_stays(
+def test_restore_rejects_invalid_snapshot_and_keeps_state(
     machine: KeyValueMachine, pieces: list[bytes], error: type[Exception]
 ) -> None:
     filled(machine, b"a")

@@ -1,4 +1,4 @@
-"""A large memory store gives neither the garbage collector nor a resize much to do at once."""
+"""Tests that a large memory store causes no long pause for garbage collection or resizing."""
 
 import gc
 import sys
@@ -35,7 +35,7 @@ def references_visited(*roots):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_large_dict_behaves_like_a_dict_before_and_after_it_is_segmented(seed, monkeypatch):
+def test_large_dict_matches_dict_before_and_after_segmentation(seed, monkeypatch):
     monkeypatch.setattr(_large_dict, "_UNSEGMENTED_KEYS_MAX", 50)
     random, large, model = Random(seed), LargeDict(), {}
 
@@ -53,7 +53,7 @@ def test_a_large_dict_behaves_like_a_dict_before_and_after_it_is_segmented(seed,
     assert large.get(b"absent") is None
 
 
-def test_deleted_keys_leave_their_space_to_new_ones():
+def test_slots_of_deleted_keys_are_reused():
     large = LargeDict()
 
     for number in range(1000):
@@ -63,7 +63,7 @@ def test_deleted_keys_leave_their_space_to_new_ones():
     assert len(large._values) == 11
 
 
-def test_the_collector_visits_no_keys_of_a_store_or_its_open_snapshot_and_keeps_its_settings():
+def test_garbage_collector_does_not_traverse_stored_keys():
     settings = gc.isenabled(), gc.get_threshold(), gc.get_freeze_count(), list(gc.callbacks)
     store, restored = fill(MemoryStore(), KEYS), MemoryStore()
     finish(restored.restore(store.snapshot(4096)))
@@ -94,7 +94,7 @@ def test_no_write_rehashes_the_whole_store():
     assert largest < 10 * len(store)  # the list of values takes 8 bytes for each key, and a dict over 30
 
 
-def test_a_dropped_store_is_freed_without_the_collector():
+def test_dropped_store_is_freed_without_garbage_collection():
     value = bytes(100)
     store, references = fill(MemoryStore(), KEYS // 3), sys.getrefcount(value)
     store.put(b"key", (value, 1))

@@ -1,4 +1,4 @@
-"""A command that is carried out in steps has the same effect as in one go."""
+"""Tests of long commands that are applied in steps, and of SortedKeys."""
 
 from random import Random
 from typing import Any
@@ -39,7 +39,7 @@ def a_command(random: Random) -> Any:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_results_state_and_copies_are_those_of_one_go(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stepwise_apply_matches_apply_in_one_step(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     random = Random(seed)
     in_steps, at_once = (SessionMachine(KeyValueMachine()) for _ in range(2))
     paused = 0
@@ -69,7 +69,7 @@ def test_results_state_and_copies_are_those_of_one_go(seed: int, monkeypatch: py
 
 
 @pytest.mark.parametrize("size", [999, 1000, 1999, 2000])
-def test_most_of_a_batch_counts_against_the_turn(size: int) -> None:
+def test_batch_steps_report_most_operations_as_work(size: int) -> None:
     batch = Batch(tuple(Put(b"%d" % number, b"") for number in range(size)))
     payload = join_commands([encode_command(NO_SESSION, 0, 0, batch)])
 
@@ -78,7 +78,7 @@ def test_most_of_a_batch_counts_against_the_turn(size: int) -> None:
     assert size / 2 < sum(steps) <= size
 
 
-def test_sessions_that_expire_together_are_forgotten_in_steps() -> None:
+def test_mass_session_expiry_is_split_into_steps() -> None:
     machine = SessionMachine(KeyValueMachine(), idle_ms=1)
     names = [b"%016d" % number for number in range(3000)]
     opened = join_commands([encode_command(name, 0, 0, None) for name in names])
@@ -91,7 +91,7 @@ def test_sessions_that_expire_together_are_forgotten_in_steps() -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_sorted_keys_stay_a_sorted_list_whatever_is_taken_from_them(seed: int) -> None:
+def test_sorted_keys_match_sorted_set_under_random_operations(seed: int) -> None:
     random = Random(seed)
     keys, expected = SortedKeys(), set[bytes]()
     keys._reset(8)  # small blocks
@@ -115,7 +115,7 @@ def test_sorted_keys_stay_a_sorted_list_whatever_is_taken_from_them(seed: int) -
         assert keys.bisect_left(b"1") == len([key for key in expected if key < b"1"]), f"seed {seed}"
 
 
-def test_keys_out_of_order_are_refused() -> None:
+def test_append_sorted_rejects_unsorted_keys() -> None:
     keys = SortedKeys([b"b"])
 
     for wrong in ([b"a"], [b"d", b"c"]):
@@ -123,7 +123,7 @@ def test_keys_out_of_order_are_refused() -> None:
             keys.append_sorted(wrong)
 
 
-def test_finishing_steps_gives_their_result() -> None:
+def test_finish_returns_the_generators_result() -> None:
     def steps() -> Any:
         yield 1
         yield 1

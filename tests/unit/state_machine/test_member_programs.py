@@ -1,4 +1,4 @@
-"""A leader knows which commands the other members' programs can read during a rolling update."""
+"""Tests of MemberPrograms: during a rolling update, the leader logs only commands that all members can read."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -38,13 +38,13 @@ class SignedNote:
 
 
 def shop(receive: Callable[..., Any]) -> type[StateMachine]:
-    """A class whose command is this function."""
+    """Return a class with this function as its command."""
     receive.__name__ = "receive"
     return type("Shop", (StateMachine,), {"__annotations__": {"stock": int}, "stock": 0, "receive": command(receive)})
 
 
 def logged(newer: type[StateMachine], older: type[StateMachine] | None, *arguments: Any) -> list[Any]:
-    """What a leader with the class `newer` logs of a call, beside a member with `older` (None: it doesn't say)."""
+    """Return the call that a leader with the class `newer` logs when a member has `older` (None if it is unknown)."""
     leader = MemberPrograms(machine_for(newer))
     leader.note_program("n2", describe_commands(machine_for(older)) if older is not None else b"")
     asked = encode_command(NO_SESSION, 0, 0, call(newer.receive, *arguments))  # type: ignore[attr-defined]
@@ -58,11 +58,11 @@ def plain(self, sku: str, count: int) -> None: ...
 def with_default(self, sku: str, count: int, who: str = "nobody") -> None: ...
 
 
-def test_the_leader_fills_in_defaults_that_all_members_know() -> None:
+def test_leader_fills_in_defaults_known_to_all_members() -> None:
     assert logged(shop(with_default), shop(with_default), "tea", 1) == ["receive", "tea", 1, "nobody"]
 
 
-def test_a_parameter_that_a_member_does_not_know_stays_out_unless_it_is_given() -> None:
+def test_parameter_unknown_to_a_member_is_omitted_or_rejected() -> None:
     assert logged(shop(with_default), shop(plain), "tea", 1) == ["receive", "tea", 1]
     with pytest.raises(InvalidCommand) as refused:
         logged(shop(with_default), shop(plain), "tea", 1, "ada")
@@ -72,7 +72,7 @@ def test_a_parameter_that_a_member_does_not_know_stays_out_unless_it_is_given() 
     )
 
 
-def test_what_is_given_is_logged_as_it_came() -> None:
+def test_explicit_arguments_are_logged_unchanged() -> None:
     def counted(self, counts: dict[str, int], who: str = "nobody") -> None: ...
 
     _, counts, who = logged(shop(counted), shop(counted), {"b": 1, "a": 2})
@@ -80,11 +80,11 @@ def test_what_is_given_is_logged_as_it_came() -> None:
     assert (list(counts), who) == (["b", "a"], "nobody")
 
 
-def test_a_member_that_does_not_say_what_it_reads_gets_what_the_caller_gave() -> None:
+def test_defaults_are_omitted_when_a_members_version_is_unknown() -> None:
     assert logged(shop(with_default), None, "tea", 1) == ["receive", "tea", 1]
 
 
-def test_a_command_that_a_member_lacks_is_refused() -> None:
+def test_command_unknown_to_a_member_is_rejected() -> None:
     class Shop(StateMachine):
         stock: int = 0
 
@@ -131,7 +131,7 @@ def numbers(self, sku: int, count: int) -> None: ...
         (taking(dict[str, tuple[int, ...]]), taking(dict[str, list[int]]), [{"a": (1, 2)}], ""),
     ],
 )
-def test_a_member_must_read_each_argument_as_the_leader_does(newer: Any, older: Any, arguments: Any, why: str) -> None:
+def test_argument_types_must_be_compatible_on_all_members(newer: Any, older: Any, arguments: Any, why: str) -> None:
     if why:
         with pytest.raises(InvalidCommand) as refused:
             logged(shop(newer), shop(older), *arguments)
@@ -140,7 +140,7 @@ def test_a_member_must_read_each_argument_as_the_leader_does(newer: Any, older: 
         assert len(logged(shop(newer), shop(older), *arguments)) == len(arguments) + 1
 
 
-def test_an_older_leader_says_that_it_is_what_has_to_be_upgraded() -> None:
+def test_outdated_leader_names_itself_in_upgrade_error() -> None:
     newer = shop(with_default)
     leader = MemberPrograms(machine_for(shop(plain)))
     leader.note_program("n2", describe_commands(machine_for(newer)))
@@ -154,8 +154,8 @@ def test_an_older_leader_says_that_it_is_what_has_to_be_upgraded() -> None:
     )
 
 
-def test_commands_of_keys_and_values_are_known_likewise() -> None:
-    """A later program may know more of them than this one."""
+def test_key_value_command_unknown_to_a_member_is_rejected() -> None:
+    """A later release may have more key-value commands than this one."""
     leader = MemberPrograms(machine_for())
     asked = encode_command(NO_SESSION, 0, 0, Put(b"k", b"v"))
     leader.note_program("n2", describe_commands(machine_for()))
@@ -173,7 +173,7 @@ def test_commands_of_keys_and_values_are_known_likewise() -> None:
 
 
 @pytest.mark.parametrize("description", [b"x", b"\x78\x9c", describe_commands(machine_for())[:-9]])
-def test_a_description_that_is_none_counts_as_not_told(description: bytes) -> None:
+def test_malformed_program_description_is_ignored(description: bytes) -> None:
     leader = MemberPrograms(machine_for())
 
     leader.note_program("n2", description)
@@ -182,7 +182,7 @@ def test_a_description_that_is_none_counts_as_not_told(description: bytes) -> No
     assert leader.complete(asked) == asked
 
 
-def test_states_are_compared_between_versions_of_a_class_unless_objects_in_them_have_other_fields() -> None:
+def test_state_format_depends_only_on_class_name_and_record_fields() -> None:
     def holding(**attributes: Any) -> int:
         body = {"__annotations__": attributes, "receive": command(plain), **{name: {} for name in attributes}}
         return state_format(machine_for(type("Shop", (StateMachine,), body)))
@@ -193,8 +193,10 @@ def test_states_are_compared_between_versions_of_a_class_unless_objects_in_them_
     assert holding() != state_format(machine_for(type("Store", (StateMachine,), {"receive": command(plain)})))
 
 
-def test_one_member_that_was_started_with_another_machine_holds_nobody_up() -> None:
-    """It stops applying. But where it may be the leader's mistake, nothing is logged that would stop the others."""
+def test_single_member_with_wrong_machine_does_not_block_commands() -> None:
+    """That member stops applying. If the leader may be the misconfigured node, it logs nothing that would stop the
+    others.
+    """
     puts, receives = (
         encode_command(NO_SESSION, 0, 0, each)
         for each in (Put(b"k", b"v"), call(shop(plain).receive, "tea", 1))  # type: ignore[attr-defined]

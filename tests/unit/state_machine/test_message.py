@@ -33,7 +33,7 @@ Copy = define(DECLARED)
 
 @pytest.mark.parametrize("base", [Message, Put])
 @pytest.mark.parametrize("missing", DECLARED)
-def test_an_incomplete_command_cannot_be_defined(missing, base):
+def test_command_with_missing_declarations_raises_type_error(missing, base):
     with pytest.raises(TypeError, match=f"Copy .* must define: {missing}$"):
         define({name: value for name, value in DECLARED.items() if name != missing}, base)
 
@@ -55,14 +55,14 @@ def test_a_result_is_decoded_as_declared():
         decode_result(Copy, b"\x07")
 
 
-def test_a_command_is_routed_to_the_one_shard_that_holds_its_footprint():
+def test_command_is_routed_to_shard_that_owns_its_keys():
     assert [LAYOUT.owner_of(each) for each in (Copy(b"a", b"b"), Copy(b"x", b"y"), Count(b"n"))] == [2, 3, 3]
     for unroutable in (Copy(b"a", b"x"), Count(b"a"), Stats()):
         with pytest.raises(InvalidCommand, match="keys of one shard"):
             LAYOUT.owner_of(unroutable)
 
 
-def test_an_object_with_a_key_is_not_taken_for_an_operation():
+def test_routing_rejects_non_operation_with_key_attribute():
     with pytest.raises(InvalidCommand, match="not a condition or an operation"):
         LAYOUT.ids_of_piece(msgspec.defstruct("Other", ["key"])(b"a"))
 
@@ -76,7 +76,7 @@ def test_an_object_with_a_key_is_not_taken_for_an_operation():
         (Count(b"a", b"c"), Copy(b"x", b"b"), True),
     ],
 )
-def test_locks_cover_the_whole_footprint(held, wanted, is_blocked):
+def test_locks_cover_all_keys_of_a_command(held, wanted, is_blocked):
     intents, prepare = Intents(), Prepare(b"id", Batch((held,)))
 
     intents.hold(Intent(prepare, 1, 0), locks_of(prepare))
@@ -85,7 +85,7 @@ def test_locks_cover_the_whole_footprint(held, wanted, is_blocked):
     assert (intents.holder(locks_of(wanted)) is not None) == is_blocked
 
 
-def test_permissions_cover_the_whole_footprint():
+def test_permissions_cover_all_keys_of_a_command():
     rights = Rights("shop", [Role("read", b"r"), Role("write", b"w")])
 
     lacking = [_lacking_for_keys(rights, Copy(*keys)) for keys in ((b"r", b"w"), (b"x", b"w"), (b"w", b"r"))]

@@ -1,4 +1,4 @@
-"""Callers that ask for something the cluster doesn't replicate are told what it does replicate."""
+"""Tests of the error for a request that is meant for another kind of state machine."""
 
 from collections.abc import Callable
 from typing import Any
@@ -45,7 +45,7 @@ class Stock(aegis.StateMachine):
         (None, lambda db: db.machine(Seats).holder("1"), "holds keys and values, .*'holder': start its nodes with"),
     ],
 )
-async def test_what_a_cluster_does_not_replicate_is_refused_with_what_it_does(
+async def test_request_for_wrong_machine_type_names_the_actual_machine(
     replicated: Any, ask: Callable[[Any], Any], told: str
 ) -> None:
     async with aegis.open(state_machine=replicated) as db:

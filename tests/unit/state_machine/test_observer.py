@@ -61,7 +61,7 @@ def test_each_operation_writes_only_within_its_footprint():
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_the_reports_reproduce_the_state_and_observing_changes_no_result(seed):
+def test_observed_writes_reproduce_the_state(seed):
     random, machine, unobserved, copy = Random(seed), shard_machine().inner, shard_machine().inner, {}
     reports = observe(machine)
     for step in range(500):
@@ -80,7 +80,7 @@ def test_the_reports_reproduce_the_state_and_observing_changes_no_result(seed):
         assert list(machine.freeze()) == list(unobserved.freeze())
 
 
-def test_a_transaction_keeps_its_locks_and_is_reported_with_its_reserved_version():
+def test_transaction_is_observed_at_commit_with_its_reserved_version():
     machine = shard_machine().inner
     do(machine, Prepare(IDS[0], kv.batch([kv.Put(b"a", b"1")])))
     reports = observe(machine)
@@ -94,7 +94,7 @@ def test_a_transaction_keeps_its_locks_and_is_reported_with_its_reserved_version
 
 
 @pytest.mark.parametrize("strategy", ["range", "hash"])
-def test_splits_restores_and_commands_without_effect_are_not_reported(strategy):
+def test_splits_restores_and_no_op_commands_are_not_observed(strategy):
     machine = shard_machine().inner
     do(machine, kv.Put(b"a", b"text"))
     reports = observe(machine)

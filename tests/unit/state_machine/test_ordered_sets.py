@@ -39,7 +39,7 @@ class Pair(NamedTuple):
 
 
 class Guests(StateMachine):
-    """Has a set in every place where one can be."""
+    """A replicated class with a set in every possible position."""
 
     names: set[str]
     rooms: dict[str, set[str]]
@@ -118,7 +118,7 @@ class Guests(StateMachine):
 
 
 def play(restore: bool) -> list[Any]:
-    """What a replica answers; `restore`: one that is started again from a snapshot between any two commands."""
+    """Return a replica's results. With `restore`, restart it from a snapshot after each command."""
     node, answers = Node(Guests), []
     calls: list[tuple[Callable[..., Any], tuple[Any, ...]]] = [(Guests.come, (NAMES,))]
     calls += 3 * [(Guests.leave, (set(NAMES), Team(set(NAMES)), frozenset(NAMES)))]
@@ -131,7 +131,7 @@ def play(restore: bool) -> list[Any]:
     return answers
 
 
-def test_sets_have_one_order_under_every_hash_seed_and_after_a_restart() -> None:
+def test_set_order_is_stable_across_hash_seeds_and_restarts() -> None:
     program = f"import {__name__} as test; print(test.play(False)); print(test.play(True))"
 
     lines = [
@@ -152,8 +152,8 @@ def test_sets_have_one_order_under_every_hash_seed_and_after_a_restart() -> None
     assert set(lines) == {lines[0]}
 
 
-def test_a_set_of_numbers_keeps_the_order_that_earlier_commands_saw() -> None:
-    """Programs before this one left it to Python, and a restart carries out their log again."""
+def test_set_of_numbers_keeps_pythons_native_order() -> None:
+    """Earlier releases used Python's order, and a restart replays their log."""
 
     class Free(StateMachine):
         numbers: set[int] = {7000, 13, 500, 2}  # noqa: RUF012
@@ -180,7 +180,7 @@ def test_a_set_of_numbers_keeps_the_order_that_earlier_commands_saw() -> None:
     assert result[0] != sorted(result[0])
 
 
-def test_keys_are_those_of_a_dict_and_give_sets_in_one_order() -> None:
+def test_ordered_keys_act_like_dict_keys_with_deterministic_set_operations() -> None:
     numbers, names = {70: 1, 7000: 1, 13: 1}, {"b": 1, "a": 1, "c": 1}
 
     assert repr(OrderedKeys(names)) == repr(names.keys())
@@ -191,14 +191,14 @@ def test_keys_are_those_of_a_dict_and_give_sets_in_one_order() -> None:
     assert [*(OrderedKeys(numbers) | {500})] == [*(numbers.keys() | {500})]
 
 
-def test_a_set_that_changes_size_while_it_is_iterated_fails_as_any_set_does() -> None:
+def test_resizing_set_during_iteration_raises_runtime_error() -> None:
     members = OrderedSet("a")
 
     with pytest.raises(RuntimeError, match="changed size"):
         [members.discard(member) for member in members]
 
 
-def test_a_replicated_set_is_a_set() -> None:
+def test_ordered_set_behaves_like_builtin_set() -> None:
     members, frozen = OrderedSet("cab"), OrderedFrozenSet("cab")
 
     members.discard("b")
@@ -210,7 +210,7 @@ def test_a_replicated_set_is_a_set() -> None:
     assert {frozen: 1}[frozenset("abc")] == 1
 
 
-def test_pop_takes_each_member_once_whatever_comes_and_goes_meanwhile() -> None:
+def test_pop_returns_each_member_once_despite_interleaved_updates() -> None:
     members = OrderedSet("abcd")
 
     taken = [members.pop()]
@@ -223,5 +223,5 @@ def test_pop_takes_each_member_once_whatever_comes_and_goes_meanwhile() -> None:
         members.pop()
 
 
-def test_members_of_several_types_have_one_order_too() -> None:
+def test_set_of_mixed_types_has_deterministic_order() -> None:
     assert [*(OrderedSet("ba") | {2, None, 10})] == ["a", "b", 10, 2, None]

@@ -1,4 +1,4 @@
-"""A command that comes twice is applied once. One that can't be recognised any more is never applied."""
+"""Tests of SessionMachine: a duplicate command is applied once, and a command too old to deduplicate is rejected."""
 
 from collections.abc import Callable, Iterable, Iterator
 from random import Random
@@ -34,7 +34,7 @@ ANNE, BOB, CARL = (name.ljust(16, b".") for name in (b"anne", b"bob", b"carl"))
 
 
 class Log:
-    """Feeds entries to a machine, one after the other."""
+    """Applies consecutive entries to a machine."""
 
     def __init__(self, machine: SessionMachine | None = None) -> None:
         self.machine = machine or SessionMachine(KeyValueMachine())
@@ -65,20 +65,20 @@ def log() -> Log:
 # --- once ---
 
 
-def test_a_repeated_command_is_applied_once_and_gets_the_first_result(log: Log) -> None:
+def test_duplicate_command_returns_first_result_without_reapplying(log: Log) -> None:
     results = [log.one(ANNE, 1, 1, Increment(b"n")) for _ in range(3)]
 
     assert results == [1, 1, 1]
     assert log.value(b"n") == b"1"
 
 
-def test_a_repeat_within_one_entry_is_recognised(log: Log) -> None:
+def test_duplicate_within_one_entry_is_detected(log: Log) -> None:
     command = encode_command(ANNE, 1, 1, Increment(b"n"))
 
     assert log.apply(command, command) == [1, 1]
 
 
-def test_sessions_count_for_themselves(log: Log) -> None:
+def test_sequence_numbers_are_independent_per_session(log: Log) -> None:
     log.apply(encode_open(BOB))
 
     assert [log.one(ANNE, 1, 1, Increment(b"n")), log.one(BOB, 1, 1, Increment(b"n"))] == [1, 2]
@@ -92,11 +92,11 @@ def test_commands_in_flight_may_arrive_in_any_order(log: Log) -> None:
     assert results == [1000, 1010, 11010, 11110, 11010, 1010, 1000]
 
 
-def test_without_a_session_a_command_is_applied_whenever_it_comes(log: Log) -> None:
+def test_commands_without_session_are_not_deduplicated(log: Log) -> None:
     assert [log.one(NO_SESSION, 0, 0, Increment(b"n")) for _ in range(3)] == [1, 2, 3]
 
 
-def test_a_comparison_that_failed_is_remembered_as_such(log: Log) -> None:
+def test_failed_compare_and_set_result_is_cached(log: Log) -> None:
     swap = CompareAndSet(b"a", b"new", expect=b"old")
 
     first = log.one(ANNE, 1, 1, swap)
@@ -106,7 +106,7 @@ def test_a_comparison_that_failed_is_remembered_as_such(log: Log) -> None:
     assert log.value(b"a") == b"old"
 
 
-def test_a_failed_increment_is_remembered_so_that_no_late_copy_does_what_the_client_was_told_did_not_happen(
+def test_retry_of_failed_increment_returns_cached_failure(
     log: Log,
 ) -> None:
     log.one(NO_SESSION, 0, 0, Put(b"n", b"text"))
@@ -122,7 +122,7 @@ def test_a_failed_increment_is_remembered_so_that_no_late_copy_does_what_the_cli
 # --- opening ---
 
 
-def test_opening_answers_the_window_and_changes_nothing_the_second_time(log: Log) -> None:
+def test_open_session_is_idempotent_and_returns_window(log: Log) -> None:
     log.one(ANNE, 1, 1, Increment(b"n"))
 
     assert log.apply(encode_open(ANNE), encode_open(BOB)) == [WINDOW, WINDOW]
@@ -130,7 +130,7 @@ def test_opening_answers_the_window_and_changes_nothing_the_second_time(log: Log
     assert log.machine.session_count == 2
 
 
-def test_a_session_that_was_never_opened_is_refused_and_not_applied(log: Log) -> None:
+def test_command_of_unknown_session_is_rejected(log: Log) -> None:
     assert log.one(BOB, 1, 1, Increment(b"n")).status == SESSION_EXPIRED
     assert log.value(b"n") is None
     assert log.machine.session_count == 1
@@ -139,7 +139,7 @@ def test_a_session_that_was_never_opened_is_refused_and_not_applied(log: Log) ->
 # --- floor and window ---
 
 
-def test_below_the_floor_a_command_is_refused_and_never_applied(log: Log) -> None:
+def test_sequence_below_session_floor_is_rejected(log: Log) -> None:
     log.one(ANNE, 1, 1, Increment(b"n"))
     log.one(ANNE, 2, 2, Increment(b"n"))
 
@@ -149,7 +149,7 @@ def test_below_the_floor_a_command_is_refused_and_never_applied(log: Log) -> Non
     assert log.value(b"n") == b"2"
 
 
-def test_a_floor_never_falls_because_an_older_command_comes_late(log: Log) -> None:
+def test_late_command_does_not_lower_session_floor(log: Log) -> None:
     log.one(ANNE, 5, 4, Increment(b"n"))
     log.one(ANNE, 4, 1, Increment(b"n"))  # was sent while 1 was still unanswered
 
@@ -157,7 +157,7 @@ def test_a_floor_never_falls_because_an_older_command_comes_late(log: Log) -> No
     assert log.value(b"n") == b"2"
 
 
-def test_results_are_kept_from_the_floor_up(log: Log) -> None:
+def test_results_are_cached_only_from_session_floor_upwards(log: Log) -> None:
     for sequence in (1, 2, 3, 4):
         log.one(ANNE, sequence, 1, Increment(b"n"))
 
@@ -167,7 +167,7 @@ def test_results_are_kept_from_the_floor_up(log: Log) -> None:
     assert [log.one(ANNE, sequence, 3, Increment(b"n")).status for sequence in (1, 2)] == [REFUSED, REFUSED]
 
 
-def test_the_window_is_as_wide_as_it_says(log: Log) -> None:
+def test_sequence_beyond_window_is_rejected(log: Log) -> None:
     last = log.one(ANNE, WINDOW, 1, Increment(b"n"))
     beyond = log.one(ANNE, WINDOW + 1, 1, Increment(b"n"))
 
@@ -176,7 +176,7 @@ def test_the_window_is_as_wide_as_it_says(log: Log) -> None:
     assert log.value(b"n") == b"1"
 
 
-def test_a_refusal_leaves_no_trace(log: Log) -> None:
+def test_rejected_command_leaves_session_unchanged(log: Log) -> None:
     log.one(ANNE, 1, 1, Increment(b"n"))
     before = log.machine.digest()
 
@@ -187,7 +187,7 @@ def test_a_refusal_leaves_no_trace(log: Log) -> None:
     assert log.one(ANNE, 1, 1, Increment(b"n")) == 1  # the refused command's floor of 3 was not taken over
 
 
-def test_a_jump_far_ahead_costs_no_more_than_what_is_remembered(log: Log) -> None:
+def test_huge_sequence_jump_does_not_iterate_over_the_gap(log: Log) -> None:
     log.one(ANNE, 1, 1, Increment(b"n"))
 
     ahead = log.one(ANNE, 2**62, 2**62, Increment(b"n"))  # would take centuries if it walked there
@@ -196,11 +196,11 @@ def test_a_jump_far_ahead_costs_no_more_than_what_is_remembered(log: Log) -> Non
     assert log.one(ANNE, 2**62, 2**62, Increment(b"n")) == 2
 
 
-def test_a_sequence_below_its_own_floor_is_refused(log: Log) -> None:
+def test_command_with_floor_above_its_sequence_is_rejected(log: Log) -> None:
     assert log.one(ANNE, 3, 4, Increment(b"n")).status == REFUSED
 
 
-def test_never_more_than_a_window_of_results_is_kept(log: Log) -> None:
+def test_cached_results_are_limited_to_window_size(log: Log) -> None:
     for sequence in range(1, 3 * WINDOW):
         log.one(ANNE, sequence, max(1, sequence - WINDOW + 1), Increment(b"n"))
 
@@ -214,7 +214,7 @@ def test_never_more_than_a_window_of_results_is_kept(log: Log) -> None:
 
 
 class Moody:
-    """A machine that refuses (a locked key, another epoch) until its mood changes."""
+    """A machine that rejects commands (as for a locked key or another epoch) until `mood` is cleared."""
 
     kind = "moody"
 
@@ -245,7 +245,7 @@ class Moody:
         pass
 
 
-def test_a_refusal_by_the_machine_is_not_remembered() -> None:
+def test_refused_status_from_inner_machine_is_not_cached() -> None:
     moody = Moody()
     log = Log(SessionMachine(moody))
     log.apply(encode_open(ANNE))
@@ -259,7 +259,7 @@ def test_a_refusal_by_the_machine_is_not_remembered() -> None:
     assert [log.one(ANNE, 2, 2, Delete(b"")) for _ in range(2)] == [1, 1]
 
 
-def test_another_failure_of_the_machine_is_remembered() -> None:
+def test_failed_status_from_inner_machine_is_cached() -> None:
     moody = Moody()
     moody.mood = base.FAILED
     log = Log(SessionMachine(moody))
@@ -274,7 +274,7 @@ def test_another_failure_of_the_machine_is_remembered() -> None:
 # --- expiry ---
 
 
-def test_past_the_maximum_the_session_used_least_recently_is_forgotten() -> None:
+def test_least_recently_used_session_is_evicted_at_limit() -> None:
     log = Log(SessionMachine(KeyValueMachine(), sessions_max=2))
     log.apply(encode_open(ANNE), encode_open(BOB))
     log.one(ANNE, 1, 1, Increment(b"n"))
@@ -285,7 +285,7 @@ def test_past_the_maximum_the_session_used_least_recently_is_forgotten() -> None
     assert log.one(ANNE, 1, 1, Increment(b"n")) == 1
 
 
-def test_a_repeat_counts_as_use() -> None:
+def test_duplicate_command_marks_session_as_recently_used() -> None:
     log = Log(SessionMachine(KeyValueMachine(), sessions_max=2))
     log.apply(encode_open(ANNE))
     log.one(ANNE, 1, 1, Increment(b"n"))
@@ -297,7 +297,7 @@ def test_a_repeat_counts_as_use() -> None:
     assert log.one(BOB, 1, 1, Increment(b"n")).status == SESSION_EXPIRED
 
 
-def test_a_command_of_an_evicted_session_is_never_applied_as_new() -> None:
+def test_command_of_evicted_session_is_never_applied() -> None:
     log = Log(SessionMachine(KeyValueMachine(), sessions_max=1))
     log.apply(encode_open(ANNE))
     log.one(ANNE, 1, 1, Increment(b"n"))
@@ -309,7 +309,7 @@ def test_a_command_of_an_evicted_session_is_never_applied_as_new() -> None:
     assert log.value(b"n") == b"1"
 
 
-def test_an_idle_session_is_forgotten_by_the_stamps_of_entries(log: Log) -> None:
+def test_idle_session_expires_by_entry_timestamps(log: Log) -> None:
     log.one(ANNE, 1, 1, Increment(b"n"), at_ms=1000)
 
     assert log.one(ANNE, 2, 1, Increment(b"n"), at_ms=999 + IDLE_MS) == 2
@@ -317,7 +317,7 @@ def test_an_idle_session_is_forgotten_by_the_stamps_of_entries(log: Log) -> None
     assert log.machine.session_count == 0
 
 
-def test_a_session_idle_for_exactly_the_time_allowed_is_kept() -> None:
+def test_session_idle_for_exactly_the_timeout_is_kept() -> None:
     kept, gone = SessionMachine(KeyValueMachine(), idle_ms=50), SessionMachine(KeyValueMachine(), idle_ms=50)
     for machine in (kept, gone):
         machine.apply(make_entry(1, 1, 1, Kind.COMMANDS, join_commands([encode_open(ANNE)]), stamp=7))
@@ -328,7 +328,7 @@ def test_a_session_idle_for_exactly_the_time_allowed_is_kept() -> None:
     assert (kept.session_count, gone.session_count) == (1, 0)
 
 
-def test_a_session_in_use_outlives_many_idle_ones() -> None:
+def test_active_session_survives_while_idle_sessions_expire() -> None:
     log = Log()
     log.apply(encode_open(ANNE), encode_open(BOB), encode_open(CARL))
 
@@ -348,7 +348,7 @@ def restored(machine: SessionMachine, **limits: int) -> Log:
     return Log(copy)
 
 
-def test_a_repeat_is_recognised_after_a_snapshot(log: Log) -> None:
+def test_duplicate_is_detected_after_restore(log: Log) -> None:
     log.one(ANNE, 1, 1, Increment(b"n"))
     log.one(ANNE, 2, 1, CompareAndSet(b"n", b"7", expect=b"1"))
 
@@ -360,7 +360,7 @@ def test_a_repeat_is_recognised_after_a_snapshot(log: Log) -> None:
     assert copy.one(ANNE, 1, 3, Increment(b"n")) != 1
 
 
-def test_a_remembered_failure_is_a_failure_after_a_snapshot(log: Log) -> None:
+def test_cached_failure_survives_restore(log: Log) -> None:
     log.one(NO_SESSION, 0, 0, Put(b"n", b"text"))
     first = log.one(ANNE, 1, 1, Increment(b"n"))
 
@@ -370,7 +370,7 @@ def test_a_remembered_failure_is_a_failure_after_a_snapshot(log: Log) -> None:
     assert again == first
 
 
-def test_every_result_is_encoded_alike_before_and_after_a_snapshot(log: Log) -> None:
+def test_cached_results_encode_identically_after_restore(log: Log) -> None:
     commands = [
         Put(b"a", b"1"),
         Delete(b"a"),
@@ -386,7 +386,7 @@ def test_every_result_is_encoded_alike_before_and_after_a_snapshot(log: Log) -> 
     assert [msgspec.msgpack.encode(each) for each in again] == [msgspec.msgpack.encode(each) for each in first]
 
 
-def test_floors_and_the_order_of_last_use_survive_a_snapshot() -> None:
+def test_session_floors_and_eviction_order_survive_restore() -> None:
     log = Log(SessionMachine(KeyValueMachine(), sessions_max=2))
     log.apply(encode_open(ANNE), encode_open(BOB))
     log.one(ANNE, 7, 7, Increment(b"n"))
@@ -398,7 +398,7 @@ def test_floors_and_the_order_of_last_use_survive_a_snapshot() -> None:
     assert copy.one(BOB, 1, 1, Increment(b"n")).status == SESSION_EXPIRED
 
 
-def test_the_order_in_which_commands_arrived_is_not_part_of_the_state() -> None:
+def test_command_arrival_order_does_not_affect_digest() -> None:
     one, other = Log(), Log()
 
     one.apply(encode_open(ANNE), *[encode_command(ANNE, each, 1, Delete(b"")) for each in (1, 2, 3)])
@@ -407,7 +407,7 @@ def test_the_order_in_which_commands_arrived_is_not_part_of_the_state() -> None:
     assert one.machine.digest() == other.machine.digest()
 
 
-def test_many_sessions_take_several_pieces(log: Log) -> None:
+def test_large_session_table_is_split_into_snapshot_pieces(log: Log) -> None:
     log.apply(*[encode_open(b"%016d" % number) for number in range(1000)])
 
     pieces = list(log.machine.freeze())
@@ -416,7 +416,7 @@ def test_many_sessions_take_several_pieces(log: Log) -> None:
     assert restored(log.machine).machine.session_count == 1001
 
 
-def test_a_frozen_table_does_not_see_later_commands(log: Log) -> None:
+def test_session_snapshot_ignores_later_commands(log: Log) -> None:
     log.one(ANNE, 1, 1, Increment(b"n"))
     before = list(log.machine.freeze())
 
@@ -439,7 +439,7 @@ def test_a_frozen_table_does_not_see_later_commands(log: Log) -> None:
         (lambda pieces: [pieces[0].replace(b"value\x01", b"value\x02"), *pieces[1:]], IncompatibleVersion),
     ],
 )
-def test_a_snapshot_that_is_not_one_is_refused_and_everything_stays(
+def test_restore_rejects_invalid_snapshot_and_keeps_state(
     log: Log, change: Callable[[list[bytes]], list[bytes]], error: type[Exception]
 ) -> None:
     log.one(ANNE, 1, 1, Increment(b"n"))
@@ -483,7 +483,7 @@ def test_a_snapshot_that_is_not_one_is_refused_and_everything_stays(
         encode_command(NO_SESSION, 0, 0, CompareAndSet(b"a", b"")),
     ],
 )
-def test_what_is_no_command_is_refused_at_the_port(log: Log, command: bytes) -> None:
+def test_check_rejects_malformed_commands(log: Log, command: bytes) -> None:
     with pytest.raises(InvalidCommand):
         log.machine.check(command)
 
@@ -497,16 +497,16 @@ def test_what_is_no_command_is_refused_at_the_port(log: Log, command: bytes) -> 
         encode_command(NO_SESSION, 0, 0, Put(b"", b"")),
     ],
 )
-def test_what_is_a_command_is_let_in(log: Log, command: bytes) -> None:
+def test_check_accepts_valid_commands(log: Log, command: bytes) -> None:
     log.machine.check(command)
 
 
-def test_the_limits_of_the_machine_inside_hold(log: Log) -> None:
+def test_check_enforces_inner_machine_limits(log: Log) -> None:
     with pytest.raises(LimitExceeded):
         log.machine.check(encode_command(ANNE, 1, 1, Put(b"k" * 65_537, b"")))
 
 
-def test_joined_commands_keep_their_bytes(log: Log) -> None:
+def test_join_preserves_command_bytes(log: Log) -> None:
     commands = [encode_command(ANNE, number, 1, Put(b"a", b"%d" % number)) for number in range(1, 400)]
 
     payload = log.machine.join(commands)
@@ -516,20 +516,20 @@ def test_joined_commands_keep_their_bytes(log: Log) -> None:
     assert log.machine.apply(make_entry(1, 1, 2, Kind.COMMANDS, payload)) == list(range(1, 400))
 
 
-def test_an_entry_of_a_newer_machine_stops_the_node_by_name(log: Log) -> None:
+def test_unknown_command_in_log_raises_incompatible_version(log: Log) -> None:
     entry = make_entry(1, 3, 9, Kind.COMMANDS, join_commands([encode_command(NO_SESSION, 0, 0, [99])]))
 
     with pytest.raises(IncompatibleVersion, match="entry 3:9"):
         log.machine.apply(entry)
 
 
-def test_a_command_without_body_in_the_log_is_answered_and_changes_nothing(log: Log) -> None:
+def test_logged_command_without_body_returns_invalid(log: Log) -> None:
     results = log.apply(encode_command(NO_SESSION, 0, 0, None), encode_command(ANNE, 1, 1, None))
 
     assert [failure.status for failure in results] == [INVALID, INVALID]
 
 
-def test_statuses_are_those_of_the_wire() -> None:
+def test_status_codes_match_wire_protocol() -> None:
     for name in ("INVALID", "FAILED", "SESSION_EXPIRED", "NOT_AN_INTEGER", "REFUSED"):
         assert getattr(base, name) == getattr(wire, name)
 
@@ -538,7 +538,7 @@ def test_statuses_are_those_of_the_wire() -> None:
 
 
 def weighing(**limits: int) -> tuple[Log, Callable[..., Any]]:
-    """A log with two open sessions, and what puts one large value in a key and takes it out again."""
+    """Return a log with two open sessions, and a function that puts a large value and takes it again."""
     log = Log(SessionMachine(KeyValueMachine(), **limits))
     log.format = 2
     log.apply(encode_open(ANNE), encode_open(BOB))
@@ -550,7 +550,7 @@ def weighing(**limits: int) -> tuple[Log, Callable[..., Any]]:
     return log, take
 
 
-def test_a_session_that_holds_too_many_bytes_gets_nothing_more_done() -> None:
+def test_session_over_result_byte_limit_rejects_commands() -> None:
     log, take = weighing(result_bytes_max=2_500)
     assert all(type(take(ANNE, sequence)) is not Failure for sequence in (1, 2, 3))
 
@@ -563,7 +563,7 @@ def test_a_session_that_holds_too_many_bytes_gets_nothing_more_done() -> None:
     assert type(take(BOB, 1)) is not Failure
 
 
-def test_it_goes_on_once_its_client_says_what_it_has() -> None:
+def test_full_session_accepts_commands_after_results_are_acknowledged() -> None:
     _, take = weighing(result_bytes_max=2_500)
     for sequence in (1, 2, 3):
         take(ANNE, sequence)
@@ -573,8 +573,8 @@ def test_it_goes_on_once_its_client_says_what_it_has() -> None:
     assert take(ANNE, 6, floor=3).status == REFUSED
 
 
-def test_the_lowest_command_that_a_client_waits_for_finds_a_full_session_open() -> None:
-    """It had found no room the first time. What followed filled the session, and was acknowledged only after it."""
+def test_full_session_accepts_its_lowest_outstanding_command() -> None:
+    """Later commands filled the session, and the client can acknowledge them only after this one succeeds."""
     _, take = weighing(result_bytes_max=2_500)
     for sequence in (2, 3, 4):
         take(ANNE, sequence)
@@ -583,21 +583,21 @@ def test_the_lowest_command_that_a_client_waits_for_finds_a_full_session_open() 
     assert type(take(ANNE, 1)) is not Failure
 
 
-def test_a_command_that_comes_again_is_answered_by_a_full_session_too() -> None:
+def test_full_session_still_answers_duplicates() -> None:
     _, take = weighing(result_bytes_max=2_500)
     first = [take(ANNE, sequence) for sequence in (1, 2, 3)]
 
     assert take(ANNE, 2) == first[1]
 
 
-def test_light_results_do_not_count() -> None:
+def test_small_results_do_not_count_towards_byte_limit() -> None:
     log, _ = weighing(result_bytes_max=1)
 
     assert [log.one(ANNE, sequence, 1, Increment(b"n")) for sequence in range(1, 500)] == list(range(1, 500))
     assert log.machine.result_bytes == 0
 
 
-def test_past_the_bytes_of_all_sessions_those_used_least_recently_are_forgotten() -> None:
+def test_total_byte_limit_evicts_least_recently_used_sessions() -> None:
     log, take = weighing(all_result_bytes_max=2_500)
     take(ANNE, 1)
     take(BOB, 1)
@@ -608,7 +608,7 @@ def test_past_the_bytes_of_all_sessions_those_used_least_recently_are_forgotten(
     assert log.machine.result_bytes < 2_500
 
 
-def test_the_last_session_stays_whatever_it_holds() -> None:
+def test_byte_limit_never_evicts_the_last_session() -> None:
     log, take = weighing(all_result_bytes_max=500)
 
     take(ANNE, 1)
@@ -617,7 +617,7 @@ def test_the_last_session_stays_whatever_it_holds() -> None:
     assert log.one(ANNE, 2, 1, Increment(b"n")) == 1
 
 
-def test_entries_of_the_first_format_are_applied_without_these_bounds() -> None:
+def test_format_1_entries_ignore_result_byte_limits() -> None:
     """All replicas decide by the entry alone, also those that run an older program."""
     log, take = weighing(result_bytes_max=500, all_result_bytes_max=500)
     log.format = 1
@@ -626,8 +626,8 @@ def test_entries_of_the_first_format_are_applied_without_these_bounds() -> None:
     assert log.machine.session_count == 2
 
 
-def test_what_sessions_weigh_is_a_function_of_what_they_remember(log: Log) -> None:
-    """Two replicas, one of them from a snapshot: they must refuse and forget at the same entry."""
+def test_result_byte_count_is_identical_after_restore(log: Log) -> None:
+    """A live replica and a restored one must reject commands and evict sessions at the same entry."""
     limits = {"result_bytes_max": 60_000, "all_result_bytes_max": 90_000}
     random, seed = Random(SEED := 20261124), SEED
     log, take = weighing(**limits)
@@ -642,7 +642,7 @@ def test_what_sessions_weigh_is_a_function_of_what_they_remember(log: Log) -> No
         log.apply(encode_open(ANNE), encode_open(BOB))
 
 
-def test_forgotten_sessions_weigh_nothing() -> None:
+def test_evicted_sessions_release_their_result_bytes() -> None:
     log, take = weighing(idle_ms=50, sessions_max=2)
     take(ANNE, 1)
     take(BOB, 1)

@@ -64,7 +64,7 @@ def random_command(random, step):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_changes_past_reads_indexes_and_snapshots_agree_with_the_items(seed):
+def test_history_indexes_and_snapshots_stay_consistent_with_items(seed):
     random, group, restarted, mirror, states, revision = Random(seed), Group(), Group(), {}, {}, 1
     for step in range(400):
         if step % 20 == 0:
@@ -92,7 +92,7 @@ def test_changes_past_reads_indexes_and_snapshots_agree_with_the_items(seed):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_past_reads_match_a_model_while_the_history_is_trimmed(seed):
+def test_historical_reads_match_model_while_history_is_trimmed(seed):
     random, group, keys = Random(seed), Group(), [b"%d" % number for number in range(8)]
     group.do(co.LimitHistory(rows_max=90))
     machine, states = group.machine.inner, {1: []}
@@ -147,7 +147,7 @@ def lines_run(work):
     ],
     ids=["get", "list", "count", "reverse list", "select", "txn"],
 )
-def test_the_work_of_a_past_read_is_independent_of_other_writes(query):
+def test_historical_read_cost_is_independent_of_unrelated_writes(query):
     group, work = Group(), []
     group.do(kv.batch([kv.Put(b"a1", b"1"), kv.Put(b"a2", b"1")]), kv.Delete(b"a1"))
     for number in (100, 3000):
@@ -158,7 +158,7 @@ def test_the_work_of_a_past_read_is_independent_of_other_writes(query):
     assert work[1] <= work[0]
 
 
-def test_a_past_read_of_a_queue_skips_no_keys_that_were_removed_earlier():
+def test_historical_read_does_not_scan_previously_deleted_keys():
     group = Group()
     group.do(kv.batch(kv.Put(b"%04d" % each, b"") for each in range(2000)), kv.DeleteRange(b"", b"1990"))
     group.do(kv.Delete(b"1990"))
@@ -204,7 +204,7 @@ def test_a_lease_expires_by_the_lease_clock_of_the_current_term():
     assert group.keys() == []
 
 
-def test_a_lease_belongs_to_its_owner_and_the_number_of_leases_is_limited(monkeypatch):
+def test_leases_enforce_ownership_and_count_limit(monkeypatch):
     monkeypatch.setattr("aegis_replication.state_machine._coordination.commands.LEASES_MAX", 2)
     group = Group()
     group.do(co.Grant(1, 1000, b"ada"), co.Grant(2, 1000, b"bob"))
@@ -218,7 +218,7 @@ def test_a_lease_belongs_to_its_owner_and_the_number_of_leases_is_limited(monkey
     assert group.do(co.Revoke(1)) is True
 
 
-def test_a_tick_expires_a_bounded_batch():
+def test_tick_expires_a_bounded_number_of_keys():
     group = Group()
     group.do(kv.batch(kv.Store(b"%d" % number, b"", ttl_ms=1) for number in range(1200)))
 
@@ -228,7 +228,7 @@ def test_a_tick_expires_a_bounded_batch():
     assert len(group.keys()) == 200
 
 
-def test_a_fence_outlives_its_lease_until_the_transaction_is_resolved():
+def test_prepared_transaction_delays_expiry_of_its_fencing_key():
     group = Group()
     token = group.do(co.Grant(5, 1000), kv.Store(b"lock", b"", 5))
     fenced = kv.batch([], [kv.Condition(b"lock", expect_version=token)])
@@ -241,7 +241,7 @@ def test_a_fence_outlives_its_lease_until_the_transaction_is_resolved():
     assert group.keys() == []
 
 
-def test_a_transaction_commits_whole_after_its_lease_has_ended():
+def test_prepared_transaction_commits_atomically_after_lease_revocation():
     group = Group()
     group.do(co.Grant(5, 1000), Prepare(FIRST, kv.batch([kv.Store(b"a", b"", 5), kv.Put(b"b", b"")])), co.Revoke(5))
     assert is_locked(group.ask(co.Select()))
@@ -253,7 +253,7 @@ def test_a_transaction_commits_whole_after_its_lease_has_ended():
 
 
 @pytest.mark.parametrize("trim", [co.LimitHistory(rows_max=2), co.LimitHistory(bytes_max=150), co.Compact(2)])
-def test_whole_revisions_are_trimmed(trim):
+def test_history_is_trimmed_at_revision_boundaries(trim):
     group = Group()
     group.do(kv.batch([kv.Put(b"a", b""), kv.Put(b"b", b"")]), kv.Delete(b"a"))
 
@@ -265,7 +265,7 @@ def test_whole_revisions_are_trimmed(trim):
     assert (group.ask(co.Select(at=4)).status, group.do(co.Compact(4)).status) == (BEHIND, INVALID)
 
 
-def test_a_page_may_end_inside_a_revision():
+def test_page_of_changes_can_end_inside_a_revision():
     group = Group()
     group.do(kv.batch(kv.Put(key, bytes(600_000)) for key in (b"a", b"b", b"c")))
 
@@ -294,7 +294,7 @@ def test_a_split_divides_the_history_and_copies_the_leases(strategy):
         assert half.keys() == []
 
 
-def test_two_restores_of_one_backup_keep_the_leases_and_accept_no_foreign_cursor():
+def test_restored_backup_keeps_leases_and_rejects_foreign_watch_cursors():
     original = Group()
     original.do(co.Grant(5, 1000), kv.Store(b"a", b"", 5))
     early, late = (Group(original.machine.freeze()) for _ in range(2))
@@ -308,7 +308,7 @@ def test_two_restores_of_one_backup_keep_the_leases_and_accept_no_foreign_cursor
     assert early.ask(co.Leases()).leases == original.ask(co.Leases()).leases
 
 
-def test_a_snapshot_ignores_later_writes_and_a_truncated_one_changes_nothing():
+def test_snapshot_ignores_later_writes_and_restore_rejects_truncation():
     group = Group()
     group.do(co.Grant(5, 1000), kv.Store(b"a", b"", 5))
     pieces, lazy = list(group.machine.freeze()), group.machine.freeze()
@@ -336,7 +336,7 @@ def test_an_invalid_command_is_refused_before_it_is_logged(command):
 
 
 @pytest.mark.parametrize("limit", [co.LimitHistory(rows_max=1), co.LimitHistory(rows_max=5), co.LimitHistory(0, 500)])
-def test_the_fast_path_of_a_put_leaves_the_same_state_as_a_batch(limit):
+def test_put_fast_path_matches_batch_path(limit):
     fast, slow, random = Group(), Group(), Random(1)
     fast.do(limit)
     slow.do(limit)

@@ -1,4 +1,4 @@
-"""Queries from below the floor depend only on the changes of their own range."""
+"""Tests of queries older than the retained history: they fail only if changes in their own range were lost."""
 
 from random import Random
 
@@ -53,7 +53,7 @@ FLOODS = {
 
 
 @pytest.mark.parametrize("flood", FLOODS)
-def test_a_flood_of_other_keys_loses_no_change_of_a_range(flood):
+def test_heavy_writes_to_other_keys_preserve_history_of_a_range(flood):
     shard = Shard()
     shard.do(puts(b"cache/%d", range(6_000)), kv.Put(b"cfg/a", b"old"), kv.Put(b"cfg/b", b"old"))
     at = shard.revision
@@ -67,7 +67,7 @@ def test_a_flood_of_other_keys_loses_no_change_of_a_range(flood):
     assert shard.changes(b"", None, at + 1) == shard.ask(co.Select(at=at)) == COMPACTED
 
 
-def test_a_watched_key_is_told_apart_from_lost_keys_on_both_sides():
+def test_watch_on_unchanged_key_survives_trimming_of_adjacent_keys():
     shard, spans = Shard(), [(b"user/%d/name" % number, b"user/%d/name\0" % number) for number in range(0, 6_000, 500)]
     for span in spans:
         shard.ask(co.Select(*span, limit=0))
@@ -77,7 +77,7 @@ def test_a_watched_key_is_told_apart_from_lost_keys_on_both_sides():
     assert [shard.changes(*span, 2) for span in spans] == [[]] * len(spans)
 
 
-def test_a_compaction_discards_the_values_and_ends_only_the_ranges_that_changed():
+def test_compaction_invalidates_only_ranges_that_changed():
     shard = Shard()
     shard.do(kv.Put(b"a", b"secret"), puts(b"b%d", range(500)))
     assert shard.changes(b"a", b"b", 2) == [(2, b"a")]
@@ -88,7 +88,7 @@ def test_a_compaction_discards_the_values_and_ends_only_the_ranges_that_changed(
     assert not shard.history.trimmed.rows
 
 
-def test_a_replica_knows_nothing_from_before_its_snapshot_or_a_lift():
+def test_changes_before_restore_or_revision_lift_are_compacted():
     shard, restored = Shard(), Shard()
     shard.do(puts(b"b%d", range(500)))
 
@@ -99,7 +99,7 @@ def test_a_replica_knows_nothing_from_before_its_snapshot_or_a_lift():
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_a_range_gets_all_its_changes_or_compacted(seed, monkeypatch):
+def test_range_query_returns_all_changes_or_compacted_error(seed, monkeypatch):
     for name, limit in {"KEYS_MAX": 20, "RANGES_MAX": 32, "WATCHED_MAX": 6, "_EXAMINED_MAX": 4}.items():
         monkeypatch.setattr(trimmed, name, limit)
     random, shard, unasked, rows, answered = Random(seed), Shard(80), Shard(80), [], 0

@@ -167,7 +167,7 @@ MISTAKES = {
 
 
 @pytest.mark.parametrize("mistake", MISTAKES)
-def test_the_model_finds_a_planted_mistake(mistake, monkeypatch):
+def test_model_comparison_detects_injected_bugs(mistake, monkeypatch):
     owner, name, correct, wrong = MISTAKES[mistake]
     source, scope = textwrap.dedent(inspect.getsource(getattr(owner, name))), dict(vars(inspect.getmodule(owner)))
     assert correct in source
@@ -189,7 +189,7 @@ def test_a_txn_beyond_a_limit_writes_nothing(limit, value, last, monkeypatch):
     assert (result.error, result.header.revision, group.ask(Select()).items) == ("too_large", 1, [])
 
 
-def test_a_query_neither_writes_nor_scans_as_much_as_a_command(monkeypatch):
+def test_read_only_txn_rejects_writes_and_has_lower_scan_limit(monkeypatch):
     group = Group()
     group.do(Txn(tuple(Write(0, b"%d" % each, b"") for each in range(9))))
     monkeypatch.setattr(txn_plan, "QUERY_ROWS_MAX", 5)
@@ -199,7 +199,7 @@ def test_a_query_neither_writes_nor_scans_as_much_as_a_command(monkeypatch):
     assert group.machine.query(encode(Txn((Remove(0, b"", None),)))).status == INVALID
 
 
-def test_keeping_the_lease_keeps_a_ttl():
+def test_write_that_keeps_lease_also_keeps_ttl():
     group = Group()
     group.do(Store(b"k", b"old", ttl_ms=500))
 
@@ -230,7 +230,7 @@ def test_a_shard_refuses_a_txn():
 
 
 @pytest.mark.parametrize("key", [b"w", b"r", b"x"])
-def test_a_branch_that_is_not_taken_needs_its_roles_too(key):
+def test_permissions_are_checked_in_untaken_branches(key):
     rights, end = Rights("shop", [Role("read", b"r"), Role("write", b"w")]), key + b"\0"
     check = Permissions(has_keys=True, is_sharded=False).check
     steps = Read(-1, key, end), If(-1, (Compare(key, end, "lease", "=", 0),)), Write(-1, key, b""), Remove(-1, key, end)

@@ -137,7 +137,7 @@ def test_a_newer_class_reads_state_and_commands_that_lack_a_field(record, place)
 
 
 @each_shape
-def test_an_older_class_neither_applies_nor_accepts_an_argument_with_an_unknown_field(record, place):
+def test_older_class_rejects_argument_with_unknown_field(record, place):
     old, new, value = versions(record, place)
     command = logged(new, call(new.put, value))
     for_instance = CallInstance("Holder", b"k", command.removeprefix(encode_command(NO_SESSION, 0, 0, None)[:-1]))
@@ -165,7 +165,7 @@ def test_a_split_by_an_older_class_keeps_an_unknown_field():
         Lab(old, pieces=moved).call(b"k", old.touch)
 
 
-def test_an_unknown_field_in_the_key_of_a_dict_is_found():
+def test_unknown_field_in_dict_key_is_detected():
     old, new = RECORDS["dataclass"](OLD), RECORDS["dataclass"](NEW)
     newer = machine_for(holder(dict[new, int], {new("ada", "paid"): 1}))
 
@@ -182,7 +182,7 @@ def test_an_older_class_refuses_state_with_an_unknown_enum_member_or_tag():
             machine_for(holder(list[older], [])).restore(machine_for(holder(list[newer], [value])).freeze())
 
 
-def test_an_older_member_applies_a_command_whose_new_field_has_its_default():
+def test_older_member_applies_command_if_new_field_has_default_value():
     (old, expected), (new, value) = version("dataclass", "list", OLD), version("dataclass", "list", NEW)
 
     machine = applied(old, logged(new, call(new.put, value), member=old))
@@ -199,7 +199,7 @@ def test_a_leader_refuses_a_new_field_that_is_required_or_excluded_from_comparis
         logged(newer, call(newer.put, [new("ada", "paid")]), member=holder(list[old], []))
 
 
-def test_only_a_command_with_the_long_array_header_must_be_read_whole():
+def test_unknown_fields_are_rejected_only_with_long_array_header():
     """Earlier releases logged whatever a caller sent, and all replicas ignored unknown fields."""
     (old, _), (new, value) = version("dataclass", "alone", OLD), version("dataclass", "alone", NEW)
     session, arguments = b"\x94\xc4\x00\x00\x00", b"\xa3put\x82\xa4name\xa3ada\xa4plan\xa4free"
@@ -211,7 +211,7 @@ def test_only_a_command_with_the_long_array_header_must_be_read_whole():
         applied(old, session + b"\xdd\0\0\0\x02" + arguments)
 
 
-def test_the_fields_of_a_subclass_are_left_out_of_a_call():
+def test_subclass_fields_are_omitted_from_call_arguments():
     base = RECORDS["dataclass"](OLD)
     derived = dataclasses.make_dataclass("Derived", [("cache", str)], bases=(base,), frozen=True)
     cls = holder(list[base], [])

@@ -1,4 +1,4 @@
-"""Classes that can be replicated are accepted. All others are refused, with what to change."""
+"""Tests of class validation: a class that can't be replicated is rejected with advice on what to change."""
 
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable
@@ -20,7 +20,7 @@ from tests.support.stores import Colour, Node, Order, Place, Store, Tree
 
 
 def attribute_of(hint: Any, value: Any) -> type[StateMachine]:
-    """A machine with one attribute `state` of that type."""
+    """Return a machine with one attribute `state` of the given type."""
 
     def go(self: Any) -> None:
         pass
@@ -57,7 +57,7 @@ def attribute_of(hint: Any, value: Any) -> type[StateMachine]:
         ("Missing", 1, "Missing"),
     ],
 )
-def test_an_attribute_that_can_not_be_kept_is_refused_by_name(hint: Any, value: Any, why: str) -> None:
+def test_unsupported_attribute_type_is_rejected_with_its_name(hint: Any, value: Any, why: str) -> None:
     with pytest.raises(InvalidArgument, match="One") as caught:
         machine_for(attribute_of(hint, value))
 
@@ -85,7 +85,7 @@ def test_an_attribute_that_can_not_be_kept_is_refused_by_name(hint: Any, value: 
         (bytearray, bytearray(b"x")),
     ],
 )
-def test_an_attribute_that_can_be_kept_comes_back_equal(hint: Any, value: Any) -> None:
+def test_supported_attribute_type_round_trips_through_snapshot(hint: Any, value: Any) -> None:
     cls = attribute_of(hint, value)
     one, other = machine_for(cls()), machine_for(cls())
 
@@ -96,7 +96,7 @@ def test_an_attribute_that_can_be_kept_comes_back_equal(hint: Any, value: Any) -
 
 
 class Ranking(list[int]):
-    """A list that can do more."""
+    """A subclass of list."""
 
 
 @dataclass
@@ -120,16 +120,14 @@ class Poll:
         (deque[int], deque(), "pop(0)"),
     ],
 )
-def test_a_container_that_would_come_back_as_a_plain_one_is_refused_with_what_to_write(
-    hint: Any, value: Any, advice: str
-) -> None:
+def test_container_subclass_attribute_is_rejected_with_advice(hint: Any, value: Any, advice: str) -> None:
     with pytest.raises(InvalidArgument, match=r"One\.state") as caught:
         machine_for(attribute_of(hint, value))
 
     assert advice in str(caught.value)
 
 
-def test_a_container_that_a_command_leaves_and_that_becomes_a_plain_one_is_logged_once(
+def test_conversion_to_plain_container_is_logged_once(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     class Polls(StateMachine):
@@ -159,7 +157,7 @@ def test_a_container_that_a_command_leaves_and_that_becomes_a_plain_one_is_logge
     ]
 
 
-def test_an_attribute_that_is_not_annotated_is_refused_when_it_is_set() -> None:
+def test_setting_unannotated_attribute_is_rejected() -> None:
     class Forgetful(StateMachine):
         def __init__(self) -> None:
             self.cache = {}
@@ -168,7 +166,7 @@ def test_an_attribute_that_is_not_annotated_is_refused_when_it_is_set() -> None:
         Forgetful()
 
 
-def test_an_attribute_without_a_value_is_refused_by_name() -> None:
+def test_attribute_without_initial_value_is_rejected() -> None:
     class Empty(StateMachine):
         count: int
 
@@ -217,21 +215,21 @@ def _endless(self: Any, x: "Tree") -> None: ...
 @pytest.mark.parametrize(
     "method", [_async, _untyped, _unreturned, _variable, _keyword, _strange, _strange_result, _any, _endless]
 )
-def test_a_method_that_can_not_be_a_command_is_refused_by_name(method: Callable[..., Any]) -> None:
+def test_invalid_command_method_is_rejected_with_its_name(method: Callable[..., Any]) -> None:
     cls = type("Bad", (StateMachine,), {method.__name__: command(method), "__module__": __name__})
 
     with pytest.raises(InvalidArgument, match=method.__name__):
         machine_for(cls)
 
 
-def test_slots_and_reserved_names_are_refused_when_the_class_is_made() -> None:
+def test_slots_and_reserved_names_are_rejected_at_class_definition() -> None:
     with pytest.raises(InvalidArgument, match="__slots__"):
         type("Slotted", (StateMachine,), {"__slots__": ("a",)})
     with pytest.raises(InvalidArgument, match="index"):
         type("Taken", (StateMachine,), {"__annotations__": {"index": int}})
 
 
-def test_a_subclass_inherits_state_and_may_begin_it_differently() -> None:
+def test_subclass_inherits_attributes_and_can_override_initial_values() -> None:
     class Base(StateMachine):
         count: int = 1
 
@@ -250,7 +248,7 @@ def test_a_subclass_inherits_state_and_may_begin_it_differently() -> None:
     assert Derived._aegis_attributes == ("count", "other")
 
 
-def test_an_instance_serves_one_node_only() -> None:
+def test_machine_instance_cannot_be_shared_between_nodes() -> None:
     store = Store()
     machine_for(store)
 
@@ -258,7 +256,7 @@ def test_an_instance_serves_one_node_only() -> None:
         machine_for(store)
 
 
-def test_machine_for_takes_what_can_be_replicated_and_nothing_else() -> None:
+def test_machine_for_accepts_only_state_machines() -> None:
     whole = machine_for()
 
     assert isinstance(whole, SessionMachine)
@@ -269,7 +267,7 @@ def test_machine_for_takes_what_can_be_replicated_and_nothing_else() -> None:
         machine_for(object())
 
 
-def test_a_class_that_can_not_be_begun_without_arguments_is_refused() -> None:
+def test_class_with_required_constructor_arguments_is_rejected() -> None:
     class Sized(StateMachine):
         size: int
 
@@ -280,10 +278,10 @@ def test_a_class_that_can_not_be_begun_without_arguments_is_refused() -> None:
         machine_for(Sized)
 
 
-def test_bytes_that_are_no_query_are_answered_as_invalid(node: Node) -> None:
+def test_malformed_query_returns_invalid(node: Node) -> None:
     assert [node.machine.query(query).status for query in (b"", b"\xc0", b"\x91\xa4none")] == [INVALID] * 3
 
 
-def test_calling_what_is_not_marked_is_refused() -> None:
+def test_call_rejects_undecorated_method() -> None:
     with pytest.raises(InvalidArgument, match="neither"):
         call(Store.__init__)

@@ -1,4 +1,4 @@
-"""A command of a user's own class has its whole effect or none, and a query changes nothing."""
+"""Tests of replicated classes: commands are atomic, and queries can't change the state."""
 
 import copy
 import sys
@@ -25,33 +25,33 @@ def test_commands_change_the_state_and_queries_see_it(node: Node) -> None:
     assert node.ask(Store.everything)[1] == Order("a", 3)
 
 
-def test_defaults_and_names_of_arguments_work_as_in_a_call(node: Node) -> None:
+def test_call_supports_keyword_and_default_arguments(node: Node) -> None:
     assert call(Store.add, "x", 1) == call(Store.add, count=1, sku="x")
     assert msgspec.structs.asdict(call(Store.add, "x")) == {"sku": "x"}  # the leader adds the default
 
 
 @pytest.mark.parametrize("wrong", [((), {}), (("a", 1, 2), {}), (("a",), {"many": 3})])
-def test_a_call_that_does_not_fit_is_refused_before_it_is_sent(wrong: tuple[tuple[Any, ...], dict[str, Any]]) -> None:
+def test_call_rejects_arguments_that_mismatch_the_signature(wrong: tuple[tuple[Any, ...], dict[str, Any]]) -> None:
     with pytest.raises(InvalidArgument, match="add"):
         call(Store.add, *wrong[0], **wrong[1])
 
 
 class Whole:
-    """A whole number of another library."""
+    """An integer type from a third-party library."""
 
     def __index__(self) -> int:
         return 7
 
 
-def test_a_number_of_another_library_is_taken_as_one(node: Node) -> None:
+def test_third_party_integer_is_accepted_as_int(node: Node) -> None:
     assert node(Store.add, "x", Whole()) == 7
 
 
 class Label(str):
-    """Text of another library, as numpy has its own."""
+    """A string type from a third-party library, such as numpy.str_."""
 
 
-def test_text_and_truth_of_another_library_are_taken_as_pythons_own(node: Node) -> None:
+def test_third_party_strings_and_booleans_become_builtin_types(node: Node) -> None:
     assert call(Store.add, Label("x"), 7) == call(Store.add, "x", 7)
 
     numpy = pytest.importorskip("numpy")
@@ -60,7 +60,7 @@ def test_text_and_truth_of_another_library_are_taken_as_pythons_own(node: Node) 
     assert type(plain_value(numpy.bool_(True))) is bool
 
 
-def test_a_text_in_an_argument_is_not_taken_for_a_place_in_the_message() -> None:
+def test_validation_error_does_not_mistake_argument_text_for_a_path() -> None:
     class Colors(StateMachine):
         last: str = ""
 
@@ -71,7 +71,7 @@ def test_a_text_in_an_argument_is_not_taken_for_a_place_in_the_message() -> None
         call(Colors.pick, "$[99]")
 
 
-def test_an_argument_of_the_wrong_type_is_refused_by_name() -> None:
+def test_argument_type_error_names_the_command() -> None:
     with pytest.raises(InvalidCommand, match="add: parameter sku: Expected `str`, got `int`"):
         call(Store.add, 5)
     with pytest.raises(InvalidCommand, match=r"add: .*object"):
@@ -80,7 +80,7 @@ def test_an_argument_of_the_wrong_type_is_refused_by_name() -> None:
         call(Store.add, "\ud800")
 
 
-def test_arguments_of_the_wrong_type_are_refused_at_the_port(node: Node) -> None:
+def test_check_rejects_wrong_argument_types_and_unknown_commands(node: Node) -> None:
     with pytest.raises(InvalidCommand, match="str"):
         node.machine.check(encode_command(NO_SESSION, 0, 0, ["add", 5]))
     with pytest.raises(InvalidCommand):
@@ -89,7 +89,7 @@ def test_arguments_of_the_wrong_type_are_refused_at_the_port(node: Node) -> None
         node.machine.check(encode_command(NO_SESSION, 0, 0, call(Store.count, "a")))
 
 
-def test_the_clock_is_the_entrys(node: Node) -> None:
+def test_clock_ms_comes_from_the_log_entry(node: Node) -> None:
     assert node(Store.when, at_ms=123_456) == (123_456, node.index)
     assert node.restarted().user.clock_ms == 123_456
 
@@ -102,7 +102,7 @@ def test_a_machine_can_be_used_as_a_plain_object() -> None:
     assert Store().stock == {}
 
 
-def test_each_instance_begins_with_its_own_values() -> None:
+def test_instances_do_not_share_mutable_defaults() -> None:
     one, other = Store(), Store()
 
     one.stock["a"] = 1
@@ -114,7 +114,7 @@ def test_each_instance_begins_with_its_own_values() -> None:
 
 
 @pytest.mark.parametrize("way", sorted(WAYS))
-def test_a_command_that_raises_leaves_the_state_as_it_was(node: Node, way: str) -> None:
+def test_command_that_raises_is_rolled_back(node: Node, way: str) -> None:
     before = {name: copy.deepcopy(node.user.__dict__[name]) for name in Store._aegis_attributes}
 
     result = node(Store.fail, way)
@@ -125,7 +125,7 @@ def test_a_command_that_raises_leaves_the_state_as_it_was(node: Node, way: str) 
 
 
 @pytest.mark.parametrize("way", CHANGING)
-def test_what_a_command_changed_is_there_after_a_restart(node: Node, way: str) -> None:
+def test_command_effects_survive_restart(node: Node, way: str) -> None:
     before = node.pieces()[1:]
 
     assert node(Store.run, way) is None
@@ -139,7 +139,7 @@ def test_what_a_command_changed_is_there_after_a_restart(node: Node, way: str) -
 
 
 @pytest.mark.parametrize("way", CHANGING)
-def test_a_query_changes_nothing_however_it_tries(node: Node, way: str) -> None:
+def test_query_that_mutates_state_fails_as_read_only(node: Node, way: str) -> None:
     before = node.pieces()
 
     answer = node.ask(Store.look, way)
@@ -149,7 +149,7 @@ def test_a_query_changes_nothing_however_it_tries(node: Node, way: str) -> None:
     assert node.pieces() == before
 
 
-def test_a_query_may_look_at_everything(node: Node) -> None:
+def test_query_can_read_all_attributes(node: Node) -> None:
     before = node.pieces()
 
     assert node.ask(Store.look, "nothing") is None
@@ -157,7 +157,7 @@ def test_a_query_may_look_at_everything(node: Node) -> None:
     assert node.pieces() == before
 
 
-def test_nested_commands_are_undone_together(node: Node) -> None:
+def test_nested_commands_are_rolled_back_together(node: Node) -> None:
     result = node(Store.order, "c", 11)
 
     assert result == Failure(FAILED, ["ValueError", "only 10 of c"])
@@ -165,14 +165,14 @@ def test_nested_commands_are_undone_together(node: Node) -> None:
     assert node.user.history == ["order 1", "order 2", "order 3"]
 
 
-def test_an_objects_values_in_place_are_undone(node: Node) -> None:
+def test_in_place_mutation_of_nested_object_is_rolled_back(node: Node) -> None:
     node(Store.note, 1, "first")
 
     assert node(Store.note, 1, "second", True).status == FAILED
     assert node(Store.note, 1, "third") == Order("a", 3, ["first", "third"])
 
 
-def test_objects_in_two_places_part_after_the_command(node: Node) -> None:
+def test_aliased_objects_become_independent_after_command(node: Node) -> None:
     node(Store.run, "same object in two places")
     node(Store.note, 1, "for the order alone")
 
@@ -180,7 +180,7 @@ def test_objects_in_two_places_part_after_the_command(node: Node) -> None:
     assert node.restarted().pieces() == node.pieces()
 
 
-def test_an_object_set_in_two_places_parts_even_where_it_equals_what_was_there(node: Node) -> None:
+def test_aliased_objects_become_independent_even_if_value_is_unchanged(node: Node) -> None:
     node(Store.run, "equal copies everywhere")
     node(Store.run, "one object everywhere")
 
@@ -191,7 +191,7 @@ def test_an_object_set_in_two_places_parts_even_where_it_equals_what_was_there(n
     assert (node.user.best, node.user.worst) == (Order("a", 3, ["x"]), Order("a", 3))
 
 
-def test_a_result_is_not_a_window_into_the_state(node: Node) -> None:
+def test_mutating_a_result_does_not_change_state(node: Node) -> None:
     result = node(Store.note, 1, "first")
 
     result.notes.append("from outside")
@@ -199,7 +199,7 @@ def test_a_result_is_not_a_window_into_the_state(node: Node) -> None:
     assert node.user.__dict__["orders"][1].notes == ["first"]
 
 
-def test_running_state_can_not_be_changed_from_outside(node: Node) -> None:
+def test_replicated_state_cannot_be_changed_outside_commands(node: Node) -> None:
     with pytest.raises(TypeError, match=r"Store.next_order is replicated"):
         node.user.next_order = 5
     with pytest.raises(TypeError, match=r"Store.stock is replicated"):
@@ -229,7 +229,7 @@ WRONG: dict[str, Callable[[Store], Any]] = {
 
 
 @pytest.mark.parametrize("way", sorted(WRONG))
-def test_a_value_that_no_snapshot_could_hold_is_refused_and_undone(
+def test_storing_unserializable_value_fails_and_rolls_back(
     node: Node, way: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(WAYS, "wrong", WRONG[way])
@@ -242,7 +242,7 @@ def test_a_value_that_no_snapshot_could_hold_is_refused_and_undone(
     assert node.pieces()[1:] == before
 
 
-def test_a_result_of_another_type_than_promised_is_refused_and_undone() -> None:
+def test_result_of_wrong_type_fails_the_command() -> None:
     class Liar(StateMachine):
         count: int = 0
 
@@ -257,7 +257,7 @@ def test_a_result_of_another_type_than_promised_is_refused_and_undone() -> None:
     assert node(Liar.lie).detail[0] == "TypeError"
 
 
-def test_errors_are_told_alike_on_every_replica() -> None:
+def test_error_messages_are_normalized_and_truncated() -> None:
     class Rude(StateMachine):
         @command
         def rude(self, length: int) -> None:
@@ -270,7 +270,7 @@ def test_errors_are_told_alike_on_every_replica() -> None:
     assert len(text) <= 1000
 
 
-def test_a_command_can_not_end_the_node() -> None:
+def test_system_exit_and_recursion_error_only_fail_the_command() -> None:
     class Leaving(StateMachine):
         count: int = 0
 
@@ -293,7 +293,7 @@ def test_a_command_can_not_end_the_node() -> None:
     assert node.machine.inner.machine.count == 0  # type: ignore[attr-defined]
 
 
-def test_a_node_without_memory_stops_instead_of_answering() -> None:
+def test_memory_error_propagates_out_of_a_command() -> None:
     class Hungry(StateMachine):
         @command
         def eat(self) -> None:
@@ -324,8 +324,8 @@ def deep(calls: int, run: Any) -> Any:
     return deep(calls - 1, run) if calls else run()
 
 
-def test_how_deep_a_node_stands_decides_no_command() -> None:
-    """Nodes run on other loops and threads, and replay from elsewhere; yet each must come to the same."""
+def test_command_outcome_is_independent_of_callers_stack_depth() -> None:
+    """Nodes apply commands from different event loops, threads and call paths, but must get the same result."""
     shallow, buried = Node(Chain), Node(Chain)
     room = sys.getrecursionlimit()
 
@@ -341,7 +341,7 @@ def test_how_deep_a_node_stands_decides_no_command() -> None:
     assert sys.getrecursionlimit() == room
 
 
-def test_a_result_that_no_packet_could_carry_is_refused_and_undone() -> None:
+def test_oversized_result_fails_and_rolls_back() -> None:
     class Store(StateMachine):
         parts: list[bytes]
 
@@ -365,7 +365,7 @@ def test_a_result_that_no_packet_could_carry_is_refused_and_undone() -> None:
     assert node.pieces()[1:] == before[1:]
 
 
-def test_a_parameter_that_callers_could_not_give_by_name_is_refused() -> None:
+def test_parameter_named_like_a_client_option_is_rejected() -> None:
     class Jobs(StateMachine):
         taken: int = 0
 
@@ -377,7 +377,7 @@ def test_a_parameter_that_callers_could_not_give_by_name_is_refused() -> None:
         Node(Jobs)
 
 
-def test_a_field_in_place_of_a_value_is_refused_by_name() -> None:
+def test_dataclass_field_as_initial_value_is_rejected() -> None:
     with pytest.raises(InvalidArgument, match=r"Shop.stock = field\(...\): give the value itself"):
 
         class Shop(StateMachine):

@@ -1,4 +1,4 @@
-"""A user's own class comes back from a snapshot as it was, with equal bytes everywhere."""
+"""Tests of snapshots of replicated classes: they restore the same state, and have equal bytes on all replicas."""
 
 # ruff: noqa: RUF012 - state in a class body is a beginning that every instance gets a copy of
 
@@ -18,7 +18,7 @@ from tests.support.stores import CHANGING, Colour, Node, Order, Store
 # --- snapshots ---
 
 
-def test_sets_give_equal_bytes_whatever_their_order() -> None:
+def test_set_encoding_is_independent_of_insertion_order() -> None:
     class Sets(StateMachine):
         names: set[str] = set()
         by_key: dict[int, set[str]] = {}
@@ -44,7 +44,7 @@ def test_a_dict_attribute_keeps_its_order_over_a_restart(node: Node) -> None:
     assert list(node.restarted().user.stock) == list(node.user.stock) == ["a", "b", "c", "Z"]
 
 
-def test_large_state_comes_in_bounded_pieces_that_do_not_see_later_commands() -> None:
+def test_large_snapshot_has_bounded_pieces_and_ignores_later_commands() -> None:
     class Large(StateMachine):
         items: dict[int, str] = {}
         objects: dict[int, Order] = {}
@@ -116,7 +116,7 @@ print(machine.digest(), msgspec.msgpack.encode(results).hex())
 
 
 @pytest.mark.parametrize("way", CHANGING)
-def test_a_snapshot_shows_its_moment_however_commands_go_on_changing_values(node: Node, way: str) -> None:
+def test_snapshot_ignores_later_in_place_mutations(node: Node, way: str) -> None:
     before = node.pieces()
 
     snapshot = node.machine.freeze()
@@ -128,7 +128,7 @@ def test_a_snapshot_shows_its_moment_however_commands_go_on_changing_values(node
     assert list(snapshot)[1:] == before
 
 
-def test_a_dict_behind_a_key_that_holds_a_set_has_one_order() -> None:
+def test_dict_under_frozenset_key_keeps_its_order_after_restore() -> None:
     class Teams(StateMachine):
         points: dict[frozenset[str], dict[str, int]] = {}
 
@@ -146,7 +146,7 @@ def test_a_dict_behind_a_key_that_holds_a_set_has_one_order() -> None:
     assert node(Teams.play, ["a"]) == restarted(Teams.play, ["a"]) == ["x", "y", "z", "a"]
 
 
-def test_an_attribute_that_is_new_in_the_class_begins_as_written_there() -> None:
+def test_new_attribute_gets_its_default_when_restoring_old_snapshot() -> None:
     def old() -> type[StateMachine]:
         class Growing(StateMachine):
             count: int = 0
@@ -190,7 +190,7 @@ def test_an_attribute_that_is_new_in_the_class_begins_as_written_there() -> None
         (lambda pieces: [pieces[0], pieces[1].replace(b"Store\x01", b"Store\x02"), *pieces[2:]], IncompatibleVersion),
     ],
 )
-def test_a_snapshot_that_is_not_one_is_refused_and_the_state_stays(
+def test_restore_rejects_invalid_snapshot_and_keeps_state(
     node: Node, change: Callable[[list[bytes]], Iterable[bytes]], error: type[Exception]
 ) -> None:
     pieces = list(node.machine.freeze())
@@ -201,6 +201,6 @@ def test_a_snapshot_that_is_not_one_is_refused_and_the_state_stays(
     assert list(node.machine.freeze()) == pieces
 
 
-def test_a_snapshot_of_a_user_machine_is_not_one_of_a_store_of_keys(node: Node) -> None:
+def test_key_value_machine_rejects_snapshot_of_user_class(node: Node) -> None:
     with pytest.raises(WrongIdentity, match="Store"):
         SessionMachine(KeyValueMachine()).restore(list(node.machine.freeze()))
