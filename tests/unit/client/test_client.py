@@ -32,7 +32,7 @@ async def cluster_client(cluster: LocalCluster, **items: str) -> Client:
     return db
 
 
-async def test_a_value_comes_back_with_the_version_of_its_write(aegis_cluster: LocalCluster) -> None:
+async def test_get_returns_the_value_and_version_of_the_put(aegis_cluster: LocalCluster) -> None:
     db = aegis_cluster.client()
 
     version = await db.put("k", "v")
@@ -52,7 +52,7 @@ async def test_text_is_stored_as_utf_8(aegis_cluster: LocalCluster) -> None:
     assert found.value.decode() == "größer"
 
 
-async def test_get_many_keeps_the_order_and_says_what_is_absent(aegis_cluster: LocalCluster) -> None:
+async def test_get_many_keeps_order_and_returns_none_for_absent_keys(aegis_cluster: LocalCluster) -> None:
     db = await cluster_client(aegis_cluster, a="1", b="2")
 
     found = await db.get_many(["b", "nothing", "a"])
@@ -61,7 +61,7 @@ async def test_get_many_keeps_the_order_and_says_what_is_absent(aegis_cluster: L
     assert await db.get_many([]) == []
 
 
-async def test_a_single_text_is_no_list_of_keys(aegis_cluster: LocalCluster) -> None:
+async def test_get_many_rejects_a_single_string(aegis_cluster: LocalCluster) -> None:
     db = aegis_cluster.client()
 
     for keys in ("abc", b"abc"):
@@ -69,7 +69,7 @@ async def test_a_single_text_is_no_list_of_keys(aegis_cluster: LocalCluster) -> 
             await db.get_many(keys)
 
 
-async def test_numbers_of_numpy_are_numbers(aegis_cluster: LocalCluster) -> None:
+async def test_numpy_numbers_are_accepted_as_arguments(aegis_cluster: LocalCluster) -> None:
     numpy = pytest.importorskip("numpy")
     db = aegis_cluster.client()
 
@@ -79,7 +79,7 @@ async def test_numbers_of_numpy_are_numbers(aegis_cluster: LocalCluster) -> None
     assert [item.value for item in (await db.list(limit=numpy.int64(1))).items] == [b"5"]
 
 
-async def test_get_many_goes_on_where_a_reply_was_cut(aegis_cluster: LocalCluster) -> None:
+async def test_get_many_continues_after_a_truncated_reply(aegis_cluster: LocalCluster) -> None:
     db = aegis_cluster.client()
     keys = [f"k{number}" for number in range(6)]
     for key in keys:
@@ -90,7 +90,7 @@ async def test_get_many_goes_on_where_a_reply_was_cut(aegis_cluster: LocalCluste
     assert [item and len(item.value) for item in found] == [400_000] * 6
 
 
-async def test_delete_and_take_say_what_was_there(aegis_cluster: LocalCluster) -> None:
+async def test_delete_returns_a_count_and_take_returns_the_item(aegis_cluster: LocalCluster) -> None:
     db = await cluster_client(aegis_cluster, a="1", b="2")
 
     assert await db.delete("a") == 1
@@ -113,7 +113,7 @@ async def test_compare_and_set_by_value_and_by_version(aegis_cluster: LocalClust
     assert await db.get("k") is None
 
 
-async def test_compare_and_set_needs_something_to_compare_with(aegis_cluster: LocalCluster) -> None:
+async def test_compare_and_set_requires_an_expected_value_or_version(aegis_cluster: LocalCluster) -> None:
     db = aegis_cluster.client()
 
     with pytest.raises(InvalidArgument, match=r"expect_version=.*absent"):
@@ -122,7 +122,7 @@ async def test_compare_and_set_needs_something_to_compare_with(aegis_cluster: Lo
         db.batch().require("k")
 
 
-async def test_increment_counts_and_refuses_what_is_no_number(aegis_cluster: LocalCluster) -> None:
+async def test_increment_adds_and_rejects_non_integers(aegis_cluster: LocalCluster) -> None:
     db = await cluster_client(aegis_cluster, word="x")
 
     assert await db.increment("n") == 1
@@ -135,7 +135,7 @@ async def test_increment_counts_and_refuses_what_is_no_number(aegis_cluster: Loc
         await db.increment("n", 2**63)
 
 
-async def test_pages_follow_each_other_by_cursor(aegis_cluster: LocalCluster) -> None:
+async def test_list_paginates_by_cursor(aegis_cluster: LocalCluster) -> None:
     db = await cluster_client(aegis_cluster, a1="1", a2="2", a3="3", b="4")
 
     page = await db.list(prefix="a", limit=2)
@@ -170,7 +170,7 @@ async def test_count_and_delete_range_take_the_same_ranges(aegis_cluster: LocalC
     assert await db.delete_range(start="") == 2
 
 
-async def test_a_batch_happens_as_a_whole_or_not_at_all(aegis_cluster: LocalCluster) -> None:
+async def test_batch_is_atomic(aegis_cluster: LocalCluster) -> None:
     db = await cluster_client(aegis_cluster, a="1", b="2")
 
     batch = db.batch().require("a", expect="1").put("a", "10").delete("b").increment("n").delete_prefix("zz")
@@ -210,7 +210,7 @@ async def test_a_batch_happens_as_a_whole_or_not_at_all(aegis_cluster: LocalClus
         (lambda db: db.get("k", consistency="one", replica="any"), InvalidArgument, "omit replica="),
     ],
 )
-async def test_bad_arguments_get_one_clear_error(
+async def test_invalid_arguments_raise_a_descriptive_error(
     aegis_cluster: LocalCluster, call: Any, error: type[Exception], text: str
 ) -> None:
     db = aegis_cluster.client()
@@ -219,7 +219,7 @@ async def test_bad_arguments_get_one_clear_error(
         await call(db)
 
 
-async def test_status_tells_of_every_node_once(aegis_cluster: LocalCluster) -> None:
+async def test_status_lists_every_node_once(aegis_cluster: LocalCluster) -> None:
     db = aegis_cluster.client()
     follower = next(name for name in aegis_cluster.nodes if name != aegis_cluster.leader)
     await aegis_cluster.stop(follower)
@@ -264,7 +264,7 @@ class Inventory(StateMachine):
 
 
 @pytest.mark.aegis(state_machine=Inventory)
-async def test_methods_of_a_users_machine_are_awaited_like_local_ones(aegis_cluster: LocalCluster) -> None:
+async def test_machine_proxy_exposes_methods_as_awaitable_calls(aegis_cluster: LocalCluster) -> None:
     shop = aegis_cluster.client().machine(Inventory)
 
     assert await shop.receive("cup", 5) == 5
@@ -277,7 +277,7 @@ async def test_methods_of_a_users_machine_are_awaited_like_local_ones(aegis_clus
 
 
 @pytest.mark.aegis(state_machine=Inventory)
-async def test_a_command_that_raises_is_an_error_here_and_changes_nothing(aegis_cluster: LocalCluster) -> None:
+async def test_raising_command_gives_command_failed_and_changes_nothing(aegis_cluster: LocalCluster) -> None:
     db = aegis_cluster.client()
     await db.call(Inventory.receive, "cup", 2)
 
@@ -288,7 +288,7 @@ async def test_a_command_that_raises_is_an_error_here_and_changes_nothing(aegis_
 
 
 @pytest.mark.aegis(state_machine=Inventory)
-async def test_what_does_not_fit_a_users_machine_is_refused(aegis_cluster: LocalCluster) -> None:
+async def test_invalid_calls_to_a_custom_machine_are_rejected(aegis_cluster: LocalCluster) -> None:
     db = aegis_cluster.client()
     shop = db.machine(Inventory)
 
@@ -315,7 +315,7 @@ async def test_what_does_not_fit_a_users_machine_is_refused(aegis_cluster: Local
 # --- trouble --------------------------------------------------------------------------------------------------------
 
 
-async def test_fifty_writers_lose_and_double_nothing_while_leaders_stop(aegis_cluster: LocalCluster) -> None:
+async def test_concurrent_writes_apply_exactly_once_across_leader_restarts(aegis_cluster: LocalCluster) -> None:
     db = aegis_cluster.client(timeout=60)
     running, counts = True, dict.fromkeys(range(50), 0)
     progress = asyncio.Event()
@@ -341,7 +341,7 @@ async def test_fifty_writers_lose_and_double_nothing_while_leaders_stop(aegis_cl
     assert [int(item.value) for item in found if item] == [*counts.values()]
 
 
-async def test_without_a_quorum_the_outcome_of_a_write_is_unknown_and_nothing_is_lost(
+async def test_write_without_a_quorum_raises_outcome_unknown(
     aegis_cluster: LocalCluster,
 ) -> None:
     db = aegis_cluster.client()
@@ -360,7 +360,7 @@ async def test_without_a_quorum_the_outcome_of_a_write_is_unknown_and_nothing_is
 
 
 class _only:
-    """Dials one node and pretends that there is no other."""
+    """Return a dialer that reaches only one node."""
 
     def __init__(self, cluster: LocalCluster, node: str) -> None:
         self._dialer, self._node = cluster.client()._exchange.links._dialer, node
@@ -371,7 +371,7 @@ class _only:
         return await self._dialer.dial(address, **options)
 
 
-async def test_a_clients_writes_survive_that_all_nodes_stop(tmp_path: Any) -> None:
+async def test_writes_survive_a_crash_of_all_nodes(tmp_path: Any) -> None:
     async with LocalCluster(3, directory=tmp_path) as cluster:
         db = cluster.client(timeout=60)
         await asyncio.gather(*(db.put(f"k{number}", "v") for number in range(200)))
@@ -386,7 +386,7 @@ async def test_a_clients_writes_survive_that_all_nodes_stop(tmp_path: Any) -> No
 
 
 @pytest.mark.aegis(1, state_machine=lambda: SessionMachine(KeyValueMachine(), sessions_max=1))
-async def test_clients_whose_sessions_push_each_other_out_still_count_right(aegis_cluster: LocalCluster) -> None:
+async def test_increments_stay_exact_when_sessions_evict_each_other(aegis_cluster: LocalCluster) -> None:
     one, other = aegis_cluster.client(), aegis_cluster.client()
 
     for _ in range(20):
@@ -399,8 +399,8 @@ async def test_clients_whose_sessions_push_each_other_out_still_count_right(aegi
 # --- over TCP -------------------------------------------------------------------------------------------------------
 
 
-async def test_packets_of_one_turn_leave_in_one_write() -> None:
-    """A server that only counts reads: a hundred calls made in one turn come in a few of them."""
+async def test_concurrent_requests_share_socket_writes() -> None:
+    """A server counts its reads: 100 calls made in one loop iteration arrive in a few of them."""
     reads: list[int] = []
     ended = asyncio.Event()
 

@@ -57,7 +57,7 @@ async def test_a_client_survives_a_restart_and_is_refused_after_a_restore(tmp_pa
 
 
 class Balancer(LocalDialer):
-    """Leads the address "front" to `backend`."""
+    """A dialer that forwards the address "front" to `backend`."""
 
     backend = "n1"
 
@@ -65,7 +65,7 @@ class Balancer(LocalDialer):
         return await super().dial(self.backend if address == "front" else address, **options)
 
 
-async def test_a_named_node_is_not_replaced_by_another_behind_a_balancer() -> None:
+async def test_call_pinned_to_a_node_rejects_another_node_behind_a_load_balancer() -> None:
     async with aegis.LocalCluster(3) as cluster:
         balancer = Balancer(cluster._local_ports)
         async with aegis.Client(balancer, ["front"], timeout=60) as db:

@@ -138,9 +138,7 @@ class Move(BaseModel):
         (Box[Any], Box({1: 2}), "item[...][0]", "int would be read back as str"),
     ],
 )
-def test_a_value_that_would_change_is_refused_with_field_and_remedy(
-    kind: Any, value: Any, path: str, advice: str
-) -> None:
+def test_lossy_value_is_rejected_with_field_name_and_remedy(kind: Any, value: Any, path: str, advice: str) -> None:
     with pytest.raises(aegis.InvalidValue, match=f"can't be stored as.*{advice}.*nothing was written") as raised:
         stored(kind, value)
 
@@ -148,7 +146,7 @@ def test_a_value_that_would_change_is_refused_with_field_and_remedy(
     assert SECRET not in f"{raised.value} {raised.value.__cause__}"
 
 
-async def test_every_write_refuses_a_value_that_would_change(db: aegis.Client) -> None:
+async def test_every_write_method_rejects_a_lossy_value(db: aegis.Client) -> None:
     users, user = db.collection("u/", User), User(password=SECRET)
 
     for write in [
@@ -172,12 +170,12 @@ async def test_cas_can_expect_a_value_that_could_not_be_written(db: aegis.Client
     assert await logins.cas("1", None, expect=await logins.get("1"))
 
 
-def test_equal_unions_in_another_order_have_their_own_codec() -> None:
+def test_unions_that_differ_only_in_order_get_separate_codecs() -> None:
     assert type(loaded(Deposit | Withdrawal, b'{"amount":7}')) is Deposit
     assert type(loaded(Withdrawal | Deposit, b'{"amount":7}')) is Withdrawal
 
 
-def test_a_lossy_field_may_be_dropped() -> None:
+def test_field_annotated_lossy_may_be_dropped() -> None:
     class Signup(User):
         captcha: Annotated[str, sync.Lossy] = Field(default="", exclude=True)
 
@@ -238,13 +236,13 @@ class Book(BaseModel):
         (Exotic, Exotic(money=7, array=[1, 2], queue=[Tag("a")], ratio=float("nan"), text="[1]")),
     ],
 )
-def test_a_value_with_the_same_contents_is_accepted(kind: Any, value: Any) -> None:
+def test_value_that_round_trips_to_equal_contents_is_accepted(kind: Any, value: Any) -> None:
     data = stored(kind, value)
 
     assert sorted(stored(kind, loaded(kind, data))) == sorted(data)  # the order of a set varies
 
 
-def test_the_common_write_compares_without_visiting_each_field(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_round_trip_check_skips_field_comparison_for_simple_values(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(RoundTrip, "_compare")
 
     assert stored(Box[list[Deposit]], Box([Deposit(amount=7)])) == b'{"item":[{"amount":7}]}'
@@ -344,7 +342,7 @@ class Period:
         (around(Period), b'{"item":{"start":1}}', b'{"item":{"start":10,"notes":[]}}', "item"),
     ],
 )
-def test_pydantic_rules_hold_inside_other_classes(kind: Any, valid: bytes, invalid: bytes, path: str) -> None:
+def test_pydantic_validation_applies_inside_other_classes(kind: Any, valid: bytes, invalid: bytes, path: str) -> None:
     assert stored(kind, loaded(kind, valid))
 
     with pytest.raises(aegis.InvalidValue) as reading:
@@ -375,7 +373,7 @@ def test_a_tuple_in_a_sequence_field_comes_back_as_a_list(hint, given, expected)
         assert loaded(kind, stored(kind, kind(item=given))).item == expected
 
 
-def test_a_sequence_field_does_not_exempt_other_fields():
+def test_tuple_is_still_rejected_outside_sequence_fields():
     kind = make_dataclass("Pair", [("items", Sequence[int]), ("other", Any)])
     with pytest.raises(aegis.InvalidValue, match=r"field 'other'.*tuple would be read back as list"):
         stored(kind, kind((1,), (1,)))
@@ -385,7 +383,7 @@ Size = Enum("Size", {"SMALL": "s"})
 
 
 @pytest.mark.parametrize(("hint", "default", "expected"), [(Path, "/srv", Path("/srv")), (Size, Size.SMALL, "s")])
-def test_a_default_of_a_model_comes_back_as_pydantic_converts_it(hint, default, expected):
+def test_model_default_is_read_back_as_pydantic_converts_it(hint, default, expected):
     kind = pydantic.create_model("Model", __config__={"use_enum_values": True}, item=(hint, default))
     assert loaded(kind, stored(kind, kind())).item == expected
 
@@ -398,7 +396,7 @@ def test_a_default_of_a_model_comes_back_as_pydantic_converts_it(hint, default, 
         (Annotated[str, pydantic.AfterValidator(lambda text: text + "#")], "a"),
     ],
 )
-def test_a_default_that_would_lose_its_value_is_refused(hint, default):
+def test_lossy_default_value_is_rejected(hint, default):
     kind = pydantic.create_model("Model", item=(hint, default))
     with pytest.raises(aegis.InvalidValue, match="field 'item'"):
         stored(kind, kind())

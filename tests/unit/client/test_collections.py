@@ -88,7 +88,7 @@ async def db() -> AsyncIterator[aegis.Client]:
         yield database
 
 
-async def test_classes_of_each_library_store_the_same_plain_json(db: aegis.Client) -> None:
+async def test_dataclass_msgspec_and_pydantic_store_the_same_json(db: aegis.Client) -> None:
     for kind in (Payment, PaymentStruct, PaymentModel):
         payments, payment = db.collection("p/", kind), kind(id=ID, amount=Decimal("1.10"), at=NOON)
 
@@ -99,7 +99,7 @@ async def test_classes_of_each_library_store_the_same_plain_json(db: aegis.Clien
         assert await payments.get_entry("1") == aegis.Entry("1", payment, version)
 
 
-async def test_plain_and_nested_types_come_back_equal(db: aegis.Client) -> None:
+async def test_plain_and_nested_types_round_trip(db: aegis.Client) -> None:
     line = Line(quantity=2, unit_name="box")
     samples = [
         *[(type(each), each) for each in (0, "", "é", False, 1.5, b"\xff", Decimal("0.10"), ID, NOON, line)],
@@ -297,7 +297,7 @@ async def test_a_codec_replaces_json_and_its_errors_name_the_key(db: aegis.Clien
         await orders.get("2")
 
 
-async def test_wrong_arguments_are_explained(db: aegis.Client) -> None:
+async def test_invalid_collection_arguments_raise_a_descriptive_error(db: aegis.Client) -> None:
     orders = db.collection("o/", Order)
 
     for call, message in [

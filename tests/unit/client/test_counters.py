@@ -57,7 +57,7 @@ async def check_expiries(db):
         assert left == [about(1000), inf, None, about(5000), inf, inf], increment
 
 
-async def test_increments_keep_an_expiry_and_set_that_of_a_new_key(aegis_cluster):
+async def test_increment_keeps_an_existing_ttl_and_sets_it_on_a_new_key(aegis_cluster):
     await check_expiries(aegis_cluster.client())
 
 
@@ -80,7 +80,7 @@ def test_blocking_increments_keep_and_set_expiries(aegis_cluster_sync):
 
 
 @story
-async def test_concurrent_increments_count_each_call_once_in_each_window(cluster, db):
+async def test_concurrent_increments_count_once_in_each_ttl_window(cluster, db):
     for increment in WAYS:
         for _ in range(2):
             cluster.commands.clear()
@@ -169,7 +169,7 @@ async def test_settle_returns_the_sum_of_an_increment_with_a_ttl(cluster, db):
     assert await db.get("new") is None
 
 
-def test_an_increment_whose_key_always_comes_and_goes_times_out():
+def test_increment_times_out_if_its_key_is_repeatedly_created_and_deleted():
     async def write(batch, seconds):
         await asyncio.sleep(0.1)
         return BatchResult(False, (), 0)

@@ -303,7 +303,7 @@ def test_calls_succeed_without_delays(tmp_path: Path, count: int | None) -> None
 )
 @pytest.mark.parametrize("client", ["fresh", "used, default timeout", long("used"), long("fresh, default timeout")])
 @pytest.mark.parametrize("count", [None, 3])
-def test_calls_end_in_time_and_report_their_effect(
+def test_calls_respect_their_timeout_and_report_their_outcome_correctly(
     tmp_path: Path, count: int | None, client: str, delay: float, outage_at: float | None
 ) -> None:
     assert run(faults_of([*READS, *WRITES], tmp_path, count, client, delay, outage_at)) == []
@@ -320,7 +320,7 @@ def test_calls_end_in_time_and_report_their_effect(
     ],
 )
 @pytest.mark.parametrize("name", CHANGES)
-def test_changes_of_the_cluster_end_in_time_and_report_their_effect(
+def test_admin_calls_respect_their_timeout_and_report_their_outcome_correctly(
     tmp_path: Path, name: str, count: int | None, client: str, delay: float, outage_at: float | None
 ) -> None:
     assert run(faults_of([name], tmp_path, count, client, delay, outage_at)) == []
@@ -340,7 +340,7 @@ def test_transfer_leader_raises_no_retryable_error_after_the_transfer() -> None:
     run(main())
 
 
-def test_every_method_with_a_timeout_is_listed() -> None:
+def test_every_method_with_a_timeout_is_covered_by_these_tests() -> None:
     methods = {
         f"{cls.__name__}.{name}"
         for cls in (Client, Collection, WriteBatch, handle.ObjectHandle)

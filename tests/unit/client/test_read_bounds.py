@@ -142,7 +142,7 @@ def test_collections_instances_and_objects_stay_in_their_range(db):
             assert [name for name, _ in db.crdts(prefix)] == inside(printable, prefix)
 
 
-def test_a_watch_refuses_or_clamps_the_cursor_of_other_keys(db):
+def test_watch_rejects_or_clamps_a_cursor_from_another_range(db):
     filled(db.batch()).commit()
     numbers = db.collection("m", int)
     with db.watch(prefix="a") as other, numbers.watch() as own:
@@ -156,7 +156,7 @@ def test_a_watch_refuses_or_clamps_the_cursor_of_other_keys(db):
         assert sorted(change.raw.key for change in islice(changes, len(expected))) == expected
 
 
-def test_a_user_with_a_prefix_gets_a_page_for_any_cursor(aegis_cluster_sync):
+def test_prefix_restricted_user_can_list_with_any_cursor(aegis_cluster_sync):
     random, admin = Random(6), aegis_cluster_sync.client()
     filled(admin.batch()).commit()
     admin.add_user("root", "admin")

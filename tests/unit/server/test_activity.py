@@ -25,7 +25,7 @@ def report_of(start: float, end: float, seconds: float = 0.002) -> object:
     return msgspec.to_builtins(node.report(end))
 
 
-def test_replicas_that_come_and_go_leave_the_rate_correct():
+def test_write_rate_stays_correct_when_replicas_are_added_or_removed():
     node, old, new = NodeActivity(), ProposalCounts(), ProposalCounts()
     commit(old, 1000)
     node.sample(1000, 0, [old])
@@ -38,7 +38,7 @@ def test_replicas_that_come_and_go_leave_the_rate_correct():
     assert rates(node) == [(500, 5.0), (501, 3.0)]
 
 
-def test_a_stall_spreads_its_writes_and_a_clock_jump_keeps_the_history_bounded():
+def test_samples_stay_even_after_a_stall_and_bounded_after_a_clock_jump():
     node, replica = NodeActivity(), ProposalCounts()
     node.sample(1000, 0, [replica])
     commit(replica, 12)
@@ -52,7 +52,7 @@ def test_a_stall_spreads_its_writes_and_a_clock_jump_keeps_the_history_bounded()
     assert rates(node) == []
 
 
-def test_nodes_add_up_although_their_clocks_differ():
+def test_cluster_rates_sum_over_nodes_with_different_clocks():
     cluster = ClusterActivity()
 
     cluster.add("n1", report_of(1000, 1020), 1021)
@@ -62,7 +62,7 @@ def test_nodes_add_up_although_their_clocks_differ():
     assert points == [None] * (SLOTS - 10) + [Point(100.0, 200.0, 2.5, 24.7, [])] * 10
 
 
-def test_a_restarted_node_is_missing_before_its_start_and_a_new_one_is_not():
+def test_earlier_samples_are_marked_missing_for_restarted_but_not_new_nodes():
     cluster = ClusterActivity()
     cluster.add("n1", report_of(1000, 1020), 1021)
 

@@ -50,7 +50,7 @@ def test_the_golden_backup_with_objects_restores(tmp_path):
     run(check_restore(GOLDEN, tmp_path / "restored"))
 
 
-def test_a_new_cluster_deletes_at_once_and_its_backup_counts_users(tmp_path):
+def test_new_cluster_backup_counts_users_but_not_deleted_objects(tmp_path):
     async def main():
         async with aegis.open(tmp_path / "data") as db:
             await db.crdt("cart", "ORSet").add("tea")
@@ -64,7 +64,7 @@ def test_a_new_cluster_deletes_at_once_and_its_backup_counts_users(tmp_path):
     assert (contents.objects, contents.users) == (0, 1)
 
 
-def test_a_learner_holds_up_collection_until_it_is_removed():
+def test_offline_learner_blocks_tombstone_collection_until_removed():
     async def main():
         async with aegis.LocalCluster(1, seed=1) as cluster:
             db = cluster.client()

@@ -1,4 +1,4 @@
-"""A backup of a sharded cluster is of one moment, and founds a cluster of any size."""
+"""Tests of sharded backups: they are consistent across shards, and restore to a cluster of any size."""
 
 import asyncio
 from pathlib import Path
@@ -32,7 +32,7 @@ async def take_backup(file, nodes=3, shards=4):
         return await cluster.client().backup(file)
 
 
-def test_a_restored_cluster_knows_only_its_founder(tmp_path):
+def test_cluster_restored_to_one_node_can_add_new_nodes(tmp_path):
     async def main():
         await take_backup(tmp_path / "b")
 
@@ -52,7 +52,7 @@ def test_a_restored_cluster_knows_only_its_founder(tmp_path):
 
 
 @pytest.mark.parametrize(("count", "held"), [(2, 6), (6, 3)])
-def test_each_of_several_founders_is_restored_with_its_share(tmp_path, count, held):
+def test_restore_to_several_nodes_distributes_the_shards(tmp_path, count, held):
     async def main():
         names = [f"r{number}" for number in range(count)]
         await take_backup(tmp_path / "b", nodes=1, shards=6)
@@ -67,7 +67,7 @@ def test_each_of_several_founders_is_restored_with_its_share(tmp_path, count, he
     run(main())
 
 
-def test_founders_from_different_backups_refuse_each_other(tmp_path):
+def test_nodes_restored_from_different_backups_elect_no_leader(tmp_path):
     async def main():
         for shards, name in enumerate(("r1", "r2"), 1):
             await take_backup(file := tmp_path / f"{name}.backup", nodes=1, shards=shards)
@@ -82,15 +82,15 @@ def test_founders_from_different_backups_refuse_each_other(tmp_path):
     run(main())
 
 
-def test_a_backup_takes_its_shards_in_turn(tmp_path):
-    """One node leads all sixteen, and keeps them all until the last is copied."""
+def test_backup_copies_all_16_shards_from_one_node(tmp_path):
+    """One node leads all 16 shards, and retains their snapshots until the last one is copied."""
     head = run(take_backup(tmp_path / "b", nodes=1, shards=16))
 
     assert head.shards == 16
     assert sum(map(len, machines_in(tmp_path / "b"))) == len(KEYS)
 
 
-def test_a_bank_that_is_backed_up_amid_transfers_keeps_its_sum_and_no_lock(tmp_path):
+def test_backup_during_transfers_restores_the_total_balance_without_locks(tmp_path):
     async def transfer(db, random, done):
         while not done.is_set():
             source, target = random.sample(range(40), 2)
@@ -121,7 +121,7 @@ def test_a_bank_that_is_backed_up_amid_transfers_keeps_its_sum_and_no_lock(tmp_p
 
 
 @pytest.mark.parametrize("strategy", ["hash", "range"])
-def test_a_backup_waits_for_a_split_that_the_catalog_has_not_noted(tmp_path, strategy):
+def test_backup_waits_for_a_split_not_yet_in_the_catalog(tmp_path, strategy):
     async def main():
         async with aegis.LocalCluster(1, shards=aegis.Sharding(strategy, 1, 1), seed=1) as cluster:
             await fill(db := cluster.client())
@@ -143,7 +143,7 @@ def test_a_backup_waits_for_a_split_that_the_catalog_has_not_noted(tmp_path, str
     run(main())
 
 
-def test_a_backup_begins_anew_when_a_node_dies_during_the_copy(tmp_path):
+def test_backup_restarts_when_a_node_dies_during_the_copy(tmp_path):
     async def main():
         async with aegis.LocalCluster(3, shards=4, seed=1, timeout=30.0) as cluster:
             db, told, copying = cluster.client(), [], asyncio.Event()
@@ -164,7 +164,7 @@ def test_a_backup_begins_anew_when_a_node_dies_during_the_copy(tmp_path):
     assert sum(map(len, machines_in(tmp_path / "b"))) == len(KEYS)
 
 
-def test_a_backup_whose_nodes_are_gone_is_refused_by_name(tmp_path):
+def test_backup_fails_and_names_the_unavailable_shard(tmp_path):
     async def main():
         async with aegis.LocalCluster(3, shards=aegis.Sharding(shard_count=3, replication_factor=1)) as cluster:
             shard = (await Cluster(cluster.client()).shards()).shards[0]
@@ -202,7 +202,7 @@ def test_users_survive_a_restore_and_a_recovery(tmp_path, caplog):
 
 
 def test_the_golden_backup_is_restored(tmp_path):
-    """`take_backup` has made the file. Every later program must restore it."""
+    """`take_backup` wrote the file. Every later release must restore it."""
 
     async def main():
         await restore(Path(__file__).parents[2] / "golden" / "shards-2.backup", tmp_path, "r1")

@@ -27,7 +27,7 @@ def close(opened: Any) -> Any:
 
 @pytest.mark.parametrize("repeats", [False, True])
 @pytest.mark.parametrize("kind", KINDS)
-async def test_a_cancelled_start_holds_nothing_and_may_be_repeated(kind: str, repeats: bool, tmp_path: Path) -> None:
+async def test_cancelled_start_leaks_nothing_and_can_be_retried(kind: str, repeats: bool, tmp_path: Path) -> None:
     opened = KINDS[kind](tmp_path)
 
     async with nothing_left():
@@ -41,7 +41,7 @@ async def test_a_cancelled_start_holds_nothing_and_may_be_repeated(kind: str, re
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_a_cancelled_close_has_released_the_directory(kind: str, tmp_path: Path) -> None:
+async def test_cancelled_close_still_releases_the_directory(kind: str, tmp_path: Path) -> None:
     async with nothing_left():
         for position in itertools.count():
             opened = await KINDS[kind](tmp_path).__aenter__()
@@ -73,14 +73,14 @@ async def test_a_second_start_is_refused_and_leaves_the_node_running(own_thread:
     await db.close()
 
 
-async def test_a_start_waits_for_the_stop_before_it(tmp_path: Path) -> None:
+async def test_start_waits_for_a_concurrent_stop(tmp_path: Path) -> None:
     async with nothing_left(), aegis.LocalCluster(1, directory=tmp_path) as cluster:
         await asyncio.gather(cluster.stop("n1"), cluster.start("n1"))
 
         assert await cluster.client().increment("n") == 1
 
 
-async def test_a_cancelled_stop_wakes_those_who_wait_for_a_leader() -> None:
+async def test_cancelled_stop_still_wakes_wait_leader() -> None:
     async with aegis.RaftNode(aegis.RaftConfig(node_id=1, peers=[2, 3]), cluster="cancelled") as node:
         waiting = asyncio.create_task(node.wait_leader())
 

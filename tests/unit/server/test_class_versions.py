@@ -133,7 +133,7 @@ def test_an_older_node_accepts_a_new_field_only_with_its_default(mode):
 
 
 @in_each_mode
-def test_an_older_client_learns_that_a_call_with_an_unreadable_result_has_run(mode):
+def test_unreadable_result_tells_an_older_client_that_the_command_was_applied(mode):
     old, new = user(), user(is_new=True)
 
     async def main():

@@ -1,4 +1,4 @@
-"""Cluster settings reach joiners, connected clients and restored clusters. The nodes run in virtual time."""
+"""Cluster settings reach joining nodes, connected clients and restored clusters. The nodes run in virtual time."""
 
 import asyncio
 from contextlib import AsyncExitStack
@@ -23,7 +23,7 @@ def virtual(test):
 
 @pytest.mark.parametrize("shards", [None, 1])
 @virtual
-async def test_a_joiner_inherits_the_settings_of_the_initial_voters(shards):
+async def test_joining_node_inherits_the_cluster_settings(shards):
     async with aegis.LocalCluster(3, shards=shards, consistency_level="all", value_bytes=2000, seed=1) as cluster:
         joiner = await cluster.add_node()
         await cluster.client().transfer_leader(joiner)
@@ -39,7 +39,7 @@ async def test_a_joiner_inherits_the_settings_of_the_initial_voters(shards):
 
 @pytest.mark.parametrize("shards", [None, 1])
 @virtual
-async def test_a_change_reaches_connected_clients_and_a_node_that_was_down(shards):
+async def test_settings_change_reaches_connected_clients_and_offline_nodes(shards):
     async with aegis.LocalCluster(3, shards=shards, seed=1) as cluster:
         db, operator = cluster.client(), cluster.client()
         await db.put("k", "v")
@@ -59,7 +59,7 @@ async def test_a_change_reaches_connected_clients_and_a_node_that_was_down(shard
 
 
 @virtual
-async def test_a_lagging_node_does_not_weaken_the_level_of_a_client():
+async def test_lagging_node_does_not_weaken_a_clients_consistency_level():
     async with aegis.LocalCluster(3, seed=1) as cluster:
         db = cluster.client()
         await db.cluster_settings(consistency_level="quorum")
@@ -74,7 +74,7 @@ async def test_a_lagging_node_does_not_weaken_the_level_of_a_client():
 
 
 @virtual
-async def test_a_single_nodes_settings_stay_its_own_and_are_reported():
+async def test_per_node_settings_that_differ_from_the_cluster_are_reported():
     own = {
         "n1": {"consistency_level": "one", "heartbeat_interval": 100, "election_timeout_min": 300},
         "n2": {},
@@ -97,7 +97,7 @@ async def test_a_single_nodes_settings_stay_its_own_and_are_reported():
 
 
 @virtual
-async def test_a_change_needs_valid_values_an_admin_and_the_new_format():
+async def test_settings_change_requires_valid_values_admin_role_and_new_format():
     async with aegis.LocalCluster(1, format_highest=2, value_bytes=2000) as cluster:
         db = cluster.client()
         await db.add_user("root", "admin")
@@ -115,7 +115,7 @@ async def test_a_change_needs_valid_values_an_admin_and_the_new_format():
 
 
 @virtual
-async def test_a_leader_of_an_earlier_release_is_named_as_the_obstacle(monkeypatch):
+async def test_settings_change_asks_to_upgrade_an_older_leader(monkeypatch):
     monkeypatch.setattr(admin, "_REQUESTS", msgspec.msgpack.Decoder(admin.Members | admin.Transfer))
 
     async with aegis.open() as db:

@@ -26,7 +26,9 @@ with sync.open(listen=sys.argv[1]), sync.connect(sys.argv[1], timeout=60) as db,
 
 
 @pytest.mark.parametrize("shards", [None, 2])
-async def test_open_deletes_overdue_keys(shards: int | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_open_deletes_keys_that_expired_while_closed(
+    shards: int | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with aegis.open(tmp_path, shards=shards) as db:
         await asyncio.gather(*(db.put(str(number), "", ttl=3600) for number in range(2500)))
     real = time.time_ns
@@ -37,7 +39,7 @@ async def test_open_deletes_overdue_keys(shards: int | None, tmp_path: Path, mon
         assert await db.count() == 0
 
 
-async def test_a_restore_raises_tokens_and_ends_cursors(tmp_path: Path) -> None:
+async def test_restore_increases_fencing_tokens_and_invalidates_watch_cursors(tmp_path: Path) -> None:
     async with aegis.open(tmp_path / "a") as db, db.watch() as changes:
         await db.backup(tmp_path / "backup")
         async with db.lock("job") as before:

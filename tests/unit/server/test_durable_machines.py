@@ -1,4 +1,4 @@
-"""Does a node with a machine on SQLite go on where both were, whatever became of either?"""
+"""Tests of a state machine stored in SQLite, when its state is older or newer than the log, or lost."""
 
 import asyncio
 import shutil
@@ -59,9 +59,7 @@ async def until(holds: Callable[[], bool]) -> None:
             await asyncio.sleep(0.01)
 
 
-async def test_a_restart_takes_from_the_log_what_the_machine_lacks_and_nothing_else(
-    tmp_path: Path, applied: list[int]
-) -> None:
+async def test_restart_replays_only_entries_the_machine_has_not_stored(tmp_path: Path, applied: list[int]) -> None:
     async with node_in(tmp_path) as node:
         assert await deposit(node, 10) == 10
     shutil.copy(tmp_path / "state-1.db", tmp_path / "old.db")
@@ -78,7 +76,7 @@ async def test_a_restart_takes_from_the_log_what_the_machine_lacks_and_nothing_e
     assert applied[at_restart:-1] == applied[at_copy:at_restart]
 
 
-async def test_a_state_that_is_ahead_of_its_log_is_refused_and_stays_as_it_is(tmp_path: Path) -> None:
+async def test_start_rejects_a_state_ahead_of_the_log_and_leaves_it_unchanged(tmp_path: Path) -> None:
     async with node_in(tmp_path) as node:
         await deposit(node, 3)
     shutil.rmtree(tmp_path / "log-1")
@@ -90,7 +88,7 @@ async def test_a_state_that_is_ahead_of_its_log_is_refused_and_stays_as_it_is(tm
         assert db.execute("select amount from accounts").fetchall() == [(3,)]
 
 
-async def test_a_state_that_is_lost_comes_back_from_the_snapshot_and_the_log(tmp_path: Path) -> None:
+async def test_lost_state_is_rebuilt_from_snapshot_and_log(tmp_path: Path) -> None:
     async with node_in(tmp_path, snapshot_threshold=20, trailing_entries=0) as node:
         await deposit(node, 50)
         await until(lambda: node.node.replica().snapshots.newest is not None)
@@ -100,7 +98,7 @@ async def test_a_state_that_is_lost_comes_back_from_the_snapshot_and_the_log(tmp
         assert await deposit(node, 1) == 51
 
 
-async def test_a_node_far_behind_gets_a_copy_of_the_database_and_keeps_it(tmp_path: Path) -> None:
+async def test_lagging_node_receives_and_stores_a_database_snapshot(tmp_path: Path) -> None:
     nodes = [node_in(tmp_path, each, (1, 2, 3), snapshot_threshold=20, trailing_entries=0) for each in (1, 2, 3)]
     for node in nodes:
         await node.start()

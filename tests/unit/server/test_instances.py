@@ -64,7 +64,7 @@ def test_instances_are_independent_of_keys_and_of_other_classes(shards):
 
 
 @with_and_without_shards
-def test_a_class_without_a_key_is_one_instance(shards):
+def test_calls_without_a_key_use_the_instance_with_the_empty_key(shards):
     async def main():
         async with aegis.open(machines=BOTH, shards=shards) as db:
             assert [await db.machine(Notes).write("a", "1"), await db.call(Notes.write, "b", "2")] == [1, 2]
@@ -73,7 +73,7 @@ def test_a_class_without_a_key_is_one_instance(shards):
     run(main())
 
 
-def test_calls_that_cannot_work_name_the_cause():
+def test_invalid_instance_calls_raise_errors_that_name_the_cause():
     class Savings(Account):
         pass
 
@@ -111,7 +111,7 @@ def test_calls_that_cannot_work_name_the_cause():
         ({"machines": [Account], "state_machine": Notes}, "machines can't be combined with state_machine"),
     ],
 )
-def test_an_unusable_list_of_classes_is_refused(options, message):
+def test_open_rejects_an_invalid_machines_list(options, message):
     with pytest.raises(ConfigError, match=message):
         aegis.open(**options)
 
@@ -185,7 +185,7 @@ def test_instances_survive_a_split_a_move_and_a_killed_node():
 
 
 @with_and_without_shards
-def test_a_backup_is_restored_without_the_classes(tmp_path, shards):
+def test_restore_does_not_need_the_replicated_classes(tmp_path, shards):
     async def main():
         async with aegis.open(machines=BOTH, shards=shards) as db:
             await deposit_all(db)
@@ -220,7 +220,7 @@ def test_a_node_fails_without_a_class_that_its_log_needs(tmp_path, shards):
 
 
 @with_and_without_shards
-def test_a_recovery_needs_no_classes(tmp_path, shards):
+def test_recovery_does_not_need_the_replicated_classes(tmp_path, shards):
     async def main():
         async with aegis.LocalCluster(3, machines=BOTH, shards=shards, directory=tmp_path, seed=1) as cluster:
             await deposit_all(db := cluster.client())

@@ -48,7 +48,7 @@ class Model:
         self.certain |= value
 
     def rule_out(self, bit: int) -> None:
-        """Record that the write `bit` has reported to have no effect."""
+        """Record that the write `bit` was reported to have had no effect."""
         assert not self.certain & bit, "a failed write was visible"
         self.possible &= ~bit
 
@@ -253,7 +253,7 @@ async def test_any_lifecycle_matches_the_model_and_leaks_nothing(seed: int, shar
         await world.play()
 
 
-async def test_the_mutant_whose_cancelled_close_gives_up_is_found(tmp_path: Path) -> None:
+async def test_model_detects_a_close_that_stops_when_cancelled(tmp_path: Path) -> None:
     close, opened = aegis.Database.close, []
 
     async def interruptible(db: aegis.Database) -> None:

@@ -1,4 +1,4 @@
-"""Is LocalCluster a cluster? Stops, kills, partitions, and what each leaves."""
+"""Tests of LocalCluster: stops, kills, partitions and data directories."""
 
 import asyncio
 import os
@@ -13,7 +13,7 @@ from aegis_replication.errors import ConfigError, WrongIdentity
 pytestmark = pytest.mark.usefixtures("small_segments")
 
 
-async def test_it_begins_with_a_leader_and_ends_with_nobody() -> None:
+async def test_cluster_has_a_leader_on_entry_and_no_nodes_after_exit() -> None:
     async with LocalCluster(3) as cluster:
         assert cluster.leader in ("n1", "n2", "n3")
         assert sorted(cluster.nodes) == ["n1", "n2", "n3"]
@@ -27,7 +27,7 @@ async def test_it_begins_with_a_leader_and_ends_with_nobody() -> None:
         await db.put("k", "v")
 
 
-async def test_a_node_in_memory_keeps_its_disk_when_it_is_killed() -> None:
+async def test_in_memory_node_keeps_its_data_across_kill_and_start() -> None:
     async with LocalCluster(1) as cluster:
         db = cluster.client(timeout=60)
         await db.put("k", "v")
@@ -54,7 +54,7 @@ async def test_a_stopped_node_catches_up() -> None:
         assert await db.count() == 21
 
 
-async def test_the_larger_side_of_a_partition_goes_on() -> None:
+async def test_majority_side_of_a_partition_stays_available() -> None:
     async with LocalCluster(5) as cluster:
         db = cluster.client(timeout=60)
         old = await cluster.wait_leader()
@@ -71,7 +71,7 @@ async def test_the_larger_side_of_a_partition_goes_on() -> None:
                 await db.get("k")
 
 
-async def test_nodes_that_no_side_names_stay_together() -> None:
+async def test_partition_keeps_unlisted_nodes_connected() -> None:
     async with LocalCluster(3) as cluster:
         old = await cluster.wait_leader()
 
@@ -81,7 +81,7 @@ async def test_nodes_that_no_side_names_stay_together() -> None:
         assert cluster.leader != old
 
 
-async def test_without_a_majority_on_any_side_nobody_leads() -> None:
+async def test_partition_without_a_majority_has_no_leader() -> None:
     async with LocalCluster(2) as cluster:
         cluster.partition(["n1"], ["n2"])
 
@@ -93,7 +93,7 @@ async def test_without_a_majority_on_any_side_nobody_leads() -> None:
             await cluster.wait_leader(timeout=0.1)
 
 
-async def test_directories_are_below_the_one_given(tmp_path: Path) -> None:
+async def test_each_node_persists_in_its_own_subdirectory(tmp_path: Path) -> None:
     async with LocalCluster(2, directory=tmp_path) as cluster:
         await cluster.client(timeout=60).put("k", "v")
 
@@ -102,18 +102,18 @@ async def test_directories_are_below_the_one_given(tmp_path: Path) -> None:
         assert await cluster.client(timeout=60).count() == 1
 
 
-async def test_fields_of_raft_config_are_passed_on() -> None:
+async def test_raft_config_options_are_passed_to_the_nodes() -> None:
     async with LocalCluster(1, heartbeat_interval=20, election_timeout=(60, 90)) as cluster:
         assert cluster.nodes["n1"].options.config.heartbeat_interval_ms == 20
 
 
 @pytest.mark.parametrize("size", [0, 10, "3", 1.5])
-def test_a_size_that_makes_no_cluster_is_refused(size: Any) -> None:
+def test_invalid_cluster_size_is_rejected(size: Any) -> None:
     with pytest.raises(InvalidArgument, match="give 1 to 9 nodes"):
         LocalCluster(size)
 
 
-async def test_a_node_that_is_not_there_is_named() -> None:
+async def test_stop_rejects_unknown_node_and_start_rejects_running_node() -> None:
     async with LocalCluster(1) as cluster:
         with pytest.raises(InvalidArgument, match="no node 'n7'; the nodes are n1"):
             await cluster.stop("n7")
@@ -124,16 +124,16 @@ async def test_a_node_that_is_not_there_is_named() -> None:
 
 
 @pytest.mark.aegis(5)
-async def test_the_fixture_takes_what_local_cluster_takes(aegis_cluster: LocalCluster) -> None:
+async def test_pytest_fixture_accepts_local_cluster_options(aegis_cluster: LocalCluster) -> None:
     assert len(aegis_cluster.nodes) == 5
 
 
 @pytest.mark.aegis(1)
-def test_the_blocking_fixture_is_a_cluster_too(aegis_cluster_sync: Any) -> None:
+def test_blocking_pytest_fixture_provides_a_working_cluster(aegis_cluster_sync: Any) -> None:
     assert aegis_cluster_sync.client().put("k", "v") == 1
 
 
-async def test_a_directory_of_another_size_is_refused(tmp_path: Path) -> None:
+async def test_reopening_a_directory_with_another_cluster_size_is_rejected(tmp_path: Path) -> None:
     async with LocalCluster(3, directory=tmp_path):
         pass
 
@@ -141,7 +141,7 @@ async def test_a_directory_of_another_size_is_refused(tmp_path: Path) -> None:
         await LocalCluster(5, directory=tmp_path).__aenter__()
 
 
-async def test_without_most_directories_the_reason_is_told(tmp_path: Path) -> None:
+async def test_wait_leader_explains_why_wiped_nodes_elect_no_leader(tmp_path: Path) -> None:
     async with LocalCluster(3, directory=tmp_path) as cluster:
         await cluster.client().put("k", "v", consistency="all")
     for name in ("n1", "n2"):
@@ -155,7 +155,7 @@ async def test_without_most_directories_the_reason_is_told(tmp_path: Path) -> No
     await cluster.close()
 
 
-async def test_a_raft_node_that_is_told_of_nobody_begins_nothing_beside_those_that_know_it(tmp_path: Path) -> None:
+async def test_raft_node_without_peers_refuses_to_start_if_others_list_it(tmp_path: Path) -> None:
     nodes = [RaftNode(RaftConfig(name, ["a", "b", "c"]), cluster="known") for name in "abc"]
     for node in nodes[1:]:
         await node.start()

@@ -1,4 +1,4 @@
-"""Do calls go on while programs with two versions of a replicated class form one cluster, and does no node end?"""
+"""Tests of clusters whose nodes run different versions of a replicated class: calls continue, and no node fails."""
 
 import contextlib
 from collections.abc import AsyncIterator, Callable
@@ -16,7 +16,7 @@ NODES = ["n1", "n2", "n3"]
 
 
 class Old:
-    """The class as it was."""
+    """The original version of the class."""
 
     class Shop(aegis.StateMachine):
         stock: dict[str, int]
@@ -90,7 +90,7 @@ Start = Callable[..., Any]
 
 @pytest.fixture
 async def start(tmp_path: Path) -> AsyncIterator[Start]:
-    """Starts a node of one cluster, with a version of the class."""
+    """Return a function that starts a node of the cluster with a given version of the class."""
     async with contextlib.AsyncExitStack() as stack:
 
         async def start(node: str, version: Any, **raft: Any) -> Any:
@@ -103,24 +103,24 @@ async def start(tmp_path: Path) -> AsyncIterator[Start]:
 
 
 def group(node: Any) -> dict[str, Any]:
-    """The status of its replica."""
+    """Return the status of the node's replica."""
     return node.node.status()["groups"]["1"]
 
 
 def log_start(node: Any) -> int:
-    """The first entry that its log still holds."""
+    """Return the index of the first entry in the node's log."""
     return group(node)["last_index"] - group(node)["log_entries_in_memory"] + 1
 
 
 async def hand_over(caller: Any, target: str) -> None:
-    """Let `target`, which started a moment ago, lead as soon as the leader has heard it."""
+    """Transfer leadership to `target`, which has just started, as soon as the leader has heard from it."""
     while True:
         with contextlib.suppress(aegis.errors.ChangeRefused):
             await caller.transfer_leader(target)
             return
 
 
-async def test_the_old_form_works_under_both_leaders_and_the_new_one_is_refused_by_name(start: Start) -> None:
+async def test_mixed_cluster_accepts_old_calls_and_rejects_new_ones(start: Start) -> None:
     nodes = {"n1": await start("n1", New), "n2": await start("n2", Old), "n3": await start("n3", Old)}
     expected = await nodes["n2"].machine(Old.Shop).receive("tea", 1)
 
@@ -138,10 +138,8 @@ async def test_the_old_form_works_under_both_leaders_and_the_new_one_is_refused_
     assert not any(node.node.liveness()["failed"] for node in nodes.values())
 
 
-async def test_a_node_with_another_class_does_not_lead_those_that_have_one(
-    start: Start, caplog: pytest.LogCaptureFixture
-) -> None:
-    """As leader it would refuse all commands of the others."""
+async def test_node_with_a_different_class_cannot_become_leader(start: Start, caplog: pytest.LogCaptureFixture) -> None:
+    """As leader, it would reject all commands of the other nodes."""
     nodes = {node: await start(node, Old) for node in NODES}
     assert await nodes["n2"].machine(Old.Shop).receive("tea", 1) == 1
     await nodes["n1"].close()
@@ -155,7 +153,7 @@ async def test_a_node_with_another_class_does_not_lead_those_that_have_one(
     assert await nodes["n2"].machine(Old.Shop).receive("tea", 1) == 2
 
 
-async def test_a_node_that_meets_a_command_it_cannot_read_stops_applying_and_catches_up_when_it_is_upgraded(
+async def test_unreadable_command_pauses_applying_until_the_node_is_upgraded(
     start: Start,
 ) -> None:
     nodes = {node: await start(node, New) for node in NODES}
@@ -186,10 +184,10 @@ async def test_a_node_that_meets_a_command_it_cannot_read_stops_applying_and_cat
         (Retyped, Later, "holds a `prices` that this class can't read"),
     ],
 )
-async def test_a_node_that_is_sent_a_state_it_cannot_read_does_not_end(
+async def test_unreadable_snapshot_pauses_applying_without_failing_the_node(
     start: Start, newer: Any, earlier: Any, what: str
 ) -> None:
-    """Its own disk holds nothing that it can't read, and the others' logs no longer reach back to where that ends."""
+    """The node can read all of its own data, but the other nodes have compacted the entries that it needs."""
     quick = {"snapshot_threshold": 5, "trailing_entries": 0}
     nodes = {node: await start(node, newer, **({} if node == "n3" else quick)) for node in NODES}
     await nodes["n1"].machine(newer.Shop).receive("tea", 1)

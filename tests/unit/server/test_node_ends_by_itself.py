@@ -1,4 +1,4 @@
-"""Does a program learn at once that the node inside it has ended, and why?"""
+"""Tests of how the failure of an embedded node and its cause reach the program."""
 
 import asyncio
 import shutil
@@ -16,7 +16,7 @@ REASON = "node n?1 stopped after a failure: DiskFailed: "
 
 
 @pytest.mark.parametrize("own_thread", [False, True])
-async def test_calls_and_the_end_of_the_block_raise_the_reason(tmp_path: Path, own_thread: bool) -> None:
+async def test_calls_and_context_exit_raise_node_failed_with_the_cause(tmp_path: Path, own_thread: bool) -> None:
     async def program() -> None:
         async with aegis.open(tmp_path / "data", own_thread=own_thread, timeout=HUNG_SECONDS) as db:
             await db.put("k", "v")
@@ -35,8 +35,8 @@ async def test_calls_and_the_end_of_the_block_raise_the_reason(tmp_path: Path, o
     assert isinstance(left.value.__cause__, DiskFailed)
 
 
-async def test_calls_that_wait_end_with_their_node(tmp_path: Path) -> None:
-    """Without its peers it never has a majority."""
+async def test_pending_calls_raise_node_failed(tmp_path: Path) -> None:
+    """The peers never start, so the calls wait for a majority."""
     db = aegis.open(tmp_path / "data", peers=["n2", "n3"], cluster="waits for ever", timeout=HUNG_SECONDS)
     await db.start()
     calls = [asyncio.create_task(call) for call in (db.put("k", "v"), db.get("k"), db.get("k", replica="any"))]
@@ -51,7 +51,7 @@ async def test_calls_that_wait_end_with_their_node(tmp_path: Path) -> None:
     await db.close()
 
 
-async def test_a_write_that_its_node_has_logged_has_an_unknown_outcome(tmp_path: Path) -> None:
+async def test_logged_write_raises_outcome_unknown_when_the_node_fails(tmp_path: Path) -> None:
     both = {
         name: aegis.open(tmp_path / name, node_id=name, peers=["n1", "n2"], cluster="unknown", timeout=HUNG_SECONDS)
         for name in ("n1", "n2")
@@ -76,7 +76,7 @@ async def test_a_write_that_its_node_has_logged_has_an_unknown_outcome(tmp_path:
     await leader.close()
 
 
-async def test_a_service_ends_with_its_node(tmp_path: Path) -> None:
+async def test_wait_failed_lets_a_service_shut_down_with_its_node(tmp_path: Path) -> None:
     async def program() -> None:
         async with aegis.open(tmp_path / "data") as db:
             serving = asyncio.create_task(asyncio.Event().wait())
@@ -89,7 +89,7 @@ async def test_a_service_ends_with_its_node(tmp_path: Path) -> None:
         await program()
 
 
-async def test_a_block_that_ends_with_an_error_of_its_own_raises_that(tmp_path: Path) -> None:
+async def test_exception_in_the_block_takes_precedence_over_node_failed(tmp_path: Path) -> None:
     async def program() -> None:
         async with aegis.open(tmp_path / "data") as db:
             shutil.rmtree(tmp_path / "data")
@@ -100,7 +100,7 @@ async def test_a_block_that_ends_with_an_error_of_its_own_raises_that(tmp_path: 
         await program()
 
 
-async def test_waiting_for_a_failure_ends_when_the_database_is_closed(tmp_path: Path) -> None:
+async def test_wait_failed_returns_none_on_close(tmp_path: Path) -> None:
     async with aegis.open(tmp_path) as db:
         waiting = asyncio.create_task(db.wait_failed())
         await db.put("k", "v")
@@ -108,7 +108,7 @@ async def test_waiting_for_a_failure_ends_when_the_database_is_closed(tmp_path: 
     assert await waiting is None
 
 
-def test_blocking_programs_get_it_too(tmp_path: Path) -> None:
+def test_blocking_api_raises_node_failed(tmp_path: Path) -> None:
     def program() -> None:
         with sync.open(tmp_path / "data", timeout=HUNG_SECONDS) as db:
             db.put("k", "v")
@@ -122,7 +122,7 @@ def test_blocking_programs_get_it_too(tmp_path: Path) -> None:
         program()
 
 
-async def test_a_raft_node_says_it_as_well(tmp_path: Path) -> None:
+async def test_raft_node_raises_node_failed(tmp_path: Path) -> None:
     node = aegis.RaftNode(aegis.RaftConfig(), tmp_path / "data")
 
     async def program() -> None:

@@ -1,4 +1,4 @@
-"""Does a program that embeds a node learn what changes there?"""
+"""Tests of the events that an embedded node reports to its program."""
 
 import asyncio
 import contextlib
@@ -22,7 +22,7 @@ from aegis_replication.events import (
 
 
 async def until(stream: EventStream, kind: type[NodeEvent]) -> NodeEvent:
-    """The next event of that kind."""
+    """Return the next event of the given type."""
     async with asyncio.timeout(60):
         async for event in stream:
             if isinstance(event, kind):
@@ -30,7 +30,7 @@ async def until(stream: EventStream, kind: type[NodeEvent]) -> NodeEvent:
     raise AssertionError(f"the stream ended without {kind.__name__}")
 
 
-async def test_a_leader_that_is_killed_is_followed_by_one_that_says_so() -> None:
+async def test_failover_emits_leadership_gained_and_leader_changed() -> None:
     async with LocalCluster(3) as cluster:
         old = await cluster.wait_leader()
         streams = {name: node.events() for name, node in cluster.nodes.items()}
@@ -55,7 +55,7 @@ async def stream_until_leader(stream: EventStream, leader: str):  # type: ignore
                 return
 
 
-async def test_a_drained_leader_tells_that_it_leads_no_longer_and_is_done() -> None:
+async def test_draining_leader_emits_leadership_lost_and_drained() -> None:
     async with LocalCluster(3) as cluster:
         leader = cluster.nodes[await cluster.wait_leader()]
         stream, term = leader.events(), leader.replica().raft.term
@@ -69,7 +69,7 @@ async def test_a_drained_leader_tells_that_it_leads_no_longer_and_is_done() -> N
         assert drained == Drained(True)
 
 
-async def test_a_change_of_members_is_told_on_every_node() -> None:
+async def test_membership_change_emits_an_event_on_every_node() -> None:
     async with LocalCluster(3) as cluster:
         db = cluster.client(timeout=60)
         away = next(name for name in cluster.nodes if name != cluster.leader)
@@ -84,7 +84,7 @@ async def test_a_change_of_members_is_told_on_every_node() -> None:
             assert (event.learners, event.leaving) == ((), ())
 
 
-async def test_snapshots_made_and_installed_are_told() -> None:
+async def test_snapshots_emit_made_and_installed_events() -> None:
     async with LocalCluster(3, snapshot_threshold=20, trailing_entries=0) as cluster:
         db = cluster.client(timeout=60)
         behind = next(name for name in cluster.nodes if name != cluster.leader)
@@ -108,7 +108,7 @@ async def test_snapshots_made_and_installed_are_told() -> None:
         assert installed.source in cluster.nodes
 
 
-async def test_a_full_disk_is_told_once_and_so_is_room() -> None:
+async def test_disk_full_and_disk_freed_events_are_emitted_once_each() -> None:
     async with open() as db:
         stream = db.events()
 
@@ -121,7 +121,7 @@ async def test_a_full_disk_is_told_once_and_so_is_room() -> None:
         assert told == [DiskFilled("the disk is full"), DiskHasRoom()]
 
 
-async def test_a_database_on_a_thread_of_its_own_is_heard_on_this_loop() -> None:
+async def test_events_from_own_thread_reach_the_callers_loop() -> None:
     async with open(own_thread=True, snapshot_threshold=5) as db:
         stream = db.events()
 
@@ -131,7 +131,7 @@ async def test_a_database_on_a_thread_of_its_own_is_heard_on_this_loop() -> None
         assert isinstance(await until(stream, SnapshotMade), SnapshotMade)
 
 
-async def test_a_raft_node_that_starts_again_has_new_streams() -> None:
+async def test_restarted_raft_node_provides_new_event_streams() -> None:
     node = RaftNode(RaftConfig(1), cluster="streams")
     await node.start()
     await node.wait_leader()
@@ -147,7 +147,7 @@ async def test_a_raft_node_that_starts_again_has_new_streams() -> None:
     assert isinstance(gained, LeadershipGained)
 
 
-def test_a_blocking_program_reads_with_a_plain_for() -> None:
+def test_blocking_api_iterates_over_events() -> None:
     got: list[NodeEvent] = []
     with contextlib.closing(sync.open(snapshot_threshold=5).start()) as db:
         stream = db.events()

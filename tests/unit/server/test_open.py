@@ -1,4 +1,4 @@
-"""Does an embedded database do what `open` says: in memory, durable, on its own thread, one voter of several?"""
+"""Tests of `open`: in memory, durable, on its own thread, and as one of several voters."""
 
 import asyncio
 import os
@@ -35,7 +35,7 @@ class Counter(aegis.StateMachine):
         return self.total
 
 
-async def test_without_a_path_nothing_outlives_it() -> None:
+async def test_database_without_a_path_does_not_persist() -> None:
     async with aegis.open() as db:
         await db.put("k", "v")
 
@@ -43,7 +43,7 @@ async def test_without_a_path_nothing_outlives_it() -> None:
         assert await db.get("k") is None
 
 
-async def test_with_a_path_everything_acknowledged_outlives_it(tmp_path: Path) -> None:
+async def test_database_with_a_path_persists_acknowledged_writes(tmp_path: Path) -> None:
     async with aegis.open(tmp_path / "made" / "for me") as db:
         await asyncio.gather(*(db.put(f"k{number}", "v") for number in range(50)))
 
@@ -52,7 +52,7 @@ async def test_with_a_path_everything_acknowledged_outlives_it(tmp_path: Path) -
         assert await db.put("k0", "w") == 51
 
 
-async def test_probes_find_the_pages_of_an_embedded_node() -> None:
+async def test_embedded_node_serves_http_probes_and_metrics() -> None:
     pytest.importorskip("h11", reason="the extra http is not installed")
 
     def ask(path: str) -> str:
@@ -72,7 +72,7 @@ async def test_probes_find_the_pages_of_an_embedded_node() -> None:
         await asyncio.to_thread(ask, "/livez")
 
 
-async def test_an_address_for_probes_that_is_taken_leaves_nothing_behind(tmp_path: Path) -> None:
+async def test_http_address_in_use_fails_start_and_releases_the_directory(tmp_path: Path) -> None:
     pytest.importorskip("h11", reason="the extra http is not installed")
     async with aegis.open(http="127.0.0.1:0") as other:
         with pytest.raises(ConfigError, match=other.http_address):
@@ -82,7 +82,7 @@ async def test_an_address_for_probes_that_is_taken_leaves_nothing_behind(tmp_pat
         assert await db.put("k", "v") == 1
 
 
-async def test_two_databases_in_memory_are_strangers(caplog: pytest.LogCaptureFixture) -> None:
+async def test_two_in_memory_databases_are_independent(caplog: pytest.LogCaptureFixture) -> None:
     async with aegis.open() as one, aegis.open() as other:
         await one.put("k", "v")
 
@@ -90,7 +90,7 @@ async def test_two_databases_in_memory_are_strangers(caplog: pytest.LogCaptureFi
         assert "replaced another node" not in caplog.text
 
 
-async def test_a_users_machine_is_kept_as_well(tmp_path: Path) -> None:
+async def test_custom_state_machine_persists_across_reopen(tmp_path: Path) -> None:
     async with aegis.open(tmp_path, state_machine=Counter) as db:
         assert await db.call(Counter.add, 2) == 2
 
@@ -98,7 +98,7 @@ async def test_a_users_machine_is_kept_as_well(tmp_path: Path) -> None:
         assert await db.machine(Counter).add(3) == 5
 
 
-async def test_a_directory_in_use_is_refused_and_left_alone(tmp_path: Path) -> None:
+async def test_open_rejects_a_directory_in_use(tmp_path: Path) -> None:
     async with aegis.open(tmp_path) as db:
         with pytest.raises(DirectoryInUse, match="in use by process"):
             await aegis.open(tmp_path).start()
@@ -116,7 +116,7 @@ async def test_a_directory_in_use_is_refused_and_left_alone(tmp_path: Path) -> N
         (b"data", ConfigError, "give a directory as str or Path"),
     ],
 )
-async def test_a_path_that_is_no_directory_gets_one_clear_error(
+async def test_open_rejects_a_path_that_is_not_a_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, path: Any, error: type[Exception], text: str
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -129,7 +129,7 @@ async def test_a_path_that_is_no_directory_gets_one_clear_error(
     assert sorted(os.listdir(tmp_path)) == ["file", "link"]
 
 
-async def test_a_database_that_was_closed_is_not_started_again(tmp_path: Path) -> None:
+async def test_closed_database_cannot_be_restarted(tmp_path: Path) -> None:
     async with aegis.open(tmp_path) as db:
         pass
 
@@ -147,7 +147,7 @@ async def test_another_nodes_directory_is_refused(tmp_path: Path) -> None:
         await aegis.open(tmp_path, cluster="other").start()
 
 
-async def test_after_a_failed_start_the_directory_is_free(tmp_path: Path) -> None:
+async def test_failed_start_releases_the_directory(tmp_path: Path) -> None:
     async with aegis.open(tmp_path) as db:
         await db.put("k", "v")
 
@@ -159,7 +159,7 @@ async def test_after_a_failed_start_the_directory_is_free(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("is_closed_later", [False, True])
-def test_what_an_ended_event_loop_has_left_open_is_free_for_the_next_one(tmp_path: Path, is_closed_later: bool) -> None:
+def test_directory_and_ports_left_open_by_a_closed_loop_can_be_reopened(tmp_path: Path, is_closed_later: bool) -> None:
     peer_address, listen = addresses(2)
 
     def database() -> aegis.Database:
@@ -182,7 +182,7 @@ def test_what_an_ended_event_loop_has_left_open_is_free_for_the_next_one(tmp_pat
     asyncio.run(left.close())
 
 
-async def test_a_database_that_was_never_started_says_so() -> None:
+async def test_call_before_start_raises_unavailable() -> None:
     db = aegis.open()
 
     with pytest.raises(Unavailable, match="isn't started: use it in `async with"):
@@ -192,7 +192,7 @@ async def test_a_database_that_was_never_started_says_so() -> None:
         await db.put("k", "v")
 
 
-async def test_a_closed_database_says_so() -> None:
+async def test_call_after_close_raises_unavailable() -> None:
     async with aegis.open() as db:
         pass
 
@@ -203,7 +203,7 @@ async def test_a_closed_database_says_so() -> None:
 # --- a thread of its own --------------------------------------------------------------------------------------------
 
 
-async def test_with_its_own_thread_a_busy_caller_costs_no_leadership() -> None:
+async def test_own_thread_keeps_leadership_while_the_callers_loop_is_blocked() -> None:
     async with aegis.open(own_thread=True) as db:
         await db.increment("n")
         node = db.node
@@ -216,7 +216,7 @@ async def test_with_its_own_thread_a_busy_caller_costs_no_leadership() -> None:
         assert node.replica().raft.term == term
 
 
-async def test_requests_are_handled_on_the_nodes_thread_and_answers_here() -> None:
+async def test_own_thread_handles_requests_on_the_nodes_thread() -> None:
     async with aegis.open(own_thread=True) as db:
         node, threads = db.node, set()
         handle = node.on_requests
@@ -229,7 +229,7 @@ async def test_requests_are_handled_on_the_nodes_thread_and_answers_here() -> No
         assert threads == {"aegis-n1"}
 
 
-async def test_calls_cross_to_the_thread_and_back_in_any_number(tmp_path: Path) -> None:
+async def test_own_thread_serves_thousands_of_concurrent_calls(tmp_path: Path) -> None:
     async with aegis.open(tmp_path, own_thread=True) as db:
         totals = await asyncio.gather(*(db.increment("n") for _ in range(3000)))
 
@@ -237,7 +237,7 @@ async def test_calls_cross_to_the_thread_and_back_in_any_number(tmp_path: Path) 
         assert [item.key async for item in db.scan()] == [b"n"]
 
 
-async def test_the_thread_ends_with_the_database(tmp_path: Path) -> None:
+async def test_close_ends_the_nodes_thread(tmp_path: Path) -> None:
     async with aegis.open(tmp_path, own_thread=True):
         assert "aegis-n1" in {thread.name for thread in threading.enumerate()}
 
@@ -245,8 +245,8 @@ async def test_the_thread_ends_with_the_database(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("turns", [1, 3, 10, 100])
-async def test_a_start_that_was_cancelled_lets_go_of_the_directory(tmp_path: Path, turns: int) -> None:
-    """Wherever it was: perhaps the node had just started there when nobody waited any more here."""
+async def test_cancelled_start_releases_the_directory(tmp_path: Path, turns: int) -> None:
+    """This holds at any point, even if the node has just started on its thread when the caller stops waiting."""
     db = aegis.open(tmp_path, own_thread=True)
     starting = asyncio.create_task(db.start())
     for _ in range(turns):
@@ -260,7 +260,7 @@ async def test_a_start_that_was_cancelled_lets_go_of_the_directory(tmp_path: Pat
 
 
 @pytest.mark.parametrize("own_thread", [False, True])
-def test_a_database_can_be_closed_after_the_event_loop_that_it_was_started_on(tmp_path: Path, own_thread: bool) -> None:
+def test_database_can_be_closed_after_its_event_loop_has_ended(tmp_path: Path, own_thread: bool) -> None:
     db = aegis.open(tmp_path, own_thread=own_thread)
 
     async def first() -> None:
@@ -279,7 +279,7 @@ def test_a_database_can_be_closed_after_the_event_loop_that_it_was_started_on(tm
     assert found.value == b"v"
 
 
-async def test_a_failed_start_on_a_thread_is_an_error_here_and_ends_the_thread(tmp_path: Path) -> None:
+async def test_failed_start_on_own_thread_raises_and_ends_the_thread(tmp_path: Path) -> None:
     async with aegis.open(tmp_path):
         with pytest.raises(DirectoryInUse):
             await aegis.open(tmp_path, own_thread=True).start()
@@ -294,7 +294,7 @@ def stalls_count(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("stalls_count")
-async def test_a_lone_node_on_a_busy_loop_counts_its_late_turns_and_warns_of_no_election(
+async def test_single_node_counts_event_loop_stalls_without_an_election_warning(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async with aegis.open(heartbeat_interval=20) as db:
@@ -308,7 +308,7 @@ async def test_a_lone_node_on_a_busy_loop_counts_its_late_turns_and_warns_of_no_
 
 
 @pytest.mark.usefixtures("stalls_count")
-async def test_where_an_election_may_follow_a_busy_loop_that_is_said_once_with_the_cure(
+async def test_event_loop_stall_is_logged_once(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async with aegis.LocalCluster(3) as cluster:
@@ -339,7 +339,7 @@ async def closed(databases: list[Database]) -> None:
         await database.close()
 
 
-async def test_nodes_of_one_program_find_each_other_by_the_clusters_name() -> None:
+async def test_nodes_in_one_process_connect_by_cluster_name() -> None:
     databases = await opened([aegis.open(node_id=each, peers=[1, 2, 3], cluster="by name") for each in (1, 2, 3)])
 
     totals = [await each.increment("n") for each in databases]
@@ -348,7 +348,7 @@ async def test_nodes_of_one_program_find_each_other_by_the_clusters_name() -> No
     await closed(databases)
 
 
-async def test_nodes_on_threads_of_their_own_find_each_other_too() -> None:
+async def test_nodes_on_their_own_threads_connect_by_cluster_name() -> None:
     databases = await opened(
         [aegis.open(node_id=each, peers=[1, 2, 3], cluster="threads", own_thread=True) for each in (1, 2, 3)]
     )
@@ -359,7 +359,7 @@ async def test_nodes_on_threads_of_their_own_find_each_other_too() -> None:
     await closed(databases)
 
 
-async def test_voters_on_the_network_serve_each_others_callers(tmp_path: Path) -> None:
+async def test_networked_voters_serve_embedded_and_remote_clients(tmp_path: Path) -> None:
     *peers, one, two, three = addresses(6)
     databases = await opened(
         [
@@ -376,7 +376,7 @@ async def test_voters_on_the_network_serve_each_others_callers(tmp_path: Path) -
     await closed(databases)
 
 
-async def test_a_call_without_a_leader_says_what_the_node_says() -> None:
+async def test_timeout_error_reports_that_the_node_knows_no_leader() -> None:
     async with aegis.open(peers=["n1", "n2"], cluster="half") as db:
         with pytest.raises(Unavailable, match="timed out; n1 knows no leader"):
             await db.get("k", timeout=1)
@@ -417,13 +417,15 @@ async def test_a_call_without_a_leader_says_what_the_node_says() -> None:
         ({"timeout": 0}, InvalidArgument, "timeout = 0"),
     ],
 )
-async def test_bad_options_get_one_clear_error(options: dict[str, Any], error: type[Exception], text: str) -> None:
+async def test_invalid_options_raise_a_descriptive_error(
+    options: dict[str, Any], error: type[Exception], text: str
+) -> None:
     with pytest.raises(error, match=text):
         await aegis.open(**options).start()
 
 
-async def test_others_are_told_the_addresses_at_which_they_reach_the_node(tmp_path: Path) -> None:
-    """All listen on one host; two say other names of it, as those behind a container's ports do."""
+async def test_members_report_their_advertised_addresses(tmp_path: Path) -> None:
+    """All nodes listen on one host, and two advertise another name for it, as nodes in containers do."""
     first, second, third, *clients = addresses(6)
     peers = {"n1": first.replace("127.0.0.1", "localhost"), "n2": second, "n3": third}
     options: dict[str, Any] = {
@@ -448,7 +450,7 @@ async def test_others_are_told_the_addresses_at_which_they_reach_the_node(tmp_pa
     await closed(databases)
 
 
-async def test_an_open_address_that_is_asked_for_is_warned_about(caplog: pytest.LogCaptureFixture) -> None:
+async def test_insecure_public_address_logs_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     async with aegis.open(listen="0.0.0.0:0", insecure=True):
         pass
 

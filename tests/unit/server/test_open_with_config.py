@@ -16,7 +16,7 @@ def config_of(data, flags):
     return aegis.load_config(flags={"node.data": str(data), **flags}, environment={})
 
 
-async def test_a_file_supplies_the_omitted_arguments(tmp_path):
+async def test_config_file_supplies_omitted_arguments(tmp_path):
     file = tmp_path / "aegis.toml"
     file.write_text(
         f"node.data = '{tmp_path}/data'\ncluster.node_id = 'a'\nreplication.consistency_level = 'all'\n"
@@ -32,7 +32,7 @@ async def test_a_file_supplies_the_omitted_arguments(tmp_path):
     assert (tmp_path / "data").is_dir()
 
 
-async def test_a_joiner_takes_name_and_shards_from_the_cluster_and_restarts_from_its_directory(tmp_path):
+async def test_joining_node_inherits_cluster_name_and_shards_and_can_restart(tmp_path):
     one, one_peer, two, two_peer = addresses(4)
     flags = {"cluster.name": "shop", "cluster.node_id": "a", "cluster.peers": f"a={one_peer}", "node.listen": one}
     async with aegis.open(config=config_of(tmp_path / "a", flags | {"sharding.shard_count": 1}), timeout=60) as first:
@@ -56,12 +56,12 @@ async def test_a_server_configuration_without_peers_does_not_bootstrap_on_an_emp
 
 
 @pytest.mark.parametrize("bad", [{"config": {}}, {"join": True}, {"join": "x"}, {"consistency_level": "qourum"}])
-def test_a_bad_option_is_named(bad):
+def test_invalid_option_raises_config_error_with_its_name(bad):
     with pytest.raises(ConfigError, match=next(iter(bad))):
         aegis.open(**bad)
 
 
-def test_the_typed_options_are_those_of_raft_config():
+def test_raft_options_type_hints_match_raft_config():
     hints = get_type_hints(aegis.RaftConfig.__init__)
 
     assert get_type_hints(RaftOptions) == {key: hints[key] for key in hints.keys() - {"node_id", "peers", "return"}}

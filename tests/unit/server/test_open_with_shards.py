@@ -1,4 +1,4 @@
-"""`open(shards=...)`: what is refused, and that the directory decides at later starts."""
+"""Tests of `open(shards=...)`: invalid settings, and stored settings that override later arguments."""
 
 from pathlib import Path
 from typing import Any
@@ -50,7 +50,7 @@ async def test_bad_settings_are_refused_and_leave_no_directory(
     assert not (tmp_path / "data").exists()
 
 
-async def test_a_lone_node_keeps_its_shards_whatever_it_is_opened_with(
+async def test_reopening_with_other_shard_settings_keeps_the_stored_ones(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with aegis.open(tmp_path, shards=2, timeout=60) as db:
@@ -66,7 +66,7 @@ async def test_a_lone_node_keeps_its_shards_whatever_it_is_opened_with(
     assert "change it with `aegis shard policy`" in policy
 
 
-async def test_a_directory_without_shards_stays_so(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_unsharded_directory_ignores_sharding_settings(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async with aegis.open(tmp_path, timeout=60) as db:
         await db.put("k", "v")
     flags = {"node.data": str(tmp_path), "node.listen": "127.0.0.1:0", "node.peer_listen": "127.0.0.1:0"}
@@ -79,7 +79,9 @@ async def test_a_directory_without_shards_stays_so(tmp_path: Path, caplog: pytes
     assert caplog.text.count("bootstrapped without shards, so the sharding settings have no effect") == 1
 
 
-async def test_a_program_before_shards_refuses_the_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_release_without_sharding_rejects_a_sharded_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     await start_and_stop(tmp_path, shards=2)
 
     monkeypatch.setattr("aegis_replication.storage.directory.FORMAT_VERSION", 2)
@@ -90,7 +92,7 @@ async def test_a_program_before_shards_refuses_the_directory(tmp_path: Path, mon
         await start_and_stop(tmp_path)
 
 
-async def test_what_needs_a_single_group_refuses_a_sharded_directory(tmp_path: Path) -> None:
+async def test_single_group_apis_reject_a_sharded_directory(tmp_path: Path) -> None:
     await start_and_stop(tmp_path, shards=2)
 
     with pytest.raises(ConfigError, match="holds shards"):

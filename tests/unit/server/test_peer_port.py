@@ -1,4 +1,4 @@
-"""A single embedded node grows if it has a peer port, and stays as it was if it has none."""
+"""Remote nodes can join a single embedded node only if it has a peer port."""
 
 import pytest
 

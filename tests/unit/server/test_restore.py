@@ -1,4 +1,4 @@
-"""Can a program restore a backup by itself, and never over data that is there?"""
+"""Tests of `aegis.restore`, which never overwrites existing data."""
 
 import asyncio
 from pathlib import Path
@@ -19,7 +19,7 @@ async def backed_up(tmp_path: Path) -> Path:
     return tmp_path / "orders.backup"
 
 
-async def test_a_backup_becomes_the_directory_of_a_new_cluster(tmp_path: Path) -> None:
+async def test_restore_creates_the_data_directory_of_a_new_cluster(tmp_path: Path) -> None:
     backup = await backed_up(tmp_path)
 
     restored = await aegis.restore(backup, tmp_path / "restored", cluster="orders-2", node_id="r1")
@@ -31,7 +31,7 @@ async def test_a_backup_becomes_the_directory_of_a_new_cluster(tmp_path: Path) -
     assert found.value == b"paid"
 
 
-async def test_nothing_is_restored_over_data_or_under_the_old_name(tmp_path: Path) -> None:
+async def test_restore_rejects_existing_data_old_cluster_name_and_damaged_backup(tmp_path: Path) -> None:
     backup = await backed_up(tmp_path)
 
     with pytest.raises(
@@ -49,14 +49,14 @@ async def test_nothing_is_restored_over_data_or_under_the_old_name(tmp_path: Pat
         assert await db.count() == 1
 
 
-async def test_a_directory_is_no_backup(tmp_path: Path) -> None:
+async def test_restore_rejects_a_directory_as_backup_file(tmp_path: Path) -> None:
     backup = await backed_up(tmp_path)
 
     with pytest.raises(StorageError, match=r"Is a directory: give a backup file written by `aegis backup`"):
         await aegis.restore(backup.parent, tmp_path / "restored", cluster="orders-2")
 
 
-def test_a_blocking_program_does_it_too(tmp_path: Path) -> None:
+def test_blocking_api_restores_a_backup(tmp_path: Path) -> None:
     backup = asyncio.run(backed_up(tmp_path))
 
     sync.restore(backup, tmp_path / "restored", cluster="aegis", same_cluster=True)

@@ -9,7 +9,7 @@ from aegis_replication.cluster import Cluster
 
 
 @pytest.mark.parametrize(("format", "command"), [(3, Split), (4, CountedSplit)])
-async def test_a_split_has_totals_from_format_4_on(format, command, monkeypatch, tmp_path):
+async def test_split_command_includes_totals_from_entry_format_4(format, command, monkeypatch, tmp_path):
     proposed, propose = [], Splitter._propose
     monkeypatch.setattr(Splitter, "_propose", lambda self, each: proposed.append(type(each)) or propose(self, each))
     async with aegis.LocalCluster(

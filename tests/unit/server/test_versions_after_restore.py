@@ -46,7 +46,7 @@ async def versions(db):
 
 
 @pytest.mark.parametrize(("shards", "names"), [(None, ["r1"]), (2, ["r1"]), (2, ["r1", "r2", "r3"])])
-def test_two_restores_of_one_backup_keep_its_versions_and_reuse_no_other(tmp_path, shards, names):
+def test_restores_keep_backed_up_versions_and_never_reuse_later_ones(tmp_path, shards, names):
     async def main():
         async with aegis.open(shards=shards) as db:
             kept = await write(db)
@@ -67,7 +67,7 @@ def test_two_restores_of_one_backup_keep_its_versions_and_reuse_no_other(tmp_pat
     run(main())
 
 
-def test_a_backup_of_an_earlier_release_is_lifted_and_so_are_later_splits(tmp_path):
+def test_versions_jump_forward_after_restoring_an_older_backup_and_splitting(tmp_path):
     async def main():
         await restore(Path(__file__).parents[2] / "golden" / "shards-2.backup", tmp_path, "r1")
 
@@ -121,7 +121,7 @@ def test_a_recovered_node_reuses_no_version_of_the_writes_that_it_missed(tmp_pat
     run(main())
 
 
-def test_a_shard_whose_split_the_recovered_catalog_missed_reuses_no_version(tmp_path):
+def test_recovery_reuses_no_version_when_the_catalog_missed_a_split(tmp_path):
     async def main():
         async with aegis.LocalCluster(3, shards=1, directory=tmp_path, seed=1, timeout=30.0) as cluster:
             await write(db := cluster.client())
@@ -142,7 +142,7 @@ def test_a_shard_whose_split_the_recovered_catalog_missed_reuses_no_version(tmp_
     run(main())
 
 
-def test_a_clock_that_is_behind_the_restored_revision_is_reported_and_lowers_no_version(tmp_path, wall_clock, caplog):
+def test_restore_with_a_slow_clock_warns_and_never_lowers_versions(tmp_path, wall_clock, caplog):
     async def main():
         async with aegis.open() as db:
             await db.backup(tmp_path / "plain")

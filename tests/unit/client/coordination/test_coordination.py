@@ -1,4 +1,4 @@
-"""Watches, leases and locks keep their promises through failovers, splits and cancellation, in virtual time."""
+"""Tests of watches, leases and locks during failovers, splits and cancellation, in virtual time."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -31,7 +31,7 @@ async def take(changes: aegis.Watch, count: int) -> list[aegis.Change]:
 
 
 @story(3)
-async def test_a_watch_leaves_a_partitioned_node_and_raises_without_a_majority(
+async def test_watch_fails_over_from_a_partitioned_node_and_raises_without_a_majority(
     cluster: LocalCluster, db: Client
 ) -> None:
     await db.put("a", "0")
@@ -70,7 +70,7 @@ async def test_watches_cursors_and_leases_survive_a_split(cluster: LocalCluster,
 
 
 @story()
-async def test_a_revision_of_several_pages_ends_once(cluster: LocalCluster, db: Client) -> None:
+async def test_only_the_last_change_of_a_multi_page_revision_ends_it(cluster: LocalCluster, db: Client) -> None:
     for key in "abcde":
         await db.put(key, bytes(600_000))
     async with db.watch(end="e") as changes, db.mirror("") as mirror:
@@ -108,7 +108,7 @@ async def test_ttls_are_set_read_and_extended(cluster: LocalCluster, db: Client)
 
 
 @story(3)
-async def test_a_lock_survives_a_failover_and_an_outage_cancels_its_block(cluster: LocalCluster, db: Client) -> None:
+async def test_lock_survives_a_failover_but_raises_lease_lost_in_an_outage(cluster: LocalCluster, db: Client) -> None:
     with pytest.raises(aegis.LeaseLost, match="no renewal"):  # noqa: PT012
         async with db.lock("job", ttl=2) as first:
             cluster.partition([cluster.leader])
@@ -126,7 +126,7 @@ async def test_a_lock_survives_a_failover_and_an_outage_cancels_its_block(cluste
 
 
 @story(shards=2)
-async def test_a_lock_is_fair_and_waiters_that_give_up_leave_nothing(cluster: LocalCluster, db: Client) -> None:
+async def test_lock_is_fifo_and_abandoned_waiters_leave_no_keys(cluster: LocalCluster, db: Client) -> None:
     lock, order, tasks = db.lock("job"), [], []
 
     async def work(number: int) -> None:
@@ -148,7 +148,7 @@ async def test_a_lock_is_fair_and_waiters_that_give_up_leave_nothing(cluster: Lo
 
 
 @story()
-async def test_a_lock_is_acquired_if_its_write_overtakes_the_grant(cluster: LocalCluster, db: Client) -> None:
+async def test_lock_is_acquired_if_its_write_precedes_the_lease_grant(cluster: LocalCluster, db: Client) -> None:
     cover = aegis.Lease._cover
 
     async def late(lease: aegis.Lease, key: bytes) -> None:
@@ -161,7 +161,7 @@ async def test_a_lock_is_acquired_if_its_write_overtakes_the_grant(cluster: Loca
 
 
 @story()
-async def test_a_client_queues_at_once_only_while_a_lock_has_waiters(cluster: LocalCluster, db: Client) -> None:
+async def test_client_uses_the_contended_path_only_while_a_lock_has_waiters(cluster: LocalCluster, db: Client) -> None:
     async def acquire(times: int) -> None:
         for _ in range(times):
             async with db.lock("job"):
@@ -198,7 +198,7 @@ async def test_leadership_passes_to_a_known_successor_in_one_revision(cluster: L
 
 
 @story(3)
-async def test_a_watch_follows_the_leadership(cluster: LocalCluster, db: Client) -> None:
+async def test_watch_stays_prompt_after_a_leader_change(cluster: LocalCluster, db: Client) -> None:
     writer, now = cluster.client(), asyncio.get_running_loop().time
     async with db.watch("a") as changes:
         await writer.put("a", "0")
@@ -215,7 +215,7 @@ async def test_a_watch_follows_the_leadership(cluster: LocalCluster, db: Client)
 
 
 @story()
-async def test_a_semaphore_admits_its_stored_number(cluster: LocalCluster, db: Client) -> None:
+async def test_semaphore_enforces_its_stored_slot_count(cluster: LocalCluster, db: Client) -> None:
     async with db.semaphore("s", 2), db.semaphore("s", 2):
         with pytest.raises(aegis.NotAcquired):
             await db.semaphore("s", 2, timeout=0).__aenter__()
@@ -240,7 +240,7 @@ async def test_closing_a_client_ends_its_leadership_and_watches(cluster: LocalCl
 
 
 @story()
-async def test_bad_arguments_are_named(cluster: LocalCluster, db: Client) -> None:
+async def test_invalid_ttl_lease_and_cursor_arguments_are_rejected(cluster: LocalCluster, db: Client) -> None:
     for name, value in [*(("ttl", each) for each in (0, -1, inf, "5", True)), ("lease", 0), ("lease", "x")]:
         with pytest.raises(aegis.InvalidArgument, match=f"{name} = "):
             await db.put("k", "v", **{name: value})

@@ -38,7 +38,7 @@ def now() -> float:
 
 
 class Actor:
-    """One block. A holder increments two keys of its own; a reader waits for the key "end"."""
+    """One `with` block. A holder increments two keys of its own; a reader waits for the key "end"."""
 
     def __init__(self, world: "World", number: int) -> None:
         self.world, draw = world, world.random.choice
@@ -197,7 +197,7 @@ class World:
 
 
 @pytest.mark.parametrize("seed", [*range(4), *(pytest.param(each, marks=pytest.mark.long) for each in range(4, 60))])
-def test_coordination_keeps_the_three_rules(seed: int) -> None:
+def test_random_faults_break_no_outcome_timeout_or_cleanup_guarantee(seed: int) -> None:
     async def main() -> None:
         random = Random(seed)
         async with LocalCluster(3, seed=seed, **({"shards": 2} if seed % 2 else {})) as cluster:

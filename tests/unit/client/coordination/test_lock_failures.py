@@ -1,4 +1,4 @@
-"""Locks and leases report lost writes, follow their keys, and keep their deadlines in outages, in virtual time."""
+"""Tests of locks and leases with interrupted writes, changed keys and outages, in virtual time."""
 
 import asyncio
 from collections import Counter
@@ -51,7 +51,7 @@ async def enter(lock: aegis.Lock) -> None:
 
 
 @story(3)
-async def test_a_write_that_a_lost_lock_interrupts_can_be_settled(cluster: LocalCluster, db: Client) -> None:
+async def test_write_interrupted_by_lease_loss_can_be_settled(cluster: LocalCluster, db: Client) -> None:
     other = cluster.client()
     await other.put("paid", "0")
     with pytest.raises(aegis.LeaseLost) as caught:  # noqa: PT012
@@ -79,7 +79,7 @@ async def test_several_interrupted_writes_are_settled_together(cluster: LocalClu
 
 
 @story()
-async def test_a_loss_at_any_step_of_a_fenced_batch_tells_whether_it_was_applied(
+async def test_lease_loss_during_a_fenced_batch_reports_whether_it_was_applied(
     cluster: LocalCluster, db: Client
 ) -> None:
     async def lose(held: aegis.Held, steps: int) -> None:
@@ -116,7 +116,7 @@ async def test_a_holder_loses_the_lock_when_its_key_changes(cluster: LocalCluste
 
 
 @story(3)
-async def test_standbys_and_observers_outlast_an_outage(cluster: LocalCluster, db: Client) -> None:
+async def test_election_candidates_and_observers_survive_an_outage(cluster: LocalCluster, db: Client) -> None:
     election = cluster.client(timeout=1).election("job", ttl=2)
     leaders, order = election.observe(), []
 
@@ -164,7 +164,7 @@ async def test_a_watch_polls_leaderless_replicas_at_a_limited_rate(cluster: Loca
 
 
 @story(3)
-async def test_timeouts_and_cancellations_do_not_wait_for_the_revocation(cluster: LocalCluster, db: Client) -> None:
+async def test_timeout_and_cancellation_do_not_wait_for_lease_revocation(cluster: LocalCluster, db: Client) -> None:
     async def hold() -> None:
         async with asyncio.timeout(2), db.lock("job", ttl=600):
             await asyncio.Event().wait()
@@ -214,7 +214,7 @@ async def test_a_burst_on_a_semaphore_takes_few_requests(cluster: LocalCluster, 
 
 
 @story()
-async def test_a_generator_releases_its_own_slot_in_any_task(cluster: LocalCluster, db: Client) -> None:
+async def test_context_manager_releases_its_own_semaphore_slot_from_any_task(cluster: LocalCluster, db: Client) -> None:
     semaphore = db.semaphore("pool", 2)
 
     @asynccontextmanager
@@ -232,7 +232,7 @@ async def test_a_generator_releases_its_own_slot_in_any_task(cluster: LocalClust
 
 
 @story()
-async def test_an_exit_that_identifies_no_block_is_refused_and_released_with_the_last(
+async def test_ambiguous_semaphore_exit_raises_and_the_last_exit_releases_all(
     cluster: LocalCluster, db: Client
 ) -> None:
     semaphore = db.semaphore("pool", 2)

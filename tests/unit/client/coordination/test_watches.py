@@ -73,7 +73,9 @@ async def flood(db: Client) -> None:
 
 
 @story
-async def test_a_busy_consumer_misses_nothing_in_floods_and_a_failover(cluster: LocalCluster, db: Client) -> None:
+async def test_slow_watcher_misses_nothing_despite_unrelated_writes_and_failover(
+    cluster: LocalCluster, db: Client
+) -> None:
     await limit_history(db)
     async with db.watch("level") as changes:
         cursor = changes.cursor
@@ -88,7 +90,7 @@ async def test_a_busy_consumer_misses_nothing_in_floods_and_a_failover(cluster: 
                 assert [(await anext(watch)).value for _ in range(3)] == [b"1", b"2", b"3"]
 
 
-def test_both_parts_of_a_split_know_the_trimmed_changes() -> None:
+def test_both_shards_of_a_split_remember_which_changes_were_compacted() -> None:
     async def main() -> None:
         async with LocalCluster(3, seed=1, shards=ONE_RANGE) as cluster, asyncio.timeout(60):
             await limit_history(db := cluster.client())
@@ -107,7 +109,7 @@ def test_both_parts_of_a_split_know_the_trimmed_changes() -> None:
 
 
 @story
-async def test_the_leader_decides_if_a_follower_reports_compacted(cluster: LocalCluster, db: Client) -> None:
+async def test_watch_checks_with_the_leader_if_a_follower_reports_compacted(cluster: LocalCluster, db: Client) -> None:
     await limit_history(db)
     async with db.watch("level") as changes:
         await db.put("level", "1")
@@ -139,7 +141,7 @@ async def test_compacted_from_a_follower_lets_the_client_find_the_leader(cluster
 
 
 @story
-async def test_a_revision_of_several_pages_arrives_over_a_slow_link(cluster: LocalCluster, db: Client) -> None:
+async def test_multi_page_revision_arrives_over_a_slow_link(cluster: LocalCluster, db: Client) -> None:
     dial, call_later = LocalDialer.dial, asyncio.get_running_loop().call_later
 
     async def slow_dial(dialer: LocalDialer, address: str, *, on_replies: Any, **options: Any) -> Any:
@@ -158,7 +160,7 @@ async def test_a_revision_of_several_pages_arrives_over_a_slow_link(cluster: Loc
 
 
 @story
-async def test_a_client_that_only_watches_leaves_a_frozen_leader(cluster: LocalCluster, db: Client) -> None:
+async def test_watch_only_client_fails_over_from_a_frozen_leader(cluster: LocalCluster, db: Client) -> None:
     with muting() as muted:
         async with cluster.client().watch("level") as changes:
             for idle_seconds in (0.01, 1, 7):
@@ -176,7 +178,7 @@ async def test_a_client_that_only_watches_leaves_a_frozen_leader(cluster: LocalC
 
 
 @story
-async def test_a_watch_and_a_mirror_without_a_timeout_outlast_an_outage(cluster: LocalCluster, db: Client) -> None:
+async def test_watch_without_timeout_and_mirror_survive_an_outage(cluster: LocalCluster, db: Client) -> None:
     async with db.watch("level") as changes, db.mirror("level", timeout=60) as mirror:
         waiting = asyncio.ensure_future(anext(changes))
         await asyncio.sleep(1)
@@ -196,7 +198,7 @@ async def test_a_watch_and_a_mirror_without_a_timeout_outlast_an_outage(cluster:
 
 
 @story
-async def test_silent_nodes_end_a_watch_at_its_timeout(cluster: LocalCluster, db: Client) -> None:
+async def test_watch_times_out_when_all_nodes_are_silent(cluster: LocalCluster, db: Client) -> None:
     with muting() as muted:
         async with (db := cluster.client()).watch("level", timeout=4) as changes, db.mirror("level") as mirror:
             await asyncio.sleep(0.1)
@@ -210,7 +212,7 @@ async def test_silent_nodes_end_a_watch_at_its_timeout(cluster: LocalCluster, db
 
 
 @story
-async def test_the_first_load_of_a_mirror_is_repeated_until_its_timeout(cluster: LocalCluster, db: Client) -> None:
+async def test_mirror_retries_its_initial_load_until_the_timeout(cluster: LocalCluster, db: Client) -> None:
     await db.put("level", "1")
     advance, failures = aegis.Watch._advance, iter(range(20))
 
@@ -227,7 +229,7 @@ async def test_the_first_load_of_a_mirror_is_repeated_until_its_timeout(cluster:
 
 
 @story
-async def test_nothing_polls_after_a_cancellation_at_any_time(cluster: LocalCluster, db: Client) -> None:
+async def test_cancelled_watch_and_mirror_stop_polling(cluster: LocalCluster, db: Client) -> None:
     async def follow() -> None:
         async with db.mirror("level"), db.watch("level") as changes:
             await anext(changes)
@@ -247,7 +249,7 @@ async def test_nothing_polls_after_a_cancellation_at_any_time(cluster: LocalClus
 
 
 @story
-async def test_a_lock_waiter_and_an_observer_leave_a_frozen_leader(cluster: LocalCluster, db: Client) -> None:
+async def test_lock_waiter_and_observer_fail_over_from_a_frozen_leader(cluster: LocalCluster, db: Client) -> None:
     with muting() as muted:
         observed = cluster.client().election("job").observe()
         async with db.election("job").campaign("first"):

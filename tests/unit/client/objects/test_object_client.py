@@ -17,7 +17,7 @@ from tests.support.object_lab import Lab, story
 
 
 @story()
-async def test_every_type_but_the_bounded_counter_does_what_it_does_alone(lab, db):
+async def test_replicated_crdts_behave_like_local_ones(lab, db):
     assert {*CALLS} == {*crdt.KINDS} & {*crdt.__all__} - {"BoundedCounter"}
     for name, calls in CALLS.items():
         kind = getattr(crdt, name)
@@ -67,7 +67,7 @@ async def test_digests_are_equal_exactly_for_equal_copies(lab, db):
 
 
 @story()
-async def test_counts_beyond_64_bits_are_read_and_end_no_node(lab, db):
+async def test_counts_beyond_64_bits_are_readable_and_crash_no_node(lab, db):
     bag = db.crdt("bag", crdt.Bag)
 
     for _ in range(3):
@@ -80,7 +80,7 @@ async def test_counts_beyond_64_bits_are_read_and_end_no_node(lab, db):
 
 
 async def unanswered(lab, call):
-    """Return the task of a call that its node has carried out, and whose answer was lost."""
+    """Return the task of a call that the node has executed, and whose reply was lost."""
     lab.drops = lambda source, target, packet: target.startswith("#")
     task = asyncio.ensure_future(call)
     await asyncio.sleep(0.1)
@@ -89,7 +89,7 @@ async def unanswered(lab, call):
 
 
 @story()
-async def test_an_update_that_is_sent_again_counts_once(lab, db):
+async def test_resent_update_is_applied_once(lab, db):
     counter = db.crdt(*COUNTER)
     await counter.increment()
 
@@ -102,7 +102,7 @@ async def test_an_update_that_is_sent_again_counts_once(lab, db):
 
 
 @story()
-async def test_an_update_whose_node_dies_is_unknown_and_goes_nowhere_else(lab, db):
+async def test_update_raises_outcome_unknown_without_retry_if_its_node_dies(lab, db):
     counter = db.crdt(*COUNTER)
     for node, end in (("a", lab.crash), ("b", lab.restart)):
         await counter.increment()
@@ -116,7 +116,7 @@ async def test_an_update_whose_node_dies_is_unknown_and_goes_nowhere_else(lab, d
 
 
 @story(sessions=1, queued_bytes=100_000)
-async def test_more_updates_than_a_session_or_a_node_holds_all_count(lab, db):
+async def test_updates_beyond_the_session_limits_are_all_applied(lab, db):
     counter = db.crdt(*COUNTER)
     await counter.increment()
     lab.do("a", COUNTER, "increment")  # its session drives out the first
@@ -127,7 +127,7 @@ async def test_more_updates_than_a_session_or_a_node_holds_all_count(lab, db):
 
 
 @story()
-async def test_a_client_that_changes_its_node_sees_what_it_saw_or_is_told(lab, db):
+async def test_client_reads_stay_monotonic_after_switching_nodes(lab, db):
     lab.isolate("a")
     await db.crdt(*SET).add("written")
     lab.do("a", COUNTER, "increment")
@@ -146,7 +146,7 @@ async def test_a_client_that_changes_its_node_sees_what_it_saw_or_is_told(lab, d
 
 
 @story()
-async def test_a_quorum_read_shows_a_quorum_write_and_all_names_who_is_missing(lab, db):
+async def test_quorum_read_sees_quorum_write_and_level_all_names_missing_nodes(lab, db):
     lab.isolate("c")
     await db.crdt(*COUNTER).increment(consistency="quorum")
     with pytest.raises(errors.NotEverywhere, match="the update was applied") as written:
@@ -165,7 +165,7 @@ async def test_a_quorum_read_shows_a_quorum_write_and_all_names_who_is_missing(l
 
 
 @story()
-async def test_changes_outlast_quiet_times_and_their_node(lab, db):
+async def test_changes_iterator_survives_idle_periods_and_a_node_crash(lab, db):
     values = db.crdt(*COUNTER).changes(timeout=1.0)
     assert await anext(values) == 0
     waiting = asyncio.ensure_future(anext(values))
@@ -213,7 +213,7 @@ async def test_bad_input_gets_a_typed_error_and_changes_nothing(lab, db):
 
 
 @story(object_bytes=1_000)
-async def test_an_object_that_is_too_large_takes_only_removals(lab, db):
+async def test_oversized_object_accepts_only_removals(lab, db):
     cart = db.crdt(*SET)
     await cart.update(["a" * 600, "b" * 600])
 
@@ -226,7 +226,7 @@ async def test_an_object_that_is_too_large_takes_only_removals(lab, db):
 
 
 @story()
-async def test_a_client_leaves_nodes_with_an_older_program_or_a_full_disk(lab, db):
+async def test_client_avoids_nodes_with_an_older_release_or_a_full_disk(lab, db):
     lab.downgrade("a")
     lab.hosts["b"].queue_answer(DiskSpaceChanged(0, "its disk is full"))
     for node, error in (("a", errors.IncompatibleVersion), ("b", errors.DiskFull)):
@@ -251,7 +251,7 @@ async def test_objects_are_listed_page_by_page(lab, db):
     assert await db.crdts("n50", limit=1) == [("n500", "PNCounter")]
 
 
-def test_waits_are_bounded():
+def test_waits_beyond_the_limit_are_rejected_as_overloaded():
     lab, wait = Lab(1, waits=1), Wait(*SET, "changed", "one", {}, 1_000)
 
     lab.request("a", wait, lambda *_: None, 10.0)
@@ -261,7 +261,7 @@ def test_waits_are_bounded():
     assert lab.answer_to("a", wait)[0] == wire.OK
 
 
-def test_a_node_that_is_no_member_takes_no_update():
+def test_non_member_node_rejects_updates():
     lab = Lab(1)
 
     lab.add_node("b")
@@ -270,7 +270,7 @@ def test_a_node_that_is_no_member_takes_no_update():
 
 
 @story(nodes=1)
-async def test_properties_are_read_by_calls(lab, db):
+async def test_crdt_properties_are_exposed_as_async_methods(lab, db):
     users = db.crdt("users", ORMap)
     name = users.at("ann", crdt.LWWRegister)
 
@@ -281,7 +281,7 @@ async def test_properties_are_read_by_calls(lab, db):
 
 
 @story(nodes=1)
-async def test_a_map_keeps_nothing_of_objects_that_were_emptied(lab, db):
+async def test_map_drops_nested_objects_once_they_are_empty(lab, db):
     tags = db.crdt("users", ORMap).at("ann", ORMap).at("tags", ORSet)
 
     await tags.add("new")
@@ -291,7 +291,7 @@ async def test_a_map_keeps_nothing_of_objects_that_were_emptied(lab, db):
 
 
 @story(nodes=2)
-async def test_no_call_orders_a_merged_text_in_one_step(lab, db):
+async def test_merged_text_is_always_ordered_incrementally(lab, db):
     notes = db.crdt("notes", ORMap, node="b")
     here, there = notes.at("n", Text), db.crdt("notes", ORMap, node="a").at("n", Text)
     await there.append("x" * 200)
@@ -306,7 +306,7 @@ async def test_no_call_orders_a_merged_text_in_one_step(lab, db):
 
 
 @story(nodes=1)
-async def test_a_read_whose_answer_always_takes_long_gets_it(lab, db):
+async def test_read_succeeds_although_every_reply_is_slow(lab, db):
     def delay(source, target, packet):
         lab.clock.after(2_000.0, lab._deliver, source, target, packet)
         return True

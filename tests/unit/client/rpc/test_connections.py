@@ -62,7 +62,7 @@ class Network:
 @both_kinds
 @pytest.mark.parametrize("call", ["put", "get", "replica", "members", "object"])
 @pytest.mark.parametrize("other", [{"origin": 2}, {"cluster": "staging", "origin": 0, "features": 0}])
-def test_a_cluster_that_replaces_the_first_gets_no_request(kind: type, call: str, other: dict[str, Any]) -> None:
+def test_client_sends_no_request_to_a_replacement_cluster(kind: type, call: str, other: dict[str, Any]) -> None:
     async def story() -> None:
         network = Network(kind())
         async with Client(network, "abc", timeout=2) as db:
@@ -79,7 +79,7 @@ def test_a_cluster_that_replaces_the_first_gets_no_request(kind: type, call: str
 
 
 @pytest.mark.parametrize("origin", [0, 2])
-def test_calls_go_around_an_address_that_was_taken_over(origin: int) -> None:
+def test_calls_avoid_an_address_reused_by_another_cluster(origin: int) -> None:
     async def story() -> None:
         network = Network(cluster := FakeCluster())
         async with Client(network, "a") as db:
@@ -128,7 +128,7 @@ def test_another_cluster_never_sees_the_token(monkeypatch: pytest.MonkeyPatch) -
 
 @both_kinds
 @pytest.mark.parametrize("round_trip", [0.3, 0.7, 1.5])
-def test_a_distant_client_writes_and_reads(kind: type, round_trip: float) -> None:
+def test_high_latency_client_can_write_and_read(kind: type, round_trip: float) -> None:
     async def story() -> None:
         async with Client(Network(kind(), round_trip), "b", timeout=60) as db:
             await db.put("k", "v")
@@ -139,7 +139,7 @@ def test_a_distant_client_writes_and_reads(kind: type, round_trip: float) -> Non
     run(story())
 
 
-def test_the_first_status_of_a_distant_client_has_all_nodes() -> None:
+def test_first_status_lists_all_nodes_despite_high_latency() -> None:
     async def story() -> None:
         async with Client(Network(FakeCluster(), 0.6), "b") as db:
             assert [status.node for status in await db.status()] == ["a", "b", "c"]
@@ -147,7 +147,7 @@ def test_the_first_status_of_a_distant_client_has_all_nodes() -> None:
     run(story())
 
 
-def test_a_crowd_connects_although_handshakes_slow_each_other_down() -> None:
+def test_many_clients_connect_although_handshakes_slow_each_other_down() -> None:
     class Crowded(FakeCluster):
         handshakes = 0
 
@@ -172,7 +172,7 @@ def test_a_crowd_connects_although_handshakes_slow_each_other_down() -> None:
     run(story())
 
 
-def test_a_hanging_attempt_does_not_block_its_address() -> None:
+def test_hanging_connection_attempt_does_not_block_its_address() -> None:
     async def story() -> None:
         network = Network(FakeCluster("a"))
         network.hanging = 1
@@ -188,7 +188,7 @@ def test_a_hanging_attempt_does_not_block_its_address() -> None:
 @pytest.mark.parametrize("is_cancelled", [False, True])
 @pytest.mark.parametrize("is_used", [False, True])
 @pytest.mark.parametrize("seconds", [0, 0.2, 0.55, 1.2])
-def test_close_fails_waiting_calls_and_leaves_nothing(
+def test_close_fails_pending_calls_and_leaks_no_task_or_connection(
     kind: type, is_cancelled: bool, is_used: bool, seconds: float
 ) -> None:
     async def story() -> None:

@@ -1,4 +1,4 @@
-"""Which nodes an address names, and the error for one that names none."""
+"""Tests of `parse_endpoints`: valid and invalid cluster addresses."""
 
 import pytest
 
@@ -18,7 +18,7 @@ from aegis_replication.errors import InvalidArgument
         ("aegis://[::1]:99,127.0.0.1", ("[::1]:99", "127.0.0.1:7480")),
     ],
 )
-def test_scheme_and_port_may_be_left_out(text: str, endpoints: tuple[str, ...]) -> None:
+def test_scheme_and_port_are_optional(text: str, endpoints: tuple[str, ...]) -> None:
     assert parse_endpoints(text) == endpoints
 
 
@@ -35,13 +35,13 @@ def test_scheme_and_port_may_be_left_out(text: str, endpoints: tuple[str, ...]) 
         (7480, "give text such as 'aegis://n1:7480,n2:7480'"),
     ],
 )
-def test_what_names_no_node_is_refused_with_an_example(text: str, said: str) -> None:
+def test_invalid_address_is_rejected_with_an_example(text: str, said: str) -> None:
     with pytest.raises(InvalidArgument, match=said):
         parse_endpoints(text)
 
 
 @pytest.mark.parametrize("text", ["aegis://root:secret@n1:7480", "https://secret@n1"])
-def test_a_token_in_an_address_is_refused_and_not_repeated(text: str) -> None:
+def test_token_in_an_address_is_rejected_without_being_echoed(text: str) -> None:
     with pytest.raises(InvalidArgument, match="--token-file") as raised:
         parse_endpoints(text)
 

@@ -1,4 +1,4 @@
-"""Consistency levels: which node a read asks, which must show a write, and the error if some don't."""
+"""Tests of consistency levels: which node serves a read, which voters must apply a write, and NotEverywhere."""
 
 import asyncio
 
@@ -16,11 +16,11 @@ from tests.support.virtual_time import run
 
 
 def client_of(cluster: LocalCluster, name: str) -> Client:
-    """A client that knows one node alone."""
+    """Return a client that knows only one node."""
     return Client(LocalDialer(cluster._local_ports), (name,))
 
 
-async def test_after_a_write_of_level_all_every_voter_shows_it(aegis_cluster: LocalCluster) -> None:
+async def test_write_at_level_all_is_visible_on_every_voter(aegis_cluster: LocalCluster) -> None:
     await aegis_cluster.client().put("k", "v", consistency="all")
 
     for name in aegis_cluster.nodes:
@@ -30,7 +30,7 @@ async def test_after_a_write_of_level_all_every_voter_shows_it(aegis_cluster: Lo
             assert found.value == b"v"
 
 
-async def test_quorum_has_a_second_name_for_reads_and_writes(aegis_cluster: LocalCluster) -> None:
+async def test_linearizable_is_an_alias_for_quorum(aegis_cluster: LocalCluster) -> None:
     db = aegis_cluster.client()
 
     await db.put("k", "v", consistency="linearizable")
@@ -41,7 +41,7 @@ async def test_quorum_has_a_second_name_for_reads_and_writes(aegis_cluster: Loca
         await db.put("k", "v", consistency="one")
 
 
-async def test_a_write_that_is_not_everywhere_stands(aegis_cluster: LocalCluster) -> None:
+async def test_write_that_raises_not_everywhere_stays_committed(aegis_cluster: LocalCluster) -> None:
     db = aegis_cluster.client()
     await db.put("k", "old")
     gone = next(name for name in aegis_cluster.nodes if name != aegis_cluster.leader)
@@ -66,7 +66,7 @@ async def test_only_a_cas_that_succeeds_waits_for_every_voter(aegis_cluster: Loc
         await db.cas("k", "new", expect="old", consistency="all", timeout=1.0)
 
 
-async def test_a_read_that_is_not_everywhere_says_how_to_read_all_the_same(aegis_cluster: LocalCluster) -> None:
+async def test_read_at_level_all_names_the_missing_voter_and_suggests_quorum(aegis_cluster: LocalCluster) -> None:
     db = aegis_cluster.client()
     await db.put("k", "v")
     gone = next(name for name in aegis_cluster.nodes if name != aegis_cluster.leader)
@@ -80,7 +80,7 @@ async def test_a_read_that_is_not_everywhere_says_how_to_read_all_the_same(aegis
     assert str(caught.value).endswith("read with the level 'quorum' instead")
 
 
-async def test_one_answers_without_a_majority_and_quorum_does_not(aegis_cluster: LocalCluster) -> None:
+async def test_level_one_reads_without_a_majority_but_quorum_fails(aegis_cluster: LocalCluster) -> None:
     await aegis_cluster.client().put("k", "v", consistency="all")
     left, *gone = aegis_cluster.nodes
     for name in gone:
@@ -96,7 +96,7 @@ async def test_one_answers_without_a_majority_and_quorum_does_not(aegis_cluster:
 
 
 @pytest.mark.parametrize(("level", "kind"), [("one", wire.READ), ("quorum", wire.QUERY), (None, wire.QUERY)])
-def test_a_read_that_names_no_level_has_the_one_of_the_cluster(level: str | None, kind: int) -> None:
+def test_read_defaults_to_the_clusters_consistency_level(level: str | None, kind: int) -> None:
     async def main() -> None:
         cluster = FakeCluster()
         cluster.consistency_level = level
@@ -110,7 +110,7 @@ def test_a_read_that_names_no_level_has_the_one_of_the_cluster(level: str | None
 
 
 class Replicas:
-    """Stands for the client's way to single nodes: notes who is asked."""
+    """A stand-in for the client's reads from single nodes, which records the addresses."""
 
     def __init__(self) -> None:
         self.asked: list[str] = []
@@ -124,7 +124,7 @@ def member(node: str, role: str) -> MemberRow:
     return MemberRow(node, role, False, 9, 0, True, 1.0, None, 1, f"{node}:7481", f"{node}:7480", "")
 
 
-async def test_all_means_every_voter_once() -> None:
+async def test_level_all_asks_each_voter_once_and_no_learner() -> None:
     rows = (member("n1", "voter"), member("n2", "leaving"), member("n3", "learner"), member("n4", "joining"))
 
     async def members(*, timeout: float) -> MemberList:
@@ -138,8 +138,8 @@ async def test_all_means_every_voter_once() -> None:
     assert replicas.asked == ["n1:7480", "n2:7480"], "learners count for nothing; both halves of a change count"
 
 
-async def test_the_mutant_that_waits_for_learners_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_mutant_that_waits_for_learners_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("aegis_replication._client.rpc.levels._VOTING_ROLES", ("voter", "leaving", "learner"))
 
     with pytest.raises(AssertionError, match="learners count for nothing"):
-        await test_all_means_every_voter_once()
+        await test_level_all_asks_each_voter_once_and_no_learner()

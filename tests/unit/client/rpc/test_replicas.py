@@ -1,4 +1,4 @@
-"""Reads that any replica may answer, against nodes whose every answer the test decides."""
+"""Tests of reads that any replica may serve, against scripted nodes."""
 
 import asyncio
 from random import Random
@@ -14,7 +14,7 @@ from tests.support.virtual_time import run
 
 
 def reads(cluster: FakeCluster) -> list[tuple[str, int]]:
-    """Who was asked to read, and how old the answer might be in ms."""
+    """Return the node and the staleness bound, in ms, of each read."""
     return [
         (name, wire.decode_read(request.body)[0]) for name, request in cluster.requests if request.kind == wire.READ
     ]
@@ -24,7 +24,7 @@ def client_of(cluster: FakeCluster, *, seed: int = 1, timeout: float = 10.0) -> 
     return Client(cluster, [*cluster.nodes], timeout=timeout, random=Random(seed))
 
 
-def test_a_read_at_any_replica_asks_one_and_stays_with_it() -> None:
+def test_any_replica_reads_stick_to_one_replica() -> None:
     async def story() -> None:
         cluster = FakeCluster()
         db = client_of(cluster)
@@ -51,7 +51,7 @@ def test_different_clients_choose_different_replicas() -> None:
     run(story())
 
 
-def test_a_bound_travels_in_milliseconds_and_goes_to_any_replica() -> None:
+def test_max_staleness_is_sent_in_milliseconds() -> None:
     async def story() -> None:
         cluster = FakeCluster()
         db = client_of(cluster)
@@ -67,7 +67,7 @@ def test_a_bound_travels_in_milliseconds_and_goes_to_any_replica() -> None:
 
 
 @pytest.mark.parametrize("refusal", [(wire.NOT_LEADER, (None, None)), (wire.DROPPED, "gone"), (wire.OVERLOADED, "x")])
-def test_a_replica_that_can_not_answer_is_left_for_another(refusal: tuple[int, object]) -> None:
+def test_read_fails_over_from_a_replica_that_refuses_it(refusal: tuple[int, object]) -> None:
     async def story() -> None:
         cluster = FakeCluster()
         db = client_of(cluster)
@@ -86,7 +86,7 @@ def test_a_replica_that_can_not_answer_is_left_for_another(refusal: tuple[int, o
     run(story())
 
 
-def test_a_replica_that_is_silent_is_left_for_another() -> None:
+def test_read_fails_over_from_a_silent_replica() -> None:
     """A stopped process keeps its connections."""
 
     async def story() -> None:
@@ -105,7 +105,7 @@ def test_a_replica_that_is_silent_is_left_for_another() -> None:
     run(story())
 
 
-def test_a_replica_whose_connection_breaks_is_left_for_another() -> None:
+def test_read_fails_over_when_the_connection_breaks() -> None:
     async def story() -> None:
         cluster = FakeCluster()
         db = client_of(cluster)
@@ -123,7 +123,7 @@ def test_a_replica_whose_connection_breaks_is_left_for_another() -> None:
     run(story())
 
 
-def test_a_read_without_an_answer_ends_in_time() -> None:
+def test_unanswered_read_raises_deadline_exceeded_on_time() -> None:
     async def story() -> None:
         cluster = FakeCluster()
         for node in cluster.nodes.values():
@@ -139,7 +139,7 @@ def test_a_read_without_an_answer_ends_in_time() -> None:
     run(story())
 
 
-def test_a_read_that_reached_nobody_says_so() -> None:
+def test_read_raises_unavailable_if_no_node_is_reachable() -> None:
     async def story() -> None:
         cluster = FakeCluster()
         for node in cluster.nodes.values():
@@ -152,7 +152,7 @@ def test_a_read_that_reached_nobody_says_so() -> None:
     run(story())
 
 
-def test_a_query_that_the_machine_refuses_is_not_asked_elsewhere() -> None:
+def test_invalid_query_is_not_retried_on_another_replica() -> None:
     async def story() -> None:
         cluster = FakeCluster()
         for node in cluster.nodes.values():
@@ -167,7 +167,7 @@ def test_a_query_that_the_machine_refuses_is_not_asked_elsewhere() -> None:
     run(story())
 
 
-def test_closing_ends_the_reads_that_wait() -> None:
+def test_close_fails_pending_reads() -> None:
     async def story() -> None:
         cluster = FakeCluster()
         for node in cluster.nodes.values():
@@ -196,7 +196,7 @@ def test_closing_ends_the_reads_that_wait() -> None:
         ({"max_staleness": True}, "give seconds"),
     ],
 )
-def test_options_that_make_no_sense_are_refused_before_anything_is_sent(options: dict[str, object], says: str) -> None:
+def test_invalid_read_options_are_rejected_before_sending(options: dict[str, object], says: str) -> None:
     async def story() -> None:
         cluster = FakeCluster()
 

@@ -1,4 +1,4 @@
-"""To which node a call is sent, and when again, against nodes whose every answer the test decides."""
+"""Tests of request routing and retries, against scripted nodes."""
 
 import asyncio
 from collections.abc import Callable
@@ -29,7 +29,7 @@ from tests.support.virtual_time import run
 
 
 def first(count: int, answer: Any) -> Callable[[Connection, Request], Any]:
-    """Answers the first `count` writes with `answer` (or what it returns), then goes on."""
+    """Return a hook that answers the first `count` writes with `answer`, or with its result if it is callable."""
     left = [count]
 
     def before(connection: Connection, request: Request) -> Any:
@@ -45,7 +45,7 @@ def first(count: int, answer: Any) -> Callable[[Connection, Request], Any]:
 # --- finding the leader ---------------------------------------------------------------------------------------------
 
 
-def test_a_call_reaches_the_leader_wherever_it_begins() -> None:
+def test_call_reaches_the_leader_from_a_followers_address() -> None:
     async def story() -> None:
         cluster = FakeCluster()
         cluster.lead("c")
@@ -59,7 +59,7 @@ def test_a_call_reaches_the_leader_wherever_it_begins() -> None:
     run(story())
 
 
-def test_a_refusal_that_names_the_leader_is_followed_without_asking_around() -> None:
+def test_leader_hint_is_followed_without_polling_other_nodes() -> None:
     async def story() -> None:
         cluster = FakeCluster()
         db = cluster.client()
@@ -75,7 +75,7 @@ def test_a_refusal_that_names_the_leader_is_followed_without_asking_around() -> 
     run(story())
 
 
-def test_without_a_hint_everybody_is_asked() -> None:
+def test_client_polls_all_nodes_without_a_leader_hint() -> None:
     async def story() -> None:
         cluster = FakeCluster()
         for node in cluster.nodes.values():
@@ -92,7 +92,7 @@ def test_without_a_hint_everybody_is_asked() -> None:
     run(story())
 
 
-def test_hints_that_go_round_in_a_circle_are_given_up() -> None:
+def test_circular_leader_hints_cause_no_busy_loop() -> None:
     async def story() -> None:
         cluster = FakeCluster("a", "b")
         db = cluster.client()
@@ -110,7 +110,7 @@ def test_hints_that_go_round_in_a_circle_are_given_up() -> None:
     run(story())
 
 
-def test_a_node_that_says_it_leads_and_refuses_all_the_same_is_not_asked_without_a_pause() -> None:
+def test_client_backs_off_from_a_self_declared_leader_that_refuses_calls() -> None:
     async def story() -> None:
         cluster = FakeCluster("a", "b")
         db = cluster.client()
@@ -126,7 +126,7 @@ def test_a_node_that_says_it_leads_and_refuses_all_the_same_is_not_asked_without
     run(story())
 
 
-def test_an_answer_that_comes_twice_counts_once() -> None:
+def test_duplicate_reply_causes_only_one_retry() -> None:
     async def story() -> None:
         def twice(connection: Connection, request: Request) -> Any:
             connection.answer(request, (wire.OVERLOADED, "full"))
@@ -159,7 +159,7 @@ def test_a_call_waits_for_a_leader_until_its_deadline() -> None:
     run(story())
 
 
-def test_without_a_leader_a_write_is_known_to_have_had_no_effect() -> None:
+def test_write_without_a_leader_raises_unavailable_and_sends_nothing() -> None:
     async def story() -> None:
         cluster = FakeCluster()
         cluster.lead(None)
@@ -176,7 +176,7 @@ def test_without_a_leader_a_write_is_known_to_have_had_no_effect() -> None:
     run(story())
 
 
-def test_the_error_says_why_nobody_was_reached() -> None:
+def test_unavailable_error_names_each_unreachable_node() -> None:
     async def story() -> None:
         cluster = FakeCluster("a")
         cluster.nodes["a"].crash()
@@ -188,7 +188,7 @@ def test_the_error_says_why_nobody_was_reached() -> None:
     run(story())
 
 
-def test_the_error_says_what_those_said_that_did_answer() -> None:
+def test_unavailable_error_includes_the_replies_of_reachable_nodes() -> None:
     async def story() -> None:
         cluster = FakeCluster("a", "b", "c")
         cluster.lead(None)
@@ -201,7 +201,7 @@ def test_the_error_says_what_those_said_that_did_answer() -> None:
     run(story())
 
 
-def test_when_every_node_refuses_us_nothing_is_waited_for() -> None:
+def test_call_fails_immediately_if_every_node_refuses_the_client() -> None:
     async def story() -> None:
         cluster = FakeCluster("a", "b")
         for node in cluster.nodes.values():
@@ -217,7 +217,7 @@ def test_when_every_node_refuses_us_nothing_is_waited_for() -> None:
     run(story())
 
 
-def test_nodes_that_the_cluster_names_are_asked_too() -> None:
+def test_client_fails_over_to_discovered_nodes() -> None:
     async def story() -> None:
         cluster = FakeCluster("a", "b", "c")
         db = cluster.client("a")
@@ -230,8 +230,8 @@ def test_nodes_that_the_cluster_names_are_asked_too() -> None:
     run(story())
 
 
-def test_a_client_outlives_all_nodes_that_it_began_with() -> None:
-    """They are replaced while one node leads, and then that one dies without a word."""
+def test_client_survives_replacement_of_all_its_initial_nodes() -> None:
+    """The nodes are replaced under one leader, which then crashes."""
 
     async def story() -> None:
         cluster = FakeCluster("a", "b", "c")
@@ -255,7 +255,7 @@ def test_a_client_outlives_all_nodes_that_it_began_with() -> None:
 
 
 @pytest.mark.parametrize("status", [wire.OVERLOADED, wire.DROPPED, wire.REFUSED, wire.UNKNOWN])
-def test_a_write_goes_again_under_the_same_number(status: int) -> None:
+def test_retried_write_keeps_its_sequence_number(status: int) -> None:
     async def story() -> None:
         cluster = FakeCluster()
         cluster.before = first(2, (status, "not now"))
@@ -292,7 +292,7 @@ def test_a_write_whose_answer_was_lost_is_not_applied_again() -> None:
     run(story())
 
 
-def test_a_read_goes_again_after_its_connection_was_lost() -> None:
+def test_read_is_retried_after_connection_loss() -> None:
     async def story() -> None:
         cluster = FakeCluster()
         cluster.before = first(1, lambda connection, request: connection.lose("reset"))
@@ -305,7 +305,7 @@ def test_a_read_goes_again_after_its_connection_was_lost() -> None:
     run(story())
 
 
-def test_pauses_between_attempts_grow_and_stay_bounded() -> None:
+def test_retry_backoff_grows_up_to_a_limit() -> None:
     async def story() -> None:
         cluster = FakeCluster()
         times: list[float] = []
@@ -328,7 +328,7 @@ def test_pauses_between_attempts_grow_and_stay_bounded() -> None:
     run(story())
 
 
-def test_large_writes_that_find_no_room_do_not_cross_the_wire_again_and_again() -> None:
+def test_large_writes_rejected_as_overloaded_are_resent_at_a_limited_rate() -> None:
     async def story() -> None:
         cluster = FakeCluster()
         sizes: list[int] = []
@@ -351,7 +351,7 @@ def test_large_writes_that_find_no_room_do_not_cross_the_wire_again_and_again() 
     run(story())
 
 
-def test_a_reply_to_no_request_is_a_sign_of_life_and_nothing_else() -> None:
+def test_unsolicited_reply_does_not_change_the_leader_timeout() -> None:
     async def story() -> None:
         cluster = FakeCluster("a")
         db = cluster.client()
@@ -369,7 +369,7 @@ def test_a_reply_to_no_request_is_a_sign_of_life_and_nothing_else() -> None:
     run(story())
 
 
-def test_answers_to_some_do_not_hurry_those_that_find_no_room() -> None:
+def test_successful_replies_do_not_reset_the_backoff_of_overloaded_calls() -> None:
     async def story() -> None:
         cluster = FakeCluster()
         times: list[float] = []
@@ -409,7 +409,7 @@ def test_answers_to_some_do_not_hurry_those_that_find_no_room() -> None:
         (wire.FAILED, 5, ProtocolError, "malformed"),
     ],
 )
-def test_an_answer_that_will_not_change_ends_the_call(
+def test_permanent_error_ends_the_call_without_retry(
     status: int, detail: Any, error: type[Exception], text: str
 ) -> None:
     async def story() -> None:
@@ -425,7 +425,7 @@ def test_an_answer_that_will_not_change_ends_the_call(
     run(story())
 
 
-def test_a_write_without_any_answer_has_an_unknown_outcome() -> None:
+def test_unanswered_write_raises_outcome_unknown() -> None:
     async def story() -> None:
         cluster = FakeCluster()
         cluster.before = first(1, None)
@@ -437,7 +437,7 @@ def test_a_write_without_any_answer_has_an_unknown_outcome() -> None:
     run(story())
 
 
-def test_a_write_that_may_have_been_applied_before_has_an_unknown_outcome_although_nobody_leads_now() -> None:
+def test_sent_write_raises_outcome_unknown_if_no_leader_remains() -> None:
     async def story() -> None:
         def vanish(connection: Connection, request: Request) -> Any:
             cluster.lead(None)
@@ -456,8 +456,8 @@ def test_a_write_that_may_have_been_applied_before_has_an_unknown_outcome_althou
 @pytest.mark.parametrize(
     "refusal", [(wire.INVALID, "upgrade b first"), (wire.LIMIT_EXCEEDED, ("a value", 3, 2, "bytes"))]
 )
-def test_a_refusal_by_the_next_leader_says_nothing_of_the_attempt_before(refusal: tuple[int, Any]) -> None:
-    """Leaders may have other limits, or know other members."""
+def test_rejected_retry_leaves_the_first_attempts_outcome_unknown(refusal: tuple[int, Any]) -> None:
+    """Leaders may have different limits or know different members."""
 
     async def story() -> None:
         def lose_leadership(connection: Connection, request: Request, answer: Any) -> Any:
@@ -480,7 +480,7 @@ def test_a_refusal_by_the_next_leader_says_nothing_of_the_attempt_before(refusal
     run(story())
 
 
-def test_a_read_without_any_answer_exceeds_its_deadline() -> None:
+def test_unanswered_read_raises_deadline_exceeded() -> None:
     async def story() -> None:
         cluster = FakeCluster()
         cluster.before = first(1, None)
@@ -494,8 +494,10 @@ def test_a_read_without_any_answer_exceeds_its_deadline() -> None:
     run(story())
 
 
-def test_a_node_that_stays_silent_is_given_up_for_another() -> None:
-    """A stopped process keeps its connections open: only its silence tells, if no other node tells of a later term."""
+def test_client_fails_over_from_a_silent_node() -> None:
+    """A stopped process keeps its connections open. Unless another node reports a later term, only a timeout detects
+    it.
+    """
 
     async def story() -> None:
         cluster = FakeCluster()
@@ -515,7 +517,7 @@ def test_a_node_that_stays_silent_is_given_up_for_another() -> None:
     run(story())
 
 
-def test_a_node_that_falls_silent_after_it_has_sent_us_on_keeps_no_call() -> None:
+def test_all_pending_calls_leave_a_node_that_redirects_and_goes_silent() -> None:
     async def story() -> None:
         def refuse_one(connection: Connection, request: Request) -> Any:
             connection.answer(request, (wire.NOT_LEADER, ("b", "b")))
@@ -534,7 +536,7 @@ def test_a_node_that_falls_silent_after_it_has_sent_us_on_keeps_no_call() -> Non
     run(story())
 
 
-def test_a_leader_that_is_slow_but_alive_is_not_given_up() -> None:
+def test_client_stays_with_a_slow_but_responsive_leader() -> None:
     async def story() -> None:
         def slowly(connection: Connection, request: Request, answer: Any) -> Any:
             asyncio.get_running_loop().call_later(8.0, connection.answer, request, answer)
@@ -555,7 +557,7 @@ def test_a_leader_that_is_slow_but_alive_is_not_given_up() -> None:
 # --- limits and ends ------------------------------------------------------------------------------------------------
 
 
-def test_a_request_above_the_nodes_limit_is_refused_here_and_harms_no_other() -> None:
+def test_oversized_request_is_rejected_locally_without_affecting_others() -> None:
     async def story() -> None:
         cluster = FakeCluster()
         db = cluster.client()
@@ -570,7 +572,7 @@ def test_a_request_above_the_nodes_limit_is_refused_here_and_harms_no_other() ->
     run(story())
 
 
-def test_too_many_calls_at_once_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_calls_beyond_the_concurrency_limit_raise_overloaded(monkeypatch: pytest.MonkeyPatch) -> None:
     async def story() -> None:
         monkeypatch.setattr(exchange, "CALLS_MAX", 10)
         cluster = FakeCluster()
@@ -584,10 +586,10 @@ def test_too_many_calls_at_once_are_refused(monkeypatch: pytest.MonkeyPatch) -> 
     run(story())
 
 
-def test_a_client_without_room_for_more_calls_still_finds_a_leader_and_opens_its_session(
+def test_client_at_its_call_limit_still_finds_the_leader_and_opens_a_session(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Asking who leads is a call too; and a write was refused and done all the same when it took the last place."""
+    """Leader discovery and opening a session are calls too. A write that takes the last slot must not be refused."""
 
     async def story() -> None:
         monkeypatch.setattr(exchange, "CALLS_MAX", 10)
@@ -605,7 +607,7 @@ def test_a_client_without_room_for_more_calls_still_finds_a_leader_and_opens_its
     run(story())
 
 
-def test_closing_ends_every_call_and_says_which_may_have_been_applied() -> None:
+def test_close_fails_sent_writes_with_outcome_unknown_and_later_ones_with_unavailable() -> None:
     async def story() -> None:
         cluster = FakeCluster()
         db = cluster.client()
@@ -629,7 +631,7 @@ def test_closing_ends_every_call_and_says_which_may_have_been_applied() -> None:
     run(story())
 
 
-def test_a_cancelled_call_leaves_the_others_alone() -> None:
+def test_cancelling_one_call_does_not_affect_others() -> None:
     async def story() -> None:
         cluster = FakeCluster()
         db = cluster.client()
@@ -649,7 +651,7 @@ def test_a_cancelled_call_leaves_the_others_alone() -> None:
 
 
 @pytest.mark.parametrize("timeout", [0, -1, float("nan"), "1", True])
-def test_a_timeout_that_is_none_is_refused(timeout: Any) -> None:
+def test_invalid_timeout_is_rejected(timeout: Any) -> None:
     async def story() -> None:
         db = FakeCluster().client()
 
@@ -659,7 +661,7 @@ def test_a_timeout_that_is_none_is_refused(timeout: Any) -> None:
     run(story())
 
 
-def test_a_client_that_is_taken_to_another_loop_is_refused_there() -> None:
+def test_client_rejects_use_from_another_event_loop() -> None:
     cluster = FakeCluster()
     db = cluster.client()
 
@@ -672,8 +674,8 @@ def test_a_client_that_is_taken_to_another_loop_is_refused_there() -> None:
 
 
 @pytest.mark.parametrize("nowhere", ["0.0.0.0:7480", "[::]:7480", "127.0.0.1:0"])
-def test_an_address_that_leads_a_client_to_itself_is_not_taken_up(nowhere: str) -> None:
-    """Nodes of older programs tell it when they listen on all addresses."""
+def test_client_ignores_advertised_wildcard_addresses(nowhere: str) -> None:
+    """Nodes of older releases advertise such an address when they listen on all interfaces."""
 
     async def story() -> None:
         cluster = FakeCluster()

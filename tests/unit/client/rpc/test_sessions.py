@@ -1,4 +1,4 @@
-"""The client's half of sessions: every write is applied once, whatever becomes of its packets (thesis §6.3)."""
+"""Tests of client sessions: every write is applied once, whatever happens to its packets (thesis §6.3)."""
 
 import asyncio
 from random import Random
@@ -20,7 +20,7 @@ from tests.support.virtual_time import run
 
 
 @given(st.randoms(use_true_random=False), st.integers(1, 20), st.integers(0, 60))
-def test_the_floor_is_the_lowest_number_without_an_answer(random: Random, window: int, steps: int) -> None:
+def test_floor_is_the_lowest_unanswered_sequence_number(random: Random, window: int, steps: int) -> None:
     session = Session(b"s" * 16)
     session.open(window)
     waiting: set[int] = set()
@@ -67,7 +67,7 @@ def test_two_clients_have_two_sessions() -> None:
     run(story())
 
 
-def test_many_calls_are_on_their_way_at_once_but_never_more_than_the_window() -> None:
+def test_writes_in_flight_never_exceed_the_session_window() -> None:
     async def story() -> None:
         held: list[tuple[Connection, Request, Answer]] = []
 
@@ -100,7 +100,7 @@ def test_many_calls_are_on_their_way_at_once_but_never_more_than_the_window() ->
     run(story())
 
 
-def test_a_write_that_waited_for_room_in_vain_had_no_effect() -> None:
+def test_write_that_times_out_waiting_for_the_window_raises_unavailable() -> None:
     async def story() -> None:
         cluster = FakeCluster()
         db = cluster.client()
@@ -116,7 +116,7 @@ def test_a_write_that_waited_for_room_in_vain_had_no_effect() -> None:
     run(story())
 
 
-def test_after_the_session_was_forgotten_a_new_write_goes_on_in_another_one() -> None:
+def test_write_after_session_expiry_opens_a_new_session() -> None:
     async def story() -> None:
         cluster = FakeCluster(machine=SessionMachine(KeyValueMachine(), idle_ms=1000))
         db = cluster.client()
@@ -131,7 +131,7 @@ def test_after_the_session_was_forgotten_a_new_write_goes_on_in_another_one() ->
     run(story())
 
 
-def test_what_was_on_its_way_when_the_session_was_forgotten_has_an_unknown_outcome() -> None:
+def test_write_in_flight_at_session_expiry_raises_outcome_unknown() -> None:
     async def story() -> None:
         def lose_then_forget(connection: Connection, request: Request, answer: Answer) -> Answer:
             if len(cluster.writes()) == 2:
@@ -152,7 +152,7 @@ def test_what_was_on_its_way_when_the_session_was_forgotten_has_an_unknown_outco
     run(story())
 
 
-def test_a_session_that_cannot_be_opened_fails_who_waits_for_it() -> None:
+def test_failure_to_open_a_session_fails_all_waiting_writes() -> None:
     async def story() -> None:
         cluster = FakeCluster()
         cluster.before = lambda connection, request: (wire.INVALID, "no sessions here")
@@ -165,7 +165,7 @@ def test_a_session_that_cannot_be_opened_fails_who_waits_for_it() -> None:
     run(story())
 
 
-def test_opening_goes_on_for_later_writes_when_the_first_one_runs_out_of_time() -> None:
+def test_session_still_opens_for_later_writes_after_the_first_times_out() -> None:
     async def story() -> None:
         cluster = FakeCluster()
         cluster.lead(None)
@@ -184,7 +184,7 @@ def test_opening_goes_on_for_later_writes_when_the_first_one_runs_out_of_time() 
 
 
 @pytest.mark.parametrize("seed", [*range(10), *long(*range(10, 40))])
-def test_no_write_is_lost_or_doubled_whatever_happens_to_packets_and_leaders(seed: int) -> None:
+def test_no_write_is_lost_or_duplicated_under_packet_loss_and_failover(seed: int) -> None:
     """Every acknowledged increment counts once, one of unknown outcome once or not at all."""
 
     async def story() -> None:

@@ -15,7 +15,7 @@ def now() -> float:
     return asyncio.get_running_loop().time()
 
 
-def test_a_silent_leader_is_left_as_soon_as_another_says_that_it_leads() -> None:
+def test_client_leaves_a_silent_leader_once_a_successor_is_elected() -> None:
     async def story() -> None:
         cluster = FakeCluster()
         db = cluster.client()
@@ -49,7 +49,7 @@ def test_a_write_that_the_silent_leader_has_applied_is_not_applied_again() -> No
     run(story())
 
 
-def test_reads_that_wait_move_too() -> None:
+def test_pending_reads_move_to_the_new_leader() -> None:
     async def story() -> None:
         cluster = FakeCluster()
         db = cluster.client()
@@ -66,7 +66,7 @@ def test_reads_that_wait_move_too() -> None:
     run(story())
 
 
-def test_nodes_that_are_silent_as_well_do_not_hold_up_the_search() -> None:
+def test_silent_followers_do_not_delay_leader_discovery() -> None:
     async def story() -> None:
         cluster = FakeCluster("a", "b", "c", "d", "e")
         db = cluster.client()
@@ -84,7 +84,7 @@ def test_nodes_that_are_silent_as_well_do_not_hold_up_the_search() -> None:
     run(story())
 
 
-def test_a_node_that_still_believes_in_an_earlier_term_is_not_followed() -> None:
+def test_client_ignores_a_leader_of_an_earlier_term() -> None:
     async def story() -> None:
         def slowly(connection: Connection, request: Any, answer: Any) -> Any:
             asyncio.get_running_loop().call_later(0.9, connection.answer, request, answer)
@@ -104,8 +104,8 @@ def test_a_node_that_still_believes_in_an_earlier_term_is_not_followed() -> None
     run(story())
 
 
-def test_a_leader_that_is_slow_to_all_is_left_in_peace() -> None:
-    """Once answers are known to take long, they are waited for before any other node is asked."""
+def test_consistently_slow_leader_triggers_no_leader_search() -> None:
+    """Once replies are known to be slow, the client waits for them before it asks another node."""
 
     async def story() -> None:
         def slowly(connection: Connection, request: Any, answer: Any) -> Any:
@@ -127,7 +127,7 @@ def test_a_leader_that_is_slow_to_all_is_left_in_peace() -> None:
     run(story())
 
 
-def test_questions_become_rare_when_nobody_knows_a_successor() -> None:
+def test_leader_search_backs_off_while_there_is_no_successor() -> None:
     async def story() -> None:
         cluster = FakeCluster()
         db = cluster.client(timeout=30.0)
@@ -143,7 +143,7 @@ def test_questions_become_rare_when_nobody_knows_a_successor() -> None:
     run(story())
 
 
-def test_a_client_that_waits_for_nothing_asks_nobody() -> None:
+def test_idle_client_does_not_search_for_a_leader() -> None:
     async def story() -> None:
         cluster = FakeCluster()
         db = cluster.client()
@@ -158,7 +158,7 @@ def test_a_client_that_waits_for_nothing_asks_nobody() -> None:
     run(story())
 
 
-def test_a_leader_that_speaks_again_keeps_its_calls() -> None:
+def test_briefly_silent_leader_keeps_its_calls() -> None:
     async def story() -> None:
         def late(connection: Connection, request: Any, answer: Any) -> Any:
             asyncio.get_running_loop().call_later(0.15, connection.answer, request, answer)
@@ -176,7 +176,7 @@ def test_a_leader_that_speaks_again_keeps_its_calls() -> None:
     run(story())
 
 
-def test_a_stopped_node_does_not_hold_up_a_client_that_looks_for_the_leader() -> None:
+def test_frozen_node_does_not_delay_initial_leader_discovery() -> None:
     async def story() -> None:
         cluster = FakeCluster()
         cluster.nodes["a"].is_deaf = True
@@ -191,7 +191,7 @@ def test_a_stopped_node_does_not_hold_up_a_client_that_looks_for_the_leader() ->
     run(story())
 
 
-def test_patience_follows_the_usual_time_of_an_answer_within_its_bounds() -> None:
+def test_leader_timeout_adapts_to_reply_latency_within_bounds() -> None:
     leader_timeout = LeaderTimeout()
     waits = [leader_timeout.seconds]
 

@@ -40,7 +40,7 @@ def heal(cluster):
 
 @pytest.mark.parametrize("arrives", [True, False])
 @pytest.mark.parametrize("name", WRITES)
-def test_settling_tells_for_good_what_became_of_a_write(name, arrives):
+def test_settle_returns_the_final_outcome_of_a_write(name, arrives):
     async def main():
         cluster, (write, outcome) = FakeCluster(), WRITES[name]
         async with cluster.client(timeout=1.0) as db:
@@ -59,7 +59,7 @@ def test_settling_tells_for_good_what_became_of_a_write(name, arrives):
     run(main())
 
 
-def test_settling_guesses_nothing_without_session_or_client():
+def test_settle_raises_outcome_unknown_without_its_session_or_client():
     async def main():
         cluster = FakeCluster()
         async with cluster.client(timeout=1.0) as db:
@@ -75,7 +75,7 @@ def test_settling_guesses_nothing_without_session_or_client():
     run(main())
 
 
-def test_a_blocking_caller_settles_without_await():
+def test_settle_is_synchronous_for_blocking_callers():
     async def settler(timeout):
         return timeout
 
@@ -91,7 +91,7 @@ def test_a_blocking_caller_settles_without_await():
     thread.stop()
 
 
-def test_an_opening_that_comes_late_revives_nothing():
+def test_delayed_open_request_does_not_revive_an_expired_session():
     async def main():
         cluster = FakeCluster()
         cluster.before = lambda connection, request: heal(cluster)

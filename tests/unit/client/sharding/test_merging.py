@@ -1,4 +1,4 @@
-"""Pages that are merged from several shards hold each key once, in order, however the shards cut their answers."""
+"""Pages merged from several shards hold each key once and in order, however the shards truncate their replies."""
 
 from collections.abc import Callable
 from random import Random
@@ -14,7 +14,7 @@ KEYS = st.text("\0ab", max_size=3).map(str.encode)  # few letters, so that curso
 
 
 class Shards:
-    """Keys by their shard. `cut` says after how many items an answer ends at the latest."""
+    """Fake shards with their keys. `cut` returns the maximum number of items in a reply."""
 
     def __init__(self, owners: dict[bytes, int], value: bytes, cut: Callable[[], int]) -> None:
         self.owners, self.value, self.cut = owners, value, cut
@@ -45,7 +45,7 @@ class Shards:
 
 @settings(max_examples=100)
 @given(st.dictionaries(KEYS, st.integers(0, 3), min_size=8), KEYS, st.none() | KEYS, st.integers(1, 9), st.integers())
-def test_merged_pages_are_the_sorted_whole(
+def test_merged_pages_contain_all_keys_in_order(
     owners: dict[bytes, int], start: bytes, end: bytes | None, limit: int, seed: int
 ) -> None:
     random = Random(seed)
@@ -55,7 +55,7 @@ def test_merged_pages_are_the_sorted_whole(
     assert shards.list_all(start, end, limit) == shards.keys(start, end)
 
 
-def test_values_that_fill_an_answer_each_are_fetched_twice_at_most() -> None:
+def test_page_sized_values_are_fetched_at_most_twice() -> None:
     random = Random(1)
     shards = Shards({b"%03d" % n: random.randrange(16) for n in range(200)}, LARGE, lambda: 1)
 

@@ -67,7 +67,7 @@ async def test_a_call_waits_until_the_nodes_know_their_shards(cluster: FakeShard
 
 
 @story
-async def test_a_shard_without_leader_holds_up_no_other(cluster: FakeShards, db: Client) -> None:
+async def test_leaderless_shard_does_not_block_other_shards(cluster: FakeShards, db: Client) -> None:
     stuck, other = cluster.key_in(2), cluster.key_in(5)
     await db.increment(stuck)
     cluster.groups[2].lead(None)
@@ -83,7 +83,7 @@ async def test_a_shard_without_leader_holds_up_no_other(cluster: FakeShards, db:
 
 
 @story
-async def test_shards_without_leaders_cause_no_storm_of_status_or_routes(cluster: FakeShards, db: Client) -> None:
+async def test_leaderless_shards_cause_no_flood_of_routing_requests(cluster: FakeShards, db: Client) -> None:
     for group in cluster.groups.values():
         group.lead(None)
 
@@ -95,7 +95,7 @@ async def test_shards_without_leaders_cause_no_storm_of_status_or_routes(cluster
 
 
 @story
-async def test_a_retry_over_a_move_to_new_nodes_counts_once(cluster: FakeShards, db: Client) -> None:
+async def test_write_retried_across_a_shard_move_is_applied_once(cluster: FakeShards, db: Client) -> None:
     key, group = cluster.key_in(2), cluster.groups[2]
     await db.increment(key)
 
@@ -112,7 +112,7 @@ async def test_a_retry_over_a_move_to_new_nodes_counts_once(cluster: FakeShards,
 
 
 @story
-async def test_calls_that_are_told_moved_follow_the_shard(cluster: FakeShards, db: Client) -> None:
+async def test_calls_follow_a_moved_shard(cluster: FakeShards, db: Client) -> None:
     key = cluster.key_in(2)
     await db.increment(key)
     await db.get(key, replica="any")
@@ -126,9 +126,7 @@ async def test_calls_that_are_told_moved_follow_the_shard(cluster: FakeShards, d
 
 
 @story
-async def test_a_node_that_was_found_by_a_hint_is_asked_when_all_others_are_gone(
-    cluster: FakeShards, db: Client
-) -> None:
+async def test_client_falls_back_to_a_node_learned_from_a_hint(cluster: FakeShards, db: Client) -> None:
     await db.put(cluster.key_in(2), "1")
     cluster.move(2, "dab")
     await db.put(cluster.key_in(2), "2")
@@ -142,7 +140,7 @@ async def test_a_node_that_was_found_by_a_hint_is_asked_when_all_others_are_gone
 
 
 @story
-async def test_a_shard_is_found_where_it_still_is_while_its_target_is_down(cluster: FakeShards, db: Client) -> None:
+async def test_moving_shard_stays_reachable_while_its_target_node_is_down(cluster: FakeShards, db: Client) -> None:
     cluster.want(2, "d")
     cluster.nodes["d"].crash()
 
@@ -162,7 +160,7 @@ async def test_the_successor_of_a_silent_leader_is_found(cluster: FakeShards, db
 
 
 @story
-async def test_other_ranges_than_at_the_first_call_end_the_client(cluster: FakeShards, db: Client) -> None:
+async def test_inconsistent_shard_ranges_require_a_new_client(cluster: FakeShards, db: Client) -> None:
     await db.put(cluster.key_in(2), "1")
 
     cluster.map = cluster.map.with_newer([replace(cluster.map[2], generation=8)])
@@ -184,7 +182,7 @@ def test_a_cluster_without_shards_is_never_asked_for_routes() -> None:
 
 
 @story
-async def test_all_means_the_voters_of_the_keys_shard(cluster: FakeShards, db: Client) -> None:
+async def test_level_all_waits_only_for_voters_of_the_keys_shard(cluster: FakeShards, db: Client) -> None:
     cluster.consistency_level = "all"
     cluster.move(2, "abd")
     cluster.nodes["d"].crash()
@@ -197,7 +195,7 @@ async def test_all_means_the_voters_of_the_keys_shard(cluster: FakeShards, db: C
 
 
 @story
-async def test_all_does_not_wait_for_a_replica_that_has_moved_away(cluster: FakeShards, db: Client) -> None:
+async def test_level_all_does_not_wait_for_a_replica_that_moved_away(cluster: FakeShards, db: Client) -> None:
     cluster.nodes["c"].is_deaf = True
 
     cluster.later(0.5, cluster.move, 2, "abd")
@@ -257,7 +255,7 @@ async def test_delete_range_with_a_limit_removes_the_first_keys_of_all_shards(cl
 
 
 @story
-async def test_a_range_that_is_removed_in_part_says_so(cluster: FakeShards, db: Client) -> None:
+async def test_partial_delete_range_raises_outcome_unknown(cluster: FakeShards, db: Client) -> None:
     await fill(db)
     cluster.groups[2].lead(None)
 
@@ -287,7 +285,7 @@ async def test_batches_and_transactions_work_within_one_shard(cluster: FakeShard
 
 
 @story
-async def test_manage_asks_again_while_moves_are_in_its_way(cluster: FakeShards, db: Client) -> None:
+async def test_manage_retries_while_another_change_is_pending(cluster: FakeShards, db: Client) -> None:
     cluster.lead("b")
     answers = [(wire.CHANGE_REFUSED, ("ChangePending", "busy")), None, None]
     cluster.before = lambda connection, request: answers.pop(0)

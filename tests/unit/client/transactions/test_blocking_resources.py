@@ -14,7 +14,7 @@ from tests.support.fake_resources import FakeResource, fail
 from tests.support.variants import long
 
 
-def test_blocking_methods_run_on_one_thread_beside_the_event_loop() -> None:
+def test_blocking_resource_methods_run_on_one_worker_thread() -> None:
     threads = []
 
     class Blocking:
@@ -37,7 +37,7 @@ def test_blocking_methods_run_on_one_thread_beside_the_event_loop() -> None:
         assert db.recover_resources([Blocking()]) == RecoveryReport()
 
 
-def test_the_adapter_refuses_a_connection_and_a_driver_without_two_phase_commit() -> None:
+def test_dbapi_resource_requires_a_connection_factory_with_two_phase_commit() -> None:
     with closing(sqlite3.connect(":memory:")) as connection, pytest.raises(InvalidArgument, match="give a function"):
         DbApiResource("a", connection)
     with sync.LocalCluster(1) as cluster, pytest.raises(InvalidArgument, match="has no tpc_begin"):

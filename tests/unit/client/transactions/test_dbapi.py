@@ -1,4 +1,4 @@
-"""DbApiResource with imitations of drivers. tests/postgres has the tests with real ones."""
+"""Tests of DbApiResource with fake drivers. tests/postgres has the tests with real ones."""
 
 import asyncio
 import re
@@ -117,7 +117,7 @@ def order(db: sync.Client, resource: DbApiResource) -> None:
 
 
 @pytest.mark.parametrize("form", [*ODD_FORMS.values(), lambda xid: ()], ids=[*ODD_FORMS, "nothing"])
-def test_an_unknown_driver_with_its_own_listing_is_refused_and_leaves_nothing_prepared(db: Any, form: Any) -> None:
+def test_unsupported_xid_listing_fails_prepare_and_leaves_nothing_prepared(db: Any, form: Any) -> None:
     server = Server(form)
 
     with pytest.raises(PrepareRefused, match="the driver is unsupported"):
@@ -179,7 +179,7 @@ def test_mariadb_commits_and_recovers_under_any_name(db: Any, name: str) -> None
 
 @pytest.mark.parametrize("has_record", [True, False])
 @pytest.mark.parametrize(("driver", "form"), [(MariaDbConnection, "row"), *((Connection, form) for form in ODD_FORMS)])
-def test_work_that_an_earlier_release_overlooked_is_never_presumed_aborted(
+def test_xid_overlooked_by_an_earlier_release_is_never_presumed_aborted(
     db: Any, driver: Any, form: str, has_record: bool
 ) -> None:
     resource = DbApiResource("a", partial(driver, server := Server(ODD_FORMS[form])))

@@ -132,7 +132,7 @@ async def test_a_fault_before_the_decision_rolls_back_everything(shop: Shop, ste
 
 
 @in_shop
-async def test_a_false_vote_rolls_back_everything(shop: Shop) -> None:
+async def test_prepare_returning_false_rolls_back_everything(shop: Shop) -> None:
     shop.b.prepare = lambda xid: False
 
     with pytest.raises(PrepareRefused, match="resource b"):
@@ -176,7 +176,7 @@ async def test_resources_on_one_server_recover_only_their_own_xids(shop: Shop) -
 
 
 @in_shop
-async def test_a_live_commit_loses_the_race_with_recovery(shop: Shop) -> None:
+async def test_commit_raises_conflict_if_recovery_aborts_it_first(shop: Shop) -> None:
     shop.b.once["after prepare"] = shop.recover
 
     with pytest.raises(Conflict):
@@ -197,7 +197,7 @@ async def test_recovery_spares_a_commit_that_ends_within_the_grace_period(shop: 
 
 
 @in_shop
-async def test_the_next_recovery_clears_a_late_prepare(shop: Shop) -> None:
+async def test_next_recovery_rolls_back_a_late_prepare(shop: Shop) -> None:
     shop.b.once = {"before prepare": shop.recover, "before rollback": fail}
     with pytest.raises(Conflict):
         await shop.order()
@@ -229,7 +229,7 @@ def _few_sessions(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("_few_sessions")
 @partial(in_shop, layouts=[RANGES])
-async def test_a_decision_stays_until_every_resource_confirms_it(shop: Shop) -> None:
+async def test_commit_record_is_kept_until_every_resource_confirms_it(shop: Shop) -> None:
     await shop.order_without_b()
     reports = [await shop.db.recover_resources([shop.a])]
     for step in ("before recover", "before commit"):
@@ -247,7 +247,7 @@ async def test_a_decision_stays_until_every_resource_confirms_it(shop: Shop) -> 
 
 
 @in_shop
-async def test_recovery_believes_no_commit_that_leaves_the_work_prepared(shop: Shop) -> None:
+async def test_recovery_reports_a_commit_that_leaves_work_prepared_as_unconfirmed(shop: Shop) -> None:
     await shop.order_without_b()
     shop.b.commit = lambda xid: None
 
@@ -260,7 +260,7 @@ async def test_recovery_believes_no_commit_that_leaves_the_work_prepared(shop: S
 
 
 @in_shop
-async def test_a_decision_with_a_receipt_stays_until_the_resource_confirms_the_receipt(shop: Shop) -> None:
+async def test_commit_record_is_kept_until_the_resource_confirms_its_receipt(shop: Shop) -> None:
     async def prepare(xid: str) -> Receipt:
         await FakeResource.prepare(shop.b, xid)
         return Receipt("7/42")
@@ -287,7 +287,7 @@ async def test_a_commit_record_without_receipts_has_the_released_format(shop: Sh
 
 
 @in_shop
-async def test_a_listing_confirms_no_later_commit(shop: Shop) -> None:
+async def test_recovery_does_not_confirm_commits_newer_than_its_xid_listing(shop: Shop) -> None:
     orders = ["order 0"]
 
     async def commit_after_each_listing() -> None:
@@ -333,7 +333,7 @@ async def test_a_deleted_decision_is_not_presumed_aborted(shop: Shop, is_importe
 
 
 @in_shop
-async def test_recovery_stops_if_the_log_is_deleted_meanwhile(shop: Shop) -> None:
+async def test_recovery_stops_if_the_decision_log_is_deleted_meanwhile(shop: Shop) -> None:
     await shop.order_without_b()
     shop.b.once["after recover"] = partial(shop.db.delete_range, start="")
 
@@ -354,7 +354,9 @@ async def test_recovery_stops_if_the_log_is_deleted_meanwhile(shop: Shop) -> Non
     ],
 )
 @in_shop
-async def test_resources_follow_the_log_after_a_lost_reply(shop: Shop, error: BaseException, is_sent: bool) -> None:
+async def test_resources_follow_the_logged_decision_after_a_lost_reply(
+    shop: Shop, error: BaseException, is_sent: bool
+) -> None:
     shop.after_commit(partial(fail, error), is_sent=is_sent)
 
     with pytest.raises(type(error)):
@@ -412,7 +414,7 @@ async def test_a_user_needs_the_write_role_on_the_decision_log(shop: Shop) -> No
 
 
 @in_shop
-async def test_misuse_is_refused(shop: Shop) -> None:
+async def test_invalid_enlist_calls_are_rejected(shop: Shop) -> None:
     tx = shop.db.transaction()
     await tx.enlist(shop.a)
     shop.b.once["after begin"] = tx.rollback
@@ -435,7 +437,9 @@ async def test_misuse_is_refused(shop: Shop) -> None:
 
 @pytest.mark.parametrize("seed", [0, *long(*range(1, 5))])
 @partial(in_shop, size=3)
-async def test_orders_stay_atomic_under_faults_and_two_recoveries(shop: Shop, seed: int, monkeypatch: Any) -> None:
+async def test_transactions_stay_atomic_under_faults_and_concurrent_recoveries(
+    shop: Shop, seed: int, monkeypatch: Any
+) -> None:
     monkeypatch.setattr(decisions, "ABORT_RECORDS_MAX", 5)
     random = Random(seed)
     await shop.order()
@@ -481,21 +485,21 @@ async def test_orders_stay_atomic_under_faults_and_two_recoveries(shop: Shop, se
 FOUND_BY = {
     "resource_commit_not_logged": test_recovery_completes_a_decided_commit,
     "xid_without_resource": test_resources_on_one_server_recover_only_their_own_xids,
-    "resource_abort_not_logged": test_a_live_commit_loses_the_race_with_recovery,
-    "decision_removed_unconfirmed": test_a_decision_stays_until_every_resource_confirms_it,
-    "confirmed_by_stale_listing": test_a_listing_confirms_no_later_commit,
-    "receipt_ignored": test_a_decision_with_a_receipt_stays_until_the_resource_confirms_the_receipt,
-    "late_prepare_kept": test_the_next_recovery_clears_a_late_prepare,
+    "resource_abort_not_logged": test_commit_raises_conflict_if_recovery_aborts_it_first,
+    "decision_removed_unconfirmed": test_commit_record_is_kept_until_every_resource_confirms_it,
+    "confirmed_by_stale_listing": test_recovery_does_not_confirm_commits_newer_than_its_xid_listing,
+    "receipt_ignored": test_commit_record_is_kept_until_the_resource_confirms_its_receipt,
+    "late_prepare_kept": test_next_recovery_rolls_back_a_late_prepare,
     "foreign_xid_aborted": test_an_xid_of_another_cluster_is_reported_and_kept,
     "lost_decision_aborted": test_a_deleted_decision_is_not_presumed_aborted,
     "abort_removed_unfenced": test_a_paused_client_cannot_commit_after_its_abort_record_is_removed,
-    "unknown_outcome_rolled_back": test_resources_follow_the_log_after_a_lost_reply,
+    "unknown_outcome_rolled_back": test_resources_follow_the_logged_decision_after_a_lost_reply,
 }
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
-def test_a_mutant_breaks_its_test(mutant: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_each_enlistment_mutant_fails_its_test(mutant: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     test = FOUND_BY[mutant.name]
     lost = OutcomeUnknown("commit", "no reply")
     known = {"shards": RANGES, "monkeypatch": monkeypatch, "is_imported": False, "error": lost, "is_sent": True}

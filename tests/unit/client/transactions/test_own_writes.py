@@ -35,7 +35,7 @@ def now():
 
 
 @story
-async def test_the_second_attempt_that_aborts_itself_is_the_last(cluster, db):
+async def test_transact_stops_after_two_attempts_aborted_by_its_own_client_writes(cluster, db):
     async def work(read, write, runs, tx):
         runs.append(now())
         await db.put("k", "1")
@@ -88,7 +88,7 @@ async def test_a_write_before_the_read_does_not_wait_for_the_reservation(cluster
 
 
 @story
-async def test_a_warning_that_is_an_error_ends_the_first_attempt(cluster, db):
+async def test_own_write_warning_raised_as_error_ends_the_first_attempt(cluster, db):
     async def work(tx):
         await tx.get_many(["k", "other"])
         await db.increment("k")
@@ -110,7 +110,7 @@ async def test_an_error_of_the_second_attempt_is_raised_without_a_third(cluster,
 
 
 @story
-async def test_the_timeout_bounds_an_own_write_and_no_error_denies_it(cluster, db):
+async def test_transact_timeout_bounds_direct_writes_and_reports_that_they_remain(cluster, db):
     async def slow(tx):
         await tx.increment("k")
         await db.increment("k")
@@ -131,7 +131,7 @@ async def test_the_timeout_bounds_an_own_write_and_no_error_denies_it(cluster, d
 
 
 @story
-async def test_other_tasks_clients_and_keys_cause_no_warning(cluster, db):
+async def test_writes_from_other_tasks_or_clients_or_to_other_keys_do_not_warn(cluster, db):
     requests, other, runs = asyncio.Queue(), cluster.client(), []
 
     async def serve():
@@ -153,7 +153,7 @@ async def test_other_tasks_clients_and_keys_cause_no_warning(cluster, db):
     assert len(runs) == 4
 
 
-async def test_a_task_that_outlives_the_function_and_an_early_commit_cause_no_warning(aegis_cluster):
+async def test_writes_after_the_function_returns_or_commits_do_not_warn(aegis_cluster):
     db, has_ended = aegis_cluster.client(), asyncio.Event()
 
     async def later():
@@ -174,7 +174,7 @@ async def test_a_task_that_outlives_the_function_and_an_early_commit_cause_no_wa
     assert (await db.get("k")).value == b"3"
 
 
-def test_another_thread_and_an_instance_with_the_same_key_cause_no_warning():
+def test_writes_from_another_thread_or_to_an_instance_do_not_warn():
     def work(tx):
         runs.append(tx.increment("k"))
         if len(runs) == 1:

@@ -101,7 +101,7 @@ async def test_a_phantom_in_an_empty_shard_is_a_conflict(cluster, db):
 
 
 @range_story
-async def test_a_key_that_came_and_went_is_a_conflict_only_if_it_was_seen(cluster, db):
+async def test_inserted_then_deleted_key_conflicts_only_if_it_was_read(cluster, db):
     await (unaware := db.transaction()).count(prefix="k")
     await db.put("k", "1")
     await (witness := db.transaction()).count(prefix="k")
@@ -166,14 +166,14 @@ async def test_a_prepared_range_check_blocks_inserts(cluster, db):
 
 
 @story
-async def test_a_range_read_waits_for_a_key_with_a_reserved_version(cluster, db):
+async def test_range_read_waits_for_an_unresolved_committed_write(cluster, db):
     count = db.transaction().count(prefix="k")
 
     assert await while_delayed(cluster, Resolve, fill(db, cluster.a, cluster.c), count) == (True, 2)
 
 
 @story
-async def test_a_range_deletion_waits_for_a_key_that_is_about_to_exist(cluster, db):
+async def test_delete_range_waits_for_an_unresolved_committed_insert(cluster, db):
     deletion = db.delete_range(prefix="k")
 
     assert await while_delayed(cluster, Resolve, fill(db, cluster.a, cluster.c), deletion) == (True, 2)
@@ -200,7 +200,7 @@ async def test_a_snapshot_opens_and_reads_across_splits(cluster, db):
         assert await pairs(view) == [(b"a", b"1"), (b"n", b"1"), (b"y", b"1")]
 
 
-async def test_a_snapshot_refuses_reads_that_it_cannot_answer(aegis_cluster):
+async def test_snapshot_rejects_reads_out_of_range_after_compaction_or_after_close(aegis_cluster):
     db = aegis_cluster.client()
     async with db.snapshot(prefix="k") as view:
         for read in (view.get("a"), view.count(prefix=""), view.list(start="a")):
@@ -251,7 +251,7 @@ def one_newest_for_all_pages(ranges):
     ],
     ids=["one newest version for all pages", "empty shards are not checked", "splits are ignored"],
 )
-def test_a_mistake_of_the_client_is_found(mistake, check):
+def test_range_conflict_mutants_are_detected(mistake, check):
     with mistake.applied(), pytest.raises(BaseExceptionGroup) as caught:
         check()
 

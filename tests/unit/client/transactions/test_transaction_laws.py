@@ -1,4 +1,4 @@
-"""Many clients' transactions at once, with lost answers: nothing counts twice, and no key has two owners."""
+"""Tests of concurrent transactions with lost replies: no increment counts twice, and no key has two owners."""
 
 import asyncio
 from collections.abc import Callable
@@ -19,7 +19,7 @@ SEEDS = range(12)
 
 
 async def play(seed: int) -> None:
-    """Clients count up one key and claim others that are absent. Raises AssertionError if a promise is broken."""
+    """Let clients increment one key and claim absent ones. Raise AssertionError if a guarantee is violated."""
     random = Random(seed)
     cluster = FakeCluster("a")
     lost: set[tuple[bytes, int]] = set()
@@ -77,7 +77,7 @@ async def play(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_nothing_counts_twice_and_no_claim_has_two_owners(seed: int) -> None:
+def test_concurrent_transactions_never_double_count_or_double_claim(seed: int) -> None:
     run(play(seed))
 
 
@@ -103,7 +103,9 @@ def run_again_after_silence(restart_after: Callable[..., Any]) -> Callable[..., 
     [("_submit", trust_absent_keys), ("restart_after", run_again_after_silence)],
     ids=["a key read as absent isn't checked", "work runs again although it may have counted"],
 )
-def test_known_mistakes_break_the_law(method: str, mistake: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_known_transaction_bugs_violate_the_invariants(
+    method: str, mistake: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     original = getattr(Transaction, method)
     monkeypatch.setattr(Transaction, method, mistake(original))
 

@@ -1,4 +1,4 @@
-"""Transactions of a client: what they see, when they are carried out, and which misuse is refused."""
+"""Tests of client transactions: reads, conflicts, retries and misuse."""
 
 import ast
 import asyncio
@@ -32,7 +32,7 @@ from tests.support.fake_nodes import FakeCluster
 from tests.support.virtual_time import run
 
 
-async def test_a_transaction_reads_what_it_wrote(aegis_cluster: LocalCluster) -> None:
+async def test_transaction_reads_its_own_writes(aegis_cluster: LocalCluster) -> None:
     db = aegis_cluster.client()
     await db.put("a", "1")
 
@@ -46,7 +46,7 @@ async def test_a_transaction_reads_what_it_wrote(aegis_cluster: LocalCluster) ->
     assert [item and item.value for item in await db.get_many(["a", "b", "c"])] == [b"2", None, b"3"]
 
 
-async def test_a_key_that_was_read_and_not_written_stays_as_it_is(aegis_cluster: LocalCluster) -> None:
+async def test_commit_keeps_the_version_of_a_key_that_was_only_read(aegis_cluster: LocalCluster) -> None:
     db = aegis_cluster.client()
     version = await db.put("a", "1")
 
@@ -75,7 +75,7 @@ async def test_a_changed_key_is_a_conflict_and_nothing_is_written(aegis_cluster:
     assert await db.get("b") is None
 
 
-async def test_a_key_that_came_meanwhile_is_a_conflict(aegis_cluster: LocalCluster) -> None:
+async def test_concurrent_insert_of_a_key_read_as_absent_is_a_conflict(aegis_cluster: LocalCluster) -> None:
     db = aegis_cluster.client()
     tx = db.transaction()
     await tx.get("a")
@@ -86,7 +86,7 @@ async def test_a_key_that_came_meanwhile_is_a_conflict(aegis_cluster: LocalClust
         await tx.commit()
 
 
-async def test_a_transaction_that_only_reads_is_confirmed_too(aegis_cluster: LocalCluster) -> None:
+async def test_read_only_transaction_is_validated_at_commit(aegis_cluster: LocalCluster) -> None:
     db = aegis_cluster.client()
     await db.put("a", "1")
     tx = db.transaction()
@@ -134,7 +134,9 @@ async def test_a_block_that_raises_writes_nothing(aegis_cluster: LocalCluster) -
         ({"expect": "1", "expect_version": 7}, False),
     ],
 )
-async def test_cas_compares_and_goes_on(expectation: dict[str, Any], is_done: bool) -> None:
+async def test_cas_returns_its_result_without_aborting_the_transaction(
+    expectation: dict[str, Any], is_done: bool
+) -> None:
     async with LocalCluster(1) as cluster:
         db = cluster.client()
         await db.put("a", "1")
@@ -147,7 +149,7 @@ async def test_cas_compares_and_goes_on(expectation: dict[str, Any], is_done: bo
         assert [item and item.value for item in await db.get_many(["a", "b"])] == [b"new" if is_done else b"1", b"done"]
 
 
-async def test_a_value_of_this_transaction_has_no_version_to_expect(aegis_cluster: LocalCluster) -> None:
+async def test_cas_with_version_0_sees_the_transactions_own_writes(aegis_cluster: LocalCluster) -> None:
     db = aegis_cluster.client()
 
     async with db.transaction() as tx:
@@ -174,7 +176,7 @@ async def test_increments_add_up(aegis_cluster: LocalCluster) -> None:
     assert await db.increment("n") == -1
 
 
-async def test_many_at_once_lose_no_increment(aegis_cluster: LocalCluster) -> None:
+async def test_concurrent_transactions_lose_no_increment(aegis_cluster: LocalCluster) -> None:
     db = aegis_cluster.client()
 
     async def add(tx: Transaction) -> int:
@@ -185,7 +187,7 @@ async def test_many_at_once_lose_no_increment(aegis_cluster: LocalCluster) -> No
     assert sorted(sums) == list(range(1, 21))
 
 
-async def test_work_that_failed_on_outdated_reads_runs_again(aegis_cluster: LocalCluster) -> None:
+async def test_transact_retries_an_exception_caused_by_stale_reads(aegis_cluster: LocalCluster) -> None:
     db = aegis_cluster.client()
     await db.put("a", "1")
     await db.put("b", "1")
@@ -208,7 +210,7 @@ async def test_work_that_failed_on_outdated_reads_runs_again(aegis_cluster: Loca
     assert runs == 2
 
 
-async def test_work_that_fails_on_current_reads_raises(aegis_cluster: LocalCluster) -> None:
+async def test_transact_propagates_an_exception_if_reads_are_current(aegis_cluster: LocalCluster) -> None:
     db = aegis_cluster.client()
     runs = 0
 
@@ -224,7 +226,7 @@ async def test_work_that_fails_on_current_reads_raises(aegis_cluster: LocalClust
     assert runs == 1
 
 
-def test_work_runs_again_only_after_a_certain_conflict() -> None:
+def test_transact_retries_only_after_a_definite_conflict() -> None:
     async def main() -> None:
         cluster = FakeCluster("a")
         db = cluster.client(timeout=5.0)
@@ -253,7 +255,7 @@ def test_work_runs_again_only_after_a_certain_conflict() -> None:
     run(main())
 
 
-async def test_work_does_not_run_again_after_an_unknown_outcome_though_time_is_left() -> None:
+async def test_transaction_is_not_retried_after_an_unknown_outcome() -> None:
     async def lose_answer(*arguments: Any, **options: Any) -> Any:
         raise OutcomeUnknown("the commit", "its session has expired")
 
@@ -268,7 +270,7 @@ async def test_work_does_not_run_again_after_an_unknown_outcome_though_time_is_l
     assert tx.state is TransactionState.UNKNOWN
 
 
-async def test_work_that_has_committed_never_runs_again(aegis_cluster: LocalCluster) -> None:
+async def test_transact_never_retries_after_a_commit(aegis_cluster: LocalCluster) -> None:
     db = aegis_cluster.client()
 
     async def count(tx: Transaction) -> None:
@@ -282,7 +284,7 @@ async def test_work_that_has_committed_never_runs_again(aegis_cluster: LocalClus
     assert await db.increment("n", 0) == 1
 
 
-def test_errors_speak_of_the_transaction_and_not_of_its_requests() -> None:
+def test_error_messages_name_the_transaction_instead_of_its_requests() -> None:
     async def main() -> None:
         cluster = FakeCluster("a")
         db = cluster.client(timeout=1.0)
@@ -303,7 +305,7 @@ def test_errors_speak_of_the_transaction_and_not_of_its_requests() -> None:
     run(main())
 
 
-def test_a_commit_that_is_not_everywhere_speaks_of_the_transaction() -> None:
+def test_commit_that_raises_not_everywhere_leaves_the_transaction_committed() -> None:
     async def main() -> None:
         cluster = FakeCluster("a")
         cluster.consistency_level = "all"
@@ -322,7 +324,7 @@ def test_a_commit_that_is_not_everywhere_speaks_of_the_transaction() -> None:
     run(main())
 
 
-def test_conflicts_without_end_are_told_when_the_time_is_over() -> None:
+def test_transact_raises_conflict_when_retries_reach_the_timeout() -> None:
     async def main() -> None:
         cluster = FakeCluster("a")
         db, other = cluster.client(), cluster.client()
@@ -360,7 +362,7 @@ def test_a_transaction_that_has_timed_out_sends_no_commit() -> None:
     run(main())
 
 
-async def test_misuse_is_named_before_anything_is_sent(aegis_cluster: LocalCluster) -> None:
+async def test_invalid_transaction_calls_are_rejected_before_sending(aegis_cluster: LocalCluster) -> None:
     db = aegis_cluster.client()
     tx = db.transaction()
     await tx.put("a", "1")
@@ -385,7 +387,7 @@ async def test_misuse_is_named_before_anything_is_sent(aegis_cluster: LocalClust
         await db.transaction().cas("a", "2")
 
 
-def test_blocking_programs_have_the_same() -> None:
+def test_blocking_api_supports_transactions() -> None:
     with sync.open() as db:
         with db.transaction() as tx:
             tx.put("a", "1")
@@ -399,7 +401,7 @@ async def test_transact_refuses_a_function_that_is_not_async_and_writes_nothing(
     db = aegis_cluster.client()
 
     def reserve(tx: Transaction) -> None:
-        """It can't await what it calls, so it can do nothing."""
+        """A plain function can't await its calls, so it does nothing."""
 
     with pytest.raises(InvalidArgument, match=r"transact: reserve returned None.*async def"):
         await db.transact(reserve)  # type: ignore[arg-type]  # that is the mistake
@@ -409,7 +411,7 @@ async def test_transact_refuses_a_function_that_is_not_async_and_writes_nothing(
 
 
 @pytest.mark.filterwarnings("error")
-def test_blocking_transact_refuses_an_async_function_by_name() -> None:
+def test_blocking_transact_rejects_an_async_function() -> None:
     async def reserve(tx: Any) -> None:
         await tx.increment("seats", -1)
 
@@ -460,7 +462,7 @@ def test_blocking_transact_refuses_lazy_results_before_the_commit(kind: str) -> 
         assert db.count() == 0
 
 
-def test_transact_accepts_results_whose_work_is_done() -> None:
+def test_transact_accepts_lazy_results_with_no_pending_operations() -> None:
     cycle: list[Any] = []
     cycle.append(cycle)
 
@@ -539,7 +541,7 @@ async def test_the_examples_of_the_manual_do_not_oversell(example: int) -> None:
 # --- mutants of the client, which the simulator doesn't run ---------------------------------------------------------
 
 
-def test_the_mutant_that_takes_an_unknown_outcome_for_a_conflict_is_found() -> None:
+def test_mutant_that_treats_unknown_outcome_as_conflict_is_detected() -> None:
     async def mistake(carry_out: Any, tx: Transaction, decision: None = None) -> None:
         try:
             await carry_out(tx)
@@ -547,13 +549,13 @@ def test_the_mutant_that_takes_an_unknown_outcome_for_a_conflict_is_found() -> N
             raise Conflict(b"unknown") from None
 
     with around(Transaction, "_submit", mistake).applied(), pytest.raises(Conflict, match="unknown"):
-        test_work_runs_again_only_after_a_certain_conflict()
+        test_transact_retries_only_after_a_definite_conflict()
 
 
-async def test_the_mutant_that_checks_no_absent_key_is_found(aegis_cluster: LocalCluster) -> None:
+async def test_mutant_that_skips_checks_of_absent_keys_is_detected(aegis_cluster: LocalCluster) -> None:
     async def mistake(carry_out: Any, tx: Transaction, decision: None = None) -> None:
         tx._read = {key: item for key, item in tx._read.items() if item is not None}
         await carry_out(tx)
 
     with around(Transaction, "_submit", mistake).applied(), pytest.raises(pytest.fail.Exception, match="NOT RAISE"):
-        await test_a_key_that_came_meanwhile_is_a_conflict(aegis_cluster)
+        await test_concurrent_insert_of_a_key_read_as_absent_is_a_conflict(aegis_cluster)

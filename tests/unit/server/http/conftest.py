@@ -1,4 +1,4 @@
-"""What do the tests of the HTTP port need? The packages of the extra `http`."""
+"""Skip the tests of the HTTP port unless the `http` extra is installed."""
 
 import pytest
 

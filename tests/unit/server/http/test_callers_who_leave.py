@@ -1,4 +1,4 @@
-"""Is a caller who leaves before its answer no error, on either event loop's real connections?"""
+"""Tests of HTTP clients that disconnect before their response, over real connections on both event loops."""
 
 import asyncio
 import socket
@@ -15,9 +15,9 @@ HUNG_SECONDS = 60.0  # says "hung", measures nothing
 
 
 async def callers_leave(client_port: HttpPort, count: int) -> list[BaseException | None]:
-    """Connections that ask and are reset at once; what each one's task raised.
+    """Send requests on connections that are reset at once, and return the exception of each connection's task.
 
-    Answers are made one at a time, so that the port has noticed that the later callers left when their turn comes.
+    Responses are produced one at a time, so the port notices the later resets before it responds to them.
     """
     loop = asyncio.get_running_loop()
     client_port.open()
@@ -37,7 +37,7 @@ async def callers_leave(client_port: HttpPort, count: int) -> list[BaseException
 
 
 @pytest.mark.parametrize("loop", ["asyncio", "uvloop"])
-def test_callers_who_leave_before_their_answer_raise_nothing(loop: str) -> None:
+def test_disconnect_before_the_response_raises_no_error(loop: str) -> None:
     if loop == "uvloop":
         pytest.importorskip("uvloop")
     client_port = HttpPort("n1", {"/page": lambda _request: as_json({})}, listen="127.0.0.1:0")

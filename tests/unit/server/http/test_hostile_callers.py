@@ -1,4 +1,4 @@
-"""Is every bad, slow, large or superfluous request told so in one sentence, within bounds, while others are served?"""
+"""Tests of the HTTP port with malformed, slow, oversized and excess requests: errors, limits and fairness."""
 
 import asyncio
 import logging
@@ -31,11 +31,11 @@ async def client_port(*, listen: str = "127.0.0.1:0", limits: HttpLimits = LIMIT
 
 
 def run(test) -> None:
-    """In virtual time."""
+    """Run `test` in virtual time."""
     virtual_time.run(test())
 
 
-def test_one_connection_serves_one_request_after_the_other() -> None:
+def test_one_connection_serves_consecutive_requests() -> None:
     async def test() -> None:
         async with client_port() as opened:
             caller = Caller(opened)
@@ -95,7 +95,7 @@ def test_head_has_the_headers_of_get_and_no_body() -> None:
         (b"GET /livez HTTP/1.1\r\nHost: 127.0.0.1.evil.example\r\n\r\n", 421, "only the local machine"),
     ],
 )
-def test_what_cannot_be_served_is_told_so_in_one_sentence(sent: bytes, status: int, said: str) -> None:
+def test_bad_request_gets_json_error_while_other_clients_are_served(sent: bytes, status: int, said: str) -> None:
     async def test() -> None:
         async with client_port() as opened:
             caller, other = Caller(opened), Caller(opened)
@@ -114,7 +114,7 @@ def test_what_cannot_be_served_is_told_so_in_one_sentence(sent: bytes, status: i
 
 
 @pytest.mark.parametrize("host", ["localhost", "LOCALHOST:7482", "127.0.0.1:80", "[::1]:7482", "127.8.8.8"])
-def test_a_port_on_loopback_answers_to_this_machines_names(host: str) -> None:
+def test_loopback_port_accepts_local_host_headers(host: str) -> None:
     async def test() -> None:
         async with client_port() as opened:
             caller = Caller(opened)
@@ -127,7 +127,7 @@ def test_a_port_on_loopback_answers_to_this_machines_names(host: str) -> None:
     run(test)
 
 
-def test_a_port_for_other_machines_answers_to_any_name() -> None:
+def test_public_port_accepts_any_host_header() -> None:
     async def test() -> None:
         async with client_port(listen="0.0.0.0:0") as opened:
             caller = Caller(opened)
@@ -140,7 +140,7 @@ def test_a_port_for_other_machines_answers_to_any_name() -> None:
     run(test)
 
 
-def test_a_head_that_trickles_in_is_cut_off_after_its_time_and_not_after_the_last_byte() -> None:
+def test_trickled_headers_do_not_extend_the_header_timeout() -> None:
     async def test() -> None:
         async with client_port() as opened:
             caller, began = Caller(opened), asyncio.get_running_loop().time()
@@ -159,7 +159,7 @@ def test_a_head_that_trickles_in_is_cut_off_after_its_time_and_not_after_the_las
     run(test)
 
 
-def test_a_caller_that_says_nothing_is_cut_off() -> None:
+def test_silent_connection_is_closed_after_the_header_timeout() -> None:
     async def test() -> None:
         async with client_port() as opened:
             caller, began = Caller(opened), asyncio.get_running_loop().time()
@@ -172,7 +172,7 @@ def test_a_caller_that_says_nothing_is_cut_off() -> None:
     run(test)
 
 
-def test_between_two_requests_a_connection_stays_for_a_while_and_then_goes_without_a_word() -> None:
+def test_keep_alive_connection_closes_silently_after_the_idle_timeout() -> None:
     async def test() -> None:
         async with client_port() as opened:
             caller = Caller(opened)
@@ -191,7 +191,7 @@ def test_between_two_requests_a_connection_stays_for_a_while_and_then_goes_witho
     run(test)
 
 
-def test_a_second_request_has_no_more_time_for_its_head_than_the_first() -> None:
+def test_header_timeout_also_applies_to_the_second_request() -> None:
     async def test() -> None:
         async with client_port() as opened:
             caller = Caller(opened)
@@ -208,7 +208,7 @@ def test_a_second_request_has_no_more_time_for_its_head_than_the_first() -> None
     run(test)
 
 
-def test_a_caller_that_takes_no_answer_is_cut_off() -> None:
+def test_client_that_never_reads_is_closed_after_the_write_timeout() -> None:
     async def test() -> None:
         async with client_port() as opened:
             caller, began = Caller(opened, takes=False), asyncio.get_running_loop().time()
@@ -223,7 +223,7 @@ def test_a_caller_that_takes_no_answer_is_cut_off() -> None:
     run(test)
 
 
-def test_a_caller_that_asks_and_ends_gets_its_answer() -> None:
+def test_half_closed_connection_still_gets_its_response() -> None:
     async def test() -> None:
         async with client_port() as opened:
             caller = Caller(opened)
@@ -238,8 +238,8 @@ def test_a_caller_that_asks_and_ends_gets_its_answer() -> None:
     run(test)
 
 
-def test_answers_leave_room_for_the_nodes_own_turns() -> None:
-    """However many requests one read brings, and by however many callers."""
+def test_port_sends_at_most_one_response_per_loop_iteration() -> None:
+    """The node keeps running, however many requests arrive in one read and from however many clients."""
 
     async def test() -> None:
         async with client_port() as opened:
@@ -259,7 +259,7 @@ def test_answers_leave_room_for_the_nodes_own_turns() -> None:
     run(test)
 
 
-def test_connections_above_the_limit_are_told_so_and_those_above_that_are_closed() -> None:
+def test_connections_over_the_limit_get_an_error_or_are_closed() -> None:
     async def test() -> None:
         async with client_port() as opened:
             held = [Caller(opened) for _ in range(LIMITS.connections)]
@@ -286,7 +286,7 @@ def test_connections_above_the_limit_are_told_so_and_those_above_that_are_closed
     run(test)
 
 
-def test_a_flood_of_nonsense_is_one_log_line_and_forges_none(caplog: pytest.LogCaptureFixture) -> None:
+def test_flood_of_malformed_requests_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
 
     async def test() -> None:
@@ -305,7 +305,7 @@ def test_a_flood_of_nonsense_is_one_log_line_and_forges_none(caplog: pytest.LogC
     assert caplog.records[0].getMessage().startswith("node=n1 port=http: closed 10.0.0.9: ")
 
 
-def test_a_port_that_stops_leaves_nobody_waiting() -> None:
+def test_stop_closes_all_connections() -> None:
     async def test() -> None:
         async with client_port() as opened:
             callers = [Caller(opened) for _ in range(3)]
@@ -320,7 +320,7 @@ def test_a_port_that_stops_leaves_nobody_waiting() -> None:
     run(test)
 
 
-def test_one_address_leaves_connections_for_others() -> None:
+def test_connections_are_limited_per_client_address() -> None:
     async def test() -> None:
         async with client_port(limits=HttpLimits()) as opened:
             callers = [Caller(opened) for _ in range(opened.limits.connections)]
@@ -348,7 +348,7 @@ def test_a_token_in_a_malformed_header_is_not_logged(caplog: pytest.LogCaptureFi
 
 
 @pytest.mark.parametrize("headers", [(), ("Authorization: Bearer guess",)])
-def test_a_probe_counts_as_a_failure_only_with_a_wrong_token(headers: tuple[str, ...]) -> None:
+def test_probe_counts_as_failed_login_only_with_a_wrong_token(headers: tuple[str, ...]) -> None:
     guard = Mock(identify=lambda *_: None, note_stranger=Mock(return_value=0.0))
 
     async def test() -> None:

@@ -1,4 +1,4 @@
-"""Can Prometheus read what a node serves, in both formats, and does every figure belong to a metric that is listed?"""
+"""Tests of the metrics endpoint: both Prometheus formats, and the names of the metrics."""
 
 import re
 from collections.abc import Iterator
@@ -14,7 +14,7 @@ from aegis_replication._server.observability.metrics import METRICS, Metric, Met
 
 
 def figures() -> Iterator[MetricSample]:
-    """One of every metric; label values that must be escaped."""
+    """Return one sample of every metric, with label values that need escaping."""
     for metric in METRICS:
         value: float | Histogram = 7
         if metric.kind == "histogram":
@@ -33,7 +33,7 @@ def figures() -> Iterator[MetricSample]:
         ("application/openmetrics-text;version=nonsense", OPEN_METRICS, parse_open_metrics),
     ],
 )
-def test_every_metric_is_read_as_what_it_is(accept: str, content_type: str, parse) -> None:
+def test_prometheus_parses_every_metric_with_its_type_and_labels(accept: str, content_type: str, parse) -> None:
     answer = metrics_page([figures])(Request(accept=accept))
 
     families = {family.name: family for family in parse(answer.body.decode())}
@@ -54,20 +54,20 @@ def test_every_metric_is_read_as_what_it_is(accept: str, content_type: str, pars
             assert samples[metric.name, None].labels == {label: f'{label} "\\\n' for label in metric.labels}
 
 
-def test_the_process_itself_is_shown() -> None:
+def test_process_metrics_are_exported() -> None:
     served = metrics_page([])(Request()).body.decode()
 
     assert "process_resident_memory_bytes" in served
     assert "aegis_" not in served
 
 
-def test_a_figure_that_is_no_metric_is_a_mistake_of_ours() -> None:
+def test_sample_of_an_undeclared_metric_fails_an_assertion() -> None:
     with pytest.raises(AssertionError, match="samples of unknown metrics: aegis_nonsense"):
         metrics_page([lambda: [MetricSample("aegis_nonsense", 1)]])(Request())
 
 
-def test_nothing_is_kept_between_two_scrapes() -> None:
-    """Each is what the sources say then: there is no copy of a counter that could fall behind."""
+def test_scrapes_are_not_cached() -> None:
+    """Each scrape reads the sources, so no copy of a counter can become stale."""
     now = [MetricSample("aegis_raft_term", 1, ("1",))]
     page = metrics_page([lambda: now])
 
@@ -81,7 +81,7 @@ def test_nothing_is_kept_between_two_scrapes() -> None:
 
 
 @pytest.mark.parametrize("metric", METRICS, ids=lambda metric: metric.name)
-def test_a_metric_is_named_after_what_it_is(metric: Metric) -> None:
+def test_metric_names_follow_prometheus_conventions(metric: Metric) -> None:
     assert re.fullmatch(r"aegis_[a-z][a-z0-9_]*[a-z]", metric.name)
     assert metric.name.endswith("_total") == (metric.kind == "counter")
     assert metric.kind != "histogram" or metric.unit == "seconds"
@@ -89,7 +89,7 @@ def test_a_metric_is_named_after_what_it_is(metric: Metric) -> None:
     assert not {"key", "client", "value", "address"} & set(metric.labels), "such labels have no bound"
 
 
-def test_names_are_used_once() -> None:
+def test_metric_names_are_unique() -> None:
     names = [metric.name for metric in METRICS]
 
     assert len(names) == len(set(names))

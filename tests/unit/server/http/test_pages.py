@@ -1,4 +1,4 @@
-"""Does a node say of itself what is true: alive, ready, its status, its versions?"""
+"""Tests of the HTTP endpoints for liveness, readiness, status and versions."""
 
 import asyncio
 import json
@@ -31,7 +31,7 @@ from aegis_replication.transport.memory import MemoryNetwork
 
 
 def make_node() -> Node:
-    """A single voter, not started."""
+    """Return a single voter that hasn't been started."""
     return Node(
         NodeOptions(config=RaftConfig("n1"), cluster="tests", peer_info=PeerInfo(client_address="10.0.0.1:7480")),
         storage=MemoryStorage(Identity("tests", "n1", 1)),
@@ -44,7 +44,7 @@ def make_node() -> Node:
 
 @pytest_asyncio.fixture
 async def node() -> AsyncIterator[Node]:
-    """One that leads and has applied its first entry."""
+    """A leader that has applied its first entry."""
     made = make_node()
     await made.start()
     for _ in range(60_000):
@@ -70,7 +70,7 @@ def ask_verbose(node: Node, path: str) -> tuple[int, list[str]]:
     return answer.status, answer.body.decode().splitlines()
 
 
-async def test_before_its_start_a_node_is_alive_and_not_ready() -> None:
+async def test_unstarted_node_is_alive_but_not_ready() -> None:
     node = make_node()
 
     assert ask(node, "/livez") == (200, {"node": "n1", "alive": True, "reasons": {}})
@@ -81,7 +81,7 @@ async def test_before_its_start_a_node_is_alive_and_not_ready() -> None:
     )
 
 
-async def test_a_node_that_leads_is_ready_until_it_drains_and_says_why(node: Node) -> None:
+async def test_readyz_fails_with_a_reason_while_draining_and_after_stop(node: Node) -> None:
     before = ask(node, "/readyz")
     draining = asyncio.ensure_future(node.drain(timeout=0.0))
     await asyncio.sleep(0)
@@ -95,7 +95,7 @@ async def test_a_node_that_leads_is_ready_until_it_drains_and_says_why(node: Nod
     assert (after[0], after[1]["reasons"]) == (503, {"running": "has stopped"})
 
 
-async def test_a_node_that_stopped_by_itself_is_not_alive_and_says_why(node: Node) -> None:
+async def test_livez_fails_with_the_reason_after_a_node_failure(node: Node) -> None:
     node._fail(DiskFailed("n1.log: the disk refused a write"))
 
     assert ask(node, "/livez") == (
@@ -109,8 +109,8 @@ async def test_a_node_that_stopped_by_itself_is_not_alive_and_says_why(node: Nod
     assert ask(node, "/readyz")[0] == 503
 
 
-async def test_each_check_has_a_line_for_those_who_ask_for_all(node: Node) -> None:
-    """As the parts of Kubernetes answer `?verbose`."""
+async def test_verbose_probes_list_each_check(node: Node) -> None:
+    """The format is that of the Kubernetes components for `?verbose`."""
     alive, ready = ask_verbose(node, "/livez"), ask_verbose(node, "/readyz")
     draining = asyncio.ensure_future(node.drain(timeout=0.0))
     await asyncio.sleep(0)
@@ -126,13 +126,13 @@ async def test_each_check_has_a_line_for_those_who_ask_for_all(node: Node) -> No
 
 
 @pytest.mark.parametrize(("query", "is_text"), [("verbose", True), ("a=b&verbose=1", True), ("", False), ("x", False)])
-async def test_only_who_asks_for_all_checks_gets_text(node: Node, query: str, is_text: bool) -> None:
+async def test_livez_returns_plain_text_only_with_verbose(node: Node, query: str, is_text: bool) -> None:
     answer = pages(node, as_page)["/livez"](Request(path="/livez", query=query))
 
     assert answer.content_type.startswith("text/plain") is is_text
 
 
-async def test_the_status_is_that_of_the_node_and_names_nothing_secret(node: Node) -> None:
+async def test_status_endpoint_reports_leader_role_and_applied_index(node: Node) -> None:
     status, said = ask(node, "/v1/status")
 
     [row] = said["nodes"]
@@ -141,7 +141,7 @@ async def test_the_status_is_that_of_the_node_and_names_nothing_secret(node: Nod
     assert row["applied_index"] == node.replica().applied >= 1
 
 
-async def test_versions_are_those_of_the_version_command(node: Node) -> None:
+async def test_version_endpoint_reports_package_protocol_and_format_versions(node: Node) -> None:
     _, said = ask(node, "/version")
 
     assert said["aegis"] == __version__
@@ -157,9 +157,7 @@ async def test_versions_are_those_of_the_version_command(node: Node) -> None:
         (11.0, 31.0, ["turn", "disk"]),
     ],
 )
-def test_a_process_is_dead_when_what_it_waits_for_does_not_come(
-    overdue: float, flush: float, checks: list[str]
-) -> None:
+def test_liveness_fails_when_a_timer_or_flush_is_overdue(overdue: float, flush: float, checks: list[str]) -> None:
     found = liveness_checks(failure=None, overdue_seconds=overdue, flush_seconds=flush)
 
     assert [name for name, why in found.items() if why] == checks
@@ -167,7 +165,7 @@ def test_a_process_is_dead_when_what_it_waits_for_does_not_come(
 
 
 class FollowersLog:
-    """As much of a replica as readiness looks at."""
+    """A stand-in for the parts of a replica that the readiness check reads."""
 
     def __init__(self) -> None:
         self.group, self.applied, self.halted, self.full = 1, 0, "", ""
@@ -183,8 +181,8 @@ class FollowersLog:
         )
 
 
-def test_a_follower_is_ready_once_it_has_applied_what_its_leader_had_committed() -> None:
-    """Until an entry of the leader's own term is known to be committed, nobody knows what else was (Raft §5.4.2)."""
+def test_follower_is_ready_after_applying_the_leaders_commit_index() -> None:
+    """The commit index is only known once an entry of the leader's own term is committed (Raft §5.4.2)."""
     replica, readiness, seen = FollowersLog(), Readiness(), []
 
     for committed, applied in ((0, 0), (10, 10), (15, 10), (18, 14), (18, 15), (20, 15)):
@@ -202,8 +200,8 @@ def test_a_follower_is_ready_once_it_has_applied_what_its_leader_had_committed()
     assert [*readiness.check_replica(replica)] == ["member"]
 
 
-def test_a_follower_that_ends_in_its_leaders_term_waits_for_what_that_says() -> None:
-    """The leader is still the same, so what this node held at its start is of the same term, and not the newest."""
+def test_follower_restarted_in_the_same_term_is_not_ready_until_caught_up() -> None:
+    """The leader is unchanged, so the follower's last entry has the current term although it isn't the newest."""
     replica, readiness = FollowersLog(), Readiness()
     replica.raft.current_role = Follower.__new__(Follower)
     replica.raft.current_role.told_commit = 18
@@ -217,7 +215,9 @@ def test_a_follower_that_ends_in_its_leaders_term_waits_for_what_that_says() -> 
 
 
 @pytest.mark.parametrize("missing", ["h11"])
-def test_without_the_extra_one_error_names_it(missing: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_http_extra_raises_config_error_with_install_hint(
+    missing: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for name in [name for name in sys.modules if name.startswith("aegis_replication._server.http")]:
         monkeypatch.delitem(sys.modules, name)
     monkeypatch.setitem(sys.modules, missing, None)

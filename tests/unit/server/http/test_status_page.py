@@ -77,7 +77,7 @@ def state_of(cluster, *, needs_token=False):
     return json.loads(virtual_time.run(monitor.state(Request(token=b"secret"))).body)
 
 
-def test_viewers_share_requests_and_connections_which_close_when_nobody_looks():
+def test_viewers_share_peer_connections_which_close_when_idle():
     cluster = FakeCluster()
     monitor = ClusterMonitor(cluster, cluster, lambda: False)
 
@@ -99,7 +99,7 @@ def test_viewers_share_requests_and_connections_which_close_when_nobody_looks():
 
 
 @pytest.mark.parametrize("fault", ["dead", "hung"])
-def test_a_silent_node_is_a_problem_with_commands(fault):
+def test_unreachable_node_is_reported_with_suggested_commands(fault):
     cluster = FakeCluster()
     getattr(cluster, fault).add("n3")
 
@@ -113,7 +113,7 @@ def test_a_silent_node_is_a_problem_with_commands(fault):
 
 
 @pytest.mark.parametrize("needs_token", [False, True])
-def test_the_token_is_passed_on_only_if_the_node_has_no_other_proof(needs_token):
+def test_viewer_token_is_forwarded_only_if_the_node_lacks_credentials(needs_token):
     cluster = FakeCluster()
 
     state = state_of(cluster, needs_token=needs_token)
@@ -129,7 +129,7 @@ def test_a_failed_node_reports_its_failure_instead_of_its_last_state():
     assert state_of(cluster) == {"error": "n1 stopped by itself: the disk failed"}
 
 
-def test_nodes_without_client_ports_are_not_taken_for_dead():
+def test_nodes_without_client_ports_are_not_reported_unreachable():
     cluster = FakeCluster()
     cluster.addresses = dict.fromkeys(NODES, "")
 
@@ -142,7 +142,7 @@ def test_nodes_without_client_ports_are_not_taken_for_dead():
     assert [problem["text"] for problem in degraded["problems"]] == ["n1 has no connection to n3"]
 
 
-def test_a_large_shard_map_is_cut_but_keeps_the_unhealthy_shards():
+def test_truncated_shard_list_keeps_the_unhealthy_shards():
     shards = tuple(ShardRow(number, ("n1",), ("n1",), "n1" if number != 900 else None, 1, 1) for number in range(1000))
     nodes = (NodeRow("n1", "up", True, 0.0, "", "", 1000, 999, 0, 0),)
     overview = ShardOverview(1, Sharding(), shards, nodes, (950,), (), (), 0.0, 0, 0, ())
@@ -153,7 +153,7 @@ def test_a_large_shard_map_is_cut_but_keeps_the_unhealthy_shards():
     assert [row["id"] for row in shown["rows"][-2:]] == [900, 950]
 
 
-async def test_a_stranger_gets_401_with_the_sign_in_form_and_no_state():
+async def test_unauthenticated_viewer_gets_401_with_sign_in_form_and_no_state():
     port = HttpPort("n1", {"/ui": lambda request: document(), "/ui/state": lambda _: as_json("n1")}, listen="[::1]:0")
     port.guard = lambda: SimpleNamespace(
         identify=lambda origin, digest: digest == digest_of(b"right") or None, note_stranger=lambda *_: 0.0

@@ -1,4 +1,4 @@
-"""A stream brings each event once and in order, and its reader never holds the node up."""
+"""Tests of event streams: each event arrives once and in order, and a reader never blocks the node."""
 
 import asyncio
 import gc
@@ -22,7 +22,7 @@ from aegis_replication.events import (
 FULL, ROOM = DiskFilled("no room"), DiskHasRoom()
 
 
-async def test_each_subscriber_gets_all_events_since_it_subscribed_in_order_and_then_the_end() -> None:
+async def test_subscriber_gets_all_later_events_in_order() -> None:
     streams = EventStreams()
     streams.tell([ROOM])
     early = streams.subscribe(10)
@@ -36,7 +36,7 @@ async def test_each_subscriber_gets_all_events_since_it_subscribed_in_order_and_
     assert [event async for event in streams.subscribe(10)] == []
 
 
-async def test_a_slow_subscriber_loses_the_oldest_and_is_told_how_many() -> None:
+async def test_slow_subscriber_gets_events_missed_in_place_of_the_oldest_events() -> None:
     streams = EventStreams()
     slow = streams.subscribe(3)
     events = [DiskFilled(str(number)) for number in range(10)]
@@ -50,7 +50,7 @@ async def test_a_slow_subscriber_loses_the_oldest_and_is_told_how_many() -> None
     assert [event async for event in slow] == [EventsMissed(1), *events[7:]]
 
 
-async def test_who_waits_is_woken_by_an_event_and_by_the_end() -> None:
+async def test_waiting_subscriber_wakes_on_event_and_on_close() -> None:
     streams = EventStreams()
     stream = streams.subscribe(3)
 
@@ -68,7 +68,7 @@ async def test_who_waits_is_woken_by_an_event_and_by_the_end() -> None:
     assert (first, last) == (FULL, None)
 
 
-async def test_a_wait_that_is_cancelled_loses_nothing() -> None:
+async def test_cancelled_wait_loses_no_event() -> None:
     streams = EventStreams()
     stream = streams.subscribe(3)
     waiting = asyncio.ensure_future(anext(stream))
@@ -81,7 +81,7 @@ async def test_a_wait_that_is_cancelled_loses_nothing() -> None:
     assert await anext(stream) == FULL
 
 
-def test_a_thread_reads_with_a_plain_for() -> None:
+def test_stream_supports_blocking_iteration_in_a_thread() -> None:
     streams = EventStreams()
     stream = streams.subscribe(3)
     got: list[object] = []
@@ -95,7 +95,7 @@ def test_a_thread_reads_with_a_plain_for() -> None:
     assert got == [FULL, ROOM]
 
 
-async def test_a_plain_for_on_an_event_loop_is_refused_and_so_is_a_second_reader() -> None:
+async def test_stream_rejects_blocking_iteration_on_a_loop_and_concurrent_readers() -> None:
     stream = EventStreams().subscribe(3)
 
     with pytest.raises(InvalidArgument, match="use `async for`"):
@@ -108,12 +108,12 @@ async def test_a_plain_for_on_an_event_loop_is_refused_and_so_is_a_second_reader
 
 
 @pytest.mark.parametrize("buffer", [0, -1, True, 1.5, "10"])
-def test_a_buffer_that_holds_nothing_is_refused(buffer: int) -> None:
+def test_subscribe_rejects_invalid_buffer_size(buffer: int) -> None:
     with pytest.raises(InvalidArgument, match=r"buffer = .*: give a number of events, such as 256"):
         EventStreams().subscribe(buffer)
 
 
-def test_a_stream_that_nobody_holds_is_forgotten() -> None:
+def test_unreferenced_stream_is_garbage_collected() -> None:
     streams = EventStreams()
     stream = ref(streams.subscribe(3))
 
@@ -123,7 +123,7 @@ def test_a_stream_that_nobody_holds_is_forgotten() -> None:
     streams.tell([FULL])
 
 
-def test_roles_become_what_they_mean_for_a_subscriber() -> None:
+def test_role_changes_become_leadership_events() -> None:
     streams = EventStreams()
     stream = streams.subscribe(20)
 

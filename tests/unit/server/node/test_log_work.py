@@ -1,4 +1,4 @@
-"""A node writes its log in order, and sleeps while a flush is under way beside the event loop."""
+"""Tests of log work: writes stay in order, and the node sleeps during a background flush."""
 
 import asyncio
 from collections.abc import Sequence
@@ -18,7 +18,7 @@ from tests.support.storage_lab import Lab
 
 
 class SlowDisk:
-    """Flushes go aside and end when the test says so."""
+    """A disk whose flushes run in the background until the test ends them."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.waiting: list[Done] = []
@@ -30,7 +30,7 @@ class SlowDisk:
 
 
 class FullOnce(Backlog):
-    """The first write finds no room."""
+    """A storage whose first write fails because the disk is full."""
 
     def write(self, writes: Sequence[LogWrite]) -> bool:
         self.waiting.append(writes)
@@ -53,7 +53,7 @@ def log_work(
     )
 
 
-async def test_nothing_is_due_while_a_flush_goes_on_aside(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_no_timer_is_due_during_a_background_flush(monkeypatch: pytest.MonkeyPatch) -> None:
     """A timer would find nothing to do and be set for the past again: the loop would spin until the flush ends."""
     disk = SlowDisk(monkeypatch)
     work = log_work([], [])
@@ -78,7 +78,7 @@ async def test_maintenance_can_start_one_background_flush(monkeypatch: pytest.Mo
     assert len(disk.waiting) == 1
 
 
-async def test_what_was_written_during_a_flush_is_flushed_next_and_told_in_order(
+async def test_writes_during_a_flush_are_flushed_next_and_reported_in_order(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     disk, flushed = SlowDisk(monkeypatch), list[Any]()
@@ -108,7 +108,7 @@ async def test_maintenance_resumes_when_a_background_flush_ends(monkeypatch: pyt
     assert len(steps) == 1
 
 
-async def test_a_flush_that_fails_is_told_once_and_as_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_failed_flush_is_reported_once_as_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
     disk, flushed, failed = SlowDisk(monkeypatch), list[Any](), list[BaseException]()
     work = log_work(flushed, failed)
 
@@ -119,10 +119,10 @@ async def test_a_flush_that_fails_is_told_once_and_as_an_error(monkeypatch: pyte
     assert [type(error) for error in failed] == [DiskFailed]
 
 
-async def test_the_wait_for_room_on_a_full_disk_is_no_slow_flush_and_makes_no_mark_late(
+async def test_wait_for_disk_space_does_not_count_as_flush_latency(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Else a node would flush aside, and warn of a busy event loop, because somebody made room late."""
+    """Otherwise a long wait for space would cause background flushes and a warning about a busy event loop."""
     times = iter([100.0, 104.0, 104.001])
     monkeypatch.setattr(log_work_module, "now_seconds", lambda: next(times))
     storage = MemoryStorage(Identity("tests", "n1", 1))
@@ -139,7 +139,7 @@ async def test_the_wait_for_room_on_a_full_disk_is_no_slow_flush_and_makes_no_ma
     assert work.mark_due == 104.0
 
 
-async def test_a_slow_disk_holds_nobody_up_for_a_mark(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_disk_flushes_the_wal_mark_in_the_background(monkeypatch: pytest.MonkeyPatch) -> None:
     disk, flushed, marks = SlowDisk(monkeypatch), list[Any](), list[bool]()
     storage = MemoryStorage(Identity("tests", "n1", 1))
     monkeypatch.setattr(MemoryStorage, "mark", lambda storage, *, durable: marks.append(durable))

@@ -21,7 +21,7 @@ class Shop(aegis.StateMachine):
     ("machine", "python", "warned"),
     [(Shop, "3.0.1", 1), (Shop, platform.python_version(), 0), (Shop, "", 0), (None, "3.0.1", 0)],
 )
-async def test_a_peer_on_another_minor_version_is_warned_about_once(
+async def test_peer_with_another_python_minor_version_logs_one_warning(
     machine: type | None, python: str, warned: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with aegis.open(state_machine=machine) as db:

@@ -1,4 +1,4 @@
-"""A node that has failed takes no further turn, and long work leaves the event loop to others."""
+"""Tests of node failure and stop, and of sharing the event loop during long work."""
 
 import asyncio
 from collections.abc import Callable
@@ -39,8 +39,8 @@ def broken(*_: Any) -> None:
     raise AssertionError("an invariant of ours")
 
 
-async def test_no_turn_follows_the_one_that_failed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its write may be lost between engine and disk: the next one's Persisted would speak for it as well."""
+async def test_failed_node_processes_no_further_events(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The failed turn's write may not have reached the disk, but the next turn's `Persisted` would cover it."""
     node, _ = await started_node()
     await asyncio.sleep(0)
     monkeypatch.setattr(Turn, "carry_out", broken)
@@ -65,7 +65,7 @@ async def test_no_turn_follows_the_one_that_failed(monkeypatch: pytest.MonkeyPat
     ],
     ids=["a flush aside", "a snapshot"],
 )
-async def test_an_invariant_broken_by_an_answer_of_the_disk_ends_the_node(
+async def test_broken_invariant_in_a_disk_callback_fails_the_node(
     answer: Callable[[Node], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node, _ = await started_node()
@@ -79,8 +79,8 @@ async def test_an_invariant_broken_by_an_answer_of_the_disk_ends_the_node(
     assert str(error) == "an invariant of ours"
 
 
-async def test_whatever_goes_wrong_with_a_mark_ends_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Left to the loop's own handler, it would end the node's timer, and a leader without peers would lead for ever."""
+async def test_error_while_writing_a_wal_mark_fails_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    """If the loop's exception handler got it, the node's timer would end, and a lone leader would lead for ever."""
     node, _ = await started_node()
     monkeypatch.setattr(node._log_work, "mark_when_quiet", broken)
 
@@ -90,7 +90,7 @@ async def test_whatever_goes_wrong_with_a_mark_ends_the_node(monkeypatch: pytest
     assert str(error) == "an invariant of ours"
 
 
-async def test_who_stops_a_node_that_stops_by_itself_waits_until_its_disk_is_closed(
+async def test_stop_of_a_failing_node_waits_until_storage_is_closed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     node, storage = await started_node()
@@ -114,7 +114,7 @@ async def test_who_stops_a_node_that_stops_by_itself_waits_until_its_disk_is_clo
     assert closed == [1]
 
 
-async def test_a_stop_that_is_cancelled_goes_on(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_cancelled_stop_still_closes_the_storage(monkeypatch: pytest.MonkeyPatch) -> None:
     node, storage = await started_node()
     held = asyncio.Event()
     closed: list[int] = []
@@ -132,8 +132,8 @@ async def test_a_stop_that_is_cancelled_goes_on(monkeypatch: pytest.MonkeyPatch)
     assert closed == [1]
 
 
-async def test_timers_that_are_due_during_long_work_add_no_turns_to_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node that loaded many keys took ever more turns in each round of the event loop, until it answered no probe."""
+async def test_timers_during_long_work_do_not_multiply_scheduled_turns(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a node that loads many keys takes ever more turns per loop iteration, and stops answering probes."""
     node, _ = await started_node()
     monkeypatch.setattr(Turn, "has_more", property(lambda _: True))
     node._scheduler.schedule()

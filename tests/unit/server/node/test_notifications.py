@@ -14,7 +14,7 @@ def effects(*changes: RoleChanged, configurations: tuple[ConfigurationChanged, .
     return msgspec.structs.replace(Effects(), changes=[*changes], configurations=[*configurations])
 
 
-def test_a_leader_that_is_seen_again_is_no_change_of_leader(caplog: pytest.LogCaptureFixture) -> None:
+def test_rediscovering_the_same_leader_is_not_counted_as_a_leader_change(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     news = Notifications("n1")
 
@@ -31,7 +31,7 @@ def test_a_leader_that_is_seen_again_is_no_change_of_leader(caplog: pytest.LogCa
     assert len(caplog.records) == 5
 
 
-def test_members_are_told_when_they_changed_and_not_when_an_address_did(caplog: pytest.LogCaptureFixture) -> None:
+def test_membership_changes_are_logged_but_address_changes_are_not(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     news = Notifications("n1")
     one = Configuration(("n1",))
@@ -50,7 +50,7 @@ def test_members_are_told_when_they_changed_and_not_when_an_address_did(caplog: 
 @pytest.mark.parametrize(
     ("joins", "said"), [(True, "waiting to be added to a cluster"), (False, "it will bootstrap a cluster")]
 )
-def test_a_node_without_members_says_what_it_waits_for(
+def test_node_with_empty_configuration_logs_why_it_waits(
     joins: bool, said: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)
@@ -60,7 +60,7 @@ def test_a_node_without_members_says_what_it_waits_for(
     assert said in caplog.text
 
 
-def test_observers_hear_of_roles_only() -> None:
+def test_observers_receive_only_role_changes() -> None:
     news, heard = Notifications("n1"), list[object]()
     news.observers.append(heard.append)
     change = RoleChanged(1, 1, "leader", "n1", "won")

@@ -1,4 +1,4 @@
-"""A shard decides about a node's readiness from when it has caught up until it moves away."""
+"""A shard affects a node's readiness from the time it has caught up until it moves away."""
 
 from aegis_replication._core.protocol.management import MoveReplica
 from aegis_replication._server.node.probes import Readiness

@@ -1,4 +1,4 @@
-"""A node shows which peers refuse it, and tells the engine of refusals that are about its directory."""
+"""A node reports which peers refuse it, and passes refusals of its data directory to the engine."""
 
 import pytest
 
@@ -18,8 +18,8 @@ SENTENCE = "another process runs as n1: two on copies of one directory lose writ
         (wire.REFUSED_UNTOLD, "n1 is known with another data directory", True),
     ],
 )
-async def test_only_a_refusal_that_is_about_its_directory_counts(code: int, text: str, counts: bool) -> None:
-    """A refused founder may have lost its directory, and votes for nobody; one that restarted quickly has not."""
+async def test_only_refusals_of_the_data_directory_reach_the_engine(code: int, text: str, counts: bool) -> None:
+    """A refused initial voter may have lost its directory and must not vote; one that restarted quickly may vote."""
     async with aegis.open() as db:
         node = db.node
         told: list[object] = []

@@ -1,4 +1,4 @@
-"""Snapshots that are saved, fail or arrive are logged and counted once, and threads only work on their files."""
+"""Tests of snapshot work: logging, counters, ordering, and threads that touch only files."""
 
 import asyncio
 import errno
@@ -23,7 +23,7 @@ META = SnapshotMeta(3, 40, 0, b"", 0)
 
 
 async def save(pieces: Iterator[bytes]) -> tuple[Notifications, Event]:
-    """Have a snapshot of `pieces` saved; what was counted, and the answer."""
+    """Save a snapshot of `pieces`, and return the notifications and the resulting event."""
     news, answered = Notifications("n1"), asyncio.get_running_loop().create_future()
     storage = MemoryStorage(Identity("tests", "n1", 1))
     work = SnapshotWork("n1", storage, asyncio.get_running_loop(), answer=answered.set_result, news=news)
@@ -35,7 +35,7 @@ async def save(pieces: Iterator[bytes]) -> tuple[Notifications, Event]:
     return news, answer
 
 
-async def test_a_saved_snapshot_is_one_line_and_one_observation(caplog: pytest.LogCaptureFixture) -> None:
+async def test_saved_snapshot_is_logged_and_timed_once(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
 
     news, answer = await save(iter([b"x" * 100, b"y"]))
@@ -46,7 +46,7 @@ async def test_a_saved_snapshot_is_one_line_and_one_observation(caplog: pytest.L
     assert line == f"group=1 node=n1 term=3 index=40 size_bytes={answer.size_bytes}: saved a snapshot"
 
 
-async def test_a_snapshot_that_could_not_be_saved_is_one_line_and_one_failure(
+async def test_failed_snapshot_is_logged_and_counted_once(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level(logging.INFO)
@@ -87,8 +87,8 @@ class WatchedTable(dict[Any, Any]):
         return super().pop(*arguments)
 
 
-async def test_only_the_event_loop_changes_the_tables_of_snapshots() -> None:
-    """One's own snapshot, then a peer's of which a part had come to a former process: all three use threads."""
+async def test_only_the_event_loop_thread_changes_snapshot_tables() -> None:
+    """Save a snapshot, then resume and finish a peer's partial transfer. All three steps use threads."""
     leader, storage = (MemoryStorage(Identity("tests", name, 1)) for name in ("n1", "n2"))
     newer = SnapshotMeta(3, 50, 0, b"", 0)
     writer = leader.snapshots.create(DATA_GROUP, newer)
@@ -126,10 +126,10 @@ async def test_only_the_event_loop_changes_the_tables_of_snapshots() -> None:
 
 
 @pytest.mark.parametrize("number", [errno.EIO, errno.EMFILE], ids=["unreadable", "no file may be opened"])
-async def test_a_disk_that_can_not_give_back_what_came_a_moment_ago_has_failed(
+async def test_read_error_on_a_received_snapshot_raises_disk_failed(
     number: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Found by `aegis verify` with unreadable disks: the node ended as if by a bug of ours."""
+    """An unreadable disk must not be reported as an internal error."""
     leader, storage = (MemoryStorage(Identity("tests", name, 1)) for name in ("n1", "n2"))
     writer = leader.snapshots.create(DATA_GROUP, META)
     writer.write(b"state")
@@ -155,7 +155,7 @@ async def test_a_disk_that_can_not_give_back_what_came_a_moment_ago_has_failed(
 
 
 def started_work() -> tuple[SnapshotWork, MemoryStorage, asyncio.Queue[Any]]:
-    """Return the work on the snapshots of a new storage, that storage, and the answers."""
+    """Return a SnapshotWork on a new storage, the storage, and the queue of resulting events."""
     storage, answers = MemoryStorage(Identity("tests", "n1", 1)), asyncio.Queue[Any]()
     loop = asyncio.get_running_loop()
     return (
@@ -166,7 +166,7 @@ def started_work() -> tuple[SnapshotWork, MemoryStorage, asyncio.Queue[Any]]:
 
 
 @pytest.mark.parametrize("urgent", [CATALOG_GROUP, 5])
-async def test_snapshots_of_a_node_wait_for_one_another(urgent: int) -> None:
+async def test_snapshots_are_saved_one_at_a_time_unless_urgent(urgent: int) -> None:
     work, _, answers = started_work()
     pulled = []
 
@@ -185,7 +185,7 @@ async def test_snapshots_of_a_node_wait_for_one_another(urgent: int) -> None:
     assert pulled == [2, urgent, 2, urgent, 3, 3, 4, 4]
 
 
-async def test_dropping_ends_all_work_on_a_group_and_on_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_dropping_a_group_cancels_only_its_own_snapshot_work(monkeypatch: pytest.MonkeyPatch) -> None:
     work, storage, answers = started_work()
     files, is_naming, may_name = storage.snapshots._files, threading.Event(), threading.Event()
     rename = files.rename

@@ -26,7 +26,7 @@ def difference(node: str, peers: str) -> str:
         pytest.param("x", "abc", id="a-learner-and-the-voters"),
     ],
 )
-def test_a_list_of_the_cluster_is_taken_without_a_word(node: str, peers: str) -> None:
+def test_peer_list_that_matches_the_stored_members_causes_no_warning(node: str, peers: str) -> None:
     assert difference(node, peers) == ""
 
 
@@ -38,7 +38,7 @@ def test_a_list_of_the_cluster_is_taken_without_a_word(node: str, peers: str) ->
         pytest.param("z", "abc", "Not members: z. Add them", id="this-node-was-removed"),
     ],
 )
-def test_a_list_that_differs_is_told_with_both_lists_and_what_to_do(node: str, peers: str, told: str) -> None:
+def test_peer_list_mismatch_warning_shows_both_lists_and_a_remedy(node: str, peers: str, told: str) -> None:
     said = difference(node, peers)
 
     assert (

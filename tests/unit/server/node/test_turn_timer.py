@@ -1,4 +1,4 @@
-"""A node's timer wakes it in time, is armed no more often than needed, and tells how late the event loop was."""
+"""Tests of the node's timer: when it is rearmed, and how it measures event loop lag."""
 
 from collections.abc import Callable
 from typing import Any
@@ -10,7 +10,7 @@ from aegis_replication._server.node.turn_timer import TurnTimer
 
 
 class Loop:
-    """An event loop whose time stands still until the test moves it, and that calls late if the test does."""
+    """An event loop with a manual clock. The test runs its callbacks, possibly late."""
 
     def __init__(self) -> None:
         self.now = 100.0
@@ -35,7 +35,7 @@ def make_timer(loop: Any, late: list[float]) -> TurnTimer:
     return TurnTimer(loop, late.append)
 
 
-def test_only_an_earlier_time_arms_the_timer_again(loop: Loop) -> None:
+def test_only_an_earlier_deadline_rearms_the_timer(loop: Loop) -> None:
     timer = make_timer(loop, [])
     seen = []
 
@@ -46,7 +46,7 @@ def test_only_an_earlier_time_arms_the_timer_again(loop: Loop) -> None:
     assert seen == [[105.0], [105.0], [105.0], [102.0]]
 
 
-def test_a_call_that_comes_late_says_by_how_much(loop: Loop) -> None:
+def test_late_timer_reports_its_delay(loop: Loop) -> None:
     late: list[float] = []
     timer = make_timer(loop, late)
 
@@ -59,8 +59,8 @@ def test_a_call_that_comes_late_says_by_how_much(loop: Loop) -> None:
     assert timer.overdue_seconds == 0.0
 
 
-def test_a_time_that_was_past_when_the_timer_was_armed_makes_nothing_late(loop: Loop) -> None:
-    """It passed while the node waited for its disk: the event loop isn't to blame."""
+def test_deadline_already_past_when_armed_is_not_reported_as_late(loop: Loop) -> None:
+    """The deadline passed while the node waited for its disk, so the event loop wasn't late."""
     late: list[float] = []
     timer = make_timer(loop, late)
 

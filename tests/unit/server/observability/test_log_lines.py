@@ -1,4 +1,4 @@
-"""Is a log line one line, whatever it holds, and do its fields reach the tools that read JSON?"""
+"""Tests of log formatting: one line per record, and structured fields in JSON."""
 
 import io
 import json
@@ -19,7 +19,7 @@ def record(message: str, *arguments: object, exc_info: object = None) -> logging
 
 @pytest.mark.parametrize("formatter", [TextLines(), JsonLines()], ids=["text", "json"])
 @pytest.mark.parametrize("place", ["node=n1: closed %s", "node=n1 peer=%s: lost", "%s"])
-def test_nothing_that_is_logged_begins_a_second_line(formatter: logging.Formatter, place: str) -> None:
+def test_logged_text_cannot_inject_a_second_line(formatter: logging.Formatter, place: str) -> None:
     line = formatter.format(record(place, HOSTILE))
 
     assert len(line.splitlines()) == 1
@@ -27,7 +27,7 @@ def test_nothing_that_is_logged_begins_a_second_line(formatter: logging.Formatte
 
 
 @pytest.mark.parametrize("formatter", [TextLines(), JsonLines()], ids=["text", "json"])
-def test_no_line_of_a_traceback_can_be_taken_for_a_record(formatter: logging.Formatter) -> None:
+def test_traceback_lines_are_prefixed_to_distinguish_them_from_records(formatter: logging.Formatter) -> None:
     try:
         raise ValueError(HOSTILE)
     except ValueError:
@@ -37,7 +37,7 @@ def test_no_line_of_a_traceback_can_be_taken_for_a_record(formatter: logging.For
     assert "ValueError" in "".join(lines)
 
 
-def test_fields_become_fields_and_the_rest_stays_the_message() -> None:
+def test_json_format_extracts_leading_key_value_pairs_as_fields() -> None:
     message = "group=%d node=%s term=%d role=%s leader=%s: %s"
 
     said = json.loads(JsonLines().format(record(message, 1, "7", 12, "leader", "7", "won election: 2 of 3 votes")))
@@ -66,23 +66,23 @@ def test_fields_become_fields_and_the_rest_stays_the_message() -> None:
         "node=n1  role=leader: an empty word",
     ],
 )
-def test_what_does_not_begin_with_fields_alone_has_none(message: str) -> None:
+def test_message_without_leading_key_value_pairs_has_no_fields(message: str) -> None:
     assert split_fields(message) == ({}, message)
 
 
-def test_what_a_stranger_sent_never_becomes_a_field() -> None:
+def test_key_value_pairs_in_the_message_text_do_not_become_fields() -> None:
     fields, text = split_fields("node=n1 port=clients: closed role=leader group=7: nonsense")
 
     assert fields == {"node": "n1", "port": "clients"}
     assert text == "closed role=leader group=7: nonsense"
 
 
-def test_text_that_is_printable_stays_as_it_is() -> None:
+def test_printable_escapes_only_control_characters() -> None:
     assert printable("größer: 日本 §5.4") == "größer: 日本 §5.4"
     assert printable("a\tb\nc\x00") == "a\\tb\\nc\\x00"
 
 
-def test_lines_go_where_they_are_sent() -> None:
+def test_json_formatter_works_with_a_standard_stream_handler() -> None:
     stream = io.StringIO()
     handler = logging.StreamHandler(stream)
     handler.setFormatter(JsonLines())

@@ -1,4 +1,4 @@
-"""Does a line of text ever hold up who says it, or get lost without a word?"""
+"""Tests of LineWriter: it never blocks its caller, and it reports dropped lines."""
 
 import errno
 import os
@@ -16,14 +16,14 @@ def note(count: int) -> str:
 
 
 def read_lines(descriptor: int, last: str) -> list[str]:
-    """All lines of a pipe up to one that reads `last`."""
+    """Return the lines of a pipe, up to and including `last`."""
     data = b""
     while not data.endswith(f"{last}\n".encode()):
         data += os.read(descriptor, 1 << 20)
     return data.decode().splitlines()
 
 
-def test_lines_arrive_in_their_order() -> None:
+def test_lines_are_written_in_order() -> None:
     reading, pipe = os.pipe()
     writer = LineWriter(pipe, note)
 
@@ -34,7 +34,7 @@ def test_lines_arrive_in_their_order() -> None:
     assert read_lines(reading, "end") == [*(f"line {number}" for number in range(1000)), "end"]
 
 
-def test_while_nobody_reads_lines_are_dropped_and_their_number_is_said_afterwards(
+def test_blocked_pipe_drops_lines_and_reports_their_count(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(writing, "LINES_MAX", 10)
@@ -52,7 +52,7 @@ def test_while_nobody_reads_lines_are_dropped_and_their_number_is_said_afterward
     assert lines[1:] == [*(f"line {number}" for number in range(10)), "5 dropped"]
 
 
-def test_a_full_disk_costs_lines_and_nothing_else(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_disk_drops_lines_and_output_resumes_afterwards(monkeypatch: pytest.MonkeyPatch) -> None:
     written: list[bytes] = []
     room = [0]
 
@@ -80,7 +80,7 @@ def test_a_full_disk_costs_lines_and_nothing_else(monkeypatch: pytest.MonkeyPatc
 
 
 @pytest.mark.skipif(not os.path.exists("/dev/full"), reason="there is no /dev/full")
-def test_output_that_finds_no_room_is_told_once_and_as_an_error() -> None:
+def test_full_stdout_gives_one_error_and_exit_code_1() -> None:
     with open("/dev/full", "w") as full:
         ran = subprocess.run(
             [sys.executable, "-m", "aegis_replication.cli.main", "version"],

@@ -1,4 +1,4 @@
-"""Does a backup hold all that was acknowledged before it, and does only a whole one become a new cluster?"""
+"""Tests of backup and restore: a backup holds all acknowledged writes, and only an intact one is restored."""
 
 import asyncio
 from pathlib import Path
@@ -53,7 +53,7 @@ def made(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.parametrize("times", [1, 2])
-async def test_what_rotted_on_the_leaders_disk_is_saved_and_carried_anew(tmp_path, monkeypatch, times: int) -> None:
+async def test_backup_retries_once_if_the_snapshot_is_corrupt(tmp_path, monkeypatch, times: int) -> None:
     left = times
     append = BackupWriter.append
 
@@ -81,7 +81,7 @@ def founded(made: Path, directory: Path, **changed):
     return restore(made, directory, **wanted)
 
 
-def test_a_backup_becomes_a_cluster_of_one_that_has_all_of_it(made, tmp_path):
+def test_restore_creates_a_single_node_cluster_with_all_data(made, tmp_path):
     founded(made, tmp_path / "m1")
 
     async def main():
@@ -96,7 +96,7 @@ def test_a_backup_becomes_a_cluster_of_one_that_has_all_of_it(made, tmp_path):
     assert [(each["what"], each["unix_ms"]) for each in group["interventions"]] == [("restored", NOW_MS)]
 
 
-def test_a_restored_group_goes_on_in_the_format_of_its_backup_and_no_earlier_program_may(made, tmp_path, monkeypatch):
+def test_restore_keeps_the_backups_format_and_older_releases_reject_it(made, tmp_path, monkeypatch):
     with BackupReader(str(made)) as backup:
         format = decode_configuration(backup.meta.configuration).format
     founded(made, tmp_path / "m1")
@@ -110,7 +110,7 @@ def test_a_restored_group_goes_on_in_the_format_of_its_backup_and_no_earlier_pro
     assert not (tmp_path / "m2").exists()
 
 
-def test_a_backup_holds_what_was_acknowledged_before_it_also_when_a_snapshot_was_there(tmp_path):
+def test_backup_includes_writes_acknowledged_after_the_last_snapshot(tmp_path):
     async def main():
         async with LocalCluster(3, snapshot_threshold=10) as cluster:
             database = cluster.client()
@@ -126,8 +126,8 @@ def test_a_backup_holds_what_was_acknowledged_before_it_also_when_a_snapshot_was
     founded(tmp_path / "4.backup", tmp_path / "m1", cluster="again")
 
 
-def test_a_backup_begins_anew_when_its_leader_is_gone(tmp_path, monkeypatch):
-    """It travels in so many pieces that the leader has ended long before the last."""
+def test_backup_restarts_when_the_leader_dies(tmp_path, monkeypatch):
+    """The chunks are so small that the leader dies long before the last one."""
     monkeypatch.setattr(backup_work, "CHUNK_BYTES", 4096)
 
     async def main():
@@ -154,7 +154,7 @@ def test_a_backup_begins_anew_when_its_leader_is_gone(tmp_path, monkeypatch):
     founded(tmp_path / "made.backup", tmp_path / "m1")
 
 
-def test_an_existing_file_is_kept_unless_told_otherwise(tmp_path):
+def test_backup_overwrites_an_existing_file_only_on_request(tmp_path):
     file = tmp_path / "made.backup"
     file.write_text("precious")
 
@@ -175,7 +175,7 @@ def test_an_existing_file_is_kept_unless_told_otherwise(tmp_path):
         assert backup.head.cluster == "local"
 
 
-def test_nothing_is_restored_over_live_data(made, tmp_path):
+def test_restore_never_overwrites_a_data_directory(made, tmp_path):
     directory = tmp_path / "m1"
     founded(made, directory)
     before = {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
@@ -186,14 +186,14 @@ def test_nothing_is_restored_over_live_data(made, tmp_path):
     assert {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()} == before
 
 
-def test_a_directory_with_foreign_files_is_refused(made, tmp_path):
+def test_restore_rejects_a_directory_with_unrelated_files(made, tmp_path):
     (tmp_path / "photo.jpg").write_text("")
 
     with pytest.raises(StorageError, match=r"not empty \(photo\.jpg\)"):
         founded(made, tmp_path)
 
 
-def test_the_old_name_needs_a_word(made, tmp_path):
+def test_restore_under_the_old_cluster_name_requires_same_cluster(made, tmp_path):
     with pytest.raises(WrongIdentity, match="--same-cluster"):
         founded(made, tmp_path / "m1", cluster="local")
     assert not (tmp_path / "m1").exists()
@@ -204,7 +204,7 @@ def test_the_old_name_needs_a_word(made, tmp_path):
 
 
 @pytest.mark.parametrize("share", [0.0, 0.02, 0.3, 0.7, 0.999])
-def test_a_flipped_bit_is_named_and_nothing_is_made(made, tmp_path, share):
+def test_restore_rejects_a_flipped_bit_and_creates_nothing(made, tmp_path, share):
     data = bytearray(made.read_bytes())
     data[int(share * len(data))] ^= 4
     bad = tmp_path / "bad.backup"
@@ -217,7 +217,7 @@ def test_a_flipped_bit_is_named_and_nothing_is_made(made, tmp_path, share):
 
 
 @pytest.mark.parametrize("share", [0.0, 0.01, 0.5, 0.99])
-def test_a_backup_that_is_cut_off_is_named_and_nothing_is_made(made, tmp_path, share):
+def test_restore_rejects_a_truncated_backup_and_creates_nothing(made, tmp_path, share):
     bad = tmp_path / "bad.backup"
     bad.write_bytes(made.read_bytes()[: int(share * made.stat().st_size)])
 
@@ -227,7 +227,7 @@ def test_a_backup_that_is_cut_off_is_named_and_nothing_is_made(made, tmp_path, s
     assert not (tmp_path / "m1").exists()
 
 
-def test_a_restore_that_did_not_end_is_never_started_as_an_empty_node(made, tmp_path, monkeypatch):
+def test_node_refuses_to_start_after_an_interrupted_restore(made, tmp_path, monkeypatch):
     def break_(*_: object) -> None:
         raise KeyboardInterrupt
 
@@ -249,8 +249,8 @@ def test_two_restores_of_one_backup_have_different_incarnations(made, tmp_path):
     assert first.incarnation != second.incarnation
 
 
-def test_a_restored_node_belongs_to_no_other_cluster_before_it_has_led(made, tmp_path):
-    """Another one restored from an earlier backup has entries of the same terms and indexes, with other content."""
+def test_restore_assigns_a_new_cluster_origin_before_the_first_election(made, tmp_path):
+    """A node restored from an earlier backup has different entries with the same terms and indexes."""
     restored = founded(made, tmp_path / "m1")
 
     with Inspection(tmp_path / "m1") as inspection:
@@ -258,7 +258,7 @@ def test_a_restored_node_belongs_to_no_other_cluster_before_it_has_led(made, tmp
     assert configuration.origin == restored.incarnation
 
 
-def test_a_directory_in_use_is_not_looked_into(made, tmp_path):
+def test_read_survivor_rejects_a_directory_in_use(made, tmp_path):
     from aegis_replication._server.offline.recovering import read_survivor
 
     founded(made, tmp_path / "m1")
@@ -271,7 +271,7 @@ def test_a_directory_in_use_is_not_looked_into(made, tmp_path):
     asyncio.run(main())
 
 
-def test_a_link_to_the_latest_backup_is_read(made: Path, tmp_path: Path) -> None:
+def test_backup_reader_follows_a_symlink(made: Path, tmp_path: Path) -> None:
     (tmp_path / "latest").symlink_to(made)
 
     with BackupReader(str(tmp_path / "latest")) as reader:

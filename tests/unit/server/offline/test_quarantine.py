@@ -1,4 +1,4 @@
-"""Does a directory that can't be repaired go aside whole, wherever the call is cut short?"""
+"""Tests of quarantine: it moves a damaged directory's files aside completely, even if it is interrupted."""
 
 from collections import Counter
 from random import Random
@@ -24,7 +24,7 @@ def lived_in(seed: int = 0) -> SimulatedDisk:
     return disk
 
 
-def test_everything_is_kept_and_the_directory_is_as_if_new() -> None:
+def test_quarantine_keeps_all_files_and_lets_the_node_start_afresh() -> None:
     disk = lived_in()
 
     looked = quarantine(PATH, "D", is_to_change=False, files=disk)
@@ -41,7 +41,7 @@ def test_everything_is_kept_and_the_directory_is_as_if_new() -> None:
     assert again.identity.incarnation == 8
 
 
-def test_a_power_cut_in_any_call_leaves_a_directory_that_no_node_starts_on_until_it_is_called_again() -> None:
+def test_interrupted_quarantine_blocks_startup_until_it_is_repeated() -> None:
     count = lived_in().calls
     total = 0
     for cut in range(1, 40):
@@ -69,7 +69,7 @@ def test_a_power_cut_in_any_call_leaves_a_directory_that_no_node_starts_on_until
     assert total > 5
 
 
-def test_a_running_node_and_what_is_no_data_directory_are_refused() -> None:
+def test_quarantine_rejects_a_directory_in_use_or_without_identity() -> None:
     disk = lived_in()
     running = DirectoryStorage.open(PATH, files=disk, segment_bytes=16 * 1024)
 

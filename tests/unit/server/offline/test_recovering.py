@@ -1,4 +1,4 @@
-"""Does one survivor of a lost majority go on alone, and is it told from the member that it was?"""
+"""Tests of recovery from a lost majority: one survivor continues alone, with a new incarnation."""
 
 import asyncio
 from pathlib import Path
@@ -31,7 +31,7 @@ NOW_MS = 1_790_000_000_000
 
 
 async def lose_a_majority(root: Path, *, written: int = 30, threshold: int = 1000) -> None:
-    """n3 lags, then all of them stop."""
+    """Let one node lag, then stop all nodes."""
     async with LocalCluster(3, directory=root, snapshot_threshold=threshold, seed=1) as cluster:
         database = cluster.client(timeout=60.0)
         await database.put("first", "1")
@@ -44,7 +44,7 @@ async def lose_a_majority(root: Path, *, written: int = 30, threshold: int = 100
 
 
 async def until_raised(cluster: LocalCluster) -> None:
-    """All write the newest format, so that what follows doesn't depend on who was met first."""
+    """Wait until all nodes write the newest format, so that the test doesn't depend on the order of connections."""
     for _ in range(6_000):
         if all(node.replica().raft.configuration.format == FORMAT_HIGHEST for node in cluster.nodes.values()):
             return
@@ -62,7 +62,7 @@ def recovered(directory: Path, seed: int = 1):
     return recover_alone(directory, now_ms=NOW_MS, random=Random(seed))
 
 
-def test_the_survivor_that_knows_most_is_found(root):
+def test_best_survivor_is_not_the_lagging_node(root):
     late = (root / "late").read_text()
 
     survivors = {name: read_survivor(root / name) for name in ("n1", "n2", "n3")}
@@ -72,8 +72,8 @@ def test_the_survivor_that_knows_most_is_found(root):
     assert {each.voters for each in survivors.values()} == {("n1", "n2", "n3")}
 
 
-def test_a_log_that_a_snapshot_took_the_place_of_is_not_reckoned_with(tmp_path) -> None:
-    """The node went down when the snapshot had its name and the log didn't say so yet: it begins with that alone."""
+def test_read_survivor_ignores_a_log_superseded_by_a_snapshot(tmp_path) -> None:
+    """The node crashed after renaming the snapshot and before noting it in the log, so it starts from the snapshot."""
     before, since = make_configuration(["n1", "n2"]).encode(), make_configuration(["n1", "n4"]).encode()
     storage = DirectoryStorage.open(tmp_path / "n1", Identity("c", "n1", 7))
     storage.recover()
@@ -90,7 +90,7 @@ def test_a_log_that_a_snapshot_took_the_place_of_is_not_reckoned_with(tmp_path) 
     assert (survivor.last, survivor.voters) == (EntryId(2, 50), ("n1", "n4"))
 
 
-def test_one_survivor_goes_on_alone_with_its_data(root):
+def test_recovered_survivor_runs_alone_with_its_data(root):
     best = best_of(read_survivor(root / name) for name in ("n1", "n2", "n3"))
 
     done = recovered(Path(best.directory))
@@ -113,7 +113,7 @@ def test_one_survivor_goes_on_alone_with_its_data(root):
         assert not [each for each in inspection.verify() if each.severity == "damage"]
 
 
-def test_a_recovered_directory_says_that_an_earlier_program_can_not_read_it(root):
+def test_recovery_raises_the_directory_format_version(root):
     recovered(root / "n1")
 
     with Inspection(root / "n1") as inspection:
@@ -121,8 +121,8 @@ def test_a_recovered_directory_says_that_an_earlier_program_can_not_read_it(root
     assert (identity.format_version, identity.log_incarnation != identity.incarnation) == (2, True)
 
 
-def test_a_recovered_group_goes_on_in_the_format_that_it_wrote(root):
-    """It never falls: what stands in its log was written by the rules of that one."""
+def test_recovery_keeps_the_entry_format(root):
+    """The format never decreases, because the log's entries were written by its rules."""
     before = look_format(root / "n1")
     recovered(root / "n1")
 
@@ -131,7 +131,7 @@ def test_a_recovered_group_goes_on_in_the_format_that_it_wrote(root):
         assert inspection.groups()[1].entries[-1].format == FORMAT_HIGHEST
 
 
-def test_a_group_of_a_later_format_is_not_recovered_by_this_program(root, monkeypatch):
+def test_recovery_rejects_a_newer_entry_format(root, monkeypatch):
     monkeypatch.setattr("aegis_replication.log.frames.FORMAT_HIGHEST", FORMAT_HIGHEST - 1)
 
     with pytest.raises(IncompatibleVersion, match=f"format {FORMAT_HIGHEST}.*supports 1 to {FORMAT_HIGHEST - 1}"):
@@ -157,7 +157,7 @@ def test_the_audit_record_and_the_data_survive_restarts(root):
     assert len(second[1]) == 1
 
 
-def test_a_lost_voter_that_turns_up_takes_the_survivor_for_a_stranger(root):
+def test_recovery_gives_the_survivor_a_new_incarnation(root):
     before = read_survivor(root / "n1")
     with Inspection(root / "n1") as inspection:
         old = inspection.identity
@@ -171,7 +171,7 @@ def test_a_lost_voter_that_turns_up_takes_the_survivor_for_a_stranger(root):
     assert read_survivor(root / "n1").last > before.last
 
 
-def test_a_recovery_that_was_interrupted_is_done_again(root, monkeypatch):
+def test_interrupted_recovery_can_be_repeated(root, monkeypatch):
     def break_(*_: object, **__: object) -> None:
         raise KeyboardInterrupt
 
@@ -188,7 +188,7 @@ def test_a_recovery_that_was_interrupted_is_done_again(root, monkeypatch):
     assert done.removed == ("n2", "n3")
 
 
-def test_a_running_node_is_left_alone(root):
+def test_recovery_rejects_a_running_node(root):
     async def main():
         async with LocalCluster(3, directory=root):
             with pytest.raises(DirectoryInUse):
@@ -197,14 +197,14 @@ def test_a_running_node_is_left_alone(root):
     asyncio.run(main())
 
 
-def test_a_lone_voter_needs_no_recovery(root):
+def test_recovery_rejects_a_node_that_is_already_the_only_voter(root):
     recovered(root / "n1")
 
     with pytest.raises(ChangeRefused, match="already the only voter: start it"):
         recovered(root / "n1")
 
 
-def test_a_node_that_was_never_a_member_is_no_survivor(tmp_path):
+def test_read_survivor_rejects_a_node_that_was_never_a_member(tmp_path):
     storage = DirectoryStorage.open(tmp_path / "n9", Identity("local", "n9", 9, joins=True))
     storage.close()
 
@@ -212,7 +212,7 @@ def test_a_node_that_was_never_a_member_is_no_survivor(tmp_path):
         read_survivor(tmp_path / "n9")
 
 
-def test_the_configuration_in_force_is_the_newest_whether_committed_or_not(root):
+def test_configuration_of_returns_the_latest_logged_voters(root):
     with Inspection(root / "n1") as inspection:
         found = inspection.groups()[1]
 

@@ -1,4 +1,4 @@
-"""Copies of shards from different moments are made to hold each key once, whichever splits they have seen."""
+"""Tests of reconciling shard copies from different times, so that each key is held once despite missed splits."""
 
 from itertools import product
 
@@ -44,7 +44,7 @@ def keys_of(machine):
 
 
 @pytest.mark.parametrize(("steps", "heirs"), [*product(range(5), [(), (3,), (4,), (3, 4)])])
-def test_each_key_that_any_copy_holds_ends_in_its_own_shard(steps, heirs):
+def test_every_surviving_key_ends_up_in_the_shard_for_its_range(steps, heirs):
     left = {2, *heirs, *([3] if steps < 2 else []), *([4] if steps < 4 else [])}
 
     states = states_of(SHARDS, {2: after(*HISTORY[:steps])} | {shard: heir(shard) for shard in heirs})
@@ -56,14 +56,14 @@ def test_each_key_that_any_copy_holds_ends_in_its_own_shard(steps, heirs):
 
 
 @pytest.mark.parametrize(("steps", "generation"), [(1, 1), (2, 2), (3, 2), (4, 3)])
-def test_a_catalog_that_lags_is_at_most_one_unreleased_split_behind(steps, generation):
+def test_stale_catalog_may_miss_only_one_unreleased_split(steps, generation):
     states = states_of([Shard(2)], {2: after(*HISTORY[:steps])})
 
     assert states.shards[2].generation == generation
     assert states.misfits == (set() if steps == 1 else {2})
 
 
-def test_a_transaction_that_is_prepared_across_a_missed_split_is_written_on_both_sides():
+def test_transaction_prepared_before_a_missed_split_is_applied_to_both_shards():
     transaction, anchor = transaction_id(3, bytes(16), 1), heir(3)
     _carry_out(anchor, Commit(transaction, Batch(()), (2,)))
     prepare = Prepare(transaction, Batch((Put(b"b", b""), Put(b"n", b""))))
@@ -73,7 +73,7 @@ def test_a_transaction_that_is_prepared_across_a_missed_split_is_written_on_both
     assert [keys_of(states.state(shard)) for shard in SHARDS] == [[b"a", b"b"], [b"m", b"n"], [b"z"]]
 
 
-def test_nothing_waits_for_a_shard_that_the_catalog_does_not_know():
+def test_transaction_state_that_refers_to_unknown_shards_is_dropped():
     prepare = Prepare(transaction_id(9, bytes(16), 1), Batch((Put(b"b", b""),)))
     commit = Commit(transaction_id(5, bytes(16), 1), Batch(()), (4,))
 
