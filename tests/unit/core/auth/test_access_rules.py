@@ -1,4 +1,4 @@
-"""Access rules as values, tokens at a client, and the delays of failures."""
+"""Tests of access rules: their encoding and changes, client tokens, and delays after failed logins."""
 
 from contextlib import suppress
 from pathlib import Path
@@ -32,7 +32,7 @@ ADD_ROOT = AddUser("root", Account((CLUSTER_ADMIN,), (DIGEST,)))
 RULES = change_rules(b"", ADD_ROOT, 1)
 
 
-def test_the_bytes_of_rules_never_change() -> None:
+def test_access_rules_encoding_is_stable() -> None:
     assert RULES == b"\x92\x81\xa4root\x92\x91\x92\xa5admin\xc4\x00\x91\xc4 " + DIGEST + b"\x91\x01"
 
 
@@ -52,19 +52,19 @@ def test_the_bytes_of_rules_never_change() -> None:
         (RULES, AddUser("big", Account((Role("read", bytes(1024)),) * 128)), "the limit is"),
     ],
 )
-def test_a_change_that_locks_admins_out_or_misses_its_object_is_refused(rules: bytes, change: Any, why: str) -> None:
+def test_change_rules_rejects_admin_lockout_and_missing_targets(rules: bytes, change: Any, why: str) -> None:
     with pytest.raises(ChangeRefused, match=why):
         change_rules(rules, change, 2)
 
 
-def test_a_grant_that_comes_again_does_not_undo_its_revocation() -> None:
+def test_replayed_grant_does_not_undo_revocation() -> None:
     grant = access.GrantRole("root", Role("read"))
     revoked = change_rules(change_rules(RULES, grant, 2), access.RevokeRole("root", Role("read")), 3)
 
     assert change_rules(revoked, grant, 2) == revoked
 
 
-def test_a_program_that_knows_no_users_can_neither_read_their_configuration_nor_connect() -> None:
+def test_versions_without_user_support_are_refused_once_users_exist() -> None:
     configuration = Configuration(("a", "b"), format=2, access=RULES)
     stack = ConfigurationStack(configuration=configuration)
 
@@ -74,7 +74,7 @@ def test_a_program_that_knows_no_users_can_neither_read_their_configuration_nor_
     assert stack.member_refusal("b", PeerInfo(format_highest=2, features=wire.FEATURES)) is None
 
 
-def test_a_token_in_the_wrong_place_is_in_no_error() -> None:
+def test_error_messages_never_contain_a_misplaced_token() -> None:
     token = new_token()
 
     for mistake in (
@@ -88,7 +88,7 @@ def test_a_token_in_the_wrong_place_is_in_no_error() -> None:
         assert token[-20:] not in str(caught.value)
 
 
-def test_a_token_file_that_others_can_read_is_refused(tmp_path: Path) -> None:
+def test_token_file_readable_by_others_is_rejected(tmp_path: Path) -> None:
     file = tmp_path / "token"
     file.write_text(new_token())
     file.chmod(0o644)
@@ -98,14 +98,14 @@ def test_a_token_file_that_others_can_read_is_refused(tmp_path: Path) -> None:
 
 
 def sent_to(address: str, login: Login, features: int = wire.FEATURES) -> bool:
-    """Return whether a connection to a mock of a node is shown the token."""
+    """Return whether the client sends the token to a mock node."""
     connection = Mock(hello=wire.Hello("client", 1, 1, features=features))
     with suppress(Refused):
         login.log_in(Mock(address=address, connection=connection))
     return connection.send.called
 
 
-def test_a_token_leaves_the_machine_only_encrypted_or_on_request() -> None:
+def test_token_is_sent_only_over_loopback_or_tls_unless_insecure() -> None:
     token, far = new_token(), "node.invalid:1"
 
     assert sent_to("127.0.0.1:1", Login(token))
@@ -115,11 +115,11 @@ def test_a_token_leaves_the_machine_only_encrypted_or_on_request() -> None:
     assert not sent_to(far, Login(token, Tls(ca="ca.crt", mode="prefer")))
 
 
-def test_an_older_node_is_shown_no_token() -> None:
+def test_token_is_not_sent_to_nodes_without_user_support() -> None:
     assert not sent_to("127.0.0.1:1", Login(new_token()), features=0)
 
 
-def test_failures_of_an_address_are_slowed_ever_more_and_seldom_logged(caplog: pytest.LogCaptureFixture) -> None:
+def test_login_failures_get_exponential_delay_and_rate_limited_logging(caplog: pytest.LogCaptureFixture) -> None:
     now = 0.0
     failures = Failures("n1", lambda: now)
 
@@ -131,7 +131,7 @@ def test_failures_of_an_address_are_slowed_ever_more_and_seldom_logged(caplog: p
     assert failures.note("denied", "a", "why") == 0.025
 
 
-def test_only_so_many_addresses_are_remembered() -> None:
+def test_login_failure_table_evicts_oldest_address() -> None:
     failures = Failures("n1", lambda: 0.0)
 
     for number in range(ADDRESSES_MAX + 1):
@@ -140,13 +140,13 @@ def test_only_so_many_addresses_are_remembered() -> None:
     assert failures.note("denied", "0", "why") == 0.025
 
 
-def test_a_change_without_an_id_is_refused_since_the_next_would_pass_for_its_copy() -> None:
+def test_decode_access_rejects_change_without_id() -> None:
     with pytest.raises(InvalidArgument, match="random nonzero id"):
         access.decode_access(msgspec.msgpack.encode([["remove user", "shop"]]))
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-32"])
-def test_a_token_file_is_read_as_editors_save_it(tmp_path: Path, encoding: str) -> None:
+def test_token_file_accepts_editor_encodings_and_crlf(tmp_path: Path, encoding: str) -> None:
     path, token = tmp_path / "token", "x" * 256
     path.touch(0o600)
     path.write_text(f"{token}\r\n", encoding)
@@ -162,7 +162,7 @@ def test_a_token_may_have_a_byte_order_mark_and_a_newline(monkeypatch: pytest.Mo
     assert find_token("") == Login(padded).token == changed.token == token
 
 
-def test_a_replaced_node_is_recorded_until_it_is_added_again() -> None:
+def test_replaced_node_is_listed_as_removed_until_added_again() -> None:
     begun = apply_change(Configuration(("a",), format=3, access=RULES), Replace("a", "b"))
 
     joint = promote_learner(begun, "b")
@@ -171,7 +171,7 @@ def test_a_replaced_node_is_recorded_until_it_is_added_again() -> None:
     assert (joint.removed, done.removed, apply_change(done, AddLearner("a")).removed) == ((), ("a",), ())
 
 
-def test_removals_are_bounded_and_recorded_only_with_users_in_format_3() -> None:
+def test_removed_node_list_is_bounded_and_needs_users_and_format_3() -> None:
     def removed(**fields: Any) -> tuple[str, ...]:
         return apply_change(Configuration(("a", "b"), **fields), Remove("b")).removed
 
@@ -181,7 +181,7 @@ def test_removals_are_bounded_and_recorded_only_with_users_in_format_3() -> None
     assert removed(format=3, access=RULES, removed=full) == (*full[1:], "b")
 
 
-def test_the_bytes_of_a_configuration_with_removed_nodes_never_change() -> None:
+def test_configuration_encoding_with_removed_nodes_is_stable() -> None:
     configuration = Configuration(("a",), format=3, access=b"r", removed=("b",))
     golden = bytes.fromhex("9f 91a161 90 90 80 80 80 90 00 90 67 00 00 c40172 c2 91a162")
 

@@ -1,4 +1,4 @@
-"""The role that each request needs."""
+"""Tests of the role that each request requires."""
 
 from itertools import product
 from typing import Any, get_args
@@ -54,14 +54,14 @@ def reads(key: bytes) -> list[Any]:
     ]
 
 
-def test_these_tests_know_every_command_and_query() -> None:
+def test_permission_tests_cover_every_command_and_query() -> None:
     assert {*map(type, writes(b"k")), kv.Batch, *get_args(kv.Guard)} == {*get_args(kv.Command)}
     without_keys = {kv.Stats, co.TrackingStats, co.Leases, co.LeaseKeys}
     assert {*map(type, reads(b"k")), *without_keys} == {*get_args(kv.Query | co.TrackingQuery)}
 
 
 @pytest.mark.parametrize("owner", [SHOP.session_prefix, OTHERS[:5], co.ANY_OWNER])
-def test_a_user_names_only_its_own_leases(owner: bytes) -> None:
+def test_user_can_access_only_own_leases(owner: bytes) -> None:
     denials = [check(each) for each in (co.Grant(1, 1000, owner), co.Renew((1,), owner), co.Revoke(1, owner))]
     denials.append(SHARDED.check(SHOP, wire.QUERY, GENERATION + encode(co.Leases(owner=owner))))
 
@@ -69,7 +69,7 @@ def test_a_user_names_only_its_own_leases(owner: bytes) -> None:
     assert {each and each.detail[1] for each in denials} == {expected}
 
 
-def test_only_admins_manage_the_history_and_only_writers_grant_leases() -> None:
+def test_history_commands_need_admin_and_lease_grants_need_write() -> None:
     grant = kv.encode_command(OWN, 1, 1, co.Grant(1, 1000, SHOP.session_prefix))
 
     denials = [check(each) for each in (co.Compact(1), co.LimitHistory(1), co.Track(1), co.Tick(1, 1))]
@@ -80,7 +80,7 @@ def test_only_admins_manage_the_history_and_only_writers_grant_leases() -> None:
 
 
 @pytest.mark.parametrize("key", [b"w", b"w1", b"a1", b"r1", b"x", b""])
-def test_a_write_needs_the_role_write_alone_in_a_batch_and_in_a_transaction(key: bytes) -> None:
+def test_plain_batched_and_transactional_writes_need_write_role(key: bytes) -> None:
     batches = [each for write in writes(key) for each in wrapped(kv.Batch((kv.Put(b"w", b""), write)))]
 
     verdicts = {check(command) is None for command in writes(key) + batches}
@@ -89,7 +89,7 @@ def test_a_write_needs_the_role_write_alone_in_a_batch_and_in_a_transaction(key:
 
 
 @pytest.mark.parametrize("key", [b"r", b"w1", b"a1", b"x", b""])
-def test_reads_and_conditions_need_the_role_read(key: bytes) -> None:
+def test_reads_and_conditions_need_read_role(key: bytes) -> None:
     objections = [check(each) for each in wrapped(kv.Batch((), (kv.Condition(key, b"guess"),)))]
     for query in map(encode, reads(key)):
         objections.append(SHARDED.check(SHOP, wire.QUERY, GENERATION + query))
@@ -98,7 +98,7 @@ def test_reads_and_conditions_need_the_role_read(key: bytes) -> None:
     assert {each is None for each in objections} == {key.startswith((b"r", b"w", b"a"))}
 
 
-def test_a_range_is_allowed_exactly_if_each_key_in_it_is() -> None:
+def test_range_is_allowed_only_if_all_its_keys_are() -> None:
     bounds = [b"", b"a", b"aa", b"ab", b"a\xff", b"b", b"b\x00", b"c", b"\xff", b"\xff\xff"]
     keys = {*bounds, *filter(None, map(kv.prefix_end, bounds))}
 
@@ -109,11 +109,11 @@ def test_a_range_is_allowed_exactly_if_each_key_in_it_is() -> None:
 
 
 @pytest.mark.parametrize("command", [kv.Put(b"w", b""), kv.Take(b"w"), kv.Batch(())])
-def test_the_session_of_another_user_gives_no_remembered_result(command: Any) -> None:
+def test_another_users_session_is_reported_as_expired(command: Any) -> None:
     assert check(command, OTHERS).status == wire.SESSION_EXPIRED
 
 
-def test_a_user_prepares_and_settles_only_its_own_transactions() -> None:
+def test_user_can_prepare_and_settle_only_own_transactions() -> None:
     for kind, detail in ((tx.Resolve, True), (tx.Forget, 2), (tx.Decide, 2)):
         assert check(kind(((OWN_ID, detail),)), b"") is None
         assert check(kind(((OWN_ID, detail), (OTHERS_ID, detail))), b"").status == wire.DENIED
@@ -143,16 +143,16 @@ def about_users(change: Any) -> tuple[int, bytes]:
         about_users(rules.RemoveAllUsers()),
     ],
 )
-def test_orders_and_unknown_requests_are_for_the_admins_of_the_cluster(kind: int, body: bytes) -> None:
+def test_management_and_unknown_requests_need_cluster_admin(kind: int, body: bytes) -> None:
     assert SHARDED.check(SHOP, kind, body).status == wire.DENIED
     assert SHARDED.check(Rights("root", [Role("admin")]), kind, body) is None
 
 
-def test_an_admin_of_a_prefix_grants_roles_within_it() -> None:
+def test_prefix_admin_can_grant_roles_within_its_prefix() -> None:
     assert SHARDED.check(SHOP, *about_users(rules.GrantRole("bank", Role("write", b"a/1")))) is None
 
 
-def test_a_user_without_roles_sees_the_cluster_but_no_users() -> None:
+def test_user_without_roles_can_read_status_but_not_users() -> None:
     probe = Rights("probe", [])
 
     for kind, body in ((wire.STATUS, b""), (wire.ADMIN, encode(Members())), (wire.MANAGE, encode(Describe()))):
@@ -161,7 +161,7 @@ def test_a_user_without_roles_sees_the_cluster_but_no_users() -> None:
     assert SHARDED.check(probe, wire.COMMAND, GENERATION + kv.encode_command(b"", 0, 0, kv.Batch(())))
 
 
-def test_a_command_of_an_own_machine_is_never_taken_for_one_about_keys() -> None:
+def test_key_prefix_roles_give_no_access_to_custom_state_machine() -> None:
     own = Permissions(has_keys=False, is_sharded=False)
 
     assert own.check(SHOP, wire.COMMAND, kv.encode_command(OWN, 1, 1, kv.Put(b"w", b"")))
@@ -169,7 +169,7 @@ def test_a_command_of_an_own_machine_is_never_taken_for_one_about_keys() -> None
 
 
 @pytest.mark.parametrize(("prefix", "is_allowed"), [(b"r", True), (b"x", False)])
-def test_range_checks_snapshots_and_reservations_need_the_right_to_read(prefix: bytes, is_allowed: bool) -> None:
+def test_range_checks_snapshots_and_reservations_need_read_role(prefix: bytes, is_allowed: bool) -> None:
     reader, permissions = Rights("u", [Role("read", b"r")]), Permissions(has_keys=True, is_sharded=False)
     span = (prefix, kv.prefix_end(prefix))
 

@@ -1,4 +1,4 @@
-"""Clusters with users, in virtual time."""
+"""Tests of authentication and access control in clusters that run in virtual time."""
 
 import asyncio
 import logging
@@ -37,7 +37,7 @@ def follower_of(cluster: LocalCluster) -> str:
 
 
 async def send(cluster: LocalCluster, node: str, *requests: tuple[int, bytes]) -> dict[int, int]:
-    """Send requests to one node, and return the table that their statuses are entered in, by position."""
+    """Send requests to one node, and return a dict that maps their positions to statuses as replies arrive."""
     statuses: dict[int, int] = {}
 
     def on_replies(packets: list[bytes]) -> None:
@@ -52,7 +52,7 @@ async def send(cluster: LocalCluster, node: str, *requests: tuple[int, bytes]) -
 
 @pytest.mark.parametrize("shards", [None, 3])
 @story
-async def test_a_user_works_within_its_prefixes_and_nowhere_else(shards: int | None) -> None:
+async def test_user_is_denied_outside_its_key_prefixes(shards: int | None) -> None:
     async with LocalCluster(shards=shards, seed=1) as cluster:
         root = cluster.client()
         await root.add_user("root", "admin")
@@ -81,7 +81,7 @@ async def test_a_user_works_within_its_prefixes_and_nowhere_else(shards: int | N
 
 
 @story
-async def test_a_client_from_before_the_first_user_goes_on_once_its_token_is_defined() -> None:
+async def test_connected_client_keeps_working_after_users_are_enabled() -> None:
     async with LocalCluster(1, shards=3, seed=1) as cluster:
         token, root = new_token(), cluster.client()
         shop = cluster.client(token=token)
@@ -101,7 +101,7 @@ async def test_a_client_from_before_the_first_user_goes_on_once_its_token_is_def
 
 
 @story
-async def test_revocations_hold_on_open_connections_and_are_logged(caplog: pytest.LogCaptureFixture) -> None:
+async def test_revocations_apply_to_open_connections_and_are_logged(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.DEBUG)
     async with LocalCluster(seed=1) as cluster:
         root = cluster.client()
@@ -128,7 +128,7 @@ async def test_revocations_hold_on_open_connections_and_are_logged(caplog: pytes
 
 
 @story
-async def test_a_node_that_restarts_without_a_leader_refuses_strangers_slowly() -> None:
+async def test_restarted_leaderless_node_rejects_wrong_tokens_after_delay() -> None:
     async with LocalCluster(seed=1) as cluster:
         token = await cluster.client().add_user("root", "admin")
         for name in cluster.nodes:
@@ -146,7 +146,7 @@ async def test_a_node_that_restarts_without_a_leader_refuses_strangers_slowly() 
 
 
 @story
-async def test_a_read_that_waits_at_a_lagging_node_gets_nothing_written_after_its_revocation(
+async def test_read_pending_on_lagging_node_is_dropped_after_user_removal(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with LocalCluster(seed=1, election_timeout=(3000, 4000)) as cluster:
@@ -171,7 +171,7 @@ async def test_a_read_that_waits_at_a_lagging_node_gets_nothing_written_after_it
 
 
 @story
-async def test_the_first_user_waits_for_members_that_are_away_or_older(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_adding_first_user_fails_while_a_member_is_down_or_outdated(monkeypatch: pytest.MonkeyPatch) -> None:
     async with LocalCluster(seed=1) as cluster:
         db, away = cluster.client(), follower_of(cluster)
         await cluster.stop(away)
@@ -189,7 +189,7 @@ async def test_the_first_user_waits_for_members_that_are_away_or_older(monkeypat
 
 
 @story
-async def test_the_first_admin_gets_its_token_although_the_leader_dies_before_it_answers() -> None:
+async def test_first_add_user_returns_token_despite_leader_crash() -> None:
     async with LocalCluster(seed=1) as cluster:
         await asyncio.sleep(1)
         leader, follower = cluster.leader, cluster.nodes[follower_of(cluster)]
@@ -215,7 +215,7 @@ class Tally(aegis.StateMachine):
 
 
 @story
-async def test_commands_of_an_own_machine_need_write_and_its_queries_read() -> None:
+async def test_custom_machine_commands_need_write_role_and_queries_read_role() -> None:
     async with LocalCluster(1, state_machine=Tally) as cluster:
         root = cluster.client()
         await root.add_user("root", "admin")
@@ -229,7 +229,7 @@ async def test_commands_of_an_own_machine_need_write_and_its_queries_read() -> N
 
 
 @story
-async def test_large_rules_reach_a_new_node_a_restored_one_and_a_recovered_one(tmp_path: Path) -> None:
+async def test_large_access_rules_survive_join_restore_and_recovery(tmp_path: Path) -> None:
     async with LocalCluster(1, directory=tmp_path, seed=1, trailing_entries=0) as cluster:
         root = cluster.client()
         token = await root.add_user("root", "admin")
@@ -250,7 +250,7 @@ async def test_large_rules_reach_a_new_node_a_restored_one_and_a_recovered_one(t
 
 
 @story
-async def test_a_new_node_that_has_data_but_no_rules_yet_shows_none(
+async def test_joining_node_serves_no_data_before_it_has_access_rules(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with LocalCluster(1, seed=1, trailing_entries=0) as cluster:
@@ -276,7 +276,7 @@ async def test_a_new_node_that_has_data_but_no_rules_yet_shows_none(
 
 
 @story
-async def test_an_update_of_an_object_that_is_sent_again_as_the_rules_change_counts_once(
+async def test_crdt_update_retried_during_rule_change_applies_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with LocalCluster(1, seed=1) as cluster:
@@ -301,7 +301,7 @@ async def test_an_update_of_an_object_that_is_sent_again_as_the_rules_change_cou
 
 
 @story
-async def test_a_denied_list_of_transactions_blames_no_shard_and_a_dry_run_is_no_order(
+async def test_denied_transaction_listing_raises_and_dry_run_is_not_audited(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level(logging.INFO, "aegis.audit")

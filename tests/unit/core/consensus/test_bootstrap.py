@@ -1,4 +1,4 @@
-"""When a node with a new directory may begin a cluster: each case once, then through the votes of real replicas."""
+"""Tests of when a node with a new data directory may bootstrap a cluster, and how it votes until then."""
 
 from random import Random
 
@@ -42,7 +42,7 @@ def said(raft: Raft) -> list:
     return [message for _, message in messages]
 
 
-def test_it_may_when_all_others_have_said_that_theirs_are_new_too() -> None:
+def test_bootstrap_is_allowed_once_all_peers_report_empty_logs() -> None:
     asked = founding()
 
     asked.note_log("b", False)
@@ -53,7 +53,7 @@ def test_it_may_when_all_others_have_said_that_theirs_are_new_too() -> None:
     assert asked.refusal == ""
 
 
-def test_those_who_cannot_be_reached_are_not_waited_for_for_ever() -> None:
+def test_bootstrap_stops_waiting_for_unreachable_peers_after_timeout() -> None:
     asked = founding()
     asked.note_log("b", False)
 
@@ -62,7 +62,7 @@ def test_those_who_cannot_be_reached_are_not_waited_for_for_ever() -> None:
 
 
 @pytest.mark.parametrize("now_ms", [0.0, ABORT_AFTER_MS, 1e9])
-def test_one_that_holds_entries_is_enough_to_forbid_it_for_good(now_ms: float) -> None:
+def test_one_peer_with_entries_blocks_bootstrap_permanently(now_ms: float) -> None:
     asked = founding()
     asked.note_log("b", False)
 
@@ -72,7 +72,7 @@ def test_one_that_holds_entries_is_enough_to_forbid_it_for_good(now_ms: float) -
     assert "c already had entries of this cluster" in asked.refusal
 
 
-def test_one_that_is_heard_late_forbids_it_too() -> None:
+def test_peer_reporting_entries_after_timeout_still_blocks_bootstrap() -> None:
     asked = founding()
     asked.note_log("b", False)
     assert asked.may_begin(ABORT_AFTER_MS)
@@ -82,8 +82,8 @@ def test_one_that_is_heard_late_forbids_it_too() -> None:
     assert not asked.may_begin(ABORT_AFTER_MS)
 
 
-def test_what_one_says_first_counts() -> None:
-    """The second time it may hold what both have founded meanwhile, in another group."""
+def test_bootstrap_uses_only_first_report_of_each_peer() -> None:
+    """A later report may count entries that both nodes have bootstrapped since, in another group."""
     asked = founding()
     asked.note_log("b", False)
     asked.note_log("c", False)
@@ -93,7 +93,7 @@ def test_what_one_says_first_counts() -> None:
     assert asked.may_begin(0.0)
 
 
-def test_a_member_like_any_other_asks_nobody() -> None:
+def test_finished_bootstrap_ignores_peer_reports() -> None:
     asked = founding()
     asked.note_log("c", True)
 
@@ -103,7 +103,7 @@ def test_a_member_like_any_other_asks_nobody() -> None:
     assert asked.refusal == ""
 
 
-def test_a_founder_that_may_not_begin_neither_stands_nor_votes_for_another_with_nothing() -> None:
+def test_blocked_node_neither_campaigns_nor_votes_for_empty_candidate() -> None:
     asked = founding()
     asked.note_log("c", True)
     raft = founder(asked)
@@ -120,8 +120,8 @@ def test_a_founder_that_may_not_begin_neither_stands_nor_votes_for_another_with_
     ]
 
 
-def test_when_all_are_heard_it_votes_for_one_that_holds_entries() -> None:
-    """In this way a founder gets in that was late at the first start."""
+def test_blocked_node_votes_for_nonempty_candidate_after_all_peers_report() -> None:
+    """This is how an initial voter that missed the first start joins."""
     asked = founding()
     asked.note_log("c", True)
     raft = founder(asked)
@@ -135,7 +135,7 @@ def test_when_all_are_heard_it_votes_for_one_that_holds_entries() -> None:
     assert said(raft) == [VoteReply(4, True)]
 
 
-def test_one_that_is_refused_helps_nobody_until_the_configuration_names_its_directory() -> None:
+def test_refused_node_votes_only_after_configuration_lists_its_incarnation() -> None:
     """A wiped node must not elect a candidate that was removed meanwhile, when neither knows of it."""
     asked = founding()
     asked.note_log("b", True)
@@ -158,7 +158,7 @@ def test_one_that_is_refused_helps_nobody_until_the_configuration_names_its_dire
     assert said(raft) == [VoteReply(4, True)]
 
 
-def test_a_founder_that_may_begin_stands_and_votes() -> None:
+def test_node_allowed_to_bootstrap_campaigns_and_votes() -> None:
     asked = founding()
     asked.note_log("b", False)
     asked.note_log("c", False)
@@ -172,8 +172,8 @@ def test_a_founder_that_may_begin_stands_and_votes() -> None:
     assert raft.role == "pre-candidate"
 
 
-def test_an_unlisted_member_that_calls_forbids_it_too() -> None:
-    """Such a member took the place of a founder later, and holds what the others have lost."""
+def test_unlisted_peer_with_entries_blocks_bootstrap() -> None:
+    """Such a peer replaced an initial voter, and holds the entries that the others have lost."""
     asked = founding()
 
     asked.note_log("d", True)
@@ -205,7 +205,7 @@ def pass_time(raft: Raft, *, until_ms: float, since_ms: float = 0.0) -> None:
         said(raft)
 
 
-def test_a_lone_founder_listens_and_then_leads() -> None:
+def test_single_node_bootstrap_waits_for_peers_before_leading() -> None:
     raft = lone(Bootstrap((), ABORT_AFTER_MS, is_alone=True))
 
     pass_time(raft, until_ms=ABORT_AFTER_MS)
@@ -216,7 +216,7 @@ def test_a_lone_founder_listens_and_then_leads() -> None:
     assert raft.is_leader
 
 
-def test_a_lone_founder_that_a_member_calls_begins_nothing_and_takes_that_clusters_first_entry() -> None:
+def test_single_node_joins_existing_cluster_instead_of_bootstrapping() -> None:
     asked = Bootstrap((), ABORT_AFTER_MS, is_alone=True)
     raft = lone(asked)
 
@@ -229,7 +229,7 @@ def test_a_lone_founder_that_a_member_calls_begins_nothing_and_takes_that_cluste
     assert raft.configuration.voters == ("a", "b", "c")
 
 
-def test_time_in_which_it_heard_nobody_since_it_was_busy_is_no_listening() -> None:
+def test_stalled_time_does_not_count_towards_bootstrap_wait() -> None:
     raft = lone(Bootstrap((), ABORT_AFTER_MS, is_alone=True))
 
     raft.tick(0.0)
@@ -238,8 +238,8 @@ def test_time_in_which_it_heard_nobody_since_it_was_busy_is_no_listening() -> No
     assert raft.log.last_index == 0
 
 
-def test_one_that_was_added_anew_without_its_directory_is_known_by_what_a_leader_sent() -> None:
-    """Seed 246: a member that had been refused before it was added held up its cluster for good."""
+def test_member_added_again_without_incarnation_matches_any_incarnation() -> None:
+    """Seed 246: a member that had been refused before it was added blocked its cluster permanently."""
     stack = ConfigurationStack(EntryId(1, 1), make_configuration("abc"))
     assert not stack.knows("a", 7)
 

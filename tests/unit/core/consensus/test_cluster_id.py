@@ -1,4 +1,4 @@
-"""How a replica learns the id of its cluster."""
+"""Tests of how a replica learns its cluster's id."""
 
 from msgspec.structs import replace
 
@@ -7,7 +7,7 @@ from aegis_replication._core.consensus.peer_info import PeerInfo
 from tests.support.raft_replicas import CONFIGURATION, append, entry, replica, settle
 
 
-def test_the_leaders_cluster_id_counts_before_that_of_entries_from_before_a_recovery() -> None:
+def test_leaders_cluster_id_overrides_id_in_pre_recovery_entries() -> None:
     before_recovery = replace(make_configuration("abc"), origin=1).encode()
     raft = replica(entries=[entry(1, 1, before_recovery, kind=CONFIGURATION, count=0)])
     raft.on_introduction("a", PeerInfo())

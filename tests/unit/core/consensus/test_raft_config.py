@@ -1,4 +1,4 @@
-"""RaftConfig takes what people write, and says what is wrong with the rest."""
+"""Tests of RaftConfig: defaults, accepted argument forms and validation errors."""
 
 from datetime import timedelta
 from typing import Any
@@ -9,7 +9,7 @@ from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication.errors import ConfigError
 
 
-def test_defaults_are_the_ones_promised() -> None:
+def test_defaults_match_documented_values() -> None:
     config = RaftConfig(node_id=1, peers=[2, 3])
 
     assert (config.election_timeout_min_ms, config.election_timeout_max_ms) == (150, 300)
@@ -20,18 +20,18 @@ def test_defaults_are_the_ones_promised() -> None:
     assert config.check_quorum
 
 
-def test_ids_may_be_numbers_or_names() -> None:
+def test_node_ids_may_be_integers_or_strings() -> None:
     assert RaftConfig(1, [2, "n3"]).voters == ("1", "2", "n3")
 
 
 @pytest.mark.parametrize("peers", [[2, 3], [1, 2, 3], (3, 2), {2, 3}, ["3", "2", "1"], {2: "h:2", 3: "h:3"}])
-def test_peers_may_or_may_not_name_the_node_itself(peers: Any) -> None:
+def test_peers_may_include_or_omit_own_node_id(peers: Any) -> None:
     config = RaftConfig(1, peers)
 
     assert (config.peers, config.voters) == (("2", "3"), ("1", "2", "3"))
 
 
-def test_addresses_go_into_the_first_configuration() -> None:
+def test_peer_addresses_appear_in_initial_configuration() -> None:
     config = RaftConfig("a", {"a": "h:1", "b": "h:2"})
 
     assert config.configuration().voters == ("a", "b")
@@ -53,13 +53,13 @@ def test_addresses_go_into_the_first_configuration() -> None:
         ({"election_timeout": 200.5}, (200.5, 401)),
     ],
 )
-def test_election_timeouts_may_be_told_in_several_ways(arguments: Any, bounds: tuple[float, float]) -> None:
+def test_election_timeout_accepts_several_argument_forms(arguments: Any, bounds: tuple[float, float]) -> None:
     config = RaftConfig(**arguments)
 
     assert (config.election_timeout_min_ms, config.election_timeout_max_ms) == bounds
 
 
-def test_changed_copies_leave_the_original_alone() -> None:
+def test_with_methods_return_copies_and_leave_original_unchanged() -> None:
     config = RaftConfig("a", {"b": "h:2", "c": ""}, pre_vote=False)
 
     copy = config.with_election_timeout(500, 900).with_heartbeat_interval(timedelta(milliseconds=20))
@@ -73,21 +73,21 @@ def test_changed_copies_leave_the_original_alone() -> None:
     assert config != copy
 
 
-def test_a_config_does_not_change() -> None:
+def test_config_is_immutable() -> None:
     config = RaftConfig()
 
     with pytest.raises(AttributeError, match=r"replace\(pre_vote=...\)"):
         config.pre_vote = False
 
 
-def test_a_config_shows_what_would_make_it_again() -> None:
+def test_repr_reconstructs_equal_config() -> None:
     config = RaftConfig("a", ["b"], election_timeout=(200, 400))
 
     assert eval_like(repr(config)) == config
 
 
 def eval_like(text: str) -> RaftConfig:
-    """Read `RaftConfig(name=value, ...)` back without running it."""
+    """Parse `RaftConfig(name=value, ...)` without evaluating it."""
     import ast
 
     call = ast.parse(text, mode="eval").body
@@ -124,6 +124,6 @@ def eval_like(text: str) -> RaftConfig:
         ({"peers": {2: 7101}}, r"peers\[2\] = 7101: must be an address; try '127.0.0.1:7101'"),
     ],
 )
-def test_a_value_that_cannot_work_is_named_with_a_good_one(arguments: Any, message: str) -> None:
+def test_invalid_value_raises_config_error_with_suggestion(arguments: Any, message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         RaftConfig(**arguments)

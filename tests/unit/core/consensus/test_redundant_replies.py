@@ -1,4 +1,4 @@
-"""A leader recognizes the acknowledgements that need no turn of their own."""
+"""Tests of `Raft.is_redundant`, which recognizes acknowledgements that need no immediate processing."""
 
 import pytest
 
@@ -16,7 +16,7 @@ def committed_without_c():
     return raft, AppendReply(raft.term, 0, index)
 
 
-def test_the_acknowledgement_of_a_committed_last_entry_is_redundant_and_has_no_output():
+def test_ack_of_already_committed_last_entry_is_redundant():
     raft, reply = committed_without_c()
 
     assert raft.is_redundant("c", reply)
@@ -29,7 +29,7 @@ def test_the_acknowledgement_of_a_committed_last_entry_is_redundant_and_has_no_o
 @pytest.mark.parametrize(
     "event", [lambda raft: raft.propose(Kind.COMMANDS, b""), lambda raft: raft.transfer("c")], ids=["entry", "transfer"]
 )
-def test_an_acknowledgement_is_needed_while_the_leader_waits_for_the_follower(event):
+def test_ack_is_not_redundant_while_leader_waits_for_follower(event):
     raft, reply = committed_without_c()
 
     event(raft)
@@ -37,7 +37,7 @@ def test_an_acknowledgement_is_needed_while_the_leader_waits_for_the_follower(ev
     assert not raft.is_redundant("c", reply)
 
 
-def test_a_new_round_a_later_term_and_a_stranger_are_not_redundant():
+def test_ack_with_new_round_higher_term_or_unknown_sender_is_not_redundant():
     raft, reply = committed_without_c()
     raft.read()
     settle(raft)

@@ -20,7 +20,7 @@ def run_with_slow_disks(cluster, duration_ms, flush_ms):
 
 
 @pytest.mark.parametrize("flush_ms", [200, 400])
-def test_a_leader_is_elected_although_two_flushes_outlast_the_timeout(flush_ms):
+def test_leader_is_elected_when_flushes_outlast_election_timeout(flush_ms):
     for seed in range(3):
         cluster = Cluster(seed=seed)
 
@@ -30,7 +30,7 @@ def test_a_leader_is_elected_although_two_flushes_outlast_the_timeout(flush_ms):
         assert all(cluster.applied.values()), f"seed {seed}"
 
 
-def test_a_leader_outlasts_a_spike_of_all_disks():
+def test_leader_survives_latency_spike_on_all_disks():
     cluster = Cluster()
     cluster.elect("a")
     term, entry = cluster["a"].term, cluster.propose()
@@ -42,7 +42,7 @@ def test_a_leader_outlasts_a_spike_of_all_disks():
 
 
 @pytest.mark.parametrize(("flush_ms", "mode"), [(0.5, "inline"), (1.2, "aside"), (20, "aside")])
-def test_a_disk_with_a_remote_disks_latency_is_flushed_in_the_background_early_and_for_good(flush_ms, mode):
+def test_flush_policy_picks_stable_mode_early_from_disk_latency(flush_ms, mode):
     policy, modes = FlushPolicy(), []
 
     for _ in range(3_000):

@@ -1,4 +1,4 @@
-"""How long a client trusts a lease, and the steps by which it acquires a lock."""
+"""Tests of a client's lease validity and of the steps that acquire a lock."""
 
 import pytest
 
@@ -29,7 +29,7 @@ def handoff_after(*pages):
     return end.value.value.handoff
 
 
-def test_trust_counts_from_the_request_and_a_late_reply_revives_nothing():
+def test_lease_validity_starts_at_request_and_late_reply_cannot_revive_it():
     validity = Validity(1000)
 
     validity.on_acknowledged(SHARD, 100, 600)
@@ -39,7 +39,7 @@ def test_trust_counts_from_the_request_and_a_late_reply_revives_nothing():
     assert not validity.is_valid(1100)
 
 
-def test_the_first_waiter_of_a_lock_tries_without_another_read_and_reads_if_that_fails():
+def test_first_lock_waiter_tries_to_acquire_before_reading_again():
     steps = Recipe(b"locks", b"a").acquire(7, b"", waits=True)
     items = [page((HOLDER, WholeItem(b"", 1)), waiter(7, 2))]
 
@@ -48,7 +48,7 @@ def test_the_first_waiter_of_a_lock_tries_without_another_read_and_reads_if_that
     assert [*map(type, taken)] == [Read, Wait, Batch, Read]
 
 
-def test_a_contended_lock_is_queued_for_before_it_is_read_unless_the_caller_does_not_wait():
+def test_blocking_acquire_of_contended_lock_enqueues_before_reading():
     recipe = Recipe(b"locks", b"a")
 
     first, trying = (next(recipe.acquire(7, b"", waits=waits, is_contended=True)) for waits in (True, False))
@@ -57,7 +57,7 @@ def test_a_contended_lock_is_queued_for_before_it_is_read_unless_the_caller_does
     assert trying.start == recipe.prefix
 
 
-def test_a_handoff_depends_on_the_fence_and_on_the_first_waiter():
+def test_lock_handoff_is_conditional_on_holder_and_first_waiter_versions():
     first = waiter(9, 3, b"+name")
 
     handoff = handoff_after(page((HOLDER, WholeItem(b"", 5, lease=7)), waiter(8, 4), first))
@@ -66,7 +66,7 @@ def test_a_handoff_depends_on_the_fence_and_on_the_first_waiter():
     assert handoff.conditions == (Condition(HOLDER, expect_version=5), Condition(first[0], expect_version=3))
 
 
-def test_no_handoff_goes_to_a_waiter_that_accepts_none_or_may_not_be_first():
+def test_lock_handoff_is_skipped_if_waiter_declines_or_may_not_be_first():
     held = HOLDER, WholeItem(b"", 5, lease=7)
 
     assert handoff_after(page(held, waiter(8, 3, b""), waiter(9, 4))) is None

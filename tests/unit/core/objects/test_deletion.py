@@ -1,4 +1,4 @@
-"""Deletion of objects, and the collection of their garbage."""
+"""Tests of object deletion and garbage collection."""
 
 import asyncio
 
@@ -39,7 +39,7 @@ def values_until_converged(lab, node, id):
 
 
 @story(**EAGER)
-async def test_a_deleted_object_is_empty_unlisted_and_frees_its_name(lab, db):
+async def test_deleted_object_is_empty_and_unlisted(lab, db):
     cart = db.crdt("cart", "ORSet")
     await cart.add("tea")
     watch = cart.changes()
@@ -56,7 +56,7 @@ async def test_a_deleted_object_is_empty_unlisted_and_frees_its_name(lab, db):
         await db.crdt("map", "ORMap").at("key", "Text").delete_object()
 
 
-def test_a_name_takes_another_type_while_a_node_is_away():
+def test_deleted_name_can_take_another_type_while_a_node_is_isolated():
     lab = Lab(**EAGER)
     lab.do("c", ("x", "GSet"), "add", 1)
     lab.converge()
@@ -85,7 +85,7 @@ def test_only_concurrent_increments_survive_a_delete(kind):
     assert [*map(content_of, copies(lab, id))] == [11] * 3
 
 
-def test_a_delete_waits_for_the_updates_that_it_observed():
+def test_delete_is_applied_after_the_updates_it_observed():
     lab = Lab()
     lab.cut("a", "c")
     lab.do("a", SET, "add", "tea")
@@ -100,7 +100,7 @@ def test_a_delete_waits_for_the_updates_that_it_observed():
 @pytest.mark.parametrize(
     ("kind", "method", "before", "after"), [("PNCounter", "increment", 3, 4), ("ORSet", "add", {1, 2}, {4})]
 )
-def test_an_update_after_a_delete_waits_for_that_delete(kind, method, before, after):
+def test_update_is_applied_after_the_delete_it_observed(kind, method, before, after):
     lab, id = Lab(), ("brief", kind)
     lab.do("a", id, method, 1)
     lab.do("b", id, method, 2)
@@ -114,7 +114,7 @@ def test_an_update_after_a_delete_waits_for_that_delete(kind, method, before, af
     assert values_until_converged(lab, "c", id) == [before, after]
 
 
-def test_an_update_after_a_purged_delete_waits_for_that_delete_on_an_old_disk():
+def test_update_after_collected_delete_stays_ordered_on_rolled_back_disk():
     lab = Lab(**EAGER)
     lab.do("a", COUNTER, "increment", 1)
     lab.do("b", COUNTER, "increment", 2)
@@ -135,7 +135,7 @@ def test_an_update_after_a_purged_delete_waits_for_that_delete_on_an_old_disk():
     assert [*map(content_of, copies(lab, COUNTER))] == [4] * 3
 
 
-def test_collection_waits_for_an_absent_member_and_names_it():
+def test_garbage_collection_waits_for_unreachable_member_and_reports_it():
     lab = Lab(**EAGER)
     lab.isolate("c")
     lab.do("c", MAP, "set", "key", "older", 1)
@@ -150,7 +150,7 @@ def test_collection_waits_for_an_absent_member_and_names_it():
     assert lab.objects("a").status()["collection_waits_for"] == []
 
 
-def test_a_member_that_answers_but_lacks_the_cut_holds_up_collection():
+def test_garbage_collection_waits_for_reachable_member_that_lacks_changes():
     lab = Lab(**EAGER)
     lab.drops = lambda source, target, packet: target == "c" and b"ORSet" in packet
 
@@ -162,7 +162,7 @@ def test_a_member_that_answers_but_lacks_the_cut_holds_up_collection():
     assert (status["count"], status["tombstones"], status["collection_waits_for"]) == (0, 1, ["c"])
 
 
-def test_collection_waits_while_a_peer_knows_of_a_joining_node():
+def test_garbage_collection_waits_while_a_peer_knows_a_joining_node():
     lab = Lab(**EAGER)
     lab.objects("b").gossip._members = lambda: [*"abcd"]
 
@@ -174,7 +174,7 @@ def test_collection_waits_while_a_peer_knows_of_a_joining_node():
 
 
 @pytest.mark.parametrize("history_bytes", [1, 100_000])
-def test_an_old_disk_brings_nothing_back_and_keeps_its_new_updates(history_bytes):
+def test_rolled_back_disk_resurrects_no_deleted_data_and_keeps_new_updates(history_bytes):
     lab = Lab(history_bytes=history_bytes, **EAGER)
     for id, *call in ((SET, "add", "old"), (MAP, "set", 1, 1), (TEXT, "append", "old"), (COUNTER, "increment")):
         lab.do("c", id, *call)
@@ -198,7 +198,7 @@ def test_an_old_disk_brings_nothing_back_and_keeps_its_new_updates(history_bytes
     assert copies(lab, MAP) == [None] * 3
 
 
-def test_an_object_that_is_made_again_reuses_no_dot():
+def test_recreated_object_reuses_no_crdt_dot():
     lab = Lab(**EAGER)
     lab.do("a", SET, "add", "old")
     lab.do("a", SET, DELETE)
@@ -211,7 +211,7 @@ def test_an_object_that_is_made_again_reuses_no_dot():
 
 
 @story(**EAGER)
-async def test_an_old_export_changes_nothing_and_a_diverged_one_is_refused(lab, db):
+async def test_import_ignores_old_export_and_rejects_diverged_export(lab, db):
     other = Lab(1)
     other.objects("a").store.actor = "elsewhere"
     exports = []
@@ -231,7 +231,7 @@ async def test_an_old_export_changes_nothing_and_a_diverged_one_is_refused(lab, 
 
 
 @story(**EAGER)
-async def test_another_cluster_can_be_imported_repeatedly_while_both_collect(lab, db):
+async def test_repeated_import_works_while_both_clusters_collect_garbage(lab, db):
     other, id = Lab(1, **EAGER), ("count", "ResettableCounter")
     other.objects("a").store.actor = "elsewhere"
 
@@ -248,7 +248,7 @@ async def test_another_cluster_can_be_imported_repeatedly_while_both_collect(lab
 
 
 @story(**EAGER | {"grace_ms": 3_000.0})
-async def test_a_read_context_works_until_the_grace_period_ends(lab, db):
+async def test_read_context_is_valid_until_grace_period_ends(lab, db):
     text = db.crdt(*TEXT)
     await text.append("b")
     await text.insert(0, "a")
@@ -276,7 +276,7 @@ async def test_a_read_context_works_until_the_grace_period_ends(lab, db):
         ("List", lambda n: ("append", n), lambda n: ("delete", 0)),
     ],
 )
-def test_collection_keeps_the_value_and_drops_removals_and_ended_processes(kind, add, remove):
+def test_garbage_collection_keeps_value_and_drops_tombstones_and_old_actors(kind, add, remove):
     lab, id = Lab(1, **EAGER), ("x", kind)
     lab.do("a", id, *add(0))
     for number in range(1, 9):
@@ -292,7 +292,7 @@ def test_collection_keeps_the_value_and_drops_removals_and_ended_processes(kind,
     assert size.actor_count <= 3
 
 
-def test_nothing_is_deleted_or_collected_before_all_members_are_upgraded():
+def test_delete_is_refused_until_all_members_are_upgraded():
     lab = Lab(**EAGER)
     lab.downgrade("c")
     lab.do("a", SET, "add", "tea")

@@ -1,4 +1,4 @@
-"""Exporting and importing all objects."""
+"""Tests of exporting and importing all objects."""
 
 from pathlib import Path
 
@@ -28,7 +28,7 @@ async def export_of_a_lost_node(lab, db):
 
 
 @story(message_bytes=10)
-async def test_an_import_is_durable_counts_once_and_undoes_nothing(lab, db):
+async def test_import_is_durable_idempotent_and_keeps_later_changes(lab, db):
     export = await export_of_a_lost_node(lab, db)
     await db.crdt(*COUNTER).increment()
 
@@ -43,7 +43,7 @@ async def test_an_import_is_durable_counts_once_and_undoes_nothing(lab, db):
 
 
 @story(message_bytes=10)
-async def test_transfers_outlast_lost_answers_and_half_an_import_is_nothing(lab, db):
+async def test_transfers_tolerate_retries_and_partial_import_has_no_effect(lab, db):
     export = await export_of_a_lost_node(lab, db)
     first, last = decode_export(export)
     lab.answer_to("a", Import("", 1, first))
@@ -60,7 +60,7 @@ async def test_transfers_outlast_lost_answers_and_half_an_import_is_nothing(lab,
 
 
 @story(nodes=1, import_bytes=100)
-async def test_a_bad_export_is_refused_and_changes_nothing(lab, db):
+async def test_import_rejects_invalid_export_without_changes(lab, db):
     good = GOLDEN.read_bytes()
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(export_format, "_HEAD", b"AEGISOBJ\x02")
@@ -80,7 +80,7 @@ async def test_a_bad_export_is_refused_and_changes_nothing(lab, db):
     assert await db.import_crdts(await db.export_crdts()) == 0
 
 
-def test_transfers_are_bounded_and_forgotten():
+def test_concurrent_transfers_are_limited_and_idle_ones_expire():
     lab = Lab(1)
 
     statuses = [lab.answer_to("a", Import("", id, Piece(0, [])))[0] for id in range(TRANSFERS_MAX + 1)]

@@ -1,4 +1,4 @@
-"""Changes of objects on their way between nodes."""
+"""Tests of the gossip that spreads object changes between nodes."""
 
 import msgspec
 import pytest
@@ -13,7 +13,7 @@ from aegis_replication.simulation.disk import DiskSpeed
 from tests.support.object_lab import Lab
 
 
-def test_a_gap_is_asked_for():
+def test_node_requests_missing_changes_on_sequence_gap():
     lab = Lab(2)
     lab.run(100)
     lab.cut("a", "b")
@@ -26,7 +26,7 @@ def test_a_gap_is_asked_for():
     assert lab.values(SET) == [{1, 2}] * 2
 
 
-def test_what_is_told_as_seen_is_durable():
+def test_changes_are_acknowledged_only_after_they_are_durable():
     lab = Lab(2)
     lab.run(50)
     lab.hosts["b"].disk.speed = DiskSpeed(50_000.0)
@@ -38,7 +38,7 @@ def test_what_is_told_as_seen_is_durable():
     assert lab.objects("a").gossip.peers["b"].seen == {}
 
 
-def test_a_node_that_was_away_gets_what_only_a_dead_third_had_said():
+def test_restarted_node_gets_crashed_nodes_changes_from_another_peer():
     lab = Lab()
     lab.crash("c")
     lab.do("a", SET, "add", "tea")
@@ -53,7 +53,7 @@ def test_a_node_that_was_away_gets_what_only_a_dead_third_had_said():
 
 
 def amid_a_copy():
-    """Return a cluster whose node b has the first pieces of a copy, and gets no more."""
+    """Return a cluster whose node b has received the first pieces of a full copy, and receives no more."""
     lab = Lab(2, history_bytes=100, message_bytes=100, step_cost=1)
     lab.isolate("b")
     for number in range(12):
@@ -71,7 +71,7 @@ def amid_a_copy():
 
 
 @pytest.mark.parametrize("victim", ["sender", "receiver", "merging receiver"])
-def test_half_a_copy_is_asked_for_again(victim):
+def test_interrupted_full_copy_is_requested_again(victim):
     lab = amid_a_copy()
     if victim == "merging receiver":
         lab.wait_until(lambda: not lab.objects("b").store.is_whole, "merge")
@@ -85,7 +85,7 @@ def test_half_a_copy_is_asked_for_again(victim):
     assert len(lab.objects("b").store.objects) == 12
 
 
-def test_pieces_of_two_copies_are_not_joined():
+def test_pieces_of_different_full_copies_are_not_mixed():
     lab = Lab(2, history_bytes=0, message_bytes=100)
     lab.isolate("b")
     for number in range(12):
@@ -103,7 +103,7 @@ def test_pieces_of_two_copies_are_not_joined():
     assert len(lab.objects("b").store.objects) == 13
 
 
-def test_a_copy_is_of_one_moment():
+def test_full_copy_excludes_updates_made_after_it_began():
     lab = amid_a_copy()
 
     lab.do("a", ("set 0", "ORSet"), "add", "later")
@@ -129,7 +129,7 @@ def test_a_large_object_is_copied_in_slices_and_keeps_removals():
 
 
 @pytest.mark.parametrize(("elements", "copies"), [(1, 1), (2_000, 0)])
-def test_many_changes_come_as_a_copy_only_if_that_is_smaller(elements, copies):
+def test_catch_up_uses_full_copy_only_if_smaller_than_changes(elements, copies):
     lab = Lab(2, many_changes=10)
     lab.do("a", SET, "update", [*range(elements)])
     lab.run(100)
@@ -143,7 +143,7 @@ def test_many_changes_come_as_a_copy_only_if_that_is_smaller(elements, copies):
     assert lab.objects("b").gossip.copies == copies
 
 
-def test_what_waits_for_a_dead_peer_is_bounded():
+def test_history_kept_for_unreachable_peer_is_bounded():
     lab = Lab(history_bytes=1_000)
     lab.isolate("c")  # its connections stay open
     lab.do("a", COUNTER, "increment")
@@ -158,7 +158,7 @@ def test_what_waits_for_a_dead_peer_is_bounded():
     assert lab.sent_bytes("a") < 200, "changes come back to their maker"
 
 
-def test_one_add_on_a_large_set_ships_at_most_200_bytes_also_after_a_cut():
+def test_add_to_large_set_sends_at_most_200_bytes_even_after_partition():
     lab = Lab(2)
     lab.do("a", SET, "update", [*range(10_000)])
     lab.run(100)
@@ -178,7 +178,7 @@ def test_one_add_on_a_large_set_ships_at_most_200_bytes_also_after_a_cut():
     assert len(lab.replica("b", SET)) == 10_002
 
 
-def test_gossip_goes_only_to_those_who_know_it():
+def test_gossip_is_not_sent_to_versions_without_gossip_support():
     lab = Lab()
     lab.downgrade("c")
 
@@ -193,7 +193,7 @@ def test_gossip_goes_only_to_those_who_know_it():
 
 
 @pytest.mark.parametrize("delta", [[2, "ORSet", []], [1, "Tree", []], [1, "ORSet", []], None])
-def test_a_change_of_a_newer_program_is_named_and_left_out(delta):
+def test_undecodable_change_is_skipped_with_upgrade_warning(delta):
     lab, encode = Lab(2), msgspec.msgpack.encode
     body = encode(Run("newer", 1, [encode(("set", encode(delta)))]) if delta else [99])
 
@@ -204,7 +204,7 @@ def test_a_change_of_a_newer_program_is_named_and_left_out(delta):
     assert (lab.objects("a").store.seen, lab.objects("a").store.objects) == ({}, {})
 
 
-def test_two_types_that_got_one_name_apart_both_stay():
+def test_concurrent_objects_with_same_name_and_different_types_both_survive():
     lab = Lab(2)
     lab.isolate("a")
     lab.do("a", ("x", "GCounter"), "increment")
@@ -217,7 +217,7 @@ def test_two_types_that_got_one_name_apart_both_stay():
     assert lab.do("a", ("x", "ORSet"), "add", 5) == wire.WRONG_TYPE
 
 
-def test_a_run_with_objects_keeps_its_promises_and_repeats():
+def test_crdt_simulation_passes_and_is_deterministic():
     report = run(0, crdt=True)
 
     assert report.is_good, report.failures
@@ -225,7 +225,7 @@ def test_a_run_with_objects_keeps_its_promises_and_repeats():
 
 
 @pytest.mark.long
-def test_runs_with_objects_meet_every_fault():
+def test_crdt_simulations_cover_every_fault_kind():
     reports = [run(seed, crdt=True) for seed in range(1, 16)]
 
     assert [each.failures for each in reports if not each.is_good] == []

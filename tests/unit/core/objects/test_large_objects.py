@@ -1,4 +1,4 @@
-"""Work in steps gives the same results as the types' own methods, and no step grows with the object."""
+"""Tests that incremental work on objects matches the CRDT methods, in steps of bounded cost."""
 
 import sys
 from random import Random
@@ -41,7 +41,7 @@ def edit(replica, random):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_merges_reads_and_collection_in_steps_keep_the_meaning(kind, monkeypatch):
+def test_incremental_merge_read_and_collection_match_crdt_methods(kind, monkeypatch):
     monkeypatch.setattr(_garbage, "_DELTA_DOTS", 2)
     for seed in range(5):
         random, one, other, stored = Random(seed), kind("one"), kind("other"), Stored(kind("here"))
@@ -86,7 +86,7 @@ def longest_step(steps):
 
 @pytest.mark.long
 @pytest.mark.parametrize("path", [(), (("key", "ORSet"),)])
-def test_no_step_grows_with_the_object(path):
+def test_step_cost_does_not_grow_with_object_size(path):
     def measure(size):
         here, there, id = ObjectStore("a", ObjectLimits()), ObjectStore("b", ObjectLimits()), ("x", kind)
         third = ObjectStore("c", ObjectLimits())

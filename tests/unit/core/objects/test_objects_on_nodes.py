@@ -1,4 +1,4 @@
-"""Objects on real nodes in this program, beside keys."""
+"""Tests of objects on real in-process nodes that also store keys."""
 
 import asyncio
 import shutil
@@ -28,7 +28,7 @@ GOLDEN = Path(__file__).parents[3] / "golden" / "objects-1"
 pytestmark = pytest.mark.usefixtures("small_segments")
 
 
-async def test_ones_own_group_says_nothing_of_the_cluster():
+async def test_object_log_does_not_affect_node_status_or_leadership():
     async with aegis.open(None, node_id="n1", peers=["n1", "n2", "n3"], cluster="never founded", timeout=HUNG) as db:
         node = db.node
         before = node.engine.peer_info
@@ -43,7 +43,7 @@ async def test_ones_own_group_says_nothing_of_the_cluster():
 
 
 @pytest.mark.parametrize("shards", [None, 2])
-async def test_a_node_that_starts_cut_off_serves_objects(tmp_path, shards):
+async def test_node_started_without_majority_serves_objects(tmp_path, shards):
     async with aegis.LocalCluster(3, directory=tmp_path, shards=shards, timeout=HUNG) as cluster:
         db = cluster.client()
         visits = db.crdt("visits", PNCounter)
@@ -65,7 +65,7 @@ async def test_a_node_that_starts_cut_off_serves_objects(tmp_path, shards):
         assert str(OWN_GROUP) not in node.status()["groups"]
 
 
-def test_objects_work_without_await():
+def test_objects_work_through_sync_client():
     with sync.open(None, timeout=HUNG) as db:
         tags = db.crdt("users", crdt.ORMap).at("ann", ORSet)
         values = tags.changes()
@@ -77,7 +77,7 @@ def test_objects_work_without_await():
         assert db.crdts() == [("users", "ORMap")]
 
 
-def test_a_cluster_without_objects_imports_nothing_of_them():
+def test_crdt_modules_are_not_imported_when_unused():
     code = (
         "import sys; from aegis_replication import sync\n"
         "with sync.open(None, timeout=60) as db: db.put('k', 'v')\n"
@@ -87,7 +87,7 @@ def test_a_cluster_without_objects_imports_nothing_of_them():
     subprocess.run([sys.executable, "-c", code], check=True)
 
 
-async def test_the_golden_objects_load_and_pass_the_offline_tools(tmp_path, capfd):
+async def test_golden_objects_load_and_pass_offline_verification(tmp_path, capfd):
     """The directory holds the samples twice: in a snapshot, and in the log behind it."""
     data = shutil.copytree(GOLDEN, tmp_path / "data")
 
@@ -107,7 +107,7 @@ async def test_the_golden_objects_load_and_pass_the_offline_tools(tmp_path, capf
 
 
 @pytest.mark.parametrize("name", ["r1", "w1", "x", ""])
-def test_objects_need_the_roles_of_keys_of_their_names(name):
+def test_object_access_needs_same_roles_as_key_of_that_name(name):
     rights = Rights("shop", [Role("read", b"r"), Role("write", b"w")])
 
     def allowed(kind, *requests):
@@ -120,7 +120,7 @@ def test_objects_need_the_roles_of_keys_of_their_names(name):
     assert allowed(wire.OBJECT_UPDATE, Leave(name)) | allowed(wire.OBJECT_QUERY, Export(name, 1, 0)) == {False}
 
 
-async def test_a_running_node_is_removed_only_when_another_has_its_changes():
+async def test_node_removal_waits_until_a_peer_has_its_crdt_changes():
     async with aegis.LocalCluster(3, timeout=HUNG) as cluster:
         db = cluster.client()
         await db.transfer_leader("n1")
@@ -144,7 +144,7 @@ async def until_leaving(node, why):
             await asyncio.sleep(0.01)
 
 
-async def test_a_node_that_was_removed_while_down_takes_no_updates_and_can_be_exported(tmp_path):
+async def test_node_removed_while_down_rejects_updates_but_allows_export(tmp_path):
     async with aegis.LocalCluster(3, directory=tmp_path, timeout=HUNG) as cluster:
         db = cluster.client()
         await db.put("founded", "yes", consistency="all")
@@ -164,7 +164,7 @@ async def test_a_node_that_was_removed_while_down_takes_no_updates_and_can_be_ex
 
 
 @pytest.mark.parametrize("shards", [None, 2])
-async def test_a_node_knows_that_it_is_being_replaced_or_decommissioned(shards):
+async def test_node_detects_its_own_replacement_or_decommissioning(shards):
     async with aegis.LocalCluster(4, shards=shards, timeout=HUNG) as cluster:
         db = cluster.client()
         await db.crdt("visits", PNCounter, node="n3").increment()

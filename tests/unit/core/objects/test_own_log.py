@@ -1,4 +1,4 @@
-"""Objects on one node's disk."""
+"""Tests of the local log in which a node stores its objects."""
 
 import msgspec
 import pytest
@@ -14,7 +14,7 @@ from aegis_replication.storage.base import FORMAT_FIRST, FORMAT_OBJECTS
 from tests.support.object_lab import Lab
 
 
-def test_each_process_has_a_name_of_its_own():
+def test_restart_from_old_disk_loses_no_increments():
     lab = Lab()
     lab.do("a", COUNTER, "increment")
     older = lab.copy_disk("a")
@@ -30,8 +30,8 @@ def test_each_process_has_a_name_of_its_own():
     assert lab.values(COUNTER) == [111] * 3
 
 
-def test_no_update_before_the_name():
-    """The name is in the entry of each change, and nobody hears of either before the flush."""
+def test_unflushed_update_and_actor_id_are_never_visible():
+    """Each change's entry contains the actor id, and neither is sent before the flush."""
     lab = Lab()
     lab.run(50)
     lab.hosts["a"].disk.speed = DiskSpeed(50_000.0)
@@ -44,7 +44,7 @@ def test_no_update_before_the_name():
 
 
 @pytest.mark.parametrize("snapshot_log_bytes", [300, 1_000_000])
-def test_a_replay_makes_the_same_deltas(snapshot_log_bytes):
+def test_log_replay_reproduces_same_deltas(snapshot_log_bytes):
     lab, id = Lab(1, snapshot_log_bytes=snapshot_log_bytes), ("rounds", "ResettableCounter")
     for _ in range(10):
         lab.do("a", id, "increment")
@@ -57,7 +57,7 @@ def test_a_replay_makes_the_same_deltas(snapshot_log_bytes):
     assert after.history.run_from(before.actor, 1, 10_000) == before.history.run_from(before.actor, 1, 10_000)
 
 
-def test_a_replayed_register_has_the_same_stamp():
+def test_log_replay_preserves_register_timestamp():
     lab, id = Lab(1), ("motto", "LWWRegister")
     lab.do("a", id, "set", "hello")
     stamp = lab.replica("a", id).timestamp
@@ -68,7 +68,7 @@ def test_a_replayed_register_has_the_same_stamp():
     assert lab.replica("a", id).timestamp == stamp > 1_600_000_000_000
 
 
-def test_only_changes_can_be_called():
+def test_update_rejects_methods_other_than_crdt_mutators():
     lab = Lab(1)
     lab.do("a", SET, "add", "tea")
     before = lab.replica("a", SET).to_bytes()
@@ -80,7 +80,7 @@ def test_only_changes_can_be_called():
 
 
 @pytest.mark.parametrize("call", range(1, 9))
-def test_the_format_rises_before_the_first_object_wherever_the_power_fails(call):
+def test_storage_format_is_raised_for_first_object_despite_power_loss(call):
     lab = Lab(1)
     lab.run(200)
     host = lab.hosts["a"]
@@ -107,7 +107,7 @@ def test_snapshots_keep_the_log_short():
 
 
 def damaged(nodes, directory, **limits):
-    """Return a cluster whose node a has started on a disk with wrong bits in an element of a set."""
+    """Return a cluster whose node a has started from a disk with a corrupted set element."""
     lab = Lab(nodes, **limits)
     for element in ["needle", *range(20)]:
         lab.do("a", SET, "add", element)
@@ -128,7 +128,7 @@ def damaged(nodes, directory, **limits):
 @pytest.mark.parametrize(
     ("directory", "limits"), [(LOG, {}), (SNAPSHOTS, {"snapshot_log_bytes": 900, "history_bytes": 100})]
 )
-def test_damaged_objects_are_fetched_from_peers_and_stop_a_lone_node(directory, limits):
+def test_corrupt_objects_are_refetched_from_peers_or_prevent_startup(directory, limits):
     lab = damaged(2, directory, **limits)
     warning = lab.objects("a").warning
 
@@ -140,14 +140,14 @@ def test_damaged_objects_are_fetched_from_peers_and_stop_a_lone_node(directory, 
     assert damaged(1, directory, **limits).hosts["a"].state == "refused"
 
 
-def test_a_damaged_entry_behind_a_snapshot_does_not_keep_the_log_from_being_recycled():
+def test_corrupt_entry_covered_by_snapshot_does_not_block_log_recycling():
     lab = damaged(1, LOG, snapshot_log_bytes=900)
 
     assert lab.values(SET) == [{"needle", *range(20)}]
     assert not lab.hosts["a"].storage._wal.live.of(OWN_GROUP).damaged
 
 
-def test_a_turn_merges_at_most_one_large_change():
+def test_at_most_one_large_change_is_merged_per_loop_iteration():
     lab, there = Lab(2), ORSet("there")
     changes = [encode_change("set", there.add(letter * 100_000)) for letter in "xy"]
     engine = lab.hosts["a"].engine

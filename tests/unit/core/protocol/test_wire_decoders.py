@@ -1,4 +1,4 @@
-"""A stranger's bytes raise only the declared errors, and cost no more memory than they are long."""
+"""Tests that decoding untrusted bytes raises only the declared errors and uses bounded memory."""
 
 import struct
 import tracemalloc
@@ -78,7 +78,7 @@ def only_declared(decode: Callable[..., Any], *arguments: Any) -> Any:
 
 @st.composite
 def damaged(draw: st.DrawFn, originals: list[bytes]) -> bytes:
-    """A real packet after some of: bytes overwritten, a cut, an insertion, a field set to an extreme."""
+    """Draw a packet corrupted by overwritten bytes, truncation, insertion or an extreme field value."""
     packet = bytearray(draw(st.sampled_from(originals)))
     for _ in range(draw(st.integers(1, 4))):
         place = draw(st.integers(0, max(0, len(packet) - 1)))
@@ -95,7 +95,7 @@ def damaged(draw: st.DrawFn, originals: list[bytes]) -> bytes:
 
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda message: type(message).__name__)
-def test_each_message_survives_the_way(message: PeerMessage) -> None:
+def test_every_message_round_trips(message: PeerMessage) -> None:
     packet = encode_message(5, message)
 
     packets, used = split_packets(packet, len(packet))
@@ -107,18 +107,18 @@ def test_each_message_survives_the_way(message: PeerMessage) -> None:
 @given(kind=st.integers(0, 255), body=st.binary(max_size=300))
 @example(kind=REQUEST_VOTE, body=b"\x00\x00\x00\x00" + b"\x91" * 100_000)  # deeper than any parser's stack
 @example(kind=TIMEOUT_NOW, body=b"\x00\x00\x00\x00\xdd\xff\xff\xff\xff")
-def test_a_peers_random_bytes_raise_only_protocol_error(kind: int, body: bytes) -> None:
+def test_random_peer_bytes_raise_only_protocol_error(kind: int, body: bytes) -> None:
     only_declared(decode_message, kind, body)
 
 
 @given(packet=damaged(PACKETS))
-def test_a_peers_damaged_packet_raises_only_protocol_error(packet: bytes) -> None:
+def test_corrupted_peer_packet_raises_only_protocol_error(packet: bytes) -> None:
     if len(packet) > 4:
         only_declared(decode_message, packet[4], packet[5:])
 
 
 @given(packet=damaged(PACKETS))
-def test_what_decodes_is_a_whole_message_of_sane_fields(packet: bytes) -> None:
+def test_decoded_message_has_valid_group_and_consecutive_entries(packet: bytes) -> None:
     decoded = only_declared(decode_message, packet[4], packet[5:]) if len(packet) > 4 else None
 
     if decoded is not None:
@@ -152,7 +152,7 @@ def test_a_random_reply_raises_only_protocol_error(packet: bytes) -> None:
 
 
 @given(buffer=st.one_of(st.binary(max_size=300), damaged([b"".join(PACKETS)])), limit=st.integers(1, 1000))
-def test_splitting_takes_whole_packets_only_and_raises_only_limit_exceeded(buffer: bytes, limit: int) -> None:
+def test_split_packets_returns_whole_packets_or_raises_limit_exceeded(buffer: bytes, limit: int) -> None:
     result = only_declared(split_packets, buffer, limit)
 
     if result is not None:
@@ -162,7 +162,7 @@ def test_splitting_takes_whole_packets_only_and_raises_only_limit_exceeded(buffe
 
 
 @given(buffer=st.binary(max_size=50), cut=st.integers(0, 50))
-def test_splitting_does_not_depend_on_where_reads_end(buffer: bytes, cut: int) -> None:
+def test_split_packets_is_independent_of_read_boundaries(buffer: bytes, cut: int) -> None:
     stream = b"".join((*PACKETS, LENGTH.pack(len(buffer) + 1), b"\x01", buffer))
 
     first, used = split_packets(stream[:cut], 10_000)
@@ -175,8 +175,8 @@ EXTREMES = (0, 1, 2**31 - 1, 2**32 - 1)
 
 
 @pytest.mark.parametrize("count", EXTREMES)
-def test_an_appends_count_is_not_believed(count: int) -> None:
-    """The body holds one entry; whatever else it claims is refused without memory for it."""
+def test_false_entry_count_is_rejected_without_large_allocation(count: int) -> None:
+    """The body holds one entry, so any other count is false."""
     body = struct.pack("<IQQQQQI", 5, 3, 2, 6, 6, 1, count) + ENTRIES[0].frame
 
     tracemalloc.start()
@@ -189,7 +189,7 @@ def test_an_appends_count_is_not_believed(count: int) -> None:
 
 
 @pytest.mark.parametrize("meta_bytes", EXTREMES)
-def test_a_snapshots_lengths_are_not_believed(meta_bytes: int) -> None:
+def test_false_snapshot_lengths_are_rejected_without_large_allocation(meta_bytes: int) -> None:
     body = struct.pack("<IQQQI", 5, 3, 2**63 - 1, 2**64 - 1, meta_bytes) + msgspec.msgpack.encode(META)
 
     tracemalloc.start()
@@ -202,11 +202,11 @@ def test_a_snapshots_lengths_are_not_believed(meta_bytes: int) -> None:
 
 
 @pytest.mark.parametrize("length", [0, 101, 2**31 - 1, 2**32 - 1])
-def test_a_packets_length_is_refused_before_its_bytes_come(length: int) -> None:
+def test_invalid_packet_length_is_rejected_before_body_arrives(length: int) -> None:
     with pytest.raises(LimitExceeded, match=f"{length:,}"):
         split_packets(LENGTH.pack(length), 100)
 
 
 @pytest.mark.parametrize("length", [1, 100])
-def test_a_packets_length_within_the_limit_is_waited_for(length: int) -> None:
+def test_split_packets_waits_for_body_of_valid_length(length: int) -> None:
     assert split_packets(LENGTH.pack(length), 100) == ([], 0)

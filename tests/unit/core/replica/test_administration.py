@@ -1,4 +1,4 @@
-"""A leader answers operators' requests about members and leadership when they are done."""
+"""Tests of administrative requests: listing members, membership changes and leadership transfer."""
 
 import msgspec
 import pytest
@@ -54,7 +54,7 @@ def test_the_leader_lists_the_members(cluster: Engines):
     assert members.pending == ""
 
 
-def test_a_member_that_is_refused_is_shown_with_the_reason_until_it_is_let_in(cluster: Engines):
+def test_member_list_shows_refusal_reason_until_peer_is_accepted(cluster: Engines):
     leader = cluster.engines[cluster.leader]
     follower = next(name for name in cluster.names if name != cluster.leader)
     known, other = PeerInfo(incarnation=1), PeerInfo(incarnation=2)
@@ -75,7 +75,7 @@ def test_a_member_that_is_refused_is_shown_with_the_reason_until_it_is_let_in(cl
     assert refused() == {}
 
 
-def test_another_node_points_to_the_leader(cluster: Engines):
+def test_follower_redirects_admin_request_to_leader(cluster: Engines):
     follower = next(name for name in cluster.names if name != cluster.leader)
 
     status, body = cluster.answer(administer(cluster, Members(), at=follower))
@@ -83,7 +83,7 @@ def test_another_node_points_to_the_leader(cluster: Engines):
     assert (status, body[0]) == (wire.NOT_LEADER, cluster.leader)
 
 
-def test_a_change_is_answered_when_it_is_committed(cluster: Engines):
+def test_membership_change_is_answered_after_commit(cluster: Engines):
     for name in cluster.names:
         if name != cluster.leader:
             cluster.held[name] = []
@@ -101,7 +101,7 @@ def test_a_change_is_answered_when_it_is_committed(cluster: Engines):
     assert cluster.replica(leader).raft.log.committed >= members_of(body).configuration_index
 
 
-def test_a_joint_change_is_answered_when_it_is_over(cluster: Engines):
+def test_joint_change_is_answered_after_leaving_joint_consensus(cluster: Engines):
     leader = cluster.leader
     other = next(name for name in cluster.names if name != leader)
 
@@ -111,7 +111,7 @@ def test_a_joint_change_is_answered_when_it_is_over(cluster: Engines):
     assert members_of(body).find(other).role == "learner"
 
 
-def test_what_is_so_already_is_answered_at_once(cluster: Engines):
+def test_no_op_membership_change_succeeds_without_log_entry(cluster: Engines):
     last = cluster.replica(cluster.leader).raft.log.last_index
 
     status, _ = cluster.answer(administer(cluster, Remove("n9")))
@@ -128,7 +128,7 @@ def test_what_is_so_already_is_answered_at_once(cluster: Engines):
         (AddLearner("n2"), "MemberExists", "is already a voter"),
     ],
 )
-def test_a_refusal_says_which_error_and_what_to_do(cluster: Engines, request_, name, words):
+def test_refused_change_reports_error_class_and_remedy(cluster: Engines, request_, name, words):
     status, (found, text) = cluster.answer(administer(cluster, request_))
 
     assert (status, found) == (wire.CHANGE_REFUSED, name)
@@ -138,14 +138,14 @@ def test_a_refusal_says_which_error_and_what_to_do(cluster: Engines, request_, n
 @pytest.mark.parametrize(
     "body", [b"", b"\xc1", b"\x91\xa4what", b"\x92\xa7promote\x07", encode_admin(AddLearner("n4", "h:1" + "0" * 400))]
 )
-def test_nonsense_is_answered_as_invalid(cluster: Engines, body: bytes):
+def test_malformed_admin_request_is_answered_as_invalid(cluster: Engines, body: bytes):
     number = cluster.ask(cluster.leader, body, kind=wire.ADMIN)
     cluster.run()
 
     assert cluster.answer(number)[0] == wire.INVALID
 
 
-def test_a_hand_over_is_answered_by_the_one_who_led(cluster: Engines):
+def test_old_leader_answers_transfer_with_new_leaders_name(cluster: Engines):
     leader = cluster.leader
     target = next(name for name in cluster.names if name != leader)
 
@@ -155,7 +155,7 @@ def test_a_hand_over_is_answered_by_the_one_who_led(cluster: Engines):
     assert cluster.leader == target
 
 
-def test_a_hand_over_that_fails_is_refused_and_the_leader_goes_on(cluster: Engines):
+def test_failed_transfer_is_reported_and_leader_keeps_serving(cluster: Engines):
     leader = cluster.leader
     target = next(name for name in cluster.names if name != leader)
     cluster.held[target] = []
@@ -173,7 +173,7 @@ def test_a_hand_over_that_fails_is_refused_and_the_leader_goes_on(cluster: Engin
     assert cluster.answer(put)[0] == wire.OK
 
 
-def test_commands_wait_while_the_leader_hands_over_and_then_go_on_here(cluster: Engines):
+def test_commands_wait_during_transfer_and_run_if_it_fails(cluster: Engines):
     leader = cluster.leader
     target = next(name for name in cluster.names if name != leader)
     cluster.held[target] = []
@@ -189,7 +189,7 @@ def test_commands_wait_while_the_leader_hands_over_and_then_go_on_here(cluster: 
     assert cluster.answer(put)[0] == wire.OK
 
 
-def test_commands_that_waited_are_sent_on_when_another_node_leads(cluster: Engines):
+def test_commands_waiting_during_transfer_are_redirected_to_new_leader(cluster: Engines):
     leader = cluster.leader
     target = next(name for name in cluster.names if name != leader)
     cluster.tell(leader, _request(cluster, Transfer(target)))
@@ -206,7 +206,7 @@ def _request(cluster: Engines, request):
     return Requested(9, 4711, wire.ADMIN, 1, encode_admin(request))
 
 
-def test_a_node_that_is_about_to_leave_hands_over(cluster: Engines):
+def test_leader_transfers_leadership_before_shutdown(cluster: Engines):
     leader = cluster.leader
 
     cluster.tell(leader, LeavingSoon())
@@ -215,7 +215,7 @@ def test_a_node_that_is_about_to_leave_hands_over(cluster: Engines):
     assert cluster.leader != leader
 
 
-def test_a_lonely_node_leaves_without_a_hand_over():
+def test_single_node_keeps_leadership_before_shutdown():
     cluster = Engines(["n1"])
     cluster.elect()
 
@@ -225,7 +225,7 @@ def test_a_lonely_node_leaves_without_a_hand_over():
     assert cluster.leader == "n1"
 
 
-def test_changes_of_a_deposed_leader_have_an_unknown_outcome(cluster: Engines):
+def test_membership_change_on_deposed_leader_has_unknown_outcome(cluster: Engines):
     leader = cluster.leader
     for name in cluster.names:
         if name != leader:
@@ -239,7 +239,7 @@ def test_changes_of_a_deposed_leader_have_an_unknown_outcome(cluster: Engines):
     assert cluster.answer(number)[0] == wire.UNKNOWN
 
 
-def test_too_many_operators_are_told_to_come_back(cluster: Engines):
+def test_too_many_pending_admin_requests_return_change_pending(cluster: Engines):
     for name in cluster.names:
         if name != cluster.leader:
             cluster.held[name] = []
@@ -253,7 +253,7 @@ def test_too_many_operators_are_told_to_come_back(cluster: Engines):
     administration._changes.clear()
 
 
-def test_the_host_is_told_whom_to_speak_with_and_where(cluster: Engines):
+def test_effects_report_peer_addresses_to_host(cluster: Engines):
     leader = cluster.leader
     peer_info = PeerInfo(5, "10.0.0.2:7481", client_address="c:1")
     cluster.tell(leader, PeerConnected("n2" if leader != "n2" else "n3", peer_info))
@@ -265,7 +265,7 @@ def test_the_host_is_told_whom_to_speak_with_and_where(cluster: Engines):
     assert set(effects.peer_addresses) == set(cluster.names) - {leader}
 
 
-def test_what_operators_send_is_read_back_as_it_was():
+def test_admin_requests_round_trip():
     for request in (
         Members(),
         Transfer(None),
@@ -276,21 +276,21 @@ def test_what_operators_send_is_read_back_as_it_was():
         assert decode_admin(encode_admin(request)) == request
 
 
-def test_what_nobody_can_read_has_one_error():
+def test_undecodable_admin_messages_raise_declared_errors():
     with pytest.raises(InvalidArgument):
         decode_admin(b"\x91\x91")
     with pytest.raises(ProtocolError):
         decode_members(b"\x80")
 
 
-def test_refusals_become_the_errors_they_were():
+def test_refusal_maps_error_names_to_exception_classes():
     assert isinstance(refusal("LearnerLags", "x"), LearnerLags)
     assert isinstance(refusal("ChangePending", "x"), ChangePending)
     assert type(refusal("of a later version", "x")) is ChangeRefused
 
 
-def test_a_request_with_a_name_that_is_no_text_harms_nobody(cluster: Engines):
-    """It once ended the leader, and then each that took its place."""
+def test_admin_request_with_invalid_utf8_name_is_rejected(cluster: Engines):
+    """Such a request once crashed the leader, and then each of its successors."""
     named = encode_admin(Remove("xyz"))
     assert b"xyz" in named
 
@@ -301,8 +301,8 @@ def test_a_request_with_a_name_that_is_no_text_harms_nobody(cluster: Engines):
     assert (status, "not a request about members" in body) == (wire.INVALID, True)
 
 
-def test_a_damaged_members_question_while_an_entry_commits_ends_no_leader(cluster: Engines):
-    """A snapshot taken there and then was to hold an entry that wasn't applied yet."""
+def test_repair_request_during_commit_does_not_snapshot_unapplied_entry(cluster: Engines):
+    """The leader once crashed here, because the snapshot was to include an entry that wasn't applied yet."""
     leader = cluster.leader
     for number in range(3):
         cluster.put(leader, b"key", b"%d" % number)

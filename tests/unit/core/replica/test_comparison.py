@@ -1,4 +1,4 @@
-"""The replicas of a group notice while they run that one of them holds another state."""
+"""Tests of the periodic digest comparison that detects diverged replicas."""
 
 from collections.abc import Iterator
 from unittest.mock import Mock
@@ -33,11 +33,11 @@ def comparison(cluster: Cluster, node: str) -> StateComparison:
 
 
 def named(cluster: Cluster) -> set[tuple[str, ...]]:
-    """Who differs, as each node that runs says."""
+    """Return the diverged replicas that each running node reports."""
     return {tuple(sorted(comparison(cluster, node).differing)) for node, host in cluster.hosts.items() if host.is_up}
 
 
-def test_one_that_differs_is_named_by_all_while_no_command_comes_and_until_it_is_filled_anew() -> None:
+def test_all_nodes_report_diverged_replica_until_it_is_rebuilt() -> None:
     cluster = made()
     cluster.run(10 * EVERY_MS)
     before = named(cluster)
@@ -60,7 +60,7 @@ def test_one_that_differs_is_named_by_all_while_no_command_comes_and_until_it_is
     assert named(cluster) == {()}
 
 
-def test_what_is_known_outlives_the_leader_and_the_one_that_differs() -> None:
+def test_divergence_report_survives_leader_change_and_replica_crash() -> None:
     cluster = made()
     cluster.alter_state("c")
     cluster.run(5 * EVERY_MS)
@@ -73,8 +73,8 @@ def test_what_is_known_outlives_the_leader_and_the_one_that_differs() -> None:
     assert named(cluster) == {("c",)}
 
 
-def test_a_difference_is_found_again_after_all_nodes_were_restarted() -> None:
-    """The altered state was saved in a snapshot: it is what the node starts from."""
+def test_divergence_is_detected_again_after_full_restart() -> None:
+    """The node restarts from a snapshot of the altered state."""
     cluster = made()
     cluster.alter_state("c")
     for number in range(250):
@@ -88,7 +88,7 @@ def test_a_difference_is_found_again_after_all_nodes_were_restarted() -> None:
     assert named(cluster) == {("c",)}
 
 
-def test_where_two_replicas_differ_and_nobody_can_say_who_is_right_both_are_named() -> None:
+def test_both_replicas_are_reported_when_no_majority_agrees() -> None:
     cluster = made(2)
 
     cluster.alter_state("b")
@@ -98,7 +98,7 @@ def test_where_two_replicas_differ_and_nobody_can_say_who_is_right_both_are_name
     assert "no majority agrees" in comparison(cluster, "a").describe()
 
 
-def test_a_learner_is_compared_too() -> None:
+def test_diverged_learner_is_detected() -> None:
     cluster = made()
     cluster.add_node("d")
     cluster.administer(AddLearner("d", "d.test:7481"))
@@ -110,7 +110,7 @@ def test_a_learner_is_compared_too() -> None:
     assert named(cluster) == {("d",)}
 
 
-def test_states_are_compared_while_commands_come_all_the_time() -> None:
+def test_states_are_compared_under_continuous_writes() -> None:
     cluster = made()
 
     for number in range(300):
@@ -136,7 +136,7 @@ class Large:
     freeze = comparable_pieces
 
 
-def test_large_states_of_one_node_share_its_rate_of_digest_steps() -> None:
+def test_replicas_on_one_node_share_digest_rate_limit() -> None:
     raft, pace = made(1).hosts["a"].replica(GROUP).raft, DigestPace()
     machines = [Large() for _ in range(8)]
     comparisons = [StateComparison(raft, machine, EVERY_MS, pace) for machine in machines]
@@ -154,7 +154,7 @@ def test_large_states_of_one_node_share_its_rate_of_digest_steps() -> None:
     assert [each.compared for each in comparisons] == [7] * 8
 
 
-def test_the_disk_store_is_not_read_for_a_digest_while_entries_wait_for_the_disk() -> None:
+def test_disk_store_digest_pauses_while_entries_are_backlogged() -> None:
     cluster, machine = made(1), Large()
     for number in range(5):
         cluster.put("k", str(number))
@@ -187,7 +187,7 @@ def test_a_digest_of_the_disk_store_is_slower_while_writes_are_in_progress(waiti
     assert machine.pulled == pieces
 
 
-def test_a_new_leader_does_not_repeat_an_expensive_comparison_at_once() -> None:
+def test_new_leader_delays_repeating_expensive_comparison() -> None:
     cluster = made()
     machines = {node: Large() for node in cluster.nodes}
     for node, machine in machines.items():
@@ -208,7 +208,7 @@ class Broken(Large):
         raise OSError("no room for a copy")
 
 
-def test_a_state_that_cannot_be_copied_is_logged_once_and_ends_no_node() -> None:
+def test_state_copy_failure_is_logged_once_without_crash() -> None:
     replica = made(1).hosts["a"].replica(GROUP)
     broken = StateComparison(replica.raft, Broken(), EVERY_MS, DigestPace())  # type: ignore[arg-type]
     effects = Effects()
@@ -237,14 +237,16 @@ def test_a_state_that_cannot_be_copied_is_logged_once_and_ends_no_node() -> None
         ({"a": b"1", "b": b"", "c": b""}, {"a": 4, "b": 4}, {"a": 4, "b": 4}),
     ],
 )
-def test_most_members_are_right(digests: dict[str, bytes], known: dict[str, int], differing: dict[str, int]) -> None:
+def test_find_differing_takes_majority_digest_as_correct(
+    digests: dict[str, bytes], known: dict[str, int], differing: dict[str, int]
+) -> None:
     ended = Comparison(9, frozenset("bc"))
     ended.answers = digests
 
     assert ended.find_differing(frozenset("abc"), known) == differing
 
 
-def test_a_replica_that_is_past_the_wanted_entry_sends_no_digest() -> None:
+def test_replica_past_requested_index_replies_with_empty_digest() -> None:
     replica = made(1).hosts["a"].replica(GROUP)
     late, effects = StateComparison(replica.raft, replica.machine, EVERY_MS, DigestPace()), Effects()
     late._set_wanted(7, "b")

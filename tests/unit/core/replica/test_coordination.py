@@ -1,4 +1,4 @@
-"""Replicas turn tracking on, park polls, and expire leases and keys through the log."""
+"""Tests of change tracking, long polls, and the expiry of leases and keys on replicas."""
 
 from itertools import product
 
@@ -71,7 +71,7 @@ def leased(cluster):
     return cluster
 
 
-def test_the_first_select_at_the_leader_turns_tracking_on():
+def test_first_select_on_leader_enables_change_tracking():
     cluster = Cluster()
     cluster.do(kv.Put(b"a", b"1"))
     cluster.read(cluster.leader, co.TrackingStats())
@@ -85,7 +85,7 @@ def test_the_first_select_at_the_leader_turns_tracking_on():
     assert len(cluster.replies) == 4
 
 
-def test_an_old_member_is_named_and_nothing_is_logged():
+def test_leases_and_watches_are_rejected_until_all_members_are_upgraded():
     cluster = Cluster(old="n2")
     last_index = cluster.replica(cluster.leader).raft.log.last_index
 
@@ -108,7 +108,7 @@ def test_a_write_wakes_exactly_the_polls_whose_range_holds_its_key(cluster, key)
     assert woken == {(start, end): key for start, end in polls if start <= key and (end is None or key < end)}
 
 
-def test_a_quiet_poll_times_out_with_a_later_position(cluster):
+def test_idle_poll_times_out_with_advanced_revision(cluster):
     number = cluster.poll(cluster.leader, wait_ms=200)
     cluster.do(kv.Put(b"x", b""))
     cluster.pass_time(190)
@@ -119,7 +119,7 @@ def test_a_quiet_poll_times_out_with_a_later_position(cluster):
     assert (cluster.page(number).changes, cluster.page(number).next_revision) == ([], 3)
 
 
-def test_a_quiet_poll_is_answered_before_the_history_passes_it(cluster):
+def test_idle_poll_returns_before_its_revision_is_trimmed(cluster):
     cluster.do(co.LimitHistory(rows_max=8))
     number = cluster.poll(cluster.leader)
 
@@ -129,7 +129,7 @@ def test_a_quiet_poll_is_answered_before_the_history_passes_it(cluster):
     assert cluster.page(number).next_revision == 4
 
 
-def test_a_poll_learns_that_its_changes_were_trimmed(cluster):
+def test_poll_returns_compacted_when_its_changes_were_trimmed(cluster):
     cluster.do(co.LimitHistory(rows_max=1))
     number = cluster.poll(cluster.leader)
 
@@ -150,7 +150,7 @@ def test_a_partitioned_replica_ends_its_polls_and_refuses_new_ones(cluster, role
     assert cluster.answer(cluster.poll(name))[0] == wire.NOT_LEADER
 
 
-def test_a_cut_off_leader_that_stays_in_office_answers_no_poll():
+def test_partitioned_leader_without_check_quorum_answers_no_poll():
     cluster = Cluster(check_quorum=False)
     cluster.do(co.LimitHistory())
     leader = cluster.leader
@@ -162,7 +162,7 @@ def test_a_cut_off_leader_that_stays_in_office_answers_no_poll():
     assert not cluster.is_answered(cluster.poll(leader, wait_ms=0))
 
 
-def test_a_poll_accepted_by_an_old_time_needs_a_majority(cluster):
+def test_poll_needs_majority_confirmation_after_read_lease_expires(cluster):
     engine = cluster.engines[cluster.leader]
     cluster.answer(cluster.poll(cluster.leader, wait_ms=0))  # makes the leader fresh
     number = cluster.ask(
@@ -185,7 +185,7 @@ def test_the_number_of_polls_is_limited(cluster, monkeypatch):
     assert cluster.answer(cluster.poll(cluster.leader))[0] == wire.OVERLOADED
 
 
-def test_a_lease_lasts_its_ttl_from_the_last_renewal_and_then_the_log_is_idle(leased):
+def test_lease_expires_one_ttl_after_last_renewal(leased):
     leased.pass_time(930)
     assert leased.do(co.Renew((5,))) == (wire.OK, [1000])
 
@@ -200,7 +200,7 @@ def test_a_lease_lasts_its_ttl_from_the_last_renewal_and_then_the_log_is_idle(le
     assert log.last_index == last_index
 
 
-def test_an_outage_expires_no_lease(leased):
+def test_lease_does_not_expire_during_cluster_outage(leased):
     leased.cut = set(leased.names)
     leased.pass_time(3000)
 
@@ -210,7 +210,7 @@ def test_an_outage_expires_no_lease(leased):
     assert leased.do(co.Renew((5,))) == (wire.OK, [1000])
 
 
-def test_a_backup_pause_expires_no_lease(leased):
+def test_lease_does_not_expire_during_backup_pause(leased):
     commands = leased.replica(leased.leader).commands
     commands.pauses += 1
     leased.pass_time(2000)
@@ -220,7 +220,7 @@ def test_a_backup_pause_expires_no_lease(leased):
     assert leased.do(co.Renew((5,))) == (wire.OK, [1000])
 
 
-def test_frequent_leader_changes_keep_no_abandoned_lease_alive(leased):
+def test_abandoned_lease_expires_despite_frequent_leader_changes(leased):
     for _ in range(15):
         leased.replica(leased.leader).raft.transfer()
         leased.pass_time(250)
@@ -229,7 +229,7 @@ def test_frequent_leader_changes_keep_no_abandoned_lease_alive(leased):
     assert leased.key_count() == 0
 
 
-def test_a_renewal_passes_backpressure():
+def test_lease_renewal_bypasses_backpressure():
     cluster = Cluster(limits=ReplicaLimits(waiting_commands=2))
     cluster.do(co.Grant(5, 1000))
 
@@ -239,7 +239,7 @@ def test_a_renewal_passes_backpressure():
     assert [cluster.answer(number)[0] for number in numbers[2:]] == [wire.OVERLOADED, wire.OK]
 
 
-def test_more_keys_than_one_tick_takes_expire_on_time(cluster):
+def test_keys_exceeding_one_expiry_batch_expire_on_time(cluster):
     cluster.do(kv.batch(kv.Store(b"%d" % number, b"", ttl_ms=100) for number in range(2100)))
     cluster.pass_time(90)
     assert cluster.key_count() == 2100
@@ -249,7 +249,7 @@ def test_more_keys_than_one_tick_takes_expire_on_time(cluster):
     assert cluster.key_count() == 0
 
 
-def test_a_split_returns_polls_and_both_shards_expire_the_lease_after_a_restart():
+def test_split_drops_polls_and_both_shards_expire_lease_after_restart():
     cluster = ShardedEngines(strategy="range", auto_rebalance=False, format_highest=FORMAT_HIGHEST)
     head = wire.GENERATION.pack(1)
     for command in (co.Grant(5, 8000), kv.Store(b"a", b"", 5), kv.Store(b"z", b"", 5)):
@@ -270,7 +270,7 @@ def test_a_split_returns_polls_and_both_shards_expire_the_lease_after_a_restart(
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
-def test_a_parked_poll_passes_a_revision_that_exceeds_the_history(cluster, role):
+def test_waiting_poll_skips_unrelated_revision_larger_than_history(cluster, role):
     cluster.do(co.LimitHistory(rows_max=1))
     number = cluster.poll(getattr(cluster, role))
 
@@ -280,7 +280,7 @@ def test_a_parked_poll_passes_a_revision_that_exceeds_the_history(cluster, role)
     assert (cluster.page(number).changes, cluster.page(number).next_revision) == ([], 3)
 
 
-def test_the_time_in_headers_advances_after_a_clock_was_set_back():
+def test_header_time_advances_after_clock_is_set_back():
     cluster = Cluster()
     cluster.ahead_ms = dict.fromkeys(cluster.names, 86_400_000)
     cluster.pass_time(61_000)

@@ -1,4 +1,4 @@
-"""Freeing the state that a leader's snapshot replaces."""
+"""Tests of freeing the state that a leader's snapshot replaces."""
 
 import pytest
 
@@ -11,7 +11,7 @@ KEYS = 10_000
 
 
 @pytest.mark.parametrize("has_open_snapshot", [False, True])
-def test_the_replaced_keys_are_freed_in_steps_unless_a_snapshot_needs_them(has_open_snapshot):
+def test_replaced_keys_are_freed_incrementally_unless_snapshot_is_open(has_open_snapshot):
     leader, follower = shard_machine(), shard_machine()
     leader.inner.handlers[Put](Put(b"new", b""))
     store = follower.inner.store

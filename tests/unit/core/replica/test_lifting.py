@@ -1,4 +1,4 @@
-"""A group that needs a revision lift takes no write before it, whichever node crashes or leads meanwhile."""
+"""Tests that writes wait for a pending revision lift, across crashes and leader changes."""
 
 import pytest
 
@@ -28,7 +28,7 @@ def cluster(monkeypatch):
     return cluster
 
 
-def test_a_write_waits_for_the_lift(cluster, monkeypatch):
+def test_write_waits_for_pending_revision_lift(cluster, monkeypatch):
     number = cluster.send("n1", wire.COMMAND, SHARD, put_body(b"k", b""))
     cluster.pass_time(100)
 
@@ -38,7 +38,7 @@ def test_a_write_waits_for_the_lift(cluster, monkeypatch):
     assert cluster.replies[number][1] > LIFTED
 
 
-def test_a_split_waits_for_the_lift(cluster, monkeypatch):
+def test_split_waits_for_pending_revision_lift(cluster, monkeypatch):
     assert cluster.manage(SplitShard(SHARD, 1, b"m"))[0] == wire.OK
     cluster.pass_time(300)
 
@@ -49,7 +49,7 @@ def test_a_split_waits_for_the_lift(cluster, monkeypatch):
     assert cluster.put(b"z", b"") > LIFTED
 
 
-def test_the_next_leader_lifts_if_the_first_one_dies_with_its_lift(cluster, monkeypatch):
+def test_new_leader_lifts_revision_if_old_leader_crashes_before_commit(cluster, monkeypatch):
     cluster.drops = lambda source, target, group, message: source == "n1" and isinstance(message, AppendEntries)
     monkeypatch.undo()
     cluster.until(lambda: not cluster.raft("n1").configuration.needs_lift)
@@ -60,7 +60,7 @@ def test_the_next_leader_lifts_if_the_first_one_dies_with_its_lift(cluster, monk
     assert cluster.put(b"k", b"") > LIFTED
 
 
-def test_a_lift_stays_due_over_a_restart_and_is_not_repeated(cluster, monkeypatch):
+def test_revision_is_lifted_exactly_once_across_restarts(cluster, monkeypatch):
     monkeypatch.undo()
     versions = []
 
@@ -74,6 +74,6 @@ def test_a_lift_stays_due_over_a_restart_and_is_not_repeated(cluster, monkeypatc
 
 
 @pytest.mark.parametrize("machine", [SessionMachine(KeyValueMachine()), shard_machine()])
-def test_a_lift_from_a_client_is_refused(machine):
+def test_revision_lift_command_from_client_is_rejected(machine):
     with pytest.raises(InvalidCommand, match="leader"):
         machine.check(encode_command(NO_SESSION, 0, 0, Lift(2**62)))

@@ -1,4 +1,4 @@
-"""A node that loads a large state votes and takes entries. It leads nobody, and answers no clients."""
+"""Tests of a node that is loading a large snapshot: it votes and appends, but doesn't campaign or serve clients."""
 
 from collections.abc import Iterator
 from random import Random
@@ -42,7 +42,7 @@ def pieces_of_a_large_state(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
 
 
 def starting(pieces: Iterator[bytes] | list[bytes], *voters: str) -> ReplicationEngine:
-    """A node whose log begins after a snapshot of these pieces."""
+    """Return a node whose log begins after a snapshot of these pieces."""
     meta = SnapshotMeta(AT.term, AT.index, AT.index, make_configuration(voters).encode(), 1)
     spec = GroupSpec(
         RaftConfig(node_id="n1", peers=list(voters)),
@@ -59,7 +59,7 @@ def starting(pieces: Iterator[bytes] | list[bytes], *voters: str) -> Replication
     return engine
 
 
-def test_a_node_that_loads_its_state_votes_and_does_not_stand_for_election(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_loading_its_snapshot_votes_but_does_not_campaign(monkeypatch: pytest.MonkeyPatch) -> None:
     engine = starting(pieces_of_a_large_state(monkeypatch), "n1", "n2", "n3")
     replica = engine.replicas[1]
     engine.handle(Ticked(10_000.0, 10_000))
@@ -75,7 +75,7 @@ def test_a_node_that_loads_its_state_votes_and_does_not_stand_for_election(monke
     assert [message.granted for _, _, message in said if isinstance(message, VoteReply)] == [True]
 
 
-def test_reads_are_told_to_come_back_until_the_state_is_there(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reads_return_overloaded_until_snapshot_is_loaded(monkeypatch: pytest.MonkeyPatch) -> None:
     engine = starting(pieces_of_a_large_state(monkeypatch), "n1")
     replica = engine.replicas[1]
     query = wire.encode_read(wire.ANY_AGE_MS, encode_query(Get(b"042")))
@@ -105,7 +105,7 @@ def load(engine: ReplicationEngine) -> None:
         engine.take_effects()
 
 
-def test_damage_found_late_is_repaired_by_a_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_corruption_found_while_loading_requests_repair_from_leader(monkeypatch: pytest.MonkeyPatch) -> None:
     engine = starting(broken(pieces_of_a_large_state(monkeypatch)), "n1", "n2", "n3")
     replica = engine.replicas[1]
 
@@ -117,7 +117,7 @@ def test_damage_found_late_is_repaired_by_a_leader(monkeypatch: pytest.MonkeyPat
     assert "1-1-100.snap" in engine.take_effects().changes[0].why
 
 
-def test_damage_that_nobody_can_repair_ends_the_start(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_corrupt_snapshot_on_single_node_fails_startup(monkeypatch: pytest.MonkeyPatch) -> None:
     engine = starting(broken(pieces_of_a_large_state(monkeypatch)), "n1")
 
     with pytest.raises(CorruptRecord, match="right checksum"):
@@ -130,7 +130,7 @@ VOTERS = ("n1", "n2", "n3")
 
 
 def following(machine: Machine, *commands: object) -> ReplicationEngine:
-    """A node that holds these commands from leader n2, all of them committed."""
+    """Return a follower of n2 that holds these commands, all committed."""
     first = make_entry(1, 1, 1, Kind.CONFIGURATION, make_configuration(VOTERS).encode(), stamp=1)
     entries: list[Entry] = []
     for index, command in enumerate(commands, start=2):
@@ -149,13 +149,13 @@ def following(machine: Machine, *commands: object) -> ReplicationEngine:
 
 
 def bring(engine: ReplicationEngine, pieces: list[bytes]) -> None:
-    """The last byte of the leader's snapshot has come."""
+    """Deliver the last chunk of the leader's snapshot."""
     meta = SnapshotMeta(AT.term, AT.index, AT.index, make_configuration(VOTERS).encode(), 1)
     engine.handle(ChunkStored(1, "n2", AT, 4000, complete=True, meta=meta, pieces=pieces, size_bytes=4000))
 
 
-def test_a_node_that_loads_a_leaders_snapshot_does_not_stand_for_election(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It could answer nobody, while others could."""
+def test_node_loading_leaders_snapshot_does_not_campaign(monkeypatch: pytest.MonkeyPatch) -> None:
+    """As leader it could serve no client, while other nodes could."""
     engine = following(SessionMachine(KeyValueMachine()))
     replica = engine.replicas[1]
     engine.take_effects()
@@ -172,7 +172,7 @@ def test_a_node_that_loads_a_leaders_snapshot_does_not_stand_for_election(monkey
 
 
 class OneTransaction(KeyValueMachine):
-    """A machine with a database's rule: no transaction within another."""
+    """A machine that forbids nested transactions, as a database does."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -205,7 +205,7 @@ class OneTransaction(KeyValueMachine):
 LONG = Batch(tuple(Put(b"%04d" % number, b"x") for number in range(3000)))
 
 
-def test_a_snapshot_that_comes_within_a_long_command_finds_no_open_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_snapshot_arriving_during_long_command_finds_no_open_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
     own = OneTransaction()
     engine = following(DurableSessionMachine(own), LONG)
     while not own.is_open:
@@ -218,8 +218,8 @@ def test_a_snapshot_that_comes_within_a_long_command_finds_no_open_transaction(m
     assert len(own) == 100
 
 
-def test_a_node_that_halts_within_a_long_command_is_at_rest_though_a_read_waits() -> None:
-    """It answers from no half-done state, and doesn't try to again and again."""
+def test_node_halted_during_long_command_stays_idle_with_pending_read() -> None:
+    """The node neither answers from a partly applied state nor retries in a busy loop."""
     engine = following(SessionMachine(KeyValueMachine()), LONG)
     replica = engine.replicas[1]
     while replica.commands.unfinished_entry is None:

@@ -1,4 +1,4 @@
-"""A replica counts what became of the commands that clients sent it."""
+"""Tests of a replica's proposal counters, commit timing and batch limit."""
 
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.replica.events import DiskSpaceChanged
@@ -12,7 +12,7 @@ def counts(cluster: Engines, name: str) -> tuple[int, int, int, int]:
     return proposals.proposed, proposals.failed, proposals.refused, proposals.durations.count
 
 
-def test_commands_that_were_answered_are_counted_once_and_their_entries_timed() -> None:
+def test_committed_commands_are_counted_once_and_entries_are_timed() -> None:
     cluster = Engines()
     leader = cluster.elect()
 
@@ -26,7 +26,7 @@ def test_commands_that_were_answered_are_counted_once_and_their_entries_timed() 
     assert all(counts(cluster, name) == (0, 0, 0, 0) for name in cluster.names if name != leader)
 
 
-def test_an_entry_is_timed_from_the_log_to_the_machine() -> None:
+def test_entry_duration_spans_append_to_apply() -> None:
     cluster = Engines()
     leader = cluster.elect()
     followers = [name for name in cluster.names if name != leader]
@@ -42,7 +42,7 @@ def test_an_entry_is_timed_from_the_log_to_the_machine() -> None:
     assert 0.03 <= durations.total <= 0.05
 
 
-def test_commands_whose_outcome_nobody_knows_have_failed() -> None:
+def test_commands_with_unknown_outcome_count_as_failed() -> None:
     cluster = Engines()
     old = cluster.elect()
     cluster.cut = {old}
@@ -57,8 +57,8 @@ def test_commands_whose_outcome_nobody_knows_have_failed() -> None:
     assert counts(cluster, old) == (2, 2, 0, 0)
 
 
-def test_commands_that_were_turned_away_are_counted_apart() -> None:
-    """Two find no room, then the disk is full: one that waits for its entry and one that comes later are sent away."""
+def test_rejected_commands_are_counted_separately() -> None:
+    """Two commands exceed the queue limit. Then a full disk rejects one queued command and one later command."""
     cluster = Engines(limits=ReplicaLimits(waiting_commands=3))
     leader = cluster.elect()
 
@@ -74,8 +74,8 @@ def test_commands_that_were_turned_away_are_counted_apart() -> None:
     assert cluster.replica(leader).intake.refused == 2
 
 
-def test_one_turn_appends_a_bounded_number_of_bytes_and_the_rest_follows() -> None:
-    """What a turn appends is sent and flushed before the next heartbeat can leave."""
+def test_bytes_appended_per_loop_iteration_are_bounded() -> None:
+    """The entries of a turn are sent and flushed before the next heartbeat can be sent."""
     cluster = Engines(limits=ReplicaLimits(frame_bytes=1000, turn_bytes=4000))
     leader = cluster.elect()
     cluster.writes.clear()
@@ -87,7 +87,7 @@ def test_one_turn_appends_a_bounded_number_of_bytes_and_the_rest_follows() -> No
     assert all(cluster.answer(request)[0] == wire.OK for request in requests)
 
 
-def test_every_flush_is_timed_whoever_does_it() -> None:
+def test_flush_policy_records_duration_of_every_flush() -> None:
     policy = FlushPolicy()
 
     for elapsed_ms in (0.5, 1.0, 400.0, 2.0):

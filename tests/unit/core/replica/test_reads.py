@@ -1,4 +1,4 @@
-"""A replica answers reads only when it may: as leader, as follower, by lease and by age."""
+"""Tests of leader reads, follower reads, lease reads and reads with bounded staleness."""
 
 import pytest
 
@@ -20,7 +20,7 @@ def cluster() -> Engines:
 
 @pytest.fixture
 def leased() -> Engines:
-    """A cluster whose leader has a lease, and "k" is "old"."""
+    """A cluster whose leader holds a read lease, and in which key `k` has the value `old`."""
     engines = Engines()
     leader = engines.elect()
     engines.put(leader, b"k", b"old")
@@ -32,7 +32,7 @@ def leased() -> Engines:
 
 
 def read(cluster: Engines, name: str, key: bytes = b"k", *, staleness_ms: int = 0) -> int:
-    """Ask a node for a key, as a client that takes any replica; the request's number."""
+    """Send a read that any replica may answer, and return the request's number."""
     body = wire.encode_read(staleness_ms, commands.encode_query(commands.Get(key)))
     return cluster.ask(name, body, kind=wire.READ)
 
@@ -44,7 +44,7 @@ def follower_of(cluster: Engines) -> str:
 # --- at followers ---------------------------------------------------------------------------------------------------
 
 
-def test_a_follower_answers_what_was_acknowledged_before(cluster: Engines) -> None:
+def test_follower_read_sees_acknowledged_write(cluster: Engines) -> None:
     write = cluster.put(cluster.leader, b"k", b"v")
     cluster.run()
     assert cluster.answer(write)[0] == wire.OK
@@ -56,7 +56,7 @@ def test_a_follower_answers_what_was_acknowledged_before(cluster: Engines) -> No
     assert cluster.answer(request) == (wire.OK, [b"v", 1])
 
 
-def test_all_reads_of_a_turn_are_one_question(cluster: Engines) -> None:
+def test_concurrent_follower_reads_share_one_read_index_request(cluster: Engines) -> None:
     follower = follower_of(cluster)
 
     requests = [read(cluster, follower) for _ in range(50)]
@@ -67,7 +67,7 @@ def test_all_reads_of_a_turn_are_one_question(cluster: Engines) -> None:
     assert all(cluster.answer(request)[0] == wire.OK for request in requests)
 
 
-def test_a_follower_waits_for_the_entry_that_the_leader_named(cluster: Engines) -> None:
+def test_follower_read_waits_until_read_index_is_applied(cluster: Engines) -> None:
     follower = follower_of(cluster)
     cluster.held[follower] = []
     write = cluster.put(cluster.leader, b"k", b"v")
@@ -85,7 +85,7 @@ def test_a_follower_waits_for_the_entry_that_the_leader_named(cluster: Engines) 
     assert cluster.answer(request) == (wire.OK, [b"v", 1])
 
 
-def test_a_follower_that_loses_its_leader_says_so(cluster: Engines) -> None:
+def test_follower_read_is_dropped_when_leader_is_lost(cluster: Engines) -> None:
     leader, follower = cluster.leader, follower_of(cluster)
     cluster.cut.add(leader)
 
@@ -96,7 +96,7 @@ def test_a_follower_that_loses_its_leader_says_so(cluster: Engines) -> None:
     assert cluster.answer(request)[0] == wire.DROPPED
 
 
-def test_a_follower_without_a_leader_takes_no_read() -> None:
+def test_follower_without_leader_answers_read_with_not_leader() -> None:
     cluster = Engines()
 
     request = read(cluster, "n1")
@@ -105,21 +105,21 @@ def test_a_follower_without_a_leader_takes_no_read() -> None:
     assert cluster.answer(request) == (wire.NOT_LEADER, [None, None])
 
 
-def test_a_leader_answers_such_reads_too(cluster: Engines) -> None:
+def test_leader_serves_reads_addressed_to_any_replica(cluster: Engines) -> None:
     request = read(cluster, cluster.leader)
     cluster.run()
 
     assert cluster.answer(request) == (wire.OK, None)
 
 
-def test_a_read_that_is_cut_is_refused(cluster: Engines) -> None:
+def test_truncated_read_request_is_invalid(cluster: Engines) -> None:
     requests = [cluster.ask(follower_of(cluster), body, kind=wire.READ) for body in (b"", b"\0\0\0")]
     cluster.run()
 
     assert [cluster.answer(request)[0] for request in requests] == [wire.INVALID] * 2
 
 
-def test_reads_that_wait_are_limited_all_together() -> None:
+def test_number_of_pending_reads_is_limited() -> None:
     cluster = Engines(limits=ReplicaLimits(waiting_reads=10))
     leader = cluster.elect()
     follower = follower_of(cluster)
@@ -136,7 +136,7 @@ def test_reads_that_wait_are_limited_all_together() -> None:
     assert {cluster.answer(request)[0] for request in refused} == {wire.OVERLOADED}
 
 
-def test_the_bytes_of_reads_that_wait_are_limited_too() -> None:
+def test_total_bytes_of_pending_reads_are_limited() -> None:
     cluster = Engines(limits=ReplicaLimits(waiting_read_bytes=1000))
     leader = cluster.elect()
     cluster.cut.update(name for name in cluster.names if name != leader)
@@ -156,7 +156,7 @@ def test_the_bytes_of_reads_that_wait_are_limited_too() -> None:
     assert {cluster.answer(request)[0] for request in (*requests[:3], after)} == {wire.OK}
 
 
-def test_a_leader_that_has_contact_and_cannot_commit_holds_no_more_reads_than_its_limit() -> None:
+def test_leader_unable_to_commit_limits_pending_reads() -> None:
     cluster = Engines(limits=ReplicaLimits(waiting_reads=10))
     leader = cluster.elect()
     follower = follower_of(cluster)
@@ -189,7 +189,7 @@ def test_a_leader_that_has_contact_and_cannot_commit_holds_no_more_reads_than_it
     assert {cluster.answer(request)[0] for request in requests[:10]} == {wire.OK}
 
 
-def test_the_limit_is_free_again_once_reads_are_answered() -> None:
+def test_answered_reads_no_longer_count_towards_limit() -> None:
     cluster = Engines(limits=ReplicaLimits(waiting_reads=10))
     cluster.elect()
     follower = follower_of(cluster)
@@ -205,7 +205,7 @@ def test_the_limit_is_free_again_once_reads_are_answered() -> None:
 # --- of a bounded age -----------------------------------------------------------------------------------------------
 
 
-def test_a_follower_that_asked_lately_answers_by_itself(cluster: Engines) -> None:
+def test_stale_read_reuses_recent_read_index(cluster: Engines) -> None:
     follower = follower_of(cluster)
     read(cluster, follower, staleness_ms=1000)
     cluster.run()
@@ -219,7 +219,7 @@ def test_a_follower_that_asked_lately_answers_by_itself(cluster: Engines) -> Non
     assert sum(isinstance(message, ReadIndex) for _, _, message in cluster.messages) == asked
 
 
-def test_a_proof_that_is_too_old_is_made_anew(cluster: Engines) -> None:
+def test_stale_read_requests_new_read_index_after_staleness_bound(cluster: Engines) -> None:
     follower = follower_of(cluster)
     read(cluster, follower, staleness_ms=1000)
     cluster.run()
@@ -238,12 +238,12 @@ def test_a_proof_that_is_too_old_is_made_anew(cluster: Engines) -> None:
 
 
 def get(cluster: Engines, name: str) -> tuple[int, Effects]:
-    """Ask the leader and take what it wants done; the request's number."""
+    """Send a read to the leader, and return the request's number and the effects."""
     request = cluster.get(name, b"k")
     return request, cluster.engines[name].take_effects()
 
 
-def test_a_read_by_lease_sends_nothing(leased: Engines) -> None:
+def test_lease_read_sends_no_peer_messages(leased: Engines) -> None:
     leader = leased.leader
 
     _, effects = get(leased, leader)
@@ -252,7 +252,7 @@ def test_a_read_by_lease_sends_nothing(leased: Engines) -> None:
     assert len(effects.leased) == 1
 
 
-def test_replies_by_lease_leave_while_the_lease_lasts(leased: Engines) -> None:
+def test_lease_read_reply_is_released_before_lease_expires(leased: Engines) -> None:
     leader = leased.leader
     request, effects = get(leased, leader)
     until_ms = effects.leased[0].until_ms
@@ -263,8 +263,8 @@ def test_replies_by_lease_leave_while_the_lease_lasts(leased: Engines) -> None:
     assert effects.leased == []
 
 
-def test_replies_by_lease_are_withheld_when_the_clock_says_that_it_is_over(leased: Engines) -> None:
-    """However long the process stood still after it had looked at the clock."""
+def test_lease_read_falls_back_to_quorum_after_lease_expires(leased: Engines) -> None:
+    """This holds however long the process was paused after it last read the clock."""
     leader = leased.leader
     request, effects = get(leased, leader)
 
@@ -276,7 +276,7 @@ def test_replies_by_lease_are_withheld_when_the_clock_says_that_it_is_over(lease
     assert leased.answer(request) == (wire.OK, [b"old", 1]), "a majority has confirmed it after all"
 
 
-def test_withheld_reads_of_a_leader_that_is_one_no_more_are_sent_elsewhere(leased: Engines) -> None:
+def test_expired_lease_read_on_deposed_leader_is_not_served(leased: Engines) -> None:
     leader = leased.leader
     leased.cut.add(leader)
     request, effects = get(leased, leader)

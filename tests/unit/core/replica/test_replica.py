@@ -1,4 +1,4 @@
-"""A replica answers each request once, when it may, and with what became of it."""
+"""Tests of a replica's request handling: replies, batching, backpressure and snapshots."""
 
 from itertools import pairwise
 
@@ -39,7 +39,7 @@ def commands_in(cluster: Engines, name: str) -> list[int]:
     return [entry.count for entry in entries if entry.kind == Kind.COMMANDS]
 
 
-def test_a_write_is_answered_with_its_version_and_held_by_all(cluster: Engines) -> None:
+def test_write_returns_version_and_reaches_all_replicas(cluster: Engines) -> None:
     request = cluster.put(cluster.leader, b"k", b"v")
 
     cluster.run()
@@ -50,7 +50,7 @@ def test_a_write_is_answered_with_its_version_and_held_by_all(cluster: Engines) 
     assert {cluster.replica(name).applied for name in cluster.names} == {cluster.replica("n1").raft.log.last_index}
 
 
-def test_a_write_is_not_answered_before_a_majority_of_disks_has_it(cluster: Engines) -> None:
+def test_write_is_acknowledged_only_after_majority_flush(cluster: Engines) -> None:
     leader = cluster.leader
     followers = [name for name in cluster.names if name != leader]
     for name in followers:
@@ -65,7 +65,7 @@ def test_a_write_is_not_answered_before_a_majority_of_disks_has_it(cluster: Engi
     assert cluster.answer(request) == (wire.OK, 1)
 
 
-def test_the_leaders_own_disk_is_one_of_the_majority_only_when_it_has_finished(cluster: Engines) -> None:
+def test_leader_counts_towards_majority_only_after_its_own_flush(cluster: Engines) -> None:
     leader = cluster.leader
     late = next(name for name in cluster.names if name != leader)
     cluster.held[leader], cluster.held[late] = [], []
@@ -79,7 +79,7 @@ def test_the_leaders_own_disk_is_one_of_the_majority_only_when_it_has_finished(c
     assert cluster.answer(request) == (wire.OK, 1)
 
 
-def test_commands_of_one_turn_are_one_entry(cluster: Engines) -> None:
+def test_simultaneous_commands_are_batched_into_one_entry(cluster: Engines) -> None:
     leader = cluster.leader
 
     requests = [cluster.put(leader, b"k%d" % i, b"v") for i in range(50)]
@@ -89,7 +89,7 @@ def test_commands_of_one_turn_are_one_entry(cluster: Engines) -> None:
     assert [cluster.answer(request) for request in requests] == [(wire.OK, version) for version in range(1, 51)]
 
 
-def test_commands_gather_while_the_leaders_disk_is_busy(cluster: Engines) -> None:
+def test_commands_are_batched_while_leader_flushes(cluster: Engines) -> None:
     leader = cluster.leader
     cluster.held[leader] = []
 
@@ -105,7 +105,7 @@ def test_commands_gather_while_the_leaders_disk_is_busy(cluster: Engines) -> Non
     assert all(cluster.answer(request)[0] == wire.OK for request in later)
 
 
-def test_a_frame_is_bounded_in_bytes_and_commands() -> None:
+def test_entry_size_is_limited_in_bytes_and_commands() -> None:
     cluster = Engines(limits=ReplicaLimits(frame_bytes=1000, frame_commands=20))
     leader = cluster.elect()
 
@@ -118,7 +118,7 @@ def test_a_frame_is_bounded_in_bytes_and_commands() -> None:
     assert all(cluster.answer(request)[0] == wire.OK for request in [*large, huge, *small])
 
 
-def test_a_follower_names_the_leader_and_its_address(cluster: Engines) -> None:
+def test_follower_redirects_with_leader_name_and_address(cluster: Engines) -> None:
     leader = cluster.leader
     follower = next(name for name in cluster.names if name != leader)
 
@@ -129,7 +129,7 @@ def test_a_follower_names_the_leader_and_its_address(cluster: Engines) -> None:
     assert cluster.answer(read) == (wire.NOT_LEADER, [leader, f"{leader}:7480"])
 
 
-def test_a_malformed_command_is_refused_and_its_neighbours_are_not(cluster: Engines) -> None:
+def test_malformed_command_does_not_affect_others_in_batch(cluster: Engines) -> None:
     leader = cluster.leader
 
     good = cluster.put(leader, b"a", b"1")
@@ -150,7 +150,7 @@ def test_a_malformed_query_is_refused(cluster: Engines) -> None:
     assert cluster.answer(request)[0] == wire.INVALID
 
 
-def test_a_request_for_a_group_that_is_not_here_is_refused(cluster: Engines) -> None:
+def test_request_for_unknown_group_is_invalid(cluster: Engines) -> None:
     cluster.tell("n1", Requested(7, 99, wire.COMMAND, 42, b""))
 
     cluster.run()
@@ -160,7 +160,7 @@ def test_a_request_for_a_group_that_is_not_here_is_refused(cluster: Engines) -> 
     assert "group 42" in text
 
 
-def test_too_much_waiting_is_refused_and_room_comes_back() -> None:
+def test_full_command_queue_returns_overloaded_until_drained() -> None:
     cluster = Engines(limits=ReplicaLimits(waiting_commands=3))
     leader = cluster.elect()
 
@@ -173,7 +173,7 @@ def test_too_much_waiting_is_refused_and_room_comes_back() -> None:
     assert cluster.answer(after) == (wire.OK, 4)
 
 
-def test_too_many_uncommitted_bytes_are_refused_but_one_large_command_is_not() -> None:
+def test_uncommitted_bytes_limit_still_admits_one_large_command() -> None:
     cluster = Engines(max_uncommitted_bytes=1000)
     leader = cluster.elect()
 
@@ -188,7 +188,7 @@ def test_too_many_uncommitted_bytes_are_refused_but_one_large_command_is_not() -
     assert cluster.answer(after)[0] == wire.OK
 
 
-def test_a_leader_whose_followers_hang_holds_no_more_than_its_limit_and_goes_on_with_them() -> None:
+def test_leader_bounds_uncommitted_bytes_while_followers_hang() -> None:
     cluster = Engines(max_uncommitted_bytes=5000, check_quorum=False)
     leader = cluster.elect()
     followers = [name for name in cluster.names if name != leader]
@@ -210,7 +210,7 @@ def test_a_leader_whose_followers_hang_holds_no_more_than_its_limit_and_goes_on_
     assert {cluster.answer(request)[0] for request in requests[: -len(refused)]} == {wire.OK}
 
 
-def test_a_tail_that_an_earlier_leader_left_behind_counts() -> None:
+def test_earlier_terms_entries_count_towards_uncommitted_bytes_limit() -> None:
     cluster = Engines(max_uncommitted_bytes=5000)
     leader = cluster.elect()
     followers = [name for name in cluster.names if name != leader]
@@ -237,7 +237,7 @@ def test_a_tail_that_an_earlier_leader_left_behind_counts() -> None:
     assert raft.log.uncommitted_bytes + cluster.replica(leader).intake.size_bytes < 5200
 
 
-def test_too_many_unapplied_bytes_are_refused_until_some_are_applied() -> None:
+def test_unapplied_bytes_limit_returns_overloaded_until_entries_are_applied() -> None:
     cluster = Engines(max_unapplied_bytes=2000)
     leader = cluster.elect()
     taken = [cluster.put(leader, b"k", b"x" * 300) for _ in range(10)]
@@ -281,7 +281,7 @@ def test_a_read_is_not_answered_without_a_majority(cluster: Engines) -> None:
     assert cluster.answer(read)[0] == wire.NOT_LEADER
 
 
-def test_a_leader_whose_connection_broke_is_still_named_with_its_address(cluster: Engines) -> None:
+def test_follower_still_redirects_to_leader_after_disconnect(cluster: Engines) -> None:
     follower = next(name for name in cluster.names if name != cluster.leader)
     leader = cluster.leader
     cluster.tell(follower, PeerDisconnected(leader))
@@ -292,14 +292,14 @@ def test_a_leader_whose_connection_broke_is_still_named_with_its_address(cluster
     assert cluster.answer(request) == (wire.NOT_LEADER, [leader, f"{leader}:7480"])
 
 
-def test_a_command_over_a_limit_is_refused_with_the_numbers(cluster: Engines) -> None:
+def test_oversized_key_error_reports_size_and_limit(cluster: Engines) -> None:
     request = cluster.put(cluster.leader, b"k" * 70_000, b"v")
     cluster.run()
 
     assert cluster.answer(request) == (wire.LIMIT_EXCEEDED, ["a key", 70_000, 65_536, "bytes"])
 
 
-def test_a_deposed_leader_says_that_it_does_not_know(cluster: Engines) -> None:
+def test_deposed_leader_reports_unknown_outcome_for_pending_write(cluster: Engines) -> None:
     old = cluster.leader
     cluster.cut = {old}
 
@@ -333,7 +333,7 @@ def test_a_long_backlog_is_applied_in_slices() -> None:
     assert cluster.replica(follower).machine.digest() == cluster.replica(leader).machine.digest()
 
 
-def test_a_snapshot_is_taken_after_enough_commands_and_the_log_is_cut() -> None:
+def test_snapshot_threshold_triggers_snapshot_and_log_compaction() -> None:
     cluster = Engines(snapshot_threshold=20, trailing_entries=2)
     leader = cluster.elect()
 
@@ -347,7 +347,7 @@ def test_a_snapshot_is_taken_after_enough_commands_and_the_log_is_cut() -> None:
     assert any(write.snapshot == replica.snapshots.newest for name, write in cluster.writes if name == leader)
 
 
-def test_a_snapshot_is_not_taken_for_less_log_than_it_is_large() -> None:
+def test_snapshot_is_deferred_while_log_is_smaller_than_last_snapshot() -> None:
     cluster = Engines(snapshot_threshold=5)
     leader = cluster.elect()
     for i in range(5):
@@ -363,7 +363,7 @@ def test_a_snapshot_is_not_taken_for_less_log_than_it_is_large() -> None:
     assert cluster.replica(leader).snapshots.newest == first
 
 
-def test_a_follower_behind_the_log_gets_the_snapshot() -> None:
+def test_follower_behind_compacted_log_receives_snapshot() -> None:
     cluster = Engines(snapshot_threshold=20, trailing_entries=0)
     leader = cluster.elect()
     late = next(name for name in cluster.names if name != leader)
@@ -383,8 +383,8 @@ def test_a_follower_behind_the_log_gets_the_snapshot() -> None:
     assert any(type(message).__name__ == "InstallSnapshot" for _, target, message in cluster.messages if target == late)
 
 
-def test_an_installed_snapshot_is_told_when_its_state_shows(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Not when its last byte has come: restoring a large state takes many turns."""
+def test_snapshot_installed_is_reported_only_after_restore_finishes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Restoring a large state takes many turns after the last chunk has arrived."""
     cluster = Engines(snapshot_threshold=20, trailing_entries=0, limits=ReplicaLimits(restore_pieces=1))
     leader = cluster.elect()
     late = next(name for name in cluster.names if name != leader)
@@ -416,8 +416,8 @@ def test_an_installed_snapshot_is_told_when_its_state_shows(monkeypatch: pytest.
     assert all(applied >= each.index for applied, each in told)
 
 
-def test_commands_of_a_term_that_ends_before_it_is_seen_are_answered() -> None:
-    """Won and lost again between two calls of take_effects: nobody may wait here until this node leads once more."""
+def test_requests_get_not_leader_when_leadership_is_won_and_lost_at_once() -> None:
+    """Both happen between two calls of `take_effects`. Requests must not wait until this node leads again."""
     cluster = Engines()
     while not any(type(message) is VoteReply and not message.pre for _, _, message in cluster.messages):
         cluster.now_ms += 1
@@ -442,8 +442,8 @@ def test_commands_of_a_term_that_ends_before_it_is_seen_are_answered() -> None:
     assert not cluster.engines[winner].has_more
 
 
-def test_news_of_two_lost_disks_in_one_turn_does_not_end_leadership(cluster: Engines) -> None:
-    """Callers wait on: the leader only has two lines to log."""
+def test_two_simultaneous_follower_data_loss_reports_do_not_end_leadership(cluster: Engines) -> None:
+    """The leader only logs both reports, and pending requests keep waiting."""
     leader = cluster.leader
     cluster.get(leader, b"k")
     cluster.pass_time(100)
@@ -467,8 +467,8 @@ def test_news_of_two_lost_disks_in_one_turn_does_not_end_leadership(cluster: Eng
     assert cluster.answer(request) == (wire.OK, 1)
 
 
-def test_a_snapshot_that_the_log_overtook_is_the_one_that_is_sent_on() -> None:
-    """It has replaced this node's own on disk: asked for that one, a follower would get nothing."""
+def test_received_snapshot_becomes_newest_even_if_log_is_ahead() -> None:
+    """It has replaced the node's own snapshot on disk, which therefore can't be sent to followers any more."""
     cluster = Engines(snapshot_threshold=1000)
     leader = cluster.elect()
     for i in range(20):
@@ -487,7 +487,7 @@ def test_a_snapshot_that_the_log_overtook_is_the_one_that_is_sent_on() -> None:
     assert any(write.snapshot == meta for name, write in cluster.writes if name == follower)
 
 
-def test_the_story_shows_the_last_events(cluster: Engines) -> None:
+def test_event_recorder_keeps_most_recent_events(cluster: Engines) -> None:
     cluster.put(cluster.leader, b"k", b"v")
 
     story = cluster.engines[cluster.leader].recorder.story()
@@ -496,8 +496,8 @@ def test_the_story_shows_the_last_events(cluster: Engines) -> None:
     assert "Requested" in story[-1]
 
 
-def test_a_snapshot_whose_file_is_gone_is_made_anew() -> None:
-    """Whoever needs it would ask for it for ever, and a cluster that waits for that follower stand still."""
+def test_missing_snapshot_file_triggers_new_snapshot() -> None:
+    """Otherwise a follower would request it forever, and stall a cluster that needs that follower."""
     cluster = Engines(snapshot_threshold=5)
     leader = cluster.elect()
     for number in range(8):
@@ -515,14 +515,14 @@ def test_a_snapshot_whose_file_is_gone_is_made_anew() -> None:
 
 
 def fill(cluster: Engines, keys: int) -> None:
-    """Write so many keys."""
+    """Write the given number of keys."""
     for first in range(0, keys, 100):
         batch = commands.Batch(tuple(commands.Put(b"%06d" % number, b"x") for number in range(first, first + 100)))
         cluster.ask(cluster.leader, commands.encode_command(b"", 1, 1, batch))
         cluster.run()
 
 
-def test_a_long_command_takes_several_turns_and_nobody_reads_a_part_of_it() -> None:
+def test_long_command_is_applied_incrementally_but_is_atomic_to_readers() -> None:
     cluster = Engines(limits=ReplicaLimits(apply_commands=100))
     leader = cluster.elect()
     fill(cluster, 5000)
@@ -547,7 +547,7 @@ def test_a_long_command_takes_several_turns_and_nobody_reads_a_part_of_it() -> N
     assert len({cluster.replica(name).machine.digest() for name in cluster.names}) == 1
 
 
-def test_many_large_lists_are_answered_over_several_turns(cluster: Engines) -> None:
+def test_large_list_queries_are_spread_over_loop_iterations(cluster: Engines) -> None:
     leader = cluster.leader
     fill(cluster, 5000)
 
@@ -564,7 +564,7 @@ def test_many_large_lists_are_answered_over_several_turns(cluster: Engines) -> N
     assert {cluster.answer(request)[0] for request in lists} == {wire.OK}
 
 
-def test_a_follower_without_room_says_which_reads_it_can_not_answer(cluster: Engines) -> None:
+def test_follower_with_full_disk_serves_only_stale_reads(cluster: Engines) -> None:
     leader = cluster.leader
     full, *_ = (name for name in cluster.names if name != leader)
     before = cluster.replica(full).applied

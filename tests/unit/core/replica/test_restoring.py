@@ -1,4 +1,4 @@
-"""A machine starts with its own state, with a snapshot, or empty, whichever fits the log."""
+"""Tests of `restore_machine`, which starts a machine from its own storage, from a snapshot, or empty."""
 
 from collections import Counter
 from random import Random
@@ -55,7 +55,7 @@ def snapshot_at(index: int) -> tuple[SnapshotMeta, list[bytes]]:
     return SnapshotMeta(1, index, index, b"", 1), list(machine.freeze())
 
 
-def test_a_machine_in_memory_begins_with_the_snapshot_or_with_nothing() -> None:
+def test_in_memory_machine_starts_from_snapshot_or_empty() -> None:
     meta, pieces = snapshot_at(4)
     machine = SessionMachine(KeyValueMachine())
 
@@ -64,7 +64,7 @@ def test_a_machine_in_memory_begins_with_the_snapshot_or_with_nothing() -> None:
     assert value(machine) == b"4"
 
 
-def test_a_machine_on_its_own_disk_begins_with_what_it_holds() -> None:
+def test_durable_machine_starts_from_its_own_storage() -> None:
     meta, pieces = snapshot_at(4)
     machine = on_disk(disk_at(*ENTRIES[:7]))
 
@@ -75,7 +75,7 @@ def test_a_machine_on_its_own_disk_begins_with_what_it_holds() -> None:
 
 
 @pytest.mark.parametrize("held", [0, 2])
-def test_one_that_is_behind_the_snapshot_becomes_it_and_stays_so(held: int) -> None:
+def test_durable_machine_behind_snapshot_is_durably_restored_from_it(held: int) -> None:
     meta, pieces = snapshot_at(4)
     disk = disk_at(*ENTRIES[:held])
 
@@ -90,7 +90,7 @@ def test_one_that_is_behind_the_snapshot_becomes_it_and_stays_so(held: int) -> N
     assert value(again) == b"4"
 
 
-def test_one_whose_crash_came_between_a_snapshot_and_the_log_that_begins_with_it_needs_nothing() -> None:
+def test_durable_machine_starts_after_crash_between_restore_and_log_reset() -> None:
     meta, pieces = snapshot_at(8)
     disk = disk_at(*ENTRIES[:2])
     machine = on_disk(disk)
@@ -110,7 +110,7 @@ def test_one_whose_crash_came_between_a_snapshot_and_the_log_that_begins_with_it
     ],
     ids=["a log that was cut", "an empty log", "another log", "a log without its beginning"],
 )
-def test_one_that_is_not_of_this_log_is_refused_and_left_as_it_is(log: RecoveredGroup, text: str) -> None:
+def test_restore_rejects_state_from_another_log(log: RecoveredGroup, text: str) -> None:
     disk = disk_at(*ENTRIES[:7])
 
     with pytest.raises(StorageError, match=rf"group 1: the state machine's own storage {text}.*Nothing was changed"):

@@ -48,11 +48,11 @@ def administer(cluster: Engines, request: Members | Transfer) -> None:
     cluster.run()
 
 
-def test_every_kind_that_is_routed_to_a_service_has_one(cluster: Engines) -> None:
+def test_every_routed_request_kind_has_a_service(cluster: Engines) -> None:
     assert set(cluster.replica(cluster.leader)._services) == set(wire.routed_to("group", "home"))
 
 
-def test_a_service_is_polled_only_from_a_request_until_its_answer(cluster: Engines, service: HeldService) -> None:
+def test_service_is_polled_only_while_requests_are_pending(cluster: Engines, service: HeldService) -> None:
     administer(cluster, Members())
     assert service.polls == 0
     number = cluster.ask(cluster.leader, b"", kind=wire.ACCESS)

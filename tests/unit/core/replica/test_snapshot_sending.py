@@ -1,4 +1,4 @@
-"""A snapshot gets to followers within the window and at the allowed rate, and is resumed after a break."""
+"""Tests of sending snapshots: flow control, rate limit and resumption."""
 
 from aegis_replication._core.consensus.messages import SnapshotReply
 from aegis_replication._core.replica.events import ChunkRead
@@ -16,7 +16,7 @@ def sending(bytes_per_second: int = 0) -> SnapshotSending:
 
 
 def send(some: SnapshotSending, now_ms: float = 0.0) -> list[int]:
-    """Read and send all that may leave now; the offsets."""
+    """Read and send all chunks that may be sent now, and return their offsets."""
     sent: list[int] = []
     while reads := some.reads(now_ms):
         for read in reads:
@@ -30,7 +30,7 @@ def take(some: SnapshotSending, offset: int, meta: SnapshotMeta = META) -> None:
     some.on_reply("b", SnapshotReply(3, META.id, offset), meta, 0.0)
 
 
-def test_the_first_chunk_asks_and_then_a_window_is_under_way() -> None:
+def test_sender_probes_with_one_chunk_then_fills_window() -> None:
     some = sending()
 
     first = send(some)
@@ -44,7 +44,7 @@ def test_the_first_chunk_asks_and_then_a_window_is_under_way() -> None:
     assert send(some) == [500], "an answer opens the window by one"
 
 
-def test_a_transfer_begun_anew_goes_on_where_the_follower_stands() -> None:
+def test_restarted_transfer_resumes_at_followers_offset() -> None:
     some = sending()
     send(some)
 
@@ -53,7 +53,7 @@ def test_a_transfer_begun_anew_goes_on_where_the_follower_stands() -> None:
     assert send(some) == [700, 800, 900]
 
 
-def test_a_lost_chunk_is_sent_again_once_and_not_for_each_answer() -> None:
+def test_lost_chunk_is_resent_once_despite_duplicate_replies() -> None:
     some = sending()
     send(some)
     take(some, 100)
@@ -68,7 +68,7 @@ def test_a_lost_chunk_is_sent_again_once_and_not_for_each_answer() -> None:
     assert send(some) == []
 
 
-def test_a_follower_that_keeps_falling_back_is_left_alone_until_it_is_asked_anew() -> None:
+def test_sender_pauses_when_followers_offset_keeps_decreasing() -> None:
     some = sending()
     send(some)
     take(some, 500)
@@ -82,7 +82,7 @@ def test_a_follower_that_keeps_falling_back_is_left_alone_until_it_is_asked_anew
     assert counts == [4, 4, 4, 0, 0]
 
 
-def test_a_newer_snapshot_takes_the_place_of_one_under_way() -> None:
+def test_newer_snapshot_replaces_transfer_in_progress() -> None:
     some = sending()
     send(some)
     newer = SnapshotMeta(2, 40, 0, b"", 1)
@@ -93,7 +93,7 @@ def test_a_newer_snapshot_takes_the_place_of_one_under_way() -> None:
     assert [read.offset for read in some.reads(0.0)] == [0]
 
 
-def test_the_pace_is_kept_and_shared_in_turn() -> None:
+def test_rate_limit_is_shared_fairly_between_followers() -> None:
     pace = Pace(10_000)  # a chunk takes 10 ms
     some = SnapshotSending(1, pace, 100)
     for target in "bc":
@@ -111,7 +111,7 @@ def test_the_pace_is_kept_and_shared_in_turn() -> None:
     assert some.due_ms > 1999
 
 
-def test_a_snapshot_that_is_gone_is_not_asked_for_again_and_again() -> None:
+def test_missing_snapshot_file_cancels_transfer() -> None:
     some = sending()
     some.reads(0.0)
 
@@ -121,7 +121,7 @@ def test_a_snapshot_that_is_gone_is_not_asked_for_again_and_again() -> None:
     assert some.reads(0.0) == []
 
 
-def test_the_rest_of_a_snapshot_of_one_chunk_is_sent_again() -> None:
+def test_single_chunk_snapshot_is_resent_from_followers_offset() -> None:
     some = SnapshotSending(1, Pace(0), TOTAL)
     some.start("b", META, 0.0)
     send(some)

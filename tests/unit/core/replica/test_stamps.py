@@ -1,4 +1,4 @@
-"""Stamps show time as it passes, whatever happens to the wall clocks of the nodes that lead."""
+"""Tests that entry timestamps advance steadily when a leader's wall clock jumps."""
 
 import pytest
 
@@ -10,14 +10,14 @@ HOUR_MS = 3_600_000
 
 
 def stamped_ms(cluster: Engines, leader: str) -> int:
-    """The time in the stamp of a command that `leader` logs now."""
+    """Return the timestamp of a command that `leader` appends now."""
     cluster.put(leader, b"k", b"v")
     cluster.run()
     return cluster.replica(leader).raft.log.last_stamp >> 16
 
 
 @pytest.mark.parametrize("leap_ms", [HOUR_MS, -HOUR_MS, 50 * 365 * 24 * HOUR_MS])
-def test_a_leap_that_is_over_soon_moves_no_stamp(leap_ms: int) -> None:
+def test_brief_clock_jump_does_not_affect_entry_timestamps(leap_ms: int) -> None:
     cluster = Engines()
     leader = cluster.elect()
     before = stamped_ms(cluster, leader)
@@ -31,8 +31,8 @@ def test_a_leap_that_is_over_soon_moves_no_stamp(leap_ms: int) -> None:
     assert [meanwhile - before, stamped_ms(cluster, leader) - before] == [2_000, 4_000]
 
 
-def test_time_goes_on_under_a_leader_whose_clock_is_behind_the_log() -> None:
-    """The former leader was started with a wrong clock, which nothing tells from a right one."""
+def test_timestamps_advance_when_leaders_clock_is_behind_the_log() -> None:
+    """The previous leader started with a wrong clock, which can't be detected."""
     wrong = Engines().elect()
     cluster = Engines()
     cluster.ahead_ms[wrong] = HOUR_MS
@@ -53,11 +53,11 @@ def test_time_goes_on_under_a_leader_whose_clock_is_behind_the_log() -> None:
     assert all(0.85 * (real - delay_ms) <= shown <= real for shown, real in passed)
 
 
-def test_a_leap_that_lasts_is_followed_and_told() -> None:
+def test_lasting_clock_jump_is_adopted_and_reported() -> None:
     clock, told = SteadyWallClock(), []
 
     def pass_time(since_ms: int, ahead_ms: int) -> int:
-        """What the clock shows after a minute and a second more."""
+        """Return the clock's time after another 61 seconds."""
         for now_ms in range(since_ms, since_ms + int(LEAP_CONFIRM_MS) + 1_100, 100):
             if event := clock.tick(float(now_ms), HOUR_MS + now_ms + ahead_ms):
                 told.append((now_ms - since_ms, event))
@@ -74,7 +74,7 @@ def test_a_leap_that_lasts_is_followed_and_told() -> None:
     ]
 
 
-def test_a_clock_that_is_never_at_rest_is_told_once_a_minute_and_not_followed() -> None:
+def test_erratic_clock_is_ignored_and_reported_once_a_minute() -> None:
     clock, told = SteadyWallClock(), 0
 
     for second in range(150):

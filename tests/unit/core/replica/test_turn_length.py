@@ -24,7 +24,7 @@ class SlowHost:
 
 
 @pytest.mark.parametrize(("pass_ms", "passes"), [(0.1, 4), (6.0, 2), (25.0, 1)])
-def test_a_long_turn_leaves_the_other_entries_to_the_next(pass_ms, passes):
+def test_slow_apply_defers_remaining_entries_to_next_loop_iteration(pass_ms, passes):
     cluster = Engines(["n1"], limits=ReplicaLimits(frame_commands=1, apply_commands=1))
     engine = cluster.engines[cluster.elect()]
     for number in range(10):
@@ -38,7 +38,7 @@ def test_a_long_turn_leaves_the_other_entries_to_the_next(pass_ms, passes):
     assert (host.passes, turn.has_more) == (passes, True)
 
 
-def test_entries_on_the_disk_store_are_no_larger_than_what_is_applied_at_once():
+def test_disk_store_entry_limit_does_not_exceed_apply_batch():
     limits = ReplicaLimits().on_disk()
 
     assert limits.frame_commands <= limits.apply_commands < ReplicaLimits().apply_commands

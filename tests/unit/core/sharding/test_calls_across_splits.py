@@ -1,4 +1,4 @@
-"""Calls of the real client while shards split: each has its effect once, and reads miss no key."""
+"""Tests of client calls during shard splits: each takes effect once, and reads miss no key."""
 
 import asyncio
 from functools import partial
@@ -59,7 +59,7 @@ async def test_a_retry_across_a_split_is_applied_once(cluster, db):
 
 
 @story
-async def test_a_write_that_a_split_overtakes_goes_to_the_new_shards_and_its_late_copy_does_nothing(cluster, db):
+async def test_write_delayed_past_split_is_rerouted_and_applied_once(cluster, db):
     await add(db, "k", "n", "o")
     cluster.delays = (Increment, Batch, DeleteRange)
     calls = await begun(db.increment("z"), add(db, "a", "y"), db.delete_range(start="k", end="p", limit=2))
@@ -89,7 +89,7 @@ async def test_an_unknown_outcome_is_settled_across_a_split(cluster, db):
 
 
 @story
-async def test_a_commit_has_one_outcome_when_its_anchor_splits(cluster, db):
+async def test_commit_applies_once_when_deciding_shard_splits(cluster, db):
     cluster.split(b"m")
     for lost, key, at in (("mutes", "z", b"y"), ("delays", "x", b"w")):
         await db.shard_map()
@@ -129,7 +129,7 @@ async def test_a_split_waits_for_prepared_transactions(cluster, db):
 
 
 @story
-async def test_a_split_behind_a_stuck_lock_holds_up_no_other_transaction(cluster, db):
+async def test_split_blocked_by_lock_does_not_block_other_transactions(cluster, db):
     cluster.split(b"m")
     cluster.split(b"x")
     cluster.delays = (Commit,)
@@ -158,7 +158,7 @@ async def test_a_transaction_that_read_before_a_split_commits_after_it(cluster, 
 
 
 @story
-async def test_a_transaction_goes_on_with_the_shard_that_it_looked_up_before_a_split(cluster, db):
+async def test_transaction_can_use_shard_id_looked_up_before_split(cluster, db):
     tx = DistributedTransaction(db, db.transaction())
     shard = await db.shard_of("z")
     cluster.split(b"m")
@@ -173,7 +173,7 @@ async def test_a_transaction_goes_on_with_the_shard_that_it_looked_up_before_a_s
 
 
 @story
-async def test_clients_with_an_old_map_miss_no_key(cluster, db):
+async def test_clients_with_stale_shard_map_miss_no_key(cluster, db):
     await add(db, *LETTERS)
     cluster.split(b"d")
     old = [cluster.client() for _ in range(6)]
@@ -208,7 +208,7 @@ async def test_a_range_is_read_only_from_the_shards_that_hold_it(cluster, db):
 
 
 @story
-async def test_a_write_of_level_all_is_confirmed_by_both_parts(cluster, db):
+async def test_write_with_consistency_all_completes_across_split(cluster, db):
     await add(db, "a")
     cluster.cut("n3", 2)
     call = await begun(db.increment("z", consistency="all"))
@@ -221,7 +221,7 @@ async def test_a_write_of_level_all_is_confirmed_by_both_parts(cluster, db):
 
 
 @story
-async def test_a_split_that_the_catalog_has_not_noted_is_named_in_the_error(cluster, db):
+async def test_error_names_split_missing_from_catalog(cluster, db):
     await add(db, "a")
     cluster.drops = lambda source, target, group, message: group == 2
     cluster.manage(SplitShard(2, 1, b"m"))
@@ -236,7 +236,7 @@ async def test_a_split_that_the_catalog_has_not_noted_is_named_in_the_error(clus
 
 
 @story
-async def test_an_operator_splits_in_the_middle_or_is_told_why_not(cluster, db):
+async def test_manual_split_uses_midpoint_and_rejects_invalid_points(cluster, db):
     with pytest.raises(ChangeRefused, match="shard 2 has no midpoint"):
         await Cluster(db).split(2)
     await add(db, *LETTERS)

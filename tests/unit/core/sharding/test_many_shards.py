@@ -7,7 +7,7 @@ from tests.support.sharded_engines import ShardedEngines
 
 
 @pytest.mark.long
-def test_heartbeats_of_many_shards_are_rare_and_share_one_grid():
+def test_heartbeats_of_many_shards_are_infrequent_and_synchronized():
     cluster, sent = ShardedEngines(shards=64), []
     cluster.pass_time(400)  # the first heartbeat of a new leader is off the grid
     cluster.drops = lambda *packet: sent.append((cluster.now_ms, *packet))
@@ -19,7 +19,7 @@ def test_heartbeats_of_many_shards_are_rare_and_share_one_grid():
 
 
 @pytest.mark.long
-def test_a_killed_leader_is_replaced_before_the_longer_timeout():
+def test_killed_leader_is_replaced_before_scaled_election_timeout():
     cluster = ShardedEngines(shards=64)
     assert cluster.raft("n2").config.election_timeout_min_ms == 600
 

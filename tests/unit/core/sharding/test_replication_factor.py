@@ -6,7 +6,7 @@ from aegis_replication.shard import Site
 from tests.support.sharded_engines import ShardedEngines
 
 
-def test_a_factor_that_the_nodes_cannot_carry_is_refused():
+def test_replication_factor_above_available_nodes_is_refused():
     cluster = ShardedEngines(4)
     cluster.kill("n4")
     cluster.pass_time(2000)

@@ -1,4 +1,4 @@
-"""Leaders pause and freeze their shards for a backup, and confirm it only if it is of one moment."""
+"""Tests of how shard leaders pause and freeze their shards for a consistent backup."""
 
 from zlib import crc32
 
@@ -25,7 +25,7 @@ def paused():
     return cluster
 
 
-def test_writes_wait_for_the_end_of_all_pauses_and_reads_do_not(paused):
+def test_backup_pauses_block_writes_but_not_reads(paused):
     ask(paused, Pause(2, (SHARD,)))
     write = paused.send("n1", wire.COMMAND, SHARD, put_body(b"key", b"after"))
 
@@ -37,7 +37,7 @@ def test_writes_wait_for_the_end_of_all_pauses_and_reads_do_not(paused):
     assert paused.replies[write][0] == wire.OK
 
 
-def test_writes_go_on_when_the_client_is_gone_and_its_backup_is_void(paused):
+def test_pause_timeout_resumes_writes_and_invalidates_backup(paused):
     write = paused.send("n1", wire.COMMAND, SHARD, put_body(b"key", b"after"))
 
     paused.pass_time(PAUSE_MS)
@@ -46,13 +46,13 @@ def test_writes_go_on_when_the_client_is_gone_and_its_backup_is_void(paused):
     assert ask(paused, Resume(1)) == (wire.DROPPED, "group 2 resumed before all leaders had paused")
 
 
-def test_a_leader_that_is_cut_off_confirms_no_backup(paused):
+def test_partitioned_leader_does_not_confirm_backup(paused):
     paused.cut("n1", SHARD)
 
     assert ask(paused, Resume(1)) == (wire.DROPPED, "group 2 has changed its leader")
 
 
-def test_a_frozen_state_outlives_writes_a_split_and_its_replica(paused, monkeypatch):
+def test_frozen_state_stays_readable_after_writes_split_and_move(paused, monkeypatch):
     monkeypatch.setattr(backups, "CHUNK_BYTES", 5)
     pieces = list(paused.engines["n1"].replicas[SHARD].machine.freeze())
     ask(paused, Resume(1))
@@ -72,7 +72,7 @@ def test_a_frozen_state_outlives_writes_a_split_and_its_replica(paused, monkeypa
     assert list(filter(None, checksums)) == [crc32(piece) for piece in pieces]
 
 
-def test_a_node_keeps_few_backups_and_only_while_it_is_asked(paused, monkeypatch):
+def test_concurrent_backups_are_limited_and_idle_ones_expire(paused, monkeypatch):
     monkeypatch.setattr(backups, "KEPT_MS", 1000)
     for number in range(2, backups.BACKUPS_MAX + 1):
         ask(paused, Pause(number, (SHARD,)))
@@ -86,7 +86,7 @@ def test_a_node_keeps_few_backups_and_only_while_it_is_asked(paused, monkeypatch
     assert list(paused.engines["n1"].backups.running) == [2]
 
 
-def test_requests_that_do_not_fit_are_refused(paused):
+def test_out_of_order_or_malformed_backup_requests_are_refused(paused):
     misplaced = [Pause(1, (SHARD,)), Pause(2, (SHARD, 99)), Resume(2), Read(1, 0, 0), Read(1, SHARD, 7)]
 
     assert {ask(paused, request)[0] for request in misplaced} == {wire.DROPPED}

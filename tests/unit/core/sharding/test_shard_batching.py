@@ -1,4 +1,4 @@
-"""What many shards on one node share: entries are gathered under load, idle groups rest, and budgets are divided."""
+"""Tests of many shards on one node: batching under load, idle shards and shared limits."""
 
 import pytest
 
@@ -19,12 +19,12 @@ def put_at_once(cluster, count, value=b"v", prefix=b""):
     return sum(number in cluster.replies for number in numbers)
 
 
-def test_lone_calls_and_those_of_one_shard_never_wait(cluster):
+def test_sequential_or_single_shard_writes_have_no_batching_delay(cluster):
     assert [put_at_once(cluster, 1) for _ in range(20)] == [1] * 20
     assert [put_at_once(cluster, 20, prefix=b"{tag}") for _ in range(3)] == [20] * 3
 
 
-def test_a_busy_node_gathers_small_commands_into_one_entry_for_each_shard(cluster):
+def test_busy_node_batches_small_commands_into_one_entry_per_shard(cluster):
     put_at_once(cluster, 30)
     cluster.writes.clear()
 
@@ -36,14 +36,14 @@ def test_a_busy_node_gathers_small_commands_into_one_entry_for_each_shard(cluste
     assert (sum(counts), len(counts)) == (30, 4)
 
 
-def test_many_commands_or_large_ones_end_the_wait(cluster):
+def test_many_or_large_commands_end_batching_delay(cluster):
     put_at_once(cluster, 30)
 
     assert put_at_once(cluster, 200) == 200
     assert put_at_once(cluster, 1, bytes(300_000)) == 1
 
 
-def test_a_turn_touches_no_shard_that_has_nothing_to_do(cluster):
+def test_loop_iteration_skips_idle_shards(cluster):
     cluster.pass_time(1, step_ms=1)
 
     put_at_once(cluster, 1)
@@ -52,7 +52,7 @@ def test_a_turn_touches_no_shard_that_has_nothing_to_do(cluster):
     assert touched == [0, cluster.shard_of(b"0")]
 
 
-def test_shards_divide_the_budgets_of_their_node(cluster):
+def test_node_byte_limits_are_divided_among_shards(cluster):
     own, whole = cluster.raft("n1").config, cluster.raft("n1", 0).config
 
     assert 4 * own.snapshot_log_bytes == whole.snapshot_log_bytes

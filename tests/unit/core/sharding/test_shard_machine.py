@@ -17,7 +17,7 @@ def restored(pieces):
 
 
 @pytest.mark.parametrize("strategy", ["range", "hash"])
-def test_replicas_split_alike_in_the_middle_and_an_earlier_copy_stays_whole(strategy):
+def test_midpoint_split_is_deterministic_and_preserves_earlier_snapshot(strategy):
     written = shard_machine()
     for number in Random(0).sample(range(6000), 6000):
         written.inner.handlers[Put](Put(b"%04d" % number, bytes(100)))

@@ -1,4 +1,4 @@
-"""The cluster manager: nodes are added, drained, lost and replaced, and bad requests change nothing."""
+"""Tests of the cluster manager: adding, draining, losing and replacing nodes, and invalid requests."""
 
 import pytest
 
@@ -28,7 +28,7 @@ def test_a_fourth_node_gets_its_share_of_replicas_and_leaders():
     assert set(cluster.leader_counts().values()) == {4}
 
 
-def test_a_lost_node_is_replaced_without_balancing_and_frees_its_replicas_when_it_returns():
+def test_lost_node_is_replaced_even_without_auto_rebalance():
     cluster = ShardedEngines(4, 4, replace_after_ms=3000, auto_rebalance=False)
     cluster.kill("n2")
     cluster.pass_time(2500)
@@ -47,7 +47,7 @@ def test_a_lost_node_is_replaced_without_balancing_and_frees_its_replicas_when_i
     assert cluster.replica_counts() == [3] * 4
 
 
-def test_a_lost_node_keeps_its_places_while_no_other_can_take_them():
+def test_lost_node_keeps_its_shards_until_a_replacement_joins():
     cluster = ShardedEngines(3, 2, replace_after_ms=2000)
 
     cluster.kill("n1")
@@ -60,7 +60,7 @@ def test_a_lost_node_keeps_its_places_while_no_other_can_take_them():
     cluster.until(lambda: not cluster.catalog.held_by("n1"))
 
 
-def test_half_of_the_nodes_silent_is_waited_for():
+def test_no_node_is_declared_lost_while_half_are_unreachable():
     cluster = ShardedEngines(3, replace_after_ms=2000)
     for name in ("n4", "n5", "n6"):
         cluster.join(name, voter=False)
@@ -76,7 +76,7 @@ def test_half_of_the_nodes_silent_is_waited_for():
     cluster.until(lambda: "n4" in cluster.raft("n1", 0).configuration.voters)
 
 
-def test_a_move_to_a_node_that_is_lost_meanwhile_is_given_up():
+def test_move_is_abandoned_when_target_node_is_lost():
     cluster = ShardedEngines(4, replace_after_ms=2000)
     cluster.cut("n4", SHARD)
     cluster.manage(MoveReplica(SHARD, "n3", "n4"))
@@ -88,7 +88,7 @@ def test_a_move_to_a_node_that_is_lost_meanwhile_is_given_up():
     assert cluster.raft("n1").configuration.members == {"n1", "n2", "n3"}
 
 
-def test_a_drained_node_leads_nothing_until_it_is_called_back():
+def test_draining_node_leads_no_shard_until_set_up_again():
     cluster = ShardedEngines(3, 3)
     name = cluster.leader()
 
@@ -122,7 +122,7 @@ def test_a_wiped_node_of_three_gets_its_replicas_back():
     assert cluster.replica_counts() == [2, 2, 2]
 
 
-def test_replicas_are_spread_as_soon_as_hosts_suffice():
+def test_replicas_spread_over_hosts_once_enough_hosts_exist():
     sites = {"n1": Site("a"), "n2": Site("a"), "n3": Site("b"), "n4": Site("c")}
     cluster = ShardedEngines(3, 2, sites=sites, auto_rebalance=False)
     assert "are on 2 hosts" in cluster.overview.notes[0]
@@ -133,7 +133,7 @@ def test_replicas_are_spread_as_soon_as_hosts_suffice():
     assert (cluster.replica_counts(), cluster.overview.notes) == ([1, 1, 2, 2], ())
 
 
-def test_shards_take_the_lease_time_of_the_cluster():
+def test_shards_inherit_clusters_read_lease_setting():
     cluster = ShardedEngines()
 
     cluster.admin(SetLease(True))
@@ -142,7 +142,7 @@ def test_shards_take_the_lease_time_of_the_cluster():
     assert cluster.raft("n2").configuration.lease_ms == 150
 
 
-def test_a_factor_needs_as_many_nodes():
+def test_decommissioning_below_replication_factor_is_refused():
     status, (_, text) = ShardedEngines().manage(SetNodeState("n3", "leaving"))
 
     assert status == wire.CHANGE_REFUSED
@@ -168,7 +168,7 @@ def single_copies():
         (wire.BACKUP, 0, b"", "SHARD_BACKUP"),
     ],
 )
-def test_a_bad_request_is_refused_with_the_way_out(single_copies, kind, group, body, said):
+def test_invalid_request_is_refused_with_remedy_and_changes_nothing(single_copies, kind, group, body, said):
     before = single_copies.catalog
 
     status, detail = single_copies.ask_leader(kind, group, body)
@@ -178,7 +178,7 @@ def test_a_bad_request_is_refused_with_the_way_out(single_copies, kind, group, b
     assert single_copies.catalog == before
 
 
-def test_a_shard_takes_no_key_of_another_shard_and_no_request_by_another_map(single_copies):
+def test_shard_rejects_foreign_key_and_wrong_generation(single_copies):
     own = single_copies.shard_of(b"key")
     (other,) = {2, 3} - {own}
 
@@ -186,7 +186,7 @@ def test_a_shard_takes_no_key_of_another_shard_and_no_request_by_another_map(sin
     assert single_copies.ask_leader(wire.COMMAND, own, put_body(b"key", b"", generation=2))[0] == wire.MOVED
 
 
-def test_a_node_with_longer_election_timeouts_counts_as_silent_only_when_it_is():
+def test_node_with_longer_election_timeout_is_not_falsely_unreachable():
     cluster = ShardedEngines(3)
     slow, successor = sorted(set(cluster.founders) - {cluster.leader()})
     cluster.kill(slow)

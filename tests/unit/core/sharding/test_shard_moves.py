@@ -1,4 +1,4 @@
-"""Replicas that come and go: none that counts is lost, and none that was freed counts."""
+"""Tests of replica moves: no voting replica is lost, and no deleted replica counts towards a majority."""
 
 import pytest
 
@@ -27,7 +27,7 @@ def ask_to_move(cluster, source, target):
     return cluster.ask("n5", wire.MANAGE, 0, encode_management(MoveReplica(SHARD, source, target)))
 
 
-def test_a_move_copies_the_shard_and_frees_its_old_replica(cluster):
+def test_move_copies_shard_and_deletes_old_replica(cluster):
     cluster.move("n1", "n4")
     cluster.rest()
 
@@ -40,7 +40,7 @@ def test_a_move_copies_the_shard_and_frees_its_old_replica(cluster):
     )
 
 
-def test_only_home_says_who_belongs(cluster):
+def test_peer_admission_uses_cluster_membership_not_shard_membership(cluster):
     for _ in range(5):
         cluster.raft(cluster.leader(SHARD)).transfer()
         cluster.run()
@@ -53,8 +53,8 @@ def test_only_home_says_who_belongs(cluster):
     assert "not a member" in engine.peer_refusal("n9", PeerInfo(9, configuration=newest, is_sharded=True)).reason
 
 
-def test_nothing_is_founded_by_an_old_catalog(cluster):
-    """The node can't save the catalog. Had it freed its replica, it would find itself a holder without one."""
+def test_stale_catalog_does_not_bootstrap_moved_shard_again(cluster):
+    """The node can't save the catalog. If it deleted its replica, it would restart as a holder without a replica."""
     cluster.holds = lambda name, request: name == "n3" and isinstance(request, SaveSnapshot)
     cluster.move("n3", "n4")
     revision = cluster.engines["n3"].catalog.revision
@@ -101,7 +101,7 @@ def test_a_wiped_node_votes_in_no_shard(cluster):
     assert (len(cluster.holders()), cluster.get(b"key")) == (3, b"second")
 
 
-def test_a_shard_replica_finds_back_after_all_others_were_replaced(cluster):
+def test_partitioned_replica_catches_up_after_all_peers_were_replaced(cluster):
     cluster.cut("n3", SHARD)
     cluster.move("n1", "n4")
     cluster.move("n2", "n5")
@@ -114,8 +114,8 @@ def test_a_shard_replica_finds_back_after_all_others_were_replaced(cluster):
     assert cluster.raft("n3").log.last == cluster.raft("n4").log.last
 
 
-def test_a_replica_that_counts_is_never_freed(cluster):
-    """n3 has yet to see that the shard left it. If the shard came back first, n3 would then free a voter."""
+def test_move_back_is_refused_until_target_has_newest_catalog(cluster):
+    """n3 hasn't yet seen that the shard left it. If the shard returned first, n3 would then delete a voter."""
     cluster.cut("n4", SHARD)
     assert cluster.manage(MoveReplica(SHARD, "n3", "n4"))[0] == wire.OK
     cluster.pass_time(500)
@@ -130,7 +130,7 @@ def test_a_replica_that_counts_is_never_freed(cluster):
     assert "n3 doesn't have the newest catalog yet" in detail[1]
 
 
-def test_what_a_freed_replica_said_counts_for_nothing(cluster):
+def test_late_ack_from_deleted_replica_is_ignored(cluster):
     raft = cluster.raft("n1")
     late = AppendReply(raft.term, 0, raft.log.last_index)
     cluster.move("n3", "n4")
@@ -147,8 +147,8 @@ def test_what_a_freed_replica_said_counts_for_nothing(cluster):
     assert cluster.raft("n3").log.last == raft.log.last
 
 
-def test_an_empty_replica_elects_nobody_who_lags(cluster):
-    """n2 still takes n3 for a voter. The replica there that knew better is freed, and an empty one has its place."""
+def test_empty_replica_does_not_elect_stale_candidate(cluster):
+    """n2 still considers n3 a voter, but n3's up-to-date replica was deleted and replaced by an empty one."""
     cluster.cut("n2", SHARD)
     cluster.put(b"key", b"second")
     cluster.move("n3", "n4")
@@ -165,7 +165,7 @@ def test_an_empty_replica_elects_nobody_who_lags(cluster):
     assert (cluster.holders(), cluster.get(b"key")) == (["n1", "n2", "n3"], b"second")
 
 
-def test_a_leader_with_an_old_catalog_undoes_no_move(cluster):
+def test_leader_with_stale_catalog_does_not_undo_move(cluster):
     cluster.cut("n2", 0)
     cluster.move("n3", "n4")
 
@@ -176,7 +176,7 @@ def test_a_leader_with_an_old_catalog_undoes_no_move(cluster):
     assert cluster.raft("n2").configuration.members == {"n1", "n2", "n4"}
 
 
-def test_late_answers_of_the_disk_find_nobody(cluster):
+def test_late_disk_completions_for_deleted_replica_are_ignored(cluster):
     cluster.holds = lambda name, answer: (name, answer.group) == ("n3", SHARD)
     cluster.put(b"key", b"second")
     cluster.move("n3", "n4")
@@ -202,7 +202,7 @@ def test_shards_serve_after_a_restart_without_the_catalogs_majority(cluster):
     assert cluster.ask("n1", wire.ROUTES, 0, b"")[1][2] == [[SHARD, b"", None, 1, ["n1", "n2", "n3"]]]
 
 
-def test_a_report_crosses_the_wire_unchanged(cluster):
+def test_replica_report_message_round_trips(cluster):
     sent = []
     cluster.drops = lambda source, target, group, message: source == "n1" and sent.append(message)
     cluster.pass_time(400)

@@ -1,4 +1,4 @@
-"""The cluster manager when something is in the way: full disks, silent or drained nodes, and single copies."""
+"""Tests of the cluster manager with full disks, unreachable or draining nodes, and single replicas."""
 
 from aegis_replication._core.consensus.changes import AddLearner, Remove, Replace
 from aegis_replication._core.protocol import wire
@@ -14,7 +14,7 @@ def fill_disk(cluster, name, room_bytes=1_000_000):
     cluster.pass_time(400)
 
 
-def test_an_empty_directory_takes_no_place_of_a_learner_with_the_only_copy():
+def test_wiped_node_cannot_replace_learner_holding_only_replica():
     cluster = ShardedEngines(1, replication_factor=1)
     cluster.put(b"key", b"value")
     cluster.join("n2", voter=False)
@@ -34,7 +34,7 @@ def test_an_empty_directory_takes_no_place_of_a_learner_with_the_only_copy():
     assert notes[0] == "1 of 1 shards have no majority, and can't be repaired or moved: start n2"
 
 
-def test_a_drained_node_hands_over_although_the_wanted_leader_is_down():
+def test_draining_node_transfers_leadership_while_preferred_leader_is_down():
     cluster = ShardedEngines()
     cluster.kill("n1")
     cluster.until(lambda: cluster.leader(SHARD))
@@ -45,7 +45,7 @@ def test_a_drained_node_hands_over_although_the_wanted_leader_is_down():
     cluster.until(lambda: cluster.leader(SHARD) not in (name, None))
 
 
-def test_a_drained_node_is_given_no_only_copy():
+def test_draining_node_receives_no_unreplicated_shard():
     cluster = ShardedEngines(3, 2, replication_factor=1)
     cluster.manage(SetNodeState("n3", "draining"))
 
@@ -55,7 +55,7 @@ def test_a_drained_node_is_given_no_only_copy():
     assert cluster.leader_counts() == {"n1": 2}
 
 
-def test_a_full_node_is_not_asked_to_lead():
+def test_node_with_full_disk_is_not_made_leader():
     cluster = ShardedEngines()
     cluster.admin(Transfer("n3"))
     fill_disk(cluster, "n1")
@@ -67,7 +67,7 @@ def test_a_full_node_is_not_asked_to_lead():
     assert "the disk of n1 is full" in cluster.overview.notes[0]
 
 
-def test_a_move_to_a_disk_that_fills_can_be_taken_back():
+def test_move_to_node_whose_disk_fills_can_be_reversed():
     cluster = ShardedEngines(4)
     cluster.cut("n4", SHARD)
     cluster.manage(MoveReplica(SHARD, "n3", "n4"))
@@ -87,7 +87,7 @@ def test_a_node_too_full_to_follow_the_catalog_can_be_decommissioned():
     cluster.until(lambda: "n3" not in cluster.catalog.nodes)
 
 
-def test_a_learner_with_room_takes_the_vote_of_a_removed_node():
+def test_learner_with_free_disk_space_replaces_removed_voter():
     cluster = ShardedEngines()
     for name in ("n4", "n5"):
         cluster.join(name, voter=False)
@@ -108,14 +108,14 @@ def test_an_idle_manager_makes_no_plans(monkeypatch):
     assert cluster.overview.is_at_rest
 
 
-def test_two_holders_of_a_shard_are_not_replaced_at_once():
+def test_replacing_two_replicas_of_one_shard_at_once_is_refused():
     cluster = ShardedEngines()
     assert cluster.admin(Replace("n2", "n4"))[0] == wire.OK
 
     assert "shard 2 (on n1, n2, n3) would have no majority" in str(cluster.admin(Replace("n3", "n5")))
 
 
-def test_a_shard_whose_voters_all_decline_to_lead_comes_to_rest():
+def test_leadership_stabilizes_when_all_voters_have_full_disks():
     cluster = ShardedEngines()
     cluster.cut("n1", SHARD)
     for name in ("n3", "n2"):

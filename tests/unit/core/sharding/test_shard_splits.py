@@ -29,14 +29,14 @@ def order(cluster):
 
 
 def order_uncommitted(cluster):
-    """Let n1 append the split and send it, and lose the answers."""
+    """Make n1 append and send the split, and drop the replies."""
     cluster.drops = lambda source, target, group, message: group == SHARD and isinstance(message, AppendReply)
     order(cluster)
     assert cluster.raft("n1").log.uncommitted_bytes
 
 
 def order_unsaved(cluster):
-    """Let the shard split, while no disk writes the new shard's first snapshot."""
+    """Split the shard while the write of the new shard's first snapshot is held on every disk."""
     cluster.holds = lambda name, request: isinstance(request, SaveSnapshot) and request.group == NEW
     order(cluster)
     cluster.pass_time(700)
@@ -48,7 +48,7 @@ def state(cluster, name, shard=SHARD):
 
 
 def compact(cluster, *names):
-    """Have the first shard take a snapshot, and forget its log."""
+    """Make the first shard take a snapshot and compact its log."""
     for name in names:
         engine = cluster.engines[name]
         replica = engine._replica(SHARD)
@@ -75,7 +75,7 @@ def assert_is_split(cluster):
 # --- requests that cross a split ---
 
 
-def test_commands_that_wait_are_sent_on_at_a_split():
+def test_commands_queued_during_split_are_dropped_for_retry():
     cluster = filled()
     order_uncommitted(cluster)
     number = cluster.send("n1", wire.COMMAND, SHARD, put_body(b"z", b"late"))
@@ -89,7 +89,7 @@ def test_commands_that_wait_are_sent_on_at_a_split():
     assert cluster.ask_leader(wire.COMMAND, SHARD, put_body(b"z", b"late", 2))[0] == wire.INVALID
 
 
-def test_a_new_leader_appends_nothing_behind_an_unapplied_split():
+def test_new_leader_appends_no_command_after_unapplied_split():
     cluster = filled()
     order_uncommitted(cluster)
     cluster.kill("n1")
@@ -103,7 +103,7 @@ def test_a_new_leader_appends_nothing_behind_an_unapplied_split():
     assert cluster.replies[number][0] == wire.DROPPED
 
 
-def test_a_read_is_checked_when_it_is_served():
+def test_read_pending_during_split_never_misses_moved_key():
     cluster = filled()
     order_uncommitted(cluster)
     generation, query = wire.GENERATION.pack(1), encode_query(Get(b"z"))
@@ -118,7 +118,7 @@ def test_a_read_is_checked_when_it_is_served():
     assert cluster.ask("n1", wire.QUERY, SHARD, generation + query)[0] == wire.OUTDATED
 
 
-def test_versions_go_on_in_the_new_shard():
+def test_key_versions_continue_in_new_shard():
     cluster = filled()
     _, before = cluster.ask_leader(wire.COMMAND, SHARD, put_body(b"z", b"1"))
 
@@ -130,8 +130,8 @@ def test_versions_go_on_in_the_new_shard():
 # --- the keys that change hands ---
 
 
-def test_no_snapshot_before_the_heir_is_on_disk():
-    """That is, no snapshot without the heir's keys: until then they are part of each one."""
+def test_parent_snapshot_keeps_moved_keys_until_new_shard_is_durable():
+    """Every snapshot of the parent includes the new shard's keys until that shard is on disk."""
     cluster = filled()
     order_unsaved(cluster)
 
@@ -143,7 +143,7 @@ def test_no_snapshot_before_the_heir_is_on_disk():
 
 
 @pytest.mark.parametrize(("parent", "first"), [(2, 1), (3, 3), (4, 4)])
-def test_from_format_3_on_a_new_shard_inherits_the_format_although_a_founder_is_down(parent, first):
+def test_new_shard_inherits_format_3_or_later_while_a_voter_is_down(parent, first):
     cluster = filled(format_highest=parent)
     cluster.kill("n3")
 
@@ -153,7 +153,7 @@ def test_from_format_3_on_a_new_shard_inherits_the_format_although_a_founder_is_
     assert [cluster.raft(name, NEW).configuration.format for name in ("n1", "n2")] == [first, first]
 
 
-def test_a_first_snapshot_that_fails_is_written_again():
+def test_failed_first_snapshot_of_new_shard_is_retried():
     cluster = filled()
     order_unsaved(cluster)
 
@@ -164,7 +164,7 @@ def test_a_first_snapshot_that_fails_is_written_again():
     assert_is_split(cluster)
 
 
-def test_the_released_keys_leave_a_disk_that_was_busy_at_the_release():
+def test_moved_keys_are_purged_even_if_a_snapshot_was_in_progress():
     cluster = filled(1, replication_factor=1)
     cluster.holds = lambda name, request: isinstance(request, SaveSnapshot) and request.group == SHARD
     compact(cluster, "n1")
@@ -176,7 +176,7 @@ def test_the_released_keys_leave_a_disk_that_was_busy_at_the_release():
     assert [b"right" in b"".join(request.pieces) for request in cluster.held] == [False]
 
 
-def test_a_replayed_split_brings_nothing_back():
+def test_replayed_split_does_not_recreate_moved_shard():
     cluster = filled(4)
     cluster.holds = lambda name, request: isinstance(request, SaveSnapshot) and request.group == SHARD
     cluster.split(b"m")
@@ -200,7 +200,7 @@ def heartbeat(cluster, committed):
     return AppendEntries(raft.term, raft.log.last, committed, 0)
 
 
-def test_a_replica_that_missed_the_split_gets_the_heir():
+def test_replica_that_missed_split_receives_new_shard():
     cluster = filled()
     cluster.kill("n3")
     cluster.split(b"m")
@@ -213,7 +213,7 @@ def test_a_replica_that_missed_the_split_gets_the_heir():
     assert cluster.holders(NEW) == cluster.founders
 
 
-def test_a_cut_split_leaves_the_range_whole():
+def test_split_entry_overwritten_by_new_leader_has_no_effect():
     cluster = filled()
     cluster.holds = lambda name, request: name != "n1" and isinstance(request, SaveSnapshot)  # only n1 sees the order
     cluster.cut("n1", SHARD)
@@ -230,7 +230,7 @@ def test_a_cut_split_leaves_the_range_whole():
     assert (cluster.get(b"z"), len(cluster.catalog.shards), state(cluster, "n1").generation) == (b"right", 1, 1)
 
 
-def test_a_move_waits_until_the_heir_is_settled():
+def test_move_waits_until_split_has_completed():
     cluster = filled(2, replication_factor=1)
     order_unsaved(cluster)
 
@@ -243,7 +243,7 @@ def test_a_move_waits_until_the_heir_is_settled():
     assert cluster.holders(SHARD) == ["n2"]
 
 
-def test_a_node_that_is_wiped_amid_a_split_gets_both_shards_anew():
+def test_node_wiped_during_split_receives_both_shards():
     cluster = filled()
     order_unsaved(cluster)
 
@@ -275,7 +275,7 @@ def test_a_shard_splits_until_its_parts_are_small_enough(strategy):
 
 
 @pytest.mark.parametrize(("strategy", "keys"), [("range", [b"large"]), ("hash", [b"{tag}1", b"{tag}2"])])
-def test_what_cannot_be_split_is_left(strategy, keys):
+def test_oversized_shard_without_split_point_stays_unsplit(strategy, keys):
     cluster = ShardedEngines(1, strategy=strategy, replication_factor=1, split_bytes=1024)
     for key in keys:
         cluster.put(key, bytes(5000))
@@ -290,7 +290,7 @@ def test_what_cannot_be_split_is_left(strategy, keys):
     assert (cluster.catalog, before.splits, before.placements[SHARD].split) == (before, 0, None)
 
 
-def test_a_bad_or_repeated_order_changes_nothing(monkeypatch):
+def test_invalid_or_repeated_split_request_changes_nothing(monkeypatch):
     cluster = filled(1, replication_factor=1)
     cluster.split(b"m")
     before = cluster.catalog

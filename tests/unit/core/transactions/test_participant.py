@@ -1,4 +1,4 @@
-"""The machine of a shard in two-phase commit: its locks, its decisions and its snapshots."""
+"""Tests of a shard's state machine in two-phase commit: locks, decisions and snapshots."""
 
 from itertools import count
 
@@ -37,7 +37,7 @@ PART = Batch((Increment(b"written"),), READS.conditions)
 
 
 class Shard:
-    """A shard's machine with SESSION open, which gets one entry for each command."""
+    """A shard's machine with SESSION open. Each command is applied in its own entry."""
 
     def __init__(self, **options):
         self.machine, self._indexes = shard_machine(**options), count(1)
@@ -66,7 +66,7 @@ def prepared():
     return shard
 
 
-def test_what_a_transaction_read_is_held(prepared):
+def test_prepared_transaction_holds_shared_locks_on_keys_it_read(prepared):
     assert prepared.do(Prepare(TWO, Batch((Put(b"read", b""),)), may_wait=False)) == Vote("locked")
     assert prepared.do(Prepare(TWO, READS)).verdict == "prepared"
 
@@ -76,7 +76,7 @@ def test_what_a_transaction_read_is_held(prepared):
     assert prepared.do(Put(b"read", b"")) == 2
 
 
-def test_plain_commands_obey(prepared):
+def test_plain_commands_and_queries_respect_transaction_locks(prepared):
     before = prepared.machine.digest()
 
     for key in (b"read", b"written"):
@@ -91,7 +91,7 @@ def test_plain_commands_obey(prepared):
     assert prepared.machine.digest() == before
 
 
-def test_a_range_to_be_deleted_is_locked_with_its_gaps():
+def test_prepared_range_delete_also_locks_absent_keys():
     shard = Shard()
     shard.do(Put(b"b", b""))
     shard.do(Prepare(ONE, Batch((DeleteRange(b"a", b"d"),))))
@@ -102,12 +102,12 @@ def test_a_range_to_be_deleted_is_locked_with_its_gaps():
     assert shard.ask(Keys()) == ([b"d"], None)
 
 
-def test_the_anchor_obeys_too(prepared):
+def test_commit_on_deciding_shard_respects_locks(prepared):
     assert is_locked(prepared.do(Commit(TWO, PART, (2,)), 2))
     assert not prepared.decide(TWO)
 
 
-def test_a_number_is_closed_before_its_fate_is_told():
+def test_abort_decision_blocks_later_commit():
     anchor = Shard()
 
     assert not anchor.decide(ONE)
@@ -116,7 +116,7 @@ def test_a_number_is_closed_before_its_fate_is_told():
     assert anchor.ask(Count()) == 0
 
 
-def test_a_number_above_the_window_can_be_closed():
+def test_abort_decision_holds_for_sequence_beyond_session_window():
     anchor, far = Shard(), transaction_id(9, SESSION, 2 * WINDOW)
 
     assert not anchor.decide(far)
@@ -124,7 +124,7 @@ def test_a_number_above_the_window_can_be_closed():
     assert anchor.do(Commit(far, PART, (2,)), 2 * WINDOW) == Vote("abandoned")
 
 
-def test_a_forgotten_session_is_no_answer():
+def test_commit_decision_survives_session_eviction():
     anchor = Shard(sessions_max=1)
     anchor.do(Commit(ONE, PART, (2,)), 1)
 
@@ -133,7 +133,7 @@ def test_a_forgotten_session_is_no_answer():
     assert anchor.decide(ONE)
 
 
-def test_a_commit_is_remembered_until_all_know():
+def test_commit_record_is_kept_until_all_participants_acknowledge():
     anchor = Shard()
     anchor.do(Commit(ONE, PART, (2, 3)), 1)
 
@@ -143,7 +143,7 @@ def test_a_commit_is_remembered_until_all_know():
     assert not anchor.machine.inner.intents.records
 
 
-def test_a_late_prepare_writes_nothing_again(prepared):
+def test_late_duplicate_prepare_does_not_write_twice(prepared):
     prepared.resolve(ONE)
 
     prepared.do(Prepare(ONE, PART), 1)
@@ -152,7 +152,7 @@ def test_a_late_prepare_writes_nothing_again(prepared):
     assert prepared.ask(Get(b"written")) == (b"1", 1)
 
 
-def test_a_restored_replica_holds_what_was_prepared(prepared):
+def test_snapshot_preserves_prepared_transactions_and_decisions(prepared):
     prepared.do(Commit(TWO, Batch((Put(b"other", b""),)), (2,)), 2)
     pieces, restored = prepared.machine.freeze(), Shard()
     prepared.resolve(ONE)
@@ -165,13 +165,13 @@ def test_a_restored_replica_holds_what_was_prepared(prepared):
     assert restored.machine.digest() == prepared.machine.digest()
 
 
-def test_a_snapshot_without_locks_replaces_those_before_it(prepared):
+def test_restoring_snapshot_without_locks_clears_existing_locks(prepared):
     prepared.machine.restore(Shard().machine.freeze())
 
     assert prepared.do(Put(b"written", b"")) == 1
 
 
-def test_the_snapshot_of_unsettled_transactions_keeps_its_bytes(prepared):
+def test_snapshot_encoding_of_unsettled_transactions_is_stable(prepared):
     prepared.do(Commit(TWO, Batch(()), (2,)), 2)
 
     assert list(prepared.machine.inner.freeze()) == [
@@ -183,7 +183,7 @@ def test_the_snapshot_of_unsettled_transactions_keeps_its_bytes(prepared):
     ]
 
 
-def test_locks_cost_only_those_who_meet_them(prepared, monkeypatch):
+def test_lock_lookup_is_skipped_for_unlocked_keys(prepared, monkeypatch):
     looks = []
     monkeypatch.setattr(Intents, "may_block", lambda intents, footprint: looks.extend(footprint.written))
     monkeypatch.delattr(Intents, "holder")

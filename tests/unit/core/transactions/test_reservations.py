@@ -1,4 +1,4 @@
-"""Reservations let every transaction finish, and never decide an outcome."""
+"""Tests of key reservations, which prevent starvation without affecting a transaction's outcome."""
 
 import asyncio
 from functools import partial
@@ -70,11 +70,11 @@ async def contend(db, keys):
 
 
 @story
-async def test_nobody_starves_on_hot_keys_in_several_shards(cluster, db):
+async def test_no_transaction_starves_on_hot_keys_across_shards(cluster, db):
     await contend(db, [cluster.b, cluster.a, cluster.c])
 
 
-def test_nobody_starves_on_hot_keys_without_shards():
+def test_no_transaction_starves_on_hot_keys_without_shards():
     async def main():
         async with aegis.LocalCluster(1, seed=1) as cluster:
             await contend(cluster.client(), [b"k1", b"k2"])
@@ -108,7 +108,7 @@ async def test_a_transaction_queues_in_all_its_shards_at_once(cluster, db):
 
 
 @story
-async def test_the_reservations_of_a_dead_client_lapse_together(cluster, db):
+async def test_dead_clients_reservations_expire_together(cluster, db):
     dead = cluster.client()
     waiting = asyncio.gather(*(reserve(dead, cluster.a) for _ in range(20)))
     await asyncio.sleep(0.1)
@@ -119,7 +119,7 @@ async def test_the_reservations_of_a_dead_client_lapse_together(cluster, db):
 
 
 @story
-async def test_a_timeout_behind_a_reservation_names_the_key(cluster, db):
+async def test_timeout_error_names_the_reserved_key(cluster, db):
     await reserve(db, cluster.a, seconds=5)
 
     async def work(tx):
@@ -158,7 +158,7 @@ async def test_a_write_that_waits_during_a_split_goes_to_the_new_shard(cluster, 
 
 
 @story
-async def test_a_full_queue_takes_no_reservation(cluster, db):
+async def test_reservation_is_declined_when_queue_is_full(cluster, db):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(reservations, "WAITERS_MAX", 1)
 
@@ -189,7 +189,7 @@ async def test_a_range_deletion_waits_for_a_reserved_key(cluster, db):
 
 
 async def retry_of(db, keys, *, change=None):
-    """Return the second attempt of a transaction that has read `keys`, after the first was set to `change`."""
+    """Return the second attempt of a transaction that read `keys`, after the first key was set to `change`."""
     tx = db.transaction()
     await tx.get_many(keys)
     await tx.put(keys[0], "mine")
@@ -218,7 +218,7 @@ async def test_a_retry_sends_no_reads_for_the_keys_that_it_has_reserved(cluster,
 
 
 @story
-async def test_a_retry_reads_again_if_a_deposed_leader_grants_an_older_value(cluster, db):
+async def test_retry_rereads_when_reservation_returns_stale_value(cluster, db):
     old = await db.put(cluster.a, "old")
     await db.put(cluster.a, "1")
 
@@ -232,7 +232,7 @@ async def test_a_retry_reads_again_if_a_deposed_leader_grants_an_older_value(clu
 
 
 @story
-async def test_a_single_granted_value_is_validated_and_the_next_attempt_reads_for_itself(cluster, db):
+async def test_value_returned_with_reservation_is_validated_at_commit(cluster, db):
     await db.put(cluster.a, "1")
     seen, other = [], cluster.client()
 
@@ -249,7 +249,7 @@ async def test_a_single_granted_value_is_validated_and_the_next_attempt_reads_fo
 
 
 @story
-async def test_a_grant_carries_no_large_values(cluster, db):
+async def test_reservation_reply_omits_large_values(cluster, db):
     await db.put(cluster.a, "1")
     large = bytes(reservations.VALUE_BYTES_MAX + 1)
 
@@ -260,7 +260,7 @@ async def test_a_grant_carries_no_large_values(cluster, db):
 
 
 @story
-async def test_a_grant_carries_no_values_from_the_middle_of_an_entry(cluster, db):
+async def test_reservation_reply_omits_values_of_partly_applied_entry(cluster, db):
     first = cluster.key_in(2)
     batch = db.batch().put(first, "early")
     for number in range(3000):

@@ -1,4 +1,4 @@
-"""Transactions over shards from the real client to real engines: commits, lost messages, waits and settling."""
+"""Tests of cross-shard transactions with the real client and engines: commits, lost messages, waits and recovery."""
 
 import asyncio
 
@@ -35,7 +35,7 @@ async def values(db, *keys, **options):
 
 
 async def begun(work):
-    """Return a task that has come as far as it can within a moment."""
+    """Start a task, let it run briefly, and return it."""
     task = asyncio.ensure_future(work)
     await asyncio.sleep(0.1)
     return task
@@ -49,7 +49,7 @@ def add(db, *keys, **options):
 
 
 async def die_before(cluster, kind):
-    """Let a client add 1 to a and c, and die before its command of this kind arrives."""
+    """Start a transaction that increments a and c, and kill its client before the command of this kind arrives."""
     cluster.delays, db = (kind,), cluster.client()
     work = await begun(add(db, cluster.a, cluster.c))
     db._exchange.close()
@@ -70,7 +70,7 @@ def forget_sessions(cluster, shard):
 
 
 @story
-async def test_a_batch_over_shards_answers_as_one_shard_would(cluster, db):
+async def test_cross_shard_batch_returns_same_results_as_single_shard(cluster, db):
     a, b, c = cluster.a, cluster.b, cluster.c
     await add(db, *(cluster.key_in(shard, b"old/") for shard in (2, 3, 4)))
 
@@ -101,7 +101,7 @@ async def test_a_conflict_in_any_shard_writes_nothing(cluster, db):
 
 
 @story
-async def test_a_coordinator_commits_on_several_shards_and_closing_leaves_nothing(cluster, db):
+async def test_coordinator_commits_across_shards_and_leaves_nothing_unsettled(cluster, db):
     async with cluster.client() as other:
         tx = await TransactionCoordinator(other).begin()
         await tx.execute_on_shard(2, Write(cluster.a, "1"))
@@ -113,7 +113,7 @@ async def test_a_coordinator_commits_on_several_shards_and_closing_leaves_nothin
 
 
 @story
-async def test_batches_on_the_same_keys_wait_in_no_circle(cluster, db):
+async def test_batches_on_same_keys_do_not_deadlock(cluster, db):
     a, b, c = cluster.a, cluster.b, cluster.c
 
     await asyncio.gather(*(add(cluster.client(), *keys) for keys in [(a, b, c), (c, b), (b, a), (a, c)] * 3))
@@ -123,7 +123,7 @@ async def test_batches_on_the_same_keys_wait_in_no_circle(cluster, db):
 
 
 @story
-async def test_level_one_waits_for_no_lock_and_level_all_for_every_shard(cluster, db):
+async def test_consistency_one_ignores_locks_and_all_waits_for_every_shard(cluster, db):
     cluster.delays = (Resolve,)
     work = await begun(add(db, cluster.a, cluster.c, consistency="all"))
 
@@ -135,7 +135,7 @@ async def test_level_one_waits_for_no_lock_and_level_all_for_every_shard(cluster
 
 
 @story
-async def test_a_bad_batch_is_named_and_leaves_no_lock(cluster, db):
+async def test_invalid_batch_raises_and_leaves_no_lock(cluster, db):
     with pytest.raises(InvalidCommand, match="can't have a limit"):
         await db.write_batch([DeleteRange(b"", None, 5)])
     with pytest.raises(InvalidCommand, match="not a condition or an operation"):
@@ -148,7 +148,7 @@ async def test_a_bad_batch_is_named_and_leaves_no_lock(cluster, db):
 
 
 @story
-async def test_a_command_that_could_not_be_settled_is_refused(cluster, db):
+async def test_unresolvable_transaction_commands_are_rejected(cluster, db):
     session, part = bytes(16), Batch(())
     for name, command in (
         (b"", Prepare(transaction_id(4, session, 1), part)),
@@ -167,7 +167,7 @@ async def test_a_command_that_could_not_be_settled_is_refused(cluster, db):
 
 
 @story
-async def test_no_transaction_before_all_members_know_it(cluster, db):
+async def test_cross_shard_transaction_fails_until_all_members_are_upgraded(cluster, db):
     leader = cluster.replica(2)
     older = describe_commands(SessionMachine(KeyValueMachine()))
     leader.on_introduction("n2", replace(leader.raft.peer_infos["n2"], commands=older))
@@ -182,7 +182,7 @@ async def test_no_transaction_before_all_members_know_it(cluster, db):
 
 
 @story
-async def test_a_record_is_dropped_together_with_a_later_commit(cluster, db):
+async def test_commit_record_is_dropped_with_next_commit(cluster, db):
     await add(db, cluster.a, cluster.c)
     await asyncio.sleep(0.3)
     [first] = await unsettled(db)
@@ -193,7 +193,7 @@ async def test_a_record_is_dropped_together_with_a_later_commit(cluster, db):
 
 
 @story
-async def test_silence_is_no_abort(cluster, db):
+async def test_lost_commit_reply_raises_outcome_unknown_and_does_not_abort(cluster, db):
     cluster.mutes = (Commit,)
 
     with pytest.raises(OutcomeUnknown):
@@ -203,7 +203,7 @@ async def test_silence_is_no_abort(cluster, db):
 
 
 @story
-async def test_only_the_number_answers_the_caller(cluster, db):
+async def test_settle_reports_commit_after_its_record_is_dropped(cluster, db):
     cluster.mutes, cluster.delays = (Commit,), (Batch,)
     with pytest.raises(OutcomeUnknown) as raised:
         await add(db, cluster.a, cluster.c, timeout=0.2)
@@ -217,7 +217,7 @@ async def test_only_the_number_answers_the_caller(cluster, db):
 
 
 @story
-async def test_a_commit_that_was_settled_as_lost_stays_lost(cluster, db):
+async def test_commit_settled_as_not_applied_is_ignored_on_arrival(cluster, db):
     cluster.delays = (Commit,)
     with pytest.raises(OutcomeUnknown) as raised:
         await add(db, cluster.a, cluster.c, timeout=0.2)
@@ -229,7 +229,7 @@ async def test_a_commit_that_was_settled_as_lost_stays_lost(cluster, db):
 
 
 @story
-async def test_a_vote_that_does_not_come_leaves_no_doubt(cluster, db):
+async def test_prepare_timeout_raises_unavailable_and_writes_nothing(cluster, db):
     cluster.mutes = (Prepare,)
 
     with pytest.raises(Unavailable, match=r"shard 2 didn't vote .* nothing was written"):
@@ -239,7 +239,7 @@ async def test_a_vote_that_does_not_come_leaves_no_doubt(cluster, db):
 
 
 @story
-async def test_a_commit_keeps_its_number(cluster, db):
+async def test_delayed_commit_applies_once_after_session_eviction(cluster, db):
     cluster.delays = (Commit,)
     work = await begun(add(db, cluster.a, cluster.c))
     forget_sessions(cluster, 4)
@@ -252,7 +252,7 @@ async def test_a_commit_keeps_its_number(cluster, db):
 
 
 @story
-async def test_a_slow_transaction_is_aborted_and_gets_more_time(cluster, db):
+async def test_aborted_slow_transaction_retries_with_doubled_deadline(cluster, db):
     cluster.delays = (Commit,)
     work = await begun(add(db, cluster.a, cluster.c))
     assert await db.increment(cluster.a) == 1
@@ -264,7 +264,7 @@ async def test_a_slow_transaction_is_aborted_and_gets_more_time(cluster, db):
 
 
 @story
-async def test_a_slow_transaction_holds_up_no_plain_write(cluster, db):
+async def test_slow_transaction_does_not_block_clients_plain_writes(cluster, db):
     cluster.delays = (Prepare,)
     work = await begun(add(db, cluster.a, cluster.c))
 
@@ -294,7 +294,7 @@ async def test_commits_beyond_the_limit_wait_before_they_lock(cluster, db):
 
 
 @story
-async def test_leaders_settle_what_nobody_meets(cluster, db):
+async def test_leaders_resolve_abandoned_transactions_in_background(cluster, db):
     for kind, state, value in ((Commit, "prepared", None), (Resolve, "committed", b"1")):
         await die_before(cluster, kind)
         [found] = await unsettled(db)
@@ -307,8 +307,7 @@ async def test_leaders_settle_what_nobody_meets(cluster, db):
 
 
 @story
-async def test_a_lost_transaction_is_settled_once_per_client(cluster, db):
-    """The leader settles it once for all of them."""
+async def test_abandoned_transaction_is_resolved_once_for_all_waiting_clients(cluster, db):
     await die_before(cluster, Commit)
     before = cluster.replica(4).proposals.proposed
 
@@ -330,7 +329,7 @@ async def test_a_dead_clients_queued_prepares_lock_nothing(cluster, db):
 
 
 @story
-async def test_an_operator_resolves_as_the_anchor_says(cluster, db):
+async def test_resolve_transaction_returns_deciding_shards_outcome(cluster, db):
     for kind, is_committed in ((Commit, False), (Resolve, True)):
         await die_before(cluster, kind)
         [found] = await unsettled(db)
@@ -357,7 +356,7 @@ async def test_locks_move_with_their_shard(cluster, db):
 
 
 @story
-async def test_status_names_what_a_lock_waits_for(cluster, db):
+async def test_lock_status_names_blocking_transaction_and_shard(cluster, db):
     await die_before(cluster, Commit)
     cluster.drops = lambda source, target, group, message: group == 4
 
@@ -376,7 +375,7 @@ async def test_status_names_what_a_lock_waits_for(cluster, db):
 
 
 @story
-async def test_a_read_that_waited_shows_the_new_value(cluster, db):
+async def test_read_blocked_by_lock_returns_committed_value(cluster, db):
     for value in (b"1", b"2"):
         await db.set_lease(value == b"2")
         await asyncio.sleep(0.4)
@@ -392,7 +391,7 @@ async def test_a_read_that_waited_shows_the_new_value(cluster, db):
 
 
 @story
-async def test_who_waits_for_a_lock_is_told_when_the_leader_goes(cluster, db):
+async def test_lock_waiters_get_not_leader_on_leadership_transfer(cluster, db):
     await die_before(cluster, Resolve)
     work, leader = await begun(asyncio.gather(db.increment(cluster.a), db.count())), cluster.replica(2)
     assert len(leader.waits.waiters) == 2
@@ -406,7 +405,7 @@ async def test_who_waits_for_a_lock_is_told_when_the_leader_goes(cluster, db):
 
 
 @story
-async def test_what_waits_in_a_leader_is_bounded(cluster, db):
+async def test_number_of_lock_waiters_is_bounded(cluster, db):
     await die_before(cluster, Resolve)
 
     with pytest.MonkeyPatch.context() as patch:
@@ -419,7 +418,7 @@ async def test_what_waits_in_a_leader_is_bounded(cluster, db):
 
 
 @story
-async def test_a_plain_write_gets_its_turn(cluster, db):
+async def test_shared_read_locks_do_not_starve_plain_write(cluster, db):
     """Readers share a lock, so a stream of them would never leave the key free."""
     reader = db.batch().require(cluster.a, expect_version=0).increment(cluster.c)
     cluster.delays = (Commit,)
@@ -433,7 +432,7 @@ async def test_a_plain_write_gets_its_turn(cluster, db):
 
 
 @story
-async def test_a_scan_gets_its_turn(cluster, db):
+async def test_later_transactions_do_not_starve_waiting_scan(cluster, db):
     await die_before(cluster, Resolve)
     count, [resolve] = await begun(db.count()), cluster.delayed
     cluster.delays = (Commit,)
