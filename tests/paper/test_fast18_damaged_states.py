@@ -1,4 +1,4 @@
-"""Protocol-aware recovery (FAST'18, §3.5): a replica whose snapshot is damaged votes, waits, and gets another."""
+"""Protocol-aware recovery (FAST'18, §3.5): a replica with a damaged snapshot still votes, and fetches another."""
 
 from typing import Any
 
@@ -34,14 +34,14 @@ STATE = Loss.of_state(EntryId(2, 4))  # what the damaged replica asks for
 
 
 def damaged(**arguments: Any) -> CheckedRaft:
-    """A replica whose snapshot at entry 4 is damaged. Its log begins after entry 3 and ends with 6."""
+    """Return a replica whose snapshot at entry 4 is damaged. Its log holds entries 4 to 6."""
     entries = [entry(2, index, b"%d" % index) for index in (4, 5, 6)]
     snapshot = snapshot_meta(2, 4)
     return replica(entries=entries, base=EntryId(2, 3), snapshot=snapshot, state_damage="4.snap: rotten", **arguments)
 
 
-def test_it_votes_by_its_log_as_ever() -> None:
-    """§5.4.1: a vote is about term, vote and last entry. All three are in the log."""
+def test_replica_with_damaged_snapshot_still_votes_by_its_log() -> None:
+    """§5.4.1: a vote depends on the term, the previous vote and the last entry, which are all in the log."""
     raft = damaged()
 
     shorter = told(raft, "b", request_vote(3, (2, 5)))
@@ -51,8 +51,8 @@ def test_it_votes_by_its_log_as_ever() -> None:
     assert only(equal, VoteReply) == [VoteReply(4, True)]
 
 
-def test_it_takes_no_entries_and_applies_none() -> None:
-    """Should the leader lose them, it would be the only one that has them, and can't lead."""
+def test_replica_with_damaged_snapshot_neither_appends_nor_applies() -> None:
+    """If the leader lost new entries, this replica would be their only holder, and it can't lead."""
     raft = damaged()
 
     sent = told(raft, "b", append(2, (2, 6), (2,), commit=7))
@@ -62,7 +62,7 @@ def test_it_takes_no_entries_and_applies_none() -> None:
     assert raft.applied_to == 4
 
 
-def test_it_never_stands_for_election() -> None:
+def test_replica_with_damaged_snapshot_never_campaigns() -> None:
     raft = damaged()
 
     for _ in range(20):
@@ -72,7 +72,7 @@ def test_it_never_stands_for_election() -> None:
     assert raft.role == "follower"
 
 
-def test_it_asks_everybody_for_a_state_that_reaches_as_far_as_the_lost_one() -> None:
+def test_replica_requests_replacement_snapshot_from_all_peers() -> None:
     raft = damaged()
     for peer in ("b", "c"):
         raft.on_introduction(peer, PeerInfo(1, f"{peer}.test:7481", format_highest=2))
@@ -87,7 +87,7 @@ def test_it_asks_everybody_for_a_state_that_reaches_as_far_as_the_lost_one() -> 
 
 
 @pytest.mark.parametrize("index", [4, 6, 9])
-def test_a_leaders_snapshot_that_reaches_as_far_takes_its_place_and_the_log_goes_on(index: int) -> None:
+def test_leaders_snapshot_repairs_damaged_state_and_apply_resumes(index: int) -> None:
     raft = damaged()
     told(raft, "b", append(2, (2, 6), commit=6))
     meta = snapshot_meta(2, index)
@@ -106,7 +106,7 @@ def test_a_leaders_snapshot_that_reaches_as_far_takes_its_place_and_the_log_goes
     ]
 
 
-def test_one_that_does_not_reach_so_far_is_of_no_use() -> None:
+def test_snapshot_older_than_damaged_one_is_rejected() -> None:
     raft = damaged()
     told(raft, "b", append(2, (2, 6), commit=6))
 
@@ -118,7 +118,7 @@ def test_one_that_does_not_reach_so_far_is_of_no_use() -> None:
     assert raft.repair.lacks_state
 
 
-def test_a_leader_has_its_state_sent_and_who_has_none_says_so() -> None:
+def test_leader_serves_state_request_and_damaged_replica_declines() -> None:
     raft, without = leader(), damaged()
 
     raft.step("b", EntriesWanted((Loss.of_state(EntryId(1, 1)),)))
@@ -131,8 +131,8 @@ def test_a_leader_has_its_state_sent_and_who_has_none_says_so() -> None:
 
 
 @pytest.mark.parametrize(("term", "committed"), [(1, 3), (2, 0)])
-def test_a_leader_learns_from_the_lost_snapshot_what_was_committed(term: int, committed: int) -> None:
-    """With the third node away it can't commit anything of its own yet, and must have a state that reaches so far."""
+def test_leader_learns_commit_index_from_followers_lost_snapshot(term: int, committed: int) -> None:
+    """With the third node down, the leader can't commit an entry of its own, but needs a state that is as recent."""
     raft = leader(log=(1, 1, 1, 1))
     before = raft.log.committed
 
@@ -141,7 +141,7 @@ def test_a_leader_learns_from_the_lost_snapshot_what_was_committed(term: int, co
     assert (before, raft.log.committed) == (0, committed), "of another entry it learns nothing"
 
 
-def test_it_says_what_it_waits_for() -> None:
+def test_repair_status_names_damaged_snapshot_and_awaited_peers() -> None:
     raft = damaged()
 
     first = [change.why for change in raft.take_output().changes]
@@ -153,7 +153,7 @@ def test_it_says_what_it_waits_for() -> None:
     assert raft.repair.describe() == f"{before.removesuffix('b, c')}b; c can't help"
 
 
-def test_a_single_voter_has_nobody_to_wait_for() -> None:
+def test_single_voter_cannot_repair_damaged_snapshot() -> None:
     alone = snapshot_meta(2, 4, voters="a")
     entries = [entry(2, 4), entry(2, 5)]
 

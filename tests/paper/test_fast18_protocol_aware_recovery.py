@@ -1,4 +1,4 @@
-"""Protocol-aware recovery (FAST'18): a replica with damaged entries votes, doesn't lead, and gets them from others."""
+"""Protocol-aware recovery (FAST'18): a replica with damaged entries votes, doesn't lead, and fetches them."""
 
 import pytest
 
@@ -43,8 +43,8 @@ def wanted(*ids: tuple[int, int]) -> EntriesWanted:
 # --- what it may still do, and what not ---
 
 
-def test_it_votes_by_the_last_id_of_its_log_although_that_entry_is_damaged() -> None:
-    """Who lacks what it had acknowledged must not get its vote: identities are all that a vote needs (§5.4.1)."""
+def test_vote_compares_logs_even_if_last_entry_is_damaged() -> None:
+    """§5.4.1: a candidate that lacks an acknowledged entry must not get the vote, and entry ids suffice to tell."""
     raft = replica(log=LOG, damaged=(5,))
 
     shorter = told(raft, "b", request_vote(3, (2, 4)))
@@ -54,7 +54,7 @@ def test_it_votes_by_the_last_id_of_its_log_although_that_entry_is_damaged() -> 
     assert only(equal, VoteReply) == [VoteReply(4, True)]
 
 
-def test_it_never_stands_for_election() -> None:
+def test_replica_with_damaged_entry_never_campaigns() -> None:
     raft = replica(log=LOG, damaged=(3,))
     told(raft, "b", append(2, (2, 5)))
 
@@ -68,7 +68,7 @@ def test_it_never_stands_for_election() -> None:
     assert not only(sent, RequestVote)
 
 
-def test_it_acknowledges_nothing_from_the_damaged_entry_on() -> None:
+def test_follower_acknowledges_only_entries_before_damaged_one() -> None:
     raft = replica(log=LOG, damaged=(3,))
 
     sent = told(raft, "b", append(3, (2, 5), (3, 3)))
@@ -77,7 +77,7 @@ def test_it_acknowledges_nothing_from_the_damaged_entry_on() -> None:
     assert terms_of(raft) == [*LOG, 3, 3], "it takes later entries all the same"
 
 
-def test_it_applies_nothing_past_the_damaged_entry() -> None:
+def test_replica_applies_only_entries_before_damaged_one() -> None:
     raft = replica(log=LOG, damaged=(3,))
 
     raft.step("b", append(3, (2, 5), (3,), commit=6))
@@ -87,7 +87,7 @@ def test_it_applies_nothing_past_the_damaged_entry() -> None:
     assert [each.index for each in applied] == [1, 2]
 
 
-def test_it_does_not_serve_what_is_damaged() -> None:
+def test_replica_does_not_serve_damaged_entries_to_peers() -> None:
     raft = replica(log=LOG, damaged=(3,))
 
     sent = told(raft, "b", wanted((1, 2), (2, 3), (2, 4)))
@@ -99,7 +99,7 @@ def test_it_does_not_serve_what_is_damaged() -> None:
 # --- how it becomes whole ---
 
 
-def test_it_asks_all_for_exactly_what_is_damaged_and_again_while_it_is() -> None:
+def test_replica_requests_damaged_entries_from_all_peers_and_retries() -> None:
     raft = replica(log=LOG, damaged=(2, 4))
     raft.on_introduction("b", NEW)
     raft.on_introduction("c", NEW)
@@ -118,8 +118,8 @@ def test_it_asks_all_for_exactly_what_is_damaged_and_again_while_it_is() -> None
     assert [each for each in later if isinstance(each[1], EntriesWanted)] == asked
 
 
-def test_it_asks_nobody_whose_program_does_not_know_the_question_and_says_so_once() -> None:
-    """Such a program takes it for garbage, and ends the connection that this node's votes go by."""
+def test_repair_requests_skip_older_peers_with_one_warning() -> None:
+    """An older version treats the request as garbage and closes the connection, which also carries votes."""
     raft = replica(log=LOG, damaged=(3,))
     settle(raft)
 
@@ -145,7 +145,7 @@ def test_it_asks_nobody_whose_program_does_not_know_the_question_and_says_so_onc
 
 
 @pytest.mark.parametrize("term", [2, 7])
-def test_any_replica_in_any_term_sends_what_it_holds_whole(term: int) -> None:
+def test_replica_serves_intact_entries_in_any_term(term: int) -> None:
     raft = replica("b", log=LOG, term=term)
 
     sent = told(raft, "a", wanted((1, 2), (3, 4), (2, 9)))
@@ -155,7 +155,7 @@ def test_any_replica_in_any_term_sends_what_it_holds_whole(term: int) -> None:
     assert raft.term == term
 
 
-def test_a_leader_sends_what_it_holds_too() -> None:
+def test_leader_serves_intact_entries_for_repair() -> None:
     raft = leader(log=LOG)
 
     sent = told(raft, "b", wanted((2, 3)))
@@ -163,7 +163,7 @@ def test_a_leader_sends_what_it_holds_too() -> None:
     assert only(sent, EntryFound) == [EntryFound(entry(2, 3, b"3"))]
 
 
-def test_what_came_is_written_and_counts_once_that_is_durable() -> None:
+def test_repaired_entry_is_applied_and_acknowledged_once_durable() -> None:
     raft = replica(log=LOG, damaged=(3,))
     told(raft, "b", append(2, (2, 5), commit=5))
 
@@ -185,7 +185,7 @@ def test_what_came_is_written_and_counts_once_that_is_durable() -> None:
     assert (raft.repair.repaired, raft.repair.damaged, raft.repair.describe()) == (1, 0, "")
 
 
-def test_once_whole_it_may_lead_again() -> None:
+def test_repaired_replica_campaigns_again() -> None:
     raft = replica(log=LOG, damaged=(3,))
     told(raft, "c", EntryFound(entry(2, 3, b"3")))
 
@@ -206,7 +206,7 @@ def test_once_whole_it_may_lead_again() -> None:
     ],
     ids=["earlier-term", "later-term", "other-payload", "other-head", "one-that-is-whole", "one-never-held"],
 )
-def test_nothing_but_the_same_entry_is_taken(found: object) -> None:
+def test_repair_rejects_entry_that_differs_from_damaged_one(found: object) -> None:
     raft = replica(log=LOG, damaged=(3,))
     held = raft.log.slice(1, 6)
 
@@ -216,7 +216,7 @@ def test_nothing_but_the_same_entry_is_taken(found: object) -> None:
     assert raft.log.durable == 2
 
 
-def test_an_append_that_holds_the_entry_repairs_it_too() -> None:
+def test_append_entries_repairs_damaged_entry() -> None:
     raft = replica(log=LOG, damaged=(3,))
 
     sent = told(raft, "b", append(2, (1, 2), (2, 2, 2)))
@@ -226,7 +226,7 @@ def test_an_append_that_holds_the_entry_repairs_it_too() -> None:
     assert raft.repair.repaired == 1
 
 
-def test_a_damaged_tail_that_conflicts_with_the_leader_is_cut_like_any_other() -> None:
+def test_damaged_tail_conflicting_with_leader_is_truncated() -> None:
     raft = replica(log=LOG, damaged=(4,))
 
     sent = told(raft, "b", append(3, (2, 3), (3,)))
@@ -236,7 +236,7 @@ def test_a_damaged_tail_that_conflicts_with_the_leader_is_cut_like_any_other() -
     assert [each.matched for each in only(sent, AppendReply)][-1] == 4
 
 
-def test_what_comes_after_the_entry_was_cut_changes_nothing() -> None:
+def test_repair_reply_for_truncated_entry_is_ignored() -> None:
     raft = replica(log=LOG, damaged=(4,))
     told(raft, "b", append(3, (2, 3), (3,)))
 
@@ -245,7 +245,7 @@ def test_what_comes_after_the_entry_was_cut_changes_nothing() -> None:
     assert terms_of(raft) == [1, 1, 2, 3]
 
 
-def test_a_leader_whose_log_begins_later_sends_its_snapshot() -> None:
+def test_leader_sends_snapshot_when_requested_entry_is_compacted() -> None:
     entries = [entry(2, index, b"%d" % index) for index in (5, 6)]
     raft = leader(entries=entries, base=EntryId(2, 4), snapshot=snapshot_meta(2, 4))
     raft.step("b", AppendReply(raft.term, 0, matched=0))
@@ -257,7 +257,7 @@ def test_a_leader_whose_log_begins_later_sends_its_snapshot() -> None:
     assert output.snapshot_targets == ["b"]
 
 
-def test_a_leaders_snapshot_past_the_damage_stands_for_it() -> None:
+def test_leaders_snapshot_replaces_damaged_entry_it_covers() -> None:
     raft = replica(log=LOG, damaged=(3,))
     told(raft, "b", append(2, (2, 5), commit=5))
     meta = snapshot_meta(2, 4)
@@ -274,7 +274,7 @@ def test_a_leaders_snapshot_past_the_damage_stands_for_it() -> None:
     assert [each.installed for each in only(sent, SnapshotReply)] == [5]
 
 
-def test_a_snapshot_on_its_own_disk_past_the_damage_stands_for_it() -> None:
+def test_local_snapshot_replaces_damaged_entry_it_covers() -> None:
     raft = replica(log=LOG, damaged=(2, 5), snapshot=snapshot_meta(2, 3))
 
     write = raft.take_output().write
@@ -285,7 +285,7 @@ def test_a_snapshot_on_its_own_disk_past_the_damage_stands_for_it() -> None:
     assert [each.index for each in raft.log.missing()] == [5]
 
 
-def test_a_machine_on_its_own_disk_that_is_past_the_damage_needs_it_for_others_only() -> None:
+def test_already_applied_damaged_entry_is_dropped_by_next_snapshot() -> None:
     raft = replica(log=LOG, damaged=(2,), applied=4)
 
     told(raft, "b", append(2, (2, 5), commit=5))
@@ -300,7 +300,7 @@ def test_a_machine_on_its_own_disk_that_is_past_the_damage_needs_it_for_others_o
 # --- what it says meanwhile ---
 
 
-def test_it_says_what_is_damaged_and_who_is_waited_for() -> None:
+def test_repair_status_names_damaged_entries_and_awaited_peers() -> None:
     raft = replica(log=LOG, damaged=(3, 4))
 
     first = [change.why for change in raft.take_output().changes]
@@ -319,7 +319,7 @@ def test_it_says_what_is_damaged_and_who_is_waited_for() -> None:
     )
 
 
-def test_a_single_voter_says_that_nobody_can_help() -> None:
+def test_damaged_single_voter_stays_follower_and_reports_no_peers() -> None:
     raft = replica(voters="a", log=(1, 1, 1), damaged=(2,))
 
     for _ in range(5):
@@ -329,7 +329,7 @@ def test_a_single_voter_says_that_nobody_can_help() -> None:
     assert "there is no other member" in raft.repair.describe()
 
 
-def test_two_that_are_damaged_help_each_other_without_a_leader() -> None:
+def test_two_damaged_replicas_repair_each_other_without_leader() -> None:
     one = replica("a", log=LOG, damaged=(3,))
     other = replica("b", log=LOG, term=4, damaged=(4,))
     one.on_introduction("b", NEW)
@@ -350,7 +350,7 @@ def test_two_that_are_damaged_help_each_other_without_a_leader() -> None:
 # --- known mistakes ---
 
 
-def test_mutant_a_damaged_entry_counts_as_durable(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mutant_counting_damaged_entry_as_durable_applies_it(monkeypatch: pytest.MonkeyPatch) -> None:
     def ignore_damage(log: ReplicatedLog) -> None:
         log.durable = log._written
 

@@ -1,4 +1,4 @@
-"""Raft Figure 2, "Persistent state", and thesis §10.2: what must be on disk before a message leaves."""
+"""Raft Figure 2, "Persistent state", and thesis §10.2: state must be durable before a message relies on it."""
 
 import pytest
 
@@ -22,7 +22,7 @@ from tests.support.raft_replicas import (
 )
 
 
-def test_a_vote_is_told_only_once_it_is_durable() -> None:
+def test_vote_is_sent_only_after_it_is_durable() -> None:
     """Figure 2: persistent state is updated on stable storage before responding to RPCs."""
     raft = replica(term=3)
 
@@ -36,8 +36,8 @@ def test_a_vote_is_told_only_once_it_is_durable() -> None:
     assert raft.take_output().messages == [("b", VoteReply(4, True))]
 
 
-def test_a_refusal_too_waits_until_its_term_is_durable() -> None:
-    """Figure 2: it names a term, which must not be forgotten."""
+def test_vote_refusal_is_sent_only_after_term_is_durable() -> None:
+    """Figure 2: the refusal contains a term, which must survive a crash."""
     raft = replica(term=3)
 
     raft.step("b", request_vote(9, last=(0, 0)))
@@ -49,8 +49,8 @@ def test_a_refusal_too_waits_until_its_term_is_durable() -> None:
     assert raft.take_output().messages == [("b", VoteReply(9, False))]
 
 
-def test_a_vote_request_leaves_only_once_the_own_vote_is_durable() -> None:
-    """Figure 2: else, after a crash, this node could vote for another in the term it asked for."""
+def test_request_vote_is_sent_only_after_own_vote_is_durable() -> None:
+    """Figure 2: otherwise, after a crash, the candidate could vote for another node in the same term."""
     raft = replica(term=3, pre_vote=False)
 
     time_out(raft)
@@ -78,7 +78,7 @@ def test_an_ack_waits_until_its_entries_are_durable() -> None:
     assert raft.take_output().messages == [("b", AppendReply(2, 0, 3))]
 
 
-def test_a_heartbeat_does_not_acknowledge_entries_that_are_being_written() -> None:
+def test_heartbeat_reply_does_not_acknowledge_unflushed_entries() -> None:
     """Figure 2. (An empty append was once answered with entries that the disk didn't hold yet.)"""
     raft = replica(term=2)
     settle(raft)
@@ -90,8 +90,8 @@ def test_a_heartbeat_does_not_acknowledge_entries_that_are_being_written() -> No
     assert raft.take_output().messages == [("b", AppendReply(2, 0, 1))]
 
 
-def test_a_heartbeat_is_answered_at_once_whatever_the_disk_does() -> None:
-    """§5.6: contact is not a promise about entries."""
+def test_heartbeat_is_answered_without_waiting_for_flush() -> None:
+    """§5.6: a heartbeat reply promises nothing about new entries."""
     raft = replica(term=2)
     settle(raft)
     raft.step("b", append(2, (1, 1), [2]))
@@ -102,8 +102,8 @@ def test_a_heartbeat_is_answered_at_once_whatever_the_disk_does() -> None:
     assert [reply.round for reply in only(raft.take_output().messages, AppendReply)] == [3]
 
 
-def test_contact_waits_until_its_term_is_durable() -> None:
-    """Figure 2: even that speaks in a term."""
+def test_heartbeat_reply_waits_until_new_term_is_durable() -> None:
+    """Figure 2: a heartbeat reply contains a term too."""
     raft = replica(term=2)
 
     raft.step("b", append(5, (1, 1), round=3))
@@ -115,7 +115,7 @@ def test_contact_waits_until_its_term_is_durable() -> None:
     assert raft.take_output().messages == [("b", AppendReply(5, 3, 1))]
 
 
-def test_entries_of_several_messages_are_acknowledged_once() -> None:
+def test_appends_flushed_together_get_one_ack() -> None:
     """Thesis §10.2.2: one flush, one ack."""
     raft = replica(term=2)
     settle(raft)
@@ -126,7 +126,7 @@ def test_entries_of_several_messages_are_acknowledged_once() -> None:
     assert settle(raft) == [("b", AppendReply(2, 0, 4))]
 
 
-def test_a_new_round_gets_contact_at_once_and_the_ack_later() -> None:
+def test_read_round_is_answered_before_entries_are_flushed() -> None:
     """Thesis §6.4: a read must not wait for a follower's disk."""
     raft = replica(term=2)
     settle(raft)
@@ -140,7 +140,7 @@ def test_a_new_round_gets_contact_at_once_and_the_ack_later() -> None:
     assert raft.take_output().messages == [("b", AppendReply(2, 1, 2))]
 
 
-def test_an_entry_that_was_durable_already_is_acknowledged_at_once() -> None:
+def test_already_durable_entry_is_acknowledged_immediately() -> None:
     """§5.5: a repeated append needs no second flush."""
     raft = replica(term=2, log=(1, 2))
     settle(raft)
@@ -152,8 +152,8 @@ def test_an_entry_that_was_durable_already_is_acknowledged_at_once() -> None:
     assert output.write is None
 
 
-def test_an_ack_says_as_much_as_is_durable_when_writes_finish_one_by_one() -> None:
-    """Thesis §10.2.1: two writes under way, the first finished."""
+def test_each_ack_covers_only_completed_writes() -> None:
+    """Thesis §10.2.1: two writes are in progress, and they finish one after the other."""
     raft = replica(term=2)
     settle(raft)
     raft.step("b", append(2, (1, 1), [2]))
@@ -169,8 +169,8 @@ def test_an_ack_says_as_much_as_is_durable_when_writes_finish_one_by_one() -> No
     assert raft.take_output().messages == [("b", AppendReply(2, 0, 3))]
 
 
-def test_an_ack_of_entries_that_were_cut_is_never_sent() -> None:
-    """§5.3: what the new leader replaced isn't held any more, whatever the disk says afterwards."""
+def test_pending_ack_to_old_leader_is_dropped_on_leader_change() -> None:
+    """§5.3: the new leader may replace these entries, whatever the disk reports afterwards."""
     raft = replica(term=2)
     settle(raft)
     raft.step("b", append(2, (1, 1), [2, 2]))
@@ -184,8 +184,8 @@ def test_an_ack_of_entries_that_were_cut_is_never_sent() -> None:
     assert replies == [("c", AppendReply(3, 0, 1))]
 
 
-def test_an_ack_of_an_earlier_term_dies_with_the_vote_for_a_later_one() -> None:
-    """§5.4: a voter that helped to elect somebody without these entries must not help to commit them afterwards."""
+def test_pending_ack_is_dropped_after_vote_in_later_term() -> None:
+    """§5.4: a voter that helped to elect a node without these entries must not help to commit them afterwards."""
     raft = replica(term=2, log=(1,))
     settle(raft)
     raft.step("b", append(2, (1, 1), [2]))
@@ -199,8 +199,8 @@ def test_an_ack_of_an_earlier_term_dies_with_the_vote_for_a_later_one() -> None:
     assert only(settle(raft), AppendReply) == []
 
 
-def test_a_late_word_about_an_old_write_does_not_make_a_rewritten_entry_durable() -> None:
-    """Three leaders write the same slots while writes finish late: each word is about its own write only."""
+def test_stale_flush_completion_does_not_make_rewritten_entry_durable() -> None:
+    """Three leaders write the same indexes while flushes finish late. Each completion covers only its own entries."""
     raft = replica("a", term=1, voters="abcd")
     settle(raft)
     raft.step("b", append(2, (1, 1), [2, 2]))
@@ -224,8 +224,7 @@ def test_a_late_word_about_an_old_write_does_not_make_a_rewritten_entry_durable(
     assert only(raft.take_output().messages, AppendReply)[-1] == AppendReply(4, 0, 3)
 
 
-def test_a_word_about_a_write_covers_all_writes_before_it() -> None:
-    """A flush covers everything written before it."""
+def test_flush_completion_covers_all_earlier_writes() -> None:
     raft = replica(term=2)
     settle(raft)
     raft.step("b", append(2, (1, 1), [2]))
@@ -239,8 +238,8 @@ def test_a_word_about_a_write_covers_all_writes_before_it() -> None:
     assert raft.log.durable == 3
 
 
-def test_nothing_is_applied_that_is_not_durable_here() -> None:
-    """A state must not know more than its own log after a crash, even if a majority of others holds it."""
+def test_committed_entry_is_applied_only_once_locally_durable() -> None:
+    """After a crash, a state must not be ahead of its own log, even if a majority of other nodes has the entry."""
     raft = replica(term=2)
     settle(raft)
     raft.step("b", append(2, (1, 1), [2], commit=2))
@@ -254,8 +253,8 @@ def test_nothing_is_applied_that_is_not_durable_here() -> None:
     assert [held.index for held in raft.take_output().committed] == [2]
 
 
-def test_a_single_voter_commits_only_what_is_durable() -> None:
-    """A majority of one is its own disk. (A single node once acknowledged before its flush.)"""
+def test_single_voter_commits_only_after_flush() -> None:
+    """Its own disk is the majority. (A single node once acknowledged before its flush.)"""
     raft = leader(voters="a")
     new = raft.propose(COMMANDS, b"x", count=1)
     output = raft.take_output()
@@ -268,7 +267,7 @@ def test_a_single_voter_commits_only_what_is_durable() -> None:
 
 
 def test_term_and_entries_are_written_together() -> None:
-    """Figure 2: an entry of a term that the disk doesn't know would outlive its own leader's election."""
+    """Figure 2: otherwise the disk could hold an entry from a term later than its stored current term."""
     raft = replica(term=2)
 
     raft.step("b", append(5, (1, 1), [5]))
@@ -279,8 +278,8 @@ def test_term_and_entries_are_written_together() -> None:
     assert [new.id for new in write.entries] == [(5, 2)]
 
 
-def test_nothing_is_written_that_is_on_disk_already() -> None:
-    """A heartbeat, a commit, a pre-vote, a repeated append: none needs a flush."""
+def test_messages_that_change_no_persistent_state_cause_no_write() -> None:
+    """Heartbeats, commit updates, pre-votes and repeated appends need no flush."""
     raft = replica(term=2, log=(1, 2))
     settle(raft)
 
@@ -290,7 +289,7 @@ def test_nothing_is_written_that_is_on_disk_already() -> None:
     assert raft.take_output().write is None
 
 
-def test_writes_are_numbered_one_by_one() -> None:
+def test_write_numbers_are_consecutive() -> None:
     """The host names a write by its number when it reports it as durable."""
     raft = leader(voters="a")
     numbers = []
@@ -317,8 +316,7 @@ def test_a_replaced_tail_is_written_from_its_first_new_entry() -> None:
     assert [new.id for new in write.entries] == [(4, 3)]
 
 
-def test_a_tail_that_was_replaced_stays_replaced_after_a_restart() -> None:
-    """Entries that were cut must not come back when the log is read again."""
+def test_truncated_entries_do_not_reappear_after_restart() -> None:
     cluster = Cluster("abc")
     cluster.elect("a")
     cluster.isolate("a")
@@ -337,8 +335,8 @@ def test_a_tail_that_was_replaced_stays_replaced_after_a_restart() -> None:
     assert cluster["a"].log.last == cluster[cluster.leader].log.last
 
 
-def test_a_restart_holds_nothing_committed_beyond_its_durable_log() -> None:
-    """Figure 2, commitIndex is volatile: it may be known late, never too far."""
+def test_commit_index_after_restart_does_not_exceed_durable_log() -> None:
+    """Figure 2, commitIndex is volatile: it may lag, but is never too high."""
     cluster = Cluster("abc")
     cluster.elect("a")
     cluster.held_disks.add("c")
@@ -350,26 +348,26 @@ def test_a_restart_holds_nothing_committed_beyond_its_durable_log() -> None:
     assert cluster["c"].log.committed <= cluster["c"].log.durable == cluster["c"].log.last_index
 
 
-def test_a_log_that_is_ahead_of_its_term_is_no_start() -> None:
-    """Figure 2: currentTerm is written with or before the entries; a disk that says otherwise lost something."""
+def test_startup_fails_if_log_term_exceeds_current_term() -> None:
+    """Figure 2: currentTerm is written with or before the entries, so such a disk has lost data."""
     with pytest.raises(StorageError, match="term"):
         replica(log=(1, 5), term=3)
 
 
-def test_a_log_that_begins_in_the_middle_without_a_snapshot_is_no_start() -> None:
-    """§7: nobody holds what was before."""
+def test_startup_fails_if_compacted_log_has_no_snapshot() -> None:
+    """§7: the entries before the log's start are lost."""
     with pytest.raises(StorageError, match="no snapshot"):
         replica(entries=[entry(2, 9)], base=EntryId(2, 8))
 
 
-def test_a_log_that_begins_behind_its_snapshot_is_no_start() -> None:
-    """§7: between the snapshot's end and the log's start something is missing, and must not be skipped."""
+def test_startup_fails_on_gap_between_snapshot_and_log() -> None:
+    """§7: the missing entries must not be skipped."""
     with pytest.raises(StorageError, match="ends at 5, lacks"):
         replica(entries=[entry(2, 9)], base=EntryId(2, 8), snapshot=snapshot_meta(2, 5))
 
 
-def test_a_minority_of_disks_counts_for_nothing_however_many_promised() -> None:
-    """§5.3: with two of three disks holding back, nothing commits, though all three have the entry in memory."""
+def test_commit_needs_majority_on_disk_not_in_memory() -> None:
+    """§5.3: while two of three disks stall, nothing commits, although all three nodes have the entry in memory."""
     cluster = Cluster("abc")
     cluster.elect("a")
     cluster.held_disks |= {"b", "c"}
@@ -385,7 +383,7 @@ def test_a_minority_of_disks_counts_for_nothing_however_many_promised() -> None:
     assert cluster["a"].log.committed == new.index
 
 
-def test_appends_leave_before_the_leaders_own_flush() -> None:
+def test_leader_sends_appends_before_its_own_flush() -> None:
     """Thesis §10.2.1: the leader can write to its disk in parallel with replicating to the followers."""
     raft = replicating()
     raft.propose(COMMANDS, b"x", count=1)
@@ -396,8 +394,8 @@ def test_appends_leave_before_the_leaders_own_flush() -> None:
     assert len([message for message in only(output.messages, AppendEntries) if message.entries]) == 2
 
 
-def test_a_vote_counts_the_log_that_will_be_durable_with_it() -> None:
-    """§5.4.1: entries still being written are part of the comparison, and on disk before the vote is told."""
+def test_vote_compares_unflushed_entries_and_waits_for_their_flush() -> None:
+    """§5.4.1: entries that are still being written count in the comparison, and are durable before the reply."""
     raft = replica(term=2, log=(1,))
     settle(raft)
     raft.step("b", append(2, (1, 1), [2, 2]))

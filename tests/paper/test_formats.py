@@ -1,4 +1,4 @@
-"""A group turns to a newer format by a configuration (Raft §6), and keeps out whoever doesn't know it."""
+"""Tests of format upgrades, which are configuration entries (Raft §6) and exclude nodes that lack support."""
 
 from random import Random
 
@@ -27,7 +27,7 @@ OLD, NEW = PeerInfo(), PeerInfo(format_highest=2)
 
 
 def led(*, a: PeerInfo = NEW, b: PeerInfo = NEW, c: PeerInfo | None = NEW):
-    """A leader `a` of a, b, c who have said this of themselves."""
+    """Return leader a of a, b and c, whose nodes have announced the given peer info."""
     raft = replicating()
     for node, told in (("a", a), ("b", b), ("c", c)):
         if told is not None:
@@ -55,7 +55,7 @@ def newer(format: int = 2) -> bytes:
 # --- raised ---
 
 
-def test_the_next_format_is_logged_once_all_members_know_it() -> None:
+def test_format_is_upgraded_once_all_members_support_it() -> None:
     raft = led(c=OLD)
     beat(raft)
     assert raft.configuration.format == 1
@@ -67,7 +67,7 @@ def test_the_next_format_is_logged_once_all_members_know_it() -> None:
     assert raft.log.get(raft.configuration_index).format == 1, "whoever doesn't know it can read that, and refuse"
 
 
-def test_it_is_logged_once() -> None:
+def test_format_upgrade_is_logged_only_once() -> None:
     raft = led()
     beat(raft)
     last_index = raft.log.last_index
@@ -79,7 +79,7 @@ def test_it_is_logged_once() -> None:
 
 
 @pytest.mark.parametrize("node", ["a", "b", "c"])
-def test_one_member_that_does_not_know_it_holds_it_back(node: str) -> None:
+def test_one_outdated_member_blocks_format_upgrade(node: str) -> None:
     raft = led(**{node: OLD})
 
     for _ in range(3):
@@ -88,8 +88,8 @@ def test_one_member_that_does_not_know_it_holds_it_back(node: str) -> None:
     assert raft.configuration.format == 1
 
 
-def test_one_member_that_is_away_holds_it_back() -> None:
-    """The member may come back with its old program."""
+def test_one_disconnected_member_blocks_format_upgrade() -> None:
+    """The member may return with its old version."""
     raft = led()
     raft.on_peer_disconnected("c")
 
@@ -98,7 +98,7 @@ def test_one_member_that_is_away_holds_it_back() -> None:
     assert raft.configuration.format == 1
 
 
-def test_a_learner_holds_it_back_as_a_voter_does() -> None:
+def test_learner_blocks_format_upgrade_like_a_voter() -> None:
     raft = led(c=OLD)
     raft.propose_change(AddLearner("x"))
     let_commit(raft)
@@ -121,7 +121,7 @@ def test_one_entry_raises_the_format_by_several_steps() -> None:
     assert (raft.log.get(raft.configuration_index).format, raft.configuration.format) == (1, FORMAT_HIGHEST)
 
 
-def test_the_format_rises_only_as_far_as_the_oldest_program_knows() -> None:
+def test_format_rises_only_to_highest_that_all_members_support() -> None:
     later = PeerInfo(format_highest=9)
     raft = led(a=NEW, b=later, c=later)
 
@@ -131,7 +131,7 @@ def test_the_format_rises_only_as_far_as_the_oldest_program_knows() -> None:
     assert raft.configuration.format == 2
 
 
-def test_entries_are_written_in_the_format_in_force() -> None:
+def test_entries_are_written_in_current_format() -> None:
     raft = led(c=OLD)
     let_commit(raft)
     before = raft.propose(COMMANDS, b"", count=1)
@@ -143,7 +143,7 @@ def test_entries_are_written_in_the_format_in_force() -> None:
     assert (before.format, after.format) == (1, 2)
 
 
-def test_other_changes_keep_the_format() -> None:
+def test_configuration_changes_preserve_format() -> None:
     raft = led()
     beat(raft)
 
@@ -158,7 +158,7 @@ def test_other_changes_keep_the_format() -> None:
 # --- kept out ---
 
 
-def test_a_node_that_can_not_write_the_format_does_not_start_and_names_both() -> None:
+def test_startup_fails_on_log_in_unsupported_format() -> None:
     entries = [entry(1, 1, newer(), kind=CONFIGURATION, count=0)]
 
     with pytest.raises(
@@ -169,7 +169,7 @@ def test_a_node_that_can_not_write_the_format_does_not_start_and_names_both() ->
     assert replica(entries=entries).configuration.format == 2
 
 
-def test_nor_from_a_snapshot() -> None:
+def test_startup_fails_on_snapshot_in_unsupported_format() -> None:
     meta = SnapshotMeta(1, 4, 4, newer(), 3)
     recovered = RecoveredGroup(HardState(1), EntryId(1, 4), [], meta)
 
@@ -185,7 +185,7 @@ def test_nor_from_a_snapshot() -> None:
         )
 
 
-def test_a_peer_that_can_not_read_the_format_is_not_spoken_with() -> None:
+def test_peer_that_lacks_current_format_is_refused() -> None:
     raft = replica(entries=[entry(1, 1, newer(), kind=CONFIGURATION, count=0)])
     refusal = raft.configurations.member_refusal
 
@@ -194,8 +194,8 @@ def test_a_peer_that_can_not_read_the_format_is_not_spoken_with() -> None:
     assert refusal("b", NEW) is None
 
 
-def test_what_a_node_can_not_read_it_does_not_take_from_its_leader() -> None:
-    """An older program came back in the very moment: it must not acknowledge what it can't apply."""
+def test_follower_rejects_append_with_unsupported_format() -> None:
+    """The node was downgraded just before the upgrade. It must not acknowledge entries that it can't apply."""
     raft = replica(format_highest=1)
     append = AppendEntries(1, EntryId(1, 1), 1, 0, (entry(1, 2, newer(), kind=CONFIGURATION, count=0),))
 
@@ -205,15 +205,15 @@ def test_what_a_node_can_not_read_it_does_not_take_from_its_leader() -> None:
     assert raft.log.last == EntryId(1, 1)
 
 
-def test_nor_a_snapshot_of_it() -> None:
+def test_follower_rejects_snapshot_with_unsupported_format() -> None:
     raft = replica(format_highest=1)
 
     with pytest.raises(IncompatibleVersion, match="writes format 2"):
         raft.step("b", InstallSnapshot(1, SnapshotMeta(1, 9, 9, newer(), 8), 0, 1, b"x"))
 
 
-def test_a_first_configuration_is_of_the_first_format_on_every_node() -> None:
-    """All founders make it for themselves, and in the same bytes: some may run the program before."""
+def test_bootstrap_configuration_always_uses_format_1() -> None:
+    """Each initial voter creates the entry itself. The bytes must be identical, even if some run an older version."""
     raft = CheckedRaft(
         node="a",
         group=GROUP,
@@ -228,6 +228,6 @@ def test_a_first_configuration_is_of_the_first_format_on_every_node() -> None:
 
 
 @pytest.mark.parametrize("value", [0, FORMAT_HIGHEST + 1, True, "2"])
-def test_a_format_that_this_program_does_not_know_can_not_be_set(value: object) -> None:
+def test_config_rejects_unsupported_format_highest(value: object) -> None:
     with pytest.raises(ConfigError, match=f"this release supports formats 1 to {FORMAT_HIGHEST}"):
         RaftConfig(1, format_highest=value)

@@ -1,4 +1,4 @@
-"""A peer's message that makes no sense is counted, and nothing else happens."""
+"""Tests that invalid peer messages are counted and dropped without any other effect."""
 
 from random import Random
 
@@ -35,8 +35,8 @@ from tests.support.raft_replicas import (
 )
 
 
-def test_a_strangers_messages_are_dropped() -> None:
-    """Whoever is in no configuration held here has nothing to say."""
+def test_messages_from_non_members_are_dropped() -> None:
+    """A non-member is a node that none of this replica's configurations lists."""
     raft = replica(term=2)
 
     sent: Sent = []
@@ -47,8 +47,8 @@ def test_a_strangers_messages_are_dropped() -> None:
     assert (raft.term, raft.dropped) == (2, 4)
 
 
-def test_a_message_from_oneself_is_dropped() -> None:
-    """A node doesn't send to itself, so somebody else uses its name."""
+def test_message_from_own_node_id_is_dropped() -> None:
+    """A node doesn't send to itself, so another node is using its name."""
     raft = replica(term=2)
 
     raft.step("a", append(5))
@@ -68,7 +68,7 @@ def test_a_message_from_oneself_is_dropped() -> None:
         (entry(9, 3),),  # of a later term than its leader
     ],
 )
-def test_an_append_that_is_no_piece_of_a_log_is_dropped(entries: tuple[object, ...]) -> None:
+def test_append_with_inconsistent_indexes_or_terms_is_dropped(entries: tuple[object, ...]) -> None:
     """Log Matching: a leader's entries follow each other, and their terms never fall."""
     raft = replica(term=2, log=(1, 2))
 
@@ -78,8 +78,8 @@ def test_an_append_that_is_no_piece_of_a_log_is_dropped(entries: tuple[object, .
     assert (raft.dropped, raft.log.last) == (1, (2, 2))
 
 
-def test_a_hint_that_lies_behind_what_was_refused_is_dropped() -> None:
-    """A refusal says where the logs might meet *before* that."""
+def test_rejection_with_hint_beyond_rejected_index_is_dropped() -> None:
+    """A valid hint names an index *before* the rejected one, where the logs might match."""
     raft = leader(log=(1, 2, 2))
 
     raft.step("b", AppendReply(raft.term, 0, 0, refused=3, hint=EntryId(2, 3000)))
@@ -88,8 +88,8 @@ def test_a_hint_that_lies_behind_what_was_refused_is_dropped() -> None:
     assert settle(raft) == []
 
 
-def test_answers_to_questions_never_asked_change_nothing() -> None:
-    """A follower gets votes, acks and chunk answers of its own term: it has no use for them."""
+def test_follower_ignores_unsolicited_replies() -> None:
+    """The replies are a vote, an ack and a snapshot reply, all of the follower's own term."""
     raft = replica(term=2)
 
     for message in (VoteReply(2, True), AppendReply(2, 0, 1), SnapshotReply(2, NOTHING, installed=1)):
@@ -98,8 +98,8 @@ def test_answers_to_questions_never_asked_change_nothing() -> None:
     assert (raft.role, raft.log.committed) == ("follower", 0)
 
 
-def test_no_sequence_of_messages_stops_a_replica() -> None:
-    """Any message at any time, from anybody, in any role: the invariants hold after each, and nothing is raised."""
+def test_random_message_sequences_never_crash_replica() -> None:
+    """In every role, the invariants hold after each message, and nothing is raised."""
     for seed in range(150):
         random = Random(seed)
         make = random.choice((replica, leader, replicating, lambda **fields: campaign(replica(**fields))))
@@ -120,7 +120,7 @@ def test_no_sequence_of_messages_stops_a_replica() -> None:
 
 
 def any_message(random: Random, term: int) -> Message:
-    """Anything that the wire would let through."""
+    """Return a random message that the wire format can encode."""
     term = max(0, term + random.choice((-1, 0, 0, 0, 0, 1)))
     index = random.randrange(8)
     some = EntryId(random.randrange(term + 2), index)
@@ -137,8 +137,8 @@ def any_message(random: Random, term: int) -> Message:
     return random.choice(makers)()  # type: ignore[no-untyped-call, no-any-return]
 
 
-def test_a_leader_that_contradicts_what_is_committed_is_named_once() -> None:
-    """An operator must hear of it (a wiped disk, a wrong backup), and not with every retry."""
+def test_leader_conflicting_with_committed_entry_is_reported_once() -> None:
+    """The operator must learn of it (a wiped disk, a wrong backup), but not on every retry."""
     raft = replica(term=2, entries=log_of(1, 2, 2))
     told(raft, "b", append(2, (2, 3), commit=3))
 
@@ -154,8 +154,8 @@ def test_a_leader_that_contradicts_what_is_committed_is_named_once() -> None:
     assert raft.repair.describe() == "", "a leader that fits was found"
 
 
-def test_a_leader_that_contradicts_the_last_entry_of_a_snapshot_is_named_too() -> None:
-    """Two clusters were begun from two backups of one: the log begins after that entry, which is known by its term."""
+def test_leader_conflicting_with_snapshots_last_entry_is_reported() -> None:
+    """Two clusters were restored from two backups of one. Only the term of the snapshot's last entry is known."""
     raft = replica(term=2, entries=log_of(1, 2, 2))
     told(raft, "b", append(2, (2, 3), commit=3))
     raft.on_snapshot_saved(raft.snapshot_meta(), 4)
@@ -166,7 +166,7 @@ def test_a_leader_that_contradicts_the_last_entry_of_a_snapshot_is_named_too() -
     assert "its committed entry 3 differs from that of leader c" in raft.repair.describe()
 
 
-def test_a_configuration_with_a_name_that_is_no_text_is_malformed() -> None:
+def test_configuration_with_invalid_utf8_name_is_malformed() -> None:
     encoded = make_configuration(["xyz"]).encode().replace(b"xyz", b"\xff\xfe\xfd")
 
     with pytest.raises(ProtocolError, match="malformed configuration"):

@@ -1,4 +1,4 @@
-"""Raft §5.1 and Figure 2, "All Servers": what terms decide."""
+"""Raft §5.1 and Figure 2, "All Servers": the rules for terms."""
 
 from aegis_replication._core.consensus.messages import (
     AppendEntries,
@@ -76,7 +76,7 @@ def test_a_vote_request_of_an_earlier_term_is_refused() -> None:
 
 
 def test_an_append_of_an_earlier_term_is_refused_with_the_current_term() -> None:
-    """Figure 2, AppendEntries 1; a leader that was cut off learns from it that it leads no longer."""
+    """Figure 2, AppendEntries 1. The reply tells a partitioned leader that it has been deposed."""
     raft = replica(term=5, log=(1, 1))
 
     sent = told(raft, "b", append(4, (1, 2), [4]))
@@ -94,7 +94,7 @@ def test_a_snapshot_of_an_earlier_term_is_refused_with_the_current_term() -> Non
     assert sent == [("b", SnapshotReply(5, EntryId(3, 9)))]
 
 
-def test_acks_of_an_earlier_term_count_for_nothing() -> None:
+def test_acks_from_earlier_term_are_ignored() -> None:
     """§5.1: stale requests are rejected; acks and votes carry the term, so stale ones are known too."""
     raft = leader(term=4, log=(1, 4))
     acked = raft.log.last_index
@@ -105,8 +105,8 @@ def test_acks_of_an_earlier_term_count_for_nothing() -> None:
     assert raft.log.committed == 0
 
 
-def test_votes_of_an_earlier_term_count_for_nothing() -> None:
-    """§5.1: stale requests are rejected. Such an answer was on its way until the next election."""
+def test_votes_from_earlier_term_are_ignored() -> None:
+    """§5.1: stale requests are rejected. Such a vote was delayed until the next election."""
     raft = campaign(replica(term=4, log=(1, 4)))
 
     raft.step("b", VoteReply(raft.term - 1, True))
@@ -115,8 +115,8 @@ def test_votes_of_an_earlier_term_count_for_nothing() -> None:
     assert raft.role == "candidate"
 
 
-def test_adopting_a_later_term_is_not_granting_a_vote() -> None:
-    """§5.1: the term comes from any message; the vote only after the candidate's log was looked at."""
+def test_adopting_candidates_term_does_not_grant_vote() -> None:
+    """§5.1: any message updates the term, but the vote depends on the candidate's log."""
     raft = replica(log=(1, 3), term=3)
 
     sent = told(raft, "b", request_vote(7, last=(2, 50)))
@@ -125,7 +125,7 @@ def test_adopting_a_later_term_is_not_granting_a_vote() -> None:
     assert sent == [("b", VoteReply(7, False))]
 
 
-def test_a_new_term_begins_with_a_vote_for_nobody() -> None:
+def test_new_term_resets_voted_for() -> None:
     """Figure 2, votedFor: candidate that received vote in current term (or null if none)."""
     raft = replica(term=3, vote="c")
 
@@ -147,7 +147,7 @@ def test_stepping_down_within_a_term_keeps_the_vote() -> None:
     assert raft.voted_for == "a"
 
 
-def test_a_leader_that_lost_to_an_append_of_its_term_keeps_the_vote() -> None:
+def test_candidate_that_yields_to_leader_keeps_its_vote() -> None:
     """Figure 2, votedFor, for a candidate that hears of the winner."""
     raft = campaign(replica())
     raft.step("b", append(raft.term))
@@ -165,7 +165,7 @@ def test_a_restart_does_not_clear_the_vote() -> None:
     assert told(raft, "c", request_vote(6)) == [("c", VoteReply(6, True))]
 
 
-def test_a_restart_does_not_go_back_to_an_earlier_term() -> None:
+def test_current_term_survives_restart() -> None:
     """Figure 2, persistent state: currentTerm."""
     raft = replica(term=6)
 
@@ -174,7 +174,7 @@ def test_a_restart_does_not_go_back_to_an_earlier_term() -> None:
     assert raft.term == 7
 
 
-def test_only_a_message_of_the_own_term_reaches_the_role() -> None:
+def test_ack_from_earlier_term_does_not_advance_match_index() -> None:
     """§5.1: a leader of term 3 doesn't count an ack that its follower gave to the leader of term 2."""
     raft = leader(term=2, log=(1, 2))
     settle(raft)
@@ -184,7 +184,7 @@ def test_only_a_message_of_the_own_term_reaches_the_role() -> None:
     assert raft.current_role.replication.progress["b"].match == 0  # type: ignore[attr-defined]
 
 
-def test_terms_are_in_every_message() -> None:
+def test_every_raft_message_carries_a_term() -> None:
     """§5.1: current terms are exchanged whenever servers communicate."""
     for kind in (RequestVote, VoteReply, AppendEntries, AppendReply, InstallSnapshot, SnapshotReply):
         assert kind.__struct_fields__[0] == "term"

@@ -1,4 +1,4 @@
-"""Raft §5.2: how a leader is elected."""
+"""Raft §5.2: leader election."""
 
 import pytest
 
@@ -20,7 +20,7 @@ from tests.support.raft_replicas import (
 )
 
 
-def test_a_follower_that_hears_nothing_starts_an_election() -> None:
+def test_follower_starts_election_after_election_timeout() -> None:
     """Figure 2, Followers: if election timeout elapses without receiving AppendEntries or granting vote: candidate."""
     raft = replica(pre_vote=False, term=3)
 
@@ -29,7 +29,7 @@ def test_a_follower_that_hears_nothing_starts_an_election() -> None:
     assert (raft.role, raft.term) == ("candidate", 4)
 
 
-def test_nothing_happens_before_the_election_timeout() -> None:
+def test_follower_starts_no_election_before_election_timeout() -> None:
     """§5.2: a server remains in follower state as long as it receives valid RPCs (and for a timeout after)."""
     raft = replica()
 
@@ -38,7 +38,7 @@ def test_nothing_happens_before_the_election_timeout() -> None:
     assert raft.role == "follower"
 
 
-def test_an_append_from_the_leader_restarts_the_clock() -> None:
+def test_append_from_leader_resets_election_timer() -> None:
     """Figure 2, Followers."""
     raft = replica(term=2)
     raft.tick(raft.deadline_ms - 1)
@@ -50,7 +50,7 @@ def test_an_append_from_the_leader_restarts_the_clock() -> None:
     assert raft.deadline_ms >= 149 + 150
 
 
-def test_granting_a_vote_restarts_the_clock() -> None:
+def test_granting_vote_resets_election_timer() -> None:
     """Figure 2, Followers: ... or granting vote to candidate."""
     raft = replica(term=2)
     raft.tick(raft.deadline_ms - 1)
@@ -61,8 +61,8 @@ def test_granting_a_vote_restarts_the_clock() -> None:
     assert raft.deadline_ms >= now + 150
 
 
-def test_refusing_a_vote_does_not_restart_the_clock() -> None:
-    """Figure 2, Followers: only a granted vote buys a candidate time; a hopeless one can't keep others from trying."""
+def test_refusing_vote_does_not_reset_election_timer() -> None:
+    """Figure 2, Followers: otherwise a candidate that can't win could keep others from campaigning."""
     raft = replica(term=2, log=(1, 2, 2))
     before = raft.deadline_ms
     raft.tick(before - 1)
@@ -73,7 +73,7 @@ def test_refusing_a_vote_does_not_restart_the_clock() -> None:
     assert raft.deadline_ms == before
 
 
-def test_an_append_of_an_earlier_term_does_not_restart_the_clock() -> None:
+def test_append_from_earlier_term_does_not_reset_election_timer() -> None:
     """Figure 2, Followers: AppendEntries from *current* leader."""
     raft = replica(term=5)
     before = raft.deadline_ms
@@ -84,7 +84,7 @@ def test_an_append_of_an_earlier_term_does_not_restart_the_clock() -> None:
     assert raft.deadline_ms == before
 
 
-def test_a_candidate_enters_the_next_term_and_votes_for_itself() -> None:
+def test_candidate_increments_term_and_votes_for_itself() -> None:
     """Figure 2, Candidates: increment currentTerm, vote for self, reset election timer, send RequestVote to all."""
     raft = replica(pre_vote=False, term=3, voters="abcde", log=(1, 3))
     before = raft.deadline_ms
@@ -112,7 +112,7 @@ def test_a_candidate_enters_the_next_term_and_votes_for_itself() -> None:
         ("abcde", "bcde", "leader"),
     ],
 )
-def test_votes_of_a_majority_win(voters: str, granting: str, role: str) -> None:
+def test_candidate_wins_with_majority_of_votes(voters: str, granting: str, role: str) -> None:
     """§5.2: a candidate wins an election if it receives votes from a majority of the servers in the full cluster."""
     raft = campaign(replica(voters=voters))
 
@@ -122,7 +122,7 @@ def test_votes_of_a_majority_win(voters: str, granting: str, role: str) -> None:
     assert raft.role == role
 
 
-def test_a_voter_is_counted_once_however_often_it_answers() -> None:
+def test_duplicate_vote_is_counted_once() -> None:
     """§5.2: votes are counted by voter; a network may deliver an answer twice."""
     raft = campaign(replica(voters="abcde"))
 
@@ -132,7 +132,7 @@ def test_a_voter_is_counted_once_however_often_it_answers() -> None:
     assert raft.role == "candidate"
 
 
-def test_votes_of_learners_and_strangers_are_not_counted() -> None:
+def test_votes_of_learners_and_non_members_are_not_counted() -> None:
     """§5.2: servers in the full cluster; thesis §4.2.1: learners have no vote."""
     raft = campaign(replica(voters="abcde", learners="xy"))
 
@@ -143,8 +143,8 @@ def test_votes_of_learners_and_strangers_are_not_counted() -> None:
     assert raft.dropped == 1  # the stranger's
 
 
-def test_a_late_refusal_does_not_take_back_a_granted_vote() -> None:
-    """§5.2: a voter that granted has granted, whatever an older answer says."""
+def test_late_refusal_does_not_cancel_granted_vote() -> None:
+    """§5.2: the refusal is an older reply that was delayed."""
     raft = campaign(replica(voters="abcde"))
 
     raft.step("b", VoteReply(raft.term, True))
@@ -154,7 +154,7 @@ def test_a_late_refusal_does_not_take_back_a_granted_vote() -> None:
     assert raft.is_leader
 
 
-def test_a_voter_votes_for_one_candidate_a_term() -> None:
+def test_voter_grants_at_most_one_vote_per_term() -> None:
     """§5.2: each server will vote for at most one candidate in a given term, first come, first served."""
     raft = replica(term=3)
 
@@ -165,7 +165,7 @@ def test_a_voter_votes_for_one_candidate_a_term() -> None:
     assert second == [("c", VoteReply(4, False))]
 
 
-def test_the_same_candidate_gets_its_vote_again() -> None:
+def test_repeated_request_from_same_candidate_is_granted_again() -> None:
     """Figure 2, RequestVote 2: votedFor is null *or candidateId*; the first answer may be lost."""
     raft = replica(term=3)
     told(raft, "b", request_vote(4))
@@ -204,7 +204,7 @@ def test_a_candidate_ignores_a_leader_of_an_earlier_term() -> None:
     assert raft.role == "candidate"
 
 
-def test_an_election_that_nobody_wins_is_followed_by_another() -> None:
+def test_election_without_winner_is_retried_in_next_term() -> None:
     """§5.2: each candidate will time out and start a new election by incrementing its term."""
     raft = replica(pre_vote=False)
     time_out(raft)
@@ -216,8 +216,8 @@ def test_an_election_that_nobody_wins_is_followed_by_another() -> None:
     assert (raft.role, raft.term) == ("candidate", term + 1)
 
 
-def test_a_lost_election_ends_before_its_timeout() -> None:
-    """§5.2: a candidate that a majority refuses can't win any more, and listens instead."""
+def test_candidate_refused_by_majority_reverts_to_follower() -> None:
+    """§5.2: it can no longer win, so it doesn't wait for its timeout."""
     raft = campaign(replica(voters="abcde"))
 
     for voter in "bcd":
@@ -235,7 +235,7 @@ def test_election_timeouts_are_spread_evenly_over_their_range() -> None:
     assert 60 < sum(deadline < 187.5 for deadline in drawn) < 90, "about a quarter in the first quarter"
 
 
-def test_election_timeouts_are_drawn_anew_at_each_election() -> None:
+def test_election_timeout_is_randomized_for_each_election() -> None:
     """§5.2: each candidate restarts its randomized election timeout at the start of an election."""
     raft = replica(pre_vote=False)
     lengths = []
@@ -248,7 +248,7 @@ def test_election_timeouts_are_drawn_anew_at_each_election() -> None:
     assert len(set(lengths)) == 5
 
 
-def test_a_leader_sends_heartbeats_to_all_at_once_and_then_regularly() -> None:
+def test_leader_sends_heartbeats_on_election_and_periodically() -> None:
     """Figure 2, Leaders: upon election send empty AppendEntries to each server; repeat during idle periods."""
     raft = campaign(replica(voters="abcde"))
     for voter in "bc":
@@ -265,7 +265,7 @@ def test_a_leader_sends_heartbeats_to_all_at_once_and_then_regularly() -> None:
 
 
 def test_a_single_voter_elects_itself() -> None:
-    """§5.2: a majority of one is one."""
+    """§5.2: its own vote is a majority."""
     raft = replica(voters="a")
 
     time_out(raft)
@@ -285,8 +285,8 @@ def test_a_learner_never_campaigns() -> None:
     assert not settle(raft)
 
 
-def test_a_learner_answers_a_candidate_because_it_may_be_a_voter_without_knowing() -> None:
-    """Thesis §4.2.1: its promotion may be in entries that it doesn't have yet, and its vote needed to send them."""
+def test_learner_answers_request_vote() -> None:
+    """Thesis §4.2.1: it may have been promoted in entries that it lacks, and its vote may be needed to send them."""
     raft = replica("x", voters="abc", learners="x")
 
     assert told(raft, "b", request_vote(2)) == [("b", VoteReply(2, True))]
@@ -304,7 +304,7 @@ def test_a_removed_node_does_not_campaign() -> None:
 
 
 def test_timeout_now_starts_an_election_without_waiting() -> None:
-    """Thesis §3.10: the target starts a new election at once, and says in it that it was asked to."""
+    """Thesis §3.10: the target starts an election at once, and marks it as requested by the leader."""
     raft = replica(term=2)
     raft.step("b", append(2))
 
@@ -314,7 +314,7 @@ def test_timeout_now_starts_an_election_without_waiting() -> None:
     assert only(sent, RequestVote) == [RequestVote(3, raft.log.last, force=True)] * 2
 
 
-def test_timeout_now_counts_only_from_the_leader() -> None:
+def test_timeout_now_from_non_leader_is_dropped() -> None:
     """Thesis §3.10."""
     raft = replica(term=2)
     raft.step("b", append(2))
@@ -324,7 +324,7 @@ def test_timeout_now_counts_only_from_the_leader() -> None:
     assert (raft.role, raft.dropped) == ("follower", 1)
 
 
-def test_a_term_has_one_leader_however_the_votes_fall() -> None:
+def test_at_most_one_leader_is_elected_per_term() -> None:
     """Figure 3, Election Safety: at most one leader can be elected in a given term."""
     leaders: dict[int, str] = {}
     for seed in range(25):
@@ -339,8 +339,8 @@ def test_a_term_has_one_leader_however_the_votes_fall() -> None:
         leaders.clear()
 
 
-def test_a_second_leader_in_a_term_is_not_believed() -> None:
-    """Figure 3, Election Safety: can't be; so its message is dropped and counted."""
+def test_follower_drops_append_from_second_leader_in_same_term() -> None:
+    """Figure 3, Election Safety: such a message is impossible, so it is dropped and counted."""
     raft = replica(term=2, log=(1, 2))
     told(raft, "b", append(2, (2, 2)))
 
@@ -348,7 +348,7 @@ def test_a_second_leader_in_a_term_is_not_believed() -> None:
     assert (raft.leader, raft.dropped, raft.log.last_index) == ("b", 1, 2)
 
 
-def test_a_leader_does_not_believe_in_another_one_of_its_term() -> None:
+def test_leader_drops_append_from_another_leader_in_same_term() -> None:
     """Figure 3, Election Safety, seen by the leader itself."""
     raft = leader()
 
@@ -358,8 +358,8 @@ def test_a_leader_does_not_believe_in_another_one_of_its_term() -> None:
     assert raft.dropped == 1
 
 
-def test_a_candidate_that_can_apply_nothing_more_does_not_win_the_election_that_it_began() -> None:
-    """As leader it could answer nobody: its machine lacks a command, or has a snapshot to load first."""
+def test_candidate_that_stops_applying_abandons_its_election() -> None:
+    """As leader it could serve no client: its machine lacks a command, or must load a snapshot first."""
     raft = campaign(replica())
     was = raft.role
 

@@ -1,4 +1,4 @@
-"""Raft §5.3 and Figure 2, AppendEntries: how logs become the same."""
+"""Raft §5.3 and Figure 2, AppendEntries: log replication."""
 
 import pytest
 
@@ -40,7 +40,7 @@ def test_a_leader_appends_a_command_and_sends_it_to_all() -> None:
     assert output.write.entries == (new,), "disk and network work at the same time (thesis §10.2.1)"
 
 
-def test_everything_proposed_in_one_turn_leaves_in_one_append() -> None:
+def test_consecutive_proposals_are_batched_into_one_append() -> None:
     """Thesis §10.2.2: batching."""
     raft = replicating()
 
@@ -50,8 +50,8 @@ def test_everything_proposed_in_one_turn_leaves_in_one_append() -> None:
     assert [message.entries for message in only(sent, AppendEntries)] == [new, new]
 
 
-def test_only_a_leader_takes_commands() -> None:
-    """§5.1, §8: if the client's first choice is not the leader, it is told who is, if that is known."""
+def test_only_leader_accepts_proposals() -> None:
+    """§5.1, §8: any other node tells the client which node leads, if it knows."""
     raft = replica(term=2)
     with pytest.raises(NotLeader, match="without a leader"):
         raft.propose(COMMANDS, b"x")
@@ -89,7 +89,7 @@ def test_a_leader_counts_itself_only_once_its_own_disk_holds_the_entry() -> None
     assert raft.log.committed == new.index
 
 
-def test_followers_alone_can_commit_what_the_leader_has_not_written() -> None:
+def test_followers_can_commit_entry_before_leader_flushes_it() -> None:
     """Thesis §10.2.1; the leader itself applies it only when its own disk has it."""
     raft = replicating()
     new = raft.propose(COMMANDS, b"x", count=1)
@@ -128,7 +128,7 @@ def test_entries_are_applied_in_order_and_once() -> None:
     assert [held.index for held in first + second] == [1, 2, 3, 4]
 
 
-def test_a_leader_tells_its_commit_index_with_every_append() -> None:
+def test_every_append_carries_leaders_commit_index() -> None:
     """§5.3: the leader includes the highest index it knows to be committed, so that the others eventually find out."""
     raft = replicating()
     time_out(raft)
@@ -138,7 +138,7 @@ def test_a_leader_tells_its_commit_index_with_every_append() -> None:
     assert [beat.commit for beat in beats] == [raft.log.committed] * 2
 
 
-def test_a_follower_refuses_entries_that_do_not_follow_what_it_has() -> None:
+def test_follower_rejects_append_when_previous_entry_does_not_match() -> None:
     """Figure 2, AppendEntries 2: reply false if log doesn't contain an entry at prevLogIndex matching prevLogTerm."""
     raft = replica(term=3, log=(1, 2))
 
@@ -150,7 +150,7 @@ def test_a_follower_refuses_entries_that_do_not_follow_what_it_has() -> None:
     assert raft.log.last == (2, 2)
 
 
-def test_a_conflicting_entry_and_all_behind_it_are_replaced() -> None:
+def test_conflicting_entry_and_all_following_are_replaced() -> None:
     """Figure 2, AppendEntries 3: delete the existing entry and all that follow it."""
     raft = replica(term=4, log=(1, 2, 2, 2))
 
@@ -173,8 +173,8 @@ def test_new_entries_are_appended() -> None:
     ("previous", "terms"),
     [((1, 1), []), ((1, 1), [2]), ((1, 1), [2, 2]), ((0, 0), [1, 2]), ((2, 3), []), ((2, 4), [])],
 )
-def test_an_append_that_is_short_old_or_repeated_cuts_nothing(previous: tuple[int, int], terms: list[int]) -> None:
-    """Figure 2, AppendEntries 3: only *if an existing entry conflicts*; a late, shorter append is no reason to cut."""
+def test_stale_or_duplicate_append_does_not_truncate_log(previous: tuple[int, int], terms: list[int]) -> None:
+    """Figure 2, AppendEntries 3: the log is truncated only *if an existing entry conflicts*."""
     entries = log_of(1, 2, 2, 2)
     raft = replica(term=2, entries=entries)
     message = append(2, previous, terms)
@@ -186,8 +186,8 @@ def test_an_append_that_is_short_old_or_repeated_cuts_nothing(previous: tuple[in
     assert terms_of(raft) == [1, 2, 2, 2]
 
 
-def test_a_followers_commit_index_stops_where_this_append_stops() -> None:
-    """Figure 2, AppendEntries 5: min(leaderCommit, index of last new entry); behind it may be another leader's."""
+def test_follower_commit_index_is_capped_at_last_new_entry() -> None:
+    """Figure 2, AppendEntries 5: min(leaderCommit, index of last new entry). Later entries may be stale."""
     raft = replica(term=3, log=(1, 2, 2, 2))
 
     raft.step("b", append(3, (2, 2), commit=4))
@@ -195,7 +195,7 @@ def test_a_followers_commit_index_stops_where_this_append_stops() -> None:
     assert raft.log.committed == 2
 
 
-def test_a_followers_commit_index_never_falls() -> None:
+def test_follower_commit_index_never_decreases() -> None:
     """Figure 2, commitIndex: increases monotonically; a new leader may know less of it than its followers."""
     raft = replica(term=3, log=(1, 2, 2))
     raft.step("b", append(3, (2, 3), commit=3))
@@ -206,8 +206,8 @@ def test_a_followers_commit_index_never_falls() -> None:
     assert raft.log.committed == 3
 
 
-def test_nothing_committed_is_ever_replaced() -> None:
-    """Figure 3, State Machine Safety: a leader that would is dropped and named in the log, and the node lives on."""
+def test_committed_entries_are_never_overwritten() -> None:
+    """Figure 3, State Machine Safety: such an append is dropped and logged, and the node keeps running."""
     raft = replica(term=3, log=(1, 2, 2))
     raft.step("b", append(3, (2, 3), commit=3))
     raft.take_output()
@@ -219,7 +219,7 @@ def test_nothing_committed_is_ever_replaced() -> None:
     assert raft.dropped == 1
 
 
-def test_a_new_leader_first_asks_behind_its_own_log() -> None:
+def test_new_leader_initializes_next_index_after_its_last_entry() -> None:
     """§5.3: when a leader first comes to power, nextIndex is the index just after the last one in its log."""
     raft = elected(log=(1, 2, 3))
 
@@ -228,7 +228,7 @@ def test_a_new_leader_first_asks_behind_its_own_log() -> None:
     assert [message.previous for message in sent] == [EntryId(3, 3), EntryId(3, 3)]
 
 
-def test_a_refusal_moves_the_leader_back_until_the_logs_meet() -> None:
+def test_leader_backs_up_next_index_until_logs_match() -> None:
     """Figure 2, Leaders: if AppendEntries fails because of log inconsistency: decrement nextIndex and retry."""
     cluster = Cluster("abc")
     cluster.elect("a")
@@ -268,7 +268,7 @@ def test_the_logs_of_figure_7_are_repaired(follower: str) -> None:
     assert appends <= 6, "one a term that has to be skipped"
 
 
-def test_a_hundred_thousand_divergent_entries_are_skipped_by_terms() -> None:
+def test_log_backtracking_skips_a_whole_term_per_append() -> None:
     """§5.3: one AppendEntries RPC for each *term* with conflicting entries, rather than one for each entry."""
     count = 100_000
     mine = log_of(*[1] + [2] * 10 + [5] * 10, voters="lmx")
@@ -284,8 +284,8 @@ def test_a_hundred_thousand_divergent_entries_are_skipped_by_terms() -> None:
     assert terms_of(other) == [1] + [2] * 10 + [5] * 10 + [7]
 
 
-def test_a_hint_never_counts_as_a_match() -> None:
-    """Figure 2, matchIndex: known to be replicated; a refusal's hint is only where the logs might meet."""
+def test_rejection_hint_does_not_advance_match_index() -> None:
+    """Figure 2, matchIndex: known to be replicated. A hint only says where the logs might match."""
     raft = leader(log=(1, 2, 2, 2))
 
     raft.step("b", AppendReply(raft.term, 0, 0, refused=4, hint=EntryId(2, 4)))
@@ -296,7 +296,7 @@ def test_a_hint_never_counts_as_a_match() -> None:
     assert raft.log.committed == 0
 
 
-def test_an_old_ack_does_not_move_the_match_back() -> None:
+def test_stale_ack_does_not_decrease_match_index() -> None:
     """Figure 2, matchIndex: increases monotonically, in whatever order acks arrive."""
     raft = replicating()
     for number in range(4):
@@ -311,8 +311,8 @@ def test_an_old_ack_does_not_move_the_match_back() -> None:
     assert raft.current_role.replication.progress["b"].match == last  # type: ignore[attr-defined]
 
 
-def test_an_old_refusal_does_not_undo_what_was_acknowledged() -> None:
-    """§5.3: a refusal that comes late, for an index that was matched since, means nothing."""
+def test_stale_rejection_does_not_reset_follower_progress() -> None:
+    """§5.3: a delayed rejection of an index that has matched since is ignored."""
     raft = replicating()
     matched = raft.log.last_index
 
@@ -332,7 +332,7 @@ def test_an_ack_beyond_the_leaders_own_log_is_dropped() -> None:
     assert raft.log.committed == raft.log.last_index
 
 
-def test_the_match_comes_from_what_the_request_covered_not_from_the_followers_log() -> None:
+def test_follower_acknowledges_only_entries_covered_by_request() -> None:
     """Figure 2: a follower's own last entries may be another leader's; acknowledging them would commit them."""
     raft = replica(term=5, log=(1, 2, 2, 2, 2))
 
@@ -341,8 +341,8 @@ def test_the_match_comes_from_what_the_request_covered_not_from_the_followers_lo
     assert only(sent, AppendReply) == [AppendReply(5, 0, 2)]
 
 
-def test_a_heartbeat_stands_behind_what_is_known_to_match() -> None:
-    """Figure 2, Leaders: a heartbeat may overtake entries on their way, and must not be refused for that."""
+def test_heartbeat_uses_match_index_as_previous_entry() -> None:
+    """Figure 2, Leaders: a heartbeat may overtake entries in flight, and must not be rejected for that."""
     raft = replicating()
     matched = raft.log.last
     for number in range(3):
@@ -355,7 +355,7 @@ def test_a_heartbeat_stands_behind_what_is_known_to_match() -> None:
     assert [beat.previous for beat in beats] == [matched, matched]
 
 
-def test_a_leader_appends_only() -> None:
+def test_leader_never_overwrites_its_own_entries() -> None:
     """Figure 3, Leader Append-Only: a leader never overwrites or deletes entries in its log."""
     raft = leader(log=(1, 2, 2))
     before = terms_of(raft)
@@ -366,7 +366,7 @@ def test_a_leader_appends_only() -> None:
     assert terms_of(raft) == before
 
 
-def test_entries_are_the_same_bytes_on_every_node() -> None:
+def test_entries_are_byte_identical_on_all_nodes() -> None:
     """Figure 3, Log Matching: an entry is made once, by its leader, and copied."""
     cluster = Cluster("abc")
     cluster.elect("b")
@@ -382,8 +382,8 @@ def test_entries_are_the_same_bytes_on_every_node() -> None:
     assert cluster["a"].log.last_index == 4, "configuration, no-op and two commands"
 
 
-def test_stamps_rise_with_every_entry() -> None:
-    """A stamp is every replica's clock: one that stood still or went back would expire things twice or never."""
+def test_entry_timestamps_strictly_increase() -> None:
+    """Replicas use timestamps as their clock. If it stopped or went back, keys would expire twice or never."""
     raft = leader(log=(1, 1))
 
     stamps = [raft.propose(NO_OP, b"", stamp=stamp).stamp for stamp in (5, 100, 3, 0, 101, 500)]

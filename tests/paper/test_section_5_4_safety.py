@@ -1,4 +1,4 @@
-"""Raft §5.4: a committed entry is never lost. Who may be elected, and what may be committed."""
+"""Raft §5.4: the election restriction and the commit rule, which ensure that no committed entry is lost."""
 
 import pytest
 
@@ -36,7 +36,7 @@ from tests.support.variants import long
         ((1, 3), (2, 50), False),
     ],
 )
-def test_a_vote_goes_only_to_a_log_at_least_as_up_to_date(
+def test_vote_is_granted_only_to_log_at_least_as_up_to_date(
     mine: tuple[int, ...], theirs: tuple[int, int], granted: bool
 ) -> None:
     """§5.4.1: the log with the later last term is more up-to-date; of the same term, the longer one."""
@@ -45,7 +45,7 @@ def test_a_vote_goes_only_to_a_log_at_least_as_up_to_date(
     assert told(raft, "b", request_vote(5, last=theirs)) == [("b", VoteReply(5, granted))]
 
 
-def test_a_candidate_tells_where_its_log_ends() -> None:
+def test_request_vote_carries_candidates_last_entry() -> None:
     """§5.4.1: the RPC includes information about the candidate's log."""
     raft = replica(log=(1, 2, 2), pre_vote=False)
     raft.tick(raft.deadline_ms)
@@ -53,7 +53,7 @@ def test_a_candidate_tells_where_its_log_ends() -> None:
     assert {message.last for message in only(settle(raft), type(request_vote(1)))} == {EntryId(2, 3)}
 
 
-def test_a_candidate_whose_log_is_only_a_snapshot_tells_the_snapshots_end() -> None:
+def test_request_vote_uses_snapshots_last_entry_when_log_is_empty() -> None:
     """§7 with §5.4.1: the snapshot holds the log's last index and term."""
     raft = replica(entries=[], base=EntryId(4, 30), snapshot=snapshot_meta(4, 30), term=4, pre_vote=False)
     raft.tick(raft.deadline_ms)
@@ -61,7 +61,7 @@ def test_a_candidate_whose_log_is_only_a_snapshot_tells_the_snapshots_end() -> N
     assert {message.last for message in only(settle(raft), type(request_vote(1)))} == {EntryId(4, 30)}
 
 
-def test_an_up_to_date_candidate_that_a_rival_refused_does_not_help_the_stale_one() -> None:
+def test_up_to_date_candidate_refuses_stale_rival_in_later_term() -> None:
     """§5.4.1: the log decides, whatever role the voter is in. (A stale candidate once won and rolled back commits.)"""
     up_to_date = campaign(replica("a", log=(1, 2, 2), term=2))
 
@@ -70,7 +70,7 @@ def test_an_up_to_date_candidate_that_a_rival_refused_does_not_help_the_stale_on
     assert only(sent, VoteReply)[-1].granted is False
 
 
-def test_entries_of_earlier_terms_are_not_committed_by_counting() -> None:
+def test_entries_of_earlier_terms_are_not_committed_by_counting_replicas() -> None:
     """§5.4.2: only log entries from the leader's current term are committed by counting replicas."""
     raft = leader(log=(1, 2, 2))
 
@@ -80,7 +80,7 @@ def test_entries_of_earlier_terms_are_not_committed_by_counting() -> None:
     assert raft.log.committed == 0
 
 
-def test_an_entry_of_the_own_term_commits_the_earlier_ones_with_it() -> None:
+def test_committing_current_term_entry_commits_earlier_entries() -> None:
     """§5.4.2: then all prior entries are committed indirectly because of the Log Matching Property."""
     raft = leader(log=(1, 2, 2))
 
@@ -90,7 +90,7 @@ def test_an_entry_of_the_own_term_commits_the_earlier_ones_with_it() -> None:
 
 
 def test_a_new_leader_appends_a_no_op_at_once() -> None:
-    """§8: else what earlier terms left would wait for the next client's command."""
+    """§8: otherwise entries of earlier terms would stay uncommitted until the next client command."""
     raft = elected(log=(1, 2))
 
     first = raft.log.get(3)
@@ -114,7 +114,7 @@ def test_figure_8_an_entry_on_a_majority_may_still_be_overwritten() -> None:
     assert terms_of(holder) == [1, 3, 5]
 
 
-def test_figure_8_once_an_own_entry_is_on_a_majority_nobody_else_can_win() -> None:
+def test_figure_8_current_term_entry_on_majority_blocks_stale_candidate() -> None:
     """Figure 8 (e): S1's entry of term 4 is on S1, S2, S3; S5, whose log ends in term 3, gets no majority."""
     first = leader("v", voters="vwxyz", entries=log_of(1, 2, voters="vwxyz"), term=3)
     for peer in "wx":
@@ -127,7 +127,7 @@ def test_figure_8_once_an_own_entry_is_on_a_majority_nobody_else_can_win() -> No
 
 
 @pytest.mark.parametrize("seed", [*range(2), *long(*range(2, 10))])
-def test_every_leader_holds_what_was_committed_before_its_term(seed: int) -> None:
+def test_every_leader_holds_all_previously_committed_entries(seed: int) -> None:
     """Figure 3, Leader Completeness."""
     cluster = Cluster("abcde", seed=seed)
     cluster.pass_time(600)
@@ -147,8 +147,8 @@ def test_every_leader_holds_what_was_committed_before_its_term(seed: int) -> Non
         cluster.pass_time(200, step_ms=20)
 
 
-def test_a_deposed_leader_keeps_what_reached_a_majority_while_it_lost() -> None:
-    """Figure 3: nothing at or below the commit index is ever cut. (A step-down once cut a committed entry.)"""
+def test_deposed_leader_keeps_committed_entries() -> None:
+    """Figure 3: nothing at or below the commit index is truncated. (A step-down once removed a committed entry.)"""
     raft = leader(log=(1, 2))
     new = raft.propose(COMMANDS, b"x", count=1)
     settle(raft)
@@ -161,7 +161,7 @@ def test_a_deposed_leader_keeps_what_reached_a_majority_while_it_lost() -> None:
     assert raft.log.committed == new.index
 
 
-def test_terms_are_compared_before_indexes() -> None:
+def test_entry_ids_compare_by_term_before_index() -> None:
     """§5.4.1: an implementation once compared them the other way round."""
     assert EntryId(3, 1) > EntryId(2, 100)
     assert not replica(log=(1, 3), term=3).log.last <= EntryId(2, 100)

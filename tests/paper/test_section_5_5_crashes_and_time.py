@@ -18,7 +18,7 @@ from tests.support.raft_replicas import (
 )
 
 
-def test_an_append_that_comes_twice_changes_nothing() -> None:
+def test_duplicate_append_is_idempotent() -> None:
     """§5.5: Raft RPCs are idempotent."""
     raft = replica(term=2)
     message = append(2, (1, 1), [2, 2], commit=2)
@@ -30,14 +30,14 @@ def test_an_append_that_comes_twice_changes_nothing() -> None:
     assert only(first, AppendReply) == only(second, AppendReply) == [AppendReply(2, 0, 3)]
 
 
-def test_a_vote_request_that_comes_twice_gets_the_same_answer() -> None:
+def test_duplicate_vote_request_gets_same_answer() -> None:
     """§5.5: if a server crashes after completing an RPC but before responding, it receives the same RPC again."""
     raft = replica(term=2)
 
     assert told(raft, "b", request_vote(3)) == told(raft, "b", request_vote(3)) == [("b", VoteReply(3, True))]
 
 
-def test_a_crashed_follower_is_brought_up_when_it_returns() -> None:
+def test_crashed_follower_catches_up_after_restart() -> None:
     """§5.5: the leader retries indefinitely."""
     cluster = Cluster("abc")
     cluster.elect("a")
@@ -52,7 +52,7 @@ def test_a_crashed_follower_is_brought_up_when_it_returns() -> None:
     assert cluster.applied["c"] == cluster.applied["a"]
 
 
-def test_all_can_crash_at_once_and_lose_nothing_acknowledged() -> None:
+def test_acknowledged_entries_survive_crash_of_all_nodes() -> None:
     """§5.5, Figure 2: persistent state. (Term and vote in memory only once let committed entries be overwritten.)"""
     cluster = Cluster("abc")
     cluster.elect("a")
@@ -70,16 +70,16 @@ def test_all_can_crash_at_once_and_lose_nothing_acknowledged() -> None:
     assert [held for held in cluster.applied[cluster.leader] if held in new] == new
 
 
-def test_what_was_committed_before_a_restart_is_committed_again_not_assumed() -> None:
-    """Figure 2, commitIndex is volatile; a restarted node knows of nothing committed but its snapshot."""
+def test_commit_index_starts_at_zero_after_restart() -> None:
+    """Figure 2, commitIndex is volatile: a restarted node knows only its snapshot to be committed."""
     raft = replica(log=(1, 2, 2, 2))
 
     assert (raft.log.committed, raft.applied_to) == (0, 0)
     assert raft.take_output().committed == []
 
 
-def test_a_candidate_that_crashes_does_not_vote_for_another_in_its_term() -> None:
-    """§5.5 with Figure 2: its own vote is on disk before anybody hears of the election."""
+def test_restarted_candidate_does_not_vote_again_in_same_term() -> None:
+    """§5.5 with Figure 2: its own vote is durable before it sends RequestVote."""
     cluster = Cluster("abcde", pre_vote=False)
     cluster.elect("a")
     cluster.isolate("a")
@@ -95,8 +95,8 @@ def test_a_candidate_that_crashes_does_not_vote_for_another_in_its_term() -> Non
     assert only(sent, VoteReply) == [VoteReply(term, False)]
 
 
-def test_a_voter_that_crashes_between_voting_and_telling_votes_once() -> None:
-    """§5.5: the vote is durable before it is told; a lost one was told to nobody."""
+def test_vote_lost_in_crash_before_flush_was_never_sent() -> None:
+    """§5.5: a vote is sent only once it is durable, so the node may vote again after the restart."""
     cluster = Cluster("abc")
     cluster.run()
     cluster.held_disks.add("c")
@@ -111,7 +111,7 @@ def test_a_voter_that_crashes_between_voting_and_telling_votes_once() -> None:
     assert only(sent, VoteReply) == [VoteReply(2, True)]
 
 
-def test_late_acks_and_refusals_in_any_order_never_commit_too_much() -> None:
+def test_reordered_replies_never_commit_beyond_majority() -> None:
     """§5.5: messages come late, twice and out of order; only what is on a majority may commit."""
     raft = replicating(voters="abcde")
     start = raft.log.last_index
@@ -148,8 +148,8 @@ def test_a_lost_append_is_sent_again() -> None:
     assert all(message.entries == (new,) for message in again)
 
 
-def test_a_lost_ack_is_made_good_by_the_next_heartbeat() -> None:
-    """§5.5: the follower says again what it holds, and nothing need be sent twice."""
+def test_heartbeat_reply_repeats_lost_ack() -> None:
+    """§5.5: the follower reports its last entry again, so no entry needs to be resent."""
     follower = replica("b", term=2)
     told(follower, "a", append(2, (1, 1), [2, 2]))  # and its ack is lost
 
@@ -158,8 +158,8 @@ def test_a_lost_ack_is_made_good_by_the_next_heartbeat() -> None:
     assert only(sent, AppendReply) == [AppendReply(2, 0, 3)]
 
 
-def test_an_ack_of_a_slow_disk_is_not_taken_for_a_loss_of_the_follower() -> None:
-    """§5.6: a follower whose disk takes long still answers that it is there."""
+def test_follower_replies_while_its_flush_is_pending() -> None:
+    """§5.6: otherwise the leader would consider a follower with a slow disk unreachable."""
     raft = replica("b", term=2)
     settle(raft)
     raft.step("a", append(2, (1, 1), [2], round=0))
@@ -172,7 +172,7 @@ def test_an_ack_of_a_slow_disk_is_not_taken_for_a_loss_of_the_follower() -> None
     assert contact.messages == [("a", AppendReply(2, 0, matched=1))], "no more than was durable before"
 
 
-def test_a_stable_leader_stays() -> None:
+def test_leader_keeps_leadership_without_faults() -> None:
     """§5.6: as long as broadcast time << election timeout, a steady leader is maintained."""
     cluster = Cluster("abcde")
     cluster.pass_time(1000)
@@ -183,7 +183,7 @@ def test_a_stable_leader_stays() -> None:
     assert (cluster.leader, cluster[first].term) == (first, term)
 
 
-def test_an_unavailable_majority_commits_nothing() -> None:
+def test_nothing_commits_without_a_majority() -> None:
     """§5.6: Raft must not depend on timing for safety; without a majority nothing happens, and nothing is lost."""
     cluster = Cluster("abc")
     cluster.elect("a")
@@ -197,8 +197,8 @@ def test_an_unavailable_majority_commits_nothing() -> None:
     assert cluster["a"].log.committed == committed < new.index
 
 
-def test_a_node_that_slept_steps_down_before_it_reads_its_mail() -> None:
-    """§5.6: a leader that was stopped for an election timeout may have a successor; its own clock tells it first."""
+def test_paused_leader_steps_down_before_processing_messages() -> None:
+    """§5.6: a leader that was paused for an election timeout may have a successor, and its own clock shows that."""
     raft = leader(log=(1, 2))
     raft.step("b", AppendReply(raft.term, 0, 1))
 
@@ -207,8 +207,8 @@ def test_a_node_that_slept_steps_down_before_it_reads_its_mail() -> None:
     assert raft.role == "follower"
 
 
-def test_an_answer_after_leadership_was_lost_says_nothing_about_the_entry() -> None:
-    """§8: an entry of a leader that stepped down may or may not commit: both are possible, neither is told."""
+def test_deposed_leaders_entry_may_either_commit_or_be_lost() -> None:
+    """§8: both outcomes are possible, so neither can be reported to the client."""
     for survives in (True, False):
         cluster = Cluster("abc", seed=3)
         cluster.elect("a")
@@ -225,8 +225,8 @@ def test_an_answer_after_leadership_was_lost_says_nothing_about_the_entry() -> N
         assert (new.id in cluster.applied["c"]) is survives
 
 
-def test_a_candidates_campaign_does_not_outrun_its_disk() -> None:
-    """§5.6: a disk that hangs must not leave a trail of terms."""
+def test_candidate_starts_no_new_term_while_flush_is_pending() -> None:
+    """§5.6: a stalled disk must not cause a series of new terms."""
     raft = replica(pre_vote=False)
     settle(raft)
     time_out(raft)
@@ -239,7 +239,7 @@ def test_a_candidates_campaign_does_not_outrun_its_disk() -> None:
     assert raft.term == term
 
 
-def test_votes_that_come_before_the_own_one_is_durable_do_not_elect() -> None:
+def test_candidate_wins_only_after_its_own_vote_is_durable() -> None:
     """Figure 2: a leader's own vote counts like any other, when it is on disk."""
     raft = replica(pre_vote=False)
     settle(raft)

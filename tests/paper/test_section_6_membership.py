@@ -1,4 +1,4 @@
-"""Raft §6; thesis §4: which members count for a majority, and from which entry on."""
+"""Raft §6; thesis §4: when a configuration takes effect, and which members count towards a majority."""
 
 from random import Random
 
@@ -42,8 +42,8 @@ def configuration_entry(term: int, index: int, voters: str, **others: str) -> Ap
     )
 
 
-def test_the_first_configuration_is_the_same_entry_on_every_node() -> None:
-    """§6: configurations are entries of the log; the first one, made by each node itself, must be one and the same."""
+def test_bootstrap_configuration_entry_is_identical_on_all_nodes() -> None:
+    """§6: configurations are log entries. Each node creates the first one itself, so the bytes must match."""
     frames = set()
     for name in "abc":
         raft = CheckedRaft(
@@ -64,7 +64,7 @@ def test_the_first_configuration_is_the_same_entry_on_every_node() -> None:
     assert len(frames) == 1
 
 
-def test_a_node_that_has_a_log_does_not_begin_it_again() -> None:
+def test_node_with_existing_log_ignores_bootstrap_configuration() -> None:
     """§6: after its first start the log says who the members are."""
     raft = CheckedRaft(
         node="a",
@@ -80,7 +80,7 @@ def test_a_node_that_has_a_log_does_not_begin_it_again() -> None:
     assert raft.take_output().write is None
 
 
-def test_a_first_write_that_was_torn_is_made_again() -> None:
+def test_torn_bootstrap_write_is_repeated() -> None:
     """§6: a crash may leave term 1 on disk and not yet the entry."""
     raft = CheckedRaft(
         node="a",
@@ -95,7 +95,7 @@ def test_a_first_write_that_was_torn_is_made_again() -> None:
     assert raft.log.last == EntryId(1, 1)
 
 
-def test_a_configuration_is_in_force_when_appended() -> None:
+def test_configuration_takes_effect_when_appended() -> None:
     """§6: a server always uses the latest configuration in its log, regardless of whether the entry is committed."""
     raft = replica(term=2, log=(1, 2))
 
@@ -106,7 +106,7 @@ def test_a_configuration_is_in_force_when_appended() -> None:
     assert raft.configuration_index == 3
 
 
-def test_a_configuration_that_is_cut_away_is_no_longer_in_force() -> None:
+def test_truncated_configuration_reverts_to_previous_one() -> None:
     """Thesis §4.1: a server must be prepared to fall back to the previous configuration, over several if need be."""
     raft = replica(term=2, log=(1, 2))
     told(raft, "b", configuration_entry(2, 3, "abcd"))
@@ -118,7 +118,7 @@ def test_a_configuration_that_is_cut_away_is_no_longer_in_force() -> None:
     assert raft.configuration_index == 1
 
 
-def test_a_configuration_survives_a_restart_committed_or_not() -> None:
+def test_uncommitted_configuration_survives_restart() -> None:
     """Thesis §4.1: it was in the log, so it is in force."""
     entries = [*log_of(1, 2)]
     entries.append(entry(2, 3, make_configuration("abcd").encode(), kind=CONFIGURATION, count=0))
@@ -164,7 +164,7 @@ def test_only_voters_count_for_a_commit() -> None:
     assert raft.dropped == 1
 
 
-def test_learners_get_every_entry() -> None:
+def test_learners_receive_appends() -> None:
     """Thesis §4.2.1."""
     raft = replicating(voters="abc", learners="x")
 
@@ -173,7 +173,7 @@ def test_learners_get_every_entry() -> None:
     assert [target for target, message in settle(raft) if isinstance(message, AppendEntries)] == ["b", "c", "x"]
 
 
-def test_a_joint_configuration_commits_with_a_majority_of_each_half() -> None:
+def test_joint_commit_needs_old_and_new_majorities() -> None:
     """§6: agreement requires separate majorities from both the old and new configurations."""
     entries = log_of(1)
     entries[0] = entry(1, 1, make_configuration("abc", outgoing="ade").encode(), kind=CONFIGURATION, count=0)
@@ -194,7 +194,7 @@ def test_a_joint_configuration_commits_with_a_majority_of_each_half() -> None:
     assert raft.log.committed == 2
 
 
-def test_a_joint_election_needs_both_halves() -> None:
+def test_joint_election_needs_old_and_new_majorities() -> None:
     """§6: elections too."""
     entries = log_of(1)
     entries[0] = entry(1, 1, make_configuration("abc", outgoing="ade").encode(), kind=CONFIGURATION, count=0)
@@ -225,8 +225,8 @@ def test_a_leader_uses_a_new_configuration_as_soon_as_it_appends_it() -> None:
     assert raft.log.committed == last
 
 
-def test_a_leader_takes_no_configuration_that_is_none() -> None:
-    """§6: what nobody can read must not get into the log."""
+def test_leader_rejects_malformed_configuration_proposal() -> None:
+    """§6: an entry that can't be decoded must not enter the log."""
     raft = replicating()
     last = raft.log.last_index
 
@@ -236,7 +236,7 @@ def test_a_leader_takes_no_configuration_that_is_none() -> None:
     assert raft.log.last_index == last
 
 
-def test_voters_stick_to_a_leader_they_hear() -> None:
+def test_follower_ignores_request_vote_while_leader_is_active() -> None:
     """§6: if a server receives a RequestVote within the minimum election timeout of hearing from a current leader, it
     does not update its term or grant its vote."""
     raft = replica(term=2)
@@ -250,8 +250,8 @@ def test_voters_stick_to_a_leader_they_hear() -> None:
     assert (raft.term, raft.voted_for) == (2, None)
 
 
-def test_voters_turn_away_from_a_leader_they_no_longer_hear() -> None:
-    """§6, the other side of it."""
+def test_follower_grants_vote_after_leader_is_silent_for_minimum_timeout() -> None:
+    """§6: the protection against disruptive servers ends after the minimum election timeout."""
     raft = replica(term=2)
     raft.step("b", append(2))
     settle(raft)
@@ -260,7 +260,7 @@ def test_voters_turn_away_from_a_leader_they_no_longer_hear() -> None:
     assert told(raft, "c", request_vote(3)) == [("c", VoteReply(3, True))]
 
 
-def test_an_election_that_the_leader_asked_for_is_never_ignored() -> None:
+def test_forced_request_vote_is_granted_despite_active_leader() -> None:
     """Thesis §4.2.3: RequestVote can include a special flag: "I have permission to disrupt the leader"."""
     raft = replica(term=2)
     raft.step("b", append(2))
@@ -269,8 +269,8 @@ def test_an_election_that_the_leader_asked_for_is_never_ignored() -> None:
     assert told(raft, "c", request_vote(3, force=True)) == [("c", VoteReply(3, True))]
 
 
-def test_a_leader_is_not_unseated_by_one_that_does_not_hear_it() -> None:
-    """§6: removed servers can't disrupt the cluster; nor can one behind a one-way cut."""
+def test_leader_ignores_request_vote_with_higher_term() -> None:
+    """§6: neither a removed server nor one behind a one-way partition can disrupt the cluster."""
     raft = replicating()
     term = raft.term
 
@@ -279,7 +279,7 @@ def test_a_leader_is_not_unseated_by_one_that_does_not_hear_it() -> None:
     assert (raft.is_leader, raft.term, sent) == (True, term, [])
 
 
-def test_a_leader_that_hears_no_majority_steps_down() -> None:
+def test_leader_steps_down_without_majority_contact() -> None:
     """Thesis §6.2: a leader steps down if an election timeout elapses without a successful round of heartbeats."""
     raft = replicating(voters="abcde")
     start = raft.deadline_ms
@@ -298,7 +298,7 @@ def test_a_leader_that_hears_no_majority_steps_down() -> None:
 
 
 @pytest.mark.parametrize(("on_disk", "silent_ms"), [("b", 300), ("bc", 600)])
-def test_a_leader_waits_longer_for_followers_with_the_disk_store(on_disk: str, silent_ms: int) -> None:
+def test_check_quorum_waits_longer_for_disk_store_followers(on_disk: str, silent_ms: int) -> None:
     raft = replicating(voters="abc")
     for peer in on_disk:
         raft.on_introduction(peer, PeerInfo(features=USES_DISK_STORE))
@@ -315,7 +315,7 @@ def test_a_leader_waits_longer_for_followers_with_the_disk_store(on_disk: str, s
     assert f"no contact with a majority for {silent_ms} ms" in raft.take_output().changes[-1].why
 
 
-def test_a_follower_waits_longer_for_a_leader_with_the_disk_store_unless_its_connection_ends() -> None:
+def test_follower_waits_longer_for_disk_store_leader_while_connected() -> None:
     raft = replica("b", voters="abc")
     raft.on_introduction("a", PeerInfo(features=USES_DISK_STORE))
     raft.step("a", AppendEntries(1, NOTHING, 0, 0, ()))
@@ -331,8 +331,8 @@ def test_a_follower_waits_longer_for_a_leader_with_the_disk_store_unless_its_con
     assert raft.deadline_ms <= 599 + 300
 
 
-def test_a_leader_that_hears_a_majority_stays() -> None:
-    """Thesis §6.2, the other side of it."""
+def test_leader_with_majority_contact_stays_leader() -> None:
+    """Thesis §6.2: successful heartbeat rounds keep a leader in office."""
     raft = replicating(voters="abcde")
 
     for _ in range(50):
@@ -343,8 +343,8 @@ def test_a_leader_that_hears_a_majority_stays() -> None:
     assert raft.is_leader
 
 
-def test_a_leader_that_stood_still_reads_its_answers_before_it_gives_up() -> None:
-    """Thesis §6.2: what came while its process got no time is unread yet when its timer fires."""
+def test_paused_leader_reads_pending_replies_before_stepping_down() -> None:
+    """Thesis §6.2: replies that arrived while the process was paused are still unread when its timer fires."""
     raft = replicating(voters="abc")
     time_out(raft)
     raft.tick(raft.deadline_ms - 1)
@@ -357,7 +357,7 @@ def test_a_leader_that_stood_still_reads_its_answers_before_it_gives_up() -> Non
     assert raft.role == "follower"
 
 
-def test_learners_do_not_keep_a_leader_leading() -> None:
+def test_learners_do_not_count_for_check_quorum() -> None:
     """Thesis §6.2: heartbeats to a majority of its cluster; learners are not counted."""
     raft = replicating(voters="abc", learners="xy")
 
@@ -379,8 +379,8 @@ def test_check_quorum_can_be_switched_off() -> None:
     assert raft.is_leader
 
 
-def test_without_check_quorum_a_refused_leader_still_steps_down() -> None:
-    """Thesis §4.2.2: it may have been removed while it was cut off, and nobody sends an entry to who was."""
+def test_leader_refused_by_peers_steps_down_without_check_quorum() -> None:
+    """Thesis §4.2.2: it may have been removed while partitioned, and removed nodes receive no entries."""
     raft = replicating(check_quorum=False)
 
     raft.on_refused()
@@ -390,8 +390,8 @@ def test_without_check_quorum_a_refused_leader_still_steps_down() -> None:
     assert not raft.is_leader
 
 
-def test_one_refusal_unseats_no_leader_that_a_majority_hears() -> None:
-    """Whoever refuses may be wrong, or not who it says."""
+def test_one_peer_refusal_does_not_depose_leader_with_majority() -> None:
+    """The refusing peer may be wrong, or may not be the node that it claims to be."""
     raft = replicating(check_quorum=False)
 
     raft.on_refused()
@@ -402,7 +402,7 @@ def test_one_refusal_unseats_no_leader_that_a_majority_hears() -> None:
     assert raft.is_leader
 
 
-def test_a_leader_that_stood_still_reads_its_disks_answer_before_it_gives_up() -> None:
+def test_paused_leader_awaits_flush_result_before_stepping_down() -> None:
     """Thesis §6.2, as for the followers' answers: the write may have ended long ago."""
     raft = replicating(voters="abc")
     time_out(raft)
@@ -437,7 +437,7 @@ def test_a_leader_whose_disk_hangs_steps_down() -> None:
     assert "disk" in raft.take_output().changes[-1].why
 
 
-def test_a_node_that_joins_empty_listens_to_whoever_leads() -> None:
+def test_empty_joining_node_accepts_appends_from_any_leader() -> None:
     """Thesis §4.2.1: a new server starts with an empty log and no configuration; the leader sends it both."""
     raft = replica("x", entries=[], term=0)
 
@@ -448,7 +448,7 @@ def test_a_node_that_joins_empty_listens_to_whoever_leads() -> None:
     assert raft.term == 1
 
 
-def test_the_stack_of_configurations_forgets_what_is_applied() -> None:
+def test_configuration_stack_drops_superseded_configurations() -> None:
     """Thesis §4.1: only the newest applied one and later ones can ever be needed."""
     stack = ConfigurationStack()
     for index, voters in ((1, "a"), (4, "ab"), (9, "abc")):
@@ -462,8 +462,8 @@ def test_the_stack_of_configurations_forgets_what_is_applied() -> None:
     assert stack.members == {"a", "b", "c"}
 
 
-def test_the_stack_never_rolls_back_what_a_snapshot_stands_on() -> None:
-    """§7: what a snapshot says is committed."""
+def test_configuration_stack_never_rolls_back_snapshots_configuration() -> None:
+    """§7: a snapshot's configuration is committed."""
     stack = ConfigurationStack(EntryId(3, 10), make_configuration("abc"))
     log = ReplicatedLog(GROUP, EntryId(3, 12))
     stack.push(EntryId(4, 13), make_configuration("abcd"))
@@ -473,8 +473,8 @@ def test_the_stack_never_rolls_back_what_a_snapshot_stands_on() -> None:
     assert stack.current.voters == ("a", "b", "c")
 
 
-def test_configurations_have_one_form() -> None:
-    """Every node must make the same bytes of the same members, and take a later version's additions."""
+def test_configuration_encoding_is_canonical() -> None:
+    """Every node must encode the same members to the same bytes, and accept fields that later versions add."""
     one = make_configuration("cab", learners="yx", addresses={"b": "h:2", "a": "h:1"})
     other = make_configuration("bca", learners="xy", addresses={"a": "h:1", "b": "h:2"})
 
@@ -484,14 +484,13 @@ def test_configurations_have_one_form() -> None:
 
 
 @pytest.mark.parametrize("payload", [b"", b"\xc1", b"\x91\x01", b"\x92\x91\xa1a\x07", b"\x80"])
-def test_a_damaged_configuration_is_refused(payload: bytes) -> None:
-    """One error type for everything that is none."""
+def test_malformed_configuration_raises_protocol_error(payload: bytes) -> None:
     with pytest.raises(ProtocolError, match="configuration"):
         decode_configuration(payload)
 
 
-def test_an_append_with_a_configuration_that_is_none_is_dropped_whole() -> None:
-    """A peer's nonsense: nothing of it is taken."""
+def test_append_with_malformed_configuration_is_dropped_entirely() -> None:
+    """The valid entries of the same message are dropped too."""
     raft = replica(term=2, log=(1, 2))
     bad = entry(2, 4, b"\xc1", kind=CONFIGURATION, count=0)
 
@@ -501,8 +500,8 @@ def test_an_append_with_a_configuration_that_is_none_is_dropped_whole() -> None:
     assert (raft.dropped, raft.log.last_index) == (1, 2)
 
 
-def test_new_nodes_catch_up_before_anybody_counts_on_them() -> None:
-    """Thesis §4.2.1: as learners they take the log, in their own time."""
+def test_new_node_catches_up_as_non_voting_learner() -> None:
+    """Thesis §4.2.1: a learner receives the log without affecting availability."""
     cluster = Cluster("abcx", voters="abc")
     cluster.elect("a")
     for number in range(20):

@@ -1,4 +1,4 @@
-"""Raft §7: how a leader brings up a follower that lacks what is no longer in the log."""
+"""Raft §7: sending a snapshot to a follower that needs compacted entries."""
 
 from aegis_replication._core.consensus.leader import Leader
 from aegis_replication._core.consensus.messages import AppendReply, InstallSnapshot, SnapshotReply
@@ -26,13 +26,13 @@ def progress_of(raft: Raft, peer: str) -> Progress:
 
 
 def compacted(*, last: int = 30, keep_from: int = 21) -> tuple[list[Entry], EntryId, SnapshotMeta]:
-    """A log of term 2 up to `last`, with a snapshot at 20 and the entries from `keep_from` on."""
+    """Return a log of term 2 up to `last`, with a snapshot at 20 and the entries from `keep_from` on."""
     entries = [entry(2, index) for index in range(keep_from, last + 1)]
     return entries, EntryId(2, keep_from - 1), snapshot_meta(2, 20)
 
 
 def behind() -> Raft:
-    """A leader with a snapshot at 20, and `b` that has only the first entry."""
+    """Return a leader with a snapshot at 20, whose follower b has only the first entry."""
     entries, base, meta = compacted()
     raft = elected(entries=entries, base=base, snapshot=meta)
     settle(raft)
@@ -50,8 +50,8 @@ def test_a_follower_that_lacks_discarded_entries_needs_the_snapshot() -> None:
     assert progress_of(raft, "b").mode is SNAPSHOT
 
 
-def test_a_follower_whose_log_conflicts_under_the_leaders_start_needs_the_snapshot() -> None:
-    """§7: its entries reach further, but of another term; going back would never end."""
+def test_follower_conflicting_before_leaders_log_start_needs_snapshot() -> None:
+    """§7: the follower's log is longer but of another term, so backtracking would never find a match."""
     entries, base, meta = compacted()
     raft = elected(entries=entries, base=base, snapshot=meta, term=8)
     other = replica("b", log=(1,) * 40, term=8)
@@ -63,8 +63,8 @@ def test_a_follower_whose_log_conflicts_under_the_leaders_start_needs_the_snapsh
     assert progress_of(raft, "b").mode is SNAPSHOT
 
 
-def test_nothing_else_is_sent_to_a_follower_while_it_takes_a_snapshot() -> None:
-    """§7: it couldn't use it; heartbeats keep it from starting an election."""
+def test_follower_receiving_snapshot_gets_heartbeats_but_no_entries() -> None:
+    """§7: it couldn't use the entries. Heartbeats keep it from starting an election."""
     raft = behind()
     settle(raft)
     raft.propose(COMMANDS, b"x", count=1)
@@ -75,7 +75,7 @@ def test_nothing_else_is_sent_to_a_follower_while_it_takes_a_snapshot() -> None:
     assert [message.entries for message in sent] == [()]
 
 
-def test_the_next_chunk_is_read_when_the_last_was_taken() -> None:
+def test_chunk_ack_triggers_read_of_next_chunk() -> None:
     """Figure 13: chunks are sent in order."""
     raft = sending_a_snapshot()
 
@@ -85,14 +85,14 @@ def test_the_next_chunk_is_read_when_the_last_was_taken() -> None:
 
 
 def sending_a_snapshot() -> Raft:
-    """A leader as `behind` makes it, whose host has been told to send `b` the snapshot."""
+    """Return the leader of `behind`, after it has asked its host to send the snapshot to b."""
     raft = behind()
     settle(raft)
     return raft
 
 
-def test_a_follower_that_has_the_snapshot_gets_what_follows_it() -> None:
-    """§7: then replication goes on behind it."""
+def test_replication_resumes_after_snapshot_is_installed() -> None:
+    """§7: the next append follows the snapshot's last entry."""
     raft = sending_a_snapshot()
 
     raft.step("b", SnapshotReply(raft.term, EntryId(2, 20), installed=20))
@@ -104,8 +104,8 @@ def test_a_follower_that_has_the_snapshot_gets_what_follows_it() -> None:
     assert progress_of(raft, "b").match == 20
 
 
-def test_a_follower_that_caught_up_by_appends_needs_its_snapshot_no_more() -> None:
-    """§7: an ack that comes late may show that."""
+def test_append_ack_past_snapshot_cancels_transfer() -> None:
+    """§7: a delayed ack may show that the follower has caught up."""
     raft = sending_a_snapshot()
 
     raft.step("b", AppendReply(raft.term, 0, 25))
@@ -113,8 +113,8 @@ def test_a_follower_that_caught_up_by_appends_needs_its_snapshot_no_more() -> No
     assert progress_of(raft, "b").mode is REPLICATE
 
 
-def test_a_snapshot_is_sent_again_when_its_follower_is_heard_and_nothing_moves() -> None:
-    """§5.5: a chunk or its answer was lost; the follower is asked where it stands."""
+def test_stalled_transfer_to_responsive_follower_is_retried() -> None:
+    """§5.5: a chunk or its reply was lost, so the leader asks for the follower's offset."""
     raft = sending_a_snapshot()
     raft.step("b", SnapshotReply(raft.term, EntryId(2, 20), next_offset=7))
     settle(raft)
@@ -129,8 +129,8 @@ def test_a_snapshot_is_sent_again_when_its_follower_is_heard_and_nothing_moves()
     assert seen == ["b"]
 
 
-def test_a_snapshot_whose_first_chunk_was_lost_begins_again() -> None:
-    """§5.5: the follower never answered, so the leader has the snapshot sent from its first byte."""
+def test_transfer_restarts_when_first_chunk_is_lost() -> None:
+    """§5.5: the follower never replied, so the leader sends the snapshot from its first byte."""
     raft = sending_a_snapshot()
     seen = []
 
@@ -143,8 +143,8 @@ def test_a_snapshot_whose_first_chunk_was_lost_begins_again() -> None:
     assert seen == ["b"]
 
 
-def test_a_snapshot_to_a_silent_follower_is_given_up_until_it_is_heard_again() -> None:
-    """§7: nobody is there to take it; the log may be compacted further meanwhile."""
+def test_transfer_to_silent_follower_stops_until_it_responds() -> None:
+    """§7: meanwhile the leader may compact its log further."""
     raft = sending_a_snapshot()
     for _ in range(70):
         time_out(raft)
@@ -160,8 +160,8 @@ def test_a_snapshot_to_a_silent_follower_is_given_up_until_it_is_heard_again() -
     assert seen == ["b"]
 
 
-def test_a_lost_connection_restarts_the_snapshot_once_the_follower_is_back() -> None:
-    """§5.5: what was on its way is lost."""
+def test_transfer_restarts_after_follower_reconnects() -> None:
+    """§5.5: the chunks in flight are lost."""
     raft = sending_a_snapshot()
 
     raft.on_peer_disconnected("b")
@@ -173,8 +173,8 @@ def test_a_lost_connection_restarts_the_snapshot_once_the_follower_is_back() -> 
     assert raft.take_output().snapshot_targets == ["b"]
 
 
-def test_an_ack_of_more_than_the_leader_has_is_no_installed_snapshot() -> None:
-    """A peer's nonsense."""
+def test_snapshot_reply_beyond_leaders_log_is_dropped() -> None:
+    """No correct peer sends such a reply."""
     raft = sending_a_snapshot()
 
     raft.step("b", SnapshotReply(raft.term, EntryId(2, 20), installed=99))
@@ -183,7 +183,7 @@ def test_an_ack_of_more_than_the_leader_has_is_no_installed_snapshot() -> None:
     assert progress_of(raft, "b").match == 0
 
 
-def test_a_snapshot_reply_to_a_leader_that_sends_none_is_harmless() -> None:
+def test_snapshot_reply_without_transfer_is_ignored() -> None:
     """§5.5: it may come twice, or late."""
     raft = replicating()
 
@@ -195,7 +195,7 @@ def test_a_snapshot_reply_to_a_leader_that_sends_none_is_harmless() -> None:
 # --- end to end ---
 
 
-def test_a_follower_too_far_behind_gets_the_snapshot_and_the_rest() -> None:
+def test_lagging_follower_catches_up_by_snapshot_and_appends() -> None:
     """§7, end to end, in two chunks."""
     cluster = Cluster("abc")
     cluster.elect("a")
@@ -214,7 +214,7 @@ def test_a_follower_too_far_behind_gets_the_snapshot_and_the_rest() -> None:
     assert [chunk.offset for chunk in installs] == [0, 1]
 
 
-def test_a_follower_that_crashes_in_the_middle_of_a_snapshot_starts_over() -> None:
+def test_follower_crashing_during_transfer_still_catches_up() -> None:
     """§7 with §5.5."""
     cluster = Cluster("abc")
     cluster.elect("a")
@@ -235,8 +235,8 @@ def test_a_follower_that_crashes_in_the_middle_of_a_snapshot_starts_over() -> No
     assert cluster.applied["c"] == cluster.applied["a"]
 
 
-def test_all_nodes_restart_from_snapshots_and_go_on() -> None:
-    """§7: log behind, snapshot in front, on every node a different one."""
+def test_cluster_restarts_from_snapshots_and_keeps_committing() -> None:
+    """§7: each node has a different snapshot, followed by a log."""
     cluster = Cluster("abc")
     cluster.elect("a")
     for number in range(6):

@@ -1,4 +1,4 @@
-"""Raft §7: how a snapshot, a replica's own or its leader's, takes the place of the log."""
+"""Raft §7: replacing the log with a replica's own snapshot or with the leader's."""
 
 from aegis_replication._core.consensus.messages import AppendReply, InstallSnapshot, SnapshotReply
 from aegis_replication.log import Entry, EntryId, SnapshotMeta
@@ -21,7 +21,7 @@ def install(meta: SnapshotMeta, term: int, offset: int = 0, total: int = 10) -> 
 
 
 def compacted(*, last: int = 30, keep_from: int = 21) -> tuple[list[Entry], EntryId, SnapshotMeta]:
-    """A log of term 2 up to `last`, with a snapshot at 20 and the entries from `keep_from` on."""
+    """Return a log of term 2 up to `last`, with a snapshot at 20 and the entries from `keep_from` on."""
     entries = [entry(2, index) for index in range(keep_from, last + 1)]
     return entries, EntryId(2, keep_from - 1), snapshot_meta(2, 20)
 
@@ -44,8 +44,8 @@ def test_a_snapshot_replaces_the_entries_it_covers() -> None:
     assert (write.snapshot, write.forget_below, write.reset) == (meta, 5, False)
 
 
-def test_entries_behind_a_snapshot_may_be_kept_for_followers_a_little_behind() -> None:
-    """§7: so that a follower that is slow for a moment needs no snapshot."""
+def test_compaction_can_keep_trailing_entries_for_lagging_followers() -> None:
+    """§7: a briefly slow follower then needs no snapshot."""
     raft = replica(term=2, log=(1, 2, 2, 2))
     told(raft, "b", append(2, (2, 4), commit=4))
     meta = raft.snapshot_meta()
@@ -58,7 +58,7 @@ def test_entries_behind_a_snapshot_may_be_kept_for_followers_a_little_behind() -
     assert (write.snapshot, write.forget_below) == (meta, 3)
 
 
-def test_a_snapshot_never_takes_more_of_the_log_than_it_holds() -> None:
+def test_compaction_never_discards_entries_beyond_snapshot() -> None:
     """§7: up through the last included index."""
     raft = replica(term=2, log=(1, 2, 2, 2))
     told(raft, "b", append(2, (2, 4), commit=2))
@@ -70,15 +70,15 @@ def test_a_snapshot_never_takes_more_of_the_log_than_it_holds() -> None:
     assert terms_of(raft) == [2, 2]
 
 
-def test_stamps_go_on_from_a_snapshot_that_left_the_log_empty() -> None:
-    """A stamp is every replica's clock, and it must not go back because the entries that showed it are gone."""
+def test_entry_timestamps_continue_from_snapshot_after_full_compaction() -> None:
+    """Replicas use timestamps as their clock, which must not go back when entries are compacted."""
     meta = snapshot_meta(2, 20, stamp=5_000)
     raft = leader(entries=[], base=meta.id, snapshot=meta, term=2)
 
     assert raft.log.get(21).stamp == 5_001
 
 
-def test_a_restart_begins_at_the_snapshot() -> None:
+def test_restart_treats_snapshot_as_committed_and_applied() -> None:
     """§7: the state up to there is the snapshot's; it counts as committed and applied."""
     entries, base, meta = compacted(keep_from=15)
 
@@ -88,8 +88,8 @@ def test_a_restart_begins_at_the_snapshot() -> None:
     assert raft.take_output().committed == []
 
 
-def test_a_crash_between_naming_a_snapshot_and_resetting_the_log_is_finished_at_the_start() -> None:
-    """§7: the snapshot is on disk, the old log too, and they conflict: the log goes."""
+def test_startup_completes_log_reset_interrupted_by_crash() -> None:
+    """§7: the new snapshot and the old log are both on disk and conflict, so the log is discarded."""
     meta = snapshot_meta(5, 20)
 
     raft = replica(entries=log_of(1, 2, 2), snapshot=meta, term=5)
@@ -103,7 +103,7 @@ def test_a_crash_between_naming_a_snapshot_and_resetting_the_log_is_finished_at_
 # --- the receiver ---
 
 
-def test_a_chunk_is_handed_out_for_storing_and_the_next_one_asked_for() -> None:
+def test_follower_stores_chunk_then_requests_next() -> None:
     """Figure 13, InstallSnapshot 2 to 4: write data into the snapshot file at the given offset, wait for more."""
     raft = replica(term=3)
     chunk = install(snapshot_meta(2, 20), 3)
@@ -115,7 +115,7 @@ def test_a_chunk_is_handed_out_for_storing_and_the_next_one_asked_for() -> None:
     assert raft.take_output().messages == [("b", SnapshotReply(3, EntryId(2, 20), next_offset=1))]
 
 
-def test_a_snapshot_beyond_the_log_replaces_all_of_it() -> None:
+def test_snapshot_beyond_log_end_replaces_entire_log() -> None:
     """Figure 13, InstallSnapshot 7: discard the entire log."""
     raft = replica(term=3, log=(1, 2, 2))
     meta = snapshot_meta(3, 20, voters="abcd", configuration_index=9)
@@ -135,7 +135,7 @@ def test_a_snapshot_beyond_the_log_replaces_all_of_it() -> None:
     assert raft.take_output().messages == [("b", SnapshotReply(3, meta.id, installed=20))]
 
 
-def test_a_conflicting_log_goes_whole_with_the_entry_at_the_snapshots_index() -> None:
+def test_snapshot_conflicting_with_log_discards_entire_log() -> None:
     """Figure 13, InstallSnapshot 7. (A conflicting entry that survived there once made followers install for ever.)"""
     raft = replica(term=5, log=(1, 2, 2, 2, 2, 2))
     meta = snapshot_meta(4, 4)
@@ -150,7 +150,7 @@ def test_a_conflicting_log_goes_whole_with_the_entry_at_the_snapshots_index() ->
     assert (raft.log.base, terms_of(raft)) == ((4, 4), [5])
 
 
-def test_entries_behind_a_matching_snapshot_are_kept() -> None:
+def test_entries_after_matching_snapshot_are_retained() -> None:
     """Figure 13, InstallSnapshot 6: if an existing entry has same index and term, retain the entries following it."""
     raft = replica(term=3, log=(1, 2, 2, 2, 3, 3))
     meta = snapshot_meta(2, 4)
@@ -163,8 +163,8 @@ def test_entries_behind_a_matching_snapshot_are_kept() -> None:
     assert (write.snapshot, write.reset, write.forget_below) == (meta, False, 5)
 
 
-def test_a_snapshot_of_what_the_log_holds_is_not_transferred() -> None:
-    """§7, InstallSnapshot 6: reply; the entries themselves are here, and the snapshot says that they are committed."""
+def test_snapshot_already_covered_by_log_is_not_transferred() -> None:
+    """§7, InstallSnapshot 6: the follower has the entries, and the snapshot proves that they are committed."""
     raft = replica(term=3, log=(1, 2, 2, 2, 3))
 
     sent = told(raft, "b", install(snapshot_meta(2, 4), 3))
@@ -173,7 +173,7 @@ def test_a_snapshot_of_what_the_log_holds_is_not_transferred() -> None:
     assert raft.log.committed == 4
 
 
-def test_an_old_snapshot_is_ignored_and_the_newer_log_stays() -> None:
+def test_stale_snapshot_does_not_truncate_newer_log() -> None:
     """§7: snapshots come late and twice. (One that was sent again once truncated a newer log.)"""
     raft = replica(term=3, log=(1, 2, 2, 2, 3))
     told(raft, "b", append(3, (3, 5), commit=5))
@@ -185,8 +185,8 @@ def test_an_old_snapshot_is_ignored_and_the_newer_log_stays() -> None:
     assert terms_of(raft) == [1, 2, 2, 2, 3]
 
 
-def test_a_second_snapshot_while_the_first_is_coming_is_no_trouble() -> None:
-    """§7: the leader may have a newer one by then, or be another."""
+def test_newer_snapshot_supersedes_one_being_received() -> None:
+    """§7: the leader may have taken a newer snapshot, or there may be a new leader."""
     raft = replica(term=3)
     first, second = snapshot_meta(2, 20), snapshot_meta(3, 40)
     raft.step("b", install(first, 3))
@@ -199,8 +199,8 @@ def test_a_second_snapshot_while_the_first_is_coming_is_no_trouble() -> None:
     assert raft.log.base == second.id
 
 
-def test_a_snapshot_that_was_overtaken_by_appends_changes_nothing() -> None:
-    """§7: while the last chunk was being written the log got there by itself."""
+def test_snapshot_overtaken_by_appends_is_not_installed() -> None:
+    """§7: the log reached the snapshot's index while the last chunk was being written."""
     raft = replica(term=3, log=(1, 2))
     meta = snapshot_meta(3, 4)
     raft.step("b", install(meta, 3))
@@ -211,8 +211,8 @@ def test_a_snapshot_that_was_overtaken_by_appends_changes_nothing() -> None:
     assert (raft.applied_to, terms_of(raft)) == (5, [1, 2, 3, 3, 3])
 
 
-def test_a_stored_chunk_of_a_leader_that_was_replaced_is_not_answered() -> None:
-    """§5.1: the answer would go to nobody."""
+def test_chunk_from_deposed_leader_is_not_acknowledged() -> None:
+    """§5.1: the sender no longer leads, so it has no use for the reply."""
     raft = replica(term=3)
     raft.step("b", install(snapshot_meta(2, 20), 3))
     raft.step("c", append(4))
@@ -223,7 +223,7 @@ def test_a_stored_chunk_of_a_leader_that_was_replaced_is_not_answered() -> None:
     assert settle(raft) == []
 
 
-def test_a_snapshots_chunks_keep_the_election_away() -> None:
+def test_snapshot_chunk_resets_election_timer() -> None:
     """§7: it comes from the leader, like an append."""
     raft = replica(term=3)
     raft.tick(raft.deadline_ms - 1)
@@ -235,7 +235,7 @@ def test_a_snapshots_chunks_keep_the_election_away() -> None:
     assert raft.leader == "b"
 
 
-def test_an_append_under_the_logs_start_deletes_nothing() -> None:
+def test_append_before_log_start_deletes_no_entries() -> None:
     """§7: what was discarded is committed, so it matches. (It was once taken for a conflict, or appended twice.)"""
     entries, base, meta = compacted()
     raft = replica(entries=entries, base=base, snapshot=meta, term=2)
@@ -246,8 +246,8 @@ def test_an_append_under_the_logs_start_deletes_nothing() -> None:
     assert (raft.log.first, raft.log.last_index) == (21, 30)
 
 
-def test_a_snapshot_that_no_leader_can_have_is_dropped() -> None:
-    """A peer's nonsense: of nothing, of a term that hasn't come, or with a configuration that is none."""
+def test_install_snapshot_with_invalid_metadata_is_dropped() -> None:
+    """The snapshots are empty, from a future term, or have an invalid configuration."""
     raft = replica(term=3)
     metas = [snapshot_meta(0, 0), snapshot_meta(9, 20), snapshot_meta(0, 5)]
     metas += [snapshot_meta(2, 5, configuration_index=6), SnapshotMeta(2, 5, 5, b"\xc1", 1)]
@@ -258,8 +258,8 @@ def test_a_snapshot_that_no_leader_can_have_is_dropped() -> None:
     assert raft.dropped == 5
 
 
-def test_a_snapshot_that_contradicts_what_is_committed_is_not_installed() -> None:
-    """Figure 3, State Machine Safety: while it was coming, something else was committed at its place."""
+def test_snapshot_contradicting_committed_entry_is_not_installed() -> None:
+    """Figure 3, State Machine Safety: another entry was committed at its index during the transfer."""
     raft = replica(term=3, log=(1, 2))
     meta = snapshot_meta(2, 4)
     raft.step("b", install(meta, 3))
@@ -271,8 +271,8 @@ def test_a_snapshot_that_contradicts_what_is_committed_is_not_installed() -> Non
     assert (raft.dropped, raft.log.committed, terms_of(raft)) == (1, 5, [1, 2, 3, 3, 3])
 
 
-def test_no_answer_leaves_before_its_term_is_durable() -> None:
-    """Also when an earlier write is still under way, and is done first."""
+def test_snapshot_reply_waits_until_term_is_durable() -> None:
+    """This also holds if an earlier write is still in progress and finishes first."""
     raft = replica(log=(1, 1, 1))
     settle(raft)
     raft.step("b", append(1, (1, 3), (1,), commit=3))

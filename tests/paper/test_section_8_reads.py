@@ -1,4 +1,4 @@
-"""Raft §8; thesis §6.4: how a leader answers reads without writing, and never with an old value."""
+"""Raft §8; thesis §6.4: linearizable reads on the leader without writing to the log."""
 
 import pytest
 
@@ -19,7 +19,7 @@ from tests.support.raft_replicas import (
 )
 
 
-def test_a_read_waits_until_a_majority_has_answered_a_later_round() -> None:
+def test_read_waits_for_majority_to_confirm_leadership() -> None:
     """§8: a leader must check whether it has been deposed before processing a read-only request."""
     raft = replicating(voters="abcde")
 
@@ -48,7 +48,7 @@ def asked(raft: CheckedRaft) -> set[str]:
     return {target for target, _ in raft.take_output().messages}
 
 
-def test_later_rounds_go_only_to_the_majority_that_answered_first() -> None:
+def test_later_read_rounds_go_only_to_fastest_majority() -> None:
     """Thesis §6.4: the acknowledgements of a majority suffice."""
     raft = confirmed_by("c")
     raft.step("b", AppendReply(raft.term, 1))
@@ -60,7 +60,7 @@ def test_later_rounds_go_only_to_the_majority_that_answered_first() -> None:
     assert raft.take_output().reads == [(ticket, raft.log.committed)]
 
 
-def test_a_silent_responder_delays_reads_only_until_the_next_heartbeat() -> None:
+def test_silent_follower_delays_reads_only_until_next_heartbeat() -> None:
     """Thesis §6.4: any majority may confirm a round."""
     raft = confirmed_by("c")
     ticket = raft.read()
@@ -75,7 +75,7 @@ def test_a_silent_responder_delays_reads_only_until_the_next_heartbeat() -> None
     assert asked(raft) == {"b"}
 
 
-def test_a_round_is_repeated_at_once_if_a_responder_disconnects() -> None:
+def test_read_round_is_resent_when_follower_disconnects() -> None:
     """Thesis §6.4: any majority may confirm a round."""
     raft = confirmed_by("c")
     ticket = raft.read()
@@ -88,7 +88,7 @@ def test_a_round_is_repeated_at_once_if_a_responder_disconnects() -> None:
     assert raft.take_output().reads == [(ticket, raft.log.committed)]
 
 
-def test_the_round_for_a_followers_read_goes_to_all() -> None:
+def test_follower_read_triggers_round_to_all_peers() -> None:
     """Thesis §6.4: the follower needs the commit index, which the round carries."""
     raft = confirmed_by("c")
 
@@ -97,8 +97,8 @@ def test_the_round_for_a_followers_read_goes_to_all() -> None:
     assert asked(raft) == {"b", "c"}
 
 
-def test_an_answer_to_an_earlier_round_confirms_nothing() -> None:
-    """Thesis §6.4: it may have been sent before the read came, when this was still the leader."""
+def test_reply_to_earlier_round_does_not_confirm_read() -> None:
+    """Thesis §6.4: the reply may predate the read, and leadership may have changed since."""
     raft = replicating()
     raft.read()
     settle(raft)
@@ -108,8 +108,8 @@ def test_an_answer_to_an_earlier_round_confirms_nothing() -> None:
     assert raft.take_output().reads == []
 
 
-def test_an_answer_to_a_round_that_was_never_sent_is_dropped() -> None:
-    """A peer's nonsense."""
+def test_reply_to_unsent_round_is_dropped() -> None:
+    """No correct peer sends such a reply."""
     raft = replicating()
     raft.read()
     settle(raft)
@@ -120,7 +120,7 @@ def test_an_answer_to_a_round_that_was_never_sent_is_dropped() -> None:
     assert raft.dropped == 1
 
 
-def test_rounds_rise_and_are_never_used_twice() -> None:
+def test_read_round_numbers_strictly_increase() -> None:
     """Thesis §6.4: the answers to one read's round must not be taken for another's."""
     raft = replicating()
     rounds = []
@@ -132,7 +132,7 @@ def test_rounds_rise_and_are_never_used_twice() -> None:
     assert rounds == [{1}, {2}, {3}, {4}, {5}]
 
 
-def test_answers_that_come_twice_after_a_pause_do_not_confirm_a_newer_read() -> None:
+def test_duplicate_replies_do_not_confirm_newer_read() -> None:
     """Thesis §6.4. (Late answers to a round sent twice once confirmed a read that came after the pause.)"""
     raft = replicating()
     raft.read()
@@ -150,7 +150,7 @@ def test_answers_that_come_twice_after_a_pause_do_not_confirm_a_newer_read() -> 
     assert raft.take_output().reads == [(newer, raft.log.committed)]
 
 
-def test_one_round_serves_all_reads_that_wait() -> None:
+def test_one_heartbeat_round_confirms_all_pending_reads() -> None:
     """Thesis §6.4: the leader can amortize the cost by accumulating read-only queries."""
     raft = replicating()
     tickets = [raft.read() for _ in range(10)]
@@ -162,7 +162,7 @@ def test_one_round_serves_all_reads_that_wait() -> None:
     assert [ticket for ticket, _ in raft.take_output().reads] == tickets
 
 
-def test_a_read_that_comes_with_commands_rides_on_their_append() -> None:
+def test_read_round_piggybacks_on_append_with_entries() -> None:
     """Thesis §6.4: a round is any AppendEntries."""
     raft = replicating()
     raft.read()
@@ -173,7 +173,7 @@ def test_a_read_that_comes_with_commands_rides_on_their_append() -> None:
     assert [(message.round, len(message.entries)) for message in sent] == [(1, 1), (1, 1)]
 
 
-def test_a_round_goes_out_even_when_a_followers_window_is_full() -> None:
+def test_read_round_is_sent_even_when_inflight_window_is_full() -> None:
     """Thesis §6.4: reads don't wait for a slow transfer."""
     raft = replicating(append_bytes_max=10, inflight_bytes_max=10)
     raft.propose(COMMANDS, b"x" * 100, count=1)
@@ -202,7 +202,7 @@ def test_reads_wait_for_the_first_commit_of_the_leaders_own_term() -> None:
     assert raft.take_output().reads == [(ticket, raft.log.last_index)]
 
 
-def test_a_read_sees_everything_committed_before_it_came() -> None:
+def test_read_index_covers_all_previously_committed_entries() -> None:
     """Thesis §6.4: readIndex = commitIndex, once the leader's own term has committed."""
     raft = replicating()
     new = raft.propose(COMMANDS, b"x", count=1)
@@ -225,8 +225,8 @@ def test_a_single_voter_confirms_its_reads_itself() -> None:
     assert raft.take_output().reads == [(ticket, raft.log.committed)]
 
 
-def test_learners_confirm_no_reads() -> None:
-    """Thesis §4.2.1: they have no say."""
+def test_learner_replies_do_not_confirm_reads() -> None:
+    """Thesis §4.2.1: learners don't count towards a majority."""
     raft = replicating(voters="abc", learners="xy")
     raft.read()
     settle(raft)
@@ -237,7 +237,7 @@ def test_learners_confirm_no_reads() -> None:
     assert raft.take_output().reads == []
 
 
-def test_only_a_leader_takes_reads() -> None:
+def test_read_on_follower_raises_not_leader() -> None:
     """§8."""
     raft = replica(term=2)
     raft.step("b", append(2))
@@ -246,8 +246,8 @@ def test_only_a_leader_takes_reads() -> None:
         raft.read()
 
 
-def test_a_leader_that_stops_leading_drops_its_reads_and_says_so() -> None:
-    """§8: never silently: whoever waits must be told to ask elsewhere."""
+def test_deposed_leader_drops_and_reports_pending_reads() -> None:
+    """§8: waiting clients must be told to retry elsewhere."""
     raft = replicating()
     raft.read()
     settle(raft)
@@ -260,7 +260,7 @@ def test_a_leader_that_stops_leading_drops_its_reads_and_says_so() -> None:
     assert "2 waiting reads dropped" in output.changes[-1].why
 
 
-def test_tickets_are_never_used_twice_not_even_in_a_later_term() -> None:
+def test_read_tickets_are_unique_across_terms() -> None:
     """A read that was dropped and one that is served must not be confused."""
     cluster = Cluster("abc")
     cluster.elect("a")
@@ -306,7 +306,7 @@ def test_a_heartbeat_repeats_a_round_that_was_lost() -> None:
     assert {message.round for message in only(settle(raft), AppendEntries)} == {1}
 
 
-def test_a_follower_tells_the_highest_round_of_this_term_only() -> None:
+def test_follower_echoes_highest_read_round_of_current_term() -> None:
     """Thesis §6.4: acks are matched to term and round; a new leader counts its rounds anew."""
     raft = replica(term=2)
     raft.step("b", append(2, round=7))
@@ -318,7 +318,7 @@ def test_a_follower_tells_the_highest_round_of_this_term_only() -> None:
     assert [(reply.term, reply.round) for reply in replies] == [(2, 7), (2, 7), (3, 1)]
 
 
-def test_the_queue_of_reads_confirms_in_order() -> None:
+def test_read_queue_confirms_reads_in_order() -> None:
     """Thesis §6.4."""
     queue = ReadQueue()
     queue.add(1)

@@ -1,4 +1,4 @@
-"""Raft thesis §10.2: how much is on its way to a follower at once, and what happens if it gets lost."""
+"""Raft thesis §10.2: pipelined appends, their flow control, and recovery from lost messages."""
 
 from aegis_replication._core.consensus.leader import Leader
 from aegis_replication._core.consensus.messages import AppendEntries, AppendReply
@@ -30,7 +30,7 @@ def appends_to(raft: CheckedRaft, peer: str) -> list[AppendEntries]:
     return [message for target, message in settle(raft) if target == peer and isinstance(message, AppendEntries)]
 
 
-def test_appends_follow_each_other_without_waiting_for_answers() -> None:
+def test_appends_are_pipelined_without_waiting_for_acks() -> None:
     """Thesis §10.2.1: the leader optimistically updates nextIndex as soon as it has sent entries."""
     raft = replicating()
 
@@ -43,7 +43,7 @@ def test_appends_follow_each_other_without_waiting_for_answers() -> None:
     assert [len(message.entries) for message in sent] == [1, 1, 1]
 
 
-def test_a_window_of_bytes_bounds_what_is_on_its_way() -> None:
+def test_inflight_bytes_are_bounded_by_window() -> None:
     """Thesis §10.2.1: about two appends deep; more would pile up small writes on the follower."""
     raft = replicating(append_bytes_max=1000, inflight_bytes_max=2000)
     for _ in range(50):
@@ -55,8 +55,8 @@ def test_a_window_of_bytes_bounds_what_is_on_its_way() -> None:
     assert progress_of(raft, "b").in_flight_bytes == 2000
 
 
-def test_an_ack_opens_the_window_again() -> None:
-    """Thesis §10.2.1: what was acknowledged is no longer on its way."""
+def test_ack_frees_inflight_window() -> None:
+    """Thesis §10.2.1: acknowledged entries are no longer in flight."""
     raft = replicating(append_bytes_max=1000, inflight_bytes_max=2000)
     for _ in range(50):
         put(raft, 500)
@@ -83,8 +83,8 @@ def test_a_slow_follower_does_not_hold_up_the_others() -> None:
     assert raft.log.committed == raft.log.last_index
 
 
-def test_an_entry_larger_than_an_append_goes_alone() -> None:
-    """A limit must not stop what it can't cut."""
+def test_entry_larger_than_append_limit_is_sent_alone() -> None:
+    """An entry can't be split, so the limit must not block it."""
     raft = replicating(append_bytes_max=1000, inflight_bytes_max=1000)
     put(raft, 5000)
     put(raft, 10)
@@ -94,7 +94,7 @@ def test_an_entry_larger_than_an_append_goes_alone() -> None:
     assert [len(message.entries) for message in sent] == [1]
 
 
-def test_an_append_of_several_entries_holds_a_bounded_number_of_commands() -> None:
+def test_max_entries_per_request_limits_commands_per_append() -> None:
     """`max_entries_per_request` counts commands; a batch that is larger goes alone."""
     raft = replicating(max_entries_per_request=100)
     for count in (40, 40, 40, 300, 1):
@@ -105,7 +105,7 @@ def test_an_append_of_several_entries_holds_a_bounded_number_of_commands() -> No
     assert [[held.count for held in message.entries] for message in sent] == [[40, 40], [40], [300], [1]]
 
 
-def test_a_new_leader_sends_one_append_until_it_knows_where_the_logs_meet() -> None:
+def test_new_leader_probes_with_one_append_until_logs_match() -> None:
     """§5.3: a wrong guess costs one message, not a window full."""
     raft = leader()
 
@@ -118,7 +118,7 @@ def test_a_new_leader_sends_one_append_until_it_knows_where_the_logs_meet() -> N
     assert [held.index for held in appends_to(raft, "b")[0].entries] == [3, 4, 5]
 
 
-def test_a_refused_append_sends_the_leader_back_to_asking() -> None:
+def test_rejected_append_returns_follower_to_probe_mode() -> None:
     """Thesis §10.2.1: if an AppendEntries is rejected, the leader decrements nextIndex and goes back to probing."""
     raft = replicating()
     for _ in range(3):
@@ -132,8 +132,8 @@ def test_a_refused_append_sends_the_leader_back_to_asking() -> None:
     assert progress_of(raft, "b").mode is PROBE
 
 
-def test_of_several_refusals_of_one_gap_the_first_is_answered() -> None:
-    """Thesis §10.2.1: the appends behind a lost one are all refused; one resend repairs all of it."""
+def test_several_rejections_of_one_gap_cause_one_resend() -> None:
+    """Thesis §10.2.1: all appends after a lost one are rejected, and one resend repairs the gap."""
     raft = replicating()
     for _ in range(4):
         put(raft)
@@ -147,8 +147,8 @@ def test_of_several_refusals_of_one_gap_the_first_is_answered() -> None:
     assert len(sent) == 1
 
 
-def test_a_lost_connection_makes_the_leader_ask_where_the_follower_stands() -> None:
-    """§5.5: what was on its way may be lost, and nothing is sent until the follower is heard again."""
+def test_leader_probes_follower_after_disconnect() -> None:
+    """§5.5: appends in flight may be lost, so no entries are sent until the follower replies again."""
     raft = replicating()
     put(raft)
     settle(raft)
@@ -164,8 +164,8 @@ def test_a_lost_connection_makes_the_leader_ask_where_the_follower_stands() -> N
     assert [held.index for held in appends_to(raft, "b")[0].entries] == [3, 4]
 
 
-def test_appends_without_an_ack_for_an_election_timeout_count_as_lost() -> None:
-    """§5.5: the last append may be lost with nothing behind it to be refused."""
+def test_unacknowledged_append_is_resent_after_timeout() -> None:
+    """§5.5: if the last append is lost, no later append is rejected to reveal it."""
     raft = replicating()
     put(raft)
     settle(raft)
@@ -183,8 +183,8 @@ def test_appends_without_an_ack_for_an_election_timeout_count_as_lost() -> None:
     assert raft.is_leader
 
 
-def test_a_follower_that_answers_but_never_stores_is_asked_at_a_heartbeats_pace() -> None:
-    """A slow disk must not be buried under repeated entries."""
+def test_resends_to_stalled_follower_are_limited_to_heartbeat_rate() -> None:
+    """A slow disk must not be flooded with repeated entries."""
     raft = leader(voters="abc")
     for _ in range(5):
         put(raft, 1000)
@@ -202,8 +202,8 @@ def test_a_follower_that_answers_but_never_stores_is_asked_at_a_heartbeats_pace(
     assert sent <= 20
 
 
-def test_nothing_but_heartbeats_goes_to_a_follower_that_is_gone() -> None:
-    """§5.3: it retries indefinitely, with little."""
+def test_disconnected_follower_gets_only_heartbeats() -> None:
+    """§5.3: the leader retries indefinitely, but with empty appends."""
     raft = replicating()
     raft.on_peer_disconnected("b")
     for _ in range(20):
@@ -215,8 +215,8 @@ def test_nothing_but_heartbeats_goes_to_a_follower_that_is_gone() -> None:
         assert [message.entries for message in appends_to(raft, "b")] == [()]
 
 
-def test_an_idle_leader_says_no_more_than_its_heartbeats() -> None:
-    """§5.2: during idle periods; a commit rides on the next append or heartbeat."""
+def test_idle_leader_sends_only_heartbeats() -> None:
+    """§5.2: a new commit index is sent with the next append or heartbeat."""
     raft = replicating()
     put(raft)
     settle(raft)
@@ -229,7 +229,7 @@ def test_an_idle_leader_says_no_more_than_its_heartbeats() -> None:
     assert [message.commit for message in only(settle(raft), AppendEntries)] == [3, 3]
 
 
-def test_acks_free_the_window_in_whatever_order_they_come() -> None:
+def test_reordered_acks_free_inflight_window() -> None:
     """§5.5."""
     raft = replicating()
     for _ in range(3):
@@ -243,7 +243,7 @@ def test_acks_free_the_window_in_whatever_order_they_come() -> None:
     assert progress_of(raft, "b").next == 6
 
 
-def test_a_flood_is_replicated_through_small_windows_over_a_bad_network() -> None:
+def test_replication_completes_with_small_window_on_lossy_network() -> None:
     """Thesis §10.2, end to end: every fourth message is lost, and messages overtake each other."""
     for seed in range(5):
         cluster = Cluster("abc", seed=seed, append_bytes_max=300, inflight_bytes_max=600)
@@ -268,7 +268,7 @@ def test_a_flood_is_replicated_through_small_windows_over_a_bad_network() -> Non
         assert len(cluster.applied["a"]) >= 60, f"seed {seed}"
 
 
-def test_a_slow_link_is_not_taken_for_one_that_loses() -> None:
+def test_resend_timeout_backs_off_on_slow_link() -> None:
     """Entries that need longer than an election timeout aren't sent again at every heartbeat."""
     progress = Progress(1, 0.0)
     progress.on_sent(10, 1_000_000, 0.0)

@@ -1,4 +1,4 @@
-"""Thesis §3.10: how leadership is handed over, and to whom."""
+"""Thesis §3.10: leadership transfer, and the choice of its target."""
 
 from itertools import pairwise
 
@@ -21,7 +21,7 @@ def told_to_lead(sent) -> list[str]:
     return [target for target, message in sent if isinstance(message, TimeoutNow)]
 
 
-def test_a_target_that_has_caught_up_is_told_at_once() -> None:
+def test_up_to_date_target_gets_timeout_now_immediately() -> None:
     """Step 3: the leader sends TimeoutNow, which is as if the target's election timer had elapsed."""
     raft = replicating()
 
@@ -30,7 +30,7 @@ def test_a_target_that_has_caught_up_is_told_at_once() -> None:
     assert told_to_lead(settle(raft)) == ["b"]
 
 
-def test_a_target_that_lags_is_brought_up_first() -> None:
+def test_lagging_target_catches_up_before_timeout_now() -> None:
     """Step 2: the leader fully updates the target's log."""
     raft = replicating()
     raft.propose(1, b"x", count=1)
@@ -43,7 +43,7 @@ def test_a_target_that_lags_is_brought_up_first() -> None:
     assert told_to_lead(settle(raft)) == ["b"]
 
 
-def test_nothing_is_proposed_meanwhile() -> None:
+def test_proposals_are_rejected_during_leadership_transfer() -> None:
     """Step 1: the prior leader stops accepting new client requests."""
     raft = replicating()
     raft.transfer("b")
@@ -56,7 +56,7 @@ def test_nothing_is_proposed_meanwhile() -> None:
     assert not raft.may_propose
 
 
-def test_a_target_that_needs_too_long_is_given_up() -> None:
+def test_transfer_is_aborted_when_target_is_too_slow() -> None:
     """If the transfer doesn't complete after about an election timeout, the prior leader resumes."""
     raft = replicating()
     raft.propose(1, b"x", count=1)
@@ -73,7 +73,7 @@ def test_a_target_that_needs_too_long_is_given_up() -> None:
     assert raft.may_propose
 
 
-def test_the_whole_takes_no_election_timeout() -> None:
+def test_transfer_completes_without_waiting_for_election_timeout() -> None:
     """Thesis §3.10: the target will most likely win at once."""
     cluster = Cluster("abc")
     cluster.elect("a")
@@ -86,8 +86,8 @@ def test_the_whole_takes_no_election_timeout() -> None:
     assert (cluster.leader, cluster.now_ms) == ("b", now_ms)
 
 
-def test_the_best_follower_is_chosen_when_nobody_is_named() -> None:
-    """The longest log needs the least."""
+def test_default_transfer_target_is_most_up_to_date_follower() -> None:
+    """The follower with the longest log needs the least catching up."""
     raft = replicating()
     raft.propose(1, b"x", count=1)
     settle(raft)
@@ -98,8 +98,8 @@ def test_the_best_follower_is_chosen_when_nobody_is_named() -> None:
     assert told_to_lead(settle(raft)) == ["c"]
 
 
-def test_asking_again_changes_nothing() -> None:
-    """Operators repeat themselves."""
+def test_repeated_transfer_request_is_idempotent() -> None:
+    """Operators may repeat a request."""
     raft = replicating()
     raft.transfer("a")
     assert raft.leadership_transfer is None, "it leads already"
@@ -112,8 +112,8 @@ def test_asking_again_changes_nothing() -> None:
     assert told_to_lead(settle(raft)) == ["b"]
 
 
-def test_a_target_that_can_not_lead_is_refused_by_name() -> None:
-    """Strangers, learners, the silent, and those that never lead."""
+def test_transfer_to_ineligible_target_is_refused_with_reason() -> None:
+    """Non-members, learners, unresponsive voters and voters with priority 0 are ineligible."""
     raft = replicating(voters="abc", learners="x")
     raft.on_introduction("c", PeerInfo(priority=0))
     with pytest.raises(UnknownMember, match="z is not a member"):
@@ -132,14 +132,13 @@ def test_a_target_that_can_not_lead_is_refused_by_name() -> None:
         raft.transfer()
 
 
-def test_a_follower_hands_nothing_over() -> None:
-    """Only a leader can hand over."""
+def test_transfer_on_follower_raises_not_leader() -> None:
     with pytest.raises(NotLeader):
         replica().transfer("b")
 
 
-def test_only_the_own_leader_may_tell_a_follower_to_stand() -> None:
-    """Anybody else could end a leadership at will."""
+def test_follower_drops_timeout_now_from_non_leader() -> None:
+    """Otherwise any node could depose the leader."""
     raft = replica(term=2, log=(1, 2))
 
     sent = told(raft, "b", TimeoutNow(2))
@@ -151,7 +150,7 @@ def test_only_the_own_leader_may_tell_a_follower_to_stand() -> None:
 # --- priorities -----------------------------------------------------------------------------------------------------
 
 
-def test_leadership_goes_to_the_highest_priority_that_is_level() -> None:
+def test_leadership_moves_to_caught_up_voter_with_highest_priority() -> None:
     """Thesis §3.10: leaders may prefer a server that is better placed."""
     raft = replicating()
     raft.on_introduction("b", PeerInfo(priority=5))
@@ -167,8 +166,8 @@ def test_leadership_goes_to_the_highest_priority_that_is_level() -> None:
     assert told_to_lead(sent) == ["b"]
 
 
-def test_a_leader_of_equal_priority_stays() -> None:
-    """Else leadership would go round."""
+def test_leadership_does_not_move_between_equal_priorities() -> None:
+    """Otherwise leadership would rotate forever."""
     raft = replicating()
     sent = []
     for _ in range(100):
@@ -179,8 +178,8 @@ def test_a_leader_of_equal_priority_stays() -> None:
     assert told_to_lead(sent) == []
 
 
-def test_priority_0_leads_where_there_is_no_other_voter() -> None:
-    """So it is after a lost majority was given up, or all others were removed. Otherwise nobody would ever lead."""
+def test_sole_voter_leads_despite_priority_0() -> None:
+    """This happens after recovery from a lost majority, or when all other voters were removed."""
     raft = replica(voters="a", log=(1, 1), priority=0)
 
     time_out(raft)
@@ -189,8 +188,7 @@ def test_priority_0_leads_where_there_is_no_other_voter() -> None:
     assert raft.is_leader
 
 
-def test_priority_0_never_stands_for_election() -> None:
-    """Not by itself, not when asked."""
+def test_priority_0_node_does_not_campaign_on_timeout_or_timeout_now() -> None:
     raft = replica(priority=0)
     for _ in range(5):
         time_out(raft)
@@ -203,7 +201,7 @@ def test_priority_0_never_stands_for_election() -> None:
 
 
 class ReluctantC(Cluster):
-    """c has priority 0."""
+    """A cluster in which c has priority 0."""
 
     def start(self, name: str) -> None:
         config, self.config = self.config, {**self.config, "priority": 0 if name == "c" else 1}
@@ -211,8 +209,8 @@ class ReluctantC(Cluster):
         self.config = config
 
 
-def test_priority_0_stands_when_nobody_else_has_led_for_long() -> None:
-    """If it holds the only whole log, nobody else could ever be elected. It makes way as soon as it can."""
+def test_priority_0_node_campaigns_after_long_leaderless_period() -> None:
+    """If it holds the only complete log, no other node can be elected. It transfers leadership as soon as it can."""
     cluster = ReluctantC("abc")
     for one in "abc":
         cluster[one].on_introduction("c", PeerInfo(priority=0))
@@ -231,7 +229,7 @@ def test_priority_0_stands_when_nobody_else_has_led_for_long() -> None:
     assert (early, last_resort, cluster.leaders) == ([], ["c"], ["b"])
 
 
-def test_a_preferred_node_that_does_not_take_over_is_asked_less_and_less() -> None:
+def test_failed_transfers_to_preferred_node_back_off_exponentially() -> None:
     """Each attempt costs up to an election timeout without writes."""
     raft = replicating()
     raft.on_introduction("b", PeerInfo(priority=5))
@@ -249,8 +247,8 @@ def test_a_preferred_node_that_does_not_take_over_is_asked_less_and_less() -> No
     assert all(later > 1.7 * earlier for earlier, later in pairwise(pauses))
 
 
-def test_a_target_that_can_not_lead_costs_no_election_timeout_without_writes() -> None:
-    """It sends the order back, and the leader goes on."""
+def test_leader_resumes_immediately_when_target_declines_transfer() -> None:
+    """The target declines by returning TimeoutNow."""
     raft = replicating()
     raft.transfer("b")
     settle(raft)
@@ -264,8 +262,8 @@ def test_a_target_that_can_not_lead_costs_no_election_timeout_without_writes() -
     assert [change.why for change in raft.take_output().changes if "b can't lead now" in change.why]
 
 
-def test_a_target_that_can_apply_nothing_says_so_at_once() -> None:
-    """Such as a program that lacks a command. Its leader would wait for an election timeout, without writes."""
+def test_target_that_cannot_apply_entries_declines_transfer() -> None:
+    """Its version may lack a command. Otherwise the leader would block writes for an election timeout."""
     raft = replica(term=2)
     raft.step("b", append(2))
     raft.halt("lacks a command")
@@ -275,8 +273,8 @@ def test_a_target_that_can_apply_nothing_says_so_at_once() -> None:
     assert told_to_lead(sent) == ["b"]
 
 
-def test_a_leader_that_was_removed_under_load_names_its_successor() -> None:
-    """Whoever has applied the removal listens to it no more: so they hear of the commit after that."""
+def test_removed_leader_under_load_hands_over_without_election_timeout() -> None:
+    """Nodes that have applied the removal ignore the leader, so it announces the commit only after TimeoutNow."""
     cluster = Cluster("abc")
     cluster.elect("a")
     cluster.put()

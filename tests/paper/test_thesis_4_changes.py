@@ -1,4 +1,4 @@
-"""Raft §6; thesis §4: how members change, and what must not happen on the way."""
+"""Raft §6; thesis §4: membership changes and their safety rules."""
 
 import pytest
 
@@ -35,7 +35,7 @@ def acknowledge(raft, *peers: str, index: int | None = None) -> None:
 
 
 def let_commit(raft) -> None:
-    """All peers acknowledge all, until nothing more follows."""
+    """Acknowledge all entries from all peers until the leader appends no more."""
     for _ in range(6):
         settle(raft)
         if not raft.is_leader:
@@ -45,7 +45,7 @@ def let_commit(raft) -> None:
 
 
 def with_learner(**arguments):
-    """A leader of a, b, c with a learner x that is level."""
+    """Return a leader of a, b and c, with a caught-up learner x."""
     raft = replicating(**arguments)
     raft.propose_change(AddLearner("x"))
     let_commit(raft)
@@ -58,7 +58,7 @@ def with_learner(**arguments):
 # --- when a change may begin ----------------------------------------------------------------------------------------
 
 
-def test_no_change_begins_before_an_entry_of_the_own_term_is_committed() -> None:
+def test_membership_change_waits_for_commit_in_current_term() -> None:
     """The flaw of single-server changes (raft-dev, 2015): an earlier leader's change may still go either way."""
     raft = leader()
 
@@ -69,7 +69,7 @@ def test_no_change_begins_before_an_entry_of_the_own_term_is_committed() -> None
     assert raft.propose_change(AddLearner("x")) is not None
 
 
-def test_one_change_is_made_at_a_time() -> None:
+def test_only_one_membership_change_is_pending_at_a_time() -> None:
     """Thesis §4.1: a leader must not append a new configuration until the last one is committed."""
     raft = replicating()
     raft.propose_change(AddLearner("x"))
@@ -81,8 +81,8 @@ def test_one_change_is_made_at_a_time() -> None:
     assert raft.propose_change(AddLearner("y")) is not None
 
 
-def test_a_new_leader_takes_an_earlier_leaders_change_for_pending() -> None:
-    """Thesis §4.1: whatever lies uncommitted in its log may hold a configuration."""
+def test_new_leader_treats_inherited_uncommitted_change_as_pending() -> None:
+    """Thesis §4.1: the uncommitted part of its log may contain a configuration."""
     entries = [*log_of(1, 2), entry(2, 3, make_configuration("abcd").encode(), kind=CONFIGURATION, count=0)]
     raft = elected(entries=entries, voters="abc")
 
@@ -92,7 +92,7 @@ def test_a_new_leader_takes_an_earlier_leaders_change_for_pending() -> None:
     assert raft.configuration.voters == ("a", "b", "c", "d")
 
 
-def test_only_a_leader_changes_members() -> None:
+def test_only_leader_accepts_membership_changes() -> None:
     """Thesis §4.1."""
     raft = replica()
 
@@ -100,8 +100,8 @@ def test_only_a_leader_changes_members() -> None:
         raft.propose_change(AddLearner("x"))
 
 
-def test_raw_configurations_obey_the_same_rule() -> None:
-    """Whatever way an entry takes into the log."""
+def test_directly_proposed_configuration_waits_for_commit_in_current_term() -> None:
+    """The rule applies to `propose` as well as to `propose_change`."""
     raft = leader()
 
     with pytest.raises(ChangePending):
@@ -111,7 +111,7 @@ def test_raw_configurations_obey_the_same_rule() -> None:
 # --- single steps ---------------------------------------------------------------------------------------------------
 
 
-def test_a_learner_counts_for_nothing_until_it_is_promoted_and_at_once_then() -> None:
+def test_learner_counts_towards_majority_as_soon_as_promotion_is_appended() -> None:
     """Thesis §4.2.1."""
     raft = with_learner()
     assert raft.configuration.learners == ("x",)
@@ -140,7 +140,7 @@ def test_a_learner_that_lags_is_not_promoted() -> None:
         raft.propose_change(Promote("x"))
 
 
-def test_a_round_that_takes_longer_than_an_election_timeout_is_not_caught_up() -> None:
+def test_learner_is_not_promoted_if_catch_up_round_exceeds_election_timeout() -> None:
     """Thesis §4.2.1: rounds get shorter; only one that is short enough will do."""
     raft = replicating()
     raft.propose_change(AddLearner("x"))
@@ -159,8 +159,8 @@ def test_a_round_that_takes_longer_than_an_election_timeout_is_not_caught_up() -
         raft.propose_change(Promote("x"))
 
 
-def test_a_learner_is_promoted_by_itself_once_it_is_level() -> None:
-    """Thesis §4.2.1, without an operator who looks on."""
+def test_caught_up_learner_is_promoted_automatically() -> None:
+    """Thesis §4.2.1."""
     cluster = Cluster("abcx", voters="abc")
     cluster.elect("a")
     for number in range(20):
@@ -173,8 +173,8 @@ def test_a_learner_is_promoted_by_itself_once_it_is_level() -> None:
     assert cluster["a"].configuration.promotions == {}
 
 
-def test_what_another_data_directory_acknowledged_does_not_count() -> None:
-    """The other directory answered before the log named one. If that counted, the named one would vote too early."""
+def test_acks_from_learners_previous_incarnation_do_not_count() -> None:
+    """Another data directory replied before the log named one. Its acks would promote the named one too early."""
     raft = with_learner()
     raft.on_introduction("x", PeerInfo(7))
 
@@ -186,8 +186,8 @@ def test_what_another_data_directory_acknowledged_does_not_count() -> None:
         raft.propose_change(Promote("x"))
 
 
-def test_no_more_learners_wait_for_promotion_than_may_be_voters() -> None:
-    """Each leader in turn ended when it promoted one too many."""
+def test_pending_promotions_count_towards_voter_limit() -> None:
+    """Each successive leader once crashed when it promoted one learner too many."""
     raft = replicating("n00", voters=[f"n{count:02}" for count in range(24)])
 
     raft.propose_change(AddLearner("x", promote=True))
@@ -197,7 +197,7 @@ def test_no_more_learners_wait_for_promotion_than_may_be_voters() -> None:
         raft.propose_change(AddLearner("y", promote=True))
 
 
-def test_who_is_promised_the_place_of_one_that_was_demoted_counts_too() -> None:
+def test_replacement_of_demoted_voter_counts_towards_voter_limit() -> None:
     raft = replicating("n00", voters=[f"n{count:02}" for count in range(25)])
     for change in (Replace("n24", "x"), Demote("n24")):
         raft.propose_change(change)
@@ -208,8 +208,8 @@ def test_who_is_promised_the_place_of_one_that_was_demoted_counts_too() -> None:
         raft.propose_change(AddLearner("y", promote=True))
 
 
-def test_a_promotion_that_was_asked_for_survives_its_leader() -> None:
-    """The promotion is in the log, so the next leader sees to it."""
+def test_requested_promotion_survives_leader_crash() -> None:
+    """The request is in the log, so the next leader completes it."""
     cluster = Cluster("abcx", voters="abc")
     cluster.elect("a")
     cluster.put(b"1")
@@ -222,8 +222,8 @@ def test_a_promotion_that_was_asked_for_survives_its_leader() -> None:
     assert cluster[cluster.leader].configuration.voters == ("a", "b", "c", "x")
 
 
-def test_what_is_so_already_appends_nothing() -> None:
-    """Operators repeat themselves."""
+def test_no_op_membership_change_appends_nothing() -> None:
+    """Operators may repeat a request."""
     raft = with_learner()
     last = raft.log.last_index
 
@@ -247,8 +247,7 @@ def test_what_is_so_already_appends_nothing() -> None:
         (Replace("b", "c"), MemberExists, "c is already a voter: replace"),
     ],
 )
-def test_a_change_that_makes_no_sense_is_refused_by_name(change, error, words: str) -> None:
-    """Bad input gets one clear error, and nothing is appended."""
+def test_invalid_membership_change_raises_and_appends_nothing(change, error, words: str) -> None:
     raft = replicating()
     last = raft.log.last_index
 
@@ -258,8 +257,8 @@ def test_a_change_that_makes_no_sense_is_refused_by_name(change, error, words: s
     assert raft.log.last_index == last
 
 
-def test_who_is_about_to_take_one_place_takes_no_other() -> None:
-    """The dead voter that it was to replace would have stayed, and a healthy one gone."""
+def test_node_cannot_replace_two_voters_at_once() -> None:
+    """Otherwise the dead voter that it was to replace would stay, and a healthy one would be removed."""
     raft = replicating()
     raft.propose_change(Replace("b", "x"))
     let_commit(raft)
@@ -281,8 +280,8 @@ def test_a_change_that_would_leave_no_majority_alive_is_refused() -> None:
     assert raft.propose_change(Remove("c")) is not None
 
 
-def test_a_new_leader_does_not_take_the_dead_for_alive() -> None:
-    """A new leader has heard nobody yet. Only members that have answered it count as alive."""
+def test_new_leader_counts_only_responding_members_as_alive() -> None:
+    """A new leader knows nothing about a member until that member replies."""
     raft = leader()
     acknowledge(raft, "b")
     settle(raft)
@@ -291,7 +290,7 @@ def test_a_new_leader_does_not_take_the_dead_for_alive() -> None:
         raft.propose_change(Remove("b"))
 
 
-def test_the_last_voter_stays() -> None:
+def test_last_voter_cannot_be_removed() -> None:
     """Thesis §4.1: an empty configuration could never be left."""
     raft = leader(voters="a")
 
@@ -302,7 +301,7 @@ def test_the_last_voter_stays() -> None:
 # --- joint consensus ------------------------------------------------------------------------------------------------
 
 
-def test_a_replacement_goes_by_way_of_both_majorities() -> None:
+def test_replacement_goes_through_joint_consensus() -> None:
     """§6: C-old,new first, then C-new by itself."""
     raft = with_learner()
     raft.propose_change(Replace("c", "x"))
@@ -321,7 +320,7 @@ def test_a_replacement_goes_by_way_of_both_majorities() -> None:
     assert raft.configuration.members == {"a", "b", "x"}
 
 
-def test_one_half_of_a_joint_configuration_commits_nothing() -> None:
+def test_old_majority_alone_cannot_commit_in_joint_consensus() -> None:
     """§6: agreement requires separate majorities from both."""
     raft = with_learner(voters="abc")
     raft.propose_change(Demote("c"), joint=True)
@@ -352,8 +351,8 @@ def test_a_joint_configuration_is_left_only_when_it_is_committed() -> None:
     assert not raft.configuration.is_joint
 
 
-def test_a_new_leader_ends_a_joint_change_that_it_finds() -> None:
-    """§6: whoever is elected has C-old,new or the change never happened."""
+def test_new_leader_completes_inherited_joint_change() -> None:
+    """§6: the elected node has C-old,new, or else the change never happened."""
     payload = make_configuration("abd", outgoing="abc").encode()
     entries = [*log_of(1, 2), entry(2, 3, payload, kind=CONFIGURATION, count=0)]
     raft = replica(entries=entries)
@@ -372,7 +371,7 @@ def test_a_new_leader_ends_a_joint_change_that_it_finds() -> None:
 # --- removed and demoted leaders ------------------------------------------------------------------------------------
 
 
-def test_a_removed_leader_does_not_count_itself() -> None:
+def test_removed_leader_does_not_count_itself_in_majority() -> None:
     """Thesis §4.2.2: it manages a cluster that doesn't include itself."""
     raft = replicating()
     raft.propose_change(Remove("a"))
@@ -386,7 +385,7 @@ def test_a_removed_leader_does_not_count_itself() -> None:
     assert raft.log.committed == last
 
 
-def test_a_removed_leader_hands_over_and_goes() -> None:
+def test_removed_leader_transfers_leadership_and_steps_down() -> None:
     """Thesis §4.2.2: it steps down once C-new is committed; the best follower needn't wait for a timeout."""
     raft = replicating()
     raft.propose_change(Remove("a"))
@@ -403,7 +402,7 @@ def test_a_removed_leader_hands_over_and_goes() -> None:
 
 
 def test_a_removed_leader_begins_no_further_change() -> None:
-    """Thesis §4.2.2: those who have applied its removal don't hear it any more; without CheckQuorum it led for ever."""
+    """Thesis §4.2.2: nodes that have applied its removal ignore it. Without CheckQuorum, it once led forever."""
     raft = replicating(check_quorum=False)
     raft.propose_change(Remove("a"))
     settle(raft)
@@ -423,7 +422,7 @@ def test_a_removed_leader_begins_no_further_change() -> None:
     assert raft.take_output().changes[-1].why == "is no longer a voter"
 
 
-def test_a_leader_that_is_demoted_goes_too() -> None:
+def test_demoted_leader_transfers_leadership() -> None:
     """Like a removed leader, a demoted one has no vote, and hands over."""
     cluster = Cluster("abc")
     cluster.elect("a")
@@ -437,7 +436,7 @@ def test_a_leader_that_is_demoted_goes_too() -> None:
     assert cluster["a"].role == "follower"
 
 
-def test_a_removed_server_that_may_be_the_only_one_to_know_it_stands_for_election() -> None:
+def test_server_campaigns_while_its_own_removal_is_uncommitted() -> None:
     """Thesis §4.2.2: until C-new is committed, a server outside of it may be needed; it doesn't count itself."""
     cluster = Cluster("ab")
     cluster.elect("a")
@@ -471,8 +470,8 @@ def test_a_removed_server_gets_the_entry_that_removes_it() -> None:
     assert cluster.leader == "a"
 
 
-def test_a_removed_server_that_missed_it_disturbs_nobody() -> None:
-    """Thesis §4.2.3: strangers are not listened to; the others' leader stays."""
+def test_server_unaware_of_its_removal_does_not_disrupt_leader() -> None:
+    """Thesis §4.2.3: messages from non-members are dropped."""
     cluster = Cluster("abc", pre_vote=False)
     cluster.elect("a")
     cluster.put(b"1")

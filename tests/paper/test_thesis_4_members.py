@@ -1,4 +1,4 @@
-"""Raft §6; thesis §4: who is listened to, what members say of themselves, and what is in force after a cut."""
+"""Raft §6; thesis §4: peer admission, incarnations and addresses, and configurations after truncation."""
 
 from aegis_replication._core.consensus.changes import AddLearner, Remove
 from aegis_replication._core.consensus.configuration import Configuration, make_configuration
@@ -25,7 +25,7 @@ def acknowledge(raft, *peers: str, index: int | None = None) -> None:
 
 
 def let_commit(raft) -> None:
-    """All peers acknowledge all, until nothing more follows."""
+    """Acknowledge all entries from all peers until the leader appends no more."""
     for _ in range(6):
         settle(raft)
         if not raft.is_leader:
@@ -35,7 +35,7 @@ def let_commit(raft) -> None:
 
 
 def with_learner(**arguments):
-    """A leader of a, b, c with a learner x that is level."""
+    """Return a leader of a, b and c, with a caught-up learner x."""
     raft = replicating(**arguments)
     raft.propose_change(AddLearner("x"))
     let_commit(raft)
@@ -48,7 +48,7 @@ def with_learner(**arguments):
 # --- who is listened to ---------------------------------------------------------------------------------------------
 
 
-def test_a_learner_answers_a_candidate() -> None:
+def test_learner_answers_request_vote() -> None:
     """A learner may be a voter and not know it yet (thesis §4.2.2: votes don't depend on the voter's configuration)."""
     raft = replica("x", voters="abc", learners="x", term=2, log=(1, 2))
 
@@ -65,7 +65,7 @@ def test_a_learner_never_stands_for_election() -> None:
     assert (raft.role, raft.term) == ("follower", 1)
 
 
-def test_a_node_of_a_later_configuration_is_listened_to() -> None:
+def test_unknown_leader_with_newer_configuration_is_accepted() -> None:
     """Thesis §4.1: servers accept a leader that isn't in their configuration. Here: if it knows a later one."""
     raft = replica(term=2, log=(1, 2))
     assert told(raft, "y", append(3, (2, 2), [3])) == []
@@ -77,8 +77,8 @@ def test_a_node_of_a_later_configuration_is_listened_to() -> None:
     assert raft.log.last == EntryId(3, 3)
 
 
-def test_what_a_node_says_of_its_address_is_newer_than_what_the_log_says() -> None:
-    """Without a leader nobody can write the new one, and without the new one there may be no leader."""
+def test_peers_announced_address_overrides_address_in_log() -> None:
+    """Only a leader can log the new address, and electing one may require that address."""
     addresses = {"a": "h:1", "b": "h:2", "c": "h:3"}
     configuration = make_configuration("abc", addresses=addresses)
     raft = replica(entries=[entry(1, 1, configuration.encode(), kind=CONFIGURATION, count=0)])
@@ -88,8 +88,8 @@ def test_what_a_node_says_of_its_address_is_newer_than_what_the_log_says() -> No
     assert raft.peer_addresses == {"b": "g:2", "c": "h:3"}
 
 
-def test_a_node_that_knows_no_later_configuration_is_a_stranger() -> None:
-    """A removed node has an earlier one, and nothing to say."""
+def test_non_member_without_newer_configuration_is_refused() -> None:
+    """A removed node has an older configuration."""
     raft = replica(term=2, log=(1, 2))
 
     raft.on_introduction("y", PeerInfo(configuration=EntryId(1, 1)))
@@ -98,7 +98,7 @@ def test_a_node_that_knows_no_later_configuration_is_a_stranger() -> None:
     assert "not a member" in raft.configurations.member_refusal("y", PeerInfo(configuration=EntryId(1, 1))).reason
 
 
-def test_what_a_leader_wrote_that_was_cut_off_is_no_later_configuration() -> None:
+def test_peer_configurations_compare_by_term_before_index() -> None:
     """§5.4.1: the later term is newer. By the index alone, the new leader would be refused until the tail is gone."""
     payloads = [make_configuration("abc", learners=learners).encode() for learners in ("", "z")]
     raft = replica(entries=[entry(2, n, payload, kind=CONFIGURATION, count=0) for n, payload in enumerate(payloads, 1)])
@@ -107,8 +107,8 @@ def test_what_a_leader_wrote_that_was_cut_off_is_no_later_configuration() -> Non
     assert "not a member" in raft.configurations.member_refusal("y", PeerInfo(configuration=EntryId(1, 9))).reason
 
 
-def test_a_guest_is_a_stranger_again_once_its_configuration_is_here() -> None:
-    """A guest is listened to because it has a later configuration. Once that is here, it has nothing new to tell."""
+def test_non_member_is_ignored_once_its_configuration_has_arrived() -> None:
+    """A non-member is accepted only while it knows a newer configuration than this replica."""
     raft = replica(term=2, log=(1, 2))
     raft.on_introduction("y", PeerInfo(configuration=EntryId(2, 3)))
     payload = make_configuration("abc", learners="z").encode()
@@ -132,8 +132,8 @@ def test_a_voter_with_another_data_directory_is_refused() -> None:
 # --- what members say of themselves ---------------------------------------------------------------------------------
 
 
-def test_a_leader_logs_what_members_say_of_themselves() -> None:
-    """Incarnations protect, addresses let the others find them."""
+def test_leader_records_members_incarnations_and_addresses() -> None:
+    """Incarnations detect wiped nodes, and addresses let members find each other."""
     raft = replicating()
     raft.on_introduction("a", PeerInfo(1, "h:1"))
     raft.on_introduction("b", PeerInfo(2, "h:2"))
@@ -145,7 +145,7 @@ def test_a_leader_logs_what_members_say_of_themselves() -> None:
     assert raft.configuration.addresses == {"a": "h:1", "b": "h:2"}
 
 
-def test_a_known_incarnation_is_never_replaced_by_what_a_node_says() -> None:
+def test_recorded_incarnation_is_not_overwritten_by_peer() -> None:
     """Only an operator may decide that a voter's promises are void."""
     raft = replicating()
     raft.on_introduction("b", PeerInfo(2, "h:2"))
@@ -160,8 +160,8 @@ def test_a_known_incarnation_is_never_replaced_by_what_a_node_says() -> None:
     assert raft.configuration.addresses == {"b": "h:2"}
 
 
-def test_what_a_node_said_before_it_was_removed_is_forgotten() -> None:
-    """The next node under its name may be another one."""
+def test_removed_nodes_incarnation_is_forgotten() -> None:
+    """A different node may be added under the same name."""
     raft = replicating()
     raft.on_introduction("c", PeerInfo(5))
     time_out(raft)
@@ -177,8 +177,8 @@ def test_what_a_node_said_before_it_was_removed_is_forgotten() -> None:
     assert raft.configuration.incarnations == {}
 
 
-def test_a_member_added_anew_has_acknowledged_nothing() -> None:
-    """The empty disk of the new member holds nothing of what the old one held."""
+def test_member_added_with_new_incarnation_restarts_replication_from_zero() -> None:
+    """The new member's disk has none of the old member's entries."""
     raft = with_learner()
     raft.propose_change(AddLearner("x", incarnation=1))
     let_commit(raft)
@@ -195,7 +195,7 @@ def test_a_member_added_anew_has_acknowledged_nothing() -> None:
 # --- falling back ---------------------------------------------------------------------------------------------------
 
 
-def test_two_configurations_cut_away_at_once_leave_the_last_one_in_the_log() -> None:
+def test_truncating_two_configurations_leaves_latest_remaining_one_in_effect() -> None:
     """Thesis §4.1; a truncated tail with several of them (as in a known bug of another implementation)."""
     raft = replica(term=2, log=(1, 2))
     for index, voters in ((3, "abcd"), (4, "abcde")):

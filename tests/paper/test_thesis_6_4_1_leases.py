@@ -1,4 +1,4 @@
-"""Thesis §6.4.1: when a leader may answer without asking, and what voters do for that. (Also §3.10, §4.2.3.)"""
+"""Thesis §6.4.1, §3.10 and §4.2.3: read leases on the leader, and the voters' promise not to vote."""
 
 import pytest
 
@@ -26,13 +26,13 @@ LEASE_MS = 150
 
 
 def leased_log(voters: str = "abc", outgoing: str = "") -> list[Entry]:
-    """A log whose first entry switches leases on."""
+    """Return a log whose first entry enables leases."""
     payload = make_configuration(voters, outgoing=outgoing, lease_ms=LEASE_MS).encode()
     return [entry(1, 1, payload, kind=CONFIGURATION, count=0)]
 
 
 def leading(voters: str = "abc", outgoing: str = "") -> CheckedRaft:
-    """A leader that has just won, once it no longer held back its votes; its no-op isn't committed."""
+    """Return a leader that was elected after the startup vote delay. Its no-op isn't committed."""
     raft = replica(voters="".join(sorted({*voters, *outgoing})), entries=leased_log(voters, outgoing))
     while raft.role == "follower":
         time_out(raft)
@@ -46,7 +46,7 @@ def leading(voters: str = "abc", outgoing: str = "") -> CheckedRaft:
 
 
 def leasing(voters: str = "abc", outgoing: str = "") -> CheckedRaft:
-    """A leader whose no-op is committed and whose last heartbeat, sent now, nobody has answered."""
+    """Return a leader whose no-op is committed, and whose heartbeat, just sent, is unanswered."""
     raft = leading(voters, outgoing)
     for peer in sorted(raft.configuration.members - {raft.node}):
         raft.step(peer, AppendReply(raft.term, 0, raft.log.last_index))
@@ -56,13 +56,13 @@ def leasing(voters: str = "abc", outgoing: str = "") -> CheckedRaft:
 
 
 def beat(raft: CheckedRaft) -> int:
-    """Let a heartbeat leave; its round."""
+    """Send a heartbeat and return its round."""
     raft.tick(raft.deadline_ms)
     return max(message.round for message in only(settle(raft), AppendEntries))
 
 
 def is_leased(raft: CheckedRaft) -> bool:
-    """Whether a read that comes now is answered by the lease."""
+    """Return whether a read would now be served under the lease."""
     ticket = raft.read()
     output = raft.take_output()
     return [each for each, _, _ in output.leased_reads] == [ticket]
@@ -75,7 +75,7 @@ def now_ms(raft: CheckedRaft) -> float:
 # --- the leader -----------------------------------------------------------------------------------------------------
 
 
-def test_a_leader_that_a_majority_has_answered_reads_without_asking() -> None:
+def test_leader_gains_lease_when_majority_acknowledges_heartbeat() -> None:
     raft = leasing()
     before = is_leased(raft)
 
@@ -85,7 +85,7 @@ def test_a_leader_that_a_majority_has_answered_reads_without_asking() -> None:
     assert is_leased(raft)
 
 
-def test_a_read_by_lease_waits_for_what_was_committed_when_it_came() -> None:
+def test_lease_read_uses_current_commit_index() -> None:
     raft = leasing()
     raft.step("b", AppendReply(raft.term, beat(raft), raft.log.last_index))
 
@@ -96,8 +96,8 @@ def test_a_read_by_lease_waits_for_what_was_committed_when_it_came() -> None:
     assert output.reads == []
 
 
-def test_a_lease_runs_from_when_the_round_was_sent() -> None:
-    """The answer may be late; a voter promised nothing beyond what it heard. (Leases once ran from the answer.)"""
+def test_lease_starts_when_heartbeat_was_sent() -> None:
+    """The reply may be late, and a voter's promise starts at the heartbeat. (Leases once started at the reply.)"""
     raft = leasing()
     round_, sent_ms = beat(raft), now_ms(raft)
     raft.tick(sent_ms + 40)
@@ -107,13 +107,13 @@ def test_a_lease_runs_from_when_the_round_was_sent() -> None:
     assert raft.lease_until_ms == pytest.approx(sent_ms + LEASE_MS * SAFE_PART)
 
 
-def test_a_lease_is_shorter_than_what_voters_promise_by_what_clocks_may_differ() -> None:
+def test_lease_duration_allows_for_clock_drift() -> None:
     slow, fast = 0.9, 1.1
 
     assert LEASE_MS * SAFE_PART / slow <= LEASE_MS / fast
 
 
-def test_a_lease_ends_by_itself() -> None:
+def test_lease_expires_without_renewal() -> None:
     raft = leasing()
     round_ = beat(raft)
     raft.step("b", AppendReply(raft.term, round_, raft.log.last_index))
@@ -124,7 +124,7 @@ def test_a_lease_ends_by_itself() -> None:
     assert not is_leased(raft)
 
 
-def test_an_answer_to_an_earlier_round_renews_nothing() -> None:
+def test_reply_to_earlier_round_does_not_extend_lease() -> None:
     raft = leasing()
     first, first_ms = beat(raft), now_ms(raft)
     raft.read_by_round()
@@ -135,7 +135,7 @@ def test_an_answer_to_an_earlier_round_renews_nothing() -> None:
     assert raft.lease_until_ms == pytest.approx(first_ms + LEASE_MS * SAFE_PART)
 
 
-def test_a_leader_without_an_own_commit_has_no_lease() -> None:
+def test_leader_has_no_lease_before_commit_in_current_term() -> None:
     """§8: it doesn't know yet what is committed."""
     raft = leading()
     raft.tick(raft.deadline_ms)
@@ -146,8 +146,8 @@ def test_a_leader_without_an_own_commit_has_no_lease() -> None:
     assert not is_leased(raft)
 
 
-def test_only_voters_count_whose_disk_knows_of_the_lease() -> None:
-    """Any other may restart, forget whom it heard, and vote at once."""
+def test_lease_counts_only_voters_with_durable_lease_setting() -> None:
+    """Any other voter may restart, forget its leader, and vote at once."""
     raft = leasing()
     raft.set_lease(0)
     settle(raft)
@@ -166,8 +166,8 @@ def test_only_voters_count_whose_disk_knows_of_the_lease() -> None:
     assert is_leased(raft)
 
 
-def test_a_joint_configuration_needs_both_majorities() -> None:
-    """Thesis §4.3: each half alone can elect somebody."""
+def test_lease_in_joint_configuration_needs_both_majorities() -> None:
+    """Thesis §4.3: each majority alone can elect a leader."""
     raft = leasing("abc", outgoing="ade")
     round_ = beat(raft)
     last = raft.log.last_index
@@ -180,7 +180,7 @@ def test_a_joint_configuration_needs_both_majorities() -> None:
     assert is_leased(raft)
 
 
-def test_a_configuration_ends_the_lease_until_a_round_after_it() -> None:
+def test_configuration_change_suspends_lease_until_next_round() -> None:
     raft = leasing()
     earlier = beat(raft)
     raft.step("b", AppendReply(raft.term, earlier, raft.log.last_index))
@@ -195,8 +195,8 @@ def test_a_configuration_ends_the_lease_until_a_round_after_it() -> None:
     assert is_leased(raft)
 
 
-def test_a_leader_that_has_asked_another_to_take_over_has_no_lease_in_that_term_any_more() -> None:
-    """Thesis §3.10, §6.4.1: the other needs nobody's patience. (A failed hand-over once left the lease in force.)"""
+def test_leadership_transfer_disables_lease_for_rest_of_term() -> None:
+    """Thesis §3.10, §6.4.1: the target is elected without delay. (A failed transfer once kept the lease.)"""
     raft = leasing()
     for peer in "bc":
         raft.step(peer, AppendReply(raft.term, beat(raft), raft.log.last_index))
@@ -215,7 +215,7 @@ def test_a_leader_that_has_asked_another_to_take_over_has_no_lease_in_that_term_
     assert not is_leased(raft)
 
 
-def test_a_read_that_missed_its_lease_is_confirmed_by_a_round() -> None:
+def test_read_without_lease_falls_back_to_heartbeat_round() -> None:
     raft = leasing()
     raft.step("b", AppendReply(raft.term, beat(raft), raft.log.last_index))
 
@@ -227,7 +227,7 @@ def test_a_read_that_missed_its_lease_is_confirmed_by_a_round() -> None:
     assert raft.take_output().reads == [(ticket, raft.log.committed)]
 
 
-def test_leases_are_switched_one_change_at_a_time() -> None:
+def test_only_one_lease_setting_change_is_pending_at_a_time() -> None:
     raft = leasing()
     raft.set_lease(0)
 
@@ -235,7 +235,7 @@ def test_leases_are_switched_one_change_at_a_time() -> None:
         raft.set_lease(LEASE_MS)
 
 
-def test_switching_to_what_is_so_already_changes_nothing() -> None:
+def test_unchanged_lease_setting_appends_nothing() -> None:
     raft = leasing()
     last = raft.log.last
 
@@ -246,8 +246,8 @@ def test_switching_to_what_is_so_already_changes_nothing() -> None:
 # --- the voters -----------------------------------------------------------------------------------------------------
 
 
-def test_a_voter_that_has_just_started_votes_for_nobody_for_a_while() -> None:
-    """Before it restarted, it may have heard a leader that counts on it. (Such a voter once voted at once.)"""
+def test_restarted_voter_withholds_votes_for_lease_period() -> None:
+    """A leader's lease may rely on a promise from before the restart. (Such a voter once voted at once.)"""
     raft = replica(entries=leased_log(), election_timeout=(150, 300))
 
     raft.tick(299.0)
@@ -259,8 +259,8 @@ def test_a_voter_that_has_just_started_votes_for_nobody_for_a_while() -> None:
     assert [(reply.term, reply.granted) for reply in later] == [(2, True)]
 
 
-def test_a_voter_that_has_just_started_believes_no_end_of_leases_that_may_be_cut_away() -> None:
-    """The entry that ends leases may have died with its leader. Another leader then counts on this voter."""
+def test_restarted_voter_withholds_votes_if_disabling_leases_is_uncommitted() -> None:
+    """The entry that disables leases may be truncated, and another leader's lease may then rely on this voter."""
     off = entry(1, 2, make_configuration("abc").encode(), kind=CONFIGURATION, count=0)
     raft = replica(entries=[*leased_log(), off], election_timeout=(150, 300))
     raft.tick(299.0)
@@ -268,7 +268,7 @@ def test_a_voter_that_has_just_started_believes_no_end_of_leases_that_may_be_cut
     assert told(raft, "b", request_vote(2, last=(1, 2))) == []
 
 
-def test_a_voter_that_has_just_started_promises_no_vote_either() -> None:
+def test_restarted_voter_refuses_pre_votes_for_lease_period() -> None:
     raft = replica(entries=leased_log(), election_timeout=(150, 300))
     raft.tick(299.0)
 
@@ -277,7 +277,7 @@ def test_a_voter_that_has_just_started_promises_no_vote_either() -> None:
     assert [reply.granted for reply in replies] == [False]
 
 
-def test_a_voter_that_has_just_started_does_not_stand_for_election_either() -> None:
+def test_restarted_voter_does_not_campaign_during_lease_period() -> None:
     raft = replica(entries=leased_log(), election_timeout=(150, 300))
 
     while raft.deadline_ms < 300.0:
@@ -287,7 +287,7 @@ def test_a_voter_that_has_just_started_does_not_stand_for_election_either() -> N
     assert only(settle(raft), RequestVote) == []
 
 
-def test_a_vote_that_the_leader_itself_asked_for_is_given_at_once() -> None:
+def test_forced_vote_request_is_granted_during_lease_period() -> None:
     """Thesis §3.10: the leader has given up its lease."""
     raft = replica(entries=leased_log())
 
@@ -296,7 +296,7 @@ def test_a_vote_that_the_leader_itself_asked_for_is_given_at_once() -> None:
     assert [reply.granted for reply in replies] == [True]
 
 
-def test_without_leases_a_voter_that_has_just_started_votes() -> None:
+def test_restarted_voter_votes_immediately_when_leases_are_off() -> None:
     raft = replica()
 
     replies = only(told(raft, "b", request_vote(2)), VoteReply)
@@ -304,8 +304,8 @@ def test_without_leases_a_voter_that_has_just_started_votes() -> None:
     assert [reply.granted for reply in replies] == [True]
 
 
-def test_a_voter_helps_nobody_to_lead_for_as_long_as_the_group_agreed() -> None:
-    """Whatever its own settings say: a shorter patience and no check_quorum."""
+def test_voter_honors_groups_lease_period_over_its_own_timeouts() -> None:
+    """This voter has a shorter election timeout, and check_quorum is off."""
     raft = replica(
         entries=leased_log(), election_timeout=(20, 40), heartbeat_interval=5, check_quorum=False, pre_vote=False
     )
@@ -323,8 +323,8 @@ def test_a_voter_helps_nobody_to_lead_for_as_long_as_the_group_agreed() -> None:
     assert [reply.granted for reply in later] == [True]
 
 
-def test_a_later_term_does_not_make_a_voter_forget_whom_it_heard() -> None:
-    """The lease is by clocks, not by terms: a candidate that never won may have raised the term."""
+def test_voter_keeps_lease_promise_after_term_increase() -> None:
+    """A lease depends on time, not on terms: a candidate that never won may have raised the term."""
     raft = replica(entries=leased_log())
     raft.tick(1000.0)
     raft.step("c", append(1, (1, 1)))
@@ -336,7 +336,7 @@ def test_a_later_term_does_not_make_a_voter_forget_whom_it_heard() -> None:
     assert [reply.granted for reply in replies] == [False]
 
 
-def test_a_lost_connection_does_not_shorten_what_a_voter_promised() -> None:
+def test_voter_keeps_lease_promise_after_leader_disconnects() -> None:
     raft = replica(entries=leased_log())
     raft.tick(1000.0)
     raft.step("c", append(1, (1, 1)))
@@ -350,7 +350,7 @@ def test_a_lost_connection_does_not_shorten_what_a_voter_promised() -> None:
 # --- both together --------------------------------------------------------------------------------------------------
 
 
-def test_nobody_leads_while_a_leader_that_was_cut_off_has_its_lease() -> None:
+def test_no_new_leader_is_elected_before_partitioned_leaders_lease_expires() -> None:
     cluster = Cluster("abc", heartbeat_interval=50)
     cluster.elect("a")
     cluster["a"].set_lease(LEASE_MS)
@@ -371,7 +371,7 @@ def test_nobody_leads_while_a_leader_that_was_cut_off_has_its_lease() -> None:
 # --- how old a state may be -----------------------------------------------------------------------------------------
 
 
-def test_a_proof_counts_once_its_entry_is_applied() -> None:
+def test_freshness_proof_takes_effect_once_its_entry_is_applied() -> None:
     freshness = Freshness(0)
     freshness.prove(1000.0, 7)
 
@@ -382,7 +382,7 @@ def test_a_proof_counts_once_its_entry_is_applied() -> None:
     assert after == pytest.approx(1000.0 + 90.0), "a tenth less: this clock may be slow"
 
 
-def test_a_proof_that_says_less_is_ignored() -> None:
+def test_weaker_freshness_proof_is_ignored() -> None:
     freshness = Freshness(0)
     freshness.prove(1000.0, 7)
     freshness.prove(900.0, 9)

@@ -1,4 +1,4 @@
-"""Thesis §6.4: a follower answers reads after asking its leader which entry to wait for."""
+"""Thesis §6.4: follower reads, which ask the leader for a read index."""
 
 from typing import Any
 
@@ -14,14 +14,14 @@ from tests.support.raft_replicas import CheckedRaft, append, only, replica, repl
 
 
 def following(**arguments: Any) -> CheckedRaft:
-    """A follower that hears leader b in term 2."""
+    """Return a follower of leader b in term 2."""
     raft = replica(term=2, **arguments)
     raft.step("b", append(2, (1, 1)))
     settle(raft)
     return raft
 
 
-def test_a_follower_asks_its_leader_once_for_all_reads_of_a_turn() -> None:
+def test_follower_sends_one_read_index_request_to_leader() -> None:
     raft = following()
 
     raft.ask_leader()
@@ -31,7 +31,7 @@ def test_a_follower_asks_its_leader_once_for_all_reads_of_a_turn() -> None:
     assert asked[0][1].term == 2
 
 
-def test_a_follower_answers_at_the_entry_that_the_leader_named() -> None:
+def test_follower_serves_read_at_leaders_read_index() -> None:
     raft = following()
     ticket = raft.ask_leader()
     (question,) = only(settle(raft), ReadIndex)
@@ -41,7 +41,7 @@ def test_a_follower_answers_at_the_entry_that_the_leader_named() -> None:
     assert raft.take_output().reads == [(ticket, 17)]
 
 
-def test_a_leader_answers_a_follower_after_a_round_that_began_after_the_question() -> None:
+def test_leader_answers_read_index_after_new_heartbeat_round() -> None:
     raft = replicating()
 
     before = told(raft, "b", ReadIndex(raft.term, 5))
@@ -52,7 +52,7 @@ def test_a_leader_answers_a_follower_after_a_round_that_began_after_the_question
     assert [message for _, message in after] == [ReadIndexReply(raft.term, 5, raft.log.committed)]
 
 
-def test_one_round_serves_the_leaders_own_reads_and_all_followers_questions() -> None:
+def test_one_round_confirms_leader_and_follower_reads() -> None:
     raft = replicating()
     ticket = raft.read()
     raft.step("b", ReadIndex(raft.term, 5))
@@ -66,7 +66,7 @@ def test_one_round_serves_the_leaders_own_reads_and_all_followers_questions() ->
     assert [message.number for _, message in output.messages] == [5, 9]
 
 
-def test_an_answer_of_an_earlier_term_serves_nothing() -> None:
+def test_read_index_reply_from_earlier_term_is_ignored() -> None:
     raft = following()
     raft.ask_leader()
     (question,) = only(settle(raft), ReadIndex)
@@ -76,8 +76,8 @@ def test_an_answer_of_an_earlier_term_serves_nothing() -> None:
     assert raft.take_output().reads == []
 
 
-def test_an_answer_serves_only_what_was_asked_under_its_number() -> None:
-    """(Late answers to a question sent twice once confirmed a newer read.)"""
+def test_duplicate_read_index_reply_does_not_confirm_newer_read() -> None:
+    """Late replies to a resent request once confirmed a newer read."""
     raft = following()
     first = raft.ask_leader()
     (question,) = only(settle(raft), ReadIndex)
@@ -91,8 +91,8 @@ def test_an_answer_serves_only_what_was_asked_under_its_number() -> None:
     assert raft.take_output().reads == []
 
 
-def test_a_number_is_not_used_again_by_the_next_life_of_a_node() -> None:
-    """Else an answer to the life before would serve a read of this one."""
+def test_read_index_request_numbers_differ_across_restarts() -> None:
+    """Otherwise a reply from before the restart could confirm a new read."""
     numbers = set()
 
     for seed in range(50):
@@ -103,7 +103,7 @@ def test_a_number_is_not_used_again_by_the_next_life_of_a_node() -> None:
     assert len(numbers) == 50
 
 
-def test_a_question_without_an_answer_is_asked_again_under_its_number() -> None:
+def test_unanswered_read_index_request_is_resent_with_same_number() -> None:
     raft = following(heartbeat_interval=50)
     raft.ask_leader()
     first = only(settle(raft), ReadIndex)
@@ -114,8 +114,8 @@ def test_a_question_without_an_answer_is_asked_again_under_its_number() -> None:
     assert again == first
 
 
-def test_reads_that_lose_their_leader_are_named() -> None:
-    """Whoever waits must be told to ask again."""
+def test_pending_reads_are_reported_lost_on_leader_change() -> None:
+    """Waiting clients must be told to retry."""
     raft = following()
     ticket = raft.ask_leader()
     settle(raft)
@@ -127,14 +127,14 @@ def test_reads_that_lose_their_leader_are_named() -> None:
     assert "1 waiting read dropped" in output.changes[-1].why
 
 
-def test_a_follower_without_a_leader_takes_no_read() -> None:
+def test_follower_read_without_leader_raises_not_leader() -> None:
     raft = replica(term=2)
 
     with pytest.raises(NotLeader, match="without a leader"):
         raft.ask_leader()
 
 
-def test_a_leader_reads_for_itself() -> None:
+def test_ask_leader_on_leader_performs_local_read() -> None:
     raft = replicating()
 
     ticket = raft.ask_leader()
@@ -144,8 +144,8 @@ def test_a_leader_reads_for_itself() -> None:
     assert raft.take_output().reads == [(ticket, raft.log.committed)]
 
 
-def test_a_learner_may_ask_too() -> None:
-    """Thesis §4.2.1: it has no say, and reads like any follower."""
+def test_learner_can_request_read_index() -> None:
+    """Thesis §4.2.1: a learner doesn't vote, but reads like any follower."""
     raft = replicating(voters="abc", learners="x")
 
     round_ = only(told(raft, "x", ReadIndex(raft.term, 5)), AppendEntries)[0].round
@@ -154,7 +154,7 @@ def test_a_learner_may_ask_too() -> None:
     assert answers == [("x", ReadIndexReply(raft.term, 5, raft.log.committed))]
 
 
-def test_a_leader_in_a_minority_confirms_no_follower() -> None:
+def test_minority_leader_confirms_no_follower_read() -> None:
     cluster = Cluster("abcde")
     cluster.elect("a")
     for other in "cde":
@@ -167,7 +167,7 @@ def test_a_leader_in_a_minority_confirms_no_follower() -> None:
     assert cluster.reads["b"] == []
 
 
-def test_a_question_that_is_asked_again_waits_once() -> None:
+def test_duplicate_read_index_request_is_queued_once() -> None:
     queue = ReadQueue()
     for _ in range(3):
         queue.add(Question("b", 7))
@@ -183,7 +183,7 @@ def test_a_question_that_is_asked_again_waits_once() -> None:
 # --- reads that take any committed state ----------------------------------------------------------------------------
 
 
-def test_one_never_goes_back_behind_a_restart() -> None:
+def test_stale_read_never_shows_older_state_after_restart() -> None:
     freshness = Freshness(9)  # entries up to 9 were in the log, and perhaps shown, before this process began
 
     freshness.on_leader(3, 5)
@@ -192,7 +192,7 @@ def test_one_never_goes_back_behind_a_restart() -> None:
     assert freshness.may_show(EntryId(3, 9))
 
 
-def test_a_newcomer_answers_nothing_before_it_has_caught_up() -> None:
+def test_new_replica_serves_no_stale_read_before_catching_up() -> None:
     freshness = Freshness(0)
 
     assert not freshness.may_show(EntryId(0, 0)), "nobody has told it anything"
@@ -202,7 +202,7 @@ def test_a_newcomer_answers_nothing_before_it_has_caught_up() -> None:
     assert freshness.may_show(EntryId(4, 100))
 
 
-def test_a_new_leader_that_has_committed_nothing_yet_does_not_make_a_newcomer_ready() -> None:
+def test_new_replica_serves_no_stale_read_before_new_leaders_first_commit() -> None:
     freshness = Freshness(0)
 
     freshness.on_leader(4, 0)

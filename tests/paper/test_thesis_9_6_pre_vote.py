@@ -1,4 +1,4 @@
-"""Raft thesis §9.6: a node asks whether it could win without disturbing a leader that others hear."""
+"""Raft thesis §9.6: pre-vote, in which a node checks that it could win before it starts an election."""
 
 import pytest
 
@@ -19,7 +19,7 @@ from tests.support.raft_replicas import (
 from tests.support.variants import long
 
 
-def test_a_pre_candidate_enters_no_term_and_votes_for_nobody() -> None:
+def test_pre_candidate_changes_neither_term_nor_vote() -> None:
     """A candidate only increments its term if it first learns from a majority that they would be willing to vote."""
     raft = replica(term=3, log=(1, 3))
 
@@ -32,7 +32,7 @@ def test_a_pre_candidate_enters_no_term_and_votes_for_nobody() -> None:
 
 
 def test_a_pre_candidate_forgets_its_leader() -> None:
-    """Else it would keep others, and itself, from believing that the leader is gone."""
+    """Otherwise it would still consider the leader active, and refuse the pre-votes of others."""
     raft = replica(term=3)
     raft.step("b", append(3))
 
@@ -64,7 +64,7 @@ def test_pre_votes_for_another_term_do_not_count() -> None:
     assert (raft.role, raft.term) == ("pre-candidate", 3)
 
 
-def test_votes_are_not_pre_votes() -> None:
+def test_vote_does_not_count_as_pre_vote() -> None:
     """A late vote of this term's lost election says nothing about the next."""
     raft = replica(term=3)
     time_out(raft)
@@ -74,8 +74,8 @@ def test_votes_are_not_pre_votes() -> None:
     assert raft.role == "pre-candidate"
 
 
-def test_pre_votes_are_not_votes() -> None:
-    """A late pre-vote binds nobody, so it elects nobody."""
+def test_pre_vote_does_not_count_as_vote() -> None:
+    """A pre-vote is not binding, so a late one must not elect a candidate."""
     raft = replica(term=3, voters="abcde")
     time_out(raft)
     for voter in "bc":
@@ -88,8 +88,8 @@ def test_pre_votes_are_not_votes() -> None:
     assert raft.role == "candidate"
 
 
-def test_a_pre_vote_binds_nobody() -> None:
-    """Pre-votes can be given to any number of candidates, and move neither term nor vote nor clock."""
+def test_granting_pre_vote_changes_no_state() -> None:
+    """Pre-votes can be granted to any number of candidates, and change neither term, vote nor election timer."""
     raft = replica(term=3)
     before = raft.deadline_ms
 
@@ -99,7 +99,7 @@ def test_a_pre_vote_binds_nobody() -> None:
     assert (raft.term, raft.voted_for, raft.deadline_ms) == (3, None, before)
 
 
-def test_a_pre_vote_is_refused_while_the_leader_is_heard() -> None:
+def test_pre_vote_is_refused_while_leader_is_active() -> None:
     """A server grants only if it has not heard from a valid leader for a baseline election timeout."""
     raft = replica(term=3)
     raft.step("b", append(3))
@@ -112,15 +112,15 @@ def test_a_pre_vote_is_refused_while_the_leader_is_heard() -> None:
     assert told(raft, "c", request_vote(4, pre=True)) == [("c", VoteReply(4, True, pre=True))]
 
 
-def test_a_pre_vote_is_refused_to_a_log_that_is_behind() -> None:
-    """... or if the candidate's log is not sufficiently up-to-date."""
+def test_pre_vote_is_refused_to_outdated_log() -> None:
+    """A server grants a pre-vote only if the candidate's log is sufficiently up-to-date."""
     raft = replica(term=3, log=(1, 3))
 
     assert told(raft, "b", request_vote(4, last=(1, 50), pre=True)) == [("b", VoteReply(3, False, pre=True))]
 
 
 def test_a_leader_refuses_pre_votes() -> None:
-    """A leader counts as one that hears a leader."""
+    """A leader always knows of an active leader: itself."""
     raft = replicating()
 
     sent = told(raft, "b", request_vote(raft.term + 1, pre=True))
@@ -128,14 +128,14 @@ def test_a_leader_refuses_pre_votes() -> None:
     assert sent == [("b", VoteReply(raft.term, False, pre=True))]
 
 
-def test_a_pre_vote_of_an_earlier_term_is_answered_with_the_own_one() -> None:
-    """Never dropped: a candidate behind would ask for ever, and a cluster of mixed terms would elect nobody."""
+def test_stale_pre_vote_is_refused_with_current_term() -> None:
+    """If it were dropped, a stale candidate would retry forever, and nodes in mixed terms would elect no leader."""
     raft = replica(term=8)
 
     assert told(raft, "b", request_vote(5, pre=True)) == [("b", VoteReply(8, False, pre=True))]
 
 
-def test_a_refusal_from_a_later_term_takes_the_pre_candidate_there() -> None:
+def test_pre_candidate_adopts_later_term_from_refusal() -> None:
     """Else nodes with the longest log and nodes in the highest term would block each other."""
     raft = replica(term=3)
     time_out(raft)
@@ -145,7 +145,7 @@ def test_a_refusal_from_a_later_term_takes_the_pre_candidate_there() -> None:
     assert (raft.role, raft.term) == ("follower", 8)
 
 
-def test_the_longest_log_and_the_highest_term_do_not_block_each_other() -> None:
+def test_leader_is_elected_when_highest_term_has_shortest_log() -> None:
     """One node has the highest term, the others have the longest log. They elect a leader all the same."""
     cluster = Cluster("abc")
     cluster.elect("a")
@@ -167,8 +167,8 @@ def test_the_longest_log_and_the_highest_term_do_not_block_each_other() -> None:
     assert cluster["c"].log.last == cluster["b"].log.last
 
 
-def test_a_lost_pre_vote_ends_before_its_timeout() -> None:
-    """A majority that would not vote leaves nothing to wait for."""
+def test_pre_candidate_refused_by_majority_reverts_to_follower() -> None:
+    """It can no longer win, so it doesn't wait for its timeout."""
     raft = replica(term=3)
     time_out(raft)
 
@@ -188,7 +188,7 @@ def test_a_pre_candidate_follows_a_leader_of_its_term() -> None:
     assert (raft.role, raft.leader, raft.term) == ("follower", "b", 3)
 
 
-def test_a_pre_candidate_asks_again_when_nobody_answers() -> None:
+def test_pre_candidate_retries_after_timeout_in_same_term() -> None:
     """§5.2, for pre-votes; the term stays."""
     raft = replica(term=3)
     time_out(raft)
@@ -200,7 +200,7 @@ def test_a_pre_candidate_asks_again_when_nobody_answers() -> None:
     assert len(only(settle(raft), RequestVote)) == 2
 
 
-def test_a_node_that_was_cut_off_disturbs_nobody_when_it_returns() -> None:
+def test_rejoining_partitioned_node_does_not_disrupt_leader() -> None:
     """A partitioned server will not be able to increment its term."""
     cluster = Cluster("abc")
     cluster.elect("a")
@@ -215,8 +215,8 @@ def test_a_node_that_was_cut_off_disturbs_nobody_when_it_returns() -> None:
     assert (cluster.leaders, cluster["a"].term, cluster["c"].term) == (["a"], term, term)
 
 
-def test_without_pre_vote_a_node_that_was_cut_off_returns_with_a_later_term() -> None:
-    """The same with the switch off shows that the test above can fail; the leader must step down and does."""
+def test_without_pre_vote_rejoining_node_forces_new_term() -> None:
+    """This shows that the previous test can fail."""
     cluster = Cluster("abc", pre_vote=False)
     cluster.elect("a")
     cluster.isolate("c")
@@ -230,7 +230,7 @@ def test_without_pre_vote_a_node_that_was_cut_off_returns_with_a_later_term() ->
 
 
 def test_a_leader_learns_of_a_later_term_from_a_node_that_refuses_its_appends() -> None:
-    """§5.1: a node that got ahead must say so, or it would neither follow nor be followed."""
+    """§5.1: a node in a later term must reply with it, or it could neither follow nor lead."""
     cluster = Cluster("abc")
     cluster.elect("a")
     term = cluster["a"].term
@@ -249,8 +249,8 @@ def test_a_leader_learns_of_a_later_term_from_a_node_that_refuses_its_appends() 
     assert len(cluster.leaders) == 1
 
 
-def test_losing_the_leaders_connection_starts_a_pre_vote_early_and_no_election() -> None:
-    """A dead process is noticed at once; a mere broken connection costs nobody the leader."""
+def test_leader_disconnect_triggers_early_pre_vote() -> None:
+    """A dead process is noticed at once, but a broken connection alone doesn't depose the leader."""
     raft = replica(term=3)
     raft.step("b", append(3))
     settle(raft)
@@ -263,7 +263,7 @@ def test_losing_the_leaders_connection_starts_a_pre_vote_early_and_no_election()
     assert (raft.role, raft.term) == ("pre-candidate", 3)
 
 
-def test_losing_another_connection_means_nothing_to_a_follower() -> None:
+def test_non_leader_disconnect_does_not_change_election_timer() -> None:
     """Only the leader's connection tells whether the leader lives."""
     raft = replica(term=3)
     raft.step("b", append(3))
@@ -274,8 +274,8 @@ def test_losing_another_connection_means_nothing_to_a_follower() -> None:
     assert raft.deadline_ms == before
 
 
-def test_without_pre_vote_a_lost_connection_starts_nothing_early() -> None:
-    """An election must never start for that."""
+def test_without_pre_vote_leader_disconnect_triggers_no_early_election() -> None:
+    """A lost connection alone must never start an election."""
     raft = replica(term=3, pre_vote=False)
     raft.step("b", append(3))
     before = raft.deadline_ms
@@ -285,7 +285,7 @@ def test_without_pre_vote_a_lost_connection_starts_nothing_early() -> None:
     assert raft.deadline_ms == before
 
 
-def test_a_node_that_lost_its_leaders_connection_grants_pre_votes_at_once() -> None:
+def test_follower_grants_pre_votes_immediately_after_leader_disconnect() -> None:
     """All who have lost the leader can agree within milliseconds, because none of them hears one any more."""
     raft = replica(term=3)
     raft.step("b", append(3))
@@ -296,8 +296,8 @@ def test_a_node_that_lost_its_leaders_connection_grants_pre_votes_at_once() -> N
     assert told(raft, "c", request_vote(4, pre=True)) == [("c", VoteReply(4, True, pre=True))]
 
 
-def test_a_dead_leader_is_replaced_within_a_heartbeat_of_its_connections_breaking() -> None:
-    """Nobody waits for the election timeout."""
+def test_crashed_leader_is_replaced_within_a_heartbeat_of_disconnect() -> None:
+    """The followers don't wait for the election timeout."""
     cluster = Cluster("abc")
     cluster.elect("a")
     cluster.crash("a")
@@ -309,7 +309,7 @@ def test_a_dead_leader_is_replaced_within_a_heartbeat_of_its_connections_breakin
     assert cluster.leader in "bc"
 
 
-def test_a_broken_connection_does_not_unseat_a_leader_that_others_hear() -> None:
+def test_one_broken_connection_does_not_depose_leader() -> None:
     """Followers that still hear the leader refuse their pre-votes."""
     cluster = Cluster("abc")
     cluster.elect("a")
@@ -322,7 +322,7 @@ def test_a_broken_connection_does_not_unseat_a_leader_that_others_hear() -> None
     assert (cluster.leaders, cluster["a"].term) == (["a"], term)
 
 
-def test_any_cut_that_leaves_a_connected_majority_leaves_or_finds_a_leader() -> None:
+def test_partial_partition_with_connected_majority_has_stable_leader() -> None:
     """Full omission faults: 1, 2, 3 linked, 4 only to 2, 5 only to 3: one stable leader, and no new terms."""
     links = {("a", "b"), ("a", "c"), ("b", "c"), ("d", "b"), ("e", "c")}
     for seed in range(5):
@@ -342,8 +342,8 @@ def test_any_cut_that_leaves_a_connected_majority_leaves_or_finds_a_leader() -> 
 
 
 @pytest.mark.parametrize("seed", [*range(4), *long(*range(4, 20))])
-def test_one_way_cuts_never_leave_a_connected_majority_without_a_leader(seed: int) -> None:
-    """PreVote and CheckQuorum together: neither a deaf leader nor a mute one may hold the others up."""
+def test_connected_majority_elects_leader_despite_one_way_partitions(seed: int) -> None:
+    """PreVote and CheckQuorum together: a leader that can't send or can't receive must not block the others."""
     cluster = Cluster("abcde", seed=seed)
     cluster.pass_time(800, step_ms=20)
     good = set(cluster.random.sample("abcde", 3))
@@ -360,7 +360,7 @@ def test_one_way_cuts_never_leave_a_connected_majority_without_a_leader(seed: in
     assert cluster[cluster.leader].log.committed >= new.index, f"seed {seed}"
 
 
-def test_a_leader_that_nobody_follows_does_not_refuse_for_ever() -> None:
+def test_leader_grants_pre_votes_after_check_quorum_step_down() -> None:
     """CheckQuorum: a leader's refusal of pre-votes ends when it steps down."""
     raft = leader()
     raft.tick(raft.deadline_ms + 500)

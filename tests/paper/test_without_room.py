@@ -1,4 +1,4 @@
-"""Raft §5.3 on a full disk: what a follower answers to entries that it has no room for."""
+"""Raft §5.3 on a full disk: a follower's replies to entries that it can't store."""
 
 from aegis_replication._core.consensus.messages import AppendReply
 from aegis_replication.log import EntryId
@@ -7,7 +7,7 @@ from tests.support.raft_replicas import append, only, replica, settle, told
 
 
 def follower(room_bytes: int | None):
-    """A follower that holds entries 1 to 3, hears leader `b` of term 1, and has `room_bytes` left on its disk."""
+    """Return a follower of b in term 1 that holds entries 1 to 3 and has little or no free disk space."""
     raft = replica(log=(1, 1, 1))
     told(raft, "b", append(1, (1, 3)))
     raft.on_room_changed(room_bytes)
@@ -20,8 +20,8 @@ def answers(raft, *appends) -> list[AppendReply]:
     return only(settle(raft), AppendReply)
 
 
-def test_entries_that_find_no_room_get_contact_and_so_do_those_behind_them() -> None:
-    """A refusal among the answers would have the leader send all of it again at once, again and again."""
+def test_follower_with_full_disk_replies_without_storing_or_rejecting() -> None:
+    """A rejection would make the leader resend all entries at once, in a loop."""
     raft = follower(0)
 
     said = answers(raft, append(1, (1, 3), (1, 1), round=2), append(1, (1, 5), (1,)), append(1, (1, 6), (1,)))
@@ -30,7 +30,7 @@ def test_entries_that_find_no_room_get_contact_and_so_do_those_behind_them() -> 
     assert raft.log.last == EntryId(1, 3)
 
 
-def test_a_small_append_behind_a_large_one_is_not_refused_either() -> None:
+def test_small_append_after_unstored_large_one_is_not_rejected() -> None:
     raft = follower(200)
     large = append(1, (1, 3), (1,) * 20)
 
@@ -40,7 +40,7 @@ def test_a_small_append_behind_a_large_one_is_not_refused_either() -> None:
     assert raft.log.last == EntryId(1, 3)
 
 
-def test_a_heartbeat_finds_out_where_the_logs_meet_also_without_room() -> None:
+def test_follower_with_full_disk_still_rejects_mismatched_heartbeat() -> None:
     raft = follower(0)
 
     (said,) = answers(raft, append(1, (1, 9)))
@@ -48,8 +48,8 @@ def test_a_heartbeat_finds_out_where_the_logs_meet_also_without_room() -> None:
     assert (said.refused, said.hint) == (9, EntryId(1, 3))
 
 
-def test_a_new_leader_learns_what_is_lacking_if_there_is_room_for_that() -> None:
-    """A new leader's heartbeats say nothing of where the logs meet. (Such a leader once never committed anything.)"""
+def test_new_leader_commits_with_follower_low_on_disk_space() -> None:
+    """A new leader's heartbeats don't reveal where the logs match. (Such a leader once never committed anything.)"""
     cluster = Cluster("abc")
     cluster.elect("a")
     cluster.put(b"x")
@@ -66,7 +66,7 @@ def test_a_new_leader_learns_what_is_lacking_if_there_is_room_for_that() -> None
     assert cluster["b"].log.committed == cluster["b"].log.last_index == cluster["c"].log.last_index
 
 
-def test_with_room_again_it_takes_what_it_gets() -> None:
+def test_follower_accepts_entries_again_when_disk_space_returns() -> None:
     raft = follower(0)
     answers(raft, append(1, (1, 3), (1, 1)))
 
