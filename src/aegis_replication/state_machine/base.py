@@ -7,7 +7,7 @@ adapt these to the first two: they decode entries and deduplicate retried comman
 
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any, Final, NamedTuple, Protocol, TypeAlias, runtime_checkable
+from typing import Any, Final, Generic, NamedTuple, Protocol, TypeAlias, TypeVar, runtime_checkable
 
 from aegis_replication.log import Entry, EntryId
 
@@ -50,6 +50,18 @@ class Failure(NamedTuple):
     detail: Any  # what the client is told: anything that msgpack can hold
 
 
+_Body = TypeVar("_Body")
+
+
+class SessionCommand(NamedTuple, Generic[_Body]):
+    """A command as a client sends it, decoded."""
+
+    session: bytes  # empty if the command is not deduplicated
+    sequence: int
+    floor: int  # the lowest sequence whose answer the client still waits for
+    body: _Body  # None opens the session
+
+
 Steps: TypeAlias = Generator[int, None, Any]
 """Long work in bounded steps. Each step yields how many keys it has handled; the last one returns the result."""
 
@@ -63,10 +75,10 @@ class Machine(Protocol):
     It must not use a clock, randomness or I/O, because its behavior must depend only on the entries.
     """
 
-    def check(self, command: bytes) -> Any:
-        """Raise InvalidCommand or LimitExceeded unless this is a well-formed command within the limits.
+    def check(self, command: bytes) -> SessionCommand[Any]:
+        """Decode a command. Raise InvalidCommand or LimitExceeded if it is malformed or exceeds the limits.
 
-        The answer doesn't depend on the state. The machine of a shard returns the decoded command.
+        The outcome doesn't depend on the state. A replica uses the result only if the machine holds keys.
         """
 
     def join(self, commands: Sequence[bytes]) -> bytes:

@@ -24,6 +24,7 @@ from aegis_replication.state_machine.base import (
     STEP_KEYS,
     CommandMachine,
     Failure,
+    SessionCommand,
     Steps,
     comparable_pieces,
     finish,
@@ -210,7 +211,7 @@ class SessionMachine:
         body: Any = Union[(*inner.handlers, None)]
         command: Any = tuple[bytes, int, int, body]
         # Decodes one command, to check it before it is logged.
-        self._command: msgspec.msgpack.Decoder[tuple[bytes, int, int, Any]] = msgspec.msgpack.Decoder(command)
+        self._command: msgspec.msgpack.Decoder[SessionCommand[Any]] = msgspec.msgpack.Decoder(SessionCommand[body])
         # Decodes a command as deep in the stack as it may be when it is applied. Needed for users' types alone: fields
         # that they don't know are skipped, and may nest deeply.
         self._deep: Callable[[bytes], Any] | None = None
@@ -233,7 +234,7 @@ class SessionMachine:
 
     # --- before a command is logged ---
 
-    def check(self, command: bytes) -> tuple[SessionId, int, int, Any]:
+    def check(self, command: bytes) -> SessionCommand[Any]:
         """Return a command decoded. Raises InvalidCommand or LimitExceeded if it is malformed or out of bounds."""
         try:
             session, sequence, floor, body = decoded = self._command.decode(command)

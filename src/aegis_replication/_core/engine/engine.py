@@ -45,7 +45,8 @@ from aegis_replication._core.replica.stamps import SteadyWallClock
 from aegis_replication.errors import CorruptRecord
 from aegis_replication.events import DiskFilled, DiskHasRoom
 from aegis_replication.shard.reports import Report, Settle
-from aegis_replication.state_machine.key_value import KeyValueMachine
+from aegis_replication.state_machine.base import Machine
+from aegis_replication.state_machine.key_value import key_value_of
 
 if TYPE_CHECKING:
     from aegis_replication._core.objects.service.service import ObjectService
@@ -162,12 +163,10 @@ class ReplicationEngine:
         for replica in self.replicas.values():
             self._limit_values(replica.machine)
 
-    def _limit_values(self, machine: object) -> None:
+    def _limit_values(self, machine: Machine) -> None:
         """Apply the value size limit, if one was set, to the key-value machine that `machine` wraps."""
-        while self._value_bytes and machine is not None:
-            if isinstance(machine, KeyValueMachine):
-                machine.set_value_limit(self._value_bytes)
-            machine = getattr(machine, "inner", None)
+        if self._value_bytes and (key_value := key_value_of(machine)) is not None:
+            key_value.set_value_limit(self._value_bytes)
 
     def _replica_type(self, group: GroupId) -> Callable[..., Replica]:
         """Return the constructor of the replica of `group`."""

@@ -7,12 +7,13 @@ from aegis_replication._core.transactions.commands import Commit, Decide, Forget
 from aegis_replication.errors import InvalidCommand
 from aegis_replication.shard.catalog import Catalog
 from aegis_replication.shard.map import Shard, ShardMap, token_of
+from aegis_replication.state_machine.base import SessionCommand
 from aegis_replication.state_machine.commands import Put, keys_of
 
 _TWO_PHASE: Final = frozenset((Prepare, Commit, Decide, Resolve, Forget))
 
 
-def obstacle(command: tuple[SessionId, int, int, Any], shard: Shard, catalog: Catalog) -> str:
+def obstacle(command: SessionCommand[Any], shard: Shard, catalog: Catalog) -> str:
     """Return why `shard` can't take a decoded command yet; "" if it can. Raises InvalidCommand if it never can."""
     session, sequence, _, body = command
     if type(body) in _TWO_PHASE:

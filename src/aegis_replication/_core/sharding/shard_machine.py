@@ -6,7 +6,7 @@ Sessions and the records of commits aren't handed on: the shard that got a write
 
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice, takewhile
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
@@ -21,6 +21,7 @@ from aegis_replication.state_machine._instances.snapshots import Cut
 from aegis_replication.state_machine._instances.state import is_head
 from aegis_replication.state_machine._persistent import PersistentStore, Totals, reference_in
 from aegis_replication.state_machine.base import OUTDATED, STEP_KEYS, Failure, Machine, Steps
+from aegis_replication.state_machine.key_value import key_value_of
 from aegis_replication.state_machine.limits import KeyValueLimits
 from aegis_replication.state_machine.message import NO_KEYS, Footprint, Message
 from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES
@@ -298,9 +299,8 @@ class ShardState(Participant):
 
 def shard_state_of(machine: Machine) -> ShardState:
     """Return the state in a shard's machine, however it is wrapped."""
-    inner: Any = machine
-    while not isinstance(inner, ShardState):
-        inner = inner.inner
+    inner = key_value_of(machine)
+    assert isinstance(inner, ShardState), f"{type(machine).__name__} is not the machine of a shard"
     return inner
 
 
