@@ -52,7 +52,6 @@ class Commands:
         "_snapshots",
         "_stamp_clock",
         "_waiting",
-        "_waits",
         "applied",
         "halted",
         "held_until",
@@ -61,6 +60,7 @@ class Commands:
         "proposals",
         "unapplied",
         "unfinished_entry",
+        "waits",
         "write_in_flight",
     )
 
@@ -74,14 +74,14 @@ class Commands:
         now_ms: float,
         snapshots: Snapshots,
         comparison: StateComparison,
-        waits: LockWaits | None,
     ) -> None:
-        self._waits = waits
         self._raft, self._machine, self._limits = raft, machine, limits
         self._apply_in_steps = stepwise_apply(machine)
         self._snapshots, self._comparison = snapshots, comparison
         self.intake = Intake(raft, limits)
         self.proposals = ProposalCounts()
+        # Where the commands wait that a lock has refused. KeyServices sets it for a shard.
+        self.waits: LockWaits | None = None
         self._stamp_clock = StampClock(raft.log.last_stamp, now_ms)
         # Entries proposed in this term as leader and not applied yet, by index.
         self._waiting: dict[LogIndex, _Waiting] = {}
@@ -190,10 +190,10 @@ class Commands:
             unapplied.popleft()
             waiting = self._waiting.pop(entry.index, None) if self._waiting else None
             if results and waiting is not None and waiting.term == entry.term:
-                if self._waits is None:
+                if self.waits is None:
                     reply_results(waiting.callers, results, effects.replies)
                 else:
-                    self._waits.answer(entry, waiting.callers, results, effects.replies)
+                    self.waits.answer(entry, waiting.callers, results, effects.replies)
             self._stamp_clock.advance(now_ms, entry.stamp >> 16)
             self._snapshots.on_applied(entry)
             self.applied = entry.index

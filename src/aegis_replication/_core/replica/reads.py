@@ -53,25 +53,20 @@ class Reads:
         "_limits",
         "_machine",
         "_raft",
-        "_waits",
-        "_watches",
         "count",
         "is_waiting",
         "leased",
         "ready",
         "unfinished",
+        "waits",
+        "watches",
     )
 
-    def __init__(
-        self,
-        raft: Raft,
-        machine: Machine,
-        limits: ReplicaLimits,
-        waits: LockWaits | None,
-        watches: Watches | None = None,
-    ) -> None:
-        self._waits, self._watches = waits, watches
+    def __init__(self, raft: Raft, machine: Machine, limits: ReplicaLimits) -> None:
         self._raft, self._machine, self._limits = raft, machine, limits
+        # Where reads wait for a lock, and for a change. KeyServices sets both.
+        self.waits: LockWaits | None = None
+        self.watches: Watches | None = None
         # Reads of this turn, which Raft doesn't know yet: those for the leader alone, and those for any replica.
         self._leader_only: list[Query] = []
         self._any_replica: list[Query] = []
@@ -114,7 +109,7 @@ class Reads:
                 age_ms, query = wire.decode_read(body)
             except ProtocolError as error:
                 raise InvalidArgument(str(error)) from None
-            if age_ms == wire.ANY_AGE_MS and self._waits is not None:
+            if age_ms == wire.ANY_AGE_MS and self.waits is not None:
                 query = IGNORING_LOCKS + query
             if age_ms:
                 self._bounded.append((age_ms, (caller, query)))
@@ -133,7 +128,7 @@ class Reads:
 
     def confirm_late(self, queries: Sequence[Query]) -> None:
         """Confirm `queries` by a round, and all parked polls too, which may have been accepted by the same old time."""
-        self.confirm_by_round([*queries, *(self._watches.polls.take_all() if self._watches else ())])
+        self.confirm_by_round([*queries, *(self.watches.polls.take_all() if self.watches else ())])
 
     def serve_next(self, queries: list[Query], effects: Effects) -> None:
         """Queue woken polls for the next `serve`. They were confirmed before they were parked.
@@ -267,7 +262,7 @@ class Reads:
 
         Queries that are parked, for a lock or a change, are removed from `queries`.
         """
-        query, waits, served = self._machine.query, self._waits, 0
+        query, waits, served = self._machine.query, self.waits, 0
         waiting: list[int] = []
         for caller, body in queries:
             if left_bytes <= 0:
@@ -283,9 +278,9 @@ class Reads:
                     result, left_bytes = self._continue_later((caller, body), until_ms, result), 0
                 if waits is not None and is_locked(result) and waits.keep_read(caller, body, until_ms):
                     result = PARKED
-                elif type(result) in REVIEWED_RESULTS and self._watches is not None:
-                    result = self._watches.review(caller, body, result)
-                    left_bytes -= _SCANNED_ROW_BYTES * self._watches.take_scanned_rows()
+                elif type(result) in REVIEWED_RESULTS and self.watches is not None:
+                    result = self.watches.review(caller, body, result)
+                    left_bytes -= _SCANNED_ROW_BYTES * self.watches.take_scanned_rows()
                 if result is PARKED:
                     waiting.append(served + len(waiting))
                     continue
@@ -331,7 +326,7 @@ class Reads:
         lists += [queries for _, queries in self.ready] + [queries for _, _, queries in self.leased]
         self._leader_only, self._any_replica, self._by_round, self._bounded = [], [], [], []
         self._confirming, self._asked_leader, self.ready, self.leased = {}, {}, deque(), deque()
-        parked = [] if self._watches is None else self._watches.drop_all()
+        parked = [] if self.watches is None else self.watches.drop_all()
         unfinished, self.unfinished = [query[0] for query, _, _ in self.unfinished], deque()
         return unfinished + [caller for queries in lists for caller in self._forget(queries)] + parked
 

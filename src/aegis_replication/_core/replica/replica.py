@@ -1,6 +1,5 @@
 """One replica: a group's Raft and machine on this node, and the requests of clients that it answers."""
 
-from math import inf
 from random import Random
 from typing import Any
 
@@ -22,6 +21,7 @@ from aegis_replication._core.replica.commands import Commands
 from aegis_replication._core.replica.comparison import DISK_STEP_COST, DigestPace, StateComparison
 from aegis_replication._core.replica.effects import ConfigurationChanged, Effects, RoleChanged
 from aegis_replication._core.replica.events import Requested, SnapshotSaved
+from aegis_replication._core.replica.key_services import KeyServices
 from aegis_replication._core.replica.lifting import lift_revision
 from aegis_replication._core.replica.reads import Reads
 from aegis_replication._core.replica.restoring import MachineStart, restore_machine
@@ -30,11 +30,6 @@ from aegis_replication._core.replica.snapshot_flow import SnapshotFlow
 from aegis_replication._core.replica.snapshot_sending import Pace, SnapshotSending
 from aegis_replication._core.replica.snapshots import Snapshots
 from aegis_replication._core.replica.spec import GroupSpec
-from aegis_replication._core.replica.ticking import Ticker
-from aegis_replication._core.replica.watches import Watches
-from aegis_replication._core.transactions.lock_waits import LockWaits, decode_command
-from aegis_replication._core.transactions.participant import intents_of
-from aegis_replication._core.transactions.reservations import Reservations
 from aegis_replication.errors import (
     ChangePending,
     ChangeRefused,
@@ -42,11 +37,9 @@ from aegis_replication.errors import (
     InvalidArgument,
     InvalidCommand,
 )
-from aegis_replication.log import FORMAT_COORDINATION, NOTHING
-from aegis_replication.state_machine._instances.messages import CallInstance, DeleteInstance
+from aegis_replication.log import NOTHING
 from aegis_replication.state_machine._user.member_programs import MIXED_PYTHON, MemberPrograms, minor_version
-from aegis_replication.state_machine.commands import GetMany, encode_query
-from aegis_replication.state_machine.coordination import Renew
+from aegis_replication.state_machine.commands import encode_query
 from aegis_replication.state_machine.key_value import key_value_of
 
 
@@ -55,7 +48,6 @@ class Replica:
 
     __slots__ = (
         "_configuration",
-        "_coordination_due_ms",
         "_found_bytes",
         "_is_mistaken",
         "_led_term",
@@ -72,6 +64,7 @@ class Replica:
         "group",
         "has_new_members",
         "intake",
+        "key_services",
         "machine",
         "node",
         "now_ms",
@@ -79,15 +72,11 @@ class Replica:
         "proposals",
         "raft",
         "reads",
-        "reservations",
         "sending",
         "snapshot_flow",
         "snapshots",
         "store",
-        "ticker",
-        "waits",
         "wall_ms",
-        "watches",
     )
 
     def __init__(
@@ -146,17 +135,7 @@ class Replica:
         # The other version of Python on each node that was warned of.
         self._warned_pythons: dict[NodeId, str] = {}
         self.on_introduction(node, spec.peer_info)
-        # The requests that wait for the locks of transactions; None unless the group is a shard.
-        intents = intents_of(self.machine)
-        self.waits = None if intents is None else LockWaits(intents)
-        # Both are None unless the group holds keys and values.
-        self.ticker: Ticker | None = None
-        self.watches: Watches | None = None
-        if (key_value := key_value_of(self.machine)) is not None:
-            self.ticker = Ticker(self, key_value)
-            self.watches = Watches(self, key_value, self.ticker)
-        self._coordination_due_ms = inf
-        self.reads = Reads(self.raft, self.machine, spec.limits, self.waits, self.watches)
+        self.reads = Reads(self.raft, self.machine, spec.limits)
         # Why this node's disk takes no writes of clients; "" while it does.
         self.full = ""
         step_cost = 1 if self.store is None else DISK_STEP_COST
@@ -177,7 +156,6 @@ class Replica:
             now_ms=now_ms,
             snapshots=self.snapshots,
             comparison=self.comparison,
-            waits=self.waits,
         )
         self.intake, self.proposals = self.commands.intake, self.commands.proposals
         self.snapshot_flow = SnapshotFlow(
@@ -191,13 +169,14 @@ class Replica:
         )
         self.administration = Administration(self.raft, addresses)
         self.backups = Backups(self.raft, self.snapshots)
-        self.reservations = Reservations(self)
+        key_value = key_value_of(self.machine)
+        self.key_services = None if key_value is None else KeyServices(self, key_value)
         # The service for each kind of request, in polling order.
         self._services: dict[int, Service] = {
             wire.BACKUP: self.backups,
             wire.ACCESS: AccessChanges(self.raft),
             wire.ADMIN: self.administration,
-            wire.RESERVE: self.reservations,
+            **(self.key_services.services if self.key_services else {}),
         }
         # The kinds whose service may have pending requests. The other services aren't polled.
         self._pending_kinds: set[int] = set()
@@ -235,8 +214,8 @@ class Replica:
     def deadline_ms(self) -> float:
         """When the engine must call `collect` at the latest, although no event came."""
         due_ms = self.raft.current_role.deadline_ms
-        if self._coordination_due_ms < due_ms:
-            due_ms = self._coordination_due_ms
+        if self.key_services is not None and self.key_services.due_ms < due_ms:
+            due_ms = self.key_services.due_ms
         if self.comparison.resume_ms < due_ms:
             due_ms = self.comparison.resume_ms
         return min(due_ms, self.sending.due_ms) if self.sending.transfers else due_ms
@@ -264,74 +243,50 @@ class Replica:
             return
         try:
             if event.kind == wire.COMMAND:
-                self._take_command(event.body, caller, effects)
+                self._take_command(event.body, caller, effects.replies)
             elif event.kind in self._services:
                 self._pending_kinds.add(event.kind)
                 self._services[event.kind].on_request(event.body, caller, self.now_ms, effects.replies)
+            elif event.kind in (wire.QUERY, wire.READ):
+                self.reads.add(event.kind, event.body, caller, effects)
             elif event.kind in wire.OBJECT_KINDS:
                 raise InvalidCommand(f"group {self.group} holds no objects: name the node's own group")
             else:
-                self.reads.add(event.kind, event.body, caller, effects)
+                raise InvalidCommand(f"group {self.group} serves no requests of kind {event.kind}")
         except InvalidArgument as error:
             effects.replies.append(reply_invalid(caller, error))
 
-    def _take_command(self, body: bytes, caller: Caller, effects: Effects) -> None:
-        """Keep a command for the next entry, or refuse it. Raises InvalidCommand if some member couldn't read it."""
+    def _take_command(self, body: bytes, caller: Caller, replies: list[Reply]) -> None:
+        """Check a new command and admit it. Raises InvalidCommand if some member couldn't read it."""
         try:
-            checked = self.machine.check(body)
+            command = self.machine.check(body)
         except InvalidCommand as error:
             raise InvalidCommand(self.programs.explain_unknown(body, self.node) or str(error)) from None
         body = self.programs.complete(body)
         if self.full:
             self.proposals.refused += 1
-            effects.replies.append(self._disk_full_reply(caller))
-            return
-        add = self.intake.add
-        if (
-            self.ticker is not None
-            and (command := checked[3]) is not None
-            and (command.needs_tracking or command.needs_new_format)
-        ):
-            if failure := self.ticker.admit(command):
-                effects.replies.append(reply_with(caller, *failure))
-                return
-            if type(command) is Renew:
-                add = self.intake.add_reserved
-        elif self.ticker is not None and type(checked[3]) in (CallInstance, DeleteInstance):
-            body = self.programs.complete_for_instance(body, checked[3], self.node)
-            if self.raft.configurations.current.format < FORMAT_COORDINATION:
-                effects.replies.append(reply_with(caller, *self.ticker.explain_old_format("instances of classes")))
-                return
-        if self.waits is not None and self._hold_back(checked, body, caller, effects.replies):
-            return
-        if (
-            self.reservations.active
-            and self.ticker
-            and self.reservations.hold_back(checked, body, caller, effects.replies)
-        ):
-            return
-        if reason := add(body, caller, self.commands.applied):
-            effects.replies.append(reply_with(caller, wire.OVERLOADED, reason))
+            replies.append(self._disk_full_reply(caller))
+        elif self.key_services is None:
+            self.admit(body, caller, replies)
+        else:
+            self.key_services.admit(command, body, caller, replies)
 
-    def admit(self, body: bytes, caller: Caller, replies: list[Reply]) -> None:
-        """Queue a command that was checked and held back for the next entry, or refuse it."""
+    def admit(self, body: bytes, caller: Caller, replies: list[Reply], *, is_urgent: bool = False) -> None:
+        """Queue a checked command for the next entry, or refuse it. An urgent one may use the intake's reserve."""
+        add = self.intake.add_reserved if is_urgent else self.intake.add
         if self.full:
             replies.append(self._disk_full_reply(caller))
-        elif reason := self.intake.add(body, caller, self.commands.applied):
+        elif reason := add(body, caller, self.commands.applied):
             replies.append(reply_with(caller, wire.OVERLOADED, reason))
 
-    def peek(self, query: GetMany) -> Any:
+    def peek(self, query: object) -> Any:
         """Return the result of `query` on the applied state, without confirming leadership; None if unreadable."""
-        if self.ticker is None or self.commands.unfinished_entry is not None:
+        if self.commands.unfinished_entry is not None:
             return None
         try:
             return self.machine.query(encode_query(query))
         except CorruptRecord:
             return None
-
-    def _hold_back(self, checked: Any, body: bytes, caller: Caller, replies: list[Reply]) -> bool:
-        """Queue or answer a shard's command if it may not go into the next entry; returns whether that was done."""
-        return self.waits is not None and bool(self.waits.waiters) and self.waits.hold_back(caller, body, replies)
 
     def on_message(self, source: NodeId, message: Message, effects: Effects) -> None:
         """Pass a peer's message to Raft, or to the comparison of states."""
@@ -461,37 +416,16 @@ class Replica:
         # Requests are answered after entries were applied, since that is what most of them wait for.
         if self._pending_kinds:
             self._poll_services(effects)
-        if self.waits is not None and self.waits.waiters:
-            self._resume_waiters(self.waits, effects)
         configurations = raft.configurations
         if configurations.members is not self._members or configurations.current is not self._configuration:
             self._note_members(effects)
-        watches, ticker = self.watches, self.ticker
-        if watches and ticker and (watches.machine.tracked or ticker.pending or watches.early):
-            self._coordinate(watches, ticker, output, effects)
-            self._coordination_due_ms = min(ticker.due_ms, watches.polls.deadline_ms)
-        elif reads.count or reads.unfinished:
+        if self.key_services is not None:
+            self.key_services.after_apply(effects)
+        if reads.count or reads.unfinished:
             self._serve_reads(output, effects)
         if configurations.current.needs_lift and self._lift(effects):
             return True
         return self._has_more()
-
-    def _coordinate(self, watches: Watches, ticker: Ticker, output: Output, effects: Effects) -> None:
-        """Queue a Tick if one is due, wake the parked queries that the applied entries concern, and serve reads."""
-        if ticker.pending:
-            ticker.discard_replies(effects.replies)
-        earlier = 0
-        if self.commands.unfinished_entry is None:
-            ticker.advance()
-            if watches.early and (queries := watches.take_tracked()):
-                self.reads.confirm_by_round(queries)
-            if watches.polls.parked and (queries := watches.take_polls()):
-                self.reads.serve_next(queries, effects)
-                earlier = len(effects.replies)
-        if self.reads.count or self.reads.unfinished:
-            self._serve_reads(output, effects)
-        if earlier:  # events leave before the replies to writes: the next holder of a lock may be waiting for one
-            effects.replies[:] = effects.replies[earlier:] + effects.replies[:earlier]
 
     def _lift(self, effects: Effects) -> bool:
         """Append the revision lift if this replica can do so now, and return whether it did."""
@@ -532,19 +466,6 @@ class Replica:
         if self.backups.needs_snapshot(self.commands.applied):
             self.snapshot_flow.save_sendable(effects)
 
-    def _resume_waiters(self, waits: LockWaits, effects: Effects) -> None:
-        """Try the requests again that need wait no longer for a lock."""
-        for waiter in waits.take_ready(effects.replies):
-            if waiter.is_read:
-                self.reads.resume(waiter)
-            elif not (
-                self.reservations.active
-                and self.reservations.hold_back(
-                    decode_command(waiter.body), waiter.body, waiter.caller, effects.replies
-                )
-            ):
-                self.admit(waiter.body, waiter.caller, effects.replies)
-
     def _note_members(self, effects: Effects) -> None:
         """Tell the host of new members and of a new configuration."""
         configurations = self.raft.configurations
@@ -575,6 +496,8 @@ class Replica:
             reads.advance_unfinished(effects)
         if (reads.ready or reads.leased) and self.commands.unfinished_entry is None:
             reads.serve(self.commands.applied, effects)
+        if self.key_services is not None:
+            self.key_services.after_reads(effects.replies)
 
     def _has_more(self) -> bool:
         """Whether there is work for another turn at once, although no event comes."""
@@ -612,16 +535,16 @@ class Replica:
         replies.extend(self.not_leader(caller) for caller in redirected)
         self.commands.abandon_entries(effects)
         replies.extend(self.not_leader(caller) for caller in self.reads.give_up())
-        if self.waits is not None:
-            replies.extend(self.not_leader(waiter.caller) for waiter in self.waits.take_all())
+        if self.key_services is not None:
+            replies.extend(map(self.not_leader, self.key_services.fail_pending(replies)))
         self.sending.stop()
 
     def close(self, effects: Effects) -> None:
         """Answer all callers that still wait: the group leaves this node."""
         self._fail_pending(effects)
         effects.replies.extend(self.not_leader(caller) for caller in self.reads.drop_all())
-        if self.ticker is not None:
-            self.ticker.discard_replies(effects.replies)
+        if self.key_services is not None:
+            self.key_services.close(effects.replies)
 
     def not_leader(self, caller: Caller) -> Reply:
         """Reply that this replica doesn't lead, and which one does as far as it knows."""
@@ -634,4 +557,8 @@ class Replica:
         return leader, address
 
     # Names of earlier releases.
+    reservations = property(lambda self: self.key_services and self.key_services.reservations)
+    ticker = property(lambda self: self.key_services and self.key_services.ticker)
+    waits = property(lambda self: self.key_services and self.key_services.waits)
+    watches = property(lambda self: self.key_services and self.key_services.watches)
     introduce = Renamed("on_introduction")

@@ -10,7 +10,7 @@ from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import Reply
 from aegis_replication._core.replica.commands import Commands
 from aegis_replication._core.replica.intake import Intake
-from aegis_replication._core.transactions.lock_waits import LockWaits
+from aegis_replication._core.transactions.participant import Participant
 from aegis_replication.log import FORMAT_COORDINATION
 from aegis_replication.state_machine._coordination.state import TrackedState
 from aegis_replication.state_machine.base import Failure
@@ -34,7 +34,6 @@ class ReplicaView(Protocol):
     raft: Raft
     commands: Commands
     intake: Intake
-    waits: LockWaits | None
     full: str
     now_ms: float
     wall_ms: int
@@ -82,7 +81,8 @@ class Ticker:
         if self.pending:
             return None
         history_id = make_history_id(replica.raft.origin, replica.node, replica.group, replica.wall_ms)
-        return self._queue(Track(history_id, bytes_max=HISTORY_BYTES if replica.waits is None else SHARD_HISTORY_BYTES))
+        bytes_max = SHARD_HISTORY_BYTES if isinstance(self._machine, Participant) else HISTORY_BYTES
+        return self._queue(Track(history_id, bytes_max=bytes_max))
 
     def explain_old_format(self, features: str) -> Failure:
         """Return the refusal that names the members which keep the group at an older entry format."""

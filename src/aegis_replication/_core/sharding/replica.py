@@ -10,6 +10,7 @@ from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import Caller, Reply, reply_results, reply_with
 from aegis_replication._core.replica.effects import Effects, SaveSnapshot
 from aegis_replication._core.replica.events import ChunkStored, Requested, SnapshotSaved
+from aegis_replication._core.replica.key_services import KeyServices
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding import admission, reconciliation
 from aegis_replication._core.sharding.saved_catalog import SavedCatalog
@@ -21,6 +22,7 @@ from aegis_replication.log import NOTHING, EntryId
 from aegis_replication.shard.catalog import Placement
 from aegis_replication.shard.reports import ReplicaReport
 from aegis_replication.state_machine._coordination.trimmed import Trimmed
+from aegis_replication.state_machine.base import SessionCommand
 from aegis_replication.state_machine.commands import encode_command
 
 _SPLITS: Final = "the shard is splitting: send again"
@@ -43,9 +45,12 @@ class ShardReplica(Replica):
         "state",
     )
 
+    key_services: KeyServices
+
     def __init__(self, saved: SavedCatalog, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         self._saved = saved
+        self.key_services.gates.insert(0, self._refuse_inadmissible)
         self.state = shard_state_of(self.machine)
         # The generation that all waiting requests name, and what was split off when the state was last looked at.
         self._generation, self._split_off = self.state.generation, self.state.split_off
@@ -110,23 +115,21 @@ class ShardReplica(Replica):
         session, sequence, floor, body = self.machine.check(command)
         if body is not None and not isinstance(body, Resolution):  # these name no keys
             command = encode_command(session, sequence, floor, Outdated())
-        if self.full:
-            effects.replies.append(self._disk_full_reply(caller))
-        elif reason := self.intake.add(command, caller, self.applied):
-            effects.replies.append(reply_with(caller, wire.OVERLOADED, reason))
+        self.admit(command, caller, effects.replies)
 
-    def _hold_back(self, checked: Any, body: bytes, caller: Caller, replies: list[Reply]) -> bool:
-        """Queue or answer a command that can't go into the next entry. Raises InvalidCommand if it is misdirected."""
-        catalog, asked = self._saved.catalog, checked[3]
+    def _refuse_inadmissible(
+        self, command: SessionCommand[Any], _: bytes, caller: Caller, replies: list[Reply]
+    ) -> bool:
+        """Refuse a command that the shard can't take now, and return True. Raises InvalidCommand if it never can."""
+        catalog, asked = self._saved.catalog, command.body
         shard = catalog.placements[self.group].shard
         if self._split_off is not None:  # the catalog may not know that yet
             shard = msgspec.structs.replace(shard, end=self._split_off.at)
-        if why := admission.obstacle(checked, shard, catalog):
+        is_draining = self._splitter is not None and self._splitter.is_draining
+        if why := admission.obstacle(command, shard, catalog):
             replies.append(reply_with(caller, wire.REFUSED, why))
-        elif type(asked) is not Prepare or asked.transaction in self.state.intents.prepared:
+        elif not is_draining or type(asked) is not Prepare or asked.transaction in self.state.intents.prepared:
             return False
-        elif self._splitter is None or not self._splitter.is_draining:
-            return super()._hold_back(checked, body, caller, replies)
         elif asked.may_wait:
             replies.append(reply_with(caller, wire.REFUSED, _SPLITS))
         else:  # its transaction may hold a lock in a higher shard, for which a prepared one waits
@@ -200,9 +203,7 @@ class ShardReplica(Replica):
     def _send_back_commands(self, effects: Effects) -> None:
         """Refuse the commands that are in no entry yet, and all requests that wait for locks."""
         self.commands.refuse_waiting(_send_again, effects)
-        effects.replies.extend(map(_send_again, self.reservations.fail_pending(effects.replies)))
-        if self.waits is not None:
-            effects.replies.extend(_send_again(waiter.caller) for waiter in self.waits.take_all())
+        effects.replies.extend(map(_send_again, self.key_services.fail_pending(effects.replies)))
 
     def _send_back_reads(self, effects: Effects) -> None:
         """Refuse the reads that wait, and those whose answers still depend on a lease: they could be served again."""

@@ -62,7 +62,7 @@ class Resolver:
         """Schedule the next scan if any of `replicas` holds an unresolved transaction."""
         if self.due_ms == inf:
             for replica in replicas:
-                if (waits := replica.waits) and (waits.intents.prepared or waits.intents.records):
+                if waits := _waits_if_unresolved(replica):
                     self.due_ms = now_ms + CHECK_MS
                     waits.note_ages(now_ms)
 
@@ -71,7 +71,7 @@ class Resolver:
         steps: list[resolution.Step] = []
         self.due_ms = inf
         for shard, replica in self._replicas.items():
-            if (waits := replica.waits) is None or not (waits.intents.prepared or waits.intents.records):
+            if (waits := _waits_if_unresolved(replica)) is None:
                 continue
             self.due_ms = now_ms + CHECK_MS
             waits.note_ages(now_ms)
@@ -126,6 +126,12 @@ class Resolver:
             self.pending[self._number] = (replica.group, command)
             body = encode_command(NO_SESSION, 0, 0, command)
             replica.on_request(Requested(_CONNECTION, self._number, wire.COMMAND, replica.group, body), effects)
+
+
+def _waits_if_unresolved(replica: Replica) -> LockWaits | None:
+    """Return the lock waits of a replica that holds an unresolved transaction, and otherwise None."""
+    waits = replica.key_services and replica.key_services.waits
+    return waits if waits and (waits.intents.prepared or waits.intents.records) else None
 
 
 def _overdue(shard: GroupId, waits: LockWaits) -> Iterator[resolution.Step]:

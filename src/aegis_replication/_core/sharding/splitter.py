@@ -70,7 +70,8 @@ class Splitter:
         if split is None:
             return True
         # If a lock is stuck, draining would block other transactions for as long as its primary shard is down.
-        self.is_draining = replica.waits is not None and replica.waits.oldest_lock()[1] < STUCK_MS
+        waits = replica.key_services.waits if replica.key_services else None
+        self.is_draining = waits is not None and waits.oldest_lock()[1] < STUCK_MS
         if state.intents.prepared:
             return False
         if isinstance(split, CountedSplit) and replica.applied < replica.raft.log.last_index:

@@ -16,7 +16,7 @@ from aegis_replication._core.transactions.commands import Commit, Prepare, Resol
 from aegis_replication._core.transactions.intents import Intents
 from aegis_replication._core.transactions.participant import is_locked
 from aegis_replication.log import Entry
-from aegis_replication.state_machine.base import Failure
+from aegis_replication.state_machine.base import Failure, SessionCommand
 from aegis_replication.state_machine.commands import Command, Query
 from aegis_replication.state_machine.coordination import HistoryCommand, LeaseCommand, Select
 from aegis_replication.state_machine.footprints import LockSet, locks_of
@@ -35,14 +35,14 @@ dead client has left in the queue would lock the key for another second."""
 _SEND_AGAIN: Final = "other transactions are waiting for these keys: try again"
 _COMMANDS: Final = msgspec.msgpack.Decoder(list[msgspec.Raw])
 _COMMAND: Final = msgspec.msgpack.Decoder(
-    tuple[bytes, int, int, Command | LeaseCommand | HistoryCommand | Prepare | Commit | Resolution | None]
+    SessionCommand[Command | LeaseCommand | HistoryCommand | Prepare | Commit | Resolution | None]
 )
 _QUERY: Final = msgspec.msgpack.Decoder(Query | Select)
 _NOTABLE: Final = frozenset((Failure, Vote))
 
 
-def decode_command(body: bytes) -> Any:
-    """Return the session, sequence, floor and command of a waiter."""
+def decode_command(body: bytes) -> SessionCommand[Any]:
+    """Decode the command of a waiter."""
     return _COMMAND.decode(body)
 
 
@@ -73,6 +73,7 @@ class LockWaits:
         "_size_bytes",
         "_stuck",
         "_wanted",
+        "due_ms",
         "intents",
         "votes",
         "waited",
@@ -81,6 +82,7 @@ class LockWaits:
 
     def __init__(self, intents: Intents) -> None:
         self.intents = intents
+        self.due_ms = inf  # no timer is needed: the resolver wakes a replica that has waiters
         self.waiters: list[Waiter] = []
         # What all waiters touch, and the bytes of their requests.
         self._wanted = LockSet()
@@ -127,7 +129,7 @@ class LockWaits:
             if type(result) is Vote:
                 self.votes[result.verdict] += 1
             elif is_locked(result):
-                asked: Any = _COMMAND.decode(command)[3]
+                asked: Any = _COMMAND.decode(command).body
                 if self._add(Waiter(caller, bytes(command), locks_of(asked), is_prepare=type(asked) is Prepare)):
                     continue
             reply_results((caller,), (result,), replies)
@@ -136,10 +138,10 @@ class LockWaits:
         """Queue a confirmed read that is blocked by a lock. Return False if it must be refused instead."""
         return self._add(Waiter(caller, query, locks_of(_QUERY.decode(query)), is_read=True, lease_ms=lease_ms))
 
-    def hold_back(self, caller: Caller, command: bytes, replies: list[Reply]) -> bool:
+    def hold_back(self, command: SessionCommand[Any], body: bytes, caller: Caller, replies: list[Reply]) -> bool:
         """Queue or answer a new command if it is a Prepare that would overtake a waiter; returns whether it is."""
-        asked = _COMMAND.decode(command)[3]
-        if type(asked) is not Prepare or asked.transaction in self.intents.prepared:
+        asked = command.body
+        if not self.waiters or type(asked) is not Prepare or asked.transaction in self.intents.prepared:
             return False
         locks = locks_of(asked)
         if not locks.conflicts(self._wanted):
@@ -147,7 +149,7 @@ class LockWaits:
         if not asked.may_wait:
             self.votes["locked"] += 1
             reply_results((caller,), (Vote("locked"),), replies)
-        elif not self._add(Waiter(caller, command, locks, is_prepare=True)):
+        elif not self._add(Waiter(caller, body, locks, is_prepare=True)):
             replies.append(reply_with(caller, wire.REFUSED, _SEND_AGAIN))
         return True
 

@@ -29,11 +29,11 @@ from aegis_replication._core.transactions.intents import Intent, Intents, Record
 from aegis_replication.errors import UNDECODABLE
 from aegis_replication.state_machine._coordination.items import expiry_of
 from aegis_replication.state_machine._instances.messages import InstanceQuery
-from aegis_replication.state_machine.base import INVALID, REFUSED, Failure, Machine, Steps
+from aegis_replication.state_machine.base import INVALID, REFUSED, Failure, Steps
 from aegis_replication.state_machine.commands import Query
 from aegis_replication.state_machine.coordination import EXPIRY, TrackingQuery
 from aegis_replication.state_machine.footprints import LockSet
-from aegis_replication.state_machine.key_value import KeyValueMachine, key_value_of
+from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.limits import KeyValueLimits
 from aegis_replication.state_machine.message import Footprint, Message
 from aegis_replication.state_machine.store import OrderedStore
@@ -260,12 +260,6 @@ class Participant(KeyValueMachine):
 def is_locked(result: Any) -> bool:
     """Whether a result is the refusal of a request that met a lock."""
     return type(result) is Failure and result.status == REFUSED and result.detail.startswith(_LOCKED)
-
-
-def intents_of(machine: Machine) -> Intents | None:
-    """Return the unresolved transactions of a shard's machine, however it is wrapped; None for another machine."""
-    inner = key_value_of(machine)
-    return inner.intents if isinstance(inner, Participant) else None
 
 
 def _chosen(transactions: Iterable[TransactionId], only: TransactionId | None) -> Iterator[TransactionId]:

@@ -20,6 +20,7 @@ from aegis_replication._core.transactions.commands import ABORT_AFTER_MS_MAX, Co
 from aegis_replication._core.transactions.lock_waits import STUCK_MS, WAITERS_MAX, WAITING_BYTES_MAX
 from aegis_replication.errors import UNDECODABLE, InvalidArgument
 from aegis_replication.log import FORMAT_COORDINATION
+from aegis_replication.state_machine.base import SessionCommand
 from aegis_replication.state_machine.commands import Batch, GetMany, Item, Priority, encode_command
 from aegis_replication.state_machine.footprints import LockSet, locks_of
 from aegis_replication.state_machine.message import NO_KEYS, Footprint, StrictArray
@@ -108,7 +109,7 @@ class Leader(Protocol):
     def last_admitted(self) -> LogIndex:
         """The entry in which the commands admitted so far are expected."""
 
-    def admit(self, body: bytes, caller: Caller, replies: list[Reply]) -> None:
+    def admit(self, body: bytes, caller: Caller, replies: list[Reply], *, is_urgent: bool = False) -> None:
         """Queue a checked command for the log, or refuse it."""
 
     def peek(self, query: GetMany) -> Any:
@@ -144,7 +145,7 @@ class Reservations:
         )
         self._size_bytes += len(body)
 
-    def hold_back(self, checked: Any, body: bytes, caller: Caller, replies: list[Reply]) -> bool:
+    def hold_back(self, checked: SessionCommand[Any], body: bytes, caller: Caller, replies: list[Reply]) -> bool:
         """If a command writes a key that an older transaction has reserved, delay or refuse it and return True."""
         session, sequence, floor, command = checked
         if command is None:

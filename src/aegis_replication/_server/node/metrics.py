@@ -39,10 +39,10 @@ def node_metrics(node: Node) -> Iterator[MetricSample]:
         yield MetricSample("aegis_raft_elections_total", notifications.elections[group], labels)
         yield from _replica_metrics(replica, labels)
         yield from _follower_metrics(replica)
-        if replica.watches is not None:
-            yield from _coordination_metrics(replica.watches, replica.wall_ms, labels)
-        if replica.waits is not None:
-            yield from _transaction_metrics(replica.waits, labels)
+        if replica.key_services is not None:
+            yield from _coordination_metrics(replica.key_services.watches, replica.wall_ms, labels)
+            if replica.key_services.waits is not None:
+                yield from _transaction_metrics(replica.key_services.waits, labels)
     if node.engine.objects is not None:
         status = node.engine.objects.status()
         yield MetricSample("aegis_objects", status["count"])

@@ -221,7 +221,11 @@ def _replica_status(replica: Replica) -> dict[str, Any]:
         "uncommitted_bytes": raft.log.uncommitted_bytes + replica.intake.size_bytes,
         "unapplied_bytes": raft.log.bytes_between(replica.applied, raft.log.committed),
         "commands_refused": replica.intake.refused,  # for lack of space, since this process began
-        **({} if replica.waits is None else {"transactions": lock_status(replica.waits)}),
+        **(
+            {"transactions": lock_status(replica.key_services.waits)}
+            if replica.key_services and replica.key_services.waits
+            else {}
+        ),
     }
 
 

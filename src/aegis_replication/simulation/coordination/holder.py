@@ -148,8 +148,8 @@ class Holder(CoordinatingClient):
     def _check_margin(self, shard: Shard, lease: Lease) -> None:
         """Raise InvariantBroken if the leader of `shard` could expire `lease` during the trust, at the worst drift."""
         leader, model = self._cluster.current_leader(shard.id), self._model(shard.id)
-        ticker = self._cluster.hosts[leader].replica(shard.id).ticker if leader else None
-        if ticker and (clock := ticker._clock) and clock.term == model.term and lease.id in model.leases:
+        services = self._cluster.hosts[leader].replica(shard.id).key_services if leader else None
+        if services and (clock := services.ticker._clock) and clock.term == model.term and lease.id in model.leases:
             trusted_ms, left_ms = lease.validity.until_ms - self.own_clock.now_ms, model.leases[lease.id][1] - clock.ms
             if lease.is_valid and trusted_ms > SAFE_PART * (left_ms + _ROUNDING_MS):
                 detail = f"{self.name} trusts lease {lease.id} for {trusted_ms:.1f} ms; {leader} for {left_ms:.1f} ms"

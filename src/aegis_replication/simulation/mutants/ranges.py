@@ -40,7 +40,7 @@ def _refuse_unlogged(
     hold_back: Any, table: Reservations, checked: Any, body: bytes, caller: Caller, replies: list[Reply]
 ) -> Any:
     """Refuse a Commit without consulting its session."""
-    if not isinstance(checked[3], Commit) or Priority in map(type, checked[3].part.operations):
+    if not isinstance(checked.body, Commit) or Priority in map(type, checked.body.part.operations):
         return hold_back(table, checked, body, caller, replies)
     replies.append(reply_with(caller, wire.OK, Vote("locked", (b"",))))
     return True

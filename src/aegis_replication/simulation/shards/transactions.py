@@ -72,5 +72,5 @@ class TransactionRun(ShardedRun):
         """Return how many prepared transactions and records the members hold. A removed node stays as it was."""
         hosts = [self.cluster.hosts[node] for node in self.cluster.members.members]
         replicas = [each for host in hosts if host.is_up for each in host.engine.replicas.values()]
-        held = [each.waits.intents for each in replicas if each.waits is not None]
+        held = [each.key_services.waits.intents for each in replicas if each.key_services and each.key_services.waits]
         return sum(len(each.prepared) + len(each.records) for each in held)

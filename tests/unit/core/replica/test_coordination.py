@@ -169,7 +169,7 @@ def test_poll_needs_majority_confirmation_after_read_lease_expires(cluster):
         cluster.leader, wire.encode_read(1000, encode(co.Changes(b"a", b"b", 2, 0, 5000))), kind=wire.READ
     )
     effects = engine.take_effects()
-    assert cluster.replica(cluster.leader).watches.polls.parked
+    assert cluster.replica(cluster.leader).key_services.watches.polls.parked
 
     engine.release_leased(effects, effects.leased[0].until_ms)
     assert not effects.replies

@@ -73,3 +73,12 @@ def test_pending_callers_are_redirected_when_leadership_is_lost(cluster: Engines
     administer(cluster, Transfer())
 
     assert cluster.answer(number)[0] == wire.NOT_LEADER
+
+
+def test_a_request_kind_without_a_service_is_invalid(cluster: Engines) -> None:
+    del cluster.replica(cluster.leader)._services[wire.RESERVE]
+
+    number = cluster.ask(cluster.leader, b"", kind=wire.RESERVE)
+    cluster.run()
+
+    assert cluster.answer(number) == (wire.INVALID, f"group 1 serves no requests of kind {wire.RESERVE}")

@@ -99,7 +99,9 @@ async def test_a_transaction_queues_in_all_its_shards_at_once(cluster, db):
     second = asyncio.ensure_future(reserve(db, cluster.a, cluster.c))
     await asyncio.sleep(0.1)
 
-    ages = [{each.age for each in cluster.replica(shard).reservations._by_owner.values()} for shard in (2, 4)]
+    ages = [
+        {each.age for each in cluster.replica(shard).key_services.reservations._by_owner.values()} for shard in (2, 4)
+    ]
     first.release()
 
     assert len(ages[0]) == 2

@@ -119,7 +119,7 @@ async def test_batches_on_same_keys_do_not_deadlock(cluster, db):
     await asyncio.gather(*(add(cluster.client(), *keys) for keys in [(a, b, c), (c, b), (b, a), (a, c)] * 3))
 
     assert await values(db, a, b, c) == [b"9"] * 3
-    assert not any(cluster.replica(shard).waits.votes["abandoned"] for shard in (3, 4))
+    assert not any(cluster.replica(shard).key_services.waits.votes["abandoned"] for shard in (3, 4))
 
 
 @story
@@ -348,7 +348,7 @@ async def test_locks_move_with_their_shard(cluster, db):
     cluster.rest()
     if "n4" not in cluster.holders():
         cluster.move("n1", "n4")
-    assert cluster.engines["n4"].replicas[2].waits.intents.prepared
+    assert cluster.engines["n4"].replicas[2].key_services.waits.intents.prepared
 
     cluster.heal()
 
@@ -362,7 +362,7 @@ async def test_lock_status_names_blocking_transaction_and_shard(cluster, db):
 
     with pytest.raises(Unavailable, match=r"locked by transaction 4-.* which shard 4 has to decide"):
         await db.put(cluster.a, "1", timeout=2.5)
-    status, found = lock_status(cluster.replica(2).waits), await db.unsettled_transactions(timeout=0.2)
+    status, found = lock_status(cluster.replica(2).key_services.waits), await db.unsettled_transactions(timeout=0.2)
 
     assert (status["waits_for_shard"], status["oldest_lock"]) == (4, found.transactions[0].id)
     assert status["oldest_lock_ms"] > 2000
@@ -394,7 +394,7 @@ async def test_read_blocked_by_lock_returns_committed_value(cluster, db):
 async def test_lock_waiters_get_not_leader_on_leadership_transfer(cluster, db):
     await die_before(cluster, Resolve)
     work, leader = await begun(asyncio.gather(db.increment(cluster.a), db.count())), cluster.replica(2)
-    assert len(leader.waits.waiters) == 2
+    assert len(leader.key_services.waits.waiters) == 2
     cluster.statuses.clear()
 
     leader.hand_over()
@@ -412,7 +412,7 @@ async def test_number_of_lock_waiters_is_bounded(cluster, db):
         patch.setattr(lock_waits, "WAITERS_MAX", 2)
         work = await begun(asyncio.gather(*(db.increment(cluster.a) for _ in range(4))))
 
-    assert len(cluster.replica(2).waits.waiters) == 2
+    assert len(cluster.replica(2).key_services.waits.waiters) == 2
     cluster.deliver()
     assert sorted(await work) == [2, 3, 4, 5]
 

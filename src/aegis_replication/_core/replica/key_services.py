@@ -1,0 +1,149 @@
+"""The features that a replica offers if its group holds keys: expiry, watches, lock waits and reservations."""
+
+from collections.abc import Callable, Sequence
+from math import inf
+from typing import Any, Protocol, TypeAlias
+
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.replies import Caller, Reply, reply_with
+from aegis_replication._core.replica.effects import Effects
+from aegis_replication._core.replica.reads import Reads
+from aegis_replication._core.replica.services import Service
+from aegis_replication._core.replica.ticking import ReplicaView, Ticker
+from aegis_replication._core.replica.watches import Watches
+from aegis_replication._core.transactions.lock_waits import LockWaits, Waiter, decode_command
+from aegis_replication._core.transactions.participant import Participant
+from aegis_replication._core.transactions.reservations import Leader, Reservations
+from aegis_replication.log import FORMAT_COORDINATION
+from aegis_replication.state_machine._instances.messages import CallInstance, DeleteInstance
+from aegis_replication.state_machine._user.member_programs import MemberPrograms
+from aegis_replication.state_machine.base import SessionCommand
+from aegis_replication.state_machine.coordination import Renew
+from aegis_replication.state_machine.key_value import KeyValueMachine
+
+Gate: TypeAlias = Callable[[SessionCommand[Any], bytes, Caller, list[Reply]], bool]
+"""Receives a new command, decoded and encoded. Returns True if it has answered the command or keeps it waiting."""
+
+
+class WaitQueue(Protocol):
+    """Requests that wait in a leader's memory until the state or the time lets them proceed."""
+
+    waiters: list[Waiter]
+    due_ms: float  # while there are waiters: when `take_ready` must be called, even if no entry is applied
+
+    def hold_back(self, command: SessionCommand[Any], body: bytes, caller: Caller, replies: list[Reply]) -> bool:
+        """Queue or answer a new command, and return True; or return False to let it pass. This is a Gate."""
+
+    def take_ready(self, replies: list[Reply]) -> list[Waiter]:
+        """Remove and return the waiters that may proceed. The last entry may be only partly applied."""
+
+    def take_all(self) -> list[Waiter]:
+        """Remove and return all waiters."""
+
+
+class Owner(ReplicaView, Leader, Protocol):
+    """The part of a Replica that its KeyServices use."""
+
+    reads: Reads
+    programs: MemberPrograms
+
+
+class KeyServices:
+    """Connects the features of keys to one replica, which knows only the methods of this class."""
+
+    __slots__ = (
+        "_overtaken",
+        "_queues",
+        "_replica",
+        "due_ms",
+        "gates",
+        "machine",
+        "reservations",
+        "services",
+        "ticker",
+        "waits",
+        "watches",
+    )
+
+    def __init__(self, replica: Owner, machine: KeyValueMachine) -> None:
+        self._replica, self.machine = replica, machine
+        self.waits = LockWaits(machine.intents) if isinstance(machine, Participant) else None  # only shards have locks
+        self.ticker = Ticker(replica, machine)
+        self.watches = Watches(replica, machine, self.ticker)
+        self.reservations = Reservations(replica)
+        self.services: dict[int, Service] = {wire.RESERVE: self.reservations}
+        self._queues: list[WaitQueue] = [] if self.waits is None else [self.waits]
+        self.gates: list[Gate] = [queue.hold_back for queue in self._queues]
+        self.due_ms = inf  # when `after_apply` must be called at the latest
+        self._overtaken = 0  # the number of replies that those of woken polls will be moved ahead of
+        replica.commands.waits = replica.reads.waits = self.waits
+        replica.reads.watches = self.watches
+
+    def admit(self, command: SessionCommand[Any], body: bytes, caller: Caller, replies: list[Reply]) -> None:
+        """Queue a client's command for the log, keep it waiting, or refuse it. May raise InvalidCommand."""
+        replica, message = self._replica, command.body
+        if message is not None and (message.needs_tracking or message.needs_new_format):
+            if failure := self.ticker.admit(message):
+                replies.append(reply_with(caller, *failure))
+                return
+        elif type(message) in (CallInstance, DeleteInstance):
+            body = replica.programs.complete_for_instance(body, message, replica.node)
+            if replica.raft.configuration.format < FORMAT_COORDINATION:
+                replies.append(reply_with(caller, *self.ticker.explain_old_format("instances of classes")))
+                return
+        for hold_back in self.gates:
+            if hold_back(command, body, caller, replies):
+                return
+        if not (self.reservations.active and self.reservations.hold_back(command, body, caller, replies)):
+            replica.admit(body, caller, replies, is_urgent=type(message) is Renew)
+
+    def after_apply(self, effects: Effects) -> None:
+        """Resume the requests that the applied entries or the time have released, and set `due_ms`."""
+        self.due_ms = inf
+        for queue in self._queues:
+            if queue.waiters:
+                for waiter in queue.take_ready(effects.replies):
+                    self._resume(waiter, effects.replies)
+                self.due_ms = min(self.due_ms, queue.due_ms)
+        if self.machine.tracked or self.ticker.pending or self.watches.early:
+            self._advance_tracking(effects)
+
+    def _resume(self, waiter: Waiter, replies: list[Reply]) -> None:
+        """Pass a released request on. A command must still respect reservations."""
+        body, caller = waiter.body, waiter.caller
+        if waiter.is_read:
+            self._replica.reads.resume(waiter)
+        elif not (
+            self.reservations.active and self.reservations.hold_back(decode_command(body), body, caller, replies)
+        ):
+            self._replica.admit(body, caller, replies)
+
+    def _advance_tracking(self, effects: Effects) -> None:
+        """Queue a Tick if one is due, and wake the parked queries that the applied entries concern."""
+        ticker, watches, reads = self.ticker, self.watches, self._replica.reads
+        if ticker.pending:
+            ticker.discard_replies(effects.replies)
+        if self._replica.commands.unfinished_entry is None:
+            ticker.advance()
+            if watches.early and (queries := watches.take_tracked()):
+                reads.confirm_by_round(queries)
+            if watches.polls.parked and (queries := watches.take_polls()):
+                reads.serve_next(queries, effects)
+                self._overtaken = len(effects.replies)
+        self.due_ms = min(self.due_ms, ticker.due_ms, watches.polls.deadline_ms)
+
+    def after_reads(self, replies: list[Reply]) -> None:
+        """Move the replies to woken polls to the front, and include the polls that were just parked in `due_ms`."""
+        if count := self._overtaken:  # the next holder of a lock may be waiting for one of these events
+            replies[:], self._overtaken = replies[count:] + replies[:count], 0
+        if self.watches.polls.parked:
+            self.due_ms = min(self.due_ms, self.watches.polls.deadline_ms)
+
+    def fail_pending(self, replies: list[Reply]) -> Sequence[Caller]:
+        """Remove the requests that wait on this leader, and return their callers. None of them has had an effect."""
+        waiters = [waiter for queue in self._queues for waiter in queue.take_all()]
+        return [*self.reservations.fail_pending(replies), *(waiter.caller for waiter in waiters)]
+
+    def close(self, replies: list[Reply]) -> None:
+        """Remove the replies to the leader's own commands, because `after_apply` won't be called again."""
+        self.ticker.discard_replies(replies)
