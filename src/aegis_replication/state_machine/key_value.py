@@ -95,8 +95,10 @@ _BYTES_PER_KEY: Final = 4096  # the disk store copies a deleted value, and so ma
 _BULK_PUTS: Final = 128
 """A batch of at least this many puts, and nothing else, is applied in steps of this size."""
 
+KeyValueQuery: TypeAlias = Query | TrackingQuery | InstanceQuery | Txn
+
 _ENCODER = msgspec.msgpack.Encoder()
-_QUERY_DECODER: Final = msgspec.msgpack.Decoder(Query | TrackingQuery | InstanceQuery | Txn)
+_QUERY_DECODER: Final = msgspec.msgpack.Decoder(KeyValueQuery)
 
 Observer: TypeAlias = Callable[[int, Sequence[Change]], None]
 """Receives the version that a successful command wrote with, and its changes in the order of writing."""
@@ -515,7 +517,7 @@ class KeyValueMachine:
             asked = _QUERY_DECODER.decode(query)
         except UNDECODABLE as error:
             why = (
-                misdirected(query, get_args(Query | TrackingQuery | InstanceQuery | Txn), self.kind)
+                misdirected(query, get_args(KeyValueQuery), self.kind)
                 or f"not a query of the key-value machine: {error}"
             )
             return Failure(INVALID, why)

@@ -113,6 +113,11 @@ class Txn(Message, frozen=True, tag=29):
         """Whether no branch writes."""
         return all(isinstance(step, If | Read) for step in self.steps)
 
+    @property
+    def obeys_locks(self) -> bool:
+        """False: only shards have locks, and they refuse a Txn at once."""
+        return False
+
     def footprint(self) -> Footprint:
         """Return the keys and ranges of all branches."""
         reads: list[Compare | Read] = [step for step in self.steps if isinstance(step, Read)]

@@ -10,33 +10,25 @@ from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.admin import Members, decode_admin
 from aegis_replication._core.protocol.management import Describe, decode_management
 from aegis_replication._core.transactions.commands import Commit, Prepare, Resolution, Unsettled, Vote, place_of
+from aegis_replication._core.transactions.message_sets import AnyCommand, AnyQuery
 from aegis_replication._core.transactions.reservations import Reserve, decode_reserve
 from aegis_replication.errors import UNDECODABLE, InvalidArgument, ProtocolError
-from aegis_replication.state_machine._instances.messages import InstanceCommand, InstanceQuery
-from aegis_replication.state_machine.commands import Command, Get, Put, Query
+from aegis_replication.state_machine.base import SessionCommand
+from aegis_replication.state_machine.commands import Get, Put
 from aegis_replication.state_machine.coordination import (
     HistoryCommand,
     LeaseCommand,
     LeaseKeys,
     Leases,
-    TrackingQuery,
 )
 from aegis_replication.state_machine.message import NO_KEYS, Message
-from aegis_replication.state_machine.txn import Txn
 
 _SHOWN_BYTES: Final = 60
 _ADMIN: Final = "admin on the whole cluster"
 
-_KEY_COMMAND: Final = msgspec.msgpack.Decoder(
-    tuple[
-        bytes,
-        int,
-        int,
-        Command | LeaseCommand | HistoryCommand | InstanceCommand | Txn | Prepare | Commit | Resolution | None,
-    ]
-)
-_OWN_COMMAND: Final = msgspec.msgpack.Decoder(tuple[bytes, int, int, msgspec.Raw])
-_KEY_QUERY: Final = msgspec.msgpack.Decoder(Query | TrackingQuery | InstanceQuery | Txn | Unsettled)
+_KEY_COMMAND: Final = msgspec.msgpack.Decoder(SessionCommand[AnyCommand | None])
+_OWN_COMMAND: Final = msgspec.msgpack.Decoder(SessionCommand[msgspec.Raw])
+_KEY_QUERY: Final = msgspec.msgpack.Decoder(AnyQuery)
 
 
 class _ObjectRequest(msgspec.Struct, array_like=True):

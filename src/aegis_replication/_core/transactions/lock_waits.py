@@ -12,13 +12,12 @@ import msgspec
 
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import Caller, Reply, reply_results, reply_with
-from aegis_replication._core.transactions.commands import Commit, Prepare, Resolution, TransactionId, Vote
+from aegis_replication._core.transactions.commands import Prepare, TransactionId, Vote
 from aegis_replication._core.transactions.intents import Intents
+from aegis_replication._core.transactions.message_sets import AnyCommand, AnyQuery
 from aegis_replication._core.transactions.participant import is_locked
 from aegis_replication.log import Entry
 from aegis_replication.state_machine.base import Failure, SessionCommand
-from aegis_replication.state_machine.commands import Command, Query
-from aegis_replication.state_machine.coordination import HistoryCommand, LeaseCommand, Select
 from aegis_replication.state_machine.footprints import LockSet, locks_of
 
 WAITERS_MAX: Final = 1_024
@@ -34,10 +33,8 @@ dead client has left in the queue would lock the key for another second."""
 
 _SEND_AGAIN: Final = "other transactions are waiting for these keys: try again"
 _COMMANDS: Final = msgspec.msgpack.Decoder(list[msgspec.Raw])
-_COMMAND: Final = msgspec.msgpack.Decoder(
-    SessionCommand[Command | LeaseCommand | HistoryCommand | Prepare | Commit | Resolution | None]
-)
-_QUERY: Final = msgspec.msgpack.Decoder(Query | Select)
+_COMMAND: Final = msgspec.msgpack.Decoder(SessionCommand[AnyCommand | None])
+_QUERY: Final = msgspec.msgpack.Decoder(AnyQuery)
 _NOTABLE: Final = frozenset((Failure, Vote))
 
 

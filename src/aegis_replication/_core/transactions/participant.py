@@ -26,12 +26,11 @@ from aegis_replication._core.transactions.commands import (
     primary_of,
 )
 from aegis_replication._core.transactions.intents import Intent, Intents, Record
+from aegis_replication._core.transactions.message_sets import AnyQuery
 from aegis_replication.errors import UNDECODABLE
 from aegis_replication.state_machine._coordination.items import expiry_of
-from aegis_replication.state_machine._instances.messages import InstanceQuery
 from aegis_replication.state_machine.base import INVALID, REFUSED, Failure, Steps
-from aegis_replication.state_machine.commands import Query
-from aegis_replication.state_machine.coordination import EXPIRY, TrackingQuery
+from aegis_replication.state_machine.coordination import EXPIRY
 from aegis_replication.state_machine.footprints import LockSet
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.limits import KeyValueLimits
@@ -51,7 +50,7 @@ _KEYS_SHOWN: Final = 10
 _KEY_BYTES_SHOWN: Final = 100
 
 _encode = msgspec.msgpack.Encoder().encode
-_QUERY: Final = msgspec.msgpack.Decoder(Query | TrackingQuery | InstanceQuery | Unsettled)
+_QUERY: Final = msgspec.msgpack.Decoder(AnyQuery)
 _HEAD: Final = msgspec.msgpack.Decoder(tuple[str, int, int, int])  # kind, format, intents, pieces of records
 _INTENT: Final = msgspec.msgpack.Decoder(Intent)
 _RECORDS: Final = msgspec.msgpack.Decoder(list[tuple[bytes, Record]])
