@@ -1,6 +1,7 @@
 """One group's replicated log: entry encoding, the in-memory log, and the records exchanged with storage."""
 
 from aegis_replication.log.frames import (
+    ENTRY_FORMATS,
     FORMAT_COORDINATION,
     FORMAT_COUNTED_SPLITS,
     FORMAT_HIGHEST,
@@ -21,6 +22,7 @@ from aegis_replication.log.replicated import ReplicatedLog
 from aegis_replication.log.stored import HardState, LogWrite, RecoveredGroup, SnapshotMeta
 
 __all__ = [
+    "ENTRY_FORMATS",
     "FORMAT_COORDINATION",
     "FORMAT_COUNTED_SPLITS",
     "FORMAT_HIGHEST",

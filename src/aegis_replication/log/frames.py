@@ -14,19 +14,22 @@ from aegis_replication._base.ids import GroupId, LogIndex, Term
 from aegis_replication.errors import IncompatibleVersion, ProtocolError
 
 FORMAT_LOWEST = 1
-FORMAT_HIGHEST = 4
-"""The entry formats that this release reads and writes.
+FORMAT_COORDINATION = 3  # also has the revision lift, and a split-off shard inherits the format of its parent
+FORMAT_COUNTED_SPLITS = 4
 
-Each frame states its format, which determines how its commands are applied (from format 2, the results cached in
-sessions are limited by size). A leader writes the format that its group's configuration specifies, so all replicas
-switch to a new format at the same entry.
+ENTRY_FORMATS = {
+    FORMAT_LOWEST: "commands and configurations",
+    2: "size limits on the results in sessions",
+    FORMAT_COORDINATION: "watches, leases, expiring keys, instances, and ranges in transactions",
+    FORMAT_COUNTED_SPLITS: "splits that carry their totals",
+}
+"""The entry formats that this release reads and writes, with what each adds, as error messages name it.
+
+Each frame states its format, which determines how its commands are applied. A leader writes the format that its group's
+configuration specifies, so all replicas switch to a new format at the same entry.
 """
 
-FORMAT_COORDINATION = 3
-"""The first format with the revision lift, and in which a split-off shard inherits the format of its parent."""
-
-FORMAT_COUNTED_SPLITS = 4
-"""The first format in which the command that splits a shard may carry the totals of the keys that move."""
+FORMAT_HIGHEST = max(ENTRY_FORMATS)
 
 
 def check_format(format: int, whose: str) -> None:

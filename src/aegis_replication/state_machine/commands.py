@@ -12,6 +12,7 @@ import msgspec
 from aegis_replication._base.arguments import plain_value, real_number, whole_number
 from aegis_replication._base.ids import SessionId
 from aegis_replication.errors import InvalidArgument, InvalidCommand, LimitExceeded
+from aegis_replication.log import FORMAT_COORDINATION, FORMAT_LOWEST
 from aegis_replication.state_machine.limits import (
     INTEGER_HIGHEST,
     INTEGER_LOWEST,
@@ -311,7 +312,7 @@ class CheckRange(Message, frozen=True, tag=50):
     newest: int
 
     result = Swap
-    needs_new_format = True
+    format_lowest = FORMAT_COORDINATION
 
     def footprint(self) -> Footprint:
         """Return the range, as read."""
@@ -349,7 +350,7 @@ class Priority(Message, frozen=True, tag=52):
     owner: int
 
     result = None
-    needs_new_format = True
+    format_lowest = FORMAT_COORDINATION
 
     def footprint(self) -> Footprint:
         """Return no keys: the machine ignores this operation."""
@@ -402,9 +403,9 @@ class Batch(Message, frozen=True, tag=7):
         return True in [operation.needs_tracking for operation in self.operations]
 
     @property
-    def needs_new_format(self) -> bool:
-        """Whether any operation needs the entry format FORMAT_COORDINATION."""
-        return True in [operation.needs_new_format for operation in self.operations]
+    def format_lowest(self) -> int:
+        """The highest entry format that an operation needs."""
+        return max([operation.format_lowest for operation in self.operations], default=FORMAT_LOWEST)
 
     def footprint(self) -> Footprint:
         """Return the footprints of all conditions and operations together."""
@@ -452,6 +453,7 @@ class Lift(Message, frozen=True, tag=16):
     revision: int
 
     result = None
+    format_lowest = FORMAT_COORDINATION
 
     def footprint(self) -> Footprint:
         """Return no keys: existing keys keep their versions."""

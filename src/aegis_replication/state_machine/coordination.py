@@ -9,6 +9,7 @@ from typing import Any, Final, TypeAlias
 from msgspec.structs import force_setattr
 
 from aegis_replication.errors import InvalidCommand, LimitExceeded
+from aegis_replication.log import FORMAT_COORDINATION
 from aegis_replication.state_machine.commands import (
     KEYS_PER_REPLY_MAX,
     GetMany,
@@ -247,6 +248,7 @@ class Track(Message, frozen=True, tag=25):
     bytes_max: int = HISTORY_BYTES
 
     result = None
+    format_lowest = FORMAT_COORDINATION
 
     def footprint(self) -> Footprint:
         """Return no keys."""
@@ -267,6 +269,7 @@ class Tick(Message, frozen=True, tag=26):
     lease_clock_ms: int
 
     result = None
+    format_lowest = FORMAT_COORDINATION
 
     def footprint(self) -> Footprint:
         """Return no keys: the handler checks locks itself."""

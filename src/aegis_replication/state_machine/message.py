@@ -5,6 +5,7 @@ from typing import Any, ClassVar, Final, TypeAlias
 
 import msgspec
 
+from aegis_replication.log import FORMAT_COORDINATION, FORMAT_LOWEST
 from aegis_replication.state_machine.limits import KeyValueLimits
 
 Span: TypeAlias = tuple[bytes, bytes | None]
@@ -44,14 +45,19 @@ class Message(StrictArray, frozen=True):
     needs_tracking: ClassVar[Any] = False
     """Whether a leader must turn tracking on before it logs this command. A command with parts defines a property."""
 
-    needs_new_format: ClassVar[Any] = False
-    """Whether this command needs the entry format FORMAT_COORDINATION although it needs no tracking."""
+    format_lowest: ClassVar[Any] = FORMAT_LOWEST
+    """The entry format that a group must have reached before a leader logs this command.
+
+    `needs_tracking = True` implies at least FORMAT_COORDINATION. A command with parts defines a property.
+    """
 
     def __init_subclass__(cls) -> None:
         declared = vars(cls)
         missing = [name for name in ("result", "footprint", "validate") if name not in declared]
         if missing and (Message in cls.__bases__ or declared["__slots__"]):
             raise TypeError(f"{cls.__name__} is a command or query, so it must define: {', '.join(missing)}")
+        if cls.needs_tracking is True:
+            cls.format_lowest = max(cls.format_lowest, FORMAT_COORDINATION)
         cls.decode_result = msgspec.msgpack.Decoder(cls.result).decode
 
     @property
@@ -70,3 +76,6 @@ class Message(StrictArray, frozen=True):
         aren't validated, so a leader-only command always raises here.
         """
         raise NotImplementedError
+
+    # Names of earlier releases.
+    needs_new_format = property(lambda self: self.format_lowest > FORMAT_LOWEST and not self.needs_tracking)

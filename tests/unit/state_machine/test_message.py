@@ -91,3 +91,17 @@ def test_permissions_cover_all_keys_of_a_command():
     lacking = [_lacking_for_keys(rights, Copy(*keys)) for keys in ((b"r", b"w"), (b"x", b"w"), (b"w", b"r"))]
 
     assert lacking == ["", "read on 'x'", "write on 'r'"]
+
+
+def test_a_command_that_needs_tracking_needs_at_least_entry_format_3():
+    declared = [{}, {"needs_tracking": True}, {"needs_tracking": True, "format_lowest": 4}]
+
+    assert [define(DECLARED | each).format_lowest for each in declared] == [1, 3, 4]
+
+
+def test_a_command_with_parts_needs_the_highest_entry_format_among_them():
+    newest = define(DECLARED | {"format_lowest": 4})(b"a", b"b")
+
+    parts = [(), (Put(b"a", b""),), (Put(b"a", b""), newest)]
+
+    assert [Prepare(b"id", Batch(each)).format_lowest for each in parts] == [1, 1, 4]

@@ -7,6 +7,7 @@ from typing import Any, Protocol, TypeAlias
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import Caller, Reply, reply_with
 from aegis_replication._core.replica.effects import Effects
+from aegis_replication._core.replica.entry_format import format_refusal
 from aegis_replication._core.replica.reads import Reads
 from aegis_replication._core.replica.services import Service
 from aegis_replication._core.replica.ticking import ReplicaView, Ticker
@@ -14,7 +15,7 @@ from aegis_replication._core.replica.watches import Watches
 from aegis_replication._core.transactions.lock_waits import LockWaits, Waiter, decode_command
 from aegis_replication._core.transactions.participant import Participant
 from aegis_replication._core.transactions.reservations import Leader, Reservations
-from aegis_replication.log import FORMAT_COORDINATION
+from aegis_replication.log import FORMAT_LOWEST
 from aegis_replication.state_machine._instances.messages import CallInstance, DeleteInstance
 from aegis_replication.state_machine._user.member_programs import MemberPrograms
 from aegis_replication.state_machine.base import SessionCommand
@@ -82,14 +83,12 @@ class KeyServices:
     def admit(self, command: SessionCommand[Any], body: bytes, caller: Caller, replies: list[Reply]) -> None:
         """Queue a client's command for the log, keep it waiting, or refuse it. May raise InvalidCommand."""
         replica, message = self._replica, command.body
-        if message is not None and (message.needs_tracking or message.needs_new_format):
-            if failure := self.ticker.admit(message):
-                replies.append(reply_with(caller, *failure))
-                return
-        elif type(message) in (CallInstance, DeleteInstance):
+        if type(message) in (CallInstance, DeleteInstance):
             body = replica.programs.complete_for_instance(body, message, replica.node)
-            if replica.raft.configuration.format < FORMAT_COORDINATION:
-                replies.append(reply_with(caller, *self.ticker.explain_old_format("instances of classes")))
+        if message is not None and message.format_lowest > FORMAT_LOWEST:
+            refusal = format_refusal(replica.raft, message)
+            if refusal or (message.needs_tracking and (refusal := self.ticker.admit(message))):
+                replies.append(reply_with(caller, *refusal))
                 return
         for hold_back in self.gates:
             if hold_back(command, body, caller, replies):

@@ -9,9 +9,9 @@ from aegis_replication._core.coordination.server.lease_clock import LeaseClock
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import Reply
 from aegis_replication._core.replica.commands import Commands
+from aegis_replication._core.replica.entry_format import format_refusal
 from aegis_replication._core.replica.intake import Intake
 from aegis_replication._core.transactions.participant import Participant
-from aegis_replication.log import FORMAT_COORDINATION
 from aegis_replication.state_machine._coordination.state import TrackedState
 from aegis_replication.state_machine.base import Failure
 from aegis_replication.state_machine.commands import NO_SESSION, encode_command
@@ -60,10 +60,7 @@ class Ticker:
         self.due_ms = inf  # when `advance` must be called at the latest
 
     def admit(self, command: Message) -> Failure | None:
-        """Queue what must precede a command of the new entry format. Return a Failure if that isn't possible."""
-        if not command.needs_tracking:
-            is_old = self._replica.raft.configuration.format < FORMAT_COORDINATION
-            return self.explain_old_format("ranges in transactions") if is_old else None
+        """Queue the Track or Tick that must precede a command that needs tracking. Return a Failure if that fails."""
         if self._machine.tracked is None:
             return self.start_tracking()
         # Without a clock, no Tick is needed: the clock will start later, from the reading that this command sees.
@@ -74,26 +71,14 @@ class Ticker:
     def start_tracking(self) -> Failure | None:
         """Queue a Track on the leader unless one is pending. Return a Failure if that isn't possible."""
         replica = self._replica
-        if replica.raft.configuration.format < FORMAT_COORDINATION:
-            return self.explain_old_format("watches, leases, expiring keys and snapshots")
-        if replica.full:
-            return Failure(wire.DISK_FULL, f"node {replica.node} can't begin to track changes: {replica.full}")
-        if self.pending:
-            return None
         history_id = make_history_id(replica.raft.origin, replica.node, replica.group, replica.wall_ms)
         bytes_max = SHARD_HISTORY_BYTES if isinstance(self._machine, Participant) else HISTORY_BYTES
-        return self._queue(Track(history_id, bytes_max=bytes_max))
-
-    def explain_old_format(self, features: str) -> Failure:
-        """Return the refusal that names the members which keep the group at an older entry format."""
-        raft = self._replica.raft
-        members, infos = sorted(raft.configuration.members), raft.peer_infos
-        what = f"{features} need entry format {FORMAT_COORDINATION} on all members"
-        if old := [node for node in members if node in infos and infos[node].format_highest < FORMAT_COORDINATION]:
-            return Failure(wire.INVALID, f"{what}: upgrade {', '.join(old)}, or raise format_highest there")
-        if absent := [node for node in members if node not in infos]:
-            return Failure(wire.REFUSED, f"{what}: start {', '.join(absent)}, or remove it from the members")
-        return Failure(wire.REFUSED, f"{what}, and the group is about to switch to it: try again")
+        track = Track(history_id, bytes_max=bytes_max)
+        if refusal := format_refusal(replica.raft, track):
+            return refusal
+        if replica.full:
+            return Failure(wire.DISK_FULL, f"node {replica.node} can't begin to track changes: {replica.full}")
+        return None if self.pending else self._queue(track)
 
     def read_clock(self) -> LeaseClock | None:
         """Return the up-to-date lease clock. Return None unless the replica leads and has applied all earlier terms."""

@@ -14,7 +14,7 @@ from aegis_replication._base.ids import SessionId
 from aegis_replication._core.transactions.commands import Vote
 from aegis_replication._core.transactions.participant import Participant
 from aegis_replication.errors import InvalidCommand
-from aegis_replication.log import FORMAT_COORDINATION, FORMAT_LOWEST, Entry
+from aegis_replication.log import FORMAT_COORDINATION, FORMAT_COUNTED_SPLITS, FORMAT_LOWEST, Entry
 from aegis_replication.shard.map import Strategy, token_of
 from aegis_replication.state_machine._coordination.snapshots import freeze_tracked
 from aegis_replication.state_machine._instances.snapshots import Cut
@@ -65,12 +65,13 @@ class Split(Message, frozen=True, tag=13):
 class CountedSplit(Split, frozen=True, tag=27):
     """A Split with the totals of the rows that move, so that a disk store reads none of them while writes wait.
 
-    The totals must be those of the state immediately before this command. It needs FORMAT_COUNTED_SPLITS.
+    The totals must be those of the state immediately before this command.
     """
 
     totals: Totals
 
     result = bool
+    format_lowest = FORMAT_COUNTED_SPLITS
     footprint = Split.footprint
     validate = Split.validate
 

@@ -8,7 +8,6 @@ from aegis_replication._core.sharding import reconciliation
 from aegis_replication._core.sharding.shard_machine import CountedSplit, Release, ShardState, Split
 from aegis_replication._core.sharding.sizing import Sizing
 from aegis_replication._core.transactions.lock_waits import STUCK_MS
-from aegis_replication.log import FORMAT_COUNTED_SPLITS
 from aegis_replication.shard.catalog import Catalog, SplitOrder
 from aegis_replication.state_machine._persistent import Totals
 from aegis_replication.state_machine.commands import NO_SESSION, encode_command
@@ -82,7 +81,7 @@ class Splitter:
     def _prepare(self, split: Split) -> Split | None:
         """Return `split`, with the current totals if the group can use them. Return None after a step of counting."""
         replica = self._replica
-        if replica.store is None or replica.raft.configuration.format < FORMAT_COUNTED_SPLITS:
+        if replica.store is None or replica.raft.configuration.format < CountedSplit.format_lowest:
             self._count = None
             return split
         if self._count is None or self._count[0] != split.at:

@@ -10,6 +10,7 @@ import msgspec
 
 from aegis_replication._base.ids import GroupId, SessionId
 from aegis_replication.errors import InvalidArgument, InvalidCommand
+from aegis_replication.log import FORMAT_COORDINATION
 from aegis_replication.state_machine.commands import SESSION_BYTES, Batch, _Result
 from aegis_replication.state_machine.limits import KeyValueLimits
 from aegis_replication.state_machine.message import NO_KEYS, Footprint, Message
@@ -65,9 +66,9 @@ class Prepare(Message, frozen=True, tag=8):
         return self.part.needs_tracking
 
     @property
-    def needs_new_format(self) -> bool:
-        """Whether the part needs the entry format FORMAT_COORDINATION."""
-        return self.part.needs_new_format
+    def format_lowest(self) -> int:
+        """The entry format that the part needs."""
+        return self.part.format_lowest
 
     def footprint(self) -> Footprint:
         """Return the footprint of the part."""
@@ -93,9 +94,9 @@ class Commit(Message, frozen=True, tag=9):
         return self.part.needs_tracking
 
     @property
-    def needs_new_format(self) -> bool:
-        """Whether the part needs the entry format FORMAT_COORDINATION."""
-        return self.part.needs_new_format
+    def format_lowest(self) -> int:
+        """The entry format that the part needs."""
+        return self.part.format_lowest
 
     def footprint(self) -> Footprint:
         """Return the footprint of the part."""
@@ -115,6 +116,7 @@ class Defer(Message, frozen=True, tag=53):
     key: bytes
 
     result = Vote
+    format_lowest = FORMAT_COORDINATION
 
     def footprint(self) -> Footprint:
         """Return no keys: the command has no effect."""

@@ -19,7 +19,6 @@ from aegis_replication._core.protocol.replies import Caller, Reply, reply_with
 from aegis_replication._core.transactions.commands import ABORT_AFTER_MS_MAX, Commit, Defer, Prepare, Vote
 from aegis_replication._core.transactions.lock_waits import STUCK_MS, WAITERS_MAX, WAITING_BYTES_MAX
 from aegis_replication.errors import UNDECODABLE, InvalidArgument
-from aegis_replication.log import FORMAT_COORDINATION
 from aegis_replication.state_machine.base import SessionCommand
 from aegis_replication.state_machine.commands import Batch, GetMany, Item, Priority, encode_command
 from aegis_replication.state_machine.footprints import LockSet, locks_of
@@ -135,7 +134,7 @@ class Reservations:
         self._remove(request.owner, replies)
         self._due_ms = now_ms
         is_full = len(self._by_owner) >= WAITERS_MAX or self._size_bytes >= WAITING_BYTES_MAX
-        if not request.hold_ms or is_full or self._leader.raft.configuration.format < FORMAT_COORDINATION:
+        if not request.hold_ms or is_full or self._leader.raft.configuration.format < Defer.format_lowest:
             replies.append(reply_with(caller, wire.OK, Standing()))
             return
         self._clock_us = max(self._clock_us, min(request.since_us, 1000 * self._leader.wall_ms + _SKEW_US_MAX))

@@ -7,6 +7,7 @@ from typing import TypeAlias
 
 import msgspec
 
+from aegis_replication.log import FORMAT_COORDINATION
 from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX, Page
 from aegis_replication.state_machine.limits import KeyValueLimits, check_between
 from aegis_replication.state_machine.message import Footprint, Message
@@ -20,6 +21,7 @@ class CallInstance(Message, frozen=True, tag=60):
     call: bytes  # the encoded array [method name, arguments...]
 
     result = msgspec.Raw
+    format_lowest = FORMAT_COORDINATION
 
     def footprint(self) -> Footprint:
         """Return the key, as written."""
@@ -37,6 +39,7 @@ class DeleteInstance(Message, frozen=True, tag=61):
     key: bytes
 
     result = bool
+    format_lowest = FORMAT_COORDINATION
 
     def footprint(self) -> Footprint:
         """Return the key, as written."""

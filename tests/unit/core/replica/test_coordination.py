@@ -9,7 +9,7 @@ from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.replica.events import PeerConnected
 from aegis_replication._core.replica.spec import ReplicaLimits
-from aegis_replication.log import FORMAT_HIGHEST
+from aegis_replication.log import ENTRY_FORMATS, FORMAT_HIGHEST
 from aegis_replication.state_machine import commands as kv
 from aegis_replication.state_machine import coordination as co
 from tests.support.engines import Engines
@@ -308,3 +308,27 @@ def test_a_follower_that_missed_an_election_answers_its_polls(cluster):
     cluster.pass_time(100)
 
     assert cluster.page(number).header.term == cluster.replica(successor).raft.term
+
+
+@pytest.mark.parametrize(
+    ("command", "features"),
+    [
+        (co.Grant(5, 1000), "watches, leases, expiring keys and snapshots"),
+        (kv.Priority(0, 1, 1), "ranges in transactions"),
+        (kv.Batch((kv.Put(b"a", b""), kv.CheckRange(0, 0, b"", None, 0, 0))), "ranges in transactions"),
+    ],
+)
+def test_a_command_is_refused_until_all_members_support_its_entry_format(command, features):
+    why = f"{features} need entry format 3 on all members: upgrade n3, or raise format_highest there"
+
+    assert Cluster(old="n3").do(command) == (wire.INVALID, why)
+    assert Cluster().do(command)[0] == wire.OK
+
+
+def test_a_refusal_takes_the_features_of_a_later_entry_format_from_the_table(monkeypatch):
+    monkeypatch.setattr(kv.Put, "format_lowest", FORMAT_HIGHEST)
+
+    status, why = Cluster(old="n3").do(kv.Put(b"a", b""))
+
+    assert status == wire.INVALID
+    assert why.startswith(f"{ENTRY_FORMATS[FORMAT_HIGHEST]} need entry format {FORMAT_HIGHEST} on all members")
