@@ -5,11 +5,10 @@ from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 
-PAGE = (
-    (Path(__file__).parents[2] / "docs" / "reference" / "compatibility.md")
-    .read_text()
-    .partition("## From the Rust crate")[2]
-)
+from aegis_replication.log import ENTRY_FORMATS
+
+TEXT = (Path(__file__).parents[2] / "docs" / "reference" / "compatibility.md").read_text()
+VERSIONS, _, PAGE = TEXT.partition("## From the Rust crate")
 ROWS = [line.split("|") for line in PAGE.splitlines() if line.startswith("| ") and "---" not in line]
 NAMES = sorted({name for row in ROWS for name in re.findall(r"`(aegis_replication[\w.]*)`", row[2])})
 
@@ -25,6 +24,11 @@ def test_every_row_says_what_is_here_or_that_nothing_is() -> None:
 def test_the_names_can_be_imported() -> None:
     assert len(NAMES) > 50
     assert [name for name in NAMES if not is_importable(name)] == []
+
+
+def test_every_entry_format_is_listed() -> None:
+    assert [int(each) for each in re.findall(r"^\| (\d+) \|", VERSIONS, re.MULTILINE)] == list(ENTRY_FORMATS)
+    assert f"(#entry-formats) | 1 to {max(ENTRY_FORMATS)} |" in VERSIONS
 
 
 def is_importable(name: str) -> bool:

@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from aegis_replication._core.consensus import peer_info
 from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.management import (
@@ -19,6 +20,7 @@ from aegis_replication._core.protocol.management import (
 )
 from aegis_replication._core.protocol.wire import Hello, Limits
 from aegis_replication.errors import ProtocolError
+from aegis_replication.transport import accepted_client
 from aegis_replication.transport.handshake import take_hello
 
 PAGE = (Path(__file__).parents[3] / "docs" / "internals" / "wire.md").read_text(encoding="utf-8")
@@ -161,3 +163,32 @@ def test_the_caps_in_the_text_are_those_of_the_port(claim: str) -> None:
     assert (limits.reply_bytes_queued, limits.reply_bytes_max) == (2**20, 32 * 2**20)
     assert limits.large_request_bytes == 32 * 2**20
     assert (limits.handshake, limits.packet, limits.stalled, limits.idle) == (5, 10, 30, 600)
+
+
+def test_the_table_of_feature_bits_matches_the_source() -> None:
+    bits = {name: value for name, value in vars(peer_info).items() if type(value) is int and name != "FORMAT_LOWEST"}
+
+    assert {name: 1 << bit for name, bit in table("| Bit | Feature |").items()} == bits
+    assert len(set(bits.values())) == len(bits)
+
+
+def test_request_numbers_are_set_aside_for_requests_only() -> None:
+    assert wire.REQUEST_NUMBERS & set(KINDS.values()) == set(wire.REQUESTS)
+    with pytest.raises(AssertionError, match="not a free request number"):
+        wire._add(wire.RequestKind(51, "a request with the number of a peer's packet", "group"))
+
+
+@pytest.mark.parametrize("number", [64, 127])
+async def test_a_port_passes_on_a_request_kind_from_the_second_range(
+    sandbox: Any, until: Any, monkeypatch: pytest.MonkeyPatch, number: int
+) -> None:
+    monkeypatch.setattr(wire, "REQUESTS", {})
+    monkeypatch.setattr(accepted_client, "REQUESTS", wire.REQUESTS)
+    monkeypatch.setattr(accepted_client, "_sizes_by_kind", accepted_client._sizes_by_kind.__wrapped__)
+    wire._add(wire.RequestKind(number, "a new request", "group"))
+    client = await sandbox.client((await sandbox.clients_port()).address)
+
+    await client.send(wire.encode_request(number, 1, 7, b"body"))
+    await until(lambda: sandbox.heard.requests)
+
+    assert sandbox.heard.requests[0][1] == wire.Request(number, 1, 7, b"body")

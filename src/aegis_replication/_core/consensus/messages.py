@@ -3,7 +3,7 @@
 A message never names its sender: who sent it is known from the connection it came by.
 """
 
-from typing import ClassVar, Final, NamedTuple, TypeAlias
+from typing import ClassVar, NamedTuple, TypeAlias
 
 import msgspec
 
@@ -171,9 +171,6 @@ class StateDigest(msgspec.Struct, frozen=True, gc=False, array_like=True):
     digest: bytes = b""
     initial_values: dict[str, tuple[int, int]] = {}  # of users' classes; earlier releases neither send nor read them
 
-
-COMPARES_STATES: Final = 1
-"""The bit of PeerInfo.features that announces support for StateWanted and StateDigest."""
 
 RepairMessage: TypeAlias = EntriesWanted | EntryFound | EntriesLacked
 ComparisonMessage: TypeAlias = StateWanted | StateDigest

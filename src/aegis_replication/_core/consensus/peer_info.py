@@ -8,11 +8,15 @@ import msgspec
 from aegis_replication._core.consensus.cluster_settings import ClusterSettings
 from aegis_replication.log import FORMAT_LOWEST, NOTHING, EntryId
 
-CHECKS_ACCESS: Final = 1 << 5
-"""The bit of PeerInfo.features that announces access control and the LOGIN and ACCESS requests."""
-
-USES_DISK_STORE: Final = 1 << 15
-"""The bit of PeerInfo.features that announces the disk store, whose reads may block the node."""
+# The bits of `PeerInfo.features` and `Hello.features`. Never reuse one; new bits continue at 16.
+COMPARES_STATES: Final = 1 << 0  # knows StateWanted and StateDigest
+SERVES_OBJECTS: Final = 1 << 4  # knows GOSSIP and the requests about objects
+CHECKS_ACCESS: Final = 1 << 5  # has access control, and knows LOGIN and ACCESS
+REPORTS_ORIGIN: Final = 1 << 7  # a client accepts notices; from a client port, `origin` 0 means "in no cluster yet"
+TRACKS_CHANGES: Final = 1 << 10  # knows the commands and queries of watches, leases and expiring keys
+RESERVES_KEYS: Final = 1 << 13  # knows RESERVE
+RUNS_INSTANCES: Final = 1 << 14  # was started with classes beside its keys
+USES_DISK_STORE: Final = 1 << 15  # its reads may block the node
 
 
 class PeerInfo(msgspec.Struct, frozen=True, gc=False):

@@ -13,7 +13,6 @@ import msgspec
 from aegis_replication._base.ids import OWN_GROUP, GroupId, NodeId
 from aegis_replication._core.consensus.cluster_settings import ClusterSettings
 from aegis_replication._core.consensus.messages import (
-    COMPARES_STATES,
     AppendEntries,
     AppendReply,
     EntriesLacked,
@@ -30,7 +29,12 @@ from aegis_replication._core.consensus.messages import (
     TimeoutNow,
     VoteReply,
 )
-from aegis_replication._core.consensus.peer_info import CHECKS_ACCESS, PeerInfo
+from aegis_replication._core.consensus.peer_info import CHECKS_ACCESS, COMPARES_STATES, PeerInfo
+from aegis_replication._core.consensus.peer_info import REPORTS_ORIGIN as REPORTS_ORIGIN
+from aegis_replication._core.consensus.peer_info import RESERVES_KEYS as RESERVES_KEYS
+from aegis_replication._core.consensus.peer_info import RUNS_INSTANCES as RUNS_INSTANCES
+from aegis_replication._core.consensus.peer_info import SERVES_OBJECTS as SERVES_OBJECTS
+from aegis_replication._core.consensus.peer_info import TRACKS_CHANGES as TRACKS_CHANGES
 from aegis_replication.errors import UNDECODABLE, LimitExceeded, ProtocolError
 from aegis_replication.log import FORMAT_LOWEST, FRAME_HEADER_BYTES, Entry, EntryId, decode_entry
 from aegis_replication.shard.reports import Report, Settle
@@ -53,7 +57,7 @@ MAGIC: Final = b"AEGIS\r\n\x1a"  # line break and end of file: whatever alters t
 LENGTH: Final = Layout("<I")
 HELLO_BYTES_MAX: Final = 4096
 
-# Kinds of packets: 0 to 15 and 48 to 63 of peers, 16 to 31 clients' requests, 32 to 47 replies, 255 the handshake.
+# Kinds of packets: 0 to 15 and 48 to 63 of peers, 16 to 31 and 64 to 127 requests, 32 to 47 replies, 255 the handshake.
 REQUEST_VOTE, VOTE_REPLY, APPEND, APPEND_REPLY, INSTALL_SNAPSHOT, SNAPSHOT_REPLY, TIMEOUT_NOW = range(1, 8)
 READ_INDEX, READ_INDEX_REPLY, ENTRIES_WANTED, ENTRY_FOUND, ENTRIES_LACKED = range(8, 13)
 NODE_MESSAGE: Final = 13  # between nodes, not replicas: an array that begins with a tag
@@ -66,9 +70,8 @@ STATE_WANTED, STATE_DIGEST = range(48, 50)
 GOSSIP: Final = 50
 HELLO: Final = 255
 
-SERVES_OBJECTS: Final = 1 << 4  # knows GOSSIP and OBJECT_KINDS
-TRACKS_CHANGES: Final = 1 << 10  # knows the commands and queries of watches, leases and expiring keys
-RESERVES_KEYS: Final = 1 << 13  # knows RESERVE
+REQUEST_NUMBERS: Final = frozenset((*range(16, 32), *range(64, 128))) - {PING}
+"""The packet kinds that are set aside for the rows of REQUESTS. New ones continue at 64."""
 
 Route: TypeAlias = Literal[
     "node",  # the node itself, without the engine
@@ -107,7 +110,7 @@ REQUESTS: Final[dict[int, RequestKind]] = {}
 
 def _add(kind: RequestKind) -> int:
     """Add a row to REQUESTS, and return its number."""
-    assert kind.number not in (*REQUESTS, PING, REPLY, HELLO), f"packet kind {kind.number} is in use"
+    assert kind.number in REQUEST_NUMBERS - REQUESTS.keys(), f"packet kind {kind.number} is not a free request number"
     REQUESTS[kind.number] = kind
     return kind.number
 
@@ -147,11 +150,7 @@ FEATURES: Final = (
 )
 """The bits that this program sets in `Hello.features`."""
 
-RUNS_INSTANCES: Final = 1 << 14
-"""From a node: it was started with classes beside its keys."""
-
-REPORTS_ORIGIN: Final = 1 << 7
-"""From a client: it accepts the notices below. From a client port: `origin` 0 means "in no cluster yet"."""
+# Notices go only to clients that announce REPORTS_ORIGIN.
 ORIGIN_NOTICE: Final = 2**64 - 2  # the request number of the unrequested reply in which a node reports its origin
 SETTINGS_NOTICE: Final = 2**64 - 3  # likewise for changed settings; the body is the node's new handshake
 

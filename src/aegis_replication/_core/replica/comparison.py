@@ -20,7 +20,8 @@ from typing import Final
 import xxhash
 
 from aegis_replication._base.ids import LogIndex, NodeId
-from aegis_replication._core.consensus.messages import COMPARES_STATES, ComparisonMessage, StateDigest, StateWanted
+from aegis_replication._core.consensus.messages import ComparisonMessage, StateDigest, StateWanted
+from aegis_replication._core.consensus.peer_info import COMPARES_STATES
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.replica.effects import Effects, RoleChanged
 from aegis_replication.errors import CorruptRecord
