@@ -38,6 +38,7 @@ from aegis_replication.state_machine._instances.messages import InstanceQuery
 from aegis_replication.state_machine._instances.state import Instances
 from aegis_replication.state_machine._persistent import PersistentStore, reference_in
 from aegis_replication.state_machine._reading import READERS, check_range
+from aegis_replication.state_machine._snapshot_formats import SnapshotFormat
 from aegis_replication.state_machine.base import (
     INVALID,
     LEASE_NOT_FOUND,
@@ -83,10 +84,6 @@ from aegis_replication.state_machine.message import Message
 from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES, misdirected
 from aegis_replication.state_machine.store import Change, OrderedStore, Row, Stored
 from aegis_replication.state_machine.txn import Txn
-
-FORMAT_VERSION: Final = 1
-FORMAT_TRACKED: Final = 5
-"""The snapshot formats without and with tracking. Formats 2 to 4 are the prefixes that shards add."""
 
 PIECE_BYTES: Final = 256 * 1024
 """A piece of a snapshot ends with the value that passes this size."""
@@ -584,7 +581,7 @@ class KeyValueMachine:
 
     def _encode_head(self, keys: int) -> bytes:
         """Return the first piece of a snapshot that has the current revision and this number of keys."""
-        format_version = FORMAT_VERSION if self.tracked is None else FORMAT_TRACKED
+        format_version = SnapshotFormat.KEYS if self.tracked is None else SnapshotFormat.TRACKED_KEYS
         return _ENCODER.encode(_Head(KEYS_AND_VALUES, format_version, self._revision, keys))
 
     def restore(self, pieces: Iterable[bytes]) -> None:
@@ -602,14 +599,14 @@ class KeyValueMachine:
                 f"a snapshot of a {head.kind!r} machine can't be restored into a {self.kind!r}: start this node with "
                 "the original machine"
             )
-        if head.format_version not in (FORMAT_VERSION, FORMAT_TRACKED):
+        if head.format_version not in (SnapshotFormat.KEYS, SnapshotFormat.TRACKED_KEYS):
             raise IncompatibleVersion(
-                f"a key-value snapshot of format {head.format_version}: this release supports {FORMAT_VERSION} and "
-                f"{FORMAT_TRACKED}"
+                f"a key-value snapshot of format {head.format_version}: this release supports "
+                f"{SnapshotFormat.KEYS} and {SnapshotFormat.TRACKED_KEYS}"
             )
         tracked, now_ms = None, 0
         decode: Callable[[bytes], list[Any]] = _ROWS_DECODER.decode
-        if head.format_version == FORMAT_TRACKED:
+        if head.format_version == SnapshotFormat.TRACKED_KEYS:
             tracked, now_ms = yield from restore_tracked(stream, self.make_tables())
             decode = partial(restore_items, tracked)
         first = list(islice(stream, 1))

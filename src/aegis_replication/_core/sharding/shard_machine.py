@@ -20,6 +20,7 @@ from aegis_replication.state_machine._coordination.snapshots import freeze_track
 from aegis_replication.state_machine._instances.snapshots import Cut
 from aegis_replication.state_machine._instances.state import is_head
 from aegis_replication.state_machine._persistent import PersistentStore, Totals, reference_in
+from aegis_replication.state_machine._snapshot_formats import SnapshotFormat
 from aegis_replication.state_machine.base import OUTDATED, STEP_KEYS, Failure, Machine, Steps
 from aegis_replication.state_machine.key_value import key_value_of
 from aegis_replication.state_machine.limits import KeyValueLimits
@@ -30,10 +31,7 @@ from aegis_replication.state_machine.store import OrderedStore, Stored, in_piece
 
 WAS_SPLIT: Final = Failure(OUTDATED, "the shard has split since this request was made: fetch the routes again")
 
-_FORMAT_WITH_GENERATION: Final = 3
-_FORMAT_WITH_INHERITANCE: Final = 4
-_FORMAT_DELIMITED: Final = 6  # as format 4, but a head of format 3 follows the pieces, whose number isn't given
-_FORMATS: Final = (_FORMAT_WITH_GENERATION, _FORMAT_WITH_INHERITANCE, _FORMAT_DELIMITED)
+_FORMATS: Final = (SnapshotFormat.GENERATION, SnapshotFormat.INHERITANCE, SnapshotFormat.DELIMITED)
 _PIECE_BYTES: Final = 128 * 1024
 """The size of the pieces that are split off. Replicated state depends on it: never change it."""
 
@@ -127,8 +125,13 @@ class SplitOff(msgspec.Struct, frozen=True):
             return [_head(self.generation, count), self.at, *self.pieces]
         inheritance = _encode((self.at, self.entry_format, self.needs_lift))
         if self.is_delimited:
-            return [_head(self.generation, 0, _FORMAT_DELIMITED), inheritance, *self.pieces, _head(self.generation, 0)]
-        return [_head(self.generation, count, _FORMAT_WITH_INHERITANCE), inheritance, *self.pieces]
+            return [
+                _head(self.generation, 0, SnapshotFormat.DELIMITED),
+                inheritance,
+                *self.pieces,
+                _head(self.generation, 0),
+            ]
+        return [_head(self.generation, count, SnapshotFormat.INHERITANCE), inheritance, *self.pieces]
 
     def first_snapshot(self) -> Iterator[bytes]:
         """Return the pieces of the new shard's first snapshot. They are the same on every node."""
@@ -284,7 +287,7 @@ class ShardState(Participant):
         if kind != self.kind or format_version not in _FORMATS:
             stream, format_version, generation, count = chain([first], stream), 0, 1, 0
         kept: list[bytes] = []
-        if format_version == _FORMAT_DELIMITED:
+        if format_version == SnapshotFormat.DELIMITED:
             end = _head(generation, 0)
             for delimited in takewhile(lambda piece: piece != end, stream):
                 kept.append(bytes(delimited))
@@ -313,12 +316,14 @@ def _pieces_in(piece: bytes) -> int:
 
 def _read_split_off(format_version: int, generation: int, pieces: list[bytes]) -> SplitOff:
     """Return the SplitOff in the pieces that `SplitOff.freeze` wrote after the head."""
-    if format_version == _FORMAT_WITH_GENERATION:
+    if format_version == SnapshotFormat.GENERATION:
         return SplitOff(pieces[0], generation, tuple(pieces[1:]))
     at, entry_format, needs_lift = _INHERITANCE.decode(pieces[0])
-    return SplitOff(at, generation, tuple(pieces[1:]), entry_format, needs_lift, format_version == _FORMAT_DELIMITED)
+    return SplitOff(
+        at, generation, tuple(pieces[1:]), entry_format, needs_lift, format_version == SnapshotFormat.DELIMITED
+    )
 
 
-def _head(generation: int, pieces: int, format_version: int = _FORMAT_WITH_GENERATION) -> bytes:
+def _head(generation: int, pieces: int, format_version: int = SnapshotFormat.GENERATION) -> bytes:
     """Return the first piece of a state that has split or was split off."""
     return _encode((KEYS_AND_VALUES, format_version, generation, pieces))

@@ -29,6 +29,7 @@ from aegis_replication._core.transactions.intents import Intent, Intents, Record
 from aegis_replication._core.transactions.message_sets import AnyQuery
 from aegis_replication.errors import UNDECODABLE
 from aegis_replication.state_machine._coordination.items import expiry_of
+from aegis_replication.state_machine._snapshot_formats import SnapshotFormat
 from aegis_replication.state_machine.base import INVALID, REFUSED, Failure, Steps
 from aegis_replication.state_machine.coordination import EXPIRY
 from aegis_replication.state_machine.footprints import LockSet
@@ -41,7 +42,6 @@ from aegis_replication.state_machine.txn import Txn
 UNSETTLED_MAX: Final = 20_000
 """The most prepared transactions of a shard, and the most records. Replicated state depends on it: never change it."""
 
-_FORMAT_WITH_INTENTS: Final = 2
 _LOCKED: Final = "locked by transaction "
 _CROWDED: Final = Failure(REFUSED, "too many transactions are unsettled in this shard: see `aegis tx list`")
 _EXPIRING: Final = Failure(REFUSED, "a key of this transaction expires as soon as it is unlocked: send again")
@@ -232,7 +232,7 @@ class Participant(KeyValueMachine):
         if not intents and not records:
             return super().freeze()
         parts = [records[first : first + ITEMS_MAX] for first in range(0, len(records), ITEMS_MAX)]
-        head = (self.kind, _FORMAT_WITH_INTENTS, len(intents), len(parts))
+        head = (self.kind, SnapshotFormat.INTENTS, len(intents), len(parts))
         return chain(map(_encode, [head, *intents, *parts]), super().freeze())
 
     def restore_in_steps(self, pieces: Iterable[bytes]) -> Iterator[None]:
@@ -242,7 +242,7 @@ class Participant(KeyValueMachine):
         kind, format_version, intent_count, part_count = _HEAD.decode(first)
         intents: list[Intent] = []
         records: dict[TransactionId, Record] = {}
-        if (kind, format_version) == (self.kind, _FORMAT_WITH_INTENTS):
+        if (kind, format_version) == (self.kind, SnapshotFormat.INTENTS):
             for _ in range(intent_count):
                 intents.append(_INTENT.decode(next(stream, b"")))
                 yield

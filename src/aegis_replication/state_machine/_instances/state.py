@@ -18,14 +18,12 @@ from aegis_replication.state_machine._instances.messages import (
 )
 from aegis_replication.state_machine._instances.table import InstanceTable, Residency
 from aegis_replication.state_machine._persistent import PersistentStore
+from aegis_replication.state_machine._snapshot_formats import SnapshotFormat
 from aegis_replication.state_machine.base import INVALID, SESSION_EXPIRED, STEP_KEYS, Failure, Steps
 from aegis_replication.state_machine.commands import Page
 from aegis_replication.state_machine.memory_store import MemoryStore
 from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES
 from aegis_replication.state_machine.store import OrderedStore
-
-FORMAT_WITH_INSTANCES: Final = 9
-"""The format in the head of the tables, which precede the head of the keys. A state without instances has neither."""
 
 _RESULT_LOST: Final = Failure(SESSION_EXPIRED, "the result of this command was lost in a recovery")
 _HEAD: Final = msgspec.msgpack.Decoder(tuple[str, int, int, int])  # kind, format, tables, 0
@@ -180,7 +178,7 @@ def explain_missing(node: str, name: str) -> str:
 
 def _head(table_count: int) -> bytes:
     """Return the piece that precedes the tables."""
-    return msgspec.msgpack.encode((KEYS_AND_VALUES, FORMAT_WITH_INSTANCES, table_count, 0))
+    return msgspec.msgpack.encode((KEYS_AND_VALUES, SnapshotFormat.INSTANCES, table_count, 0))
 
 
 _HEAD_PREFIX: Final = _head(0)[:-2]
