@@ -212,7 +212,8 @@ class ReplicatedLog:
     @property
     def has_unwritten(self) -> bool:
         """Whether there are entries that `take_unwritten` has not returned yet."""
-        return self.handed_to < self.last_index or Stage.ARRIVED in self.damage.stages.values()
+        stages = self.damage.stages
+        return self.handed_to < self.last_index or (bool(stages) and Stage.ARRIVED in stages.values())
 
     def take_unwritten(self, number: int) -> tuple[Entry, ...]:
         """Return the new entries to write, as part of write `number` of this group."""

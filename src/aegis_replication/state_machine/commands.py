@@ -127,9 +127,8 @@ class Put(Message, frozen=True, tag=1):
         return Footprint(written=(self.key,))
 
     def validate(self, limits: KeyValueLimits) -> None:
-        """Check the sizes of the key and the value. Most writes pass here, so a valid one makes no further call."""
-        if len(self.key) > limits.key_bytes or len(self.value) > limits.value_bytes:
-            limits.check(self.key, self.value)
+        """Check the sizes of the key and the value."""
+        limits.check(self.key, self.value)
 
 
 class Delete(Message, frozen=True, tag=2):

@@ -69,22 +69,14 @@ class Preallocation:
         That segment has space up to `limit`. Raises DiskFull if there is no space for further segments, and
         LimitExceeded for an entry that is larger than a segment.
         """
-        end = offset
-        for write in writes:
-            end += _VALUE_BYTES if write.snapshot is None else 2 * _VALUE_BYTES + len(write.snapshot.configuration)
-            for entry in write.entries + write.repairs:
-                end += len(entry.frame) + RECORD_OVERHEAD_BYTES
-        if end > limit or limit - RECORDS_START > self.segment_bytes:
-            self._prepare_segments(writes, segment, offset, limit)
-
-    def _prepare_segments(self, writes: Sequence[LogWrite], segment: int, offset: int, limit: int) -> None:
-        """Do the work of `prepare` for writes that may not fit into the current segment."""
         sizes: list[int] = []
         for write in writes:
             if write.snapshot is not None:
                 sizes.append(_VALUE_BYTES + len(write.snapshot.configuration))
             entries = write.entries + write.repairs
             sizes += [_VALUE_BYTES, *[len(entry.frame) + RECORD_OVERHEAD_BYTES for entry in entries]]
+        if offset + sum(sizes) <= limit and limit - RECORDS_START <= self.segment_bytes:
+            return
         capacity = self.segment_bytes - HEADER_BYTES
         for write in writes:
             for entry in write.entries:

@@ -173,9 +173,8 @@ class Wal:
         After DiskFull the next call must be made with the same writes. It continues where this one stopped. Raises
         LimitExceeded, with nothing written, for an entry that is larger than a segment.
         """
-        if self._failure is not None:
-            raise DiskFailed(self._failure)
-        try:
+        self.check_alive()
+        with self._writing:
             if not self._is_gathered:
                 self.preallocation.prepare(writes, self.current.id, self._offset, self._limit)
                 for write in writes:
@@ -183,9 +182,6 @@ class Wal:
                 self._is_gathered = True
             self.write_gathered(durable=durable)
             self._is_gathered = False
-        except BaseException:
-            with self._writing:  # entered only after an error, because every write passes here
-                raise
 
     def _append(self, write: LogWrite) -> None:
         """Gather the records of one group's write, and note where each will stand."""

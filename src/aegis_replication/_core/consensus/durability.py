@@ -134,8 +134,7 @@ class PersistentState:
         next_number = self._write_number + 1
         is_hard_state_new = self._hard_state_write == next_number
         point = self._snapshot_point
-        has_entries = log.has_unwritten if log.damage.stages else log.handed_to < log.last_index
-        if not (is_hard_state_new or point is not None or has_entries):
+        if not (is_hard_state_new or point is not None or log.has_unwritten):
             return None
         self._write_number = next_number
         self._writes.append((next_number, self.now_ms))

@@ -41,17 +41,7 @@ def reply_refused(caller: Caller, error: AegisError) -> Reply:
 
 
 def reply_results(callers: Sequence[Caller], results: Sequence[Any], replies: list[Reply]) -> None:
-    """Add one reply for each caller to `replies`. A result that is a Failure becomes the error that it describes.
-
-    Every acknowledged command passes this loop, so it makes the packets of successes without further calls.
-    """
-    pack, encode = wire.REPLY_HEAD.pack, _encode
-    kind, ok = wire.REPLY, wire.OK
-    head_bytes = wire.REPLY_HEAD.size - wire.LENGTH.size  # a packet's length doesn't count itself
-    assert len(callers) == len(results), f"{len(results)} results for {len(callers)} commands"
+    """Add one reply for each caller to `replies`. A result that is a Failure becomes the error that it describes."""
     for (connection, request), result in zip(callers, results, strict=True):
-        if type(result) is Failure:
-            replies.append((connection, wire.encode_reply(request, result.status, encode(result.detail))))
-            continue
-        body = encode(result)
-        replies.append((connection, pack(head_bytes + len(body), kind, request, ok) + body))
+        status, detail = result if type(result) is Failure else (wire.OK, result)
+        replies.append((connection, wire.encode_reply(request, status, _encode(detail))))
