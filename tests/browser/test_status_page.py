@@ -26,7 +26,7 @@ def row(page, node):
     return page.locator("#nodes tr", has=page.get_by_text(node, exact=True))
 
 
-def test_the_page_follows_the_loss_and_return_of_a_leader(browser, page, start_cluster, screenshot):
+def test_page_shows_the_loss_and_return_of_a_leader(browser, page, start_cluster, screenshot):
     cluster = start_cluster()
     old = cluster.nodes[cluster.wait_leader()]
     with sync.connect(cluster.url) as db:

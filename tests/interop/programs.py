@@ -1,4 +1,4 @@
-"""Other people's programs as processes, and the cluster with two gateways that they use. All listen on loopback."""
+"""Third-party programs as processes, and the cluster with two gateways that they use. All listen on loopback."""
 
 import json
 import os

@@ -106,7 +106,7 @@ def test_a_celery_worker_uses_the_client_beside_the_orm(project, db):
 
 
 @pytest.mark.parametrize("store", ["memory", "disk"])
-def test_an_embedded_node_never_shows_its_event_loop_or_lowers_the_priority(project, store):
+def test_embedded_node_hides_its_event_loop_and_keeps_the_process_priority(project, store):
     program = f"""
 loops, priority = set(), os.nice(0)
 

@@ -89,7 +89,7 @@ def use_one_server(stores: Stores) -> None:
         (["INSERT INTO orders VALUES ('order')"], "violates unique constraint"),  # deferred until the prepare
     ],
 )
-async def test_an_unnoticed_failure_aborts_everything(
+async def test_swallowed_sql_error_aborts_the_whole_transaction(
     stores: Stores, db: Any, statements: list[str], message: str
 ) -> None:
     connection = await fill(stores, tx := db.transaction())
@@ -167,7 +167,9 @@ async def test_concurrent_transactions_and_recoveries_share_the_resources(stores
 
 @pytest.mark.parametrize("stores", ["pg8000", "sqlalchemy+pg8000"], indirect=True)  # the other drivers raise
 @pytest.mark.parametrize(("method", "rows"), [("commit", ["first"]), ("rollback", [])])
-async def test_ending_the_enlisted_connection_aborts_the_rest(stores: Stores, db: Any, method: str, rows: Any) -> None:
+async def test_manual_commit_or_rollback_of_an_enlisted_connection_aborts_the_transaction(
+    stores: Stores, db: Any, method: str, rows: Any
+) -> None:
     connection = await (tx := db.transaction()).enlist(stores.resources[1])
     await execute(connection, INSERT, ["first"])
     getattr(connection, method)()
@@ -274,7 +276,7 @@ async def test_a_psycopg_pool_replaces_a_connection_that_was_left_prepared(store
 
 @pytest.mark.parametrize("stores", ["psycopg", "psycopg2", "pg8000"], indirect=True)
 @pytest.mark.parametrize("statement", ["SELECT 1", "SELECT 1 / 0"])
-async def test_a_wrapper_that_hides_the_driver_is_checked_by_its_listing(
+async def test_prepare_through_an_opaque_wrapper_is_verified_by_listing_xids(
     stores: Stores, db: Any, statement: str
 ) -> None:
     class Opaque:
@@ -356,7 +358,7 @@ async def test_a_decided_commit_that_was_rolled_back_by_hand_is_reported(stores:
 
 @pytest.mark.parametrize("stores", ["psycopg"], indirect=True)
 @pytest.mark.parametrize("function", ["pg_control_system", "txid_current", "txid_status"])
-async def test_a_user_who_may_not_use_receipts_still_commits(stores: Stores, db: Any, function: str) -> None:
+async def test_user_without_privileges_for_receipts_still_commits(stores: Stores, db: Any, function: str) -> None:
     with as_clerk(stores, f"EXECUTE ON FUNCTION {function}"):
         await leave_prepared(stores, db)
         stores.recover()

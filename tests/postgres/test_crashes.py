@@ -45,7 +45,7 @@ def resume(process: subprocess.Popen[str]) -> str:
 
 
 @pytest.mark.parametrize("step", STEPS)
-def test_recovery_finishes_for_a_killed_client(stores: Stores, step: str) -> None:
+def test_recovery_resolves_the_transaction_of_a_killed_client(stores: Stores, step: str) -> None:
     with stopped(stores, "order", step) as client:
         client.kill()
 
@@ -56,7 +56,7 @@ def test_recovery_finishes_for_a_killed_client(stores: Stores, step: str) -> Non
 
 
 @pytest.mark.parametrize("step", STEPS)
-def test_a_client_that_was_paused_during_a_recovery_agrees_with_it(stores: Stores, step: str) -> None:
+def test_client_paused_during_recovery_reports_the_same_outcome(stores: Stores, step: str) -> None:
     with stopped(stores, "order", step) as client:
         stores.recover()
         assert stores.orders() == (ORDERS if "commit" in step else [])
@@ -70,7 +70,7 @@ def test_a_client_that_was_paused_during_a_recovery_agrees_with_it(stores: Store
 @pytest.mark.parametrize("step", ["after recover b", "before {} a", "after {} a", "after {} b"])
 @pytest.mark.parametrize(("left_at", "action"), [("after prepare b", "rollback"), ("before commit a", "commit")])
 class TestInterruptedRecovery:
-    def test_the_next_recovery_finishes_for_a_killed_one(
+    def test_next_recovery_completes_the_work_of_a_killed_one(
         self, stores: Stores, left_at: str, action: str, step: str
     ) -> None:
         with stopped(stores, "order", left_at), stopped(stores, "recover", step.format(action)) as recovery:

@@ -1,5 +1,7 @@
-"""Clusters of real processes, and a load that knows what was acknowledged. The only tests on the real clock: they wait
-for what they can see, with deadlines so generous that missing one means "hung", and assert on no duration.
+"""Fixtures for clusters of real processes, and a load generator that records acknowledged writes.
+
+Only these tests use the real clock. They wait for observable conditions and assert on no duration. Their deadlines are
+so generous that missing one means a hang.
 """
 
 import asyncio
@@ -36,13 +38,13 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.fixture(scope="session", autouse=True)
 def as_in_a_terminal() -> None:
-    """A shell's background job ignores Ctrl-C, and so would every node that these tests start."""
+    """Restore the handling of Ctrl-C, which a shell's background job ignores, as would the nodes that it starts."""
     if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 def copy_nodes(patch: pytest.MonkeyPatch, launcher: list[str], module: str = "") -> None:
-    """Let the nodes of `launcher` begin as copies of a process that has read the program, and run `module` if named."""
+    """Fork the nodes of `launcher` from a process that has imported the program, and run `module` if it is given."""
     start = NodeProcess.start
 
     def copy_or_start(node: NodeProcess) -> None:
@@ -59,7 +61,7 @@ def copy_nodes(patch: pytest.MonkeyPatch, launcher: list[str], module: str = "")
 
 @pytest.fixture(scope="session", autouse=True)
 def copied_nodes(as_in_a_terminal: None) -> Iterator[None]:
-    """Nodes of `cluster_of` begin as copies of a process that has read the program; all others as a user's do."""
+    """Fork the nodes of `cluster_of` from a process that has imported the program. All other nodes start normally."""
     with pytest.MonkeyPatch.context() as patch:
         copy_nodes(patch, LAUNCH)
         yield
@@ -68,9 +70,9 @@ def copied_nodes(as_in_a_terminal: None) -> Iterator[None]:
 
 @pytest.fixture
 def all_nodes_copied(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The nodes of LocalProcesses and of `verify` begin as copies too.
+    """Also fork the nodes of LocalProcesses and of `verify`.
 
-    Not for faults of clocks: a copy has chosen its clock before `verify` can replace it.
+    Don't use this with clock faults: a forked node has chosen its clock before `verify` can replace it.
     """
     for module in PROGRAMS:
         copy_nodes(monkeypatch, [sys.executable, "-m", module], module)
@@ -78,7 +80,10 @@ def all_nodes_copied(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def cluster_of(tmp_path: Path) -> Iterator[ClusterOf]:
-    """Makes a cluster that is not started; `changed` names test-only changes (launch_node.py). Killed at the end."""
+    """Return a factory of unstarted clusters, which are killed at the end.
+
+    Its argument `changed` names test-only modifications (see launch_node.py).
+    """
     made: list[LocalProcesses] = []
 
     def make(
@@ -112,9 +117,9 @@ def cluster_of(tmp_path: Path) -> Iterator[ClusterOf]:
 
 
 class Load:
-    """Tasks that write all the time, each its own keys, and remember every answer.
+    """Tasks that continuously write their own keys and record every reply.
 
-    Each task also counts up one number, so that a write applied twice is seen as well as one that is lost.
+    Each task also increments a counter, so that duplicated writes are detected as well as lost ones.
     """
 
     def __init__(self, database: Client, seed: int, tasks: int = 16) -> None:
@@ -132,17 +137,17 @@ class Load:
         self.running: asyncio.Task[None]
 
     async def run(self) -> None:
-        """Until `end`."""
+        """Write until `end` is called."""
         async with asyncio.TaskGroup() as group:
             for task in range(self._tasks):
                 group.create_task(self._write(task))
 
     def end(self) -> None:
-        """Begin nothing new."""
+        """Start no new writes."""
         self._ending = True
 
     async def finish(self) -> None:
-        """Wait for the writes under way. Raises the error of any write that failed."""
+        """Wait for the writes in progress. Raise the error of any write that failed."""
         self.end()
         await self.running
 
@@ -171,14 +176,14 @@ class Load:
             self.least[task] = self.most[task] = count
 
     async def wait_more(self, count: int) -> None:
-        """Until so many more writes were acknowledged."""
+        """Wait until the given number of further writes has been acknowledged."""
         target, deadline = self.acknowledged + count, time.monotonic() + HUNG_SECONDS
         while self.acknowledged < target:
             assert time.monotonic() < deadline, f"hung: {self.acknowledged} of {target} writes were acknowledged"
             await asyncio.sleep(0.01)
 
     async def find_lost(self) -> list[str]:
-        """End the load, and return what was acknowledged and isn't there, by linearizable reads."""
+        """End the load, and return the acknowledged writes that linearizable reads don't find."""
         self.end()
         await asyncio.wait([self.running])  # a write under way would change a count that is being compared
         keys = sorted(self.written)
@@ -198,7 +203,7 @@ class Load:
 
 @pytest.fixture
 def loaded() -> Callable[..., object]:
-    """`async with loaded(cluster, seed) as load`: writes go on while the block runs."""
+    """Return a context manager, `loaded(cluster, seed)`, that writes to the cluster while its block runs."""
 
     @asynccontextmanager
     async def run(cluster: LocalProcesses, seed: int) -> AsyncIterator[Load]:

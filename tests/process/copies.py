@@ -1,7 +1,7 @@
-"""Run `aegis` as copies of one process that has read the program already: reading it takes longer than most commands.
+"""Run `aegis` by forking a process that has already imported it, because importing takes longer than most commands.
 
-Each copy is a process of its own, with its own arguments, environment, files and exit code. Run as a program, this file
-is the process that is copied.
+Each copy is a separate process with its own arguments, environment, files and exit code. Run as a program, this file is
+the process that is forked.
 """
 
 import atexit
@@ -32,7 +32,7 @@ PROGRAMS = ("aegis_replication.cli.main", "aegis_replication._tools.verify.fault
 
 
 class Copy:
-    """A running copy, as far as tests need what subprocess.Popen has."""
+    """A forked process, with the parts of subprocess.Popen that the tests need."""
 
     def __init__(self, original: "Original", pid: int) -> None:
         self._original, self.pid = original, pid
@@ -40,14 +40,14 @@ class Copy:
         self._lock = threading.Lock()  # an exit code can be fetched only once
 
     def poll(self) -> int | None:
-        """Its exit code; None while it runs."""
+        """Return the exit code, or None while the process runs."""
         with self._lock:
             if self.returncode is None:
                 self.returncode = self._original.ask({"ended": self.pid})
             return self.returncode
 
     def wait(self, timeout: float | None = None) -> int:
-        """Its exit code, once it has ended. Raises subprocess.TimeoutExpired."""
+        """Wait for the process, and return its exit code. Raise subprocess.TimeoutExpired after the timeout."""
         deadline = time.monotonic() + (timeout if timeout is not None else threading.TIMEOUT_MAX)
         while (code := self.poll()) is None:
             if time.monotonic() > deadline:
@@ -56,28 +56,28 @@ class Copy:
         return code
 
     def send_signal(self, number: int) -> None:
-        """Nothing happens when it has ended."""
+        """Send a signal, unless the process has ended."""
         if self.poll() is None:
             os.kill(self.pid, number)
 
     def terminate(self) -> None:
-        """SIGTERM."""
+        """Send SIGTERM."""
         self.send_signal(signal.SIGTERM)
 
     def kill(self) -> None:
-        """SIGKILL."""
+        """Send SIGKILL."""
         self.send_signal(signal.SIGKILL)
 
 
 class Original:
-    """The process that is copied; it starts when the first copy is wanted, and ends with this one."""
+    """The process that is forked. It starts when the first copy is needed, and ends with the test process."""
 
     def __init__(self) -> None:
         self._process: subprocess.Popen[str] | None = None
         self._lock = threading.Lock()
 
     def ask(self, question: Mapping[str, object]) -> int | None:
-        """One line there, one line back."""
+        """Send a one-line request, and return the one-line reply."""
         with self._lock:
             if self._process is None:
                 self._process = subprocess.Popen(
@@ -102,7 +102,7 @@ class Original:
         *,
         module: str = "",
     ) -> Copy:
-        """Run `aegis`, or a `module` of PROGRAMS, with these words. What it prints is appended to the files."""
+        """Run `aegis`, or a `module` of PROGRAMS, with the given arguments, and append its output to the files."""
         files = [str(stdin or os.devnull), str(out), str(err)]
         pid = self.ask({"words": list(words), "environment": dict(environment), "files": files, "module": module})
         assert pid is not None
@@ -111,7 +111,7 @@ class Original:
     def run(
         self, *words: str | bytes, stdin: bytes = b"", timeout: float, text: bool = False, **environment: str
     ) -> subprocess.CompletedProcess[Any]:
-        """As subprocess.run does, with `environment` beside this process's own."""
+        """Run a command like subprocess.run, with `environment` added to that of this process."""
         with tempfile.TemporaryDirectory() as directory:
             given, out, err = (Path(directory) / name for name in ("in", "out", "err"))
             given.write_bytes(stdin)
@@ -124,7 +124,7 @@ class Original:
             return subprocess.CompletedProcess(words, code, read(out), read(err))
 
     def end(self) -> None:
-        """Copies that still run are not ended."""
+        """End this process, but not the copies that are still running."""
         if self._process is not None:
             self._process.communicate()
 
@@ -147,7 +147,7 @@ def read_program() -> None:
 
 
 def copy_on_demand() -> dict[str, Any]:
-    """Answer questions for ever; in each copy, return what it is to be."""
+    """Serve requests for ever. In each forked copy, return the request that describes it."""
     while line := sys.stdin.readline():
         asked = json.loads(line)
         if "ended" in asked:
@@ -162,7 +162,7 @@ def copy_on_demand() -> dict[str, Any]:
 
 
 def become(words: list[str], environment: dict[str, str], files: list[str]) -> None:
-    """Take on what subprocess.Popen gives to a new process."""
+    """Set up this process as subprocess.Popen sets up a new one."""
     os.setsid()
     for number, path in enumerate(files):
         opened = os.open(path, os.O_RDONLY if number == 0 else os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o666)
@@ -174,7 +174,7 @@ def become(words: list[str], environment: dict[str, str], files: list[str]) -> N
 
 
 def run(module: str) -> None:
-    """Run `module` as the main program; launch_node.py where none is named."""
+    """Run `module` as the main program, or launch_node.py if none is given."""
     if not module:
         sys.exit(launch_node.run())
     for name in PROGRAMS:

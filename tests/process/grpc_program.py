@@ -21,7 +21,7 @@ async def count(address: str) -> None:
 
 
 def count_in_child(address: str) -> None:
-    """Print why a forked child can't count."""
+    """Print the error that a forked child gets when it tries to increment."""
     warnings.simplefilter("ignore", DeprecationWarning)  # Python's own, of a fork beside threads
     if child := os.fork():
         assert os.waitpid(child, 0)[1] == 0

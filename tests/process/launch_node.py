@@ -1,13 +1,13 @@
-"""Runs `aegis` with test-only changes, named in AEGIS_TEST_NODE: the production code has no switch for them.
+"""Run `aegis` with the test-only modifications named in AEGIS_TEST_NODE. The production code has no switch for them.
 
-calm                a node that is slow for seconds is not taken for dead, so only a test changes the leader;
-                    the first election, and the one after a kill, are as quick as ever
-power-cut           what was written reaches the file only when it is flushed, so a killed process loses the rest, as a
-                    machine without power does; kill -9 alone proves nothing, since the system keeps what was written
-aside               flushes go to the helper process from the start
-failing-disk        every write fails once a file "fail-n1" lies beside the data directory n1
-full-disk           no write finds room while a file "full-n1" lies beside the data directory n1
-reply-before-flush  a mistake: writes count as flushed when they aren't
+- calm: a node that is slow for seconds isn't considered dead, so only the test changes the leader. The first election,
+and the one after a kill, are as quick as usual.
+- power-cut: data reaches a file only when it is flushed, so a killed process loses the rest, as in a power failure.
+kill -9 alone proves nothing, because the operating system keeps unflushed writes.
+- aside: flushes run in the helper process from the start.
+- failing-disk: every write fails once a file "fail-n1" exists beside the data directory n1.
+- full-disk: the disk is full while a file "full-n1" exists beside the data directory n1.
+- reply-before-flush: a deliberate bug, which reports writes as flushed although they aren't.
 """
 
 import asyncio
@@ -87,7 +87,7 @@ class PowerCutFiles(RealFiles):
             super().sync(handle)
 
     def release(self, handle: int) -> None:
-        """What was held of this file reaches it."""
+        """Pass the buffered writes of this file on to it."""
         for offset, data in self._held.pop(self._path_of[handle], []):
             super().pwritev(handle, [data], offset)
 
@@ -215,7 +215,7 @@ CHANGES = {
 
 
 def run() -> int:
-    """Make the changes, then run `aegis`; its exit code."""
+    """Apply the modifications, run `aegis`, and return its exit code."""
     for change in filter(None, os.environ.get("AEGIS_TEST_NODE", "").split(",")):
         CHANGES[change]()
     if segment_bytes := os.environ.get("TEST_SEGMENT_BYTES"):  # the fixture `small_segments`

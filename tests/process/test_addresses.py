@@ -1,4 +1,4 @@
-"""Does a cluster find itself again whatever its nodes are told, or not told, about addresses at a later start?"""
+"""Tests of restarts with omitted, outdated or changed peer addresses."""
 
 import asyncio
 import time
@@ -25,7 +25,7 @@ def cluster(cluster_of) -> LocalProcesses:
 
 
 def wait_one_leader(cluster: LocalProcesses) -> None:
-    """Until each node that runs follows the same one."""
+    """Wait until all running nodes follow the same leader."""
     deadline = time.monotonic() + HUNG_SECONDS
     said: object = None
     while time.monotonic() < deadline:
@@ -37,8 +37,8 @@ def wait_one_leader(cluster: LocalProcesses) -> None:
     raise AssertionError(f"hung: they follow {said}")
 
 
-def test_a_later_start_needs_neither_the_peers_nor_its_own_peer_address(cluster):
-    """With the default address the first of them would cut itself off, and the second one end the majority."""
+def test_restart_needs_neither_peers_nor_peer_address(cluster):
+    """With the default address, the first node would be cut off, and with the second the majority would be lost."""
     for node in cluster.nodes.values():
         node.peers, node.peer_address = {}, ""
         node.terminate()
@@ -46,8 +46,8 @@ def test_a_later_start_needs_neither_the_peers_nor_its_own_peer_address(cluster)
         wait_one_leader(cluster)
 
 
-def test_a_member_whose_disk_is_gone_begins_no_cluster_of_its_own(cluster):
-    """It would take writes that the others never see."""
+def test_member_with_a_lost_directory_does_not_bootstrap_a_new_cluster(cluster):
+    """It would accept writes that the other nodes never see."""
     node = cluster.nodes["n3"]
     node.terminate()
     node.directory.rename(node.directory.with_name("away"))
@@ -61,7 +61,7 @@ def test_a_member_whose_disk_is_gone_begins_no_cluster_of_its_own(cluster):
     assert not node.directory.exists()
 
 
-def test_a_node_that_moved_is_found_by_one_that_is_told_its_old_address(cluster):
+def test_moved_node_is_found_by_a_peer_configured_with_its_old_address(cluster):
     moved, old_fashioned = cluster.nodes["n2"], cluster.nodes["n1"]
     moved.terminate()
     moved.peers, moved.peer_address = {}, f"127.0.0.1:{free_ports(1)[0]}"
@@ -82,7 +82,7 @@ def test_a_node_that_moved_is_found_by_one_that_is_told_its_old_address(cluster)
     wait_one_leader(cluster)
 
 
-def test_all_nodes_may_move_at_once_when_they_are_told_where(cluster):
+def test_all_nodes_can_change_address_at_once_with_updated_peers(cluster):
     cluster.stop()
     peers = {name: f"127.0.0.1:{port}" for name, port in zip(cluster.nodes, free_ports(3), strict=True)}
     for name, node in cluster.nodes.items():
@@ -93,8 +93,8 @@ def test_all_nodes_may_move_at_once_when_they_are_told_where(cluster):
     wait_one_leader(cluster)
 
 
-def test_a_founder_that_was_killed_before_its_first_entry_begins_nothing_alone(cluster_of):
-    """Its directory is there, and doesn't know yet with whom it was to begin."""
+def test_initial_voter_killed_before_its_first_entry_does_not_bootstrap_alone(cluster_of):
+    """Its directory exists, but doesn't list the other initial voters yet."""
     cluster = cluster_of()
     node = cluster.nodes["n1"]
     DirectoryStorage.open(node.directory, Identity("tests", "n1", 1)).close()

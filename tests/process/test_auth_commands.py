@@ -1,4 +1,4 @@
-"""Users on real nodes: `aegis auth`, certificates, the HTTP pages, joining, and the ways back from a lost token."""
+"""Tests of users on real nodes: `aegis auth`, certificates, HTTP pages, joining, and recovery from a lost token."""
 
 import json
 import subprocess
@@ -42,7 +42,7 @@ def token_file(path: Path, token: str) -> str:
     return str(path)
 
 
-def test_an_operator_defines_users_loses_the_token_and_gets_back_in(cluster_of, tmp_path):
+def test_operator_defines_users_and_regains_access_after_losing_the_token(cluster_of, tmp_path):
     node = cluster_of(count=1, http=True).nodes["n1"]
     node.start()
     root = aegis(node, "", "auth user add root --role admin").stdout.strip()
@@ -73,7 +73,7 @@ def test_an_operator_defines_users_loses_the_token_and_gets_back_in(cluster_of, 
 
 
 @pytest.mark.long
-def test_a_node_joins_with_the_token_of_an_admin_and_enforces_the_rules(cluster_of, tmp_path):
+def test_node_joins_with_an_admin_token_and_enforces_access_rules(cluster_of, tmp_path):
     cluster = cluster_of(count=1)
     cluster.start()
     root = aegis(cluster.nodes["n1"], "", "auth user add root --role admin").stdout.strip()
@@ -101,7 +101,7 @@ def test_a_node_joins_with_the_token_of_an_admin_and_enforces_the_rules(cluster_
     ("transport", "scheme"),
     [pytest.param("tcp", "aegis", marks=pytest.mark.tcp_only), pytest.param("grpc", "grpc", marks=pytest.mark.long)],
 )
-async def test_a_certificate_counts_as_the_user_of_its_name_and_a_nodes_as_an_admin(tmp_path, transport, scheme):
+async def test_client_certificate_authenticates_a_user_and_node_certificate_an_admin(tmp_path, transport, scheme):
     authority = Authority.create(tmp_path / "certs")
     own = Tls(authority.issue("node", "n1").cert, client_cert="optional")
     alice, other = (Tls(authority.issue("client", name).cert) for name in ("alice", "other"))

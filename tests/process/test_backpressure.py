@@ -1,4 +1,4 @@
-"""Does a leader under pressure keep its memory bounded, say so, and go on, although its followers hang?"""
+"""Tests of backpressure: a leader whose followers hang bounds its memory, rejects writes, and recovers."""
 
 import asyncio
 import os
@@ -20,7 +20,7 @@ def resident_bytes(pid: int) -> int:
     return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
-async def test_a_leader_whose_followers_hang_stays_small_refuses_and_goes_on_with_them(cluster_of, monkeypatch):
+async def test_leader_with_hung_followers_bounds_memory_rejects_writes_and_recovers(cluster_of, monkeypatch):
     monkeypatch.setenv("AEGIS_RAFT__MAX_UNCOMMITTED_BYTES", str(LIMIT_BYTES))
     monkeypatch.setenv("AEGIS_RAFT__ELECTION_TIMEOUT_MIN", "60000")  # it is to lead while the test presses it
     cluster = cluster_of(changed="calm")

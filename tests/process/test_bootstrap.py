@@ -1,4 +1,4 @@
-"""Do founders whose directories are new leave a cluster alone that one of them still holds?"""
+"""Initial voters with new directories must not replace a cluster whose data one of them still holds."""
 
 import asyncio
 import time
@@ -24,7 +24,7 @@ def status_of(node: NodeProcess) -> dict:
             time.sleep(0.02)
 
 
-def wait_founding(node: NodeProcess, word: str) -> str:
+def wait_bootstrap_status(node: NodeProcess, word: str) -> str:
     deadline = time.monotonic() + HUNG_SECONDS
     while word not in (said := status_of(node)["founding"]):
         assert time.monotonic() < deadline, f"hung: {node.client_address} says {said!r}"
@@ -33,7 +33,7 @@ def wait_founding(node: NodeProcess, word: str) -> str:
 
 
 def watch(cluster: LocalProcesses, seconds: float) -> set[str | None]:
-    """Whom any node took for the leader, over many election timeouts."""
+    """Return the leaders that any node reports during many election timeouts."""
     seen: set[str | None] = set()
     until = time.monotonic() + seconds
     while time.monotonic() < until:
@@ -49,7 +49,7 @@ async def value(cluster: LocalProcesses) -> bytes:
         return found.value
 
 
-async def test_a_majority_on_new_directories_elects_nobody_and_gives_way_when_the_old_ones_are_back(cluster_of):
+async def test_wiped_majority_elects_no_leader_until_its_directories_are_restored(cluster_of):
     cluster = cluster_of()
     await asyncio.to_thread(cluster.start)
     await asyncio.to_thread(cluster.wait_leader)
@@ -62,9 +62,9 @@ async def test_a_majority_on_new_directories_elects_nobody_and_gives_way_when_th
     for node in wiped:
         node.directory.rename(node.directory.with_name(f"{node.directory.name}-away"))
     cluster.nodes["n3"].start()
-    await asyncio.to_thread(status_of, cluster.nodes["n3"])  # founders wait only so long for one that is away
+    await asyncio.to_thread(status_of, cluster.nodes["n3"])  # initial voters wait only briefly for an absent one
     await asyncio.to_thread(cluster.start)
-    said = [await asyncio.to_thread(wait_founding, node, "n3") for node in wiped]
+    said = [await asyncio.to_thread(wait_bootstrap_status, node, "n3") for node in wiped]
     led = await asyncio.to_thread(watch, cluster, 3.0)
     groups = [(await asyncio.to_thread(status_of, node))["groups"]["1"] for node in wiped]
     for node in cluster.nodes.values():

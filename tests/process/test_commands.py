@@ -1,4 +1,4 @@
-"""Do the commands do what they say, against a cluster of real processes?"""
+"""Tests of the command line against a cluster of real processes."""
 
 import json
 import os
@@ -54,7 +54,7 @@ def aegis(cluster: LocalProcesses) -> Run:
 # --- keys and values ------------------------------------------------------------------------------------------------
 
 
-def test_a_value_is_read_at_any_node_and_of_any_age(aegis):
+def test_kv_get_supports_any_replica_and_max_staleness(aegis):
     aegis("kv", "put", "anywhere", "here")
 
     current = aegis("kv", "get", "anywhere", "--replica", "any")
@@ -67,7 +67,7 @@ def test_a_value_is_read_at_any_node_and_of_any_age(aegis):
     assert b"give seconds, 0.001 to 86,400" in nonsense.stderr
 
 
-def test_leases_are_switched_on_and_off_and_shown(aegis, cluster):
+def test_cluster_lease_enables_disables_and_shows_read_leases(aegis, cluster):
     before = aegis("cluster", "lease")
     on = json.loads(aegis("cluster", "lease", "on", "-o", "json").stdout)
     again = aegis("cluster", "lease", "on")
@@ -84,7 +84,7 @@ def test_leases_are_switched_on_and_off_and_shown(aegis, cluster):
     assert off == {"lease": "off", "lease_ms": 0}
 
 
-def test_without_shards_a_node_can_be_drained_and_there_is_no_map(aegis, cluster):
+def test_unsharded_cluster_supports_node_drain_but_not_shard_map(aegis, cluster):
     follower = min(set(cluster.nodes) - {cluster.wait_leader()})
 
     drained, unknown, mapped = aegis("node", "drain", follower), aegis("node", "drain", "n9"), aegis("shard", "map")
@@ -93,14 +93,14 @@ def test_without_shards_a_node_can_be_drained_and_there_is_no_map(aegis, cluster
     assert b"this cluster has no shards" in mapped.stderr
 
 
-def test_a_value_goes_in_and_comes_out(aegis):
+def test_kv_get_prints_the_value_of_kv_put(aegis):
     put, got = aegis("kv", "put", "hello", "world"), aegis("kv", "get", "hello")
 
     assert (put.returncode, put.stdout, put.stderr) == (0, b"", b"")
     assert (got.returncode, got.stdout, got.stderr) == (0, b"world\n", b"")
 
 
-def test_any_bytes_may_be_a_key_or_a_value(aegis, tmp_path):
+def test_keys_and_values_may_be_arbitrary_bytes(aegis, tmp_path):
     (tmp_path / "value").write_bytes(bytes(range(256)))
 
     aegis("kv", "put", b"key-\xff", "--file", str(tmp_path / "value"))
@@ -111,7 +111,7 @@ def test_any_bytes_may_be_a_key_or_a_value(aegis, tmp_path):
     assert set(shown) == {"key_base64", "value_base64", "version"}
 
 
-def test_what_begins_with_dashes_goes_in_behind_two_dashes_and_a_number_as_it_is(aegis):
+def test_kv_put_accepts_negative_numbers_and_dashed_values_after_double_dash(aegis):
     aegis("kv", "put", "--", "--consitency", "--all")
     aegis("kv", "put", "frost", "-5")
 
@@ -121,27 +121,27 @@ def test_what_begins_with_dashes_goes_in_behind_two_dashes_and_a_number_as_it_is
     assert b"--consitency" not in aegis("kv", "list", "--after=--consitency").stdout
 
 
-def test_a_value_may_come_from_standard_input(aegis):
+def test_kv_put_reads_a_value_from_stdin(aegis):
     aegis("kv", "put", "piped", "--file", "-", stdin=b"from a pipe")
 
     assert aegis("kv", "get", "piped").stdout == b"from a pipe\n"
 
 
-def test_what_is_not_there_is_exit_code_4(aegis):
+def test_missing_key_exits_with_code_4(aegis):
     for words in (("kv", "get", "absent"), ("kv", "del", "absent")):
         ran = aegis(*words)
         assert (ran.returncode, ran.stdout) == (exit_codes.NOT_FOUND, b"")
         assert ran.stderr == b"aegis: key 'absent' doesn't exist\n"
 
 
-def test_a_deleted_key_is_gone(aegis):
+def test_kv_del_removes_the_key(aegis):
     aegis("kv", "put", "short-lived", "1")
 
     assert aegis("kv", "del", "short-lived").returncode == 0
     assert aegis("kv", "get", "short-lived").returncode == exit_codes.NOT_FOUND
 
 
-def test_a_comparison_that_fails_is_exit_code_5_and_changes_nothing(aegis):
+def test_failed_cas_exits_with_code_5_and_changes_nothing(aegis):
     created = json.loads(aegis("kv", "cas", "compared", "1", "--absent", "-o", "json").stdout)
 
     assert aegis("kv", "cas", "compared", "2", "--absent").returncode == exit_codes.CONFLICT
@@ -155,7 +155,7 @@ def test_a_comparison_that_fails_is_exit_code_5_and_changes_nothing(aegis):
     assert aegis("kv", "get", "compared").stdout == b"2\n"
 
 
-def test_a_number_is_counted_up_and_down(aegis):
+def test_kv_incr_adds_subtracts_and_rejects_non_numbers(aegis):
     assert aegis("kv", "incr", "counter").stdout == b"1\n"
     assert aegis("kv", "incr", "counter", "--by", "-3").stdout == b"-2\n"
     aegis("kv", "put", "text", "not a number")
@@ -167,7 +167,7 @@ def test_a_number_is_counted_up_and_down(aegis):
     assert ran.stderr.count(b"\n") == 1
 
 
-def test_keys_are_listed_in_order_with_their_forms(aegis):
+def test_kv_list_prints_keys_in_order_in_each_output_format(aegis):
     for key in ("list/b", "list/a", "list/c", "lisu"):
         aegis("kv", "put", key, f"value of {key}")
 
@@ -184,7 +184,7 @@ def test_keys_are_listed_in_order_with_their_forms(aegis):
     assert b"list/b" in aegis("kv", "list", "list/").stdout
 
 
-def test_too_large_a_key_or_value_is_a_usage_error_naming_the_limit(aegis, tmp_path):
+def test_oversized_key_or_value_is_a_usage_error_naming_the_limit(aegis, tmp_path):
     (tmp_path / "large").write_bytes(bytes(2 * 1024 * 1024))
 
     for ran in (aegis("kv", "put", "large", "--file", str(tmp_path / "large")), aegis("kv", "put", "k" * 70_000, "v")):
@@ -193,7 +193,7 @@ def test_too_large_a_key_or_value_is_a_usage_error_naming_the_limit(aegis, tmp_p
         assert ran.stderr.count(b"\n") == 1
 
 
-def test_a_missing_file_is_one_line(aegis):
+def test_missing_input_file_gives_a_one_line_error(aegis):
     ran = aegis("kv", "put", "a", "--file", "no-such-file")
 
     assert ran.returncode == exit_codes.ERROR
@@ -204,7 +204,7 @@ def test_a_missing_file_is_one_line(aegis):
 # --- who is there ---------------------------------------------------------------------------------------------------
 
 
-def test_nobody_there_is_exit_code_3_for_a_request_and_7_for_status():
+def test_unreachable_cluster_exits_with_3_for_requests_and_7_for_status():
     (port,) = free_ports(1)
     nobody = {"AEGIS_ENDPOINTS": f"127.0.0.1:{port}", "AEGIS_TIMEOUT": "0.5"}
 
@@ -216,7 +216,7 @@ def test_nobody_there_is_exit_code_3_for_a_request_and_7_for_status():
     assert b"unreachable" in status.stdout
 
 
-def test_a_cluster_of_another_name_is_refused(aegis):
+def test_wrong_cluster_name_is_rejected(aegis):
     ran = aegis("kv", "get", "hello", "--cluster", "other", "--timeout", "2")
 
     assert ran.returncode in (exit_codes.ERROR, exit_codes.UNAVAILABLE)
@@ -255,7 +255,7 @@ def test_status_with_a_dead_node_is_exit_code_7_and_names_it(aegis, cluster):
 # --- files ----------------------------------------------------------------------------------------------------------
 
 
-def test_what_is_exported_can_be_imported(aegis, tmp_path):
+def test_export_and_import_round_trip(aegis, tmp_path):
     source = tmp_path / "in.jsonl"
     lines = [{"key": f"file/{number:05}", "value": f"line {number} é"} for number in range(3000)]
     source.write_text("".join(json.dumps(line) + "\n" for line in lines))
@@ -281,14 +281,14 @@ def test_lines_are_imported_from_standard_input(aegis):
     assert aegis("kv", "get", "stdin/1").stdout == b"x\n"
 
 
-def test_csv_is_imported_by_its_columns(aegis, tmp_path):
+def test_csv_import_finds_columns_by_name(aegis, tmp_path):
     (tmp_path / "people.csv").write_text('value,key\nAda,csv/1\n"Grace\nHopper",csv/2\n')
 
     assert aegis("import", str(tmp_path / "people.csv")).returncode == 0
     assert aegis("kv", "get", "csv/2").stdout == b"Grace\nHopper\n"
 
 
-def test_an_import_stops_at_a_bad_line_and_says_where_to_go_on(aegis, tmp_path):
+def test_import_stops_at_a_bad_line_and_prints_how_to_resume(aegis, tmp_path):
     lines = [json.dumps({"key": f"bad/{number}", "value": "x"}) for number in range(1, 5)]
     (tmp_path / "bad.jsonl").write_text("\n".join([*lines[:2], "{oops", *lines[2:]]))
 
@@ -302,7 +302,7 @@ def test_an_import_stops_at_a_bad_line_and_says_where_to_go_on(aegis, tmp_path):
     assert aegis("kv", "get", "bad/4").returncode == 0
 
 
-def test_a_value_over_the_limit_names_its_line(aegis, tmp_path):
+def test_import_reports_the_line_of_an_oversized_value(aegis, tmp_path):
     (tmp_path / "large.jsonl").write_text(json.dumps({"key": "a", "value": "x" * 2_000_000}))
 
     ran = aegis("import", str(tmp_path / "large.jsonl"))
@@ -333,8 +333,8 @@ def test_a_closed_pipe_ends_an_export_quietly(aegis, cluster):
 
 
 @pytest.mark.usefixtures("all_nodes_copied")
-def test_the_proof_holds_and_its_keys_stand(tmp_path, monkeypatch, capfdbinary):
-    """With some of the records; `make demo` loads them all."""
+def test_demo_check_loses_no_acknowledged_write(tmp_path, monkeypatch, capfdbinary):
+    """This loads some of the records; `make demo` loads all of them."""
     monkeypatch.setattr(check, "unicode_records", lambda: islice(unicode_records(), 10_000))
     monkeypatch.setattr("aegis_replication._tools.demo.cluster._choose_ports", lambda nodes: free_ports(2 * nodes))
 
@@ -353,7 +353,7 @@ def test_the_proof_holds_and_its_keys_stand(tmp_path, monkeypatch, capfdbinary):
     assert (tmp_path / "data" / "n1").is_dir()
 
 
-def test_the_proof_wants_an_empty_directory(tmp_path):
+def test_demo_check_requires_an_empty_directory(tmp_path):
     (tmp_path / "something").touch()
 
     assert run_aegis("demo", "--check", "--data", str(tmp_path)).returncode == exit_codes.USAGE
@@ -361,7 +361,7 @@ def test_the_proof_wants_an_empty_directory(tmp_path):
 
 @pytest.mark.long
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_an_interrupted_proof_leaves_no_node_behind(tmp_path, number):
+def test_interrupted_demo_check_leaves_no_node_running(tmp_path, number):
     proof = subprocess.Popen(
         [sys.executable, "-m", "aegis_replication.cli.main", "demo", "--check", "--data", str(tmp_path / "data")],
         stdout=subprocess.DEVNULL,
@@ -380,7 +380,7 @@ def test_an_interrupted_proof_leaves_no_node_behind(tmp_path, number):
 
 
 def command_line(process: Path) -> str:
-    """The words of a process; "" when it has ended."""
+    """Return the command line of a process, or "" if it has ended."""
     try:
         return (process / "cmdline").read_bytes().decode(errors="replace")
     except OSError:
@@ -388,7 +388,7 @@ def command_line(process: Path) -> str:
 
 
 class Lines:
-    """What a program says on stderr, line by line."""
+    """The lines that a program prints on stderr."""
 
     def __init__(self, process: subprocess.Popen[bytes]) -> None:
         self.seen: list[str] = []
@@ -412,7 +412,7 @@ class Lines:
 
 
 @pytest.mark.long
-def test_a_demo_is_played_with_from_a_second_terminal(tmp_path):
+def test_running_demo_can_be_controlled_from_a_second_terminal(tmp_path):
     own = {"XDG_RUNTIME_DIR": str(tmp_path), "TMPDIR": str(tmp_path)}
     none = run_aegis("demo", "kill", "n1", **own)
     demo = subprocess.Popen(

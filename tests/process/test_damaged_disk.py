@@ -1,4 +1,4 @@
-"""Does a node whose log was damaged while it was down become whole again from the others, and say so?"""
+"""Tests of repairing a node from its peers after its log or snapshot was damaged while it was down."""
 
 import asyncio
 import subprocess
@@ -21,7 +21,7 @@ HUNG_SECONDS = 60.0
 
 
 def places_of_entries(directory) -> dict[int, tuple[int, int, int]]:
-    """Where the payload of each entry with commands stands: index -> (segment, offset, bytes)."""
+    """Return the location of each command entry's payload: index -> (segment, offset, bytes)."""
     found = {}
     with Inspection(directory) as inspection:
         for record in inspection.records():
@@ -33,7 +33,7 @@ def places_of_entries(directory) -> dict[int, tuple[int, int, int]]:
 
 
 def spoil(directory, indexes) -> None:
-    """Turn bytes in the middle of these entries."""
+    """Corrupt bytes in the middle of the given entries."""
     places = places_of_entries(directory)
     for index in indexes:
         segment, offset, size = places[index]
@@ -45,7 +45,7 @@ def spoil(directory, indexes) -> None:
 
 
 def early_indexes(*directories) -> list[int]:
-    """Three indexes that all of them hold, well before the end: damage in the last write is a torn write."""
+    """Return three early indexes that all nodes hold. Damage in the last write would count as a torn write."""
     common = sorted(set.intersection(*(set(places_of_entries(each)) for each in directories)))
     assert len(common) > 20, f"only {len(common)} entries are in all logs"
     return [common[7], common[12], common[15]]
@@ -64,7 +64,7 @@ def wait_for(cluster, name: str, is_so, what: str) -> dict:
 
 
 def wait_at_work(cluster, name: str) -> None:
-    """Wait until a node has taken entries three times, so that the first thirty are not of its last write."""
+    """Wait until a node has appended entries three times, so that the first thirty aren't in its last write."""
     applied = 0
     for _ in range(3):
         group = wait_for(
@@ -85,7 +85,7 @@ def copies_equal_after_stop(cluster) -> bool:
 
 
 @pytest.mark.parametrize("victim", ["the leader", *long("a follower")])
-async def test_a_damaged_node_repairs_itself_under_load_and_says_so(cluster_of, loaded, victim):
+async def test_damaged_entries_are_repaired_from_peers_under_load_and_logged(cluster_of, loaded, victim):
     cluster = cluster_of(changed="calm")
     leader = await asyncio.to_thread(start_all, cluster)
     name = leader if victim == "the leader" else next(each for each in cluster.nodes if each != leader)
@@ -114,7 +114,7 @@ async def test_a_damaged_node_repairs_itself_under_load_and_says_so(cluster_of, 
 
 
 @pytest.mark.long
-async def test_with_the_same_entries_damaged_on_two_of_three_the_third_repairs_both(cluster_of, loaded):
+async def test_one_intact_node_repairs_the_same_damaged_entries_on_two_others(cluster_of, loaded):
     cluster = cluster_of(changed="calm")
     await asyncio.to_thread(start_all, cluster)
     async with loaded(cluster, 6) as load:
@@ -137,7 +137,7 @@ async def test_with_the_same_entries_damaged_on_two_of_three_the_third_repairs_b
 
 
 @pytest.mark.long
-async def test_what_no_running_node_holds_whole_stops_writes_until_one_does(cluster_of):
+async def test_writes_stop_until_a_node_with_the_intact_entries_returns(cluster_of):
     cluster = cluster_of(changed="calm")
     await asyncio.to_thread(start_all, cluster)
     async with connect(f"aegis://{cluster.endpoints}", timeout=HUNG_SECONDS) as database:
@@ -178,7 +178,7 @@ def aegis(cluster, *words: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.long
-async def test_a_log_that_can_not_be_repaired_goes_aside_and_its_node_is_added_anew(cluster_of):
+async def test_unrepairable_log_is_set_aside_and_its_node_is_added_again(cluster_of):
     cluster = cluster_of(changed="calm")
     leader = await asyncio.to_thread(start_all, cluster)
     name = next(each for each in cluster.nodes if each != leader)
@@ -217,12 +217,12 @@ def snapshots_of(node) -> list[Path]:
 
 
 def has_forgotten(group: dict) -> bool:
-    """Can this node do without its snapshot no more?"""
+    """Return whether the node has compacted its log, and so depends on its snapshot."""
     return group.get("last_index", 0) > group.get("log_entries_in_memory", 0)
 
 
 @pytest.mark.long
-async def test_a_damaged_snapshot_is_replaced_by_the_leaders(cluster_of, loaded):
+async def test_damaged_snapshot_is_replaced_with_a_copy_from_the_leader(cluster_of, loaded):
     cluster = cluster_of()
     for node in cluster.nodes.values():
         node.environment["AEGIS_RAFT__SNAPSHOT_THRESHOLD"] = "200"

@@ -1,4 +1,4 @@
-"""Do a backup under load and the recovery of a lone survivor bring real clusters back, by the commands alone?"""
+"""Tests of disaster recovery through the command line: a backup under load, and a single survivor."""
 
 import asyncio
 import json
@@ -42,8 +42,8 @@ def expected(count: int) -> dict[bytes, bytes]:
     return {f"key/{n:04}".encode(): f"value {n}".encode() for n in range(count)}
 
 
-def founder(cluster: LocalProcesses, name: str, directory, *options: str) -> NodeProcess:
-    """A node that starts on a directory which already knows that it is the only voter."""
+def sole_voter(cluster: LocalProcesses, name: str, directory, *options: str) -> NodeProcess:
+    """Return a node for a directory that already lists it as the only voter."""
     client, peer = (f"127.0.0.1:{port}" for port in free_ports(2))
     any_node = next(iter(cluster.nodes.values()))
     return NodeProcess(
@@ -71,14 +71,14 @@ async def _until_voters(cluster: LocalProcesses, count: int) -> None:
             await asyncio.sleep(0.05)
 
 
-def test_a_backup_under_load_becomes_a_new_cluster_of_three(cluster_of, tmp_path):
+def test_backup_under_load_restores_to_a_new_three_node_cluster(cluster_of, tmp_path):
     old = cluster_of()
     old.start()
     old.wait_leader()
     asyncio.run(_fill(old.endpoints, 0))
 
     async def back_up_under_load() -> int:
-        """How many writes were acknowledged before the backup was asked for, with more going on all the while."""
+        """Back up during continuous writes, and return how many were acknowledged before the backup began."""
         acknowledged = 0
         over = asyncio.Event()
 
@@ -105,7 +105,7 @@ def test_a_backup_under_load_becomes_a_new_cluster_of_three(cluster_of, tmp_path
     old.kill_all()
     shown = done("snapshot", "inspect", tmp_path / "made")
     new = cluster_of(count=1, options=())
-    node = new.nodes["n1"] = founder(new, "n1", tmp_path / "cluster1" / "n1", "--cluster", "again")
+    node = new.nodes["n1"] = sole_voter(new, "n1", tmp_path / "cluster1" / "n1", "--cluster", "again")
     restored = done(
         "snapshot", "restore", tmp_path / "made", "--data", node.directory, "--name", "n1", "--cluster", "again"
     )

@@ -30,7 +30,7 @@ async def wait(what, look):
     return await asyncio.to_thread(until, what, look)
 
 
-async def test_nodes_change_their_store_under_load_and_lose_nothing_when_killed(cluster_of, loaded):
+async def test_switching_store_type_under_load_and_kills_loses_no_write(cluster_of, loaded):
     cluster = configured(cluster_of(), "memory")
     await asyncio.to_thread(start_all, cluster)
     async with loaded(cluster, 1) as load:
@@ -123,14 +123,14 @@ print(engine.get(b"key"))
 """
 
 
-def test_a_forked_child_leaves_the_store_alone_and_is_told_why_it_cannot_open_one(tmp_path):
+def test_forked_child_leaves_the_store_intact_and_cannot_open_one(tmp_path):
     output = subprocess.check_output([sys.executable, "-c", FORKING, tmp_path], text=True, timeout=HUNG_SECONDS)
 
     assert "spawn" in output
     assert "b'value'" in output
 
 
-async def test_a_turn_applies_a_bounded_number_of_keys_to_the_disk_store(tmp_path):
+async def test_disk_store_applies_a_bounded_number_of_keys_per_loop_iteration(tmp_path):
     async with aegis.open(tmp_path, store="disk") as db:
         await db.put("first", "")
         [replica] = db.node.engine.replicas.values()

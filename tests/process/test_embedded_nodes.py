@@ -1,4 +1,4 @@
-"""Do nodes inside programs find one another over TCP, and stay apart where they must?"""
+"""Tests of embedded nodes over TCP: they connect to their own cluster, and never merge with another."""
 
 import asyncio
 import contextlib
@@ -18,7 +18,7 @@ HUNG_SECONDS = 60.0
 
 
 class Place:
-    """A node's directory and ports: it is opened there again and again, by its own address alone unless told more."""
+    """A node's directory and ports, for reopening it. By default, it is given only its own address."""
 
     def __init__(self, root: Path, name: str) -> None:
         self.path, self.name = root / name, name
@@ -30,7 +30,7 @@ class Place:
 
 
 async def wait_heard(node: Node) -> None:
-    """Until a member of an earlier cluster has said that it holds entries."""
+    """Wait until a member of the existing cluster has reported that it holds entries."""
     while "already had entries of this cluster" not in node.status()["founding"]:  # noqa: ASYNC110
         await asyncio.sleep(0.01)
 
@@ -39,7 +39,7 @@ async def keys(database: aegis.Database) -> list[bytes]:
     return [item.key async for item in database.scan()]
 
 
-async def test_a_program_grows_by_another_one_that_joins(tmp_path: Path) -> None:
+async def test_embedded_node_joins_another_over_tcp(tmp_path: Path) -> None:
     first, second = Place(tmp_path, "n1"), Place(tmp_path, "n2")
     async with first.open() as db, second.open(joins=True) as other:
         await db.put("old", "1")
@@ -50,8 +50,8 @@ async def test_a_program_grows_by_another_one_that_joins(tmp_path: Path) -> None
         assert await keys(db) == await keys(other) == [b"new", b"old"]
 
 
-async def test_a_node_with_a_history_of_its_own_is_not_taken_in(tmp_path: Path) -> None:
-    """Its entries may have the same terms and indexes as others here: they would be taken for the same entries."""
+async def test_add_node_rejects_a_separately_bootstrapped_node(tmp_path: Path) -> None:
+    """Its entries may have the same terms and indexes as this cluster's, and would be mistaken for them."""
     first, stranger = Place(tmp_path, "n1"), Place(tmp_path, "n2")
     async with first.open() as db:
         await db.put("old", "1")
@@ -66,7 +66,7 @@ async def test_a_node_with_a_history_of_its_own_is_not_taken_in(tmp_path: Path) 
 
 
 @pytest.mark.parametrize("is_told_of_all", [True, False])
-async def test_a_node_whose_volume_is_missing_begins_no_cluster_beside_the_data(
+async def test_node_with_a_missing_volume_does_not_bootstrap_a_second_cluster(
     tmp_path: Path, is_told_of_all: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     places = [Place(tmp_path, name) for name in ("n1", "n2", "n3")]
@@ -89,7 +89,7 @@ async def test_a_node_whose_volume_is_missing_begins_no_cluster_beside_the_data(
             assert node.replica().raft.log.last_index <= 1
 
 
-async def test_a_list_of_peers_is_a_hint_after_the_first_start(
+async def test_peer_list_does_not_change_membership_after_the_first_start(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     first, other = Place(tmp_path, "n1"), Place(tmp_path, "n2")
@@ -105,7 +105,7 @@ async def test_a_list_of_peers_is_a_hint_after_the_first_start(
     )
 
 
-async def test_a_list_that_was_corrected_before_anybody_was_elected_counts(tmp_path: Path) -> None:
+async def test_peer_list_can_be_corrected_before_the_first_election(tmp_path: Path) -> None:
     first, missing, second = Place(tmp_path, "n1"), Place(tmp_path, "n22"), Place(tmp_path, "n2")
     async with first.open(peers={"n1": first.peer_address, "n22": missing.peer_address}):
         pass
@@ -117,7 +117,7 @@ async def test_a_list_that_was_corrected_before_anybody_was_elected_counts(tmp_p
         assert db.node.replica().raft.configuration.voters == ("n1", "n2")
 
 
-async def test_a_directory_with_other_members_needs_a_way_to_them(tmp_path: Path) -> None:
+async def test_open_requires_addresses_if_the_directory_lists_other_members(tmp_path: Path) -> None:
     first, second = Place(tmp_path, "n1"), Place(tmp_path, "n2")
     async with first.open() as db, second.open(joins=True):
         await db.add_node("n2", second.peer_address)
@@ -126,7 +126,7 @@ async def test_a_directory_with_other_members_needs_a_way_to_them(tmp_path: Path
         await aegis.open(first.path, node_id="n1").start()
 
 
-async def test_more_answers_at_once_than_may_wait_come_in_parts(tmp_path: Path) -> None:
+async def test_replies_exceeding_the_send_buffer_limit_are_all_delivered(tmp_path: Path) -> None:
     place = Place(tmp_path, "n1")
     async with place.open(), aegis.connect(place.listen, timeout=HUNG_SECONDS) as db:
         await db.put("large", bytes(1_000_000))

@@ -40,7 +40,7 @@ async def etcd():
         yield client
 
 
-async def test_grpc_and_json_share_the_port_and_a_watch_outlives_its_request_body(etcd):
+async def test_grpc_and_json_share_one_port_and_json_watches_stream(etcd):
     async with etcd.session.post("/v3/watch", json={"create_request": {"key": "aw=="}}) as stream:
         assert json.loads(await stream.content.readline())["result"]["created"]
         await etcd.json("LeaseGrant", ID=-5, TTL=600)
@@ -54,7 +54,7 @@ async def test_grpc_and_json_share_the_port_and_a_watch_outlives_its_request_bod
         assert (await call("Status"))["leader"] == (await call("MemberList"))["members"][0]["ID"]
 
 
-async def test_a_connection_serves_over_a_thousand_streams_and_refuses_only_streams_at_its_limit(etcd, monkeypatch):
+async def test_stream_limit_rejects_new_streams_but_not_unary_calls(etcd, monkeypatch):
     monkeypatch.setattr(grpc_front, "STREAMS_MAX", 1_100)
 
     async def open_stream():
@@ -163,7 +163,7 @@ def secure_client(url, tls):
     return etcd_client(url, grpc.ssl_channel_credentials(*(file.read_bytes() for file in files)), context)
 
 
-async def test_with_tls_a_caller_never_gets_the_rights_of_the_gateways_certificate(tmp_path):
+async def test_tls_caller_never_inherits_the_rights_of_the_gateways_certificate(tmp_path):
     inside, outside, (address,) = Certificates(tmp_path / "in"), Certificates(tmp_path / "out"), addresses(1)
     async with aegis.open(listen=address, tls=inside.good("node", "n1")) as db:
         token = await db.add_user("root", "admin")

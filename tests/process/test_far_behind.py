@@ -1,4 +1,4 @@
-"""Does a follower far behind catch up beside the work, and cost neither the leadership nor its memory?"""
+"""Tests of a follower that catches up by snapshot under load, without an election or memory growth on the leader."""
 
 import asyncio
 import sys
@@ -38,7 +38,7 @@ def started(cluster_of):
 
 
 async def fill(cluster) -> None:
-    """Fifty thousand keys of 64 MiB in all, while a follower is down."""
+    """Write 50,000 keys, 64 MiB in total, while a follower is down."""
     numbers = iter(range(WRITES))
 
     async def write(database) -> None:
@@ -78,7 +78,7 @@ async def wait_until(condition, what: str) -> None:
 
 @pytest.mark.skipif(sys.platform != "linux", reason="looks at the leader's memory in /proc")
 @pytest.mark.long
-async def test_a_follower_far_behind_catches_up_beside_the_work(cluster_of, loaded):
+async def test_lagging_follower_catches_up_by_snapshot_while_writes_continue(cluster_of, loaded):
     cluster, leader = await asyncio.to_thread(started, cluster_of)
     late = next(name for name in cluster.nodes if name != leader)
     had = group_of(cluster, late)["applied_index"]
@@ -111,7 +111,7 @@ async def test_a_follower_far_behind_catches_up_beside_the_work(cluster_of, load
 
 
 @pytest.mark.long
-async def test_a_receiver_killed_in_the_middle_goes_on_with_what_it_has(cluster_of):
+async def test_snapshot_transfer_resumes_after_the_receiver_is_killed(cluster_of):
     cluster, leader = await asyncio.to_thread(started, cluster_of)
     late = next(name for name in cluster.nodes if name != leader)
     node = cluster.nodes[late]

@@ -1,4 +1,4 @@
-"""Does a full disk cost a node more than its writes? Reads go on, and with room writes do, in the same process."""
+"""Tests of full disks: reads continue, and writes resume in the same process once space is freed."""
 
 import asyncio
 from contextlib import suppress
@@ -18,13 +18,13 @@ def fill(cluster, name: str) -> None:
     directory.with_name(f"full-{name}").touch()
 
 
-def make_room(cluster, name: str) -> None:
+def free_space(cluster, name: str) -> None:
     directory = cluster.nodes[name].directory
     directory.with_name(f"full-{name}").unlink()
 
 
 async def write_until_answered(database) -> None:
-    """Each leader's first write is in its log before that finds no room, and so of unknown outcome."""
+    """Write until the outcome is known. Each leader's first write is appended before it fails, so it is unknown."""
     async with asyncio.timeout(HUNG_SECONDS):
         while True:
             with suppress(OutcomeUnknown):
@@ -32,7 +32,7 @@ async def write_until_answered(database) -> None:
 
 
 @pytest.mark.parametrize("changed", ["calm,full-disk", *long("calm,full-disk,aside")])
-async def test_with_every_disk_full_reads_go_on_and_writes_follow_as_soon_as_there_is_room(cluster_of, changed):
+async def test_full_disks_allow_reads_and_writes_resume_when_space_is_freed(cluster_of, changed):
     cluster = cluster_of(changed=changed)
     await asyncio.to_thread(start_all, cluster)
     processes = {name: node.pid for name, node in cluster.nodes.items()}
@@ -46,7 +46,7 @@ async def test_with_every_disk_full_reads_go_on_and_writes_follow_as_soon_as_the
         read = await database.get("before")
         shown = cluster.status(timeout=HUNG_SECONDS)
         for name in cluster.nodes:
-            make_room(cluster, name)
+            free_space(cluster, name)
         await database.put("after", b"4")
 
         assert read.value == b"1"
@@ -55,7 +55,7 @@ async def test_with_every_disk_full_reads_go_on_and_writes_follow_as_soon_as_the
         assert {name: node.pid for name, node in cluster.nodes.items() if node.is_running} == processes
 
 
-async def test_a_leader_whose_disk_is_full_lets_another_lead_and_comes_back_by_itself(cluster_of):
+async def test_leader_with_a_full_disk_steps_down_and_recovers_without_restart(cluster_of):
     cluster = cluster_of(changed="calm,full-disk")
     leader = await asyncio.to_thread(start_all, cluster)
     async with connect(f"aegis://{cluster.endpoints}", timeout=HUNG_SECONDS) as database:
@@ -65,7 +65,7 @@ async def test_a_leader_whose_disk_is_full_lets_another_lead_and_comes_back_by_i
         for number in range(20):
             await database.put(f"during/{number}", b"2")
         follower_of = await asyncio.to_thread(cluster.wait_leader)
-        make_room(cluster, leader)
+        free_space(cluster, leader)
         await asyncio.to_thread(cluster.wait_caught_up)
 
         assert follower_of != leader

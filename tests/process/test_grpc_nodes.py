@@ -46,7 +46,7 @@ async def test_a_cluster_changes_from_tcp_to_grpc_node_by_node_under_load(cluste
 
 @pytest.mark.tcp_only
 @pytest.mark.usefixtures("small_segments")
-def test_commands_speak_grpc_and_name_the_wrong_scheme(cluster_of) -> None:
+def test_commands_work_over_grpc_and_report_a_wrong_url_scheme(cluster_of) -> None:
     cluster = cluster_of(count=1, options=("--transport", "grpc"))
     cluster.transport = "grpc"
     cluster.start()
@@ -64,7 +64,7 @@ def test_commands_speak_grpc_and_name_the_wrong_scheme(cluster_of) -> None:
 
 
 @pytest.mark.long
-def test_grpc_is_silent_beside_threads_and_forks_and_lets_the_program_end() -> None:
+def test_grpc_program_with_threads_and_forks_exits_cleanly() -> None:
     command = [sys.executable, Path(__file__).with_name("grpc_program.py"), f"127.0.0.1:{free_ports(1)[0]}"]
 
     ended = subprocess.run(command, capture_output=True, text=True, timeout=2 * HUNG_SECONDS)

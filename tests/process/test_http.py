@@ -1,4 +1,4 @@
-"""Do a real node's pages tell the truth while it becomes ready, loses its cluster, and drains?"""
+"""Tests of a real node's HTTP endpoints while it becomes ready, loses its cluster, and drains."""
 
 import asyncio
 import contextlib
@@ -29,7 +29,7 @@ HUNG_SECONDS = 60.0
 
 
 def ask(node: NodeProcess, path: str) -> tuple[int, Any]:
-    """Status and body; (0, why) when nobody answers. By the standard library's client: not ours."""
+    """Return the status and body, or (0, reason) without a response. Uses the standard library's HTTP client."""
     try:
         with urllib.request.urlopen(f"http://{node.http_address}{path}", timeout=HUNG_SECONDS) as response:
             return response.status, json.load(response)
@@ -41,7 +41,7 @@ def ask(node: NodeProcess, path: str) -> tuple[int, Any]:
 
 
 def wait(node: NodeProcess, path: str, status: int, reason: str = "") -> Any:
-    """The body, once `path` has that status, and names that reason if one is given."""
+    """Wait until `path` has the given status and, optionally, reason. Return the body."""
     deadline, seen = time.monotonic() + HUNG_SECONDS, None
     while time.monotonic() < deadline:
         seen = ask(node, path)
@@ -51,7 +51,7 @@ def wait(node: NodeProcess, path: str, status: int, reason: str = "") -> Any:
     raise AssertionError(f"{node.node}: {path} is {seen}, never {status} {reason}")
 
 
-async def test_a_node_is_ready_until_its_cluster_is_lost_and_again_after_its_return(cluster_of):
+async def test_readyz_fails_without_a_majority_and_recovers_with_it(cluster_of):
     cluster = cluster_of(http=True)
     nodes = cluster.nodes
     nodes["n1"].start()
@@ -76,8 +76,8 @@ async def test_a_node_is_ready_until_its_cluster_is_lost_and_again_after_its_ret
     assert alive[0] == 200
 
 
-async def test_a_leader_that_drains_says_so_before_it_is_gone(cluster_of):
-    """It can't hand over: the others are paused. So it waits for them, and probes see that it is about to leave."""
+async def test_draining_leader_fails_readyz_before_it_exits(cluster_of):
+    """The followers are paused, so the leadership transfer waits, and probes can observe the draining state."""
     cluster = cluster_of(changed="calm", http=True, options=("--log-level", "debug"))
     leader = await asyncio.to_thread(start_all, cluster)
     await asyncio.to_thread(wait, cluster.nodes[leader], "/readyz", 200)
@@ -93,7 +93,7 @@ async def test_a_leader_that_drains_says_so_before_it_is_gone(cluster_of):
     assert cluster.nodes[leader].terminate() == 0
 
 
-async def test_the_status_page_is_what_the_status_command_says(cluster_of, capsys):
+async def test_status_endpoint_matches_the_status_command(cluster_of, capsys):
     cluster = cluster_of(changed="calm", http=True)
     await asyncio.to_thread(start_all, cluster)
     for node in cluster.nodes.values():
@@ -115,7 +115,7 @@ async def test_the_status_page_is_what_the_status_command_says(cluster_of, capsy
 
 
 @pytest.mark.long
-async def test_the_ready_line_names_the_port_and_a_taken_address_is_refused(cluster_of):
+async def test_node_logs_its_http_address_and_rejects_one_in_use(cluster_of):
     cluster = cluster_of(http=True, count=1)
     await asyncio.to_thread(start_all, cluster)
     node = cluster.nodes["n1"]
@@ -140,7 +140,7 @@ async def test_the_ready_line_names_the_port_and_a_taken_address_is_refused(clus
 
 
 def answer_to(sent: bytes, node: NodeProcess) -> bytes:
-    """All that comes back, until the node hangs up."""
+    """Return everything that the node sends until it closes the connection."""
     host, _, port = node.http_address.rpartition(":")
     with socket.create_connection((host, int(port)), timeout=HUNG_SECONDS) as caller:
         caller.sendall(sent)
@@ -151,8 +151,8 @@ def answer_to(sent: bytes, node: NodeProcess) -> bytes:
 
 
 @pytest.mark.parametrize("loop", ["uvloop", *long("asyncio")])
-async def test_hostile_callers_are_told_so_and_cost_a_node_nothing(cluster_of, loop):
-    """On real sockets: what the loops' own transports do with half-read requests and ended connections."""
+async def test_malformed_and_excess_requests_get_errors_and_do_not_disturb_the_node(cluster_of, loop):
+    """This uses real sockets, to cover how each event loop's transports handle partial requests and disconnects."""
     if loop == "uvloop":
         pytest.importorskip("uvloop")
     cluster = cluster_of(http=True, count=1, options=("--loop", loop))

@@ -1,4 +1,4 @@
-"""Is anything that was acknowledged ever lost to kill -9, or to a power cut?"""
+"""Tests that kill -9 and power cuts lose no acknowledged write."""
 
 import asyncio
 from random import Random
@@ -14,7 +14,7 @@ SEED = 20261124
 
 
 async def kill_rounds(cluster, load, seed: int, rounds: int) -> None:
-    """A random node, and in every fourth round all of them at once, dies under load and starts again."""
+    """Kill and restart a random node under load in each round, and all nodes in every fourth round."""
     random = Random(seed)
     for number in range(rounds):
         await load.wait_more(200)
@@ -73,7 +73,7 @@ async def test_nothing_acknowledged_is_lost_to_power_cuts(cluster_of, loaded, fl
 
 @pytest.mark.long
 async def test_a_reply_before_the_flush_loses_writes_to_a_power_cut(cluster_of, loaded):
-    """The proof that the test above can fail: the same rounds on nodes that answer before they flush."""
+    """This shows that the previous test can fail, by using nodes that reply before they flush."""
     cluster = cluster_of(changed="calm,power-cut,reply-before-flush")
     await asyncio.to_thread(start_all, cluster)
 

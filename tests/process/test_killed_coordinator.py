@@ -1,4 +1,4 @@
-"""Transactions over shards on real processes: a client that is killed between the phases, and nodes that are."""
+"""Tests of cross-shard transactions on real processes: a client killed between the phases, and killed nodes."""
 
 import json
 import signal
@@ -13,7 +13,7 @@ from aegis_replication._tools.verify.run import VerifyPlan, verify
 from aegis_replication.cli.main import main
 from aegis_replication.shard.catalog import Sharding
 
-# Dies instead of sending its Commit. Its patience is the longest, so that the lock outlasts a slow machine.
+# Dies instead of sending its Commit. Its timeout is the longest, so that the lock outlasts a slow machine.
 DYING_CLIENT = """
 import functools, os, signal, sys
 from aegis_replication import sync
@@ -25,7 +25,7 @@ sync.connect(sys.argv[1], timeout=60).batch().delete_prefix("account/").commit()
 """
 
 
-def test_an_operator_sees_and_ends_what_a_killed_client_has_left(cluster_of, capsys):
+def test_tx_commands_show_and_resolve_a_killed_clients_transaction(cluster_of, capsys):
     def tx(*words):
         code = main(["tx", *words, "--endpoints", cluster.endpoints, "--timeout", "60", "-o", "json"])
         return code, json.loads(capsys.readouterr().out or "null")

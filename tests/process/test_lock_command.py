@@ -114,7 +114,7 @@ def release() -> None:
     Path("release").write_text("\n")
 
 
-def test_the_command_starts_as_it_would_without_aegis(jobs: Jobs) -> None:
+def test_command_inherits_environment_descriptors_and_signal_settings(jobs: Jobs) -> None:
     show = "ls /proc/self/fd; grep '^Sig[IB]' /proc/self/status; env | grep -v AEGIS_FENCING | sort; cat <&7; exit 9"
     prepare = (
         "import os, signal, sys; signal.signal(1, signal.SIG_IGN); signal.signal(17, signal.SIG_IGN);"
@@ -169,7 +169,7 @@ def test_a_signal_for_aegis_or_its_group_reaches_the_command_once(jobs: Jobs, se
 @pytest.mark.parametrize(
     "number", [signal.SIGTERM, *(pytest.param(each, marks=long) for each in (signal.SIGINT, signal.SIGHUP))]
 )
-def test_a_fatal_signal_stops_all_processes_under_the_lock_and_then_aegis(jobs: Jobs, number: int) -> None:
+def test_fatal_signal_stops_all_descendants_before_the_lock_is_released(jobs: Jobs, number: int) -> None:
     process = jobs.start(f"setsid {REPORT} & exec sleep 600")
     pid = int(line_of(process))
 
@@ -217,7 +217,7 @@ def test_under_nohup_a_hangup_does_not_stop_background_processes(jobs: Jobs) -> 
 
 
 @long
-def test_aegis_exits_with_a_command_that_handled_a_signal(jobs: Jobs) -> None:
+def test_lock_command_returns_the_exit_code_of_a_signal_handler(jobs: Jobs) -> None:
     process = jobs.start(f"trap 'exit 7' HUP; ({UNTIL_RELEASED}) & echo ready; wait")
     line_of(process)
 
@@ -229,7 +229,7 @@ def test_aegis_exits_with_a_command_that_handled_a_signal(jobs: Jobs) -> None:
 
 
 @pytest.mark.parametrize("flags", [(), pytest.param(("--ignore-daemons",), marks=long)])
-def test_a_daemon_keeps_the_lock_but_not_aegis_or_its_pipes(jobs: Jobs, flags: tuple[str, ...]) -> None:
+def test_daemon_keeps_the_lock_after_the_lock_command_exits(jobs: Jobs, flags: tuple[str, ...]) -> None:
     process = jobs.start(f"setsid bash -c '{UNTIL_RELEASED}' &> /dev/null & exit 3", *flags)
 
     assert (process.communicate(timeout=HUNG_SECONDS), process.returncode) == ((b"", b""), 3)
@@ -239,7 +239,7 @@ def test_a_daemon_keeps_the_lock_but_not_aegis_or_its_pipes(jobs: Jobs, flags: t
 
 
 @pytest.mark.parametrize("loss", ["outage", pytest.param("deletion", marks=long)])
-def test_after_a_loss_all_descendants_get_sigterm_and_then_sigkill(jobs: Jobs, loss: str) -> None:
+def test_lock_loss_sends_sigterm_then_sigkill_to_all_descendants(jobs: Jobs, loss: str) -> None:
     process = jobs.start(ESCAPING, ttl=5)
     pids = [int(line_of(process)) for _ in range(3)]
 
@@ -251,7 +251,7 @@ def test_after_a_loss_all_descendants_get_sigterm_and_then_sigkill(jobs: Jobs, l
 
 
 @pytest.mark.parametrize("victim", ["group", *(pytest.param(each, marks=long) for each in ("aegis", "holder"))])
-def test_no_descendant_outlives_a_killed_aegis(jobs: Jobs, victim: str) -> None:
+def test_no_descendant_outlives_a_killed_lock_command(jobs: Jobs, victim: str) -> None:
     process = jobs.start(f"echo $PPID; {ESCAPING}")
     holder, *pids = (int(line_of(process)) for _ in range(4))
 
@@ -278,7 +278,7 @@ def test_a_suspended_job_keeps_the_lock(jobs: Jobs) -> None:
 
 
 @long
-def test_a_suspended_waiter_lets_others_pass(jobs: Jobs) -> None:
+def test_suspended_waiter_does_not_block_other_waiters(jobs: Jobs) -> None:
     with jobs.db.lock("job"), jobs.db.watch(prefix="locks/") as changes:
         process = jobs.start("echo ran")
         next(changes)

@@ -1,4 +1,4 @@
-"""What does a node's run leave in its log? Each change of state once, as JSON, and nothing of keys or values."""
+"""Tests of a node's log output: each state change appears once, as JSON, and no key or value appears."""
 
 import asyncio
 import contextlib
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.usefixtures("small_segments")
 HUNG_SECONDS = 60.0
 
 
-async def test_a_run_says_each_change_of_state_once_and_no_key_or_value(cluster_of):
+async def test_each_state_change_is_logged_once_without_keys_or_values(cluster_of):
     cluster = cluster_of(changed="calm", options=("--log-format", "json"))
     leader = await asyncio.to_thread(start_all, cluster)
     async with connect(f"aegis://{cluster.endpoints}", timeout=HUNG_SECONDS) as database:
@@ -46,7 +46,7 @@ async def test_a_run_says_each_change_of_state_once_and_no_key_or_value(cluster_
     assert "drained: it no longer leads any group" in cluster.nodes[leader].log_path.read_text()
 
 
-def test_a_single_node_speaks_of_no_others_when_it_stops(cluster_of):
+def test_single_node_logs_no_leadership_transfer_on_stop(cluster_of):
     cluster = cluster_of(count=1)
     (node,) = cluster.nodes.values()
     cluster.start()
@@ -61,8 +61,8 @@ def test_a_single_node_speaks_of_no_others_when_it_stops(cluster_of):
 
 
 @pytest.mark.long
-def test_a_node_whose_log_nobody_reads_serves_and_stops(cluster_of):
-    """The pipe of a log driver that hangs is full from the first line on."""
+def test_node_serves_and_stops_although_its_log_pipe_is_full(cluster_of):
+    """The pipe is full from the first line on, as with a log driver that hangs."""
     cluster = cluster_of(count=1)
     (node,) = cluster.nodes.values()
     reading, pipe = os.pipe()

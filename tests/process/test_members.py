@@ -1,4 +1,4 @@
-"""Do members come, go and take each other's places on real nodes, under load, and nothing is lost?"""
+"""Tests of adding, removing and replacing real nodes under load, without losing writes."""
 
 import asyncio
 import json
@@ -53,7 +53,7 @@ def roles(cluster: LocalProcesses) -> dict[str, str]:
 
 @asynccontextmanager
 async def judged(cluster: LocalProcesses, seed: int):
-    """A few clients on a few registers while the block runs; then their history must be linearizable."""
+    """Run a few clients on a few registers during the block, then check that their history is linearizable."""
     history: list[Operation] = []
     ending = asyncio.Event()
     moments = iter(range(10**9))
@@ -93,10 +93,10 @@ async def judged(cluster: LocalProcesses, seed: int):
 @pytest.mark.long
 async def test_five_nodes_are_replaced_one_by_one_under_load_and_kills(cluster_of, loaded):
     cluster = started_cluster = await asyncio.to_thread(started, cluster_of(count=5))
-    random, founders = Random(SEED), sorted(cluster.nodes)
+    random, initial_voters = Random(SEED), sorted(cluster.nodes)
 
     async with judged(cluster, SEED) as history, loaded(cluster, SEED) as load:
-        for number, old in enumerate(founders, 6):
+        for number, old in enumerate(initial_voters, 6):
             await load.wait_more(150)
             new = cluster.add(f"n{number}")
             new.options = [*new.options, "--learner"]
@@ -123,7 +123,7 @@ async def test_five_nodes_are_replaced_one_by_one_under_load_and_kills(cluster_o
 
 
 async def replaced(operator, old: str, new) -> None:
-    """Until it is done: what was asked for may be asked for again."""
+    """Replace a node, and retry until that succeeds. The request is idempotent."""
     deadline = time.monotonic() + HUNG_SECONDS
     while True:
         try:
@@ -136,8 +136,8 @@ async def replaced(operator, old: str, new) -> None:
 
 
 @pytest.mark.long
-def test_a_wiped_voter_is_refused_under_its_old_name_until_it_is_added_anew(cluster_of):
-    """As in bugs of others (rethinkdb 5289, openraft 2002): the same name with an empty log made two quorums."""
+def test_wiped_voter_is_rejected_until_it_is_removed_and_added_again(cluster_of):
+    """In rethinkdb 5289 and openraft 2002, a node with the same name and an empty log caused two quorums."""
     cluster = started(cluster_of(changed="calm"))
     leader = cluster.wait_leader()
     wiped = next(name for name in sorted(cluster.nodes) if name != leader)
@@ -180,7 +180,7 @@ def run(cluster: LocalProcesses, use):
     return asyncio.run(main())
 
 
-def test_sigterm_hands_over_before_the_leader_stops(cluster_of):
+def test_sigterm_transfers_leadership_before_the_leader_stops(cluster_of):
     cluster = started(cluster_of(changed="calm"))
     leader = cluster.wait_leader()
     term = group_of(cluster, leader)["term"]
@@ -193,7 +193,7 @@ def test_sigterm_hands_over_before_the_leader_stops(cluster_of):
     assert group_of(cluster, cluster.wait_leader())["term"] == term + 1
 
 
-def test_a_removed_node_that_runs_on_disturbs_nobody_and_says_so(cluster_of):
+def test_removed_node_that_keeps_running_neither_disrupts_nor_rejoins(cluster_of):
     cluster = started(cluster_of(changed="calm"))
     leader = cluster.wait_leader()
     removed = next(name for name in sorted(cluster.nodes) if name != leader)
@@ -213,7 +213,7 @@ def test_a_removed_node_that_runs_on_disturbs_nobody_and_says_so(cluster_of):
     assert (cluster.wait_leader(), group_of(cluster, leader)["term"]) == (leader, term)
 
 
-def test_a_leader_that_is_removed_is_followed_by_another(cluster_of):
+def test_removing_the_leader_elects_a_new_one(cluster_of):
     cluster = started(cluster_of(changed="calm"))
     leader = cluster.wait_leader()
 
@@ -223,7 +223,7 @@ def test_a_leader_that_is_removed_is_followed_by_another(cluster_of):
     until("another leads", lambda: cluster.leader() not in (None, leader))
 
 
-def test_an_address_that_changes_is_learned_from_the_node_itself(cluster_of):
+def test_cluster_learns_a_nodes_changed_address(cluster_of):
     cluster = started(cluster_of(changed="calm"))
     leader = cluster.wait_leader()
     moved = next(name for name in sorted(cluster.nodes) if name != leader)
@@ -242,7 +242,7 @@ def test_an_address_that_changes_is_learned_from_the_node_itself(cluster_of):
     cluster.wait_caught_up()
 
 
-def test_a_joining_node_waits_for_a_cluster_of_its_name(cluster_of):
+def test_joining_node_is_rejected_by_a_cluster_with_another_name(cluster_of):
     cluster = started(cluster_of(changed="calm"))
     stranger = cluster.add("n4")
     stranger.options = ["--cluster", "another"]
@@ -256,13 +256,13 @@ def test_a_joining_node_waits_for_a_cluster_of_its_name(cluster_of):
 
 
 def start_as_interrupted_joiner(node):
-    """Start a node without --join and --peers, on the directory of a joiner that ended before it was added."""
+    """Start a node without --join and --peers, on the directory of a joining node that ended before it was added."""
     open_storage(node.directory, "tests", node.node, joins=True).close()
     node.join, node.peers = "", {}
     node.start()
 
 
-def test_a_joining_node_that_was_interrupted_begins_no_cluster_of_its_own(cluster_of):
+def test_interrupted_join_does_not_bootstrap_a_new_cluster(cluster_of):
     cluster = cluster_of()
     node = cluster.add("n4")
     start_as_interrupted_joiner(node)
@@ -289,7 +289,7 @@ def aegis(cluster_of):
     return call
 
 
-def test_the_commands_change_members_and_may_be_repeated(aegis):
+def test_membership_commands_are_idempotent(aegis):
     cluster = aegis.cluster
     new = cluster.add("n4")
     new.options = [*new.options, "--learner"]
@@ -319,8 +319,8 @@ def test_the_commands_change_members_and_may_be_repeated(aegis):
     }  # fmt: skip
 
 
-def test_a_node_of_the_program_before_that_is_added_is_named_at_once(aegis):
-    """It can't take part, so there is nothing to wait for; here it is one that was interrupted while it joined."""
+def test_adding_a_node_of_an_older_release_fails_immediately_with_the_reason(aegis):
+    """The node can't take part, so waiting is pointless. This one was interrupted while it joined."""
     new = aegis.cluster.add("n4")
     new.environment["AEGIS_RAFT__FORMAT_HIGHEST"] = "1"
     start_as_interrupted_joiner(new)
@@ -336,7 +336,7 @@ def test_a_node_of_the_program_before_that_is_added_is_named_at_once(aegis):
 
 
 @pytest.mark.long
-def test_the_commands_refuse_what_can_not_be_saying_why(aegis):
+def test_membership_commands_reject_invalid_changes_with_a_reason(aegis):
     cluster = aegis.cluster
     leader = cluster.wait_leader()
     others = [name for name in sorted(cluster.nodes) if name != leader]
@@ -359,7 +359,7 @@ def test_the_commands_refuse_what_can_not_be_saying_why(aegis):
     assert aegis("node", "remove", "n9")[0] == exit_codes.OK
 
 
-async def test_the_client_raises_what_the_leader_refused(cluster_of):
+async def test_client_raises_typed_errors_for_rejected_membership_changes(cluster_of):
     cluster = await asyncio.to_thread(started, cluster_of(changed="calm"))
     async with connect(f"aegis://{cluster.endpoints}", timeout=HUNG_SECONDS) as database:
         await database.add_node("n9", NOBODY, wait=False)

@@ -1,4 +1,4 @@
-"""Does a real cluster serve every metric that is listed, with figures that are true?"""
+"""Tests that a real cluster exports every documented metric, with correct values."""
 
 import asyncio
 import re
@@ -47,7 +47,7 @@ def scrape_at_rest(node) -> str:
     return until(f"{node.node} is at rest", look)
 
 
-async def test_a_cluster_serves_what_the_page_lists_and_it_is_true(cluster_of):
+async def test_cluster_exports_all_documented_metrics_with_correct_values(cluster_of):
     cluster = cluster_of(changed="calm", http=True)
     leader = await asyncio.to_thread(start_all, cluster)
     async with connect(f"aegis://{cluster.endpoints}", timeout=HUNG_SECONDS) as database:

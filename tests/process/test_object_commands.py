@@ -10,7 +10,7 @@ from aegis_replication.cli import exit_codes
 from aegis_replication.cli.main import main
 
 
-def test_one_of_three_nodes_takes_updates_keeps_them_and_passes_them_on(cluster_of, capfd, tmp_path):
+def test_crdt_updates_on_a_minority_node_persist_and_propagate(cluster_of, capfd, tmp_path):
     def crdt(*words: str, code: int = exit_codes.OK) -> str:
         ended = main(["crdt", *words, "--endpoints", cluster.endpoints, "--timeout", "60"])
         out, err = capfd.readouterr()
@@ -55,7 +55,7 @@ def test_one_of_three_nodes_takes_updates_keeps_them_and_passes_them_on(cluster_
 
 @pytest.mark.long
 @pytest.mark.usefixtures("all_nodes_copied")
-async def test_objects_become_equal_after_a_cut_and_a_kill_of_all(tmp_path):
+async def test_crdts_converge_after_a_partition_and_a_kill_of_all_nodes(tmp_path):
     schedule = [Fault("partition", 0.5, 2.5, 0, 1, False, "isolated"), Fault("kill", 1.5, 0.2, 1, 2, False, "all")]
     plan = VerifyPlan(seconds=4.0, faults=("kill", "partition"), workload="crdt")
 

@@ -1,4 +1,4 @@
-"""Is anything stale read around a leader that was stopped (SIGSTOP) with reads in flight, with leases and without?"""
+"""Tests for stale reads when a leader is paused (SIGSTOP) with reads in flight, with and without read leases."""
 
 import asyncio
 import os
@@ -20,7 +20,7 @@ STALENESS_SECONDS = 0.4
 
 
 class Readers:
-    """One number that only grows, whoever reads it, and what each reader may not miss."""
+    """Readers of a counter that only grows. Each read must show all increments acknowledged before it began."""
 
     def __init__(self, writer: Client, readers: list[Client]) -> None:
         self._writer, self._readers = writer, readers
@@ -33,7 +33,7 @@ class Readers:
         self.stale: list[str] = []
 
     async def run(self) -> None:
-        """Until `end`."""
+        """Write and read until `end` is called."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._write())
             for client in self._readers:
@@ -42,7 +42,7 @@ class Readers:
                 group.create_task(self._read(client, "any", STALENESS_SECONDS))
 
     def end(self) -> None:
-        """Begin nothing new."""
+        """Start no new calls."""
         self._ending = True
 
     async def _write(self) -> None:
@@ -74,7 +74,7 @@ class Readers:
                 self.stale.append(f"{replica}, {max_staleness}: {found} although {least} was acknowledged before")
 
     async def wait_more(self, count: int) -> None:
-        """Until so many more writes were acknowledged."""
+        """Wait until the given number of further writes has been acknowledged."""
         target, deadline = self.acknowledged + count, time.monotonic() + HUNG_SECONDS
         while self.acknowledged < target:
             assert time.monotonic() < deadline, f"hung: {self.acknowledged} of {target} writes were acknowledged"
@@ -83,7 +83,7 @@ class Readers:
 
 @pytest.mark.long
 @pytest.mark.parametrize("lease", [True, False])
-async def test_nothing_stale_is_read_around_a_leader_that_was_stopped(cluster_of, lease):
+async def test_paused_leader_serves_no_stale_read(cluster_of, lease):
     cluster = cluster_of()
     await asyncio.to_thread(start_all, cluster)
     addresses = f"aegis://{cluster.endpoints}"

@@ -1,4 +1,4 @@
-"""Does a node refuse, in one clear line, what would put data at risk, and live on when strangers talk nonsense?"""
+"""A node refuses unsafe starts with a one-line error, and survives garbage on its ports."""
 
 import signal
 import socket
@@ -27,13 +27,13 @@ def aegis(*words: str, **environment: str) -> subprocess.CompletedProcess[str]:
 
 
 def start_node(*words: str) -> subprocess.CompletedProcess[str]:
-    """Run a node that ends by itself, on ports that the system chooses."""
+    """Run a node that is expected to exit, on ports that the system chooses."""
     return aegis("node", "start", *PORTS, *words)
 
 
 @pytest.fixture
 def single(tmp_path, all_nodes_copied):
-    """A cluster of one."""
+    """A single-node cluster."""
     with LocalProcesses(tmp_path, count=1) as cluster:
         cluster.start()
         cluster.wait_leader()
@@ -93,7 +93,7 @@ def test_a_client_of_another_cluster_is_refused(single):
         Connection(single.client_address, cluster="other")
 
 
-def test_a_port_in_use_is_one_clear_line(single, tmp_path):
+def test_port_in_use_gives_a_one_line_error(single, tmp_path):
     words = ("--name", "n1", "--data", str(tmp_path / "new"), *ALONE)
 
     ran = aegis("node", "start", *words, "--listen", single.client_address, "--peer-listen", "127.0.0.1:0")
@@ -120,7 +120,7 @@ def test_python_without_assertions_is_refused(tmp_path):
     assert not (tmp_path / "n1").exists()
 
 
-def test_a_directory_that_is_something_else_is_refused(tmp_path):
+def test_data_path_that_is_a_file_is_rejected(tmp_path):
     (tmp_path / "file").write_text("not a directory")
 
     ran = start_node("--name", "n1", "--data", str(tmp_path / "file"))
@@ -130,7 +130,7 @@ def test_a_directory_that_is_something_else_is_refused(tmp_path):
     assert ran.stderr.count("\n") == 1
 
 
-def test_sigterm_stops_a_node_with_exit_code_0_and_a_last_word(single):
+def test_sigterm_stops_a_node_with_exit_code_0_and_a_final_log_line(single):
     assert single.terminate() == 0
     assert "stopped; everything acknowledged is on disk" in single.log_tail()
 
@@ -142,7 +142,7 @@ def test_ctrl_c_stops_a_node_with_exit_code_0(single):
     assert single.process.wait(HUNG_SECONDS) == 0
 
 
-def test_a_damaged_log_is_named_and_kept(single):
+def test_damaged_log_is_reported_and_left_unchanged(single):
     marker = "a value that is easy to find"
     assert aegis("kv", "put", "key", marker, AEGIS_ENDPOINTS=single.client_address).returncode == 0
     single.terminate()
@@ -161,7 +161,7 @@ def test_a_damaged_log_is_named_and_kept(single):
     assert segment.read_bytes() == damaged
 
 
-def test_a_node_lives_on_when_strangers_talk_nonsense_to_its_ports(single):
+def test_node_survives_garbage_on_its_ports(single):
     for address in (single.client_address, single.peer_address):
         host, _, port = address.rpartition(":")
         for nonsense in (b"GET / HTTP/1.1\r\n\r\n", b"\xff" * 64, b"\0" * 64, Random(1).randbytes(64)):
@@ -177,7 +177,7 @@ def test_a_node_lives_on_when_strangers_talk_nonsense_to_its_ports(single):
     assert ask_status(single.client_address, timeout=HUNG_SECONDS)["groups"]["1"]["role"] == "leader"
 
 
-def test_a_disk_without_room_is_one_clear_line(tmp_path):
+def test_full_disk_at_startup_gives_a_one_line_error(tmp_path):
     """The system's limit on the size of files stands in for a full disk."""
     start = f"exec {sys.executable} -m aegis_replication.cli.main node start --name n1 --data {tmp_path}/n1"
 
@@ -195,7 +195,7 @@ def test_a_disk_without_room_is_one_clear_line(tmp_path):
 
 
 @pytest.mark.parametrize("changed", ["failing-disk", "failing-disk,aside"])
-def test_a_node_whose_disk_fails_ends_with_one_clear_line_and_the_others_go_on(cluster_of, changed):
+def test_disk_failure_stops_only_that_node_with_a_clear_error(cluster_of, changed):
     cluster = cluster_of(changed=changed)
     leader = cluster.nodes[start_all(cluster)]
     endpoints = {"AEGIS_ENDPOINTS": cluster.endpoints, "AEGIS_TIMEOUT": str(HUNG_SECONDS)}

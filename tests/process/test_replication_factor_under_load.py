@@ -11,7 +11,7 @@ HUNG_SECONDS = 120.0
 
 
 @pytest.mark.long
-async def test_nothing_is_lost_from_factor_1_to_3_to_5_to_3_with_a_kill(cluster_of, loaded):
+async def test_changing_replication_factor_with_a_kill_loses_no_write(cluster_of, loaded):
     nodes = cluster_of(count=5, sharding=Sharding(shard_count=2, replication_factor=1))
     nodes.start()
     nodes.wait_at_rest()

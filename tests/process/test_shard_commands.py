@@ -54,7 +54,7 @@ def test_keys_outlive_a_join_a_kill_and_a_decommission(cluster_of, tmp_path, cap
 
 
 @pytest.mark.long
-def test_the_proof_holds_on_shards_while_a_node_joins_and_another_is_lost(cluster_of, monkeypatch):
+def test_sharded_demo_check_passes_while_a_node_joins_and_another_is_lost(cluster_of, monkeypatch):
     monkeypatch.setattr(check, "unicode_records", lambda: islice(unicode_records(), 2000))
     cluster = cluster_of(sharding=Sharding(shard_count=2))
 
@@ -68,7 +68,7 @@ def test_the_proof_holds_on_shards_while_a_node_joins_and_another_is_lost(cluste
 
 
 @pytest.mark.long
-def test_keys_go_from_one_group_into_shards_and_through_a_backup_onto_other_nodes(cluster_of, tmp_path, capfd):
+def test_keys_survive_migration_to_shards_and_restore_on_other_nodes(cluster_of, tmp_path, capfd):
     def aegis(*words: object, at=None) -> str:
         where = ["--endpoints", at.endpoints, "--timeout", str(HUNG_SECONDS)] if at else []
         ended = main([*map(str, words), *where])
@@ -118,7 +118,7 @@ def test_benchmarks_run_on_shards(tmp_path, capfd, words, figure):
 
 
 @pytest.mark.long
-def test_a_range_is_split_by_hand_and_outlives_a_kill(cluster_of, capfd):
+def test_manual_range_split_survives_a_kill(cluster_of, capfd):
     def aegis(*words: str, code: int = exit_codes.OK) -> str:
         ended = main([*words, "--endpoints", cluster.endpoints, "--timeout", str(HUNG_SECONDS)])
         out, err = capfd.readouterr()

@@ -1,4 +1,4 @@
-"""Real nodes of sharded clusters: founding, joining and leaving, and what their logs, probes and metrics show."""
+"""Tests of real sharded nodes: bootstrap, joining and leaving, and their logs, probes and metrics."""
 
 import asyncio
 import logging
@@ -30,7 +30,7 @@ async def until(look: Callable[[], Any]) -> Any:
 
 
 @pytest.mark.parametrize(("shards", "said"), [(None, "n2 has none"), (3, "n2 has strategy = hash, shard_count = 3")])
-async def test_founders_that_disagree_about_shards_say_so(
+async def test_bootstrap_fails_when_initial_voters_disagree_on_shards(
     shards: int | None, said: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     peers = dict(zip(("n1", "n2"), addresses(2), strict=True))
@@ -48,11 +48,16 @@ async def test_founders_that_disagree_about_shards_say_so(
 
 
 @pytest.mark.tcp_only
-async def test_a_joiner_waits_for_its_cluster_and_takes_its_kind(
+async def test_joining_node_waits_for_its_cluster_and_adopts_its_sharding(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    founder, http = addresses(2)
-    flags = {"cluster.node_id": "n2", "cluster.join": founder, "node.data": str(tmp_path / "n2"), "node.http": http}
+    cluster_address, http = addresses(2)
+    flags = {
+        "cluster.node_id": "n2",
+        "cluster.join": cluster_address,
+        "node.data": str(tmp_path / "n2"),
+        "node.http": http,
+    }
     ports = {"node.listen": "127.0.0.1:0", "node.peer_listen": "127.0.0.1:0"}
     making = asyncio.ensure_future(make_node(aegis.load_config(flags=flags | ports, environment={})))
     await until(lambda: "waiting for the cluster" in caplog.text)
@@ -62,7 +67,7 @@ async def test_a_joiner_waits_for_its_cluster_and_takes_its_kind(
     writer.close()
     assert not (tmp_path / "n2").exists()
 
-    async with aegis.open(shards=2, listen=founder):
+    async with aegis.open(shards=2, listen=cluster_address):
         node = await making
     await node.start()
     checks = node.readiness()
@@ -73,7 +78,7 @@ async def test_a_joiner_waits_for_its_cluster_and_takes_its_kind(
     assert checks["shards"] == "has not received the shard map yet"
 
 
-async def test_a_node_takes_the_shards_of_one_that_is_decommissioned(
+async def test_decommissioning_moves_shards_to_the_remaining_node(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)
@@ -113,7 +118,7 @@ async def test_a_sixth_node_is_a_learner_of_the_catalog() -> None:
     assert [members.find(name).role for name in added] == ["voter", "learner"]
 
 
-async def test_pages_and_metrics_name_the_shards_that_lack_the_copy_of_a_stopped_node() -> None:
+async def test_status_and_metrics_report_under_replicated_shards() -> None:
     async with aegis.LocalCluster(3, shards=2, timeout=HUNG_SECONDS) as cluster:
         await cluster.client().count()
 

@@ -1,4 +1,4 @@
-"""Does a process answer, and end, while a name server leaves it without an answer for an hour?"""
+"""Tests that commands and nodes respond and exit while a DNS lookup hangs."""
 
 import signal
 import subprocess
@@ -30,7 +30,7 @@ raise SystemExit(main())
 @pytest.mark.parametrize(
     ("words", "code"), [(["kv", "put", "key", "value"], exit_codes.UNAVAILABLE), (["status"], exit_codes.UNHEALTHY)]
 )
-def test_a_command_ends_when_its_time_is_over(words: list[str], code: int) -> None:
+def test_command_times_out_during_a_hung_dns_lookup(words: list[str], code: int) -> None:
     words = [*words, "--endpoints", "n1.silent:7480", "--timeout", "1.2"]
 
     done = subprocess.run([sys.executable, "-c", AEGIS, *words], capture_output=True, text=True, timeout=HUNG_SECONDS)
@@ -41,7 +41,7 @@ def test_a_command_ends_when_its_time_is_over(words: list[str], code: int) -> No
 
 @pytest.mark.long
 @pytest.mark.parametrize("loop", ["asyncio", "uvloop"])
-def test_a_node_that_looks_for_its_peers_ends_when_it_is_told_to(loop: str, tmp_path: Path) -> None:
+def test_sigterm_stops_a_node_that_is_resolving_its_peers(loop: str, tmp_path: Path) -> None:
     clients, peers = free_ports(2)
     words = ["node", "start", "--name", "n1", "--data", str(tmp_path), "--listen", f"127.0.0.1:{clients}", "--insecure"]
     words += ["--peers", f"n1=127.0.0.1:{peers},n2=n2.silent:1,n3=n3.silent:1", "--loop", loop]
@@ -55,7 +55,7 @@ def test_a_node_that_looks_for_its_peers_ends_when_it_is_told_to(loop: str, tmp_
         assert node.wait(HUNG_SECONDS) == exit_codes.OK
 
 
-def test_a_node_ends_while_the_name_of_its_own_address_is_looked_up(tmp_path: Path) -> None:
+def test_sigterm_stops_a_node_that_is_resolving_its_own_address(tmp_path: Path) -> None:
     words = ["node", "start", "--name", "n1", "--data", str(tmp_path / "n1"), "--listen", "n1.silent:7480"]
     words += ["--peers", f"n1={NOBODY}", "--insecure"]
     with subprocess.Popen([sys.executable, "-c", AEGIS, *words], stderr=subprocess.PIPE, text=True) as node:

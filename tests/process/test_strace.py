@@ -1,8 +1,8 @@
-"""Does the system itself say that a majority had flushed before each reply was sent? Read from what strace saw.
+"""Check with strace that a majority has flushed each write before its reply is sent.
 
-Each value carries a marker that can be seen in the leader's read from the client's socket and in every node's write to
-its log. For each of them: when that write was covered by a flush on each node (it returned on a file opened with
-O_DSYNC, or a flush of the file that began after it has returned), and when the leader began to send the reply.
+Each value carries a marker, which is visible in the leader's read from the client's socket and in every node's write to
+its log. For each marker, the test compares when each node flushed that write with when the leader began to send the
+reply. A write is flushed when it returns on a file opened with O_DSYNC, or when a later flush of the file returns.
 """
 
 import asyncio
@@ -46,7 +46,7 @@ LINE = re.compile(r"^(\d+\.\d+) (\w+)\((.*)\) += (-?\d+(?:<[^>]*>)?).*?(?: <(\d+
 
 
 def read_calls(directory: Path, node: str) -> list[Call]:
-    """All calls of one node's threads and helpers, in the order in which they began."""
+    """Return the system calls of one node's threads and helpers, in the order in which they began."""
     calls = []
     for path in directory.glob(f"{node}.*"):
         for line in path.read_text(errors="replace").splitlines():
@@ -59,7 +59,7 @@ def read_calls(directory: Path, node: str) -> list[Call]:
 
 
 def flushed_at(calls: list[Call]) -> dict[str, float]:
-    """By marker: when a flush that covers it had ended."""
+    """Return, for each marker, when a flush that covers it ended."""
     durable: set[str] = set()  # descriptors opened with O_DSYNC, as "number<path>"
     waiting: dict[str, list[tuple[str, float]]] = {}  # by path: markers and when their write returned
     done: dict[str, float] = {}
@@ -83,7 +83,7 @@ def flushed_at(calls: list[Call]) -> dict[str, float]:
 
 
 def replied_at(calls: list[Call]) -> dict[str, float]:
-    """By marker: when the leader began the next send on the socket from which it had read it."""
+    """Return, for each marker, when the leader began its next send on the socket that the marker came from."""
     waiting: dict[str, list[str]] = {}
     sent: dict[str, float] = {}
     for call in calls:
@@ -106,7 +106,7 @@ def traced(cluster, directory: Path) -> None:
 
 
 def wait_written(path: Path) -> None:
-    """Until strace has written the process's end."""
+    """Wait until strace has recorded the exit of the process."""
     deadline = time.monotonic() + HUNG_SECONDS
     while "+++ exited" not in path.read_text(errors="replace"):
         assert time.monotonic() < deadline, f"hung: {path} has no end"
@@ -114,7 +114,7 @@ def wait_written(path: Path) -> None:
 
 
 def write_markers(address: str) -> None:
-    """Several connections, each with one write under way at a time."""
+    """Write the markers over several connections, each with one write in flight."""
 
     def write(number: int) -> None:
         with Connection(address, timeout=60.0) as connection:
@@ -132,7 +132,7 @@ def write_markers(address: str) -> None:
 
 
 def replies_too_early(cluster, directory: Path) -> list[str]:
-    """Run the writes and compare; the replies that left before two of three nodes had flushed."""
+    """Run the writes, and return the replies that were sent before two of the three nodes had flushed."""
     traced(cluster, directory)
     leader = start_all(cluster)
     write_markers(cluster.nodes[leader].client_address)
@@ -168,8 +168,8 @@ async def test_a_majority_has_flushed_before_each_reply_is_sent(cluster_of, tmp_
 
 
 @pytest.mark.long
-async def test_a_reply_before_the_flush_is_seen(cluster_of, tmp_path):
-    """The proof that the test above can fail."""
+async def test_strace_check_detects_a_reply_before_the_flush(cluster_of, tmp_path):
+    """This shows that the previous test can fail."""
     cluster = cluster_of(changed="calm,reply-before-flush", options=("--loop", "asyncio"))
 
     early = await asyncio.to_thread(replies_too_early, cluster, tmp_path)

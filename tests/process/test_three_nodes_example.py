@@ -44,7 +44,7 @@ class Programs:
             self.kill(name)
 
     async def ask(self, name: str, method: str, path: str) -> str:
-        """The text of the first answer with status 200."""
+        """Return the text of the first response with status 200."""
         deadline = time.monotonic() + HUNG_SECONDS
         answer = ""
         while time.monotonic() < deadline:
@@ -69,7 +69,7 @@ def programs(tmp_path: Path) -> Iterator[Programs]:
 
 
 @pytest.mark.long
-async def test_three_programs_survive_a_kill_and_take_in_a_fourth(programs: Programs, tmp_path: Path) -> None:
+async def test_example_survives_a_kill_and_adds_a_fourth_node(programs: Programs, tmp_path: Path) -> None:
     for name in ("n1", "n2", "n3"):
         programs.start(name)
 

@@ -1,4 +1,4 @@
-"""Real nodes with TLS: whom they refuse, and that TLS is turned on and certificates are exchanged under load."""
+"""Tests of real nodes with TLS: rejected callers, and enabling TLS and rotating certificates under load."""
 
 import asyncio
 import http.client
@@ -97,14 +97,14 @@ def term_of(cluster) -> int:
 
 @pytest.fixture
 def alone(cluster_of):
-    """A cluster of one node that requires TLS, the node, and its authority. It leads throughout."""
+    """A single-node cluster that requires TLS, its node, and its certificate authority. The node leads throughout."""
     cluster = cluster_of(count=1, tls=True, http=True)
     cluster.start()
     cluster.wait_caught_up()
     return cluster, cluster.nodes["n1"], Certificates(cluster.directory / "certs")
 
 
-def test_only_a_nodes_own_certificate_speaks_for_it(cluster_of):
+def test_peer_messages_require_the_sending_nodes_own_certificate(cluster_of):
     cluster = cluster_of(count=2, tls=True, http=True)
     cluster.start()
     cluster.wait_caught_up()
@@ -140,7 +140,7 @@ def test_only_a_nodes_own_certificate_speaks_for_it(cluster_of):
 
 
 @pytest.mark.tcp_only  # it records raw packets, which a gRPC port for clients refuses
-def test_bad_clients_and_a_recorded_conversation_change_nothing(alone):
+def test_invalid_clients_and_replayed_traffic_change_nothing(alone):
     cluster, node, certs = alone
     bad = {
         "requires TLS": None,
@@ -197,7 +197,7 @@ def test_commands_work_beside_idle_and_slow_connections_and_all_files_are_privat
 
 
 @pytest.mark.long
-async def test_the_authority_and_all_certificates_are_exchanged_under_load(cluster_of, loaded, tmp_path):
+async def test_ca_and_all_certificates_are_rotated_under_load(cluster_of, loaded, tmp_path):
     cluster = cluster_of(tls=True)
     old, new = Certificates(cluster.directory / "certs"), Certificates(tmp_path / "new")
     dismissed = old.good("client", "dismissed")
@@ -260,7 +260,7 @@ async def test_a_running_cluster_turns_tls_on_node_by_node(cluster_of, loaded, t
 
 
 @pytest.mark.parametrize(("transport", "scheme"), [("tcp", "aegis"), GRPC])
-def test_clients_send_the_host_name_and_each_port_chooses_its_protocol(tmp_path, transport, scheme):
+def test_clients_send_sni_and_each_port_negotiates_its_protocol(tmp_path, transport, scheme):
     certs, (port, http_port), names, chosen = Certificates(tmp_path / "certs"), free_ports(2), [], []
     alice, where = certs.good("client", "alice"), {"listen": f"127.0.0.1:{port}", "http": f"127.0.0.1:{http_port}"}
     proxy = Credentials(alice).current().dialing
@@ -283,7 +283,7 @@ def test_clients_send_the_host_name_and_each_port_chooses_its_protocol(tmp_path,
 
 @pytest.mark.parametrize(("transport", "scheme"), [("tcp", "aegis"), GRPC])
 @pytest.mark.parametrize(("client_cert", "error"), [("require", Refused), ("optional", Unauthenticated)])
-def test_an_invalid_subject_is_named_as_the_cause(tmp_path, transport, scheme, client_cert, error):
+def test_invalid_certificate_subject_is_reported_as_the_cause(tmp_path, transport, scheme, client_cert, error):
     certs, address = Certificates(tmp_path / "certs"), f"127.0.0.1:{free_ports(1)[0]}"
     own = certs.good("node", "n1", client_cert=client_cert)
     causes = {"CN=A B,OU=aegis-client": "'A B' is invalid", "CN=a,OU=sales": "0 roles", "OU=aegis-client": "0 common"}
@@ -299,7 +299,7 @@ def test_an_invalid_subject_is_named_as_the_cause(tmp_path, transport, scheme, c
                 client.count()
 
 
-def test_sighup_reloads_certificates_and_the_node_serves_on(alone):
+def test_sighup_reloads_certificates_without_stopping_the_node(alone):
     cluster, node, _ = alone
 
     os.kill(node.pid, signal.SIGHUP)

@@ -1,4 +1,4 @@
-"""Are nodes upgraded one by one under load, and nothing is lost? The program before is this one, held to its format."""
+"""Tests of rolling upgrades under load. The older release is usually this one, limited to an older format."""
 
 import asyncio
 import subprocess
@@ -32,7 +32,7 @@ async def until(what: str, is_true) -> None:
 
 
 def group_of(node: NodeProcess) -> dict:
-    """Once it answers: others may lead and serve while it still starts."""
+    """Return the node's group status once it responds. Other nodes may already serve while it starts."""
     deadline = time.monotonic() + HUNG_SECONDS
     while True:
         try:
@@ -66,7 +66,7 @@ def upgrade(cluster: LocalProcesses, name: str, setting: str = HELD_BACK) -> Non
 
 
 def refused(node: NodeProcess) -> str:
-    """Start it as the program before; what it says when it ends by itself."""
+    """Start the node as the older release, and return what it prints when it exits."""
     node.environment[HELD_BACK] = BEFORE
     said = node.log_path.stat().st_size if node.log_path.exists() else 0
     node.start()
@@ -76,7 +76,7 @@ def refused(node: NodeProcess) -> str:
     return node.log_path.read_bytes()[said:].decode().splitlines()[-1]
 
 
-async def test_three_nodes_are_upgraded_one_by_one_under_load_and_there_is_no_way_back(cluster_of, loaded):
+async def test_rolling_upgrade_under_load_succeeds_and_prevents_downgrade(cluster_of, loaded):
     cluster = cluster_of()
     for node in cluster.nodes.values():
         node.environment[HELD_BACK] = BEFORE

@@ -1,4 +1,4 @@
-"""Do real nodes answer as one register under real faults, and go on without their leader?"""
+"""Tests of `aegis verify`: real nodes stay linearizable and available under real faults."""
 
 import json
 import math
@@ -46,7 +46,7 @@ async def test_a_cluster_stays_linearizable_under_kills_pauses_and_partitions(tm
 
 @pytest.mark.usefixtures("all_nodes_copied")
 @pytest.mark.long
-async def test_a_stall_is_told_with_its_fault_and_whether_a_majority_was_there(tmp_path):
+async def test_stall_report_names_its_fault_and_whether_a_majority_was_up(tmp_path):
     plan = VerifyPlan(seconds=4.0, faults=("kill",), seed=SEED, keys=3)
 
     report, _ = await verify(plan, tmp_path / "cluster", say, faults=[Fault("kill", 0.5, 3.0, 0, 1, False, "all")])
@@ -57,7 +57,7 @@ async def test_a_stall_is_told_with_its_fault_and_whether_a_majority_was_there(t
 
 
 @pytest.mark.long
-async def test_bad_disks_and_clocks_break_no_promise(tmp_path):
+async def test_cluster_stays_linearizable_under_disk_clock_and_link_faults(tmp_path):
     schedule = [
         Fault("clock", 0.5, 0.8, 0, 2, False, "jump", -1900.0),
         Fault("slow-link", 1.0, 1.0, 0, 2, False, "delay", 100.0),
@@ -77,7 +77,7 @@ async def test_bad_disks_and_clocks_break_no_promise(tmp_path):
 
 @pytest.mark.usefixtures("all_nodes_copied")
 @pytest.mark.long
-async def test_members_and_disks_come_and_go_under_kills_and_partitions(tmp_path):
+async def test_verify_passes_with_membership_changes_wiped_disks_and_kills(tmp_path):
     schedule = [
         Fault("wiped-disk", 0.5, 0.0, 0, 1, False),
         Fault("kill", 1.5, 0.5, 1, 2, False, "one"),
@@ -97,7 +97,7 @@ async def test_members_and_disks_come_and_go_under_kills_and_partitions(tmp_path
 
 @pytest.mark.usefixtures("all_nodes_copied")
 @pytest.mark.long
-async def test_a_leader_whose_flush_stalls_for_seconds_is_followed_by_another(tmp_path, monkeypatch):
+async def test_leader_with_a_stalled_flush_is_replaced(tmp_path, monkeypatch):
     monkeypatch.setattr("aegis_replication._tools.verify.nemesis._ASK_SECONDS", 60.0)  # or a slow leader is missed
     plan = VerifyPlan(seconds=6.0, faults=("stalled-disk",), seed=SEED, keys=3)
 
@@ -110,7 +110,7 @@ async def test_a_leader_whose_flush_stalls_for_seconds_is_followed_by_another(tm
 
 
 @pytest.mark.long
-async def test_floods_missing_files_bad_reads_and_drifting_clocks_break_no_promise(tmp_path):
+async def test_verify_passes_with_floods_file_limits_read_errors_and_clock_drift(tmp_path):
     schedule = [
         Fault("few-files", 0.5, 0.8, 0, 2, False),
         Fault("absence", 1.0, 2.5, 2, 0, True),
@@ -127,7 +127,7 @@ async def test_floods_missing_files_bad_reads_and_drifting_clocks_break_no_promi
 
 
 @pytest.mark.usefixtures("all_nodes_copied")
-async def test_writes_go_on_when_the_leaders_links_carry_nothing_any_more(tmp_path):
+async def test_writes_continue_when_the_leaders_links_are_blackholed(tmp_path):
     figures = await run_failover(FailoverBench(rounds=1, how="blackhole", seed=SEED), tmp_path / "cluster", say)
 
     assert figures["rounds"] == len(figures["runs"]) == 1
@@ -137,7 +137,7 @@ async def test_writes_go_on_when_the_leaders_links_carry_nothing_any_more(tmp_pa
 
 @pytest.mark.long
 @pytest.mark.usefixtures("all_nodes_copied")
-def test_what_a_run_recorded_can_be_judged_again(tmp_path, capfdbinary):
+def test_recorded_history_can_be_checked_again(tmp_path, capfdbinary):
     path = tmp_path / "history.jsonl"
     words = ("verify", "--seconds", "2", "--faults", "pause", "--history", str(path), "--quiet", "-o", "json")
 
@@ -170,7 +170,7 @@ async def test_no_money_is_lost_while_nodes_are_killed(tmp_path):
 @pytest.mark.long
 @pytest.mark.usefixtures("all_nodes_copied", "small_segments")
 @pytest.mark.parametrize(("kind", "how"), [("wiped-disk", ""), ("members", "replaced")])
-async def test_shards_stay_linearizable_while_a_node_is_exchanged(tmp_path, kind, how):
+async def test_shards_stay_linearizable_while_a_node_is_replaced(tmp_path, kind, how):
     plan = VerifyPlan(seconds=1.0, faults=(kind,), seed=SEED, clients=2, shards=2)
 
     report, _ = await verify(plan, tmp_path / "cluster", say, faults=[Fault(kind, 0.2, 0.2, 0, 1, False, how)])

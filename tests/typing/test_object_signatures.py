@@ -37,5 +37,5 @@ def accepted() -> dict[tuple[str, str], list[str]]:
     return found
 
 
-def test_the_stub_matches_the_types() -> None:
+def test_stub_matches_the_crdt_method_signatures() -> None:
     assert declared() == accepted()

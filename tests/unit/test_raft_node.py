@@ -1,4 +1,4 @@
-"""Does RaftNode do what the README shows? Three of them in one program, and over TCP."""
+"""Tests of RaftNode as the README shows it: three nodes in one process, and over TCP."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -57,7 +57,7 @@ async def three(cluster: str, **options: Any) -> AsyncIterator[list[RaftNode]]:
 
 
 async def led(nodes: list[RaftNode]) -> tuple[RaftNode, list[RaftNode]]:
-    """The leader, once all know it, and the others."""
+    """Wait until all nodes know the leader, and return it and the followers."""
     while True:
         known = {await node.wait_leader(timeout=60) for node in nodes}
         leading = [node for node in nodes if {node.id} == known and node.is_leader]
@@ -66,7 +66,7 @@ async def led(nodes: list[RaftNode]) -> tuple[RaftNode, list[RaftNode]]:
         await asyncio.sleep(0.001)
 
 
-async def test_the_readmes_form_works() -> None:
+async def test_readme_example_works() -> None:
     """RaftConfig(node_id=1, peers=[2, 3], election_timeout=150..300 ms, heartbeat_interval=50 ms)"""
     nodes = [
         RaftNode(
@@ -95,7 +95,7 @@ async def test_the_readmes_form_works() -> None:
         await node.stop()
 
 
-async def test_a_follower_refuses_and_names_the_leader() -> None:
+async def test_follower_raises_not_leader_with_the_leaders_id() -> None:
     async with three("refusal") as nodes:
         leader, followers = await led(nodes)
 
@@ -107,7 +107,7 @@ async def test_a_follower_refuses_and_names_the_leader() -> None:
                 await follower.read(Get(b"k"))
 
 
-async def test_methods_of_a_users_machine_are_proposed_with_their_arguments() -> None:
+async def test_propose_calls_a_custom_machines_method_with_arguments() -> None:
     async with three("own machine", state_machine=Counter) as nodes:
         leader, _ = await led(nodes)
 
@@ -118,7 +118,7 @@ async def test_methods_of_a_users_machine_are_proposed_with_their_arguments() ->
             await leader.propose(Counter.add, -1)
 
 
-async def test_many_proposals_are_on_their_way_at_once() -> None:
+async def test_thousands_of_concurrent_proposals_are_applied_once_each() -> None:
     async with three("many") as nodes:
         leader, _ = await led(nodes)
 
@@ -156,7 +156,7 @@ async def test_a_node_that_was_stopped_starts_again_on_its_directory(tmp_path: P
         await RaftNode(RaftConfig(node_id="other"), tmp_path, cluster="solo").start()
 
 
-async def test_a_storage_object_is_taken_as_it_is() -> None:
+async def test_raft_node_accepts_a_storage_object() -> None:
     storage = MemoryStorage(Identity("storage", "1", 7))
 
     async with RaftNode(RaftConfig(node_id=1), storage, cluster="storage") as node:
@@ -179,7 +179,7 @@ async def test_three_nodes_reach_each_other_over_tcp(tmp_path: Path) -> None:
         await node.stop()
 
 
-async def test_without_a_majority_the_outcome_is_unknown() -> None:
+async def test_propose_without_a_majority_raises_outcome_unknown() -> None:
     async with three("minority") as nodes:
         leader, followers = await led(nodes)
         await leader.propose(Put(b"k", b"v"))
@@ -190,7 +190,7 @@ async def test_without_a_majority_the_outcome_is_unknown() -> None:
             await leader.propose(Put(b"k", b"w"), timeout=60)
 
 
-async def test_who_waits_when_the_node_stops_is_told() -> None:
+async def test_stop_fails_pending_and_later_proposals() -> None:
     async with three("stopping") as nodes:
         leader, followers = await led(nodes)
         for follower in followers:
@@ -219,7 +219,7 @@ async def test_who_waits_when_the_node_stops_is_told() -> None:
         ((Get(b"k"),), InvalidCommand, "not a command"),
     ],
 )
-async def test_what_is_no_command_is_refused(arguments: Any, error: type[Exception], text: str) -> None:
+async def test_propose_rejects_invalid_commands(arguments: Any, error: type[Exception], text: str) -> None:
     async with RaftNode(RaftConfig(1), None, cluster="bad input") as node:
         await node.wait_leader()
 
@@ -227,7 +227,7 @@ async def test_what_is_no_command_is_refused(arguments: Any, error: type[Excepti
             await node.propose(*arguments)
 
 
-async def test_a_node_that_was_not_started_says_so() -> None:
+async def test_propose_before_start_raises_unavailable() -> None:
     node = RaftNode(RaftConfig(1), None)
 
     assert not node.is_leader
@@ -236,7 +236,7 @@ async def test_a_node_that_was_not_started_says_so() -> None:
         await node.propose(Put(b"k", b"v"))
 
 
-async def test_who_waits_for_a_leader_is_told_when_the_node_stops() -> None:
+async def test_wait_leader_raises_unavailable_when_the_node_stops() -> None:
     async with RaftNode(RaftConfig(1, [2, 3]), None, cluster="alone") as node:
         waiting = asyncio.ensure_future(node.wait_leader(timeout=3600))
         await asyncio.sleep(0)
@@ -257,7 +257,7 @@ async def test_too_many_proposals_at_once_are_refused(monkeypatch: pytest.Monkey
         assert [type(each) for each in results].count(Overloaded) == 2
 
 
-async def test_commands_in_the_crates_form_get_results_in_its_form() -> None:
+async def test_propose_returns_command_result_for_compatibility_commands() -> None:
     async with RaftNode(RaftConfig(1), None, cluster="compat") as node:
         await node.wait_leader()
 

@@ -9,7 +9,7 @@ from aegis_replication._base import clock
 
 
 @pytest.mark.parametrize(("platform", "name"), [("linux", "CLOCK_BOOTTIME"), ("darwin", "CLOCK_MONOTONIC_RAW")])
-def test_the_clock_is_the_one_that_goes_on_in_sleep(monkeypatch: pytest.MonkeyPatch, platform: str, name: str) -> None:
+def test_clock_includes_time_in_system_suspend(monkeypatch: pytest.MonkeyPatch, platform: str, name: str) -> None:
     monkeypatch.setattr(sys, "platform", platform)
     monkeypatch.setattr(time, name, 77, raising=False)
     monkeypatch.setattr(time, "clock_gettime", {77: 5.0}.__getitem__)
@@ -17,7 +17,7 @@ def test_the_clock_is_the_one_that_goes_on_in_sleep(monkeypatch: pytest.MonkeyPa
     assert clock._choose_clock()() == 5.0
 
 
-def test_a_system_that_refuses_that_clock_gives_its_monotonic_one(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_clock_falls_back_to_monotonic_if_unsupported(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(_clock: int) -> float:
         raise OSError("not here")
 

@@ -1,4 +1,4 @@
-"""Does a forked child leave its parent's database alone, and hold nothing of it?"""
+"""A forked child doesn't disturb its parent's database, and holds none of its files or sockets."""
 
 import asyncio
 import contextlib
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.skipif(
 
 @contextmanager
 def child(work: Callable[[], str] = lambda: "") -> Iterator[str]:
-    """A forked process that did `work` and lives until the block ends; gives what `work` returned."""
+    """Fork a process that runs `work` and lives until the block ends. Yield the result of `work`."""
     reading, writing = os.pipe()
     process = os.fork()
     if process == 0:
@@ -43,7 +43,7 @@ def child(work: Callable[[], str] = lambda: "") -> Iterator[str]:
 
 
 def open_files() -> str:
-    """Which files and sockets this process has open, one a line."""
+    """Return the open files and sockets of this process, one per line."""
     found = []
     for number in os.listdir("/proc/self/fd"):
         try:
@@ -71,7 +71,7 @@ async def test_a_child_keeps_neither_the_directory_nor_the_ports(tmp_path: Path,
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
-async def test_a_child_has_no_file_and_no_socket_of_a_node_and_its_clients(tmp_path: Path) -> None:
+async def test_child_inherits_no_file_or_socket_of_a_node_or_client(tmp_path: Path) -> None:
     peers, listen = addresses(2)
     before = set(open_files().split("\n"))
     async with (
@@ -89,7 +89,7 @@ async def test_a_child_has_no_file_and_no_socket_of_a_node_and_its_clients(tmp_p
     assert not [each for each in held if "socket" in each or str(tmp_path) in each]
 
 
-async def test_a_child_that_uses_its_parents_database_is_told_so(tmp_path: Path) -> None:
+async def test_using_the_parents_database_in_a_child_raises(tmp_path: Path) -> None:
     async with aegis.open(tmp_path) as db:
         await db.put("k", "v")
 
@@ -104,7 +104,7 @@ async def test_a_child_that_uses_its_parents_database_is_told_so(tmp_path: Path)
             assert "open or connect again after the fork" in said
 
 
-async def test_a_child_that_uses_its_parents_raft_node_is_told_so() -> None:
+async def test_using_the_parents_raft_node_in_a_child_raises() -> None:
     async with aegis.RaftNode(aegis.RaftConfig(), cluster="forked") as node:
         await node.wait_leader(timeout=60)
 
@@ -136,7 +136,7 @@ def test_a_child_may_open_a_database_of_its_own(tmp_path: Path) -> None:
             assert (db.get("k") or pytest.fail("lost")).value == b"v"
 
 
-def test_a_child_may_leave_the_block_of_its_parents_database(tmp_path: Path) -> None:
+def test_context_exit_in_a_child_leaves_the_parents_database_open(tmp_path: Path) -> None:
     with sync.open(tmp_path) as db:
         db.put("k", "v")
         process = os.fork()
@@ -151,7 +151,7 @@ def test_a_child_may_leave_the_block_of_its_parents_database(tmp_path: Path) -> 
         assert db.put("k", "w") == 2
 
 
-def test_a_holder_that_was_killed_frees_the_directory_although_its_child_lives(tmp_path: Path) -> None:
+def test_killed_parent_releases_the_directory_although_its_child_lives(tmp_path: Path) -> None:
     reading, writing = os.pipe()
     holder = os.fork()
     if holder == 0:

@@ -1,4 +1,4 @@
-"""Does a histogram count what it was told, by the bounds that it was given?"""
+"""Tests of Histogram: cumulative buckets and their bounds."""
 
 import pytest
 from hypothesis import given
@@ -10,7 +10,7 @@ VALUES = st.lists(st.one_of(st.sampled_from(SHORT_SECONDS), st.floats(0, 100)))
 
 
 @given(VALUES)
-def test_each_bound_has_all_that_do_not_exceed_it(values: list[float]) -> None:
+def test_each_bucket_counts_all_values_up_to_its_bound(values: list[float]) -> None:
     histogram = Histogram()
 
     for value in values:
@@ -22,7 +22,7 @@ def test_each_bound_has_all_that_do_not_exceed_it(values: list[float]) -> None:
     assert histogram.total == pytest.approx(sum(values))
 
 
-def test_bounds_must_rise() -> None:
+def test_bucket_bounds_must_be_strictly_increasing() -> None:
     assert list(LONG_SECONDS) == sorted(LONG_SECONDS)
     with pytest.raises(AssertionError, match="bounds must rise"):
         Histogram((1.0, 1.0))

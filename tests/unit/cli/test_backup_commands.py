@@ -1,4 +1,4 @@
-"""Are `backup` and `snapshot save` one command, and do the words about backups and recoveries refuse what they must?"""
+"""Tests of the commands that take, inspect and restore backups, and of `aegis cluster recover`."""
 
 import asyncio
 import re
@@ -35,7 +35,7 @@ def test_a_backup_without_a_cluster_is_unavailable_and_leaves_no_file(aegis, tmp
     assert not list(tmp_path.iterdir())
 
 
-def test_inspect_says_what_is_in_a_backup(aegis, backup):
+def test_inspect_reports_the_contents_of_a_backup(aegis, backup):
     ran = aegis("snapshot", "inspect", str(backup), "-o", "json")
 
     assert ran.code == exit_codes.OK, ran.err
@@ -50,13 +50,13 @@ def test_inspect_says_what_is_in_a_backup(aegis, backup):
     }
 
 
-def test_inspect_shows_people_when_it_was_taken(aegis, backup):
+def test_inspect_prints_a_readable_backup_time(aegis, backup):
     ran = aegis("snapshot", "inspect", str(backup))
 
     assert re.search(r"^ taken +20\d\d-\d\d-\d\d \d\d:\d\d:\d\d\+00:00 *$", ran.out, re.M), ran.out
 
 
-def test_inspect_of_a_restored_directory_says_where_it_came_from(aegis, backup, tmp_path):
+def test_inspect_reports_the_source_of_a_restored_directory(aegis, backup, tmp_path):
     restore(backup, tmp_path / "m1", cluster="new", node="m1", now_ms=1, random=Random(1))
 
     ran = aegis("snapshot", "inspect", str(tmp_path / "m1"), "-o", "json")
@@ -65,7 +65,7 @@ def test_inspect_of_a_restored_directory_says_where_it_came_from(aegis, backup, 
     assert ran.json["interventions"] == ["restored on m1, from cluster local"]
 
 
-def test_inspect_names_the_place_of_damage(aegis, backup, tmp_path):
+def test_inspect_reports_where_a_backup_is_damaged(aegis, backup, tmp_path):
     bad = tmp_path / "bad"
     bad.write_bytes(backup.read_bytes()[:-1])
 
@@ -75,7 +75,7 @@ def test_inspect_names_the_place_of_damage(aegis, backup, tmp_path):
     assert "the end of the file" in ran.err
 
 
-def test_recover_takes_one_directory_and_asks(aegis, backup, tmp_path):
+def test_recover_rejects_missing_duplicate_and_single_voter_directories(aegis, backup, tmp_path):
     restore(backup, tmp_path / "m1", cluster="new", node="m1", now_ms=1, random=Random(1))
 
     nothing = aegis("cluster", "recover", "--unsafe")
@@ -87,7 +87,7 @@ def test_recover_takes_one_directory_and_asks(aegis, backup, tmp_path):
     assert "already the only voter" in alone.err
 
 
-def test_restore_reads_a_backup_through_a_link(aegis, backup, tmp_path):
+def test_restore_follows_a_symlink_to_the_backup(aegis, backup, tmp_path):
     (tmp_path / "latest").symlink_to(backup)
 
     ran = aegis("restore", str(tmp_path / "latest"), "--data", str(tmp_path / "r1"), "--name", "r1", "--cluster", "new")

@@ -23,7 +23,7 @@ def certs(tmp_path, monkeypatch) -> Certificates:
     return made
 
 
-def test_three_commands_make_a_set_for_its_owner_alone_and_renewal_keeps_hosts(aegis, tmp_path, monkeypatch):
+def test_cert_commands_write_owner_only_files_and_renewal_keeps_hosts(aegis, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
     for words in ("init", "node n1 db.2 --hosts db.example", "client alice", "node n1 --renew"):
@@ -81,14 +81,14 @@ def test_a_refused_command_writes_nothing(aegis, certs, words, said):
         (lambda certs: True, "give aegis.Tls"),
     ],
 )
-def test_unusable_credentials_are_named_and_no_key_is_shown(certs, make, said):
+def test_invalid_credentials_are_reported_without_printing_the_key(certs, make, said):
     with pytest.raises(ConfigError, match=said) as raised:
         Credentials(make(certs), "n1")
 
     assert Path("certs/n1.key").read_text().splitlines()[2] not in str(raised.value)
 
 
-def test_half_an_exchange_leaves_the_former_certificate_in_use(certs, caplog):
+def test_incomplete_rotation_keeps_the_previous_certificate(certs, caplog):
     credentials = Credentials(Tls("certs/n1.crt"), "n1")
     former = credentials.current()
 
@@ -102,7 +102,7 @@ def test_half_an_exchange_leaves_the_former_certificate_in_use(certs, caplog):
     assert caplog.text.count("keeps its previous certificates") == 1
 
 
-def test_an_ambiguous_subject_names_nobody():
+def test_ambiguous_subject_yields_no_identity():
     name, unit = [("commonName", "n1")], [("organizationalUnitName", "aegis-node")]
     both = [name, unit, [("organizationalUnitName", "aegis-client")]]
 
@@ -110,7 +110,7 @@ def test_an_ambiguous_subject_names_nobody():
     assert not any(map(read_certified, ([name], [unit], [name, name, unit], both, [unit, [("commonName", "n1\0x")]])))
 
 
-def test_only_required_tls_leaves_loopback_without_insecure():
+def test_public_address_needs_required_tls_or_insecure():
     flags = {"node.listen": "0.0.0.0:7480", "node.tls_cert": "certs/n1.crt"}
 
     assert not load_config(flags=flags, environment={}).notes()
@@ -148,7 +148,7 @@ def test_a_certificate_that_nodes_would_refuse_is_not_saved(tmp_path, role, allo
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs memfd_create")
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be", "utf-32"])
-def test_pem_files_load_as_editors_save_and_concatenate_them(certs, encoding):
+def test_pem_files_load_despite_encoding_whitespace_and_concatenation(certs, encoding):
     expected = Credentials(Tls("certs/n1.crt"), "n1").current().expiries
     for path in (external(Path("other.crt"), "CN=other"), *Path("certs").iterdir()):
         path.write_bytes(path.read_text().strip().replace("\n", " \r\n\r\n  ").encode(encoding))

@@ -1,4 +1,4 @@
-"""Does `aegis` understand its words, and does it say clearly when it doesn't?"""
+"""Tests of the command line's parsing, help, errors and exit codes."""
 
 import errno
 import os
@@ -73,7 +73,7 @@ def test_help_of_each_command_ends_with_examples(aegis, words):
     assert " ".join(("aegis", *words)) in shown
 
 
-def test_help_fills_the_width_wherever_its_source_breaks_lines():
+def test_help_reflows_docstrings_to_the_terminal_width():
     app = App(help_format="plaintext", help_formatter=HelpText(), result_action="return_value")
 
     @app.default
@@ -97,20 +97,20 @@ def test_help_fills_the_width_wherever_its_source_breaks_lines():
     assert "The first line of a parameter, and its second. [default: none]" in written.getvalue()
 
 
-def test_every_command_is_in_the_list_of_help(aegis):
+def test_help_lists_every_command(aegis):
     listed = aegis("--help").out
 
     assert [name for name in _COMMANDS if f" {name} " not in listed] == []
 
 
-def test_no_words_print_help(aegis):
+def test_no_arguments_prints_help(aegis):
     ran = aegis()
 
     assert (ran.code, ran.err) == (exit_codes.OK, "")
     assert "aegis kv put hello world" in ran.out
 
 
-def test_version_names_the_formats_it_speaks(aegis):
+def test_version_prints_package_and_protocol_versions(aegis):
     assert aegis("--version").out == f"{__version__}\n"
     assert __version__ in aegis("version").out
     assert aegis("version", "-o", "json").json["protocol_highest"] == 2
@@ -176,7 +176,7 @@ def test_version_names_the_formats_it_speaks(aegis):
     ],
     ids=lambda value: " ".join(value) if isinstance(value, list) else "",
 )
-def test_bad_usage_is_one_clear_line(aegis, words, said):
+def test_usage_error_is_a_single_line(aegis, words, said):
     ran = aegis(*words)
 
     assert ran.code == exit_codes.USAGE
@@ -197,7 +197,7 @@ def test_bad_usage_is_one_clear_line(aegis, words, said):
     ],
     ids=" ".join,
 )
-def test_a_path_breaks_no_line_of_an_error(aegis, tmp_path, words):
+def test_control_characters_in_a_path_are_escaped_in_errors(aegis, tmp_path, words):
     path = str(tmp_path / "a\nb\x1b[2J.toml")
 
     ran = aegis(*(path if word == "PATH" else word for word in words))
@@ -207,7 +207,7 @@ def test_a_path_breaks_no_line_of_an_error(aegis, tmp_path, words):
     assert r"a\nb\x1b[2J.toml" in ran.err
 
 
-def test_a_path_breaks_no_line_of_a_report_and_can_be_typed(aegis, tmp_path):
+def test_newline_in_a_path_is_shell_escaped_in_reports(aegis, tmp_path):
     ran = aegis("config", "init", str(tmp_path / "a\nb.toml"))
 
     assert ran.code == exit_codes.OK
@@ -215,11 +215,11 @@ def test_a_path_breaks_no_line_of_a_report_and_can_be_typed(aegis, tmp_path):
     assert r"a\x0ab.toml'" in ran.err
 
 
-def test_a_usage_error_says_where_to_read_on(aegis):
+def test_usage_error_points_to_the_commands_help(aegis):
     assert "(see `aegis kv put --help`)" in aegis("kv", "put").err
 
 
-def test_debug_shows_where_an_error_comes_from(aegis):
+def test_debug_flag_prints_a_traceback(aegis):
     plain, debugged = aegis("config", "check"), aegis("--debug", "config", "check")
 
     assert "Traceback" not in plain.err
@@ -227,7 +227,7 @@ def test_debug_shows_where_an_error_comes_from(aegis):
     assert debugged.code == plain.code
 
 
-def test_words_after_two_dashes_are_values(aegis):
+def test_arguments_after_double_dash_are_not_options(aegis):
     assert aegis("kv", "get", "--endpoints", "bad:port", "--", "--debug").err.count("\n") == 1
 
 
@@ -273,7 +273,7 @@ def test_each_kind_of_error_has_its_exit_code(error, code):
     ],
     ids=lambda value: type(value).__name__ if isinstance(value, BaseException) else "",
 )
-def test_what_a_command_raises_becomes_one_line_and_a_code(monkeypatch, capsys, error, code, said):
+def test_exception_becomes_one_error_line_and_an_exit_code(monkeypatch, capsys, error, code, said):
     def app(_words):
         raise error
 
@@ -284,7 +284,7 @@ def test_what_a_command_raises_becomes_one_line_and_a_code(monkeypatch, capsys, 
     assert capsys.readouterr().err.strip() == said
 
 
-def test_without_its_extra_the_command_says_what_to_install(tmp_path):
+def test_missing_cli_extra_prints_an_install_hint(tmp_path):
     (tmp_path / "cyclopts.py").write_text("raise ModuleNotFoundError('no', name='cyclopts')\n")
 
     ran = subprocess.run(
@@ -301,7 +301,7 @@ def test_without_its_extra_the_command_says_what_to_install(tmp_path):
     )
 
 
-def test_help_loads_no_command():
+def test_help_imports_no_command_module():
     program = (
         "import sys; from aegis_replication.cli.main import main; main(['--help']); "
         "print(sorted(name for name in sys.modules if name.startswith('aegis_replication.')))"
@@ -330,7 +330,7 @@ def test_completion_scripts_are_accepted_by_their_shell(aegis, tmp_path: Path):
     assert subprocess.run(["bash", "-n", str(script)], check=False).returncode == 0
 
 
-def test_the_page_of_commands_names_every_command_and_exit_code():
+def test_command_reference_lists_every_command_and_exit_code():
     page = (Path(__file__).parents[3] / "docs" / "reference" / "commands.md").read_text()
 
     listed = {
@@ -351,7 +351,7 @@ def test_the_page_of_commands_names_every_command_and_exit_code():
 
 
 @pytest.mark.long
-def test_every_whole_number_of_every_command_refuses_a_fraction():
+def test_every_integer_option_rejects_a_fraction():
     app, asked = make_app(), set()
 
     for words, option in whole_numbers(app):
@@ -364,7 +364,7 @@ def test_every_whole_number_of_every_command_refuses_a_fraction():
 
 
 def whole_numbers(app, words=()):
-    """Each option that takes a whole number, below the words of its command."""
+    """Yield each integer option, with the words of its command."""
     if app.default_command is not None:
         for argument in app.assemble_argument_collection():
             if argument.hint is int or int in get_args(argument.hint):

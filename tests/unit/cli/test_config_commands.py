@@ -1,9 +1,9 @@
-"""Do the words around the configuration file show what a node would be told?"""
+"""Tests of `aegis config init`, `check` and `show`."""
 
 from aegis_replication.cli import exit_codes
 
 
-def test_a_fresh_file_is_good_and_sets_nothing(aegis, tmp_path):
+def test_config_init_writes_a_valid_file_with_only_defaults(aegis, tmp_path):
     file = tmp_path / "aegis.toml"
 
     assert aegis("config", "init", str(file)).code == exit_codes.OK
@@ -13,7 +13,7 @@ def test_a_fresh_file_is_good_and_sets_nothing(aegis, tmp_path):
     assert all('"origin":"default"' in row for row in rows)
 
 
-def test_each_line_of_a_fresh_file_may_be_taken_into_use(aegis, tmp_path):
+def test_config_init_file_stays_valid_when_uncommented(aegis, tmp_path):
     lines = aegis("config", "init").out.splitlines()
     file = tmp_path / "aegis.toml"
     file.write_text("\n".join(line.removeprefix("# ") if " = " in line else line for line in lines))
@@ -21,7 +21,7 @@ def test_each_line_of_a_fresh_file_may_be_taken_into_use(aegis, tmp_path):
     assert aegis("config", "check", str(file)).code == exit_codes.OK, file.read_text()
 
 
-def test_a_file_is_never_written_over(aegis, tmp_path):
+def test_config_init_never_overwrites_a_file(aegis, tmp_path):
     file = tmp_path / "aegis.toml"
     file.write_text("mine")
 
@@ -32,7 +32,7 @@ def test_a_file_is_never_written_over(aegis, tmp_path):
     assert file.read_text() == "mine"
 
 
-def test_show_says_who_won(aegis, tmp_path, monkeypatch):
+def test_config_show_reports_the_origin_of_each_value(aegis, tmp_path, monkeypatch):
     file = tmp_path / "aegis.toml"
     file.write_text('[raft]\nheartbeat_interval = 20\nelection_timeout_min = 100\n[cluster]\nname = "blue"\n')
     monkeypatch.setenv("AEGIS_RAFT__HEARTBEAT_INTERVAL", "30")
@@ -55,7 +55,7 @@ def test_show_takes_the_file_from_the_environment(aegis, tmp_path, monkeypatch):
     assert "blue" in aegis("config", "show").out
 
 
-def test_an_unknown_key_is_named_with_the_file(aegis, tmp_path):
+def test_unknown_key_error_names_the_file_and_suggests_a_key(aegis, tmp_path):
     file = tmp_path / "aegis.toml"
     file.write_text("[raft]\nheartbeat = 20\n")
 
@@ -66,7 +66,7 @@ def test_an_unknown_key_is_named_with_the_file(aegis, tmp_path):
     assert "raft.heartbeat_interval" in ran.err
 
 
-def test_show_has_the_address_for_peers_that_the_node_takes(aegis, tmp_path):
+def test_config_show_derives_peer_listen_from_the_peer_list(aegis, tmp_path):
     file = tmp_path / "aegis.toml"
     file.write_text('[cluster]\nnode_id = "n2"\npeers = [{id = "n2", address = "127.0.0.1:7491"}]\n')
 

@@ -22,7 +22,9 @@ def test_lock_runs_a_command_only_while_it_holds_the_lock(aegis: Any, served: sy
         tx.fence(held).put("k", "late")
 
 
-def test_lock_reports_the_end_of_a_command_as_a_shell_does(aegis: Any, served: sync.Client, tmp_path: Path) -> None:
+def test_lock_uses_shell_exit_codes_for_missing_and_killed_commands(
+    aegis: Any, served: sync.Client, tmp_path: Path
+) -> None:
     script = tmp_path / "script"
     script.write_text('echo "$@"; kill -9 $$')
     missing, refused = (aegis("lock", "job", "--", str(path)) for path in (tmp_path / "missing", script))
@@ -61,7 +63,7 @@ def test_a_user_locks_and_watches_only_within_its_prefix(aegis_cluster_sync: syn
 
 
 @pytest.mark.parametrize("served", [None, 2], indirect=True)
-def test_kv_list_stays_in_its_range_after_any_key(aegis: Any, served: sync.Client) -> None:
+def test_kv_list_stays_in_range_for_any_after_argument(aegis: Any, served: sync.Client) -> None:
     keys = ["a", "m/1", "m/2", "z"]
     for key in keys:
         served.put(key, "1")

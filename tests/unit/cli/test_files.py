@@ -23,7 +23,7 @@ def in_empty_directory(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("command", WRITERS)
-def test_output_goes_through_a_link_and_is_private(aegis, served, command):
+def test_output_follows_a_symlink_and_is_owner_only(aegis, served, command):
     served.put("k", "v")
     target = Path("volume/file")
     target.parent.mkdir()
@@ -49,7 +49,7 @@ def test_a_dash_is_refused_where_the_output_must_be_a_file(aegis, served, comman
 
 
 @pytest.mark.parametrize("command", ["export", "config init"])
-def test_a_dash_is_standard_output_where_that_is_the_default(aegis, served, command):
+def test_dash_means_stdout_for_commands_that_default_to_it(aegis, served, command):
     served.put("k", "v")
 
     ran = aegis(*command.split(), "--", "-")
@@ -69,7 +69,7 @@ def test_a_bare_dash_never_names_a_file(aegis, served, command):
     assert bool(ran.out) == (ran.code == exit_codes.OK)
 
 
-def test_a_history_goes_through_a_dangling_link():
+def test_history_is_saved_through_a_dangling_symlink():
     Path("latest").symlink_to("file")
 
     History().save(Path("latest"))
@@ -98,7 +98,7 @@ def test_a_fifo_is_refused_where_a_regular_file_is_needed(aegis, command):
     assert Path("fifo").is_fifo()
 
 
-def test_an_open_descriptor_is_not_replaced(aegis):
+def test_export_rejects_a_dev_fd_path(aegis):
     with Path("log").open("ab") as log:
         ran = aegis("export", f"/dev/fd/{log.fileno()}", "--force", "--endpoints", NOBODY)
 
@@ -115,7 +115,7 @@ def test_a_failed_write_leaves_only_the_old_file():
 
 
 @pytest.mark.parametrize(("name", "said"), [("x.TSV", "not TSV"), ("x.jsonl.gz", "| gzip >"), ("x.xlsx", "not XLSX")])
-def test_export_refuses_the_name_of_another_format(aegis, name, said):
+def test_export_rejects_the_file_extension_of_another_format(aegis, name, said):
     ran = aegis("export", name, "--endpoints", NOBODY)
 
     assert (ran.code, os.listdir()) == (exit_codes.USAGE, [])
@@ -123,7 +123,7 @@ def test_export_refuses_the_name_of_another_format(aegis, name, said):
 
 
 @pytest.mark.parametrize("served", [None, 2], indirect=True)
-def test_backup_reports_its_true_size_and_a_misleading_name(aegis, served):
+def test_backup_reports_its_size_and_warns_of_a_misleading_extension(aegis, served):
     for _ in range(5):
         served.put("k", "v" * 10_000)
 
@@ -153,7 +153,7 @@ def test_a_huge_configuration_is_refused(aegis):
     assert "over the limit" in aegis("config", "check", "huge").err
 
 
-def test_closed_standard_input_is_named(aegis, monkeypatch):
+def test_closed_stdin_gives_a_clear_error(aegis, monkeypatch):
     monkeypatch.setattr(sys, "stdin", None)
 
     assert "standard input is closed" in aegis("import", "-", "--as", "csv", "--endpoints", NOBODY).err

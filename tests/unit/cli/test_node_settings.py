@@ -34,7 +34,7 @@ def file(tmp_path, monkeypatch) -> Path:
         ('data = "certs/n2.crt/data"', "is a file"),
     ],
 )
-def test_check_refuses_what_a_start_refuses(aegis, file, setting, said):
+def test_config_check_rejects_the_same_settings_as_node_start(aegis, file, setting, said):
     aegis("cert", "init")
     aegis("cert", "node", "n2")
     open_storage("other", "orders", "n2").close()
@@ -47,7 +47,7 @@ def test_check_refuses_what_a_start_refuses(aegis, file, setting, said):
     assert not Path("aegis-data").exists()
 
 
-def test_a_shard_count_with_range_gets_a_warning(aegis, file):
+def test_shard_count_with_range_sharding_gives_a_warning(aegis, file):
     file.write_text(f'{BOOTSTRAP}[sharding]\nstrategy = "range"\nshard_count = 16')
     shards = load_config(file).shard_settings()
 
@@ -79,7 +79,7 @@ def test_a_new_data_directory_stays_in_the_working_directory(file):
     assert "etc/x" in path_warnings(config)[0]
 
 
-def test_omitted_names_come_from_the_directory(file):
+def test_omitted_cluster_and_node_names_come_from_the_data_directory(file):
     open_storage("data", "orders", "n2").close()
 
     omitted = load_node_config(None, {"node.data": "data"})

@@ -72,7 +72,7 @@ def test_shards_are_recovered_while_the_catalog_has_its_majority(aegis, tmp_path
     assert run(read_and_write(tmp_path, "n1", "n2", "n3")) == KEYS
 
 
-def test_each_shard_goes_on_from_its_own_best_survivor(aegis, tmp_path):
+def test_each_shard_is_recovered_from_its_own_best_survivor(aegis, tmp_path):
     async def write_past_the_deaf():
         sharding = Sharding(shard_count=2, replication_factor=4)
         async with LocalCluster(4, shards=sharding, directory=tmp_path, seed=1) as cluster:
@@ -109,7 +109,7 @@ def test_a_survivor_that_has_seen_half_of_a_split_keeps_all_keys(aegis, tmp_path
 
 
 @pytest.mark.parametrize("knows_split", [False, True])
-def test_a_survivor_that_released_keys_before_it_had_their_new_shard_keeps_them(aegis, tmp_path, knows_split):
+def test_survivor_keeps_split_keys_whose_new_shard_was_not_yet_saved(aegis, tmp_path, knows_split):
     def save_little_on_n3(work, request, begin=SnapshotWork.begin):
         if work._node != "n3" or request.group == 0:
             begin(work, request)
@@ -147,7 +147,7 @@ def test_survivors_keep_their_objects(aegis, tmp_path):
     assert run(count_one("n2")) == 2
 
 
-def test_recovery_names_what_no_survivor_holds(aegis, tmp_path):
+def test_recovery_requires_abandon_for_shards_without_a_survivor(aegis, tmp_path):
     shards = run(store(tmp_path, nodes=3, shards=3, factor=1))
     before = files_in(tmp_path)
 

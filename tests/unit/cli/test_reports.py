@@ -1,4 +1,4 @@
-"""Is work that is done ever told as a failure, because nobody reads the report? Can a proposed command be typed?"""
+"""Tests of reports: a failure to print doesn't fail the command, and suggested commands can be pasted into a shell."""
 
 import os
 import shutil
@@ -20,7 +20,7 @@ with report("the write is done"):
 
 @pytest.mark.parametrize("output", ["table", "json"])
 @pytest.mark.parametrize("reader", ["gone", "full"])
-def test_a_report_that_can_not_be_printed_does_not_fail_the_command(output: str, reader: str) -> None:
+def test_failure_to_print_the_report_does_not_fail_the_command(output: str, reader: str) -> None:
     if reader == "gone":
         reading, stdout = os.pipe()
         os.close(reading)
@@ -37,7 +37,7 @@ def test_a_report_that_can_not_be_printed_does_not_fail_the_command(output: str,
 
 @pytest.mark.skipif(shutil.which("bash") is None, reason="needs bash")
 @pytest.mark.parametrize("name", [b"n1", b"my data", b"it's $HOME", b"odd\xff\n\\'1"])
-def test_a_path_in_a_proposed_command_can_be_typed_as_it_stands(name: bytes) -> None:
+def test_paths_in_suggested_commands_are_shell_quoted(name: bytes) -> None:
     typed = subprocess.run(["bash", "-c", f"printf %s {as_word(os.fsdecode(name))}"], capture_output=True, check=True)
 
     assert typed.stdout == name

@@ -1,4 +1,4 @@
-"""Does `aegis ring` preview what placements do, and say clearly when it can't?"""
+"""Tests of `aegis ring`: previews of placements, and errors for invalid arguments."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from aegis_replication.cli.ring import bar
 from aegis_replication.hash import ALGORITHMS, HashRing
 
 
-def test_plan_draws_the_balance(aegis):
+def test_plan_draws_a_bar_for_each_nodes_share(aegis):
     ran = aegis("ring", "plan", "n1", "n2", "n3")
 
     assert ran.code == exit_codes.OK, ran.err
@@ -19,7 +19,7 @@ def test_plan_draws_the_balance(aegis):
 
 @pytest.mark.long
 @pytest.mark.parametrize("algorithm", sorted(ALGORITHMS))
-def test_plan_as_json_is_what_the_library_says(aegis, algorithm):
+def test_plan_as_json_reports_shares_and_movement(aegis, algorithm):
     ran = aegis("ring", "plan", "--nodes", "3", "--add", "n4", "--algorithm", algorithm, "-o", "json")
 
     assert ran.code == exit_codes.OK, ran.err
@@ -41,13 +41,13 @@ def test_diff_and_plan_agree(aegis):
 
 
 @pytest.mark.parametrize("algorithm", ["anchor", "bounded_load", "jump"])
-def test_diff_changes_what_depends_on_the_order_of_changes(aegis, algorithm):
+def test_diff_reports_minimal_movement_for_order_dependent_algorithms(aegis, algorithm):
     ran = aegis("ring", "diff", "--before", "4", "--after", "5", "--algorithm", algorithm, "-o", "json")
 
     assert ran.json["movement"]["moved_fraction"] == pytest.approx(0.2, abs=0.1)
 
 
-def test_lookup_finds_what_the_library_finds(aegis):
+def test_lookup_matches_hash_ring(aegis):
     ring = HashRing(nodes=["n1", "n2", "n3"])
 
     ran = aegis("ring", "lookup", "user:1", "user:2", "-n", "3", "--replicas", "2", "-o", "json")
@@ -56,7 +56,7 @@ def test_lookup_finds_what_the_library_finds(aegis):
     assert [row["position"] for row in ran.json] == [ring.key_position(key) for key in ("user:1", "user:2")]
 
 
-def test_lookup_says_why_and_what_is_not_met(aegis):
+def test_lookup_explains_placement_and_reports_unmet_constraints(aegis):
     ran = aegis("ring", "lookup", "k", "--nodes", "n1@zone=a,n2@zone=a", "--replicas", "2", "--spread", "zone", "--why")
 
     assert ran.code == exit_codes.OK
@@ -64,7 +64,7 @@ def test_lookup_says_why_and_what_is_not_met(aegis):
     assert "wanted 2 distinct values of 'zone', found 1" in ran.err
 
 
-def test_weights_and_labels_are_read(aegis):
+def test_plan_parses_node_weights_and_labels(aegis):
     ran = aegis("ring", "plan", "n1", "n2@weight=3@zone=eu", "-o", "json")
 
     assert ran.json["shares"][1]["expected_fraction"] == pytest.approx(0.75)
@@ -86,7 +86,7 @@ def test_weights_and_labels_are_read(aegis):
         (["diff", "--before", "n1,n2", "--after", "n2", "--algorithm", "jump"], "newest"),
     ],
 )
-def test_bad_words_get_one_clear_line(aegis, words, said):
+def test_invalid_arguments_give_a_one_line_error(aegis, words, said):
     ran = aegis("ring", *words)
 
     assert ran.code != exit_codes.OK
@@ -103,13 +103,13 @@ def test_help_shows_examples(aegis, command):
     assert f"aegis ring {command}" in ran.out.partition("Examples:")[2]
 
 
-def test_bar_marks_what_is_due():
+def test_bar_marks_the_expected_share():
     assert bar(1.0, 0.5, width=8) == "███|████"
     assert bar(0.25, 1.0, width=8) == "██     |"
     assert bar(0.0, 0.0, width=8) == "|"
 
 
-def test_nodes_are_read_as_they_were_meant(aegis):
+def test_node_lists_tolerate_case_spacing_and_separator_variants(aegis):
     def shares(*words: str) -> list[tuple[str, float]]:
         ran = aegis("ring", "plan", *words, "-o", "json")
         return [(row["node"], row["expected_fraction"]) for row in ran.json["shares"]]

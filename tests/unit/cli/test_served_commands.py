@@ -1,4 +1,4 @@
-"""What commands do and print when a node serves them."""
+"""Tests of commands and their output against a running node."""
 
 import io
 import json
@@ -26,7 +26,7 @@ def on_terminal(aegis, *words) -> str:
     return stdout.buffer.getvalue().decode()
 
 
-def test_a_terminal_gets_controls_escaped_and_a_pipe_gets_the_bytes(aegis, served):
+def test_control_characters_are_escaped_for_terminals_but_not_pipes(aegis, served):
     served.put("k", TEXT)
     served.crdt("tags", "ORSet").add(TEXT)
 
@@ -63,5 +63,5 @@ def test_policy_prints_the_current_number_of_shards(aegis, served):
     assert aegis("shard", "policy", "-o", "json").json["shard_count"] == 1
 
 
-def test_a_token_id_is_called_an_id(aegis, served):
+def test_user_add_labels_the_token_id(aegis, served):
     assert "(token id " in aegis("auth", "user", "add", "root", "--role", "admin").err

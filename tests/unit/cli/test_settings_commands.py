@@ -30,7 +30,7 @@ def test_settings_apply_to_open_connections_and_survive_a_restore(aegis, served,
 
 
 @pytest.mark.parametrize("served", [2], indirect=True)
-def test_policy_changes_the_factor_only_as_the_nodes_allow(aegis, served):
+def test_policy_rejects_a_replication_factor_above_the_node_count(aegis, served):
     assert aegis("shard", "policy", "--replication-factor", "2").code == exit_codes.CONFLICT
     assert "only to --replication-factor" in aegis("shard", "policy", "--split-bytes", "0", "--dry-run").err
     assert "tolerates no node failure" in aegis("shard", "policy", "--replication-factor", "1").err

@@ -1,4 +1,4 @@
-"""What the command line says of shards, for overviews and statuses that are made up."""
+"""Tests of the command line's output about shards, with fabricated overviews and statuses."""
 
 from msgspec.structs import replace
 
@@ -35,13 +35,13 @@ def test_the_map_shows_a_move_and_a_missing_copy(capsys):
     assert "1 move in progress, 0 planned, about 3 min left" in printed
 
 
-def test_the_map_of_many_nodes_lists_the_holders(capsys):
+def test_shard_map_with_many_nodes_lists_replicas_by_name(capsys):
     print_map(replace(WELL, nodes=NODES), "table")
 
     assert "n1 L, n2 o, n3 o  " in capsys.readouterr().out
 
 
-def test_each_planned_step_starts_from_the_one_before():
+def test_each_planned_step_starts_from_the_previous_placement():
     planned = (Move(2, ("n4", "n2", "n3"), ""), Move(2, ("n2", "n4", "n3"), ""))
 
     steps = steps_of(replace(WELL, planned=planned))
@@ -61,12 +61,12 @@ def test_a_shard_has_no_leader_only_if_neither_nodes_nor_catalog_know_one():
     assert "no leader for shard 2" in next(shard_problems([status("n1", None)], None)).text
 
 
-def test_a_replica_that_is_cut_off_is_named_and_lags():
+def test_partitioned_replica_is_reported_with_its_lag():
     nodes = [status("n1", "n1"), status("n2", None, last_index=4, applied_index=4)]
 
     assert "n2 follows no leader in shard 2" in next(shard_problems(nodes, WELL)).text
     assert [row["shard_lag_entries"] for row in shard_metrics(nodes, WELL)] == [0, 5]
 
 
-def test_damage_of_a_replica_names_its_shard():
+def test_replica_damage_report_names_the_shard():
     assert node_row(status("n1", "n1", repair="entry 7 is damaged"))["repair"] == "shard 2: entry 7 is damaged"

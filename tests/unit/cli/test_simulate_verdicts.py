@@ -1,4 +1,4 @@
-"""What `aegis simulate` says at its end, with runs that are made up."""
+"""Tests of the summary that `aegis simulate` prints, with fabricated runs."""
 
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -12,7 +12,7 @@ BROKEN = Violation(3, "leaders are unique", "n1 and n2 lead in term 2", 70, 12.5
 
 
 def playing(violations: tuple[Violation, ...]) -> Callable[..., Report]:
-    """Stands for run_many: every seed ends with `violations`."""
+    """Return a stand-in for run_many, in which every seed ends with `violations`."""
 
     def run_many(seeds: Iterable[int], *, on_report: Callable[[int, Report], None], **_: object) -> Report:
         report = Report(
@@ -32,7 +32,7 @@ def playing(violations: tuple[Violation, ...]) -> Callable[..., Report]:
     return run_many
 
 
-def test_good_runs_end_with_the_verdict_and_the_faults_that_struck(
+def test_passing_runs_print_the_verdict_and_injected_faults(
     aegis: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(simulate, "run_many", playing(()))
@@ -45,7 +45,7 @@ def test_good_runs_end_with_the_verdict_and_the_faults_that_struck(
     assert "disk_full" not in ran.out
 
 
-def test_broken_promises_are_told_with_the_command_that_shows_them_again(
+def test_violation_is_printed_with_the_command_to_reproduce_it(
     aegis: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(simulate, "run_many", playing((BROKEN,)))

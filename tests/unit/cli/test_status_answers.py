@@ -1,4 +1,4 @@
-"""Does status say who leads and who is missing, whatever the nodes answer?"""
+"""Tests of `aegis status` with scripted replies: the leader, missing nodes and other problems."""
 
 import pytest
 
@@ -25,7 +25,7 @@ def answer(
 
 @pytest.fixture
 def nodes(monkeypatch):
-    """By address: what each node answers; the others are silent."""
+    """The reply of each node, by address. All other addresses are silent."""
     answers: dict[str, dict] = {}
 
     def ask(address: str, *, timeout: float, cluster: str, **credentials: object) -> dict:
@@ -38,7 +38,7 @@ def nodes(monkeypatch):
 
 
 def answer_all(nodes: dict[str, dict]) -> None:
-    """Three that are well; n1 leads."""
+    """Script three healthy nodes, with n1 as the leader."""
     for address, node, role in (("h:1", "n1", "leader"), ("h:2", "n2", "follower"), ("h:3", "n3", "follower")):
         nodes[address] = answer(node, role)
 
@@ -47,7 +47,7 @@ def shown(aegis, *endpoints: str):
     return aegis("status", "--endpoints", ",".join(endpoints), "-o", "json")
 
 
-def test_others_are_found_through_one(aegis, nodes):
+def test_status_discovers_all_nodes_from_one_address(aegis, nodes):
     nodes["h:1"] = answer("n1", "leader", known=("n2", "n3"))
     nodes["h:2"], nodes["h:3"] = answer("n2", "follower"), answer("n3", "follower")
 
@@ -62,7 +62,7 @@ def test_others_are_found_through_one(aegis, nodes):
     ]
 
 
-def test_a_silent_address_and_a_missing_voter_are_the_same_node(aegis, nodes):
+def test_silent_address_and_missing_voter_are_reported_as_one_node(aegis, nodes):
     nodes["h:1"], nodes["h:2"] = answer("n1", "leader", known=("n2",)), answer("n2", "follower")
 
     ran = shown(aegis, "h:1", "h:2", "h:3")
@@ -73,7 +73,7 @@ def test_a_silent_address_and_a_missing_voter_are_the_same_node(aegis, nodes):
     assert len(ran.json["troubles"]) == 1
 
 
-def test_a_voter_without_an_address_is_missed_too(aegis, nodes):
+def test_missing_voter_without_an_address_is_reported(aegis, nodes):
     nodes["h:1"], nodes["h:2"] = answer("n1", "leader", known=("n2",)), answer("n2", "follower")
 
     ran = shown(aegis, "h:1")
@@ -82,7 +82,7 @@ def test_a_voter_without_an_address_is_missed_too(aegis, nodes):
     assert [(row["node"], row["address"]) for row in ran.json["nodes"]][2] == ("n3", "?")
 
 
-def test_a_learner_that_is_cut_off_is_missed(aegis, nodes):
+def test_disconnected_learner_is_reported(aegis, nodes):
     answer_all(nodes)
     nodes["h:1"]["groups"]["1"]["learners"] = ["n4"]
 
@@ -92,7 +92,7 @@ def test_a_learner_that_is_cut_off_is_missed(aegis, nodes):
     assert ran.json["troubles"] == ["n4: no node has a connection to it"]
 
 
-def test_a_leader_without_a_majority_is_none(aegis, nodes):
+def test_leader_without_a_majority_is_not_reported_as_leader(aegis, nodes):
     nodes["h:1"] = answer("n1", "leader", term=4)
     nodes["h:2"], nodes["h:3"] = (answer(name, "candidate", 5, leader=None) for name in ("n2", "n3"))
 
@@ -103,14 +103,14 @@ def test_a_leader_without_a_majority_is_none(aegis, nodes):
     assert ran.json["troubles"] == ["there is no leader with a majority"]
 
 
-def test_the_newer_of_two_leaders_counts(aegis, nodes):
+def test_status_reports_the_leader_with_the_highest_term(aegis, nodes):
     nodes["h:1"] = answer("n1", "leader", term=4)
     nodes["h:2"], nodes["h:3"] = answer("n2", "leader", 5, leader="n2"), answer("n3", "follower", 5, leader="n2")
 
     assert shown(aegis, "h:1", "h:2", "h:3").json["leader"] == "n2"
 
 
-def test_an_error_beside_the_table_names_the_silent_node(aegis, nodes):
+def test_table_output_names_the_unreachable_node_on_stderr(aegis, nodes):
     nodes["h:1"], nodes["h:2"] = answer("n1", "leader", known=("n2",)), answer("n2", "follower")
 
     ran = aegis("status", "--endpoints", "h:1,h:2,h:3")
@@ -119,7 +119,7 @@ def test_an_error_beside_the_table_names_the_silent_node(aegis, nodes):
     assert "unreachable" in ran.out
 
 
-def test_a_removed_node_that_is_gone_is_no_trouble(aegis, nodes):
+def test_removed_offline_node_is_not_reported(aegis, nodes):
     for address, (node, role) in {"h:1": ("n1", "leader"), "h:2": ("n2", "follower")}.items():
         nodes[address] = answer(node, role, known=("n1", "n2", "n3"))
         nodes[address]["groups"]["1"]["voters"] = ["n1", "n2"]
@@ -130,7 +130,7 @@ def test_a_removed_node_that_is_gone_is_no_trouble(aegis, nodes):
     assert [row["node"] for row in ran.json["nodes"]] == ["n1", "n2"]
 
 
-def test_a_voter_whose_directory_says_otherwise_is_named(aegis, nodes):
+def test_voter_that_considers_itself_removed_is_reported(aegis, nodes):
     nodes["h:1"] = answer("n1", "leader", known=("n2", "n3"))
     nodes["h:2"], nodes["h:3"] = answer("n2", "follower"), answer("n3", "follower")
     nodes["h:3"]["groups"]["1"]["membership"] = "removed"
@@ -142,7 +142,7 @@ def test_a_voter_whose_directory_says_otherwise_is_named(aegis, nodes):
     assert ran.json["nodes"][2]["role"] == "removed"
 
 
-def test_the_format_and_who_holds_back_the_next_are_shown(aegis, nodes):
+def test_status_names_the_node_that_blocks_a_format_upgrade(aegis, nodes):
     nodes["h:1"] = answer("n1", "leader", format_highest=2)
     nodes["h:2"], nodes["h:3"] = answer("n2", "follower"), answer("n3", "follower", format_highest=2)
 
@@ -159,7 +159,7 @@ def test_the_format_and_who_holds_back_the_next_are_shown(aegis, nodes):
     assert "the cluster uses format" not in equal.err
 
 
-def test_a_node_that_never_said_its_name_is_called_by_its_address(aegis, nodes):
+def test_node_with_an_unknown_name_is_identified_by_address(aegis, nodes):
     nodes["h:1"] = answer("n1", "leader", format_highest=2)
 
     ran = aegis("status", "--endpoints", "h:1,h:2,h:3")
@@ -168,8 +168,8 @@ def test_a_node_that_never_said_its_name_is_called_by_its_address(aegis, nodes):
     assert "?" not in ran.err
 
 
-def test_a_second_cluster_of_the_same_name_is_a_trouble(aegis, nodes):
-    """A node that lost its disk was begun anew, and takes writes that the others never see."""
+def test_second_cluster_with_the_same_name_is_reported(aegis, nodes):
+    """A node that lost its disk was bootstrapped again, and accepts writes that the others never see."""
     nodes["h:1"], nodes["h:2"] = answer("n1", "leader", known=("n2", "n3")), answer("n2", "follower")
     nodes["h:3"] = answer("n3", "leader", 2, leader="n3")
     nodes["h:3"]["groups"]["1"]["voters"] = ["n3"]
@@ -183,7 +183,7 @@ def test_a_second_cluster_of_the_same_name_is_a_trouble(aegis, nodes):
     ]
 
 
-def test_a_voter_that_does_not_follow_the_leader_is_named(aegis, nodes):
+def test_voter_that_does_not_follow_the_leader_is_reported(aegis, nodes):
     nodes["h:1"], nodes["h:2"] = answer("n1", "leader", known=("n2", "n3")), answer("n2", "follower")
     nodes["h:3"] = answer("n3", "pre-candidate", leader=None)
 
@@ -193,7 +193,7 @@ def test_a_voter_that_does_not_follow_the_leader_is_named(aegis, nodes):
     assert ran.json["troubles"][0].startswith("n3 doesn't follow n1: it is a pre-candidate in term 5")
 
 
-def test_a_node_from_before_a_recovery_that_came_back_is_a_trouble(aegis, nodes):
+def test_old_voter_that_returns_after_a_recovery_is_reported(aegis, nodes):
     nodes["h:1"] = answer("n1", "leader", known=("n2", "n3"))
     nodes["h:1"]["groups"]["1"]["voters"] = ["n1"]
     nodes["h:2"] = answer("n2", "pre-candidate", leader=None)
@@ -205,8 +205,8 @@ def test_a_node_from_before_a_recovery_that_came_back_is_a_trouble(aegis, nodes)
     assert any(each.startswith("n2 considers itself a voter, but n1 doesn't") for each in ran.json["troubles"])
 
 
-def test_a_node_that_is_refused_says_why_when_nobody_else_answers(aegis, nodes):
-    """It was removed while it was down, and nobody told it."""
+def test_rejected_node_reports_the_reason_if_no_other_node_responds(aegis, nodes):
+    """The node was removed while it was down, and doesn't know that."""
     nodes["h:3"] = {**answer("n3", "pre-candidate", leader=None), "refused_by": {"n1": "n3 is not a member"}}
 
     ran = shown(aegis, "h:3")
@@ -215,7 +215,7 @@ def test_a_node_that_is_refused_says_why_when_nobody_else_answers(aegis, nodes):
     assert "n3 is refused by n1: n3 is not a member" in ran.json["troubles"]
 
 
-def test_a_full_disk_is_a_trouble(aegis, nodes):
+def test_full_disk_is_reported(aegis, nodes):
     answer_all(nodes)
     nodes["h:2"]["disk"]["full"] = "the disk of /data is full"
 
@@ -225,15 +225,15 @@ def test_a_full_disk_is_a_trouble(aegis, nodes):
     assert ran.json["troubles"] == ["n2: the disk of /data is full"]
 
 
-def test_a_node_lags_by_what_its_leader_holds_and_it_does_not(aegis, nodes):
-    """Its own log ends where it lags."""
+def test_lag_is_measured_against_the_leaders_last_index(aegis, nodes):
+    """A lagging node's own log doesn't show how much it lacks."""
     answer_all(nodes)
     nodes["h:1"]["groups"]["1"]["last_index"] = 100
 
     assert [row["lag_entries"] for row in shown(aegis, "h:1", "h:2", "h:3").json["nodes"]] == [93, 93, 93]
 
 
-def test_replicas_that_hold_different_states_are_a_trouble_told_once(aegis, nodes):
+def test_diverged_replica_state_is_reported_once(aegis, nodes):
     answer_all(nodes)
     for each in nodes.values():
         each["groups"]["1"]["states_differ"] = "the state of n3 differs from that of the other replicas"
@@ -244,7 +244,7 @@ def test_replicas_that_hold_different_states_are_a_trouble_told_once(aegis, node
     assert ran.json["troubles"] == ["the state of n3 differs from that of the other replicas"]
 
 
-def test_a_class_on_two_minor_versions_of_python_is_warned_about_and_no_trouble(aegis, nodes):
+def test_mixed_python_versions_warn_only_for_replicated_classes(aegis, nodes):
     answer_all(nodes)
     for address, version in (("h:1", "3.11.9"), ("h:2", "3.11.2"), ("h:3", "3.12.4")):
         nodes[address]["python"] = version
@@ -260,7 +260,7 @@ def test_a_class_on_two_minor_versions_of_python_is_warned_about_and_no_trouble(
     assert "Python" not in of_keys.err
 
 
-def test_advertised_addresses_are_asked_for_the_cluster_of_the_first_answer(monkeypatch) -> None:
+def test_discovered_addresses_must_belong_to_the_first_nodes_cluster(monkeypatch) -> None:
     asked = {}
 
     def ask(address: str, *, cluster: str, **options: object) -> dict:

@@ -1,4 +1,4 @@
-"""Do `wal` and `snapshot` show what a stopped node left, and name what is damaged?"""
+"""Tests of `aegis wal` and `aegis snapshot` on the directories of stopped nodes, intact and damaged."""
 
 import asyncio
 import json
@@ -16,7 +16,7 @@ MARKER = b"a value that is easy to find"
 
 
 def is_settled(cluster: LocalCluster, root: Path) -> bool:
-    """Has every node applied the same, and n1 saved a snapshot?"""
+    """Return whether all nodes have applied the same entries, and n1 has saved a snapshot."""
     applied = {node.replica().applied for node in cluster.nodes.values()}
     return len(applied) == 1 and any((root / "n1" / "snapshots").glob("*.snap"))
 
@@ -42,7 +42,7 @@ def written(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def directory(written: Path, tmp_path: Path) -> Path:
-    """A copy of one of them."""
+    """A copy of one node's directory."""
     target = tmp_path / "n1"
     for path in sorted((written / "n1").rglob("*")):
         copy = target / path.relative_to(written / "n1")
@@ -52,7 +52,7 @@ def directory(written: Path, tmp_path: Path) -> Path:
     return target
 
 
-def test_a_whole_log_is_verified(aegis, directory):
+def test_wal_verify_accepts_an_intact_log(aegis, directory):
     ran = aegis("wal", "verify", str(directory), "-o", "json")
 
     assert ran.code == exit_codes.OK, ran.err
@@ -60,7 +60,7 @@ def test_a_whole_log_is_verified(aegis, directory):
     assert ran.json["records"] > 3
 
 
-def test_records_are_dumped_in_order_and_in_parts(aegis, directory):
+def test_wal_dump_prints_records_in_order_and_supports_paging(aegis, directory):
     all_records = [json.loads(line) for line in aegis("wal", "dump", str(directory), "-o", "jsonl").out.splitlines()]
 
     part = aegis("wal", "dump", str(directory), "--first", "1", "--limit", "2", "-o", "json").json
@@ -70,7 +70,7 @@ def test_records_are_dumped_in_order_and_in_parts(aegis, directory):
     assert "commands" in aegis("wal", "dump", str(directory)).out
 
 
-def test_damage_is_found_named_and_exit_code_1(aegis, directory):
+def test_wal_verify_reports_damage_and_exits_with_code_1(aegis, directory):
     segment = next(path for path in (directory / "log").iterdir() if MARKER in path.read_bytes())
     segment.write_bytes(segment.read_bytes().replace(MARKER, MARKER.upper()))
 
@@ -84,7 +84,7 @@ def test_damage_is_found_named_and_exit_code_1(aegis, directory):
     assert segment.stem[:5] in table
 
 
-def test_a_snapshot_is_listed_and_dumped_as_what_import_reads(aegis, directory):
+def test_snapshot_dump_prints_keys_in_the_import_format(aegis, directory):
     (listed,) = aegis("snapshot", "list", str(directory), "-o", "json").json
 
     lines = [json.loads(line) for line in aegis("snapshot", "dump", str(directory), "-o", "jsonl").out.splitlines()]
@@ -96,7 +96,7 @@ def test_a_snapshot_is_listed_and_dumped_as_what_import_reads(aegis, directory):
     assert "key/00" in aegis("snapshot", "dump", str(directory)).out
 
 
-def test_a_damaged_snapshot_is_one_clear_line(aegis, directory):
+def test_damaged_snapshot_gives_a_one_line_error(aegis, directory):
     (listed,) = aegis("snapshot", "list", str(directory), "-o", "json").json
     file = Path(listed["path"])
     data = bytearray(file.read_bytes())
@@ -111,7 +111,7 @@ def test_a_damaged_snapshot_is_one_clear_line(aegis, directory):
 
 
 @pytest.mark.parametrize("words", [("wal", "dump"), ("wal", "verify"), ("snapshot", "list"), ("snapshot", "dump")])
-def test_what_is_no_data_directory_is_one_clear_line(aegis, tmp_path, words):
+def test_path_that_is_not_a_data_directory_gives_a_one_line_error(aegis, tmp_path, words):
     ran = aegis(*words, str(tmp_path))
 
     assert ran.code == exit_codes.ERROR
@@ -119,15 +119,15 @@ def test_what_is_no_data_directory_is_one_clear_line(aegis, tmp_path, words):
     assert ran.err.count("\n") == 1
 
 
-def test_copies_of_a_cluster_are_compared(written):
+def test_compare_copies_finds_replicas_of_one_cluster_equal(written):
     copies = compare_copies({node: written / node for node in ("n1", "n2", "n3")})
 
     assert copies.equal, copies
     assert len(copies.digests) == 3
 
 
-def test_a_copy_that_lacks_a_write_is_noticed(written, directory):
-    """Cut in the middle of the last commands: what follows looks like an unfinished write."""
+def test_compare_copies_detects_a_missing_write(written, directory):
+    """The log is cut in the middle of the last commands, so the rest looks like a torn write."""
     segment = next(path for path in (directory / "log").iterdir() if MARKER in path.read_bytes())
     data = segment.read_bytes()
     start = data.index(MARKER)
@@ -139,7 +139,7 @@ def test_a_copy_that_lacks_a_write_is_noticed(written, directory):
     assert not copies.equal
 
 
-def test_a_missing_segment_is_a_finding(aegis, directory):
+def test_wal_verify_reports_a_missing_segment(aegis, directory):
     (directory / "log" / "0000000001.wal").unlink()
 
     ran = aegis("wal", "verify", str(directory), "-o", "json")

@@ -1,4 +1,4 @@
-"""Are the lines of an import read as they were meant, is a bad one named, and does an export come back?"""
+"""Tests of `aegis import` and `export`: file formats, encodings, invalid lines and round trips."""
 
 import asyncio
 import gzip
@@ -55,7 +55,7 @@ def keys(monkeypatch) -> Keys:
     return kept
 
 
-def test_json_lines_give_text_and_bytes():
+def test_json_lines_accept_text_and_base64():
     text = (
         b'{"key": "a", "value": "1", "version": 7}\n\n'
         b'{"key_base64": "/w==", "value_base64": ""}\n'
@@ -65,7 +65,7 @@ def test_json_lines_give_text_and_bytes():
     assert lines_of(text, "jsonl") == [(1, b"a", b"1"), (3, b"\xff", b""), (4, "é".encode(), b"x")]
 
 
-def test_csv_gives_columns_by_name_and_the_line_where_each_record_begins():
+def test_csv_columns_are_read_by_name_with_line_numbers():
     text = b'\xef\xbb\xbfvalue,key,note\r\n1,a,x\r\n"two\nlines",b,\r\n3,c,\r\n'
 
     assert lines_of(text, "csv") == [(2, b"a", b"1"), (3, b"b", b"two\nlines"), (5, b"c", b"3")]
@@ -75,7 +75,7 @@ def test_csv_takes_bytes_as_base64():
     assert lines_of(b"key,value_base64\na,/w==\n", "csv") == [(2, b"a", b"\xff")]
 
 
-def test_reading_goes_on_from_a_line():
+def test_reading_can_resume_from_a_line_number():
     assert lines_of(b'{"key":"a","value":"1"}\n{"key":"b","value":"2"}\n', "jsonl", 2) == [(2, b"b", b"2")]
 
 
@@ -96,7 +96,7 @@ def test_reading_goes_on_from_a_line():
         ("csv", b"key,value\na,\xff\n", "not UTF-8"),
     ],
 )
-def test_a_bad_line_is_named(form, text, said):
+def test_invalid_line_raises_a_descriptive_error(form, text, said):
     with pytest.raises(BadLine, match=said.replace("(", r"\(")):
         lines_of(text, form)
 
@@ -132,25 +132,25 @@ TABS = 'key\tvalue\nuser/1\tZoë; 7\nuser/2\t" as it is\t"\nuser/3\t"a ""b"", c"
         CSV.encode("utf-32"),
     ],
 )
-def test_a_table_is_read_alike_however_it_was_saved(text):
+def test_csv_variants_parse_to_the_same_pairs(text):
     assert pairs_of(text, "csv") == PEOPLE
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])
-def test_json_lines_are_read_in_the_encoding_that_the_file_shows(encoding):
+def test_json_lines_encoding_is_detected(encoding):
     text = '{"key": "a", "value": " Zoë "}\r\n{"Key": "b", "VALUE": "2"}\r\n'
 
     assert pairs_of(text.encode(encoding), "jsonl") == [("a", " Zoë "), ("b", "2")]
 
 
-def test_a_file_that_comes_in_pieces_is_read_as_a_whole(monkeypatch):
+def test_records_are_parsed_across_chunk_boundaries(monkeypatch):
     monkeypatch.setattr("aegis_replication._base.decoding._CHUNK_BYTES", 3)
 
     assert pairs_of(CSV.replace("\n", "\r\n").encode("utf-16"), "csv") == PEOPLE
     assert [number for number, _, _ in lines_of(CSV.replace("\n", "\r\n").encode(), "csv")] == [2, 3, 4, 5]
 
 
-def test_an_encoding_that_files_do_not_show_is_asked_for_and_taken():
+def test_undetectable_encoding_requires_the_encoding_option():
     text = CSV.encode("cp1252")
 
     with pytest.raises(BadLine, match=r"data:2: .*byte 0xeb after 'user/1,Zo' is not UTF-8: .* --encoding cp1252"):
@@ -160,12 +160,12 @@ def test_an_encoding_that_files_do_not_show_is_asked_for_and_taken():
     assert pairs_of(text, "csv", encoding="cp1252") == PEOPLE
 
 
-def test_an_encoding_that_the_file_does_not_have_is_named():
+def test_wrong_encoding_option_is_reported():
     with pytest.raises(BadLine, match="data:1: not CSV in UTF-16"):
         pairs_of(b"key,value\na,1\n", "csv", encoding="utf-16")
 
 
-def test_of_files_that_were_put_together_each_names_the_columns():
+def test_concatenated_files_may_repeat_the_header_and_bom():
     told: list[str] = []
     at = CSV.index("user/2")
     pieces = [CSV[:at], "key,value\n" + CSV[at:]]
@@ -178,11 +178,11 @@ def test_of_files_that_were_put_together_each_names_the_columns():
     assert pairs_of(b"".join(line.encode("utf-8-sig") for line in lines), "jsonl") == [("a", "1"), ("b", "2")]
 
 
-def test_a_blank_between_a_comma_and_a_quotation_mark_is_no_part_of_the_value():
+def test_csv_ignores_a_space_before_a_quoted_field():
     assert pairs_of(b'"key", "value"\n"a", "x, y"\n"b", " z"\n', "csv") == [("a", "x, y"), ("b", " z")]
 
 
-def test_of_two_columns_for_one_thing_the_filled_one_counts():
+def test_csv_uses_whichever_of_value_and_value_base64_is_filled():
     text = b"key,value,value_base64\na,1,\nb,,/w==\nc,,\n"
 
     assert lines_of(text, "csv") == [(2, b"a", b"1"), (3, b"b", b"\xff"), (4, b"c", b"")]
@@ -190,7 +190,7 @@ def test_of_two_columns_for_one_thing_the_filled_one_counts():
         lines_of(b"key,value,value_base64\na,1,/w==\n", "csv")
 
 
-def test_what_is_left_out_is_told():
+def test_skipped_lines_and_ignored_columns_are_reported():
     told: list[str] = []
 
     lines_of(b"People;;\nkey;value;age\na;1;2\n", "csv", tell=told.append)
@@ -227,7 +227,7 @@ def test_what_is_left_out_is_told():
         ("jsonl", b"PK\x03\x04\x14\0", "data: not JSON, but a spreadsheet or a zip archive: save the sheet as CSV"),
     ],
 )
-def test_a_line_that_could_mean_two_things_is_named(form, text, said):
+def test_ambiguous_line_is_rejected(form, text, said):
     with pytest.raises(BadLine, match=said):
         lines_of(text, form)
 
@@ -235,7 +235,7 @@ def test_a_line_that_could_mean_two_things_is_named(form, text, said):
 # --- into a cluster and out of it ------------------------------------------------------------------------------------
 
 
-def test_an_error_before_the_first_key_says_the_line_and_nothing_of_going_on(aegis, keys, tmp_path):
+def test_error_before_the_first_key_does_not_suggest_resuming(aegis, keys, tmp_path):
     file = tmp_path / "people.csv"
     file.write_text("name,age\nZoë,7\n", encoding="utf-8")
 
@@ -246,12 +246,12 @@ def test_an_error_before_the_first_key_says_the_line_and_nothing_of_going_on(aeg
     assert "--from-line" not in ran.err
 
 
-def test_a_file_that_cannot_be_opened_is_told_before_its_form_is_asked_for(aegis, tmp_path):
+def test_unreadable_file_is_reported_before_format_detection(aegis, tmp_path):
     assert "No such file or directory" in aegis("import", str(tmp_path / "people")).err
     assert "Is a directory" in aegis("import", str(tmp_path)).err
 
 
-def test_a_packed_file_is_told_by_its_name(aegis, tmp_path):
+def test_compressed_file_is_rejected_with_the_name_of_its_compression(aegis, tmp_path):
     file = tmp_path / "people.csv.gz"
     file.write_bytes(gzip.compress(CSV.encode()))
 
@@ -261,7 +261,7 @@ def test_a_packed_file_is_told_by_its_name(aegis, tmp_path):
 @pytest.mark.parametrize(
     ("bad", "said"), [(",4", ":5: the value '4' has no key"), ("d," + "x" * 101, ": line 5: the value has 101")]
 )
-def test_an_import_puts_all_before_a_bad_line_and_goes_on_from_it(aegis, keys, tmp_path, bad, said):
+def test_import_writes_all_lines_before_a_bad_one_and_can_resume(aegis, keys, tmp_path, bad, said):
     file = tmp_path / "people.csv"
     file.write_text(f"key,value\na,1\nb,2\n\n{bad}\ne,5\n")
 
@@ -278,7 +278,7 @@ def test_an_import_puts_all_before_a_bad_line_and_goes_on_from_it(aegis, keys, t
     assert keys == {b"a": b"1", b"b": b"2", b"d": b"4", b"e": b"5"}
 
 
-def test_of_lines_with_one_key_the_last_counts_however_long_the_others_take(aegis, keys, monkeypatch, tmp_path):
+def test_last_line_wins_for_duplicate_keys_despite_concurrent_writes(aegis, keys, monkeypatch, tmp_path):
     async def put(key: bytes, value: bytes, ttl=None) -> None:
         for _ in range(int(value)):
             await asyncio.sleep(0)
@@ -293,7 +293,7 @@ def test_of_lines_with_one_key_the_last_counts_however_long_the_others_take(aegi
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
-def test_an_export_comes_back_whole_also_when_windows_saved_it(aegis, keys, tmp_path, encoding):
+def test_export_round_trips_through_windows_encodings(aegis, keys, tmp_path, encoding):
     file = tmp_path / "all.jsonl"
     before = {b"": b"empty key", b"a": "Zoë ".encode(), b"\xff\x00": b"\xfe", b"c": b"\r\n", b"d": b""}
     keys.update(before)
@@ -306,7 +306,7 @@ def test_an_export_comes_back_whole_also_when_windows_saved_it(aegis, keys, tmp_
     assert keys == before
 
 
-def test_an_export_is_no_csv(aegis, tmp_path):
+def test_export_rejects_a_csv_file_name(aegis, tmp_path):
     ran = aegis("export", str(tmp_path / "all.csv"))
 
     assert ran.code == 2

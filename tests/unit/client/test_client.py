@@ -341,7 +341,7 @@ async def test_concurrent_writes_apply_exactly_once_across_leader_restarts(aegis
     assert [int(item.value) for item in found if item] == [*counts.values()]
 
 
-async def test_write_without_a_quorum_raises_outcome_unknown(
+async def test_write_fails_without_a_quorum_and_succeeds_after_healing(
     aegis_cluster: LocalCluster,
 ) -> None:
     db = aegis_cluster.client()

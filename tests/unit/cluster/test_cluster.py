@@ -1,4 +1,4 @@
-"""The cluster module: who the nodes are, how each is, and what changes, on clusters in memory."""
+"""Tests of Cluster: nodes, health and membership changes, on in-memory clusters."""
 
 import asyncio
 from typing import Any
@@ -15,7 +15,7 @@ from tests.support.free_ports import NOBODY
 QUICK = ClusterConfig(heartbeat_interval=0.05, failure_timeout=0.5, request_timeout=0.3)
 
 
-async def test_a_well_cluster_lacks_nothing(aegis_cluster: LocalCluster) -> None:
+async def test_healthy_cluster_reports_no_problems(aegis_cluster: LocalCluster) -> None:
     cluster = Cluster(aegis_cluster.client(), QUICK)
     await cluster.client.put("k", "v", consistency="all")
 
@@ -28,7 +28,7 @@ async def test_a_well_cluster_lacks_nothing(aegis_cluster: LocalCluster) -> None
     assert (stats.state, stats.leader, stats.quorum) == (ClusterState.HEALTHY, aegis_cluster.leader, 2)
 
 
-async def test_a_dead_node_is_told_as_a_change_and_named(aegis_cluster: LocalCluster) -> None:
+async def test_changes_reports_a_dead_node_as_down(aegis_cluster: LocalCluster) -> None:
     cluster = Cluster(aegis_cluster.client(), QUICK)
     gone = next(name for name in aegis_cluster.nodes if name != aegis_cluster.leader)
     changes = cluster.changes()
@@ -44,7 +44,7 @@ async def test_a_dead_node_is_told_as_a_change_and_named(aegis_cluster: LocalClu
     assert await cluster.state() is ClusterState.DEGRADED
 
 
-async def test_without_a_majority_there_is_no_quorum(aegis_cluster: LocalCluster) -> None:
+async def test_state_is_no_quorum_without_a_majority(aegis_cluster: LocalCluster) -> None:
     cluster = Cluster(aegis_cluster.client(), QUICK)
     _, *gone = aegis_cluster.nodes
     for name in gone:
@@ -57,7 +57,7 @@ async def test_without_a_majority_there_is_no_quorum(aegis_cluster: LocalCluster
     assert {node.status for node in await cluster.nodes()} == {NodeStatus.SUSPECT, NodeStatus.DOWN}
 
 
-async def test_a_drained_node_leads_nothing(aegis_cluster: LocalCluster) -> None:
+async def test_drain_moves_leadership_to_another_node(aegis_cluster: LocalCluster) -> None:
     cluster = Cluster(aegis_cluster.client())
     await cluster.client.put("k", "v", consistency="all")
     leader = await aegis_cluster.wait_leader()
@@ -66,7 +66,7 @@ async def test_a_drained_node_leads_nothing(aegis_cluster: LocalCluster) -> None
     assert await cluster.transfer(leader) == leader
 
 
-async def test_nodes_come_and_go(aegis_cluster: LocalCluster) -> None:
+async def test_remove_and_add_check_membership_and_max_nodes(aegis_cluster: LocalCluster) -> None:
     cluster = Cluster(aegis_cluster.client())
     gone = next(name for name in aegis_cluster.nodes if name != aegis_cluster.leader)
 
@@ -81,7 +81,7 @@ async def test_nodes_come_and_go(aegis_cluster: LocalCluster) -> None:
         await Cluster(cluster.client, ClusterConfig(max_nodes=2)).add("n4", NOBODY)
 
 
-async def test_adding_the_last_node_that_fits_can_be_repeated(aegis_cluster: LocalCluster) -> None:
+async def test_add_is_idempotent_at_the_max_nodes_limit(aegis_cluster: LocalCluster) -> None:
     cluster = Cluster(aegis_cluster.client(), ClusterConfig(max_nodes=4))
     await cluster.add("n4", NOBODY, voter=False, wait=False)
 
@@ -90,7 +90,7 @@ async def test_adding_the_last_node_that_fits_can_be_repeated(aegis_cluster: Loc
     assert (again.id, again.role) == ("n4", "learner")
 
 
-async def test_a_member_that_changed_is_described_by_itself_too(aegis_cluster: LocalCluster) -> None:
+async def test_demote_returns_the_member_with_its_version_and_health(aegis_cluster: LocalCluster) -> None:
     cluster = Cluster(aegis_cluster.client())
     await cluster.client.put("k", "v", consistency="all")
     follower = next(name for name in aegis_cluster.nodes if name != aegis_cluster.leader)
@@ -101,12 +101,12 @@ async def test_a_member_that_changed_is_described_by_itself_too(aegis_cluster: L
 
 
 @pytest.mark.parametrize("wrong", [{"failure_timeout": "5"}, {"heartbeat_interval": 0}, {"max_nodes": 1.5}])
-def test_a_wrong_configuration_is_named(wrong: dict[str, Any]) -> None:
+def test_invalid_cluster_config_names_the_field(wrong: dict[str, Any]) -> None:
     with pytest.raises(InvalidArgument, match=f"{next(iter(wrong))} = .*: give"):
         ClusterConfig(**wrong)
 
 
-async def test_a_coordinator_commits_what_its_operations_did(aegis_cluster: LocalCluster) -> None:
+async def test_transaction_coordinator_commits_its_operations(aegis_cluster: LocalCluster) -> None:
     db = aegis_cluster.client()
     await db.put("a", "1")
     coordinator = TransactionCoordinator(Cluster(db))
@@ -136,7 +136,7 @@ async def test_a_rolled_back_transaction_writes_nothing(aegis_cluster: LocalClus
         await coordinator.commit(tx)
 
 
-async def test_wrong_shards_operations_and_databases_are_named(aegis_cluster: LocalCluster) -> None:
+async def test_invalid_shard_operation_and_client_arguments_are_rejected(aegis_cluster: LocalCluster) -> None:
     tx = await TransactionCoordinator(aegis_cluster.client()).begin()
 
     with pytest.raises(InvalidArgument, match="shard 2 doesn't exist"):

@@ -1,4 +1,4 @@
-"""Cluster moves shards, drains and removes nodes, and tells of it: real nodes in memory, in virtual time."""
+"""Tests of Cluster with shards: moves, drains, removals and their events, on in-memory nodes in virtual time."""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -16,7 +16,7 @@ from tests.support.virtual_time import run
 
 
 def story(test: Callable[[LocalCluster, Cluster], Awaitable[None]]) -> Callable[[], None]:
-    """Run a test on four nodes at rest, with four shards that move only for a reason."""
+    """Run a test on four idle nodes, with four shards that aren't rebalanced automatically."""
 
     async def main() -> None:
         async with LocalCluster(4, shards=Sharding(shard_count=4, auto_rebalance=False), seed=1) as local:
@@ -45,7 +45,7 @@ async def watching(cluster: Cluster) -> AsyncIterator[list[ClusterChange | Shard
 
 
 @story
-async def test_a_node_frees_the_keys_of_a_moved_shard_in_steps(local: LocalCluster, cluster: Cluster) -> None:
+async def test_keys_of_a_moved_shard_are_freed_incrementally(local: LocalCluster, cluster: Cluster) -> None:
     shards, batch = await cluster.client.shard_map(), cluster.client.batch()
     keys = [key for number in range(12_000) if shards.shard_for_key(key := b"%d" % number).id == 2]
     for key in keys:
@@ -63,7 +63,7 @@ async def test_a_node_frees_the_keys_of_a_moved_shard_in_steps(local: LocalClust
 
 
 @story
-async def test_a_move_is_tried_made_told_and_balanced_again(local: LocalCluster, cluster: Cluster) -> None:
+async def test_move_and_rebalance_support_dry_run_progress_and_events(local: LocalCluster, cluster: Cluster) -> None:
     tried = await cluster.move(2, "n1", "n4", dry_run=True)
     assert ([move.targets for move in tried.moving], (await cluster.shards()).moving) == ([("n4",)], ())
     seen = []
@@ -103,7 +103,7 @@ async def test_a_node_is_drained_resumed_and_decommissioned(local: LocalCluster,
 
 
 @story
-async def test_a_lost_node_and_the_repair_of_its_shards_are_told(local: LocalCluster, cluster: Cluster) -> None:
+async def test_changes_reports_a_lost_node_and_the_repair_of_its_shards(local: LocalCluster, cluster: Cluster) -> None:
     async with watching(cluster) as told:
         await local.kill("n1")
         await asyncio.sleep(3.0)
@@ -119,7 +119,7 @@ async def test_a_lost_node_and_the_repair_of_its_shards_are_told(local: LocalClu
     assert [kind for kind in kinds if kind != "moving"] == ["under_replicated", "moved", "replicated"]
 
 
-def test_what_cannot_be_done_is_refused_by_name() -> None:
+def test_invalid_shard_operations_are_rejected_with_a_reason() -> None:
     async def main() -> None:
         async with LocalCluster(1, shards=2) as sharded, LocalCluster(1) as whole:
             cluster = Cluster(sharded.client())
@@ -138,7 +138,7 @@ def test_what_cannot_be_done_is_refused_by_name() -> None:
 
 
 @story
-async def test_the_replication_factor_falls_and_rises(local: LocalCluster, cluster: Cluster) -> None:
+async def test_replication_factor_can_be_lowered_and_raised(local: LocalCluster, cluster: Cluster) -> None:
     await cluster.client.put("k", "v")
     assert len((await cluster.set_replication_factor(4, dry_run=True)).planned) == 4
     assert (await cluster.shards()).sharding.replication_factor == 3

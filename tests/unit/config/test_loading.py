@@ -1,4 +1,4 @@
-"""Where does each value of a configuration come from, and what is said about one that is no good?"""
+"""Tests of loading a configuration: sources, precedence and error messages."""
 
 from pathlib import Path
 from typing import Any
@@ -43,7 +43,7 @@ def load(
     return load_config(path, flags=flags, environment=environment or {})
 
 
-def test_the_readmes_whole_file_loads(tmp_path: Path) -> None:
+def test_readme_example_configuration_loads(tmp_path: Path) -> None:
     config = load(tmp_path, README)
 
     assert config.node_id == "1"
@@ -57,7 +57,7 @@ def test_the_readmes_whole_file_loads(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le", "utf-32"])
 @pytest.mark.parametrize("line_end", ["\r\n", "\r"])
-def test_a_file_is_read_as_windows_saves_it(tmp_path: Path, encoding: str, line_end: str) -> None:
+def test_file_may_use_windows_encodings_and_line_endings(tmp_path: Path, encoding: str, line_end: str) -> None:
     path = tmp_path / "aegis.toml"
     path.write_bytes(README.replace("production", "Zürich").replace("\n", line_end).encode(encoding))
 
@@ -92,7 +92,7 @@ Peers = [{ ID = 2, Address = "127.0.0.1:7002" }]
     assert (config.node_id, config.cluster.name, config.peers) == ("N1", "Blue", {"2": "127.0.0.1:7002"})
 
 
-def test_only_a_key_of_sharding_asks_for_shards(tmp_path: Path) -> None:
+def test_sharding_is_enabled_only_by_a_key_in_its_section(tmp_path: Path) -> None:
     whole = load(tmp_path, README)
     one_key = load_config(environment={"AEGIS_SHARDING__REPLACE_AFTER": "2000"})
     factor = load(tmp_path, "[replication]\nreplication_factor = 3\n[sharding]\n")
@@ -104,7 +104,7 @@ def test_only_a_key_of_sharding_asks_for_shards(tmp_path: Path) -> None:
     assert load_config(environment={}).notes() == []
 
 
-def test_without_a_file_everything_is_a_default_that_works() -> None:
+def test_defaults_work_without_a_file() -> None:
     config = load_config(environment={})
 
     assert config.node_id == "n1"
@@ -113,7 +113,7 @@ def test_without_a_file_everything_is_a_default_that_works() -> None:
     assert {row.origin for row in config.rows()} == {"default"}
 
 
-def test_the_spelling_with_units_is_read_too(tmp_path: Path) -> None:
+def test_keys_may_have_a_unit_suffix(tmp_path: Path) -> None:
     text = "[raft]\nelection_timeout_min_ms = 200\nelection_timeout_max_ms = 400\nheartbeat_interval_ms = 20\n"
 
     raft = load(tmp_path, text).raft
@@ -121,7 +121,7 @@ def test_the_spelling_with_units_is_read_too(tmp_path: Path) -> None:
     assert (raft.election_timeout_min, raft.election_timeout_max, raft.heartbeat_interval) == (200, 400, 20)
 
 
-def test_flags_go_before_environment_before_file_before_defaults(tmp_path: Path) -> None:
+def test_precedence_is_flags_then_environment_then_file_then_defaults(tmp_path: Path) -> None:
     config = load(
         tmp_path,
         "[raft]\nheartbeat_interval = 10\nelection_timeout_min = 160\nelection_timeout_max = 310\n",
@@ -137,7 +137,7 @@ def test_flags_go_before_environment_before_file_before_defaults(tmp_path: Path)
     assert origins["raft.snapshot_threshold"] == (1_000_000, "default")
 
 
-def test_text_becomes_numbers_switches_and_peers() -> None:
+def test_environment_text_is_parsed_as_numbers_booleans_and_peers() -> None:
     environment = {
         "AEGIS_CLUSTER__NODE_ID": "n1",
         "AEGIS_CLUSTER__PEERS": "n1=127.0.0.1:1, n2=127.0.0.1:2",
@@ -155,11 +155,11 @@ def test_text_becomes_numbers_switches_and_peers() -> None:
 
 
 @pytest.mark.parametrize("written", ["1.048576e+06", '"1.048576e+06"', "1048576.0", '"1_048_576"', '" 1048576\\r"'])
-def test_a_whole_number_is_read_however_templates_write_it(tmp_path: Path, written: str) -> None:
+def test_integers_are_accepted_in_alternative_notations(tmp_path: Path, written: str) -> None:
     assert load(tmp_path, f"[limits]\nvalue_bytes = {written}\n").limits.value_bytes == 1_048_576
 
 
-def test_a_file_may_write_peers_as_flags_do_and_blanks_around_an_address(tmp_path: Path) -> None:
+def test_file_accepts_flag_syntax_for_peers_and_trims_addresses(tmp_path: Path) -> None:
     text = '[cluster]\nnode_id = "n1"\npeers = "n1=127.0.0.1:1, n2=127.0.0.1:2"\n[node]\nlisten = " LocalHost:3\\r"\n'
 
     config = load(tmp_path, text)
@@ -168,7 +168,7 @@ def test_a_file_may_write_peers_as_flags_do_and_blanks_around_an_address(tmp_pat
     assert config.node.listen == "LocalHost:3"
 
 
-def test_a_variable_with_one_line_too_few_is_refused_and_one_of_another_program_is_not(tmp_path: Path) -> None:
+def test_variable_missing_an_underscore_is_rejected_but_unrelated_ones_are_ignored(tmp_path: Path) -> None:
     load(tmp_path, environment={"AEGIS_NODE_SERVICE_HOST": "10.0.0.1", "AEGIS_NODE_PORT": "tcp://10.0.0.1:7480"})
 
     with pytest.raises(ConfigError, match="AEGIS_RAFT_HEARTBEAT_INTERVAL: has no effect: write AEGIS_RAFT__HEARTBEAT"):
@@ -181,7 +181,7 @@ def test_the_process_environment_is_read_by_default(monkeypatch: pytest.MonkeyPa
     assert load_config().node.data == "elsewhere"
 
 
-def test_a_nodes_own_line_among_its_peers_is_where_it_listens() -> None:
+def test_peer_listen_defaults_to_the_nodes_entry_in_peers() -> None:
     flags = {"cluster.node_id": "n1", "cluster.peers": "n1=127.0.0.1:7,n2=127.0.0.1:8"}
 
     assert load_config(flags=flags, environment={}).peer_listen == "127.0.0.1:7"
@@ -189,7 +189,7 @@ def test_a_nodes_own_line_among_its_peers_is_where_it_listens() -> None:
     assert load_config(flags={**flags, "node.peer_listen": "127.0.0.1:9"}, environment={}).peer_listen == "127.0.0.1:9"
 
 
-def test_where_the_others_connect_is_told_as_they_can_use_it() -> None:
+def test_peer_advertise_defaults_to_the_nodes_entry_in_peers() -> None:
     flags = {"cluster.node_id": "n1", "cluster.peers": "n1=127.0.0.1:7,n2=127.0.0.1:8"}
 
     assert load_config(flags=flags, environment={}).peer_advertise == "127.0.0.1:7"
@@ -199,13 +199,13 @@ def test_where_the_others_connect_is_told_as_they_can_use_it() -> None:
     assert load_config(flags={"node.peer_listen": "127.0.0.1:0"}, environment={}).peer_advertise == ""
 
 
-def test_a_cluster_to_join_is_a_list_of_addresses() -> None:
+def test_join_is_parsed_as_a_list_of_addresses() -> None:
     flags = {"cluster.node_id": "n4", "cluster.join": "127.0.0.1:7480, 127.0.0.1:7490"}
 
     assert load_config(flags=flags, environment={}).cluster.join == ("127.0.0.1:7480", "127.0.0.1:7490")
 
 
-def test_packets_grow_with_the_largest_value() -> None:
+def test_packet_limits_grow_with_the_value_limit() -> None:
     usual = load_config(environment={}).wire_limits()
     large = load_config(flags={"limits.value_bytes": 8 * 1024 * 1024}, environment={}).wire_limits()
 
@@ -267,7 +267,7 @@ def test_packets_grow_with_the_largest_value() -> None:
         ({"node.listen": "*:7480"}, r"node.listen = '\*:7480': must be host:port"),
     ],
 )
-def test_a_bad_value_is_named_with_a_good_one(flags: dict[str, Any], said: str) -> None:
+def test_invalid_value_error_suggests_a_valid_one(flags: dict[str, Any], said: str) -> None:
     with pytest.raises(ConfigError, match=said):
         load_config(flags=flags, environment={})
 
@@ -293,12 +293,12 @@ def test_a_bad_value_is_named_with_a_good_one(flags: dict[str, Any], said: str) 
         ('[cluster]\nnode_id = "n1"\npeers = [{id = 2, address = 5}]\n', "aegis.toml: cluster.peers = "),
     ],
 )
-def test_a_bad_file_is_named_with_the_place(tmp_path: Path, text: str, said: str) -> None:
+def test_invalid_file_error_gives_the_location(tmp_path: Path, text: str, said: str) -> None:
     with pytest.raises(ConfigError, match=said):
         load(tmp_path, text)
 
 
-def test_a_file_that_is_not_there_is_named(tmp_path: Path) -> None:
+def test_missing_or_undecodable_file_raises_config_error(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"nothing\.toml: cannot read the configuration \(No such file"):
         load_config(tmp_path / "nothing.toml", environment={})
     (tmp_path / "old.toml").write_bytes('[node]\ndata = "Müller"\n'.encode("cp1252"))
@@ -309,28 +309,28 @@ def test_a_file_that_is_not_there_is_named(tmp_path: Path) -> None:
         load_config(tmp_path / "binary.toml", environment={})
 
 
-def test_a_bad_variable_is_named() -> None:
+def test_invalid_environment_variable_is_named_in_the_error() -> None:
     with pytest.raises(ConfigError, match=r"AEGIS_RAFT__HEARTBEAT_INTERVAL: raft.heartbeat_interval = 'x' ms"):
         load_config(environment={"AEGIS_RAFT__HEARTBEAT_INTERVAL": "x"})
     with pytest.raises(ConfigError, match=r"AEGIS_RAFT__HEARTBEAT: raft.heartbeat: unknown; did you mean raft\.heart"):
         load_config(environment={"AEGIS_RAFT__HEARTBEAT": "1"})
 
 
-def test_open_addresses_are_allowed_when_asked_for_and_warned_about() -> None:
+def test_insecure_allows_a_public_address_with_a_warning() -> None:
     config = load_config(flags={"node.listen": "0.0.0.0:7480", "node.insecure": True}, environment={})
 
     assert len(config.notes()) == 1
     assert config.notes()[0].startswith("insecure: node.listen = 0.0.0.0:7480: anyone who can connect")
 
 
-def test_a_port_for_probes_that_others_can_reach_is_warned_about_in_its_own_words() -> None:
+def test_public_http_address_gets_its_own_warning() -> None:
     config = load_config(flags={"node.http": "0.0.0.0:7482", "node.insecure": True}, environment={})
 
     assert len(config.notes()) == 1
     assert config.notes()[0].startswith("insecure: node.http = 0.0.0.0:7482: anyone who can connect can see")
 
 
-def test_every_setting_says_what_it_is() -> None:
+def test_every_setting_has_a_description() -> None:
     rows = load_config(environment={}).rows()
 
     assert all(row.about for row in rows)

@@ -54,7 +54,7 @@ def test_every_field_matches_the_descriptors_of_a_client():
     assert {name: describe(getattr(pb, name)) for name in names} == {name: describe(theirs[name]) for name in names}
 
 
-async def test_objects_are_found_wherever_a_body_is_cut():
+async def test_json_objects_are_split_correctly_at_any_chunk_boundary():
     objects = [rb'{"a": "}\"\\", "b": [{}, {}]}', b"\n{}", b' {"unfinished']
     body = b"".join(objects)
 
@@ -69,7 +69,7 @@ async def test_an_oversized_object_is_refused_before_it_ends(body):
 
 
 @pytest.mark.parametrize("slash", [rb"\/", rb"\u002f"])
-async def test_escapes_in_a_string_do_not_count_as_parts(slash):
+async def test_string_escapes_do_not_count_towards_the_json_complexity_limit(slash):
     body = b'{"value": "%b"}' % (slash * 400_000)
 
     (text,) = await split(body[:100_001], body[100_001:])
@@ -77,7 +77,7 @@ async def test_escapes_in_a_string_do_not_count_as_parts(slash):
     assert parse_request(pb.PutRequest, text).value == b"\xff" * 300_000
 
 
-def test_the_name_of_a_lock_is_base64_and_that_of_a_user_is_text():
+def test_lock_names_are_base64_but_user_names_are_text():
     assert parse_request(pb.AuthenticateRequest, b'{"name": "a.b c"}').name == "a.b c"
     with pytest.raises(EtcdError, match="name must be encoded in base64"):
         parse_request(pb.LockRequest, b'{"name": "my.locks!"}')

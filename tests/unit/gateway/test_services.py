@@ -50,7 +50,7 @@ class Gateway:
 
 
 class Watcher:
-    """A watch stream with room for one unread response."""
+    """A watch stream that buffers one unread response."""
 
     def __init__(self, api, token, requires_leader):
         self.requests, self.responses = asyncio.Queue(), asyncio.Queue(1)
@@ -118,7 +118,7 @@ async def test_a_range_read_in_pages_equals_one_read_at_once(call, monkeypatch):
 
 
 @in_virtual_time
-async def test_a_revision_is_divided_only_into_marked_fragments(call, monkeypatch):
+async def test_revision_is_split_across_responses_only_if_fragments_are_requested(call, monkeypatch):
     monkeypatch.setattr(queries, "SCANNED_ROWS_MAX", 2)
     monkeypatch.setattr(watches, "WRITE_BYTES_MAX", 800)
     for _ in range(2):
@@ -131,7 +131,7 @@ async def test_a_revision_is_divided_only_into_marked_fragments(call, monkeypatc
 
 
 @in_virtual_time
-async def test_a_stream_that_is_not_read_holds_little_misses_nothing_and_delays_no_other(call, monkeypatch):
+async def test_unread_watch_stream_has_bounded_memory_and_loses_no_events(call, monkeypatch):
     monkeypatch.setattr(feeds, "HELD_BYTES_MAX", 9000)
     offers = record_calls(monkeypatch, feeds.Subscription, "offer")
     slow, quick = await call.watch(*[ALL] * 20), await call.watch(ALL)
@@ -223,7 +223,7 @@ async def test_an_idle_watch_survives_compactions_before_progress_a_failover_and
 
 
 @in_virtual_time
-async def test_shared_feeds_keep_to_the_rights_of_each_user(call, monkeypatch):
+async def test_shared_watch_feeds_enforce_each_users_permissions(call, monkeypatch):
     monkeypatch.setattr(feeds, "EXACT_FEEDS_MAX", 2)
     polls, reads = (record_calls(monkeypatch, backend.Backend, name) for name in ("poll", "read"))
     root, shop = await call.db.add_user("root", "admin"), await call.db.add_user("shop", "read", prefix="a/")
@@ -246,7 +246,7 @@ async def test_shared_feeds_keep_to_the_rights_of_each_user(call, monkeypatch):
 
 
 @pytest.mark.parametrize("seed", [*range(4), *(pytest.param(each, marks=pytest.mark.long) for each in range(4, 60))])
-def test_each_watch_gets_the_whole_revisions_of_its_range_in_order_and_before_their_progress(seed, monkeypatch):
+def test_each_watch_gets_complete_revisions_in_order_before_progress_reports(seed, monkeypatch):
     random, keys = Random(seed), [bytes(each) for length in (1, 2, 3) for each in product(b"ab", repeat=length)]
     monkeypatch.setattr(feeds, "EXACT_FEEDS_MAX", random.choice([2, 4, 64]))
     monkeypatch.setattr(feeds, "HELD_BYTES_MAX", random.choice([1, 2000, 10**6]))
@@ -406,7 +406,7 @@ async def queued(call):
 
 
 @in_virtual_time
-async def test_a_lock_is_granted_in_the_order_of_the_calls_under_the_keys_of_the_go_client(call, monkeypatch):
+async def test_locks_are_granted_in_order_with_the_go_clients_key_names(call, monkeypatch):
     monkeypatch.setattr(txn_plan, "QUERY_ROWS_MAX", 2)  # the queue is read in pages
     tasks = await queue_up(call, "Lock", 255, 16, -3, 1)
 
@@ -426,7 +426,7 @@ async def test_a_lock_without_a_lease_gets_one_and_an_unknown_lease_is_refused(c
 
 
 @in_virtual_time
-async def test_a_waiter_whose_lease_ended_is_not_granted_and_lets_nobody_pass(call, monkeypatch):
+async def test_waiter_with_an_expired_lease_fails_and_later_waiters_keep_waiting(call, monkeypatch):
     for method, status in (("Lock", statuses.SESSION_EXPIRED), ("Campaign", statuses.NOT_ELECTED)):
         _, expired, last = await queue_up(call, method, 1, 2, 3)
 
@@ -457,7 +457,7 @@ async def test_a_call_cancelled_at_any_step_leaves_the_queue_but_keeps_a_lock_he
 
 
 @in_virtual_time
-async def test_waiters_outlast_an_outage_and_those_cancelled_in_it_leave_afterwards(call, monkeypatch):
+async def test_lock_waiters_survive_an_outage_and_cancelled_ones_leave_the_queue(call, monkeypatch):
     _, cancelled, waiter = await queue_up(call, "Lock", 1, 2, 3)
     await call("LeaseGrant", ID=4, TTL=600)
     followers = await call.lose_majority()
@@ -504,7 +504,7 @@ async def test_the_late_cleanup_of_a_cancelled_call_does_not_release_the_lock_of
 
 
 @in_virtual_time
-async def test_a_waiter_and_an_observer_continue_after_their_polls_fell_behind_the_history(call, monkeypatch):
+async def test_lock_waiter_and_observer_continue_after_compaction(call, monkeypatch):
     poll, compacted = backend.Backend.poll, asyncio.Event()
 
     async def poll_late(self, query):
@@ -588,7 +588,7 @@ async def test_a_lock_needs_write_access_to_its_name(call, monkeypatch):
 
 
 @in_virtual_time
-async def test_only_idle_clients_give_way_to_a_new_token(call, monkeypatch):
+async def test_only_idle_clients_are_evicted_for_a_new_token(call, monkeypatch):
     monkeypatch.setattr(backend, "CLIENTS_MAX", 1)
     await asyncio.gather(*(call("Put", "a" * 40, key=b"k") for _ in range(40)))
 

@@ -112,9 +112,9 @@ async def test_disk_full_and_disk_freed_events_are_emitted_once_each() -> None:
     async with open() as db:
         stream = db.events()
 
-        for room_bytes in (1000, 500, None, None):
-            db.node._queue_event(DiskSpaceChanged(room_bytes, "the disk is full"))
-            await db.put("k", "v") if room_bytes is None else await db.get("k")
+        for free_bytes in (1000, 500, None, None):
+            db.node._queue_event(DiskSpaceChanged(free_bytes, "the disk is full"))
+            await db.put("k", "v") if free_bytes is None else await db.get("k")
         await db.close()
 
         told = [event async for event in stream if isinstance(event, DiskFilled | DiskHasRoom)]

@@ -63,7 +63,7 @@ def test_an_interrupted_lease_is_not_renewed(db: sync.Client) -> None:
     assert not any(each.validity.is_valid(0) for kept in db._inner._renewals._kept.values() for each in kept)
 
 
-def test_a_block_that_was_entered_by_a_call_stays_held(db: sync.Client) -> None:
+def test_lock_entered_by_an_explicit_call_stays_held(db: sync.Client) -> None:
     lock = db.lock("job")
     assert hasattr(lock, "__exit__")
     held = lock.__enter__()
@@ -76,7 +76,7 @@ def test_a_block_that_was_entered_by_a_call_stays_held(db: sync.Client) -> None:
     assert not held.is_valid
 
 
-def test_a_generator_releases_its_own_slot_in_any_thread(db: sync.Client) -> None:
+def test_context_manager_releases_its_own_semaphore_slot_from_any_thread(db: sync.Client) -> None:
     semaphore = db.semaphore("pool", 2)
 
     @contextmanager
@@ -104,7 +104,7 @@ def test_an_exit_stack_releases_its_own_slot_in_a_thread_that_holds_another(db: 
         assert (theirs.is_valid, ours.is_valid) == (False, True)
 
 
-def test_an_exit_without_an_entry_does_not_release_the_block_of_another_thread(db: sync.Client) -> None:
+def test_exit_without_enter_does_not_release_another_threads_lock(db: sync.Client) -> None:
     lock = db.lock("job")
 
     with lock as held, ThreadPoolExecutor(1) as pool:

@@ -1,4 +1,4 @@
-"""Blocking calls return their own results, and a stalled or interrupted thread holds no other thread up."""
+"""Blocking calls return their own results, and a stalled or interrupted thread blocks no other thread."""
 
 import asyncio
 import concurrent.futures
@@ -64,7 +64,7 @@ def test_an_interrupt_cancels_the_call_and_later_calls_work(thread, monkeypatch)
     assert [thread.call(asyncio.sleep(0, number)) for number in range(3)] == [0, 1, 2]
 
 
-def test_a_signal_handler_can_call_while_its_thread_is_next_in_the_relay(thread, monkeypatch):
+def test_signal_handler_can_make_a_call_during_another_blocking_call(thread, monkeypatch):
     wait, handled = loop_thread._Job.wait, []
 
     def wait_and_handle(job):
@@ -77,7 +77,7 @@ def test_a_signal_handler_can_call_while_its_thread_is_next_in_the_relay(thread,
     assert (thread.call(asyncio.sleep(0, "outer")), handled) == ("outer", ["inner"])
 
 
-def test_stopping_the_loop_ends_the_calls_that_wait(thread):
+def test_stopping_the_loop_cancels_pending_calls(thread):
     arrived = threading.Semaphore(0)
 
     async def forever():

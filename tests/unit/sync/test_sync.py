@@ -1,4 +1,4 @@
-"""Does the blocking API do the same, from any number of threads?"""
+"""Tests of the blocking API: it matches the async one, from any number of threads."""
 
 import asyncio
 import os
@@ -27,7 +27,7 @@ class Counter(StateMachine):
         return self.total
 
 
-def test_calls_block_and_answer_as_the_async_ones() -> None:
+def test_blocking_calls_return_the_same_results_as_async_ones() -> None:
     with sync.open() as db:
         version = db.put("k", "v")
         found = db.get("k")
@@ -83,7 +83,7 @@ def test_many_threads_share_a_client_while_a_leader_is_killed() -> None:
         assert cluster.wait_leader(timeout=60) == cluster.leader
 
 
-def test_a_users_machine_is_called_by_method() -> None:
+def test_machine_proxy_exposes_methods_as_blocking_calls() -> None:
     with sync.LocalCluster(1, state_machine=Counter) as cluster:
         counter = cluster.client().machine(Counter)
 
@@ -104,7 +104,7 @@ def test_connect_reaches_a_node_by_its_address(tmp_path: Path) -> None:
             assert node.count() == 1
 
 
-def test_a_call_after_the_end_is_refused() -> None:
+def test_call_after_close_raises_unavailable() -> None:
     with sync.open() as db:
         pass
 
@@ -112,7 +112,7 @@ def test_a_call_after_the_end_is_refused() -> None:
         db.put("k", "v")
 
 
-def test_a_blocking_call_on_its_own_loop_is_refused_instead_of_waiting_for_itself() -> None:
+def test_blocking_call_on_its_own_loop_raises_instead_of_deadlocking() -> None:
     thread = LoopThread("mine")
     thread.start()
 
@@ -129,7 +129,7 @@ def test_a_blocking_call_on_its_own_loop_is_refused_instead_of_waiting_for_itsel
 @pytest.mark.skipif(
     not hasattr(os, "fork") or sys.platform == "darwin", reason="no fork here that is safe with threads"
 )
-def test_after_a_fork_the_child_is_told_and_can_open_anew() -> None:
+def test_forked_child_cannot_use_the_parents_database_but_can_open_its_own() -> None:
     with sync.open() as db:
         db.put("k", "v")
         child = os.fork()

@@ -19,20 +19,20 @@ from aegis_replication.events import (
     LeadershipLost,
 )
 
-FULL, ROOM = DiskFilled("no room"), DiskHasRoom()
+FULL, FREED = DiskFilled("no space"), DiskHasRoom()
 
 
 async def test_subscriber_gets_all_later_events_in_order() -> None:
     streams = EventStreams()
-    streams.tell([ROOM])
+    streams.tell([FREED])
     early = streams.subscribe(10)
     streams.tell([FULL])
     late = streams.subscribe(10)
-    streams.tell([ROOM])
+    streams.tell([FREED])
     streams.close()
 
-    assert [event async for event in early] == [FULL, ROOM]
-    assert [event async for event in late] == [ROOM]
+    assert [event async for event in early] == [FULL, FREED]
+    assert [event async for event in late] == [FREED]
     assert [event async for event in streams.subscribe(10)] == []
 
 
@@ -88,11 +88,11 @@ def test_stream_supports_blocking_iteration_in_a_thread() -> None:
     reader = threading.Thread(target=lambda: got.extend(stream))
     reader.start()
 
-    streams.tell([FULL, ROOM])
+    streams.tell([FULL, FREED])
     streams.close()
     reader.join(60)
 
-    assert got == [FULL, ROOM]
+    assert got == [FULL, FREED]
 
 
 async def test_stream_rejects_blocking_iteration_on_a_loop_and_concurrent_readers() -> None:

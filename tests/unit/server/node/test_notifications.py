@@ -16,14 +16,16 @@ def effects(*changes: RoleChanged, configurations: tuple[ConfigurationChanged, .
 
 def test_rediscovering_the_same_leader_is_not_counted_as_a_leader_change(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
-    news = Notifications("n1")
+    notifications = Notifications("n1")
 
-    news.tell(effects(RoleChanged(1, 1, "candidate", None, "it was silent")))
-    news.tell(effects(RoleChanged(1, 1, "follower", "n2", "n2 leads")))
-    news.tell(effects(RoleChanged(1, 1, "follower", None, "n2 is lost"), RoleChanged(1, 1, "follower", "n2", "back")))
-    news.tell(effects(RoleChanged(1, 2, "leader", "n1", "won")))
+    notifications.tell(effects(RoleChanged(1, 1, "candidate", None, "it was silent")))
+    notifications.tell(effects(RoleChanged(1, 1, "follower", "n2", "n2 leads")))
+    notifications.tell(
+        effects(RoleChanged(1, 1, "follower", None, "n2 is lost"), RoleChanged(1, 1, "follower", "n2", "back"))
+    )
+    notifications.tell(effects(RoleChanged(1, 2, "leader", "n1", "won")))
 
-    assert (news.elections, news.leader_changes) == ({1: 1}, {1: 2})
+    assert (notifications.elections, notifications.leader_changes) == ({1: 1}, {1: 2})
     assert [record.getMessage() for record in caplog.records][:2] == [
         "group=1 node=n1 term=1 role=candidate leader=none: it was silent",
         "group=1 node=n1 term=1 role=follower leader=n2: n2 leads",
@@ -33,13 +35,13 @@ def test_rediscovering_the_same_leader_is_not_counted_as_a_leader_change(caplog:
 
 def test_membership_changes_are_logged_but_address_changes_are_not(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
-    news = Notifications("n1")
+    notifications = Notifications("n1")
     one = Configuration(("n1",))
 
     for index, configuration in enumerate(
         [one, msgspec.structs.replace(one, addresses={"n1": "h:1"}), Configuration(("n1",), learners=("n2",))]
     ):
-        news.tell(effects(configurations=(ConfigurationChanged(1, index, configuration),)))
+        notifications.tell(effects(configurations=(ConfigurationChanged(1, index, configuration),)))
 
     assert [record.getMessage() for record in caplog.records] == [
         "group=1 node=n1 index=0 voters=n1 outgoing= learners= lease_ms=0: current membership",
@@ -61,10 +63,10 @@ def test_node_with_empty_configuration_logs_why_it_waits(
 
 
 def test_observers_receive_only_role_changes() -> None:
-    news, heard = Notifications("n1"), list[object]()
-    news.observers.append(heard.append)
+    notifications, heard = Notifications("n1"), list[object]()
+    notifications.observers.append(heard.append)
     change = RoleChanged(1, 1, "leader", "n1", "won")
 
-    news.tell(effects(change, configurations=(ConfigurationChanged(1, 0, Configuration(("n1",))),)))
+    notifications.tell(effects(change, configurations=(ConfigurationChanged(1, 0, Configuration(("n1",))),)))
 
     assert heard == [change]

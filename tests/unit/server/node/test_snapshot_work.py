@@ -24,24 +24,24 @@ META = SnapshotMeta(3, 40, 0, b"", 0)
 
 async def save(pieces: Iterator[bytes]) -> tuple[Notifications, Event]:
     """Save a snapshot of `pieces`, and return the notifications and the resulting event."""
-    news, answered = Notifications("n1"), asyncio.get_running_loop().create_future()
+    notifications, answered = Notifications("n1"), asyncio.get_running_loop().create_future()
     storage = MemoryStorage(Identity("tests", "n1", 1))
-    work = SnapshotWork("n1", storage, asyncio.get_running_loop(), answer=answered.set_result, news=news)
+    work = SnapshotWork("n1", storage, asyncio.get_running_loop(), answer=answered.set_result, news=notifications)
 
     work.begin(SaveSnapshot(DATA_GROUP, META, pieces))
     async with asyncio.timeout(60):
         answer = await answered
     await work.stop()
-    return news, answer
+    return notifications, answer
 
 
 async def test_saved_snapshot_is_logged_and_timed_once(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
 
-    news, answer = await save(iter([b"x" * 100, b"y"]))
+    notifications, answer = await save(iter([b"x" * 100, b"y"]))
 
     assert type(answer) is SnapshotSaved
-    assert (news.snapshot_durations.count, news.snapshot_failures) == (1, 0)
+    assert (notifications.snapshot_durations.count, notifications.snapshot_failures) == (1, 0)
     [line] = [record.getMessage() for record in caplog.records]
     assert line == f"group=1 node=n1 term=3 index=40 size_bytes={answer.size_bytes}: saved a snapshot"
 
@@ -53,15 +53,15 @@ async def test_failed_snapshot_is_logged_and_counted_once(
 
     def pieces() -> Iterator[bytes]:
         yield b"x"
-        raise OSError("no room")
+        raise OSError("no space")
 
-    news, answer = await save(pieces())
+    notifications, answer = await save(pieces())
 
     assert answer == SnapshotFailed(DATA_GROUP)
-    assert (news.snapshot_durations.count, news.snapshot_failures) == (0, 1)
+    assert (notifications.snapshot_durations.count, notifications.snapshot_failures) == (0, 1)
     [record] = caplog.records
     assert record.levelno == logging.ERROR
-    assert record.getMessage().endswith("no room")
+    assert record.getMessage().endswith("no space")
 
 
 class WatchedTable(dict[Any, Any]):

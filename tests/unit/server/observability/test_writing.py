@@ -54,13 +54,13 @@ def test_blocked_pipe_drops_lines_and_reports_their_count(
 
 def test_full_disk_drops_lines_and_output_resumes_afterwards(monkeypatch: pytest.MonkeyPatch) -> None:
     written: list[bytes] = []
-    room = [0]
+    free_bytes = [0]
 
     def write(descriptor: int, data: bytes) -> int:
-        taken = min(len(data), room[0])
+        taken = min(len(data), free_bytes[0])
         if not taken:
             raise OSError(errno.ENOSPC, "full")
-        room[0] -= taken
+        free_bytes[0] -= taken
         written.append(data[:taken])
         return taken
 
@@ -69,10 +69,10 @@ def test_full_disk_drops_lines_and_output_resumes_afterwards(monkeypatch: pytest
 
     writer.put("lost")
     writer.flush(60.0)
-    room[0] = 3
+    free_bytes[0] = 3
     writer.put("cut")
     writer.flush(60.0)
-    room[0] = 100
+    free_bytes[0] = 100
     writer.put("whole")
     writer.flush(60.0)
 

@@ -76,13 +76,13 @@ async def test_backup_retries_once_if_the_snapshot_is_corrupt(tmp_path, monkeypa
     assert [path.name for path in tmp_path.iterdir()] == (["made.backup"] if times == 1 else [])
 
 
-def founded(made: Path, directory: Path, **changed):
+def restore_backup(made: Path, directory: Path, **changed):
     wanted = {"cluster": "new", "node": "m1", "now_ms": NOW_MS, "random": Random(1)} | changed
     return restore(made, directory, **wanted)
 
 
 def test_restore_creates_a_single_node_cluster_with_all_data(made, tmp_path):
-    founded(made, tmp_path / "m1")
+    restore_backup(made, tmp_path / "m1")
 
     async def main():
         async with open_database(tmp_path / "m1", node_id="m1", cluster="new") as database:
@@ -99,14 +99,14 @@ def test_restore_creates_a_single_node_cluster_with_all_data(made, tmp_path):
 def test_restore_keeps_the_backups_format_and_older_releases_reject_it(made, tmp_path, monkeypatch):
     with BackupReader(str(made)) as backup:
         format = decode_configuration(backup.meta.configuration).format
-    founded(made, tmp_path / "m1")
+    restore_backup(made, tmp_path / "m1")
 
     with Inspection(tmp_path / "m1") as inspection:
         assert recovering.configuration_of(inspection.groups()[1]).format == format == FORMAT_HIGHEST
 
     monkeypatch.setattr("aegis_replication.log.frames.FORMAT_HIGHEST", FORMAT_HIGHEST - 1)
     with pytest.raises(IncompatibleVersion, match=f"made.backup: .* format {FORMAT_HIGHEST}"):
-        founded(made, tmp_path / "m2")
+        restore_backup(made, tmp_path / "m2")
     assert not (tmp_path / "m2").exists()
 
 
@@ -123,7 +123,7 @@ def test_backup_includes_writes_acknowledged_after_the_last_snapshot(tmp_path):
     for round_ in range(5):
         with BackupReader(str(tmp_path / f"{round_}.backup")) as backup:
             assert f"round {round_}".encode() in b"".join(backup.pieces()), f"backup {round_}"
-    founded(tmp_path / "4.backup", tmp_path / "m1", cluster="again")
+    restore_backup(tmp_path / "4.backup", tmp_path / "m1", cluster="again")
 
 
 def test_backup_restarts_when_the_leader_dies(tmp_path, monkeypatch):
@@ -151,7 +151,7 @@ def test_backup_restarts_when_the_leader_dies(tmp_path, monkeypatch):
     head, killed, counts = asyncio.run(main())
     assert head.node != killed
     assert len(set(counts)) < len(counts), f"never began anew: {counts}"
-    founded(tmp_path / "made.backup", tmp_path / "m1")
+    restore_backup(tmp_path / "made.backup", tmp_path / "m1")
 
 
 def test_backup_overwrites_an_existing_file_only_on_request(tmp_path):
@@ -177,11 +177,11 @@ def test_backup_overwrites_an_existing_file_only_on_request(tmp_path):
 
 def test_restore_never_overwrites_a_data_directory(made, tmp_path):
     directory = tmp_path / "m1"
-    founded(made, directory)
+    restore_backup(made, directory)
     before = {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
 
     with pytest.raises(StorageError, match=r"node m1 of cluster new.*a restore never overwrites data"):
-        founded(made, directory)
+        restore_backup(made, directory)
 
     assert {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()} == before
 
@@ -190,15 +190,15 @@ def test_restore_rejects_a_directory_with_unrelated_files(made, tmp_path):
     (tmp_path / "photo.jpg").write_text("")
 
     with pytest.raises(StorageError, match=r"not empty \(photo\.jpg\)"):
-        founded(made, tmp_path)
+        restore_backup(made, tmp_path)
 
 
 def test_restore_under_the_old_cluster_name_requires_same_cluster(made, tmp_path):
     with pytest.raises(WrongIdentity, match="--same-cluster"):
-        founded(made, tmp_path / "m1", cluster="local")
+        restore_backup(made, tmp_path / "m1", cluster="local")
     assert not (tmp_path / "m1").exists()
 
-    restored = founded(made, tmp_path / "m1", cluster="local", same_cluster=True)
+    restored = restore_backup(made, tmp_path / "m1", cluster="local", same_cluster=True)
 
     assert restored.cluster == "local"
 
@@ -211,7 +211,7 @@ def test_restore_rejects_a_flipped_bit_and_creates_nothing(made, tmp_path, share
     bad.write_bytes(data)
 
     with pytest.raises(CorruptRecord, match=r"bad\.backup: damaged at byte \d+.*another copy"):
-        founded(bad, tmp_path / "m1")
+        restore_backup(bad, tmp_path / "m1")
 
     assert not (tmp_path / "m1").exists()
 
@@ -222,7 +222,7 @@ def test_restore_rejects_a_truncated_backup_and_creates_nothing(made, tmp_path, 
     bad.write_bytes(made.read_bytes()[: int(share * made.stat().st_size)])
 
     with pytest.raises(CorruptRecord, match=r"bad\.backup: damaged at byte \d+"):
-        founded(bad, tmp_path / "m1")
+        restore_backup(bad, tmp_path / "m1")
 
     assert not (tmp_path / "m1").exists()
 
@@ -233,25 +233,25 @@ def test_node_refuses_to_start_after_an_interrupted_restore(made, tmp_path, monk
 
     monkeypatch.setattr("aegis_replication.storage.directory.write_identity", break_)
     with pytest.raises(KeyboardInterrupt):
-        founded(made, tmp_path / "m1")
+        restore_backup(made, tmp_path / "m1")
     monkeypatch.undo()
 
     with pytest.raises(StorageError, match="no identity"):
         asyncio.run(open_database(tmp_path / "m1", node_id="m1", cluster="new").start())
     with pytest.raises(StorageError, match="restore may have been interrupted"):
-        founded(made, tmp_path / "m1")
+        restore_backup(made, tmp_path / "m1")
 
 
 def test_two_restores_of_one_backup_have_different_incarnations(made, tmp_path):
-    first = founded(made, tmp_path / "m1", random=Random(1))
-    second = founded(made, tmp_path / "m2", random=Random(2))
+    first = restore_backup(made, tmp_path / "m1", random=Random(1))
+    second = restore_backup(made, tmp_path / "m2", random=Random(2))
 
     assert first.incarnation != second.incarnation
 
 
 def test_restore_assigns_a_new_cluster_origin_before_the_first_election(made, tmp_path):
     """A node restored from an earlier backup has different entries with the same terms and indexes."""
-    restored = founded(made, tmp_path / "m1")
+    restored = restore_backup(made, tmp_path / "m1")
 
     with Inspection(tmp_path / "m1") as inspection:
         configuration = recovering.configuration_of(inspection.groups()[1])
@@ -261,7 +261,7 @@ def test_restore_assigns_a_new_cluster_origin_before_the_first_election(made, tm
 def test_read_survivor_rejects_a_directory_in_use(made, tmp_path):
     from aegis_replication._server.offline.recovering import read_survivor
 
-    founded(made, tmp_path / "m1")
+    restore_backup(made, tmp_path / "m1")
 
     async def main():
         async with open_database(tmp_path / "m1", node_id="m1", cluster="new"):
