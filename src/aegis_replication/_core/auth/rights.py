@@ -12,7 +12,7 @@ from aegis_replication.state_machine.commands import prefix_end
 
 
 class Prefixes:
-    """The keys that begin with any of some prefixes."""
+    """A set of keys, defined by prefixes."""
 
     __slots__ = ("prefixes",)
 
@@ -20,7 +20,7 @@ class Prefixes:
         self.prefixes = tuple(sorted(prefixes))
 
     def has(self, key: bytes) -> bool:
-        """Return whether `key` is included. Then so is every key that begins with it."""
+        """Return whether `key` is in the set. If so, every key that starts with it is too."""
         return key.startswith(self.prefixes)
 
     def has_range(self, start: bytes, end: bytes | None) -> bool:

@@ -30,7 +30,7 @@ Digest: TypeAlias = Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
 
 
 class _Value(msgspec.Struct, frozen=True, array_like=True):
-    """An array on the wire and on disk."""
+    """The base of values that are encoded as arrays, on the wire and on disk."""
 
 
 class Role(_Value, frozen=True):
@@ -63,7 +63,7 @@ class Account(_Value, frozen=True):
 
 
 class Rules(_Value, frozen=True):
-    """The accounts of a cluster by user name. Without any, everybody is admitted."""
+    """The accounts of a cluster by user name. If there are none, access is unrestricted."""
 
     accounts: dict[str, Account] = {}
     changes: tuple[int, ...] = ()  # ids of the latest changes, to deduplicate retries
@@ -111,35 +111,35 @@ class RemoveUser(_Value, frozen=True, tag="remove user"):
 
 
 class AddToken(_Value, frozen=True, tag="add token"):
-    """Give a user one more token."""
+    """Add a token to a user."""
 
     user: str
     digest: Digest
 
 
 class RevokeToken(_Value, frozen=True, tag="revoke token"):
-    """Make one of a user's tokens invalid."""
+    """Revoke one of a user's tokens."""
 
     user: str
     id: str
 
 
 class GrantRole(_Value, frozen=True, tag="grant role"):
-    """Give a user one more role."""
+    """Grant a role to a user."""
 
     user: str
     role: Role
 
 
 class RevokeRole(_Value, frozen=True, tag="revoke role"):
-    """Take a role from a user."""
+    """Revoke a role from a user."""
 
     user: str
     role: Role
 
 
 class RemoveAllUsers(_Value, frozen=True, tag="remove all users"):
-    """Admit everybody again."""
+    """Remove all users, which turns access control off."""
 
 
 AccessChange: TypeAlias = AddUser | RemoveUser | AddToken | RevokeToken | GrantRole | RevokeRole | RemoveAllUsers
@@ -160,7 +160,7 @@ class AccessReply(_Value, frozen=True):
 
 
 def decode_access(body: bytes) -> AccessRequest:
-    """Return the request in the body of an ACCESS request. Raises InvalidArgument if there is none, or a bad one."""
+    """Decode the body of an ACCESS request. Raises InvalidArgument if it is malformed."""
     try:
         request = msgspec.msgpack.decode(body, type=AccessRequest)
     except UNDECODABLE as error:
@@ -173,7 +173,7 @@ def decode_access(body: bytes) -> AccessRequest:
 
 
 def check_change(change: AccessChange) -> None:
-    """Raise InvalidArgument for a bad name, id or role. The error repeats none of them: one may be a token."""
+    """Raise InvalidArgument for an invalid name, id or role. The message omits the value, which may be a token."""
     if not isinstance(change, RemoveAllUsers) and not _matches(_NAME, change.user):
         raise InvalidArgument(
             "invalid user name: use up to 64 letters, digits, '_', '.', '@' or '-', starting with a letter or digit"
@@ -189,7 +189,7 @@ def check_change(change: AccessChange) -> None:
 
 
 def _matches(pattern: re.Pattern[str], text: Any) -> bool:
-    """Return whether `text` is text of the form `pattern`."""
+    """Return whether `text` is a string that matches `pattern`."""
     return isinstance(text, str) and pattern.fullmatch(text) is not None
 
 

@@ -81,19 +81,19 @@ class Bootstrap:
         )
 
     def may_begin(self, now_ms: float) -> bool:
-        """Whether this node may stand for the first election, or vote in it."""
+        """Return whether this node may campaign or vote in the first election."""
         return self.is_over or (not self.holders and self.has_asked(now_ms))
 
     def has_asked(self, now_ms: float) -> bool:
-        """Whether all others have said what they hold, or had the time to."""
+        """Return whether all other initial voters have reported their logs, or the wait has timed out."""
         return now_ms >= self._until_ms or not (self._waiting or self.is_alone)
 
     def may_elect(self, last_index: LogIndex, now_ms: float, *, is_known: bool) -> bool:
-        """Whether this node may help to elect a node whose log ends at `last_index`, itself or another.
+        """Return whether this node may vote for a candidate, possibly itself, whose log ends at `last_index`.
 
-        `is_known` says that the configuration which this node holds names its very directory. A node that isn't known
-        and was refused may have lost a directory, and with it votes and entries that others count on. A node that was
-        only late at the first start is refused by nobody.
+        `is_known` means that this node's configuration names its current data directory. A node that is unknown and was
+        refused may have lost a directory, and with it votes and entries that others depend on. A node that merely
+        started late is never refused.
         """
         if self.is_refused and not is_known:
             return False

@@ -1,7 +1,4 @@
-"""The roles of a node that wants to lead: a pre-candidate asks whether it could win, a candidate asks for votes.
-
-(Raft Figure 2, "Candidates"; thesis §9.6.)
-"""
+"""The pre-candidate and candidate roles (Raft Figure 2, "Candidates"; thesis §9.6)."""
 
 from typing import ClassVar
 
@@ -23,7 +20,7 @@ from aegis_replication._core.consensus.transition import (
 
 
 class Campaign(Role):
-    """The base of both roles: it counts votes, one for each voter."""
+    """The vote counting that candidates and pre-candidates share."""
 
     __slots__ = ("votes",)
 
@@ -43,13 +40,13 @@ class Campaign(Role):
         return election_outcome(configuration.voters, configuration.outgoing, self.votes)
 
     def count(self, voter: NodeId, granted: bool) -> bool | None:
-        """Count a vote and return the outcome so far. An older refusal that comes late doesn't take back a grant."""
+        """Count a vote, and return the outcome so far. A delayed refusal doesn't cancel a granted vote."""
         if not self.votes.get(voter, False):
             self.votes[voter] = granted
         return self.outcome()
 
     def score(self) -> str:
-        """How many votes this node has, for the log line."""
+        """The current vote count, for the log."""
         configuration = self.state.configuration
         voters = {*configuration.voters, *configuration.outgoing}
         return f"{sum(self.votes.get(voter, False) for voter in voters)} of {len(voters)} votes"
@@ -71,14 +68,14 @@ class Campaign(Role):
 
 
 class PreCandidate(Campaign):
-    """The role that asks whether an election in the next term could be won, without entering that term."""
+    """The role that checks whether it could win an election in the next term, without entering that term."""
 
     __slots__ = ()
 
     name: ClassVar[str] = PRE_CANDIDATE
 
     def enter(self, transition: Transition) -> Transition | None:
-        """Ask all voters. A single voter has its answer already."""
+        """Request a pre-vote from all voters. A sole voter wins immediately."""
         state = self.state
         request = RequestVote(state.term + 1, state.log.last, pre=True)
         for voter in self.electorate():
@@ -86,14 +83,14 @@ class PreCandidate(Campaign):
         return self._decide(self.count(state.node, True))
 
     def on_vote_reply(self, source: NodeId, message: VoteReply) -> Transition | None:
-        """Count a pre-vote. A refusal from a later term doesn't get here: it has ended this role before."""
+        """Count a pre-vote. A refusal from a later term never arrives here, because it ends this role first."""
         state = self.state
         if not message.pre or (message.granted and message.term != state.term + 1):
             return None  # the answer to an earlier pre-vote
         return self._decide(self.count(source, message.granted))
 
     def _decide(self, outcome: bool | None) -> Transition | None:
-        """Stand for election if it can be won, follow if it can't, wait while that is open."""
+        """Become a candidate if the pre-vote is won, or a follower if it is lost."""
         if outcome is None:
             return None
         if outcome:
@@ -109,16 +106,16 @@ class PreCandidate(Campaign):
 
 
 class Candidate(Campaign):
-    """The role that asks for votes in a new term, after giving itself its own (§5.2)."""
+    """The role that starts a new term, votes for itself and requests votes (§5.2)."""
 
     __slots__ = ()
 
     name: ClassVar[str] = CANDIDATE
 
     def enter(self, transition: Transition) -> Transition | None:
-        """Enter the next term, vote for this node, and ask the others once that vote is durable.
+        """Enter the next term, vote for this node, and request votes once that vote is durable.
 
-        Otherwise a candidate that crashes could vote for another in the same term after others have counted on it.
+        Otherwise a candidate could crash and then vote for another node in the same term.
         """
         state = self.state
         state.enter_term(state.term + 1, vote=state.node)

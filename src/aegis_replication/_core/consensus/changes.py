@@ -30,7 +30,7 @@ _ADDRESS = re.compile(r"(?:[^\s:\[\]]+|\[[0-9a-fA-F:.%]+\]):" + _PORT)
 
 
 class AddLearner(msgspec.Struct, frozen=True, gc=False, array_like=True, tag="add"):
-    """Send `node` the log from now on; with `promote` it becomes a voter as soon as it has caught up."""
+    """Start replicating to `node`. With `promote`, it becomes a voter as soon as it has caught up."""
 
     node: NodeId
     address: str = ""  # where its peers connect; empty where names suffice
@@ -39,25 +39,25 @@ class AddLearner(msgspec.Struct, frozen=True, gc=False, array_like=True, tag="ad
 
 
 class Promote(msgspec.Struct, frozen=True, gc=False, array_like=True, tag="promote"):
-    """Make a learner that has caught up a voter."""
+    """Promote a learner that has caught up to a voter."""
 
     node: NodeId
 
 
 class Demote(msgspec.Struct, frozen=True, gc=False, array_like=True, tag="demote"):
-    """Make a voter a learner."""
+    """Demote a voter to a learner."""
 
     node: NodeId
 
 
 class Remove(msgspec.Struct, frozen=True, gc=False, array_like=True, tag="remove"):
-    """Take `node` out of the group: it is sent nothing more, and not listened to."""
+    """Remove `node` from the group. Replication to it stops, and its messages are ignored."""
 
     node: NodeId
 
 
 class Replace(msgspec.Struct, frozen=True, gc=False, array_like=True, tag="replace"):
-    """Add `new`, and once it has caught up make it a voter in the place of `old`, in one joint change."""
+    """Add `new` as a learner. Once it has caught up, it replaces the voter `old` in one joint change."""
 
     old: NodeId
     new: NodeId
@@ -66,7 +66,7 @@ class Replace(msgspec.Struct, frozen=True, gc=False, array_like=True, tag="repla
 
 
 class SetAddress(msgspec.Struct, frozen=True, gc=False, array_like=True, tag="address"):
-    """Note that `node` has another address now."""
+    """Change the address of `node`."""
 
     node: NodeId
     address: str
@@ -93,7 +93,7 @@ def apply_change(configuration: Configuration, change: MemberChange, *, joint: b
 
 
 def promote_learner(configuration: Configuration, node: NodeId) -> Configuration:
-    """Return the next configuration when learner `node` becomes a voter, in the place of whoever it was to replace."""
+    """Return the configuration in which learner `node` is a voter, and the voter that it replaces is removed."""
     draft = _Draft(configuration)
     old = draft.promotions.get(node, "")
     _promote(draft, Promote(node))
@@ -130,9 +130,10 @@ def add_peer_infos(configuration: Configuration, peer_infos: dict[NodeId, PeerIn
 
 
 def raise_format(configuration: Configuration, peer_infos: Mapping[NodeId, PeerInfo]) -> Configuration:
-    """Return `configuration` with the newest format that all members support; itself if that format is no newer.
+    """Return `configuration` with the newest format that all members support, or itself if nothing changes.
 
-    A member that is away blocks the change: it may come back as an older program, and there is no way back.
+    A disconnected member blocks the upgrade, because it may return with an older version and the upgrade is
+    irreversible.
     """
     assert not configuration.is_joint, f"a format raised in a joint configuration: {configuration}"
     told = [peer_infos.get(node) for node in configuration.members]
@@ -143,12 +144,12 @@ def raise_format(configuration: Configuration, peer_infos: Mapping[NodeId, PeerI
 
 
 def is_address(text: str) -> bool:
-    """Whether `text` is host:port, such as 10.0.0.4:7481 or [::1]:7481. Every node must take it for an address."""
+    """Return whether `text` has the form host:port, such as 10.0.0.4:7481 or [::1]:7481. All nodes must agree."""
     return len(text) <= ADDRESS_CHARACTERS_MAX and _ADDRESS.fullmatch(text) is not None
 
 
 class _Draft:
-    """A configuration under change: what a change may touch. All else stays as it is in `old`."""
+    """The mutable fields of a configuration during a change. All other fields are taken from `old`."""
 
     __slots__ = ("addresses", "incarnations", "learners", "old", "origin", "promotions", "voters")
 
@@ -166,9 +167,9 @@ class _Draft:
         return self.voters | self.learners
 
     def check_size(self) -> None:
-        """Raise InvalidArgument if there are too many members, or too many voters once all promotions are done.
+        """Raise InvalidArgument if there are too many members, or would be too many voters after all promotions.
 
-        Only for requests: what follows from them later, by itself, must not fail.
+        Only requests are checked, because the automatic steps that follow them must not fail.
         """
         promised = sum(node in self.learners and old not in self.voters for node, old in self.promotions.items())
         voters = len(self.voters) + promised
@@ -207,7 +208,7 @@ class _Draft:
         return tuple(node for node in (*old.removed, *candidates) if node not in members)[-REMOVED_MAX:]
 
     def set_address(self, node: NodeId, address: str) -> None:
-        """Note where `node` is reached, if that is told."""
+        """Set the address of `node`, if one is given."""
         if address:
             if not is_address(address):
                 raise InvalidArgument(f"address {address!r} of {node}: must be host:port, such as '10.0.0.4:7481'")
@@ -215,7 +216,7 @@ class _Draft:
 
 
 def _add(draft: _Draft, change: AddLearner) -> None:
-    """Add a learner. If the node is a member already, take up what the request says anew."""
+    """Add a learner. If the node is already a member, update it from the request."""
     node = node_id(change.node)
     known = draft.incarnations.get(node, 0)
     if node in draft.voters:
@@ -248,7 +249,7 @@ def _promote(draft: _Draft, change: Promote) -> None:
 
 
 def _demote(draft: _Draft, change: Demote) -> None:
-    """Make a voter a learner. A learner that was to be promoted isn't any more."""
+    """Demote a voter to a learner, or cancel the pending promotion of a learner."""
     if change.node in draft.learners:
         draft.promotions.pop(change.node, None)
         return
@@ -259,7 +260,7 @@ def _demote(draft: _Draft, change: Demote) -> None:
 
 
 def _remove(draft: _Draft, change: Remove) -> None:
-    """Remove a member. Whoever was to take its place becomes an additional voter."""
+    """Remove a member. A learner that was to replace it becomes an additional voter instead."""
     draft.voters.discard(change.node)
     draft.learners.discard(change.node)
     for learner, old in draft.promotions.items():

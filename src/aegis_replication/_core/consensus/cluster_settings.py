@@ -57,9 +57,9 @@ def updated(current: ClusterSettings | None, changes: ClusterSettings) -> Cluste
 def adopted(
     current: ClusterSettings | None, explicit: Sequence[ClusterSettings], voters: int
 ) -> ClusterSettings | None:
-    """Return `current` with each unset value that a majority of all `voters` has among its `explicit` settings.
+    """Return `current`, with each unset value filled in if a majority of `voters` has set it explicitly.
 
-    The majority keeps a single node's setting from becoming the cluster's when that node is elected.
+    The majority prevents a single node's setting from becoming the cluster's when that node is elected.
     """
     common: dict[str, Any] = {}
     for name in SETTING_NAMES:

@@ -7,9 +7,9 @@ from aegis_replication.log import EntryId, ReplicatedLog, SnapshotMeta
 
 
 def compact(state: ReplicaState, meta: SnapshotMeta, keep_entries_from: LogIndex) -> None:
-    """Forget the log below `keep_entries_from`, at most up to this replica's own snapshot.
+    """Discard the entries before `keep_entries_from` that this replica's own snapshot covers.
 
-    Damaged entries go with it in any case, as far as the snapshot reaches: it holds what they did.
+    Damaged entries that the snapshot covers are always discarded.
     """
     log = state.log
     assert meta.index <= state.applied_to, f"snapshot {meta.id} is ahead of applied {state.applied_to}"
@@ -20,7 +20,7 @@ def compact(state: ReplicaState, meta: SnapshotMeta, keep_entries_from: LogIndex
 
 
 def is_contradicted(log: ReplicatedLog, meta: SnapshotMeta) -> bool:
-    """Whether another entry is committed here where a leader's snapshot ends."""
+    """Return whether the last entry of a leader's snapshot conflicts with a committed entry of this log."""
     return log.base.index < meta.index <= log.committed and log.term_at(meta.index) != meta.term
 
 

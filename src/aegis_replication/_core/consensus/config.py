@@ -25,7 +25,7 @@ class InFile(NamedTuple):
 
 
 class Setting(NamedTuple):
-    """The description of an attribute of RaftConfig. Its default stands in the signature of `RaftConfig.__init__`."""
+    """The metadata of a RaftConfig attribute. The default is in the signature of `RaftConfig.__init__`."""
 
     unit: str
     about: str
@@ -257,7 +257,7 @@ class RaftConfig:
 
 
 def _name(key: str, value: int | str) -> NodeId:
-    """Return the node id that `value` stands for. Raises ConfigError, naming `key`."""
+    """Convert `value` to a node id. Raises ConfigError, which names `key`."""
     try:
         return node_id(value)
     except InvalidArgument as error:
@@ -265,7 +265,7 @@ def _name(key: str, value: int | str) -> NodeId:
 
 
 def _peers(peers: Any) -> tuple[set[NodeId], dict[NodeId, str]]:
-    """Return the ids in `peers`, a list or a mapping, and the addresses that come with them. Raises ConfigError."""
+    """Return the ids and addresses in `peers`, a list or a mapping. Raises ConfigError."""
     if isinstance(peers, str | bytes) or not isinstance(peers, Iterable):
         raise ConfigError(f"peers = {peers!r}: must be a list of ids or a mapping of ids to 'host:port'; try [2, 3]")
     if not isinstance(peers, Mapping):
@@ -279,7 +279,7 @@ def _peers(peers: Any) -> tuple[set[NodeId], dict[NodeId, str]]:
 
 
 def _election_timeout(both: Any, least: Duration | None, most: Duration | None) -> tuple[float, float]:
-    """Return the bounds in ms that the three arguments say together; a named bound goes before `both`."""
+    """Return the bounds of the election timeout in ms. An explicit bound takes precedence over `both`."""
     low: Duration
     high: Duration
     if both is None:
@@ -298,7 +298,7 @@ def _election_timeout(both: Any, least: Duration | None, most: Duration | None) 
 
 
 def _milliseconds(key: str, value: Any, good: float) -> float:
-    """Return a duration in ms. Raises ConfigError, naming `key` and proposing `good`."""
+    """Convert a duration to ms. Raises ConfigError, which names `key` and suggests `good`."""
     if isinstance(value, timedelta):
         value = value / timedelta(milliseconds=1)
     if isinstance(value, bool) or not isinstance(value, int | float):
@@ -309,7 +309,7 @@ def _milliseconds(key: str, value: Any, good: float) -> float:
 
 
 def _count(name: str, value: Any) -> int:
-    """Return `value` if the attribute `name` can have it. Raises ConfigError."""
+    """Return `value` if it is within the bounds of the attribute `name`. Raises ConfigError."""
     setting, good = SETTINGS[name], DEFAULTS[name]
     if isinstance(value, bool) or not isinstance(value, int):
         raise ConfigError(f"{name} = {value!r}: must be a whole number of {setting.unit}; try {good}")
@@ -319,7 +319,7 @@ def _count(name: str, value: Any) -> int:
 
 
 def _format(value: Any) -> int:
-    """Return `value` if this program knows that format. Raises ConfigError."""
+    """Return `value` if it is a supported entry format. Raises ConfigError."""
     if isinstance(value, bool) or not isinstance(value, int) or not FORMAT_LOWEST <= value <= FORMAT_HIGHEST:
         known = f"this release supports formats {FORMAT_LOWEST} to {FORMAT_HIGHEST}"
         raise ConfigError(f"format_highest = {value!r}: {known}; try {FORMAT_HIGHEST}")

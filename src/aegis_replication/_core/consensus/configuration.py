@@ -37,7 +37,7 @@ A program that doesn't know them would skip the field and admit everybody. It st
 
 
 class Configuration(msgspec.Struct, frozen=True, array_like=True):
-    """The members of a group. On the wire and disk an array: later fields go to the end, with a default."""
+    """The members of a group. It is encoded as an array, so a new field must come last and have a default."""
 
     voters: tuple[NodeId, ...] = ()
     outgoing: tuple[NodeId, ...] = ()  # the old voters while a change is under way (joint consensus); else none
@@ -59,7 +59,7 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def members(self) -> frozenset[NodeId]:
-        """Voters of both halves, and learners."""
+        """All members: the voters of both halves of a joint configuration, and the learners."""
         return frozenset((*self.voters, *self.outgoing, *self.learners))
 
     @property
@@ -68,15 +68,15 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True):
         return bool(self.outgoing)
 
     def is_voter(self, node: NodeId) -> bool:
-        """Whether `node` has a vote in either half."""
+        """Return whether `node` is a voter in either half of the configuration."""
         return node in self.voters or node in self.outgoing
 
     def requiring_lift(self) -> "Configuration":
-        """Return this configuration with `needs_lift` set, in a format that excludes programs without the lift."""
+        """Return a copy with `needs_lift` set, in a format that excludes versions without the revision lift."""
         return msgspec.structs.replace(self, needs_lift=True, format=max(self.format, FORMAT_COORDINATION))
 
     def encode(self) -> bytes:
-        """The payload of a CONFIGURATION entry; equal configurations give equal bytes on every node."""
+        """Return the payload of a CONFIGURATION entry. Equal configurations have equal bytes on every node."""
         stored = msgspec.structs.replace(self, format=self.format + _WITH_ACCESS) if self.access else self
         fields = list(msgspec.structs.astuple(stored))
         while len(fields) > _FIELDS_ALWAYS_WRITTEN and not fields[-1]:
@@ -101,7 +101,7 @@ def make_configuration(
     removed: Iterable[NodeId] = (),
     settings: ClusterSettings | None = None,
 ) -> Configuration:
-    """Make a configuration in canonical order, so that every node which is given the same members makes equal bytes."""
+    """Return a configuration in canonical order, so that the same members are always encoded as the same bytes."""
     return Configuration(
         tuple(sorted(set(voters))),
         tuple(sorted(set(outgoing))),
@@ -121,7 +121,7 @@ def make_configuration(
 
 
 def decode_configuration(payload: bytes | memoryview) -> Configuration:
-    """Return the configuration in an entry's payload or a snapshot's head. Raises ProtocolError when it is none."""
+    """Decode the configuration in an entry's payload or a snapshot's header. Raises ProtocolError if malformed."""
     try:
         configuration: Configuration = _DECODER.decode(payload)
         if configuration.access:
@@ -136,10 +136,10 @@ _DECODER: "msgspec.msgpack.Decoder[Any]" = msgspec.msgpack.Decoder(Configuration
 
 
 class ConfigurationStack:
-    """The configurations a replica may still need: the newest applied one and every later one in its log.
+    """The configurations that a replica may still need: the newest applied one, and all later ones in its log.
 
-    A configuration is in force as soon as it is appended, committed or not (thesis §4.1); so a truncated log must be
-    able to fall back, over several of them if need be.
+    A configuration takes effect when it is appended, even before it is committed (thesis §4.1). Truncating the log may
+    therefore revert one or more of them.
     """
 
     __slots__ = ("_held", "current", "has_several", "members")
@@ -161,12 +161,12 @@ class ConfigurationStack:
 
     @property
     def held(self) -> list[Configuration]:
-        """All of them, oldest first."""
+        """All retained configurations, oldest first."""
         return [configuration for _, configuration in self._held]
 
     @property
     def oldest(self) -> Configuration:
-        """The newest configuration that is applied: committed, and never rolled back."""
+        """The newest applied configuration, which is committed and never rolled back."""
         return self._held[0][1]
 
     @property
@@ -175,7 +175,7 @@ class ConfigurationStack:
         return self._held[-1][0]
 
     def may_vote(self, node: NodeId, committed: LogIndex = 0) -> bool:
-        """Whether `node` is a voter by a configuration that is in force, or may return: none before `committed` can."""
+        """Return whether `node` is a voter in the current configuration, or in one that a truncation could restore."""
         for at, configuration in reversed(self._held):
             if configuration.is_voter(node):
                 return True
@@ -188,15 +188,16 @@ class ConfigurationStack:
         return sum(at.index > committed for at, _ in self._held)
 
     def before(self, index: LogIndex) -> Configuration:
-        """The configuration in force before the one of entry `index`; that one itself if nothing earlier is held."""
+        """Return the configuration before the one in entry `index`, or that one if no earlier one is retained."""
         earlier = [configuration for at, configuration in self._held if at.index < index]
         return earlier[-1] if earlier else self._held[0][1]
 
     def knows(self, node: NodeId, incarnation: int) -> bool:
-        """Whether the newest configuration that has `node` means the data directory `incarnation`.
+        """Return whether the newest configuration that includes `node` refers to the data directory `incarnation`.
 
-        It does, too, if it came from a leader and names no directory: so a node is added whose directory isn't known. A
-        node that is being removed counts until that is applied: it may be the only one that holds the entry.
+        A leader's configuration that names no directory matches any, so that a node with an unknown directory can be
+        added. A node that is being removed counts until the removal is applied, because it may hold the only copy of
+        that entry.
         """
         having = [configuration for configuration in self.held if node in configuration.members]
         known = having[-1].incarnations.get(node) if having else None
@@ -240,24 +241,24 @@ class ConfigurationStack:
         return None
 
     def __len__(self) -> int:
-        """How many configurations are held."""
+        """Return the number of retained configurations."""
         return len(self._held)
 
     def at(self, index: LogIndex) -> tuple[EntryId, Configuration]:
-        """The configuration in force at applied entry `index`."""
+        """Return the configuration that was in force at the applied entry `index`."""
         for at, configuration in reversed(self._held):
             if at.index <= index:
                 return at, configuration
         raise AssertionError(f"no configuration is held for entry {index}, the oldest is from {self._held[0][0]}")
 
     def push(self, at: EntryId, configuration: Configuration) -> None:
-        """Put `configuration` in force: its entry was appended at `at`."""
+        """Make `configuration`, which was appended as entry `at`, the current one."""
         assert at.index > self.index, f"configuration {at} after one at {self.index}"
         self._held.append((at, configuration))
         self._refresh()
 
     def roll_back(self, log: ReplicatedLog) -> bool:
-        """Go back before the configurations that `log` no longer holds; says whether there were any."""
+        """Drop the configurations that `log` no longer contains, and return whether there were any."""
         count = len(self._held)
         while len(self._held) > 1:
             at = self._held[-1][0]
@@ -270,7 +271,7 @@ class ConfigurationStack:
         return True
 
     def forget_before(self, applied: LogIndex) -> None:
-        """Forget what was in force before the configuration at entry `applied`, which was applied."""
+        """Drop the configurations that precede the one in force at entry `applied`."""
         count = len(self._held)
         while len(self._held) > 1 and self._held[1][0].index <= applied:
             del self._held[0]
@@ -278,7 +279,7 @@ class ConfigurationStack:
             self._refresh()
 
     def reset(self, at: EntryId, configuration: Configuration) -> None:
-        """Start over from a snapshot's configuration."""
+        """Replace all configurations with that of a snapshot."""
         self._held = [(at, configuration)]
         self._refresh()
 

@@ -1,10 +1,10 @@
 """Leadership confirmation: heartbeat rounds, the reads that wait for them, and the lease (thesis §6.4).
 
-A round is one question to the followers, "am I still your leader?". Its number travels with every append, and each
-answer names the highest round that the follower has seen.
+In a round, the leader asks its followers to confirm that it still leads. Every append carries the round's number, and
+every reply carries the highest round that the follower has seen.
 
-A majority's answers confirm a round. So the first round after a heartbeat goes to all followers, and later ones only to
-those that answered first. If one of these fails, the next heartbeat carries the round to the others.
+Replies from a majority confirm a round. The first round after a heartbeat goes to all followers, and later ones only to
+those that replied first. If one of these fails, the next heartbeat carries the round to the others.
 """
 
 from collections.abc import Mapping
@@ -40,13 +40,13 @@ class Contact:
         self.lease = LeaderLease()
 
     def update_members(self, progress: Mapping[NodeId, Progress]) -> None:
-        """Count the answers of this node and of those that `progress` names, and nobody else's."""
+        """Count replies only from this node and from the members in `progress`."""
         self.rounds = {peer: each.round for peer, each in progress.items()}
         self.rounds[self._state.node] = self.round
         self.responders = None
 
     def begin_round(self) -> None:
-        """Begin a round. It asks with the next append to each follower; this node answers at once."""
+        """Begin a round, which the next append to each follower carries. This node confirms it immediately."""
         self.round += 1
         self.rounds[self._state.node] = self.round
 
@@ -84,7 +84,7 @@ class Contact:
             self.lease.on_answered(jointly_committed(configuration.voters, configuration.outgoing, knowing))
 
     def read(self, ticket: int, *, by_lease: bool = True) -> None:
-        """Serve a read by the lease (§6.4.1); without one it waits for the next round (§6.4)."""
+        """Serve a read under the lease (§6.4.1). Without a lease, queue it for the next round (§6.4)."""
         state = self._state
         until_ms = self.lease_until_ms if by_lease else NEVER
         if state.now_ms < until_ms:

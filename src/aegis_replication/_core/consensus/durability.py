@@ -65,10 +65,10 @@ class PersistentState:
     # --- changes ---
 
     def enter_term(self, term: Term, vote: NodeId | None = None) -> None:
-        """Go to a later term, with a vote for nobody yet, or for `vote`.
+        """Enter a later term, optionally with a `vote`.
 
-        Promises of the earlier term are dropped: whoever they were for has no use for them, and an acknowledgement
-        among them could help to commit, there, what this node is about to replace.
+        Messages held for the earlier term are dropped. They are obsolete, and an acknowledgement among them could help
+        to commit entries that this node is about to overwrite.
         """
         assert term > self.term, f"term would go from {self.term} to {term}"
         self._promises.clear()
@@ -77,7 +77,7 @@ class PersistentState:
         self._hard_state_write = self._write_number + 1
 
     def vote_for(self, candidate: NodeId) -> None:
-        """Give this term's only vote (Figure 2, RequestVote)."""
+        """Record this node's only vote of the current term (Figure 2, RequestVote)."""
         assert self.voted_for in (None, candidate), f"second vote in term {self.term}: {self.voted_for}, {candidate}"
         if self.voted_for is None:
             self.voted_for = candidate
@@ -89,7 +89,7 @@ class PersistentState:
         self._hard_state_write = self._write_number + 1
 
     def keep_snapshot(self, meta: SnapshotMeta, keep_from: LogIndex, *, reset: bool = False) -> None:
-        """Have it written that a durable snapshot stands for the log below `keep_from`; with `reset`, for all of it."""
+        """Persist that a durable snapshot replaces the log before `keep_from`, or all of it if `reset`."""
         if self._snapshot_point is not None:
             reset = reset or self._snapshot_point[2]
         self._snapshot_point = (meta, keep_from, reset)
@@ -97,18 +97,18 @@ class PersistentState:
     # --- messages ---
 
     def send(self, target: NodeId, message: Message) -> None:
-        """Send what doesn't depend on this node's disk."""
+        """Send a message that doesn't depend on persistent state."""
         self.output.messages.append((target, message))
 
     def reply(self, target: NodeId, message: Message) -> None:
-        """Send what relies on term and vote alone: at once if they are durable, else as soon as they are (§5.1)."""
+        """Send a message as soon as the current term and vote are durable (§5.1)."""
         if self._hard_state_write:
             self._send_after(self._hard_state_write, target, message)
         else:
             self.output.messages.append((target, message))
 
     def promise(self, target: NodeId, message: Message) -> None:
-        """Send what relies on all that this replica has taken so far, entries and snapshots too, once it is durable."""
+        """Send a message as soon as all changes so far, including entries and snapshots, are durable."""
         number = self._hard_state_write
         if self.log.has_unwritten or self._snapshot_point is not None:
             number = self._write_number + 1
@@ -117,9 +117,9 @@ class PersistentState:
         self._send_after(number, target, message)
 
     def _send_after(self, number: int, target: NodeId, message: Message) -> None:
-        """Send `message` once write `number` is durable (0: now).
+        """Send `message` once write `number` is durable; 0 means immediately.
 
-        If the same message waits last already, as it may while the disk is slow, it is sent once.
+        Consecutive duplicates, which occur while the disk is slow, are sent once.
         """
         if not number:
             self.output.messages.append((target, message))
@@ -129,7 +129,7 @@ class PersistentState:
     # --- writes ---
 
     def take_write(self) -> LogWrite | None:
-        """Hand out all that is to be made durable and wasn't handed out yet, as one numbered write."""
+        """Return all changes since the previous call as one numbered write."""
         log = self.log
         next_number = self._write_number + 1
         is_hard_state_new = self._hard_state_write == next_number
@@ -148,7 +148,7 @@ class PersistentState:
         return LogWrite(self.group, next_number, hard_state, entries, keep_from, meta, reset, repairs)
 
     def on_persisted(self, number: int) -> list[Message]:
-        """Send what waited for the writes up to `number`: they are durable. Returns the messages to this node."""
+        """Release the messages that waited for the writes up to `number`. Return those addressed to this node."""
         assert number <= self._write_number, (
             f"write {number} is durable, the last one handed out is {self._write_number}"
         )
@@ -170,15 +170,15 @@ class PersistentState:
 
     @property
     def is_writing(self) -> bool:
-        """Whether a write was handed out and isn't durable yet."""
+        """Whether the host has taken a write that isn't durable yet."""
         return bool(self._writes)
 
     @property
     def is_term_durable(self) -> bool:
-        """Whether the disk holds the present term and vote."""
+        """Whether the current term and vote are durable."""
         return not self._hard_state_write
 
     @property
     def unfinished_write_ms(self) -> float:
-        """For how long the oldest unfinished write has been on its way; 0 without one."""
+        """Return the age of the oldest unfinished write, or 0 if there is none."""
         return self.now_ms - self._writes[0][1] if self._writes else 0.0

@@ -1,4 +1,4 @@
-"""The follower: takes a leader's entries and snapshots, and answers candidates.
+"""The follower role, which accepts a leader's entries and snapshots, and answers candidates.
 
 (Raft Figure 2, "Followers" and AppendEntries; §5.2, §5.3, §7.)
 """
@@ -29,7 +29,7 @@ CONFIGURATION = int(Kind.CONFIGURATION)
 
 
 class Follower(Role):
-    """The role in which every replica begins. It asks to lead when it hears no leader (§5.2)."""
+    """The initial role of every replica. It starts a pre-vote if it doesn't hear from a leader (§5.2)."""
 
     __slots__ = (
         "_has_deferred",
@@ -67,11 +67,11 @@ class Follower(Role):
     # --- AppendEntries ---
 
     def on_append_entries(self, source: NodeId, message: AppendEntries) -> None:
-        """Take a leader's entries, or its heartbeat (Figure 2, AppendEntries 2 to 5).
+        """Handle a leader's entries or heartbeat (Figure 2, AppendEntries 2 to 5).
 
-        A heartbeat is answered at once, entries after the flush. If they bring a new round, or the disk is busy with
-        earlier entries, contact is told at once and the acknowledgement follows: a slow disk must not look like a lost
-        follower.
+        A heartbeat is answered immediately, and entries after their flush. If the entries carry a new round, or the
+        disk is busy with earlier ones, an immediate reply confirms contact and the acknowledgement follows. A slow disk
+        therefore doesn't look like a failed follower.
         """
         if not self._follow(source):
             return
@@ -124,7 +124,7 @@ class Follower(Role):
             self._acknowledge(self.state.leader)
 
     def _follow(self, leader: NodeId) -> bool:
-        """Note that this term's leader lives; False if another node leads it: a term has one leader (§5.2)."""
+        """Record contact with this term's leader. Return False if another node is known to lead this term (§5.2)."""
         state = self.state
         if state.leader != leader:
             if state.leader is not None:
@@ -139,7 +139,7 @@ class Follower(Role):
         return True
 
     def _acknowledge(self, leader: NodeId) -> None:
-        """Tell `leader` the highest round seen, and how much of its log this disk holds."""
+        """Send `leader` the highest round seen and the last durable entry that matches its log."""
         durable = self.state.log.durable
         matched = durable if durable < self.verified else self.verified
         if matched > self.acknowledged:
@@ -148,12 +148,12 @@ class Follower(Role):
         self.state.reply(leader, AppendReply(self.state.term, self.round, matched))
 
     def _refuse(self, leader: NodeId, previous: EntryId) -> None:
-        """Tell `leader` where the logs might meet, as they don't at `previous`: whole terms are skipped (§5.3)."""
+        """Reject an append that doesn't match at `previous`, with a hint that skips the conflicting term (§5.3)."""
         hint = self.state.log.last_at_most(previous.index, previous.term)
         self.state.reply(leader, AppendReply(self.state.term, self.round, 0, previous.index, hint))
 
     def _adopt(self, message: AppendEntries) -> bool:
-        """Take the entries, and the configurations among them. If they make no sense, take nothing and return False."""
+        """Append the entries and apply their configurations. If they are invalid, change nothing and return False."""
         state = self.state
         log = state.log
         try:
@@ -191,7 +191,7 @@ class Follower(Role):
     # --- InstallSnapshot ---
 
     def on_install_snapshot(self, source: NodeId, message: InstallSnapshot) -> None:
-        """Have a chunk of the leader's snapshot stored, unless this log holds all that the snapshot stands for (§7)."""
+        """Ask the host to store a chunk of the leader's snapshot, unless this log already covers the snapshot (§7)."""
         if not self._follow(source):
             return
         state, meta = self.state, message.meta
@@ -215,7 +215,7 @@ class Follower(Role):
             self.state.reply(self.state.leader, SnapshotReply(self.state.term, snapshot, next_offset))
 
     def on_installed(self, snapshot: EntryId) -> None:
-        """Tell the leader that this log holds `snapshot` or starts at it, once that is durable."""
+        """Acknowledge `snapshot` to the leader as soon as its installation is durable."""
         state = self.state
         log = state.log
         self.verified = max(self.verified, log.committed)
@@ -226,7 +226,7 @@ class Follower(Role):
     # --- reads ---
 
     def read(self, ticket: int) -> None:
-        """Ask the leader which entry the read of `ticket` has to wait for (thesis §6.4)."""
+        """Request the read index for `ticket` from the leader (thesis §6.4)."""
         state = self.state
         assert state.leader is not None, "a follower without a leader takes a read"
         number = state.draw_read_number()
@@ -234,7 +234,7 @@ class Follower(Role):
         state.reply(state.leader, ReadIndex(state.term, number))
 
     def _ask_again(self) -> None:
-        """Repeat unanswered questions, which may be lost. An answer to a number was made after its first question."""
+        """Resend unanswered ReadIndex requests. Any reply is newer than the first request, and so is valid."""
         state = self.state
         assert state.leader is not None, "asks nobody"
         least_ms = state.now_ms - 2 * state.config.heartbeat_interval_ms
@@ -244,7 +244,7 @@ class Follower(Role):
                 state.reply(state.leader, ReadIndex(state.term, number))
 
     def on_read_index_reply(self, source: NodeId, message: ReadIndexReply) -> None:
-        """Release the read that the leader has answered, to be served at the entry that the answer names."""
+        """Release a read, to be served once the read index in the leader's reply is applied."""
         state = self.state
         asked = self.asked.pop(message.number, None) if source == state.leader else None
         if asked is None:
@@ -254,11 +254,11 @@ class Follower(Role):
         state.output.reads.append((ticket, message.index))
 
     def leave(self) -> str:
-        """Drop the reads that wait for this leader: whoever asked must ask again."""
+        """Drop the reads that wait for this leader. Their callers must retry."""
         return self._drop_reads()
 
     def _drop_reads(self) -> str:
-        """Drop the reads that wait for this leader; returns how many, for the log line."""
+        """Drop the reads that wait for this leader, and return their number for the log."""
         count = len(self.asked)
         self.state.output.lost_reads += [ticket for ticket, _, _ in self.asked.values()]
         self.asked.clear()
@@ -267,7 +267,7 @@ class Follower(Role):
     # --- elections ---
 
     def on_request_vote(self, source: NodeId, message: RequestVote) -> None:
-        """Answer a candidate. If it gets the vote, it also gets the time to win (Figure 2, Followers)."""
+        """Answer a vote request. Granting the vote resets the election timer (Figure 2, Followers)."""
         state = self.state
         if message.pre:
             voting.answer_pre_vote(state, source, message, is_leader_fresh=self.has_fresh_leader())
@@ -286,7 +286,7 @@ class Follower(Role):
         return to_candidate(f"leader {source} transferred leadership", force=True)
 
     def on_deadline(self) -> Transition | None:
-        """Ask to lead: no leader was heard, and no vote given, for an election timeout (§5.2)."""
+        """Start a pre-vote, because an election timeout has passed without a leader or a granted vote (§5.2)."""
         state = self.state
         why = f"lost contact with leader {state.leader}" if state.leader is not None else "no known leader"
         if voting.holds_votes(state):  # also from itself
@@ -307,10 +307,9 @@ class Follower(Role):
         return to_pre_candidate(why) if state.config.pre_vote else to_candidate(why)
 
     def on_peer_disconnected(self, peer: NodeId) -> None:
-        """If the leader's connection has ended, ask early whether an election would be won. Start none without asking.
+        """Schedule an early pre-vote if the connection to the leader has closed.
 
-        All who have lost the leader ask within a heartbeat interval, each in a slot of its own, so that the vote isn't
-        split.
+        Each follower uses its own time slot within one heartbeat interval, which avoids a split vote.
         """
         state = self.state
         if peer != state.leader:
@@ -355,7 +354,7 @@ def _check_entries(previous: EntryId, entries: Sequence[Entry], term: int) -> li
 
 
 def _is_possible(meta: SnapshotMeta, term: int) -> bool:
-    """Whether a leader of `term` can have such a snapshot."""
+    """Return whether a leader of `term` could have this snapshot."""
     try:
         decode_configuration(meta.configuration)
     except ProtocolError:

@@ -1,7 +1,7 @@
 """An upper bound on the staleness of a replica's applied state, based on the local clock (thesis §6.4).
 
-A proof says: every write that was acknowledged before `since_ms` is in the entries up to `index`. It is the answer to
-"which index must a read wait for" when the question was asked at `since_ms`; such a fact stays true for ever.
+A proof states that every write acknowledged before `since_ms` is in the entries up to `index`. It is the read index of
+a read that started at `since_ms`, and remains true forever.
 """
 
 from collections import deque
@@ -16,7 +16,7 @@ _PROOFS_MAX: Final = 64
 
 
 class Freshness:
-    """The proofs of one replica that may still be the best one."""
+    """The freshness proofs of one replica that no other proof supersedes."""
 
     __slots__ = ("_applied_since_ms", "_first_leader", "_may_show", "_proofs", "_started_at")
 
@@ -34,7 +34,7 @@ class Freshness:
     def prove(self, since_ms: float, index: LogIndex) -> None:
         """Add a proof that every write acknowledged before `since_ms` is in the entries up to `index`.
 
-        It is ignored if it says less than an earlier one.
+        A proof that is weaker than an earlier one is ignored.
         """
         proofs = self._proofs
         if since_ms <= (proofs[-1][0] if proofs else self._applied_since_ms):
@@ -45,9 +45,9 @@ class Freshness:
             proofs.append((since_ms, index))
 
     def until_ms(self, age_ms: float, applied: LogIndex) -> float:
-        """Until when the state at `applied` holds every write that was acknowledged more than `age_ms` before.
+        """Return the time until which the state at `applied` is at most `age_ms` stale.
 
-        The node's own clock measures the age; a slow one makes it look younger, so that much is taken off.
+        The result allows for a local clock that runs slow.
         """
         proofs = self._proofs
         while proofs and proofs[0][1] <= applied:
@@ -55,16 +55,16 @@ class Freshness:
         return self._applied_since_ms + age_ms * (1 - CLOCK_ERROR)
 
     def on_leader(self, term: Term, committed: LogIndex) -> None:
-        """Note that `term` has a leader, which has committed so far. Only the first one of this process counts."""
+        """Record the term and commit index of the first leader that this process sees. Later calls are ignored."""
         if self._first_leader is None:
             self._first_leader = (term, committed)
 
     def may_show(self, applied: EntryId) -> bool:
-        """Whether the state at `applied` may be shown to readers who take any committed state.
+        """Return whether the state at `applied` may serve reads that accept any committed state.
 
-        A replica that has just started shows its last snapshot, which is older than what it showed before; a newcomer
-        shows the beginnings of its log. Both wait until they have applied all that their log held at their start, all
-        that the first leader had committed, and an entry of that leader's term: it follows everything committed before.
+        A restarted replica begins at its last snapshot, which is older than the state that it served before. A new
+        member begins with an almost empty log. Both wait until they have applied their log as of the start, the first
+        leader's commit index, and an entry of that leader's term, which follows all earlier committed entries.
         """
         if not self._may_show and self._first_leader is not None:
             term, committed = self._first_leader

@@ -23,9 +23,9 @@ class Watermarks(NamedTuple):
 
 
 def check(raft: Raft, since: Watermarks | None = None) -> Watermarks:
-    """Assert the local invariants of `raft`, and, with the marks of an earlier check, that nothing fell.
+    """Assert the local invariants of `raft`, and that no watermark has decreased since an earlier check.
 
-    Cheap enough for a simulator's every step: it looks at the ends of the log, not along it.
+    Only the ends of the log are examined, so the simulator can afford this check after every step.
     """
     log = raft.log
     _check_log(raft)
@@ -49,7 +49,7 @@ def check(raft: Raft, since: Watermarks | None = None) -> Watermarks:
 
 
 def _check_log(raft: Raft) -> None:
-    """Assert the order of the log's marks, and that terms, format and configuration fit it."""
+    """Assert that the log's indexes are in order, and consistent with the term, format and configuration."""
     log, stack = raft.log, raft.configurations
     base, last, committed, durable = log.base, log.last, log.committed, log.durable
     assert base.index <= committed <= last.index, f"{base} <= {committed} <= {last}"
@@ -69,7 +69,7 @@ def _check_log(raft: Raft) -> None:
 
 
 def _check_since(marks: Watermarks, since: Watermarks) -> None:
-    """Assert that no mark is lower than in `since`, and that a vote stays the same within its term."""
+    """Assert that no watermark is lower than in `since`, and that the vote hasn't changed within a term."""
     assert marks.term >= since.term, f"term fell from {since.term} to {marks.term}"
     assert marks.committed >= since.committed, f"commit index fell from {since.committed} to {marks.committed}"
     assert marks.applied_to >= since.applied_to, f"applied fell from {since.applied_to} to {marks.applied_to}"
@@ -82,7 +82,7 @@ def _check_since(marks: Watermarks, since: Watermarks) -> None:
 
 
 def _check_leader(raft: Raft, role: Leader) -> None:
-    """Assert what a leader knows of itself and of each follower."""
+    """Assert the invariants of a leader's own state and of each follower's progress."""
     log, last_index = raft.log, raft.log.last_index
     followers, matches = role.replication.progress, role.replication.matches
     assert raft.leader == raft.node, f"leads and follows {raft.leader}"

@@ -1,7 +1,7 @@
-"""The leader: takes proposals, commits what a majority holds, and decides when to stop leading.
+"""The leader role, which accepts proposals, commits entries, and decides when to step down.
 
-(Raft Figure 2, "Leaders"; §5.3, §5.4.2; thesis §6.2 for stepping down.) Its parts are `replication`, which copies the
-log, `contact`, which knows that this node still leads, `membership` and `leadership_transfer`.
+(Raft Figure 2, "Leaders"; §5.3, §5.4.2; thesis §6.2.) It delegates to `replication` (copying the log), `contact`
+(confirming leadership), `membership` and `leadership_transfer`.
 """
 
 from collections.abc import Callable, Collection
@@ -84,7 +84,7 @@ class Leader(Role):
         self._is_refused = False
 
     def enter(self, transition: Transition) -> None:
-        """Begin the term with a no-op: what earlier terms left commits together with it (§5.4.2, §8)."""
+        """Begin the term with a no-op, whose commit also commits the entries of earlier terms (§5.4.2, §8)."""
         self.state.leader = self.state.node
         self.state.freshness.on_leader(self.state.term, self.state.log.committed)
         self.state.note_origin()
@@ -92,7 +92,7 @@ class Leader(Role):
         self.propose(NO_OP, b"")
 
     def leave(self) -> str:
-        """Drop the reads that wait: whoever asked must ask again. Returns what is lost, for the log line."""
+        """Drop the pending reads, whose callers must retry. Return a description of them for the log."""
         count = len(self.contact.reads)
         return f"; {count} waiting {'read' if count == 1 else 'reads'} dropped" if count else ""
 
@@ -113,7 +113,7 @@ class Leader(Role):
         return self._append(decode_configuration(payload))
 
     def _append(self, configuration: Configuration) -> Entry:
-        """Append `configuration`, which is in force from then on (thesis §4.1)."""
+        """Append `configuration`, which takes effect immediately (thesis §4.1)."""
         state = self.state
         format = state.configurations.current.format  # whoever doesn't know the new one can read that, and refuse
         assert configuration.format >= format, f"from format {format} back to {configuration.format}"
@@ -124,7 +124,7 @@ class Leader(Role):
         return entry
 
     def _update_members(self, next_index: LogIndex) -> None:
-        """Speak with the members of all configurations held. `next_index`: the next entry for newcomers."""
+        """Replicate to the members of all retained configurations. New members start at `next_index`."""
         self.replication.update_members(next_index)
         self.contact.update_members(self.replication.progress)
 
@@ -134,7 +134,7 @@ class Leader(Role):
         self.contact.update_members(self.replication.progress)
 
     def propose_change(self, change: MemberChange, *, joint: bool) -> Entry | None:
-        """Append the first configuration on the way to `change`; None when it is so already (thesis §4.1)."""
+        """Append the first configuration of `change`. Return None if the change is already in effect (thesis §4.1)."""
         if self.leadership_transfer is not None:
             raise ChangePending(
                 f"leadership is being transferred to {self.leadership_transfer.target}: try again shortly"
@@ -143,7 +143,7 @@ class Leader(Role):
         return None if wanted is None else self._append(wanted)
 
     def set_lease(self, lease_ms: int) -> Entry | None:
-        """Append a configuration with a lease of `lease_ms` (0: none); None when it is so already."""
+        """Append a configuration with a lease of `lease_ms` (0: none). Return None if the lease is unchanged."""
         self._check_change()
         configuration = self.state.configuration
         if configuration.lease_ms == lease_ms:
@@ -166,7 +166,7 @@ class Leader(Role):
         return self._append(msgspec.structs.replace(configuration, settings=settings))
 
     def change_access(self, change: Callable[[bytes], bytes]) -> None:
-        """Append a configuration with the access rules that `change` makes of the present ones, if they differ."""
+        """Apply `change` to the access rules, and append a configuration if the result differs."""
         self._check_change()
         configuration = self.state.configuration
         access = change(configuration.access)
@@ -176,7 +176,7 @@ class Leader(Role):
             self._append(msgspec.structs.replace(configuration, access=access))
 
     def _check_change(self) -> None:
-        """Raise ChangePending while no configuration may be appended."""
+        """Raise ChangePending unless a configuration may be appended now."""
         if self.leadership_transfer is not None:
             raise ChangePending(
                 f"leadership is being transferred to {self.leadership_transfer.target}: try again shortly"
@@ -188,7 +188,7 @@ class Leader(Role):
     # --- what followers answer ---
 
     def on_append_reply(self, source: NodeId, message: AppendReply) -> None:
-        """Take a follower's contact, acknowledgement or refusal (Figure 2, Leaders 3 and 4)."""
+        """Handle a follower's heartbeat reply, acknowledgement or rejection (Figure 2, Leaders 3 and 4)."""
         state, contact = self.state, self.contact
         progress = self.replication.progress.get(source)
         if progress is None or message.round > contact.round or message.matched > state.log.last_index:
@@ -205,9 +205,9 @@ class Leader(Role):
             self._on_match(source, progress)
 
     def is_redundant(self, source: NodeId, message: AppendReply) -> bool:
-        """Whether the reply only says that a follower which keeps up has the last entry, which is committed already.
+        """Return whether the reply only acknowledges the last entry, which is already committed.
 
-        Answers to heartbeats and rounds are never redundant, so leases and the quorum check don't depend on this.
+        Replies to heartbeats and rounds are never redundant, so leases and the quorum check don't depend on this.
         """
         state, followers = self.state, self.replication.progress
         return (
@@ -219,15 +219,15 @@ class Leader(Role):
         )
 
     def _on_refusal(self, source: NodeId, progress: Progress, message: AppendReply) -> None:
-        """Find out where the logs meet, and whether the follower has lost what it acknowledged."""
+        """Handle a rejected append: search for the last matching entry, and check for lost data."""
         if message.refused <= progress.match:
             self._check_for_loss(source, progress, message)
         self.replication.on_refusal(progress, message)
 
     def _check_for_loss(self, source: NodeId, progress: Progress, message: AppendReply) -> None:
-        """Find out whether a follower's disk has lost what it acknowledged, or an old refusal has come late.
+        """Distinguish a follower that has lost acknowledged entries from a delayed old rejection.
 
-        The answer to a round that began after the acknowledgement tells. Without reads there is none, so one begins.
+        Only the reply to a round that began after the acknowledgement is conclusive, so this begins a round if needed.
         """
         state, contact = self.state, self.contact
         if message.round > progress.match_round:
@@ -243,7 +243,7 @@ class Leader(Role):
             contact.begin_round()
 
     def on_snapshot_reply(self, source: NodeId, message: SnapshotReply) -> None:
-        """Have a follower sent the next chunk, or note that it has the whole snapshot (§7)."""
+        """Request the next snapshot chunk for a follower, or record that it has installed the snapshot (§7)."""
         state = self.state
         progress = self.replication.progress.get(source)
         if progress is None or message.installed > state.log.last_index:
@@ -260,17 +260,17 @@ class Leader(Role):
             state.output.chunk_replies.append((source, message))
 
     def on_read_index(self, source: NodeId, message: ReadIndex) -> None:
-        """Take a follower's question as a read like any other; never by lease, so that it depends on no clock."""
+        """Queue a follower's ReadIndex for the next round. The lease isn't used, so no clock affects the reply."""
         self.contact.reads.add(Question(source, message.number))
 
     def on_other_leader(self, source: NodeId, message: AppendEntries | InstallSnapshot) -> None:
-        """Drop what another leader of this term sends: a term has one, and it is this node (§5.2)."""
+        """Drop a message from another node that claims to lead this term, which has only one leader (§5.2)."""
         self.state.drop_message()
 
     # --- committing ---
 
     def on_persisted(self) -> None:
-        """Count this node's own acknowledgement, like any follower's, once its disk holds the entries (§10.2.1)."""
+        """Count this node's newly durable entries towards the commit, like a follower's acknowledgement (§10.2.1)."""
         state, matches = self.state, self.replication.matches
         durable = state.log.durable
         if durable > matches[state.node]:
@@ -278,7 +278,7 @@ class Leader(Role):
             self._commit()
 
     def _on_match(self, source: NodeId, progress: Progress) -> None:
-        """Count what a follower has newly acknowledged."""
+        """React to an increase of a follower's match index."""
         self.replication.matches[source], progress.match_round = progress.match, self.contact.round
         if progress.mode is SNAPSHOT and progress.match >= self.state.log.base.index:
             progress.start_replicating(self.state.now_ms)  # it has got by other means what the snapshot was for
@@ -286,7 +286,7 @@ class Leader(Role):
             self._commit()
 
     def _commit(self) -> None:
-        """Commit what a majority holds durably, if it is of this term (§5.3, §5.4.2)."""
+        """Advance the commit index to the last entry of this term that is durable on a majority (§5.3, §5.4.2)."""
         state = self.state
         configuration = state.configurations.current
         index = jointly_committed(configuration.voters, configuration.outgoing, self.replication.matches)
@@ -299,10 +299,10 @@ class Leader(Role):
 
     @property
     def _told_commit(self) -> LogIndex:
-        """The commit index that followers are told.
+        """Return the commit index to send to followers.
 
-        While this leader is being removed and has yet to name its successor, it keeps the removal to itself: whoever
-        has applied that doesn't listen to it any more.
+        A leader that is being removed withholds the commit of its removal until it has chosen a successor, because
+        followers that apply the removal ignore its messages.
         """
         state, leadership_transfer = self.state, self.leadership_transfer
         if leadership_transfer is None or not leadership_transfer.is_last or leadership_transfer.is_sent:
@@ -312,7 +312,7 @@ class Leader(Role):
     # --- what a turn sends ---
 
     def before_output(self) -> Transition | None:
-        """Send what this turn has brought: new entries, a round for the reads that wait, a heartbeat that is due."""
+        """Send this turn's new entries, a round for pending reads, and a heartbeat if one is due."""
         contact = self.contact
         if self._is_member_step_due and (transition := self._take_member_step()) is not None:
             return transition
@@ -336,7 +336,7 @@ class Leader(Role):
         self._is_heartbeat_due = True
 
     def _take_member_step(self) -> Transition | None:
-        """Append the configuration that is due by itself, or stop leading if this node is no voter any more."""
+        """Append the next step of a membership change, or step down if this node is no longer a voter."""
         self._is_member_step_due = False
         state = self.state
         if self.leadership_transfer is not None:
@@ -371,7 +371,7 @@ class Leader(Role):
         return None
 
     def _next_heartbeat_ms(self) -> float:
-        """Return when the next heartbeat is due. Those of a node's shards fall on one grid, and share their writes."""
+        """Return the time of the next heartbeat. A node's shards align their heartbeats, to share socket writes."""
         state = self.state
         interval_ms = state.config.heartbeat_interval_ms
         if not state.configurations.current.placement:
@@ -414,7 +414,7 @@ class Leader(Role):
         self._is_refused = True
 
     def has_fresh_leader(self) -> bool:
-        """Always: this node leads, and steps down by itself when nobody listens."""
+        """Return True: this node is the leader, and steps down by itself if it loses its majority."""
         return True
 
     # --- connections and damaged members ---
@@ -428,7 +428,7 @@ class Leader(Role):
         self.replication.on_peer_disconnected(peer)
 
     def on_member_behind(self, peer: NodeId) -> None:
-        """Have `peer` sent a snapshot: it asks for what this log has forgotten."""
+        """Send a snapshot to `peer`, which has requested entries that were compacted."""
         self.replication.on_member_behind(peer)
 
     # --- leadership transfer (thesis §3.10) ---
@@ -457,7 +457,7 @@ class Leader(Role):
         self._begin_transfer(target)
 
     def _begin_transfer(self, target: NodeId, *, is_last: bool = False) -> None:
-        """Stop taking proposals, so that `target` can catch up."""
+        """Stop accepting proposals, so that `target` can catch up."""
         state = self.state
         self.leadership_transfer = LeadershipTransfer(
             target, state.now_ms + state.config.election_timeout_max_ms, is_last=is_last
@@ -471,7 +471,7 @@ class Leader(Role):
                 self._begin_transfer(target)
 
     def _send_timeout_now(self, leadership_transfer: LeadershipTransfer) -> None:
-        """Tell the target to stand for election as soon as it holds the whole log."""
+        """Send TimeoutNow to the transfer's target as soon as it has the whole log."""
         state = self.state
         if leadership_transfer.may_send(
             self.replication.progress.get(leadership_transfer.target), state.log.last_index

@@ -1,8 +1,8 @@
-"""A lease: the time in which nobody else can lead, by clocks that may drift (thesis §6.4.1).
+"""The leader lease: the period in which no other node can lead, allowing for clock drift (thesis §6.4.1).
 
-A voter that has heard a leader votes for nobody else for `lease_ms` (`voting.holds_votes`). So a leader that a
-majority has heard is the only one for at least that long, counted from when it *sent* what they heard, since it can't
-know when that arrived. Only the rates of clocks matter here, never what time they show.
+After hearing from a leader, a voter withholds its vote for `lease_ms` (`voting.holds_votes`). A leader that a majority
+has heard is therefore the only one for at least that long. The period counts from when the leader *sent* the message,
+because it can't know when the message arrived. Only the rates of the clocks matter, not their readings.
 """
 
 from collections import deque
@@ -23,7 +23,7 @@ _ROUNDS_MAX = 1024
 
 
 class LeaderLease:
-    """One leader's lease in one term: which of its rounds a majority has answered, and when that one was sent."""
+    """The lease of one leader in one term, based on the send time of the latest round that a majority answered."""
 
     __slots__ = ("_first_round", "_rounds", "_since_ms", "is_given_up")
 
@@ -38,11 +38,11 @@ class LeaderLease:
         self.is_given_up = False
 
     def on_sent(self, round_: int, now_ms: float) -> None:
-        """Note that round `round_` is being sent. Its first message leaves at `now_ms` or later."""
+        """Record that `round_` is being sent, no earlier than `now_ms`."""
         self._rounds.append((round_, now_ms))
 
     def on_answered(self, round_: int) -> None:
-        """Renew the lease: a majority that knows of it has answered `round_` or a later one."""
+        """Renew the lease, because a majority that knows its duration has answered `round_` or a later round."""
         rounds = self._rounds
         while rounds and rounds[0][0] <= round_:
             number, sent_ms = rounds.popleft()
@@ -50,16 +50,16 @@ class LeaderLease:
                 self._since_ms = sent_ms
 
     def start_over(self, first_round: int) -> None:
-        """Count only rounds from `first_round` on: a configuration was appended, and other voters may decide now."""
+        """Ignore the rounds before `first_round`, because a new configuration may have changed the voters."""
         self._since_ms = NEVER
         self._first_round = first_round
 
     def give_up(self) -> None:
-        """End the lease for the rest of this term: another node was asked to take over (thesis §3.10)."""
+        """End the lease for the rest of this term, because of a leadership transfer (thesis §3.10)."""
         self.is_given_up = True
 
     def until_ms(self, lease_ms: float) -> float:
-        """Until when nobody else can lead, by this node's clock, with a lease of `lease_ms`."""
+        """Return the local time at which a lease of `lease_ms` expires."""
         return NEVER if self.is_given_up or not lease_ms else self._since_ms + lease_ms * SAFE_PART
 
     # Names of earlier releases.

@@ -33,11 +33,11 @@ class LeadershipTransfer:
 
     @property
     def is_sent(self) -> bool:
-        """Whether the target was told to stand for election. From then on another node may lead."""
+        """Whether TimeoutNow was sent to the target. From then on, another node may be the leader."""
         return self.last_index > 0
 
     def may_send(self, progress: Progress | None, last_index: LogIndex) -> bool:
-        """Whether to tell the target now: it holds the whole log, without which it would lose the election."""
+        """Return whether TimeoutNow may be sent. The target needs the whole log to win its election."""
         return not self.is_sent and progress is not None and progress.match == last_index
 
 
@@ -54,12 +54,12 @@ class Succession:
         self._settled_ms = state.now_ms
 
     def on_declined(self, target: NodeId) -> None:
-        """Note that `target` hasn't taken over in time."""
+        """Record that `target` failed to take over in time."""
         self._declined.add(target)
         self._settled_ms = self._state.now_ms
 
     def choose(self) -> NodeId | None:
-        """Return the node that is to lead instead from now on; None: this leader."""
+        """Return the node to transfer leadership to, or None to keep it."""
         state = self._state
         pause_ms = PAUSE * state.config.election_timeout_max_ms
         settled_for_ms = state.now_ms - self._settled_ms
@@ -78,9 +78,9 @@ class Succession:
         return target
 
     def _target_for_full_disk(self, is_settled: bool) -> NodeId | None:
-        """Return the next voter to try while this leader's disk is full, in the hope that its disk isn't.
+        """Return the next voter to try as successor while this leader's disk is full.
 
-        None is tried again before all were tried and `is_settled`. So where every disk is full this leader goes on.
+        No voter is tried twice until all were tried and `is_settled`. If every disk is full, this node remains leader.
         """
         state = self._state
         target = best_target(state, self._progress, without=self._declined)
@@ -93,7 +93,7 @@ class Succession:
 
 
 def check_target(state: ReplicaState, progress: Mapping[NodeId, Progress], target: NodeId) -> None:
-    """Raise UnknownMember or ChangeRefused if `target` can't take over."""
+    """Raise UnknownMember or ChangeRefused unless leadership can be transferred to `target`."""
     configuration = state.configuration
     if target not in configuration.voters:
         what = "a learner: promote it first" if target in configuration.learners else "not a member"
@@ -111,7 +111,7 @@ def check_target(state: ReplicaState, progress: Mapping[NodeId, Progress], targe
 def best_target(
     state: ReplicaState, progress: Mapping[NodeId, Progress], *, without: Collection[NodeId] = ()
 ) -> NodeId | None:
-    """Return the voter that should lead if this node didn't: of the highest priority, then with the longest log."""
+    """Return the best successor: the voter with the highest priority, and among those the longest log."""
     fit = [
         (state.priority_of(node), progress[node].match, node)
         for node in state.configuration.voters

@@ -34,11 +34,11 @@ class Membership:
         self._first_own = first_own
 
     def change_refusal(self) -> str:
-        """Why no change may begin yet; "" when one may.
+        """Return the reason why no membership change may begin yet, or "".
 
-        Before an entry of the leader's own term is committed, an earlier leader's change may still be decided either
-        way, and two majorities may not overlap; the same while a change is not committed (thesis §4.1 and its
-        correction of 2015).
+        Until the leader has committed an entry of its own term, an earlier leader's change may still be undecided, and
+        two majorities may not overlap. The same holds while a change is uncommitted (thesis §4.1 and its correction of
+        2015).
         """
         state = self._state
         committed = state.log.committed
@@ -54,10 +54,10 @@ class Membership:
 
     @property
     def has_left_leader_out(self) -> bool:
-        """Whether it is committed that the leader is no voter any more, so that it steps down (thesis §4.2.2).
+        """Return whether a committed configuration has removed the leader's vote, so it must step down (thesis §4.2.2).
 
-        Before anything else that would be due: those who have applied its removal don't listen to it any more, so it
-        might never learn that a further change is committed.
+        This takes precedence over other steps. Members that have applied the removal ignore the leader, so it might
+        never learn that a further change is committed.
         """
         state = self._state
         committed = state.log.committed
@@ -65,7 +65,7 @@ class Membership:
         return is_settled and not state.configuration.is_joint and not state.is_voter
 
     def decide(self, change: MemberChange, *, joint: bool = False) -> Configuration | None:
-        """Return the configuration to append for `change`; None when it is so already.
+        """Return the configuration to append for `change`, or None if the change is already in effect.
 
         Raises ChangePending or ChangeRefused.
         """
@@ -85,7 +85,7 @@ class Membership:
         return wanted
 
     def check_enforce_access(self) -> None:
-        """Raise ChangeRefused unless every member says that it enforces access rules. One that is away may not."""
+        """Raise ChangeRefused unless every member is connected and supports access control."""
         for node in sorted(self._state.configuration.members):
             told = self._state.peer_infos.get(node)
             if told is None:
@@ -125,7 +125,7 @@ class Membership:
         return None
 
     def _check_caught_up(self, node: NodeId) -> None:
-        """Raise LearnerLags unless `node` has caught up: as a voter it would hold back every commit (thesis §4.2.1)."""
+        """Raise LearnerLags unless `node` has caught up. A lagging voter would delay commits (thesis §4.2.1)."""
         progress = self._progress.get(node)
         last_index = self._state.log.last_index
         if progress is None or not progress.has_caught_up:
@@ -145,7 +145,7 @@ class Membership:
             )
 
     def _check_pace(self, now: Configuration, wanted: Configuration) -> None:
-        """Raise LearnerLags if every commit would wait for a voter that lags, and now doesn't."""
+        """Raise LearnerLags if the change would make every commit wait for a lagging voter."""
         here = {node for node, progress in self._progress.items() if progress.has_caught_up} | {self._state.node}
         if is_supported(now.voters, now.outgoing, here) and not is_supported(wanted.voters, wanted.outgoing, here):
             raise LearnerLags(
@@ -154,7 +154,7 @@ class Membership:
             )
 
     def _silent_majority(self, wanted: Configuration) -> list[NodeId]:
-        """Return the voters that don't answer, if without them a half of `wanted` would have no majority; else none."""
+        """Return the unresponsive voters if a half of `wanted` has no majority without them; otherwise none."""
         state = self._state
         least = state.now_ms - state.config.election_timeout_max_ms
         heard = {state.node}

@@ -1,6 +1,6 @@
 """The messages between the replicas of a group (Raft Figure 2, RequestVote, AppendEntries; §7 InstallSnapshot).
 
-A message never names its sender: who sent it is known from the connection it came by.
+A message doesn't name its sender, because the connection identifies it.
 """
 
 from typing import ClassVar, NamedTuple, TypeAlias
@@ -81,14 +81,14 @@ class TimeoutNow(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class ReadIndex(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """A follower's question to its leader: the entry that it must have applied to answer reads now (thesis §6.4)."""
+    """A follower's request for the index that it must apply before it answers its pending reads (thesis §6.4)."""
 
     term: Term
     number: int  # never used twice, not even after a restart: a late answer must not serve a newer read
 
 
 class ReadIndexReply(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """The answer to ReadIndex, once a round of contact has confirmed the leader."""
+    """The reply to ReadIndex, sent after a heartbeat round has confirmed the leader."""
 
     term: Term
     number: int
@@ -96,9 +96,9 @@ class ReadIndexReply(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class Loss(NamedTuple):
-    """What a damaged disk lacks: an entry, or the machine's state after that entry.
+    """An item that a damaged disk has lost: an entry, or the machine's state after an entry.
 
-    On the wire both are a term and an index. A negated term says that the state is meant.
+    Both are encoded as a term and an index. A negative term refers to the state.
     """
 
     signed_term: int
@@ -106,27 +106,27 @@ class Loss(NamedTuple):
 
     @classmethod
     def of_entry(cls, entry: EntryId) -> "Loss":
-        """The loss of `entry` itself."""
+        """Return the Loss that refers to `entry` itself."""
         return cls(entry.term, entry.index)
 
     @classmethod
     def of_state(cls, entry: EntryId) -> "Loss":
-        """The loss of the state after `entry`: a snapshot at it or later will do. The entry is committed, then."""
+        """Return the Loss of the state after the committed `entry`. Any snapshot at or after that entry repairs it."""
         return cls(-entry.term, entry.index)
 
     @property
     def is_state(self) -> bool:
-        """Whether the state is lost, and not the entry."""
+        """Whether this refers to the state rather than the entry."""
         return self.signed_term < 0
 
     @property
     def entry(self) -> EntryId:
-        """The entry that is lost, or whose state is."""
+        """The id of the lost entry, or of the last entry in the lost state."""
         return EntryId(abs(self.signed_term), self.index)
 
 
 class EntriesWanted(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """The request of a replica whose disk is damaged, for what it has lost (FAST'18, §3.4). It is of no term."""
+    """A damaged replica's request for its lost entries (FAST'18, §3.4). The message has no term."""
 
     term: ClassVar[Term] = 0
 
@@ -134,7 +134,7 @@ class EntriesWanted(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class EntryFound(msgspec.Struct, frozen=True):
-    """One of the entries that were asked for."""
+    """One entry, in reply to EntriesWanted."""
 
     term: ClassVar[Term] = 0
 
@@ -142,7 +142,7 @@ class EntryFound(msgspec.Struct, frozen=True):
 
 
 class EntriesLacked(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """The part of what was asked for that the sender doesn't hold, or not whole either."""
+    """The requested items of which the sender has no intact copy, in reply to EntriesWanted."""
 
     term: ClassVar[Term] = 0
 
@@ -150,9 +150,9 @@ class EntriesLacked(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class StateWanted(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """A leader's request for a digest of the state after entry `index` (0: for none). It tells which replicas differ.
+    """A leader's request for a digest of the state after entry `index` (0: no digest), and the replicas that differ.
 
-    It is of no term, like the messages of a repair.
+    Like the messages of a repair, it has no term.
     """
 
     term: ClassVar[Term] = 0
@@ -162,7 +162,7 @@ class StateWanted(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class StateDigest(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """The answer to StateWanted; without a digest if the replica has gone past that entry, or isn't whole."""
+    """The reply to StateWanted. It has no digest if the replica is already past that entry, or is damaged."""
 
     term: ClassVar[Term] = 0
 

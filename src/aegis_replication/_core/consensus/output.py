@@ -8,7 +8,7 @@ from aegis_replication.log import Entry, LogWrite
 
 
 class RoleChange(msgspec.Struct, frozen=True):
-    """A replica's role, term or leader changed, or something else worth one line of the log."""
+    """A change of a replica's role, term or leader, or another event that the host should log."""
 
     term: Term
     role: str
@@ -39,7 +39,7 @@ class Output(msgspec.Struct):
     lost_reads: list[int] = []  # tickets that will never be confirmed: whoever waits must ask again
 
     def __bool__(self) -> bool:
-        """Whether there is anything to do."""
+        """Return whether the output contains any work for the host."""
         return bool(
             self.messages
             or self.write

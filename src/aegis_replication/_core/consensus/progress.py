@@ -8,7 +8,7 @@ from aegis_replication._core.consensus.peer_info import PeerInfo
 
 
 class Mode(Enum):
-    """How a leader sends its log to a follower."""
+    """The replication mode of one follower."""
 
     PROBE = "probe"  # one append at a time, to find out where the logs meet
     REPLICATE = "replicate"  # the logs meet: appends follow each other without waiting for answers
@@ -19,7 +19,7 @@ PROBE, REPLICATE, SNAPSHOT = Mode.PROBE, Mode.REPLICATE, Mode.SNAPSHOT
 
 
 class Progress:
-    """One follower as its leader sees it."""
+    """The leader's replication state for one follower."""
 
     __slots__ = (
         "goal",
@@ -82,18 +82,18 @@ class Progress:
         self.has_caught_up = False
 
     def is_of_another_directory(self, incarnation: int, told: PeerInfo | None) -> bool:
-        """Whether all this was acknowledged by another data directory than `incarnation` (0: not known yet).
+        """Return whether this progress belongs to a data directory other than `incarnation` (0: unknown).
 
-        `told` is what the follower said of itself on its present connection.
+        `told` is the peer info from the follower's current connection.
         """
         if incarnation and not self.incarnation:  # the configuration names it only now
             return told is not None and told.incarnation not in (0, incarnation)
         return self.incarnation not in (0, incarnation)
 
     def check_catching_up(self, last_index: LogIndex, now_ms: float, timeout_ms: float) -> None:
-        """Find out whether the follower has caught up. Called at each heartbeat.
+        """Update `has_caught_up`. Called at each heartbeat.
 
-        If a round of catching up is complete, the next one begins (thesis §4.2.1).
+        When a catch-up round is complete, the next one begins (thesis §4.2.1).
         """
         is_in_time = now_ms - self.goal_ms <= timeout_ms and now_ms - self.heard_ms <= timeout_ms
         if self.match >= self.goal:
@@ -103,7 +103,7 @@ class Progress:
             self.has_caught_up = False
 
     def on_sent(self, last_index: LogIndex, size_bytes: int, now_ms: float) -> None:
-        """Note that an append with entries up to `last_index` has left."""
+        """Record that an append with entries up to `last_index` was sent."""
         if self.owed_ms is None:
             self.owed_ms = now_ms
         if self.mode is PROBE:
@@ -140,14 +140,15 @@ class Progress:
         return is_newer
 
     def on_lost(self, refused: LogIndex, now_ms: float) -> None:
-        """Ask again where the logs meet: the follower lacks entry `refused`, which it had acknowledged."""
+        """Restart probing, because the follower has lost entry `refused` after acknowledging it."""
         self.lost, self.match = self.match, 0
         self.start_probing(refused + 1, now_ms)
 
     def has_reached(self, index: LogIndex) -> bool:
-        """Whether the follower needs no snapshot at `index`.
+        """Return whether the follower can do without a snapshot at `index`.
 
-        One that has acknowledged more may need it all the same, if it has lost that to damage: its mode says so.
+        A follower that has acknowledged later entries still needs the snapshot if they were damaged. Its mode shows
+        that.
         """
         return self.match >= index and self.mode is not SNAPSHOT
 
@@ -163,22 +164,22 @@ class Progress:
         return True
 
     def start_probing(self, next_index: LogIndex, now_ms: float, *, is_searching: bool = False) -> None:
-        """Find out where the logs meet, from `next_index` on. What was on its way counts as lost."""
+        """Search for the last matching entry, starting at `next_index`. Messages in flight count as lost."""
         self._switch(PROBE, now_ms)
         self.next = max(next_index, self.match + 1)
         self.is_searching = is_searching
 
     def start_replicating(self, now_ms: float) -> None:
-        """Send one append after the other from `match` on, where the logs meet."""
+        """Start pipelining the entries after `match`."""
         self._switch(REPLICATE, now_ms)
         self.next = self.match + 1
 
     def start_snapshot(self, now_ms: float) -> None:
-        """Send no entries until a snapshot has arrived: the log no longer holds what the follower lacks."""
+        """Stop sending entries until the follower has installed a snapshot, because its entries were compacted."""
         self._switch(SNAPSHOT, now_ms)
 
     def _switch(self, mode: Mode, now_ms: float) -> None:
-        """Change the mode; nothing is on its way in the new one."""
+        """Change the mode, and forget the messages in flight."""
         self.mode = mode
         self.is_probing = self.is_searching = False
         self.in_flight.clear()

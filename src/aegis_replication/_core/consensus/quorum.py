@@ -11,14 +11,14 @@ NO_LIMIT: Final = 2**63
 
 
 def majority(voter_count: int) -> int:
-    """How many of `voter_count` are more than half."""
+    """Return the size of a majority of `voter_count` voters."""
     return voter_count // 2 + 1
 
 
 def committed(voters: Collection[NodeId], matches: Mapping[NodeId, LogIndex]) -> LogIndex:
-    """The highest index (or round) that a majority of `voters` holds; NO_LIMIT without voters.
+    """Return the highest index or round that a majority of `voters` has reached; NO_LIMIT if there are no voters.
 
-    Only voters are looked up, so that a stranger's or a learner's ack can't count.
+    Only voters are looked up, so acknowledgements from learners and non-members never count.
     """
     if not voters:
         return NO_LIMIT
@@ -29,7 +29,7 @@ def committed(voters: Collection[NodeId], matches: Mapping[NodeId, LogIndex]) ->
 def jointly_committed(
     voters: Collection[NodeId], outgoing: Collection[NodeId], matches: Mapping[NodeId, LogIndex]
 ) -> LogIndex:
-    """The highest index that a majority of each half holds."""
+    """Return the highest index that a majority of each half of a joint configuration has reached."""
     if not outgoing:
         return committed(voters, matches)
     return min(committed(voters, matches), committed(outgoing, matches))
@@ -41,14 +41,14 @@ def has_majority(voters: Collection[NodeId], supporters: Collection[NodeId]) -> 
 
 
 def is_supported(voters: Collection[NodeId], outgoing: Collection[NodeId], supporters: Collection[NodeId]) -> bool:
-    """Whether there is a majority in each half."""
+    """Return whether the supporters are a majority of each half of a joint configuration."""
     return has_majority(voters, supporters) and has_majority(outgoing, supporters)
 
 
 def election_outcome(
     voters: Collection[NodeId], outgoing: Collection[NodeId], votes: Mapping[NodeId, bool]
 ) -> bool | None:
-    """True: won, a majority of each half granted; False: lost, it can't be won any more; None: still open."""
+    """Return True if a majority of each half granted its vote, False if that is no longer possible, else None."""
     granted = {voter for voter, is_granted in votes.items() if is_granted}
     if is_supported(voters, outgoing, granted):
         return True

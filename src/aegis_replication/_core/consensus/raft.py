@@ -1,7 +1,7 @@
-"""Raft: one replica of one group, as values in and values out (Raft Figure 2, "Rules for Servers"; §5.1).
+"""One replica of a Raft group, without I/O (Raft Figure 2, "Rules for Servers"; §5.1).
 
-Nothing here reads a clock, a socket or a file. The host calls `tick`, `step`, `propose` and `read`, then takes one
-`Output`; what promises something about this node's disk is in a later output, once `on_persisted` was called.
+The host calls `tick`, `step`, `propose` and `read`, and then takes one `Output`. Messages that depend on a disk write
+appear in a later output, after the host has called `on_persisted`.
 """
 
 from collections.abc import Callable
@@ -81,7 +81,7 @@ class Raft(ReplicaView):
             self._make_first_entry()
 
     def _make_first_entry(self) -> None:
-        """Begin the group with its first entry, unless a leader has sent one meanwhile."""
+        """Append the bootstrap entry, unless a leader has sent entries in the meantime."""
         configuration, self._first_configuration = self._first_configuration, None
         if configuration is not None and not self._state.log.last_index:
             make_first_entry(self._state, configuration)
@@ -116,7 +116,7 @@ class Raft(ReplicaView):
         self._deliver(source, message)
 
     def is_redundant(self, source: NodeId, message: AppendReply) -> bool:
-        """Whether nothing depends on this acknowledgement until the next heartbeat."""
+        """Return whether processing this acknowledgement can wait until the next heartbeat."""
         role = self.current_role
         return type(role) is Leader and message.term == self._state.term and role.is_redundant(source, message)
 
@@ -239,7 +239,7 @@ class Raft(ReplicaView):
         return self._ticket
 
     def _leader_role(self) -> Leader:
-        """This replica's role as leader. Raises NotLeader."""
+        """Return the leader role, or raise NotLeader."""
         role = self.current_role
         if type(role) is not Leader:
             raise NotLeader(self._state.group, self._state.leader)
@@ -301,7 +301,7 @@ class Raft(ReplicaView):
         self._state.note_change(why, is_alarming=True)
 
     def _decline_leadership(self, why: str) -> None:
-        """Leave it to others to lead. A candidate stops too: it could win the election that it has begun."""
+        """Stop leading or campaigning. A candidate stops too, because it could still win its election."""
         self._state.is_halted = True
         if not isinstance(self.current_role, Follower):
             self._change_role(to_follower(None, why))
@@ -336,7 +336,7 @@ class Raft(ReplicaView):
     # --- rules for all servers ---
 
     def _compare_terms(self, source: NodeId, message: Message) -> bool:
-        """Adopt a later term, answer an earlier one; says whether the role is to have the message (§5.1)."""
+        """Adopt a later term or reject an earlier one, and return whether the role should handle the message (§5.1)."""
         state = self._state
         if isinstance(message, RepairMessage):
             return True  # the same in every term
@@ -361,9 +361,9 @@ class Raft(ReplicaView):
         return True
 
     def _answer_earlier_term(self, source: NodeId, message: Message) -> None:
-        """Tell a peer that asks in an earlier term of the later one. Its answers are of no use (§5.1).
+        """Reply with the current term to a request from an earlier term. Replies from earlier terms are dropped (§5.1).
 
-        A pre-vote and an append too are answered: else a candidate or a leader that was cut off would never learn.
+        Pre-votes and appends are answered too, so that a partitioned candidate or leader learns of the new term.
         """
         state = self._state
         if isinstance(message, RequestVote):
@@ -374,7 +374,7 @@ class Raft(ReplicaView):
             state.reply(source, SnapshotReply(state.term, message.meta.id))
 
     def _deliver(self, source: NodeId, message: Message) -> None:
-        """Let this role answer a message of its own term. One that it has no handler for may be part of a repair."""
+        """Pass a message of the current term to the role or, if the role has no handler for it, to the repair."""
         role = self.current_role
         if type(message) not in role.handlers:
             self.repair.step(role, source, message)
@@ -386,9 +386,9 @@ class Raft(ReplicaView):
                 self._deliver(source, message)
 
     def _change_role(self, transition: Transition | None, *, term: Term = 0) -> None:
-        """Take the role that `transition` asks for, and first enter `term` if that is a later one.
+        """Enter `term` if it is later, and switch to the role in `transition`, if there is one.
 
-        The new role may ask for another one at once. None: the role stays.
+        The new role may immediately request another transition.
         """
         state = self._state
         while transition is not None:

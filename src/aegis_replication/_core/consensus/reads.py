@@ -1,4 +1,4 @@
-"""The reads that wait until the leader knows that it still leads (Raft §8; thesis §6.4)."""
+"""The queue of reads that wait for leadership confirmation (Raft §8; thesis §6.4)."""
 
 from collections import deque
 from typing import NamedTuple, TypeAlias
@@ -7,7 +7,7 @@ from aegis_replication._base.ids import LogIndex, NodeId
 
 
 class Question(NamedTuple):
-    """A follower's ReadIndex: it has reads of its own that wait for the answer."""
+    """A follower's pending ReadIndex request."""
 
     follower: NodeId
     number: int
@@ -21,9 +21,10 @@ _IDLE_ROUNDS_MAX = 8
 
 
 class ReadQueue:
-    """Reads of one leader in one term. They wait for the next round of contact, and then for a majority's answers.
+    """The pending reads of one leader in one term. Each waits until a majority has answered the next round.
 
-    One round serves all reads that wait when it starts: the commit index then is at least what it was when each came.
+    One round serves all reads that are queued when it starts, because the commit index at that time is at least as high
+    as when each read arrived.
     """
 
     __slots__ = ("_questions", "_rounds", "proof", "waiting")
@@ -39,7 +40,7 @@ class ReadQueue:
         self.proof: tuple[float, LogIndex] = (float("-inf"), 0)
 
     def add(self, ticket: Ticket) -> None:
-        """Have a read served by the next round. A question that waits already isn't added again."""
+        """Queue a read for the next round. A duplicate ReadIndex request is ignored."""
         if isinstance(ticket, Question):
             if ticket in self._questions:
                 return
@@ -47,15 +48,15 @@ class ReadQueue:
         self.waiting.append(ticket)
 
     def start(self, round_: int, commit_index: LogIndex, now_ms: float = 0.0) -> None:
-        """Let round `round_`, which is sent now, serve everything that waits."""
+        """Assign all queued reads to `round_`, which is being sent."""
         if self.waiting or len(self._rounds) < _IDLE_ROUNDS_MAX:
             self._rounds.append((round_, commit_index, now_ms, self.waiting))
             self.waiting = []
 
     def confirm(self, round_: int) -> list[tuple[Ticket, LogIndex]]:
-        """Return the reads that `round_`, answered by a majority, and earlier rounds serve.
+        """Return the reads of `round_` and earlier rounds, now that a majority has answered.
 
-        Each comes with the index that must be applied before it is answered.
+        Each read comes with the index that must be applied before it is served.
         """
         confirmed: list[tuple[Ticket, LogIndex]] = []
         rounds = self._rounds
@@ -68,7 +69,7 @@ class ReadQueue:
 
     @property
     def has_questions(self) -> bool:
-        """Whether a follower's question is among the waiting or unconfirmed reads."""
+        """Whether a follower's ReadIndex request is queued or unconfirmed."""
         return bool(self._questions)
 
     @property
@@ -77,5 +78,5 @@ class ReadQueue:
         return bool(self._rounds)
 
     def __len__(self) -> int:
-        """How many reads wait."""
+        """Return the number of pending reads."""
         return len(self.waiting) + sum(len(tickets) for _, _, _, tickets in self._rounds)

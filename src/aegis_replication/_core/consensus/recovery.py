@@ -1,4 +1,4 @@
-"""The state that a replica begins with, made from what its disk holds (Raft Figure 2, "Persistent state"; §7)."""
+"""Recovery of a replica's initial state from its disk (Raft Figure 2, "Persistent state"; §7)."""
 
 from random import Random
 
@@ -13,7 +13,7 @@ from aegis_replication.log import NOTHING, EntryId, HardState, Kind, RecoveredGr
 
 
 def is_new(recovered: RecoveredGroup) -> bool:
-    """Whether this disk has never held an entry. A crash may have cut off its first write behind term 1."""
+    """Return whether this disk has never held an entry. It may hold term 1, if a crash interrupted its first write."""
     is_empty = not recovered.entries and recovered.snapshot is None and recovered.base == NOTHING
     return is_empty and recovered.hard_state in (HardState(), HardState(1))
 
@@ -33,10 +33,10 @@ def recover(
     applied: LogIndex = 0,
     state_damage: str = "",
 ) -> ReplicaState:
-    """Make the state of a replica from what its disk holds. Raises StorageError if that can't be one replica's state.
+    """Build a replica's state from the contents of its disk. Raises StorageError if they are inconsistent.
 
-    Entries are known to be committed up to the snapshot, or up to what a machine on its own disk has `applied`.
-    `state_damage` says why the machine doesn't show what the snapshot holds; "" when it does.
+    Entries are known to be committed up to the snapshot, or up to `applied` for a machine with its own storage.
+    `state_damage` is the reason why the snapshot could not be loaded, or "".
     """
     snapshot = recovered.snapshot
     hard_state = recovered.hard_state

@@ -25,7 +25,7 @@ _CANNOT_BE_ASKED = f"can't serve repairs without format {FORMAT_NEEDED}: upgrade
 
 
 class Repair:
-    """The repair of one replica: what it has asked for, and which members can't help."""
+    """The repair state of one replica: its outstanding requests, and the members that have no intact copy."""
 
     __slots__ = ("_asked_ms", "_lacking", "_state", "_too_old")
 
@@ -40,33 +40,33 @@ class Repair:
 
     @property
     def repaired(self) -> int:
-        """How many damaged entries have come back whole."""
+        """The number of damaged entries that have been repaired."""
         return self._state.repaired
 
     @property
     def damaged(self) -> int:
-        """How many entries aren't whole on this disk yet."""
+        """The number of entries that are still damaged on disk."""
         return len(self._state.log.damage.stages)
 
     @property
     def is_needed(self) -> bool:
-        """Whether this disk lacks anything that it is to hold."""
+        """Whether any entry or the snapshot is damaged."""
         return self._state.is_damaged
 
     @property
     def lacks_state(self) -> bool:
-        """Whether the state is damaged that the log begins after. Until a leader sends another, nothing is applied."""
+        """Whether the snapshot that precedes the log is damaged. Nothing is applied until a leader replaces it."""
         return bool(self._state.state_damage)
 
     @property
     def is_hopeless(self) -> bool:
-        """Whether the state is damaged and there is no other voter that could ever lead and send its own."""
+        """Whether the snapshot is damaged and no other voter exists that could replace it."""
         state = self._state
         voters = {voter for each in state.configurations.held for voter in (*each.voters, *each.outgoing)}
         return self.lacks_state and voters <= {state.node}
 
     def _losses(self) -> list[Loss]:
-        """What is damaged and nobody has sent yet: first the state, then entries."""
+        """Return the damaged items that no peer has sent yet: the state first, then the entries."""
         state = self._state
         losses = [Loss.of_entry(entry) for entry in state.log.missing()]
         if state.state_damage:
@@ -75,7 +75,7 @@ class Repair:
         return losses
 
     def ask(self) -> None:
-        """Ask all other members again for what is missing, two heartbeats after the last time."""
+        """Request the missing items from all other members, at most once every two heartbeats."""
         state = self._state
         if state.is_damaged and state.now_ms - self._asked_ms >= 2 * state.config.heartbeat_interval_ms:
             self._asked_ms = state.now_ms
@@ -83,7 +83,7 @@ class Repair:
                 self.ask_one(peer)
 
     def ask_one(self, peer: NodeId) -> None:
-        """Ask `peer` for what is missing, if it is there and its program knows the question."""
+        """Request the missing items from `peer`, if it is connected and supports repairs."""
         state, told = self._state, self._state.peer_infos.get(peer)
         losses = self._losses()
         if not losses or told is None or peer not in self._others():
@@ -95,12 +95,12 @@ class Repair:
             state.note_change(f"{peer} {_CANNOT_BE_ASKED}")
 
     def _others(self) -> list[NodeId]:
-        """The other members, and the leader if it isn't one yet as far as this node knows."""
+        """Return the other members, and the leader even if this node's configuration doesn't include it yet."""
         state = self._state
         return sorted({*state.configurations.members, state.leader or state.node} - {state.node})
 
     def step(self, role: Role, source: NodeId, message: Message) -> None:
-        """Take a message that belongs to a repair, this node's or another's. Role and term make no difference."""
+        """Handle a repair message, for this node's repair or a peer's, regardless of role and term."""
         if isinstance(message, EntriesWanted):
             _send_whole(role, source, message)
         elif isinstance(message, EntriesLacked):
@@ -109,14 +109,14 @@ class Repair:
             self._state.on_entry_repaired(message.entry.index, source)
 
     def _on_lacked(self, source: NodeId, message: EntriesLacked) -> None:
-        """Note that `source` can't help now. It is asked again all the same: it may hold the entries later."""
+        """Record that `source` has no intact copy. It is asked again, because it may receive the entries later."""
         losses = self._losses()
         for loss in message.wanted:
             if loss in losses:
                 self._lacking.setdefault(loss, set()).add(source)
 
     def describe(self) -> str:
-        """Say what is damaged and who could help, or why no leader can help at all; "" when all is well."""
+        """Describe the damage and the members that could repair it. Return "" if nothing is damaged."""
         if not self._state.is_damaged:
             return self._state.contradiction
         losses = self._losses()
@@ -138,10 +138,9 @@ class Repair:
 
 
 def _send_whole(role: Role, source: NodeId, message: EntriesWanted) -> None:
-    """Send `source`, whose disk is damaged, the entries that are whole here, as much as fits one append.
+    """Send `source` the requested entries that are intact here, up to the size of one append.
 
-    A lost state it gets from whoever leads, as soon as somebody does. Only a node that has lost its own says that it
-    can't help.
+    A lost state is replaced by the next leader. For that, a node replies only if it has lost its own state too.
     """
     state = role.state
     log, left_bytes, lacked = state.log, state.config.append_bytes_max, []

@@ -126,9 +126,9 @@ class ReplicaState(PersistentState):
         return 1 if told is None else told.priority
 
     def is_stranger(self, node: NodeId) -> bool:
-        """Whether messages of `node` are dropped: it is no member and no guest.
+        """Return whether messages from `node` are dropped, because it is neither a member nor a guest.
 
-        A replica that knows no configuration listens to all whom its host lets in.
+        A replica without a configuration accepts messages from every node that its host admits.
         """
         stack = self.configurations
         members = stack.members
@@ -142,7 +142,7 @@ class ReplicaState(PersistentState):
             del self.peer_infos[node]
 
     def forget_configurations(self, applied: LogIndex) -> None:
-        """Forget the configurations that the one in force at `applied` has replaced."""
+        """Drop the configurations that precede the one in force at `applied`."""
         self.configurations.forget_before(applied)
         self.note_origin()
 
@@ -157,7 +157,7 @@ class ReplicaState(PersistentState):
             self.set_origin(origin)
 
     def drop_message(self) -> None:
-        """Count a peer's message that makes no sense. Nothing else is done about it."""
+        """Count an invalid message from a peer, which is otherwise ignored."""
         self.dropped += 1
 
     # --- time ---
@@ -183,14 +183,14 @@ class ReplicaState(PersistentState):
         return self.now_ms + self.timeout_for(self.leader, low) + spread * self.random.random()
 
     def draw_read_number(self) -> int:
-        """A number for a question to the leader that no other question ever had (62 random bits)."""
+        """Return a unique number (62 random bits) for a ReadIndex request."""
         return self.random.getrandbits(62)
 
     # --- what is wrong with this node's disk ---
 
     @property
     def is_full(self) -> bool:
-        """Whether this node's disk is full. Then it leads only if nobody else does, and takes few entries more."""
+        """Whether this node's disk is full. If so, it leads only as a last resort, and accepts few entries."""
         return self.free_bytes is not None
 
     def reserve_space(self, entries: Sequence[Entry]) -> bool:
@@ -206,29 +206,29 @@ class ReplicaState(PersistentState):
 
     @property
     def is_damaged(self) -> bool:
-        """Whether this disk lacks an entry's payload, or the state that its log begins after."""
+        """Whether an entry's payload or the snapshot that precedes the log is damaged."""
         return self.log.is_damaged or bool(self.state_damage)
 
     def on_state_damaged(self, damage: str) -> None:
-        """Apply nothing until a leader has sent a snapshot: the one that the log begins after is damaged."""
+        """Stop applying entries until a leader replaces the damaged snapshot."""
         self.state_damage = damage
         self.note_change(f"{damage}: waiting for a leader's snapshot, and starting no elections")
 
     def on_state_replaced(self, index: LogIndex, source: NodeId) -> None:
-        """Go on applying after `index`: the machine becomes the state there, which came from `source`."""
+        """Resume applying after `index`, where the snapshot received from `source` ends."""
         self.applied_to = index
         if self.state_damage:
             self.state_damage = ""
             self.note_change(f"received an intact copy of the damaged state from {source}, up to entry {index}")
 
     def on_entry_repaired(self, index: LogIndex, source: NodeId | None) -> None:
-        """Count damaged entry `index`, which came whole from `source`. It is repaired once it is durable."""
+        """Record that `source` has sent an intact copy of entry `index`, which counts once it is durable."""
         self.repaired += 1
         missing = self.log.missing()
         self.note_change(f"received an intact copy of damaged entry {index} from {source}; {len(missing)} are missing")
 
     def on_contradiction(self, index: LogIndex, source: NodeId | None) -> None:
-        """Take nothing from `source`: the entry that it leads with at `index` isn't the one committed here."""
+        """Reject the leader `source`, whose entry at `index` conflicts with the one committed here."""
         self.drop_message()
         if not self.contradiction:
             self.contradiction = (
@@ -240,5 +240,5 @@ class ReplicaState(PersistentState):
     # --- the host's log ---
 
     def note_change(self, why: str, *, is_alarming: bool = False) -> None:
-        """Have a line logged: of a change of role, term or leader, or of whatever else an operator should know."""
+        """Report a change of role, term or leader, or another event for the operator's log."""
         self.output.changes.append(RoleChange(self.term, self.role_name, self.leader, why, is_alarming))

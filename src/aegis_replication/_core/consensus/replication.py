@@ -33,7 +33,7 @@ class Replication:
     # --- members ---
 
     def update_members(self, next_index: LogIndex) -> None:
-        """Follow a change of the configurations held. Newcomers are first asked for what precedes `next_index`."""
+        """Update the followers after a configuration change. New members are probed from `next_index`."""
         state = self._state
         self._forget(self.progress.keys() - state.configurations.members)
         configuration = state.configuration
@@ -50,14 +50,14 @@ class Replication:
         self.matches[state.node] = state.log.durable
 
     def drop_removed(self, commit: LogIndex, round_: int) -> None:
-        """Forget members that have left, after a last heartbeat by which they learn of it."""
+        """Forget removed members, after a last heartbeat that informs them of their removal."""
         removed = self.progress.keys() - self._state.configurations.members
         for peer in sorted(removed):
             self._send_heartbeat(peer, self.progress[peer], commit, round_)
         self._forget(removed)
 
     def _forget(self, peers: set[NodeId]) -> None:
-        """Keep nothing of `peers`."""
+        """Drop the progress of `peers`."""
         for peer in peers:
             del self.progress[peer], self.matches[peer]
 
@@ -75,7 +75,7 @@ class Replication:
                 self._send_heartbeat(peer, progress, commit, round_)
 
     def _send_entries(self, peer: NodeId, progress: Progress, commit: LogIndex, round_: int) -> bool:
-        """Send entries to a follower as far as its window allows; says whether any append has left."""
+        """Send entries to a follower as far as its window allows, and return whether any were sent."""
         state = self._state
         log, config = state.log, state.config
         is_sent = False
@@ -104,27 +104,27 @@ class Replication:
         return is_sent
 
     def _send_heartbeat(self, peer: NodeId, progress: Progress, commit: LogIndex, round_: int) -> None:
-        """Send an empty append after `progress.match`, so that it matches even if it overtakes entries on the way."""
+        """Send an empty append after `progress.match`, so that it matches even if it overtakes entries in flight."""
         state = self._state
         term = state.log.term_at(progress.match)
         previous = NOTHING if term is None else EntryId(term, progress.match)
         state.send(peer, AppendEntries(state.term, previous, commit, round_))
 
     def _request_snapshot(self, peer: NodeId, progress: Progress) -> None:
-        """Have `peer` sent a snapshot, if it is there to take one: what it lacks is gone from the log (§7)."""
+        """Start a snapshot transfer to `peer`, if it is reachable, because its entries were compacted (§7)."""
         if self.is_heard(progress):
             progress.start_snapshot(self._state.now_ms)
             self._state.output.snapshot_targets.append(peer)
 
     def on_member_behind(self, peer: NodeId) -> None:
-        """Have `peer` sent a snapshot: its disk is damaged, and it asks for what this log has forgotten."""
+        """Start a snapshot transfer to a damaged `peer` that has requested compacted entries."""
         if (progress := self.progress.get(peer)) is not None and progress.mode is not SNAPSHOT:
             self._request_snapshot(peer, progress)
 
     # --- what may be lost ---
 
     def on_refusal(self, progress: Progress, message: AppendReply) -> None:
-        """Go back to where the logs might meet: they don't at the refused entry. Whole terms are skipped (§5.3)."""
+        """Move a follower's next index back after a rejected append, skipping the conflicting term (§5.3)."""
         state = self._state
         log = state.log
         refused, hint = message.refused, message.hint

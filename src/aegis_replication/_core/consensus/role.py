@@ -1,4 +1,4 @@
-"""The base of the four roles: a deadline, and a table of the messages that a role answers."""
+"""The base class of the four roles, each with a deadline and a table of message handlers."""
 
 from collections.abc import Callable
 from typing import Any, ClassVar
@@ -14,7 +14,7 @@ Handler = Callable[[Any, NodeId, Any], Transition | None]
 
 
 class Role:
-    """One role of one replica in one term. It ends when the replica takes another."""
+    """One role of one replica in one term. Each role change creates a new object."""
 
     __slots__ = ("deadline_ms", "state")
 
@@ -27,15 +27,15 @@ class Role:
         self.deadline_ms = state.draw_election_deadline()
 
     def enter(self, transition: Transition) -> Transition | None:
-        """Do what this role begins with. Called once it is the replica's role."""
+        """Perform the role's initial actions. Called once, after the replica has switched to it."""
         return None
 
     def leave(self) -> str:
-        """Give up what this role can't finish; returns what is lost by it, for the log line."""
+        """Abandon the role's unfinished work, and return a description of it for the log."""
         return ""
 
     def on_deadline(self) -> Transition | None:
-        """Do what is due at `deadline_ms`."""
+        """Handle the expiry of `deadline_ms`."""
         return None
 
     def on_persisted(self) -> None:
@@ -46,14 +46,14 @@ class Role:
         return None
 
     def on_refused(self) -> None:
-        """React to a peer that gives this node no connection."""
+        """React to a peer that has refused this node's connection."""
 
     def has_fresh_leader(self) -> bool:
-        """Whether a leader was heard within the minimum election timeout, so that nobody needs an election (§6)."""
+        """Return whether a leader was heard within the minimum election timeout, so that no election is needed (§6)."""
         return False
 
     def on_member_behind(self, peer: NodeId) -> None:
-        """React to a member that asks for what this log has forgotten: a leader has its snapshot sent."""
+        """React to a member that requests compacted entries. A leader sends it a snapshot."""
 
     def on_request_vote(self, source: NodeId, message: RequestVote) -> Transition | None:
         """Answer a candidate (§5.2)."""

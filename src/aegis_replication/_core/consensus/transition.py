@@ -13,7 +13,7 @@ LEADER: Final = "leader"
 
 
 class Transition(msgspec.Struct, frozen=True):
-    """The role that a handler wants its replica to take next. Only Raft._change_role carries it out."""
+    """A handler's request to change the replica's role. Only `Raft._change_role` performs it."""
 
     role: str
     why: str
@@ -23,17 +23,17 @@ class Transition(msgspec.Struct, frozen=True):
 
 
 def to_follower(leader: NodeId | None, why: str, *, redeliver: bool = False) -> Transition:
-    """Follow `leader`, or nobody yet."""
+    """Return the transition to a follower of `leader`, which may be unknown."""
     return Transition(FOLLOWER, why, leader=leader, redeliver=redeliver)
 
 
 def to_pre_candidate(why: str) -> Transition:
-    """Ask whether an election could be won."""
+    """Return the transition that starts a pre-vote."""
     return Transition(PRE_CANDIDATE, why)
 
 
 def to_candidate(why: str, *, force: bool = False) -> Transition:
-    """Start an election."""
+    """Return the transition that starts an election."""
     return Transition(CANDIDATE, why, force=force)
 
 

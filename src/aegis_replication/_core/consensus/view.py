@@ -15,7 +15,7 @@ from aegis_replication.log import EntryId, ReplicatedLog, SnapshotMeta
 
 
 class ReplicaView:
-    """The readable half of `Raft`."""
+    """The read-only properties of `Raft`."""
 
     __slots__ = ("_state", "config", "configurations", "current_role", "group", "is_leader", "log", "node")
 

@@ -1,4 +1,4 @@
-"""Votes: whether a replica may stand for election, and how it answers candidates. The same in every role.
+"""The voting rules that all roles share: when a replica may campaign, and how it answers candidates.
 
 (Raft §5.2, §5.4.1, §6; thesis §6.4.1 and §9.6.)
 """
@@ -16,13 +16,13 @@ LAST_RESORT: Final = 10
 
 
 def may_lead(state: ReplicaState) -> bool:
-    """Whether this node may stand for election.
+    """Return whether this node may stand for election.
 
-    Not if its disk is damaged: it votes by what that held, and couldn't send it. Nor if its machine applies nothing
-    more: it could answer nobody. And not with priority 0, unless nobody else can lead: it may hold the longest log.
+    It may not if its disk is damaged, because it couldn't replicate its log, or if its machine has halted, because it
+    couldn't answer clients. With priority 0 it stands only as a last resort, since it may hold the longest log.
 
-    A node that the newest configuration leaves out may stand until it has applied that: it may be the only one that
-    holds the entry, and nobody could be elected without it. It doesn't count itself then (thesis §4.2.2).
+    A node that the newest configuration removes may stand until it has applied that entry, because it may hold the only
+    copy. It doesn't count its own vote in that case (thesis §4.2.2).
     """
     is_able = (state.config.priority > 0 or _is_last_resort(state)) and not (state.is_damaged or state.is_halted)
     is_voter = state.configurations.may_vote(state.node, state.known_committed.index)
@@ -30,7 +30,7 @@ def may_lead(state: ReplicaState) -> bool:
 
 
 def _is_last_resort(state: ReplicaState) -> bool:
-    """Whether this node is the only voter, as after `aegis cluster recover`, or nobody else has led for long."""
+    """Return whether this node is the only voter, as after `aegis cluster recover`, or has long had no leader."""
     configuration = state.configuration
     if configuration.voters == (state.node,) and not configuration.is_joint:
         return True
@@ -39,7 +39,7 @@ def _is_last_resort(state: ReplicaState) -> bool:
 
 
 def _may_elect(state: ReplicaState, last_index: LogIndex) -> bool:
-    """Whether this node may help to elect one whose log ends at `last_index`. With a new directory it asks first."""
+    """Return whether the bootstrap guard allows a vote for a candidate whose log ends at `last_index`."""
     own = state.peer_infos.get(state.node)
     is_known = own is not None and state.configurations.knows(state.node, own.incarnation)
     return state.bootstrap_guard is None or state.bootstrap_guard.may_elect(last_index, state.now_ms, is_known=is_known)
@@ -51,9 +51,9 @@ def would_vote(state: ReplicaState, last: EntryId) -> bool:
 
 
 def answer_pre_vote(state: ReplicaState, source: NodeId, message: RequestVote, *, is_leader_fresh: bool) -> None:
-    """Tell `source` whether it would get this node's vote in the term it names. Binds nobody (thesis §9.6).
+    """Tell `source` whether this node would vote for it in the given term, without committing to it (thesis §9.6).
 
-    A refusal carries this node's own term, so that a candidate behind it catches up instead of asking for ever.
+    A refusal carries this node's term, so that a candidate with an older term catches up.
     """
     granted = (
         (message.force or not (is_leader_fresh or holds_votes(state)))
@@ -64,9 +64,9 @@ def answer_pre_vote(state: ReplicaState, source: NodeId, message: RequestVote, *
 
 
 def answer_vote(state: ReplicaState, source: NodeId, message: RequestVote) -> bool:
-    """Vote for `source` in this term if nobody else has this node's vote and its log will do (Figure 2).
+    """Vote for `source` if this term's vote is still free and its log is up to date, and return whether it was granted.
 
-    The same candidate gets the same vote again: its first answer may have been lost. Returns whether it got it.
+    The same candidate is granted the vote again, because the first reply may have been lost (Figure 2).
     """
     granted = state.voted_for in (None, source) and would_vote(state, message.last)
     if holds_votes(state) and not message.force:
@@ -83,8 +83,8 @@ def answer_vote(state: ReplicaState, source: NodeId, message: RequestVote) -> bo
 def votes_held_until_ms(state: ReplicaState) -> float:
     """Return until when this node withholds votes for a lease, except in a leadership transfer (thesis §6.4.1).
 
-    By any configuration held: the newest may have died with its leader, which this disk doesn't know yet. A node that
-    has just started doesn't know whom it heard before, so it waits as long as that may matter.
+    The longest lease of all retained configurations applies, because the newest one may never be committed. A restarted
+    node doesn't know which leader it heard last, so it waits for a whole lease.
     """
     lease_ms = max([each.lease_ms for each in state.configurations.held])
     if not lease_ms:
@@ -93,10 +93,10 @@ def votes_held_until_ms(state: ReplicaState) -> float:
 
 
 def holds_votes(state: ReplicaState) -> bool:
-    """Whether this node holds back its votes now."""
+    """Return whether this node currently withholds its vote for a leader's lease."""
     return state.now_ms < votes_held_until_ms(state)
 
 
 def draw_held_deadline(state: ReplicaState) -> float:
-    """When to stand for election after votes were held: soon, and not all voters at once."""
+    """Return a random election deadline shortly after votes stop being withheld."""
     return votes_held_until_ms(state) + state.config.heartbeat_interval_ms * state.random.random()

@@ -15,7 +15,7 @@ class Recorder:
         self._events: deque[tuple[float, Event]] = deque(maxlen=max(limit, 1))
 
     def record(self, now_ms: float, event: Event) -> None:
-        """Keep one event, in place of the oldest one if there are `limit` already."""
+        """Add an event, and drop the oldest one if there are more than `limit`."""
         self._events.append((now_ms, event))
 
     def story(self, width: int = 200) -> list[str]:

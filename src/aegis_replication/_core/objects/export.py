@@ -1,4 +1,4 @@
-"""An export as bytes: a copy of all objects, with a format and a checksum. docs/data-files.md describes it."""
+"""The export format: a copy of all objects with a version and a checksum. See docs/data-files.md."""
 
 from collections.abc import Iterable
 from typing import Final

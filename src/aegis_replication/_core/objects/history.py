@@ -17,7 +17,7 @@ class _Tail:
 
 
 class History:
-    """Keeps at most `bytes_max` of changes, for all peers together. The oldest are dropped, whoever lacks them."""
+    """A buffer of at most `bytes_max` of changes for all peers. The oldest are dropped even if still needed."""
 
     __slots__ = ("_bytes_max", "_order", "_tails", "size_bytes")
 
@@ -28,7 +28,7 @@ class History:
         self.size_bytes = 0
 
     def add(self, actor: str, number: int, change: bytes) -> None:
-        """Keep a change. If it doesn't follow its actor's last one, as after a copy, the earlier ones are given up."""
+        """Add a change. If it leaves a gap in its actor's sequence, as after a copy, drop the earlier ones."""
         tail = self._tails.get(actor)
         if tail is None or tail.first + len(tail.changes) != number:
             tail = self._tails[actor] = _Tail(number)

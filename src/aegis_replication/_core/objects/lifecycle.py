@@ -45,7 +45,7 @@ NEW: Final = Lifecycle()
 
 
 class Control(msgspec.Struct, frozen=True, array_like=True):
-    """The part of a change that deletes, collects, or starts an object over after a delete."""
+    """The lifecycle part of a change: a deletion, a garbage collection, or the re-creation of an object."""
 
     needs: Versions = {}  # the change is merged only after these
     lifecycle: Lifecycle = NEW
@@ -54,7 +54,7 @@ class Control(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Horizon(msgspec.Struct, array_like=True, tag=2):
-    """What a store remembers of the garbage that was collected in all its objects."""
+    """A summary of the garbage that a store has collected in all its objects."""
 
     # An object may have no trace of the changes up to these. The store has seen them, so their entries were removed.
     floor: Versions = {}
@@ -64,7 +64,7 @@ class Horizon(msgspec.Struct, array_like=True, tag=2):
     imported: Versions = {}  # actors that may still run in another cluster, which alone may add up their totals
 
     def merge(self, other: "Horizon") -> None:
-        """Add what `other` remembers."""
+        """Merge `other` into this horizon."""
         advance(self.floor, other.floor)
         advance(self.retired, other.retired)
         advance(self.folds, other.folds)

@@ -71,7 +71,7 @@ _DECODER: Final = msgspec.msgpack.Decoder(tuple[list[tuple[Any, str]], str, list
 
 
 class Call(NamedTuple):
-    """A call of a method of an object, or of one inside it."""
+    """A method call on an object, or on an object nested in it."""
 
     path: Path
     method: str
@@ -79,12 +79,12 @@ class Call(NamedTuple):
     kwargs: dict[str, Any]
 
     def can_grow(self, kind: str) -> bool:
-        """Return whether this change of an object of type `kind` may add entries without end."""
+        """Return whether repeating this call can grow an object of type `kind` without bound."""
         return self.method not in _SHRINKING or (self.path[-1][1] if self.path else kind) == "RWSet"
 
 
 def type_of(kind: Any) -> type[Replica]:
-    """Return the type that `kind` is or names. Raises InvalidCommand unless objects can have it."""
+    """Return the CRDT type for `kind`, a type or its name. Raises InvalidCommand if objects don't support it."""
     name = getattr(kind, "NAME", kind) if isinstance(kind, type) else kind
     if name == "BoundedCounter":
         raise InvalidCommand("a BoundedCounter can't be an object: keep a bounded number in a key, with cas()")
@@ -125,7 +125,7 @@ def encode_call(call: Call) -> bytes:
 
 
 def decode_call(encoded: bytes) -> Call:
-    """Return the call that `encode_call` was given. Raises InvalidCommand or LimitExceeded."""
+    """Decode the result of `encode_call`. Raises InvalidCommand or LimitExceeded."""
     _check_size(encoded)
     try:
         path, method, args, named = _DECODER.decode(encoded)
@@ -179,7 +179,7 @@ def bulk_removal(root: Replica, call: Call) -> Steps[Delta | None]:
 
 
 def change(root: Replica, call: Call, wall_ms: int) -> Delta:
-    """Carry out a change and return its delta. A write without a timestamp gets `wall_ms`. An error changes nothing."""
+    """Apply a mutating call and return its delta. `wall_ms` is the default timestamp. An error changes nothing."""
     if not call.path:
         return _change_target(root, call, wall_ms)
     (key, kind), outer = call.path[0], _as_map(root)
@@ -189,7 +189,7 @@ def change(root: Replica, call: Call, wall_ms: int) -> Delta:
 
 
 def _change_target(target: Replica, call: Call, wall_ms: int) -> Delta:
-    """Carry out a change on the object at the end of its path."""
+    """Apply a mutating call to the object at the end of its path."""
     check_change(target.NAME, call.method)
     place = _TIMESTAMP_AT.get((target.NAME, call.method))
     if place is not None and call.args[place:] in ((), (None,)) and call.kwargs.get("timestamp") is None:
@@ -208,7 +208,7 @@ def query(root: Replica, call: Call) -> Any:
 
 
 def find(target: Replica, path: Path) -> Replica:
-    """Return the object at the end of `path`, or an empty one that no map keeps. Raises InvalidArgument."""
+    """Return the object at `path`, or a detached empty one if it is absent. Raises InvalidArgument."""
     for key, name in path:
         outer, kind = _as_map(target), type_of(name)
         target = (outer if outer.has_field(key, kind) else ORMap()).at(key, kind)
@@ -223,7 +223,7 @@ def _as_map(replica: Replica) -> ORMap:
 
 
 def _invoke(target: Replica, attribute: str, call: Call) -> Any:
-    """Call a method or property of `target`. The types look at all arguments before they change anything."""
+    """Call a method or property of `target`. The CRDT types validate all arguments before they change anything."""
     try:
         found = getattr(type(target), attribute)
         return getattr(found, "fget", found)(target, *call.args, **call.kwargs)

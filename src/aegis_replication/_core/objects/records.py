@@ -52,7 +52,7 @@ class Run(msgspec.Struct, array_like=True, tag=1):
 
 
 class Piece(msgspec.Struct, array_like=True, tag=2):
-    """A part of a copy of a store. A copy counts only when all its pieces are there."""
+    """One part of a copy of a store. A copy is merged only when all its pieces have arrived."""
 
     position: Number  # from 0 on
     slices: list[tuple[str, bytes, Versions | None]]  # an object's name, some entries, and with the last ones its marks
@@ -60,7 +60,7 @@ class Piece(msgspec.Struct, array_like=True, tag=2):
 
     @property
     def size_bytes(self) -> int:
-        """About how large the piece is."""
+        """The approximate size of the piece."""
         return sum(len(name) + len(entries) for name, entries, _ in self.slices)
 
 
@@ -112,9 +112,10 @@ def metadata_in(encoded: bytes) -> Lifecycle | Horizon | None:
 
 
 def slices_of(state: Delta) -> Iterator[bytes]:
-    """Yield a state as one or more slices, so that a large one holds up no turn.
+    """Yield a state as one or more slices, so that a large state doesn't block a turn.
 
-    Each slice has the whole context. So slices must be put together, not merged: each would remove the others' entries.
+    Each slice has the whole causal context. Slices must therefore be concatenated: merged, each would remove the
+    entries of the others.
     """
     entries = (part for part, _, _ in kernel.parts(state.kind, state.store))
     yield from _encode_entries(state, [*islice(entries, _SLICE_ENTRIES)])
@@ -136,7 +137,7 @@ def _encode_entries(state: Delta, entries: list[kernel.Store]) -> Iterator[bytes
 
 
 def digest_of(state: Delta) -> Generator[int, None, bytes]:
-    """Return 16 bytes that are the same for equal states. `Delta.digest` would sort all entries in one step."""
+    """Return a 16-byte digest of a state. Unlike `Delta.digest`, this doesn't sort all entries in one step."""
     total = xxh3_128_intdigest(Delta(state.kind, {}, state.context).to_bytes())
     entries = kernel.parts(state.kind, state.store)
     while some := [*islice(entries, _DIGESTED_PER_COST)]:
@@ -167,7 +168,7 @@ def pieces_of(
 
 
 def set_horizon(last: Piece, horizon: Horizon) -> None:
-    """Put `horizon` into the last piece of a copy. An empty one is left out, for the sake of older programs."""
+    """Store `horizon` in the last piece of a copy. An empty one is omitted, for compatibility with older versions."""
     last.slices = [each for each in last.slices if each[0]]
     if horizon.floor or horizon.folds or horizon.imported:
         last.slices.append(("", _METADATA_PREFIX + msgspec.msgpack.encode(horizon), None))

@@ -48,13 +48,13 @@ class Query(_Request, frozen=True, tag="query"):
 
 
 class Wait(_Request, frozen=True, tag="wait"):
-    """Wait for at most `wait_ms`. The result is None if the goal was reached, else the members that are missing.
+    """Wait at most `wait_ms` for a goal. The result is None if it was reached, else the members that are missing.
 
-    * "spread": as many members as `level` says have the changes `marks`.
-    * "gathered": this node has all that as many members had when the request came.
-    * "changed": the object has a change beyond `marks`.
+    * "spread": the number of members that `level` requires have the changes `marks`.
+    * "gathered": this node has all changes that this number of members had when the request arrived.
+    * "changed": the object has a change that isn't in `marks`.
 
-    The level "one" is about the asked node. Without name and type, a wait is about no object in particular.
+    The level "one" refers to the node that receives the request. A wait without name and type covers all objects.
     """
 
     kind: str
@@ -71,14 +71,14 @@ class Listing(_Request, frozen=True, tag="list"):
 
 
 class Export(_Request, frozen=True, tag="export"):
-    """Ask for a piece of a copy of all objects, which is made when the first piece is asked for. The name is empty."""
+    """Fetch one piece of a copy of all objects. The request for the first piece creates the copy. The name is empty."""
 
     transfer: Number  # drawn by the client
     position: Number
 
 
 class Import(_Request, frozen=True, tag="import"):
-    """Bring a piece of an exported copy. With the last one the copy is merged. The name is empty."""
+    """Upload one piece of an exported copy. The last piece starts the merge. The name is empty."""
 
     transfer: Number
     piece: Piece
@@ -93,7 +93,7 @@ Reading: TypeAlias = Query | Wait | Listing | Export
 
 
 class Answer(msgspec.Struct, frozen=True, array_like=True):
-    """The reply to each request: its result, and the changes that the client has seen or made by it."""
+    """The reply to any object request: its result, and the changes that the client has observed or made with it."""
 
     result: Any = None
     marks: Versions = {}

@@ -1,4 +1,4 @@
-"""The objects of one node in memory, and which changes they hold."""
+"""The in-memory objects of one node, and the version vector of their changes."""
 
 from collections.abc import Callable, Generator, Iterator
 from heapq import nsmallest
@@ -57,7 +57,7 @@ class ObjectLimits(msgspec.Struct, frozen=True):
 
 
 class _Frozen:
-    """Objects as they were at one moment. Each is copied when its turn comes, or just before it changes."""
+    """A copy-on-write view of the objects. Each is copied when it is read, or just before it changes."""
 
     __slots__ = ("__weakref__", "_left")
 
@@ -65,7 +65,7 @@ class _Frozen:
         self._left = objects
 
     def keep(self, id: ObjectId) -> None:
-        """Copy an object that is about to change, unless that was done."""
+        """Copy an object that is about to change, unless it was copied already."""
         if id in self._left:
             self._left[id] = _copied(id, self._left[id])
 
@@ -75,7 +75,7 @@ class _Frozen:
 
 
 def _copied(id: ObjectId, held: Stored | Copied) -> Copied:
-    """Return a copy of an object that later changes leave alone."""
+    """Return an independent copy of an object."""
     if isinstance(held, Copied):
         return held
     return Copied(id[0], held.replica.delta(), dict(held.marks), held.size_bytes, held.lifecycle)
@@ -118,7 +118,7 @@ class ObjectStore:
         self._frozen: WeakSet[_Frozen] = WeakSet()
 
     def find(self, name: str, kind: str) -> Stored:
-        """Return an object, or an empty one that isn't kept. Raises WrongObjectType or InvalidCommand."""
+        """Return an object, or a detached empty one if it is absent. Raises WrongObjectType or InvalidCommand."""
         found = self.objects.get((name, kind))
         if found and (name, kind) not in self.deleted:
             return found
@@ -147,9 +147,9 @@ class ObjectStore:
     # --- changes ---
 
     def update(self, name: str, kind: str, call: methods.Call, wall_ms: int) -> Generator[int, None, bytes | None]:
-        """Carry out a client's call in the last step, and return its change; None if the call had nothing to change.
+        """Apply a client's call in the last step, and return its change, or None if it changed nothing.
 
-        Raises InvalidArgument or ContextNotSeen, and changes nothing then.
+        Raises InvalidArgument or ContextNotSeen without changing anything.
         """
         id, stored, limits = (name, kind), self.find(name, kind), self.limits
         if call.method == methods.DELETE and not call.path:
@@ -211,13 +211,13 @@ class ObjectStore:
             raise Unavailable(f"{what} needs entry format 3, which isn't in use yet: start and upgrade all members")
 
     def is_next(self, actor: str, number: int) -> bool:
-        """Return whether `number` is the first change of `actor` that the objects don't hold."""
+        """Return whether `number` is the next change of `actor` that the store lacks."""
         return number == self.seen.get(actor, 0) + 1
 
     def learn(self, actor: str, number: int, change: bytes) -> Steps[Stored | None]:
-        """Merge an actor's next change, and return its object; None if other changes must be merged first.
+        """Merge an actor's next change and return its object, or None if other changes must be merged first.
 
-        An AegisError leaves all as it was.
+        An AegisError leaves the store unchanged.
         """
         is_large = len(change) > LARGE_BYTES
         name, delta, control = (yield from decode_large_change(change)) if is_large else decode_change(change)
@@ -238,7 +238,7 @@ class ObjectStore:
         return covers(self.seen, control.needs)
 
     def after_learning(self, stored: Stored, change: bytes) -> Work:
-        """Yield the cost of a change that was learned. A merge into a map walks the map, so its size counts."""
+        """Yield the cost of a merged change. Merging into a map traverses it, so the map's size counts."""
         yield 1 + len(change) // BYTES_PER_COST
         if stored.replica.NAME == "ORMap":
             yield stored.walking_cost
@@ -246,7 +246,7 @@ class ObjectStore:
             yield from self.measure(stored)
 
     def _before_change(self, id: ObjectId) -> None:
-        """Let the copies that are being made keep an object as it is, and note it for watchers."""
+        """Preserve an object for the copies in progress, and mark it as changed for watchers."""
         self.touched[id] = None
         if self._frozen:
             for frozen in self._frozen:
@@ -255,7 +255,7 @@ class ObjectStore:
     def _note(
         self, id: ObjectId, stored: Stored, actor: str, number: int, change: bytes, control: Control | None
     ) -> None:
-        """Note that an object holds one more change."""
+        """Record one more change of an object."""
         self.objects[id] = stored
         self.seen[actor] = stored.marks[actor] = number
         stored.changed_bytes += max(1, len(change) - len(id[0]) - _ENVELOPE_BYTES)
@@ -290,12 +290,12 @@ class ObjectStore:
             stored.size_bytes = stored.changed_bytes = 0
 
     def _is_size_stale(self, stored: Stored) -> bool:
-        """Return whether an object may have grown manyfold, or beyond its limit, since it was measured."""
+        """Return whether an object may have grown severalfold, or beyond its limit, since it was last measured."""
         limit = self.limits.object_bytes
         return stored.changed_bytes > max(limit // 32, min(8 * stored.size_bytes, limit - stored.size_bytes))
 
     def measure(self, stored: Stored) -> Work:
-        """Find out how large an object is."""
+        """Measure the size of an object."""
         size_bytes = 0
         for encoded in slices_of(state_of(stored.replica)):
             size_bytes += len(encoded)
@@ -305,11 +305,11 @@ class ObjectStore:
     # --- copies ---
 
     def estimate_copy_bytes(self, known: Versions) -> int:
-        """Return about how large `freeze(known)` is."""
+        """Return the approximate size of `freeze(known)`."""
         return sum(_OBJECT_BYTES + each.likely_bytes for each in self.objects.values() if not covers(known, each.marks))
 
     def freeze(self, known: Versions) -> Iterator[Piece]:
-        """Return a copy, as of now, of the objects with changes beyond `known`. Pieces are made as they are pulled."""
+        """Return a point-in-time copy of the objects with changes after `known`. Its pieces are encoded lazily."""
         if not covers(known, self.horizon.floor):  # only a complete copy shows which objects were purged
             known = {}
         horizon = Horizon(is_complete=not known)

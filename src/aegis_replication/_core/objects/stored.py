@@ -36,12 +36,12 @@ class Stored:
 
     @property
     def likely_bytes(self) -> int:
-        """The object's size if all changes since it was measured have added to it."""
+        """The object's estimated size, assuming that every change since the last measurement has enlarged it."""
         return self.size_bytes + self.changed_bytes
 
     @property
     def walking_cost(self) -> int:
-        """The cost of looking at all entries."""
+        """The cost of visiting all entries."""
         return 1 + self.likely_bytes // _WALKED_BYTES_PER_COST
 
     @property

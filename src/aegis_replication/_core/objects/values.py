@@ -1,6 +1,6 @@
-"""Arguments and results of the methods of objects, in a form that msgpack carries without changing their types.
+"""The msgpack encoding of the arguments and results of object methods, which preserves their types.
 
-A scalar stands for itself. Everything else is an array that begins with a tag.
+A scalar is encoded as itself. Any other value is an array that starts with a tag.
 """
 
 from collections.abc import Iterable, Mapping, Set
@@ -27,7 +27,7 @@ _LOGICAL_MAX: Final = 2**32  # of a stamp, so that later writes can count on fro
 
 
 def pack(value: Any, depth: int = _RESULT_DEPTH_MAX) -> Any:
-    """Return the form in which `value` travels. Raises InvalidArgument if it has none."""
+    """Return the encodable form of `value`. Raises InvalidArgument for an unsupported type."""
     if type(value) in _SCALARS or type(value := plain_scalar(value)) in _SCALARS:
         is_long = type(value) is int and not -(2**63) <= value < 2**64  # as the sum in a counter may be
         return [_LONG, hex(value)] if is_long else value
@@ -52,7 +52,7 @@ def encode_in_steps(value: Any) -> Steps[bytes]:
 
 
 def _take_apart(value: Any) -> tuple[int, Iterable[Any]]:
-    """Return the tag and the parts of a value that is no scalar."""
+    """Return the tag and the components of a non-scalar value."""
     match value:
         case HybridTimestamp():
             return _STAMP, (value.physical_ms, value.logical)
@@ -76,7 +76,7 @@ def _take_apart(value: Any) -> tuple[int, Iterable[Any]]:
 
 
 def unpack(packed: Any, depth: int = _RESULT_DEPTH_MAX) -> Any:
-    """Return the value that `pack` was given. Raises ValueError or TypeError for what `pack` doesn't make."""
+    """Reverse `pack`. Raises ValueError or TypeError for malformed input."""
     if type(packed) in _SCALARS:
         return packed
     if type(packed) is not list or not depth:
@@ -99,7 +99,7 @@ def _stamp(physical_ms: int, logical: int) -> HybridTimestamp:
 
 
 def _long(text: str) -> int:
-    """Return a whole number of more than 64 bits. Raises ValueError beyond any sum that a counter can reach."""
+    """Return an integer of more than 64 bits. Raises ValueError if it exceeds any sum that a counter can reach."""
     if len(text) > _LONG_CHARACTERS_MAX:
         raise ValueError("a number is far too large")
     return int(text, 16)

@@ -1,1 +1,1 @@
-"""The part of the engine that serves objects. A node imports it when it first meets one."""
+"""The engine's service for CRDT objects. A node imports it on first use."""

@@ -78,10 +78,10 @@ class _Session(msgspec.Struct):
 
 
 class Clients:
-    """The clients of one node's objects.
+    """The client sessions of one node's objects.
 
-    Sessions end with the process. A later one couldn't know that an update was never carried out: its directory may be
-    an older copy, while the peers have the change.
+    Sessions end with the process. A restarted node couldn't prove that an update was never applied, because its
+    directory may be an older copy while the peers have the change.
     """
 
     __slots__ = (
@@ -114,7 +114,7 @@ class Clients:
         self._sessions: OrderedDict[bytes, _Session] = OrderedDict()  # the least recently used comes first
 
     def on_request(self, event: Requested) -> Work:
-        """Carry out a request, and have it answered."""
+        """Execute a request, and queue its reply."""
         caller, cost = (event.connection, event.number), len(event.body) // BYTES_PER_COST
         try:
             match request := _decode(event):
@@ -141,7 +141,7 @@ class Clients:
         yield cost + len(reply[1]) // (16 * BYTES_PER_COST)
 
     def _operate(self, request: Export | Import | Leave) -> Generator[int, None, Answer]:
-        """Carry out an operator's request about all objects, and return its answer."""
+        """Execute an operator's request about all objects, and return its answer."""
         self._check_member()
         now_ms = self._home.now_ms
         if isinstance(request, Export):
@@ -185,7 +185,7 @@ class Clients:
         return wire.OK, Answer(None, marks)
 
     def _update(self, update: Update, call: methods.Call) -> Generator[int, None, _Outcome | None]:
-        """Carry out an update, and have its change logged and pushed. Returns its refusal, if it is refused."""
+        """Apply an update, and queue its change for the log and the peers. Return the error if it is refused."""
         home, store = self._home, self._store
         try:
             check_name(update.name)
@@ -216,7 +216,7 @@ class Clients:
         return Answer(msgspec.Raw(result), stored.marks)
 
     def _check_member(self) -> None:
-        """Raise Unavailable unless this node is a member: else it gets neither changes nor the rules for users."""
+        """Raise Unavailable unless this node is a member. Other nodes receive neither changes nor access rules."""
         if self._home.node not in self._home.raft.configuration.members:
             raise Unavailable(f"node {self._home.node} is not a member of the cluster: use another node")
 
@@ -238,7 +238,7 @@ class Clients:
             )
 
     def _check_wait(self, request: Wait) -> None:
-        """Raise an AegisError unless a request may wait here."""
+        """Raise an AegisError if a Wait request can't be accepted."""
         self._check_member()
         if request.name or request.kind:
             check_name(request.name)
@@ -259,7 +259,7 @@ def _decode(event: Requested) -> Changing | Reading:
 
 
 def _refusal(error: AegisError) -> _Outcome:
-    """Return how a client is told of an error."""
+    """Convert an error to the form in which it is sent to the client."""
     if isinstance(error, LimitExceeded):
         return wire.LIMIT_EXCEEDED, (error.what, error.size, error.limit, error.unit)
     return _STATUSES.get(type(error), wire.INVALID), str(error)[:_ERROR_CHARACTERS_MAX]

@@ -1,8 +1,8 @@
-"""Garbage collection of objects, which the member with the lowest name does for all.
+"""Garbage collection of objects, which the member with the lowest name performs for the whole cluster.
 
-A *round* establishes a stable cut: every member has confirmed the cut, and this node has all that they had when they
-did. No update that is concurrent with the cut is then still to come. What the collector removes, it removes by changes
-that are logged and spread like updates.
+A *round* establishes a stable cut: every member has confirmed the cut, and this node has all changes that the members
+had at that time. No update that is concurrent with the cut can arrive afterwards. The collector's removals are logged
+and replicated like updates.
 """
 
 from math import inf
@@ -151,7 +151,7 @@ class Collector:
         self._round, self._is_sweeping = round if unswept else None, False
 
     def _sweep_object(self, round: _Round, id: ObjectId) -> Work:
-        """Take the collection of one object as far as the stable cut allows."""
+        """Advance the collection of one object as far as the stable cut allows."""
         store, plan = self._store, self._plans.pop(id, None)
         if (stored := store.objects.get(id)) is None:
             return

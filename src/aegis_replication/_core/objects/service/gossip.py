@@ -28,7 +28,7 @@ _UNREADABLE_PAUSE_MS: Final = 10 * ROUND_MS
 
 
 class Seen(msgspec.Struct, array_like=True, tag=3):
-    """The changes that are on the sender's disk."""
+    """A node's version vector of durable changes."""
 
     seen: Versions
     question: Number = 0  # unless 0: the receiver is to answer with its own Seen
@@ -36,7 +36,7 @@ class Seen(msgspec.Struct, array_like=True, tag=3):
 
 
 class Wanted(msgspec.Struct, array_like=True, tag=4):
-    """Asks for changes beyond `seen`, or for a further piece of the copy that this fetch has begun."""
+    """A request for the changes after `seen`, or for the next piece of a copy that is being fetched."""
 
     fetch: Number
     seen: Versions
@@ -44,7 +44,7 @@ class Wanted(msgspec.Struct, array_like=True, tag=4):
 
 
 class Found(msgspec.Struct, array_like=True, tag=5):
-    """Answers a Wanted with changes, with a piece of a copy, or with neither."""
+    """The reply to Wanted. It contains changes, a piece of a copy, or nothing."""
 
     fetch: Number
     runs: list[Run] = []
@@ -108,7 +108,7 @@ class _Fetch(msgspec.Struct):
 
 
 class Gossip:
-    """One node's side of the exchange. `warn` is told of what a peer has sent and this node can't take."""
+    """One node's gossip state. `warn` is called when a peer sends something that this node can't merge."""
 
     __slots__ = (
         "_fetch",
@@ -146,21 +146,21 @@ class Gossip:
 
     @property
     def due_ms(self) -> float:
-        """When `advance` has something to do at the latest."""
+        """The latest time at which `advance` must be called."""
         return min(self._round_due_ms, self._fetch.due_ms if self._fetch else inf)
 
     def push(self, number: int, change: bytes) -> None:
-        """Have this node's next change sent to all peers."""
+        """Queue this node's next change for all peers."""
         if self._own is None:
             self._own = Run(self._store.actor, number, [])
         self._own.changes.append(change)
 
     def announce(self) -> None:
-        """Have the version vector sent at once, so that peers fetch a change that isn't pushed."""
+        """Send the version vector without delay, so that peers fetch a change that isn't pushed."""
         self._round_due_ms = 0.0
 
     def ask(self, connected: list[NodeId]) -> None:
-        """Ask all peers which changes they have now."""
+        """Request the current version vector of all peers."""
         self.question += 1
         self._log.send(connected, Seen(self._store.seen, self.question))
 
@@ -192,7 +192,7 @@ class Gossip:
                 peer.copy = None
 
     def _continue_fetch(self, sources: list[NodeId], now_ms: float) -> None:
-        """Give up a fetch that gets no answer, begin one if a peer is ahead, and send the Wanted that is due."""
+        """Abandon a fetch that has timed out, start one if a peer is ahead, and send the next Wanted if it is due."""
         fetch, seen = self._fetch, self._store.seen
         if fetch is not None:
             has_timed_out = now_ms >= fetch.due_ms and fetch.tries >= (_COPY_TRIES if fetch.pieces else len(_RETRY_MS))
@@ -239,7 +239,7 @@ class Gossip:
         self.has_updates = True
 
     def _on_seen(self, source: NodeId, peer: Peer, message: Seen) -> None:
-        """Note what a peer has, and answer its question."""
+        """Record a peer's version vector, and reply if it asks for this node's."""
         peer.seen = dict(message.seen)
         if peer.answer.answer < message.answer <= self.question:
             peer.answer = message
@@ -272,7 +272,7 @@ class Gossip:
         return Found(wanted.fetch, runs)
 
     def _prefers_copy(self, peer: Peer, known: Versions, lacked: Versions) -> bool:
-        """Return whether a copy is smaller than the changes from `lacked` on. Seldom looks at all objects."""
+        """Return whether a copy is smaller than the changes from `lacked` on. This rarely needs to scan all objects."""
         store = self._store
         count = sum(store.seen[actor] - first + 1 for actor, first in lacked.items())
         if count < store.limits.many_changes or peer.heard_ms < peer.compared_ms + _FORGET_MS:
@@ -314,7 +314,7 @@ class Gossip:
             self._fetch = None
 
     def _learn(self, source: NodeId, peer: Peer, run: Run) -> Work:
-        """Merge and log those changes of a run that follow what the store has without a gap."""
+        """Merge and log the changes of a run that continue the store's sequence without a gap."""
         store = self._store
         for number, change in enumerate(run.changes, run.first):
             if store.is_next(run.actor, number):
@@ -338,7 +338,7 @@ class Gossip:
             self.copies += 1
 
     def _refuse(self, source: NodeId, peer: Peer, error: Exception) -> None:
-        """Leave out what a peer has sent, and fetch nothing from it for a while."""
+        """Discard a peer's data, and stop fetching from that peer for a while."""
         peer.paused_until_ms = peer.heard_ms + _UNREADABLE_PAUSE_MS
         self._warn(
             f"can't apply object updates from {source}; if that node runs a newer version, upgrade this one: {error}"

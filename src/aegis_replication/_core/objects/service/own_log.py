@@ -35,7 +35,7 @@ def snapshot_meta(node: NodeId, index: LogIndex = 1) -> SnapshotMeta:
 
 
 class OwnLog:
-    """Makes a store durable. Nothing is written before the first change."""
+    """The durable log of an object store. Nothing is written before the first change."""
 
     __slots__ = (
         "_durable",
@@ -102,12 +102,12 @@ class OwnLog:
             raise clash
 
     def reply(self, reply: Reply) -> None:
-        """Answer a client as soon as all that the store holds now is durable."""
+        """Send a reply to a client as soon as the store's current contents are durable."""
         self._next.replies.append(reply)
         self._next_bytes += len(reply[1])
 
     def send(self, peers: list[NodeId], message: msgspec.Struct) -> None:
-        """Send a message to `peers` as soon as all that the store holds now is durable."""
+        """Send a message to `peers` as soon as the store's current contents are durable."""
         packet = wire.Gossip(_encode(message))
         self._next.messages += [(peer, OWN_GROUP, packet) for peer in peers]
         self._next_bytes += len(packet.body)
@@ -115,11 +115,11 @@ class OwnLog:
 
     @property
     def has_capacity(self) -> bool:
-        """Whether more may be written, answered and sent before the next flush has ended."""
+        """Whether more writes, replies and messages may be queued before the current flush ends."""
         return self._held_bytes < self._store.limits.unflushed_bytes
 
     def write(self, effects: Effects) -> None:
-        """Have the host write what was added since the last call."""
+        """Ask the host to write the changes that were added since the last call."""
         if self._records or self._next.snapshot_requests or self._saved:
             saved, self._saved = self._saved, None
             self._written += 1
@@ -161,7 +161,7 @@ class OwnLog:
 
     @property
     def is_snapshot_due(self) -> bool:
-        """Whether the log has grown by more than a snapshot costs."""
+        """Whether the log has grown by more than the size of a snapshot."""
         least_bytes = max(self._store.limits.snapshot_log_bytes, self._snapshot_bytes)
         return self._logged_bytes >= least_bytes and not self._is_saving
 
@@ -173,14 +173,14 @@ class OwnLog:
         self._next.snapshot_requests.append(SaveSnapshot(OWN_GROUP, meta, pieces))
 
     def on_saved(self, meta: SnapshotMeta | None, size_bytes: int = 0) -> None:
-        """Note that the snapshot is on disk, or with None that it failed."""
+        """Record that the snapshot is durable or, given None, that it failed."""
         self._is_saving, self._saved = False, meta
         self._snapshot_bytes = size_bytes or self._snapshot_bytes
 
     # --- loading ---
 
     def load(self, found: RecoveredGroup, pieces: ReadPieces) -> Work:
-        """Fill the store from the disk, without what is damaged and what builds on that. Raises IncompatibleVersion."""
+        """Load the store, omitting damaged records and those that depend on them. Raises IncompatibleVersion."""
         saved = found.snapshot.index if found.snapshot else 0
         self._index = max(saved, found.entries[-1].index if found.entries else found.base.index)
         try:

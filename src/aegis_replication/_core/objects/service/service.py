@@ -1,4 +1,4 @@
-"""The objects of one node as a part of its engine: takes the events of the own group, and returns effects."""
+"""The engine's service for CRDT objects. It takes the events of the node's own group, and returns effects."""
 
 from base64 import urlsafe_b64encode
 from collections import deque
@@ -28,15 +28,15 @@ _WARNING_PAUSE_MS: Final = 60_000.0
 
 
 def new_actor(random: Random) -> str:
-    """Return the name under which one process changes objects: 66 random bits."""
+    """Return a new actor id (66 random bits), under which one process changes objects."""
     return urlsafe_b64encode(random.randbytes(9)).decode()[:11]
 
 
 class ObjectService:
-    """Does one job after another, a bounded amount at a time. `home` tells the time, the members and who is connected.
+    """Runs object jobs in order, in bounded steps. `home` provides the time, the members and the connected peers.
 
-    `random` must differ for each process, also for one that starts on a copy of a directory. `departure` returns why
-    the node is leaving the cluster, or "".
+    `random` must differ for each process, even one that starts on a copy of a directory. `departure` returns why the
+    node is leaving the cluster, or "".
     """
 
     __slots__ = (
@@ -91,7 +91,7 @@ class ObjectService:
         self.is_loading = False
 
     def handle(self, event: Event, effects: Effects) -> None:
-        """Take an event of the own group."""
+        """Handle an event of the node's own group."""
         home, self._is_stirred = self._home, True
         match event:
             case Requested():
@@ -108,7 +108,7 @@ class ObjectService:
                 self.log.on_saved(None)
 
     def begin_turn(self) -> None:
-        """Note that Raft has had its turn, so that work may go on after a long step."""
+        """Record that Raft has had its turn, so that work may continue after a long step."""
         self._has_used_turn = False
 
     def _queue(self, job: Work, body: bytes) -> bool:
@@ -121,21 +121,21 @@ class ObjectService:
 
     @property
     def has_more(self) -> bool:
-        """Whether there is work for another turn at once, although no event comes."""
+        """Whether another turn has work to do without a new event."""
         return self._is_stirred or (bool(self._jobs) and self.log.has_capacity)
 
     @property
     def deadline_ms(self) -> float:
-        """When the engine must call `collect` at the latest."""
+        """The latest time at which the engine must call `collect`."""
         return min(self.gossip.due_ms, self._waits.due_ms, self.collector.due_ms) if self._may_speak else inf
 
     @property
     def _may_speak(self) -> bool:
-        """Whether the store is in a state to tell of, and the disk keeps up."""
+        """Whether gossip may be sent: the store is consistent, and the disk keeps up."""
         return self.store.is_whole and not self.is_loading and self.log.has_capacity
 
     def collect(self, effects: Effects) -> None:
-        """Do what can be done now, and add to `effects` what the host is to do."""
+        """Do the work that is ready, and add its effects to `effects`."""
         home = self._home
         if not self.has_more and home.now_ms < self.deadline_ms:
             return
@@ -163,12 +163,12 @@ class ObjectService:
         return self._home.raft.configuration.format >= FORMAT_COORDINATION
 
     def _connected(self) -> list[NodeId]:
-        """Return the connected peers whose program knows objects."""
+        """Return the connected peers that support objects."""
         told = self._home.raft.peer_infos
         return [node for node in told if told[node].features & wire.SERVES_OBJECTS and node != self._home.node]
 
     def _work(self) -> None:
-        """Go on with the jobs for one step. A snapshot is taken between two of them, never within a copy."""
+        """Run the jobs for one step. A snapshot is taken only between jobs, never while a copy is being merged."""
         left = self.store.limits.step_cost
         while self._jobs and left > 0:
             for cost in self._jobs[0][0]:

@@ -1,6 +1,6 @@
-"""Exports and imports: copies of all objects that a client takes or brings, piece by piece.
+"""Exports and imports: copies of all objects that a client downloads or uploads in pieces.
 
-An import is merged like a peer's copy. Actors are unique over all clusters, so no change counts twice.
+An import is merged like a peer's copy. Actors are unique across clusters, so no change counts twice.
 """
 
 from collections.abc import Iterator
@@ -31,7 +31,7 @@ class _Transfer(msgspec.Struct):
 
     @property
     def is_over(self) -> bool:
-        """Whether the last piece has passed."""
+        """Whether the last piece has been transferred."""
         return bool(self.pieces) and self.pieces[-1].seen is not None
 
 
@@ -55,7 +55,7 @@ class Transfers:
         return transfer.pieces[0]
 
     def take(self, request: Import, now_ms: float) -> Work:
-        """Keep a piece, and with the last one merge the copy unless the store has all its changes."""
+        """Buffer a piece. After the last one, merge the copy unless the store already has all its changes."""
         piece, size_bytes = request.piece, len(msgspec.msgpack.encode(request.piece))
         if piece.seen is not None and covers(self._store.seen, piece.seen):
             self._open.pop(request.transfer, None)
@@ -97,7 +97,7 @@ class Transfers:
         return horizon
 
     def forget_idle(self, now_ms: float) -> None:
-        """Forget the transfers whose clients ask no more."""
+        """Drop the transfers whose clients have gone idle."""
         if self._open:
             self._open = {id: each for id, each in self._open.items() if now_ms - each.asked_ms < IDLE_MS_MAX}
 

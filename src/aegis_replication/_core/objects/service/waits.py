@@ -30,7 +30,7 @@ class _Waiter(msgspec.Struct):
 
 
 def _weight_of(request: Wait) -> int:
-    """Return for how many requests one counts: a large one for several."""
+    """Return the weight of a request against the limit. A large request counts as several."""
     return 1 + sum(len(actor) + 64 for actor in request.marks) // 8192
 
 
@@ -48,7 +48,7 @@ class Waits:
 
     @property
     def due_ms(self) -> float:
-        """When `advance` has something to do at the latest."""
+        """The latest time at which `advance` must be called."""
         return min(self._ask_ms if self._levels else inf, self._sweep_ms if self._watchers else inf)
 
     def has_capacity_for(self, request: Wait) -> bool:
@@ -56,7 +56,7 @@ class Waits:
         return self._weight + _weight_of(request) <= self._store.limits.waits
 
     def add(self, caller: Caller, request: Wait, now_ms: float) -> None:
-        """Keep a request until its goal is reached or its time is over."""
+        """Queue a request until its goal is reached or it times out."""
         waiter = _Waiter(caller, request, now_ms + min(request.wait_ms, WAIT_MS_MAX), self._gossip.question + 1)
         self._weight += _weight_of(request)
         id = (request.name, request.kind)
@@ -83,7 +83,7 @@ class Waits:
                 self._watchers[id] = left
 
     def _end_if_changed(self, waiter: _Waiter, id: ObjectId, now_ms: float) -> bool:
-        """Answer a watcher if its object has changed or its time is over; return whether it was answered."""
+        """Answer a watcher if its object has changed or it has timed out, and return whether it was answered."""
         shown, marks = waiter.request.marks, self._store.marks_of(id)
         was_purged = bool(shown) and not marks and covers(self._store.horizon.floor, shown)
         if was_purged or not covers(shown, marks):
@@ -91,7 +91,7 @@ class Waits:
         return now_ms >= waiter.until_ms and self._end(waiter, Answer([]))
 
     def _end_if_reached(self, waiter: _Waiter, members: Collection[NodeId], now_ms: float) -> bool:
-        """Answer a waiter if enough members count for it or its time is over; return whether it was answered."""
+        """Answer a waiter if enough members meet its goal or it has timed out, and return whether it was answered."""
         request = waiter.request
         if request.level == "one":
             members = (self._node,)
@@ -102,7 +102,7 @@ class Waits:
         return now_ms >= waiter.until_ms and self._end(waiter, Answer(sorted(missing)))
 
     def _counts(self, waiter: _Waiter, node: NodeId) -> bool:
-        """Return whether the goal of `waiter` is reached as far as `node` is concerned."""
+        """Return whether `node` meets the goal of `waiter`."""
         seen, peer = self._store.seen, self._gossip.peers.get(node)
         if node == self._node:
             return covers(seen, waiter.request.marks)
