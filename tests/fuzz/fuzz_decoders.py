@@ -1,4 +1,4 @@
-"""The decoders that are fuzzed, each with valid samples and the errors that it declares. A new decoder gets a row."""
+"""The fuzzed decoders, each with valid samples and its declared errors. Add a row for each new decoder."""
 
 import io
 import json
@@ -57,7 +57,7 @@ from tests.fuzz.fuzz_objects import OBJECT_CALLS, call_object, record_samples, t
 
 
 class Decoder(NamedTuple):
-    """A function of bytes, inputs that it takes, and the errors that it may raise for others."""
+    """A function that decodes bytes, its valid samples, and the errors that it may raise for invalid input."""
 
     decode: Callable[[bytes], Any]
     samples: Sequence[bytes]
@@ -141,7 +141,7 @@ def _subject(data: bytes) -> None:
 
 
 class OneFile(NamedTuple):
-    """A disk on which each path leads to the same bytes."""
+    """A disk on which every file has the same contents."""
 
     content: bytes
 
@@ -344,7 +344,7 @@ DECODERS = {
 
 
 def feed(name: str, inputs: Iterable[bytes]) -> int:
-    """Give a decoder `inputs`, and return how many it took. An undeclared error is raised, with the input in a note."""
+    """Run a decoder on `inputs`, and return how many it accepted. Reraise an undeclared error, noting its input."""
     decode, _, declared = DECODERS[name]
     taken = 0
     for data in inputs:

@@ -26,7 +26,7 @@ _PLAIN = {inspect.BoolType: True, inspect.FloatType: 1.0, inspect.StrType: "n1",
 
 
 def samples_of(kind: Any) -> list[bytes]:
-    """Return valid msgpack for the type `kind`, with each member of each union in it."""
+    """Return valid msgpack samples of the type `kind` that cover every member of every union in it."""
     return [encode(value) for value in _values_of(inspect.type_info(kind))]
 
 
@@ -55,13 +55,13 @@ def _values_of(kind: Any) -> list[Any]:
 
 
 def _rows(kinds: Sequence[Any]) -> list[list[Any]]:
-    """Return rows with a value of each of `kinds`: so many that every value is in one."""
+    """Return rows with one value of each of `kinds`, enough for every value to appear."""
     columns = [_values_of(kind) for kind in kinds]
     return [[each[row % len(each)] for each in columns] for row in range(max(map(len, columns), default=1))]
 
 
 def _value_spans(sample: bytes) -> list[tuple[int, int]]:
-    """Return where in `sample` a whole msgpack value may stand, and where one could be inserted at its end."""
+    """Return the spans of `sample` that may hold a msgpack value, and the position for appending one."""
     spans = [(len(sample), len(sample))]
     for start in range(len(sample)):
         try:
@@ -74,7 +74,7 @@ def _value_spans(sample: bytes) -> list[tuple[int, int]]:
 
 
 def generate(samples: Sequence[bytes], seed: str) -> Iterator[bytes]:
-    """Yield inputs without end. Half of them are samples with one value replaced, which mostly stay well-formed."""
+    """Yield inputs endlessly. Half of them are samples with one value replaced, which mostly stay well-formed."""
     random = Random(seed)
     draw, known = random.getrandbits, [(sample, _value_spans(sample)) for sample in samples]
     while True:

@@ -22,7 +22,7 @@ OBJECT_CALLS = [
 
 
 def call_object(data: bytes) -> None:
-    """Carry out a call. A refused one must leave no trace, and a peer must be able to learn any other."""
+    """Execute a call. A rejected call must change nothing, and a peer must be able to merge any other."""
     kind = methods.type_of(KINDS[data[0] % len(KINDS) if data else 0])
     replica, peer = kind("here"), kind()
     try:
@@ -33,7 +33,7 @@ def call_object(data: bytes) -> None:
 
 
 def take_records(data: bytes) -> None:
-    """Merge changes and copies, as they come from a peer or the log."""
+    """Merge changes and full copies, as received from a peer or the log."""
     store = ObjectStore("here", ObjectLimits())
     for record in decode_records(data):
         if isinstance(record, Run):
@@ -44,7 +44,7 @@ def take_records(data: bytes) -> None:
 
 
 def take_export(data: bytes) -> None:
-    """Merge an export with these pieces and a right checksum."""
+    """Merge an export with these pieces and a valid checksum."""
     content = MAGIC + b"\x01" + data
     pieces = decode_export(content + crc32(content).to_bytes(4, "little"))
     finish(ObjectStore("here", ObjectLimits()).merge_copy(*finish(read_copy(pieces))))

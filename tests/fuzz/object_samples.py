@@ -1,4 +1,4 @@
-"""For each type of object, calls of all methods that change it."""
+"""Sample calls of every mutating method of each object type."""
 
 CALLS = {
     "GCounter": [("increment",), ("increment", 4)],

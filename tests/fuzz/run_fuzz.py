@@ -20,7 +20,7 @@ ROW = "{:<20} {:>11} {:>11} {:>11} {:>8} {:>11}  {}"
 
 
 def peak_mib() -> float:
-    """Return the most memory that this process has had."""
+    """Return the peak memory use of this process."""
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / (1024**2 if sys.platform == "darwin" else 1024)
 
 

@@ -1,4 +1,4 @@
-"""Each decoder takes a thousand generated inputs. `make fuzz` gives it ten million."""
+"""Run each decoder on a thousand generated inputs. `make fuzz` uses ten million."""
 
 import tracemalloc
 from itertools import islice
@@ -13,7 +13,7 @@ PEAK_BYTES_MAX = 16 * 1024 * 1024
 
 
 @pytest.mark.parametrize("name", DECODERS)
-def test_generated_inputs_raise_only_declared_errors_and_take_little_memory(name: str) -> None:
+def test_decoders_raise_only_declared_errors_and_use_bounded_memory(name: str) -> None:
     inputs = [*islice(generate(DECODERS[name].samples, name), INPUTS)]
 
     tracemalloc.start()
@@ -27,7 +27,7 @@ def test_generated_inputs_raise_only_declared_errors_and_take_little_memory(name
     assert peak < PEAK_BYTES_MAX
 
 
-def test_a_decoder_that_trusts_a_length_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fuzzer_detects_decoder_that_trusts_a_length_field(monkeypatch: pytest.MonkeyPatch) -> None:
     planted = Decoder(lambda data: data and data[data[0]], [b"\x03abc"], (ValueError,))
     monkeypatch.setitem(DECODERS, "planted", planted)
 

@@ -1,4 +1,4 @@
-"""What must hold for every clock? Each law is a function that raises if it doesn't."""
+"""Laws of the logical clocks. Each law is a function that raises if it is violated."""
 
 import json
 from collections.abc import Callable, Iterator, Sequence
@@ -63,7 +63,7 @@ walls = st.lists(
 
 
 def order_is_partial(one: Any, two: Any, three: Any) -> None:
-    """For VectorClock and VersionVector; all ways to ask give one answer."""
+    """For VectorClock and VersionVector, all comparison methods agree on one partial order."""
     assert one <= one
     assert not one < one
     if one <= two and two <= three:
@@ -84,7 +84,7 @@ def order_is_partial(one: Any, two: Any, three: Any) -> None:
 
 
 def merge_is_the_least_upper_bound(one: Any, two: Any, three: Any) -> None:
-    """And the meet the greatest lower one; both are commutative, associative and idempotent."""
+    """Merge and meet are the least upper and greatest lower bound, and commutative, associative and idempotent."""
     merged, met = one.copy().merge(two), one.meet(two)
 
     assert one <= merged >= two, f"{one}, {two}: {merged}"
@@ -114,7 +114,7 @@ def zeros_are_as_absent(with_zeros: dict[str, int], other: VectorClock) -> None:
 
 
 def vector_order_is_happened_before(history: Sequence[Step]) -> None:
-    """Against each event's set of causes; messages may be lost, repeated, and overtake each other."""
+    """Compare the order with each event's set of causes, while messages are lost, duplicated and reordered."""
     clocks = {node: VectorClock() for node in NODES}
     known: dict[str, frozenset[int]] = {node: frozenset() for node in NODES}
     events: list[tuple[VectorClock, frozenset[int]]] = []
@@ -150,7 +150,7 @@ def vectors_are_sets_of_dots(one: set[tuple[str, int]], other: set[tuple[str, in
 
 
 def siblings_are_exact(history: Sequence[Step]) -> None:
-    """The values that are there are the writes that are known and that no known write or delete had read."""
+    """The siblings are exactly the known writes that no known write or delete had read."""
     servers = {name: DottedVersionVectorSet() for name in NODES}
     known: dict[str, frozenset[int]] = {name: frozenset() for name in NODES}  # writes
     gone: dict[str, frozenset[int]] = {name: frozenset() for name in NODES}  # those that were replaced
@@ -182,7 +182,7 @@ def siblings_are_exact(history: Sequence[Step]) -> None:
 
 
 def tree_order_is_happened_before(history: Sequence[Step]) -> None:
-    """Against each stamp's set of events; the shares of all stamps always make up [0, 1), and trees stay normal."""
+    """Compare the order with each stamp's set of events. The shares always cover [0, 1), and trees stay normalized."""
     stamps: list[tuple[IntervalTreeClock, frozenset[int]]] = [(IntervalTreeClock.seed(), frozenset())]
     for number, (action, where, which) in enumerate(history):
         clock, known = stamps.pop(where % len(stamps))
@@ -217,7 +217,7 @@ def join_undoes_fork(history: Sequence[Step]) -> None:
 
 
 def hybrid_stamps_rise_within_the_bound(steps: Sequence[Step]) -> None:
-    """Along each node and each message, across crashes; never further ahead of the wall clock than allowed."""
+    """Stamps increase along each node and message, across crashes, and stay within the offset from the wall clock."""
     kept = dict.fromkeys(NODES, 0)
     clocks = {node: hybrid(node, kept) for node in NODES}
     walls_ms = dict.fromkeys(NODES, 10_000)
@@ -266,7 +266,7 @@ def lamport_stamps_rise(steps: Sequence[Step]) -> None:
 
 
 def reads_back(clock: Any) -> None:
-    """From bytes and from JSON, to an equal one with equal bytes."""
+    """A clock decodes from bytes and from JSON to an equal clock with equal bytes."""
     for again in (type(clock).from_bytes(clock.to_bytes()), type(clock).from_json(clock.to_json())):
         assert again == clock, f"{clock} came back as {again}"
         assert again.to_bytes() == clock.to_bytes()
@@ -274,7 +274,7 @@ def reads_back(clock: Any) -> None:
 
 
 def values_read_back_or_are_refused(value: Any, clock: VectorClock) -> None:
-    """Refused by its path is exactly what would not come back as it is, type by type."""
+    """A value is rejected, with its path, exactly if it would not round-trip with the same types."""
     versioned, siblings = VersionedValue(value, clock, 5), DottedVersionVectorSet({"a": (4, (value, "beside"))})
     for holder, path in ((versioned, "value"), (siblings, "values()[0]")):
         for write, read, is_faithful in (
@@ -298,7 +298,7 @@ def written(write: Callable[[], Any]) -> tuple[Any, UnencodableValue | None]:
 
 
 def comes_back(value: Any, there_and_back: Callable[[Any], Any]) -> bool:
-    """The oracle: whether the plain library carries it."""
+    """Return whether the underlying library round-trips the value. This is the oracle."""
     try:
         return same_types(there_and_back(value), value)
     except (TypeError, ValueError, OverflowError):
@@ -326,7 +326,7 @@ def leaves(value: Any) -> Iterator[Any]:
 
 
 def same_types(one: Any, other: Any) -> bool:
-    """Equal, and of equal types all the way down; NaN equals nothing."""
+    """Return whether two values are equal and recursively have the same types. NaN equals nothing."""
     if type(one) is not type(other) or one != other or one != one:
         return False
     if isinstance(one, VersionedValue):
@@ -339,7 +339,7 @@ def same_types(one: Any, other: Any) -> bool:
 
 
 def a_changed_byte_is_a_typed_error_or_another_clock(clock: Any, at: int, bit: int) -> None:
-    """Nothing but UndecodableBytes and IncompatibleVersion comes out, whatever goes in."""
+    """Decoding corrupted bytes raises only UndecodableBytes or IncompatibleVersion."""
     damaged = bytearray(clock.to_bytes())
     damaged[at % len(damaged)] ^= 1 << bit
     try:
@@ -354,7 +354,7 @@ def a_changed_byte_is_a_typed_error_or_another_clock(clock: Any, at: int, bit: i
 
 
 def by_knowledge(one: DottedVersionVectorSet, other: DottedVersionVectorSet) -> Ordering:
-    """All ways to ask, and that they agree."""
+    """Return the order of two clocks, and check that all comparison methods agree."""
     assert one.less(other) == other.dominates(one)
     assert not (one.less(other) and other.less(one))
     if one == other:
@@ -363,7 +363,7 @@ def by_knowledge(one: DottedVersionVectorSet, other: DottedVersionVectorSet) -> 
 
 
 def by_sets(one: Any, two: Any) -> Ordering:
-    """The order of sets, or of pairs of sets, by inclusion."""
+    """Return the order of two sets, or of two pairs of sets, by inclusion."""
     if isinstance(one, tuple):
         before = all(mine <= theirs for mine, theirs in zip(one, two))
         after = all(mine >= theirs for mine, theirs in zip(one, two))

@@ -1,4 +1,4 @@
-"""How many examples does a law get?"""
+"""Set the number of examples for each law."""
 
 import os
 

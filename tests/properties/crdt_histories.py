@@ -1,6 +1,6 @@
-"""How does a replicated type live? Three replicas that change, lose, repeat and reorder deltas, and merge whole states.
+"""Histories of a CRDT: three replicas update, lose, duplicate and reorder deltas, and merge full states.
 
-A history is a list of steps of small numbers, so that hypothesis can shrink it and a seed can draw it.
+A history is a list of steps of small numbers, so that hypothesis can shrink it and a seed can generate it.
 """
 
 import random
@@ -42,7 +42,7 @@ _STEP_BYTES = 2  # 3,240 different steps
 
 
 def _unpacked(packed: bytes) -> list[Step]:
-    """A step for every two bytes; the smaller the bytes, the smaller its numbers."""
+    """Decode one step from every two bytes. Smaller bytes give smaller numbers."""
     taken = []
     for first in range(0, len(packed) - 1, _STEP_BYTES):
         number = int.from_bytes(packed[first : first + _STEP_BYTES], "big")
@@ -68,7 +68,7 @@ def drawn_steps(seed: int, length: int = 20) -> list[Step]:
 
 
 class Life(NamedTuple):
-    """A type under test: how a replica is made, and what its change number `a` with argument `b` does."""
+    """A type under test: how to create a replica, and how to apply its update number `a` with argument `b`."""
 
     make: Callable[[str | None], Any]
     change: Callable[[Any, int, int], Delta]
@@ -138,7 +138,7 @@ def change_map(entries: Any, a: int, b: int) -> Delta:
 
 
 def change_map_later(entries: Any, a: int, b: int) -> Delta:
-    """With timestamps above all that stand below the cut: a collected remove has left its stamp behind."""
+    """Update a map with timestamps above all those below the cut, since a collected remove leaves its timestamp."""
     return entries.remove("xyz"[b % 3], 1_000) if a == 0 else entries.set("xyz"[b % 3], a, 1_000 + a % 3)
 
 
@@ -155,7 +155,7 @@ def change_text(text: Any, a: int, b: int) -> Delta:
 
 
 def nested(key_count: int, *fields: tuple[type[Replica], Callable[[Any, int, int], Delta]]) -> Any:
-    """Changes of a map: of an object in it, or (one in six) a remove of a key."""
+    """Return a map's update function, which updates a nested object or, one time in six, removes a key."""
 
     def change(entries: Any, a: int, b: int) -> Delta:
         key = f"key {b % key_count}"
@@ -168,7 +168,7 @@ def nested(key_count: int, *fields: tuple[type[Replica], Callable[[Any, int, int
 
 
 def change_deep(entries: Any, a: int, b: int) -> Delta:
-    """A map in a map in a map."""
+    """Update maps that are nested three deep."""
     middle = entries.at("outer", ORMap)
     if a == 5:
         return entries.remove("outer")
@@ -216,7 +216,7 @@ LIVES: dict[str, Life] = {
 
 
 class History:
-    """What came of the steps: the replicas, and all deltas that were made."""
+    """The result of running the steps: the replicas, and all deltas that they produced."""
 
     def __init__(self, life: Life, taken: list[Step], *, on_change: Any = None) -> None:
         self.life = life
@@ -238,7 +238,7 @@ class History:
                 replica.merge(self.replicas[other])
 
     def exchange(self) -> None:
-        """Every replica has merged every other's state, from after it had merged all."""
+        """Merge states until every replica has all updates of every other."""
         for _ in range(2):
             for one in self.replicas:
                 for other in self.replicas:
@@ -254,5 +254,5 @@ def joined(life: Life, *states: Any) -> Any:
 
 
 def same(one: Any, other: Any) -> bool:
-    """Store and context, byte for byte."""
+    """Compare the store and the context byte for byte."""
     return bool(one.delta().to_bytes() == other.delta().to_bytes())

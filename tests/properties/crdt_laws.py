@@ -1,4 +1,4 @@
-"""Which laws must every replicated type keep? Each as a function of a type and a history; they also judge mutants."""
+"""Laws of the CRDTs. Each is a function of a type and a history, and is also used to detect mutants."""
 
 import contextlib
 import random
@@ -36,7 +36,7 @@ def law_join(life: Life, taken: list[Step]) -> None:
 
 
 def law_mutators(life: Life, taken: list[Step]) -> None:
-    """L4 and L5: a change inflates, and is the join with its delta."""
+    """L4 and L5: an update is inflationary, and equals the join with its delta."""
 
     def checked_change(life: Life, replica: Any, a: int, b: int) -> Delta:
         if b % 2:  # shipped later, maybe together with what comes after
@@ -53,7 +53,7 @@ def law_mutators(life: Life, taken: list[Step]) -> None:
 
 
 def law_deltas(life: Life, taken: list[Step]) -> None:
-    """L6: all deltas, in any order, repeated, with gaps on the way, are the full states. State and context."""
+    """L6: merging all deltas, reordered, duplicated or with temporary gaps, gives the full state and context."""
     history = History(life, taken)
     rng = random.Random(len(taken))
 
@@ -73,7 +73,7 @@ def law_deltas(life: Life, taken: list[Step]) -> None:
 
 
 def law_shipped(life: Life, taken: list[Step]) -> None:
-    """What has left a replica never changes, whatever that replica does later."""
+    """A delta or state that a replica has sent never changes afterwards."""
     history = History(life, taken[: len(taken) // 2])
     shipped = [*(replica.delta() for replica in history.replicas), *history.deltas]
     as_bytes = [delta.to_bytes() for delta in shipped]
@@ -94,7 +94,7 @@ def law_parts(life: Life, taken: list[Step]) -> None:
 
 
 def law_level(life: Life, taken: list[Step]) -> None:
-    """L9: `delta(context)` of a peer brings that peer exactly level; and of one that is level it is empty."""
+    """L9: `delta(context)` brings a peer exactly up to date, and is empty for an up-to-date peer."""
     history = History(life, taken)
     for one in history.replicas:
         for other in history.replicas:
@@ -108,7 +108,7 @@ def law_level(life: Life, taken: list[Step]) -> None:
 
 
 def law_bytes(life: Life, taken: list[Step]) -> None:
-    """L10: bytes there and back are the same state; equal states are equal bytes, however they came about."""
+    """L10: a state round-trips through bytes, and equal states have equal bytes whatever their history."""
     history = History(life, taken)
     for state in [*history.replicas, *history.deltas[:3]]:
         encoded = state.to_bytes()
@@ -123,7 +123,7 @@ def law_bytes(life: Life, taken: list[Step]) -> None:
 
 
 def law_collect(life: Life, taken: list[Step]) -> None:
-    """L15: collecting below a stable cut changes no value, and nothing that all have in the end."""
+    """L15: garbage collection below a stable cut changes neither the current value nor the converged result."""
     middle = len(taken) // 2
     plain, collected = History(life, taken[:middle]), History(life, taken[:middle])
     for history in (plain, collected):
@@ -153,7 +153,7 @@ def law_collect(life: Life, taken: list[Step]) -> None:
 
 
 def law_retire(life: Life, taken: list[Step]) -> None:
-    """L15 for actors: retiring one below a stable cut changes no value, and no context but in that actor's name."""
+    """L15 for actors: retiring one below a stable cut changes no value, and only that actor's part of a context."""
     middle = len(taken) // 2
     plain, retiring = History(life, taken[:middle]), History(life, taken[:middle])
     for history in (plain, retiring):
@@ -209,7 +209,7 @@ def retire(replica: Any, cut: Any) -> None:
 
 
 def law_actors(life: Life, taken: list[Step]) -> None:
-    """L16: a replica that meets dots of its own name which it never made refuses, and is as it was."""
+    """L16: a replica rejects dots with its own name that it never created, and stays unchanged."""
     history = History(life, taken)
     replica = history.replicas[0]
     if isinstance(replica, LWWRegister) and replica.actor is None:
@@ -246,7 +246,7 @@ def law_sessions(life: Life, taken: list[Step]) -> None:
 
 
 def law_watchers(life: Life, taken: list[Step]) -> None:
-    """A watcher is told of every change: the deltas it was given rebuild the state."""
+    """A watcher is notified of every change: its deltas rebuild the state."""
     history = History(life, [])
     told = [life.make(None) for _ in history.replicas]
     for replica, copy in zip(history.replicas, told):

@@ -1,8 +1,8 @@
-"""What must a value be, by the happens-before graph alone? A second, slow meaning of each type, without dots.
+"""A slow reference model of each CRDT, based on the happens-before graph instead of dots.
 
-An event knows which events its replica saw alive. It is dead at a replica that knows a later event on the same thing
-which had seen it; the value is a function of the events that are alive there. (A delta without the deltas before it
-tells of its own event alone, so what had died before is no business of it.)
+An event records which events were alive at its replica. An event is dead at a replica that knows a later event on the
+same element which had seen it. The value is a function of the live events. (A delta without its predecessors carries
+only its own event, and says nothing about events that were already dead.)
 """
 
 from collections.abc import Callable
@@ -38,7 +38,7 @@ class Oracle(NamedTuple):
 
 
 def judge(name: str, taken: list[Step]) -> None:
-    """Runs the steps beside the graph. A delta brings its event; a state brings all that its replica knew."""
+    """Run the steps on the replicas and the graph. A delta carries its event, and a state all events of its replica."""
     oracle = ORACLES[name]
     replicas = [oracle.make(actor) for actor in "abc"]
     known: list[set[int]] = [set(), set(), set()]
@@ -122,7 +122,7 @@ def bag_value(alive: list[Event]) -> dict[str, int]:
 
 
 def change_map_of_sets(entries: Any, a: int, b: int) -> tuple[Delta, frozenset[Any], Any, bool]:
-    """Removing a key kills what was seen of all its elements."""
+    """Update a map of sets. Removing a key kills the observed events of all its elements."""
     key, element = "kl"[b % 2], "xyz"[a % 3]
     if a >= 4:
         return entries.remove(key), frozenset((key, each) for each in "xyz"), None, True

@@ -1,4 +1,4 @@
-"""What must hold for every partition key and strategy? Each law is a function that raises if it doesn't."""
+"""Laws of partition keys and strategies. Each law is a function that raises if it is violated."""
 
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
@@ -41,7 +41,7 @@ def kind_of(value: Any) -> int:
 
 
 def compare(left: Any, right: Any) -> int:
-    """The slow, obvious order of key values: by kind, then as Python orders them."""
+    """Compare key values in the reference order: by kind, then by Python's order."""
     left_kind, right_kind = kind_of(left), kind_of(right)
     if left_kind != right_kind:
         return -1 if left_kind < right_kind else 1
@@ -72,7 +72,7 @@ def bytes_read_back(value: Any) -> None:
 
 
 def a_prefix_range_is_exact(key: tuple[Any, ...], prefix: tuple[Any, ...]) -> None:
-    """Even for ("a",) and ("a\\0",), whose bytes begin alike."""
+    """A prefix range is exact, even for ("a",) and ("a\\0",), whose encodings begin alike."""
     (part,) = RangeStrategy("id").scan_prefix(*prefix)
     begins = len(key) >= len(prefix) and compare(key[: len(prefix)], prefix) == 0
 
@@ -163,7 +163,7 @@ def a_bucket_holds_its_times(strategy: Any, time: datetime) -> None:
 
 
 def partitionings_read_back(strategy: Strategy, keys: Sequence[Any], cuts: Sequence[Any]) -> None:
-    """To an equal one with equal bytes, which gives every key the token and the range that it had."""
+    """A partitioning decodes to an equal one with equal bytes, and gives every key the same token and range."""
     again = strategy_from_bytes(strategy.to_bytes())
     parts = split_at(PartitionMap(strategy), cuts)
     parts_again = PartitionMap.from_bytes(parts.to_bytes())

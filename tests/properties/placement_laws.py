@@ -1,4 +1,4 @@
-"""What must hold for every placement, whatever its nodes and keys? Each law is a function that raises if it doesn't."""
+"""Laws of the placement algorithms. Each law is a function that raises if it is violated."""
 
 from collections.abc import Callable, Mapping, Sequence
 from math import factorial
@@ -47,7 +47,7 @@ WEIGHTS = [1.0, 0.5, 1.5, 2.0, 3.0]
 
 
 def _pieces(whole: Any) -> list[Any]:
-    """`whole` cut into pieces that are each longer than the one before, the first one empty."""
+    """Cut `whole` into pieces of increasing length, starting with an empty one."""
     pieces = [whole[:0]]
     first = 0
     while first < len(whole):
@@ -63,7 +63,7 @@ keys = st.tuples(_texts, _bytes).map(lambda drawn: [*_pieces(drawn[0]), *_pieces
 
 @st.composite
 def node_lists(draw: st.DrawFn, *, least: int = 1, weighted: bool = False) -> list[Node]:
-    """Some of the names in any order, each in any zone and of any weight."""
+    """Draw a subset of the names in any order, with any zones and weights."""
     count = draw(st.integers(least, len(NAMES)))
     order = draw(st.integers(0, factorial(len(NAMES)) - 1))
     traits = draw(st.binary(min_size=len(NAMES), max_size=len(NAMES)))
@@ -193,7 +193,7 @@ def bytes_bring_it_back(make: Make, nodes: Sequence[Node], leaver: str | None, l
 def a_plan_covers_every_move(
     make: Make, before: Sequence[Node], after: Sequence[Node], looked_up: Sequence[Any]
 ) -> None:
-    """Exact plans name each moved key's range, and no range of a key that stays."""
+    """An exact plan lists the range of every moved key, and no range of a key that stays."""
     old, new = make(before), make(after)
 
     plan = old.diff(new)
@@ -238,7 +238,7 @@ def no_node_is_above_its_cap(make: Make, steps: Sequence[tuple[str, str, float]]
 
 
 def change(placement: Any, verb: str, id: str, weight: float) -> None:
-    """One change, if it is possible."""
+    """Apply one change, if it is possible."""
     if verb == "add" and id not in placement:
         placement.add_node(id, weight=weight)
     elif verb == "remove" and id in placement and len(placement) > 1:
@@ -255,7 +255,7 @@ changes = st.lists(
 
 
 def share_of_keys(placement: Any, key_count: int) -> Mapping[str, float]:
-    """The fraction of `key_count` keys that each node has, over the fraction that its weight asks for."""
+    """Return each node's share of `key_count` keys, divided by the share that its weight implies."""
     found = placement.get_many([f"key-{index}" for index in range(key_count)])
     total = sum(node.weight for node in placement.nodes)
     return {node.id: found.count(node.id) / key_count / (node.weight / total) for node in placement.nodes}

@@ -1,4 +1,4 @@
-"""Do clocks keep their laws, whatever happened before? The same laws, tried on mutants: test_clock_mutants.py."""
+"""Property tests of the clock laws. test_clock_mutants.py runs the same laws on mutants."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -11,7 +11,7 @@ from tests.properties import clock_laws as laws
 
 
 @given(three=st.tuples(laws.clocks, laws.clocks, laws.clocks) | st.tuples(laws.vectors, laws.vectors, laws.vectors))
-def test_order_is_partial(three: tuple[Any, Any, Any]) -> None:
+def test_vector_clock_comparison_is_a_partial_order(three: tuple[Any, Any, Any]) -> None:
     laws.order_is_partial(*three)
 
 
@@ -21,12 +21,12 @@ def test_merge_is_the_least_upper_bound(three: tuple[Any, Any, Any]) -> None:
 
 
 @given(with_zeros=laws.counts, other=laws.clocks)
-def test_zeros_are_as_absent(with_zeros: dict[str, int], other: VectorClock) -> None:
+def test_zero_counters_equal_absent_entries(with_zeros: dict[str, int], other: VectorClock) -> None:
     laws.zeros_are_as_absent(with_zeros, other)
 
 
 @given(history=laws.histories)
-def test_vector_order_is_happened_before(history: Sequence[laws.Step]) -> None:
+def test_vector_clock_order_matches_happened_before(history: Sequence[laws.Step]) -> None:
     laws.vector_order_is_happened_before(history)
 
 
@@ -36,43 +36,43 @@ def test_version_vectors_are_sets_of_dots(one: set[tuple[str, int]], other: set[
 
 
 @given(history=laws.histories)
-def test_siblings_are_exact(history: Sequence[laws.Step]) -> None:
+def test_siblings_are_exactly_the_writes_not_overwritten(history: Sequence[laws.Step]) -> None:
     laws.siblings_are_exact(history)
 
 
 @given(history=laws.histories)
-def test_tree_order_is_happened_before(history: Sequence[laws.Step]) -> None:
+def test_interval_tree_clock_order_matches_happened_before(history: Sequence[laws.Step]) -> None:
     laws.tree_order_is_happened_before(history)
 
 
 @given(history=laws.histories)
-def test_join_undoes_fork(history: Sequence[laws.Step]) -> None:
+def test_interval_tree_clock_join_undoes_fork(history: Sequence[laws.Step]) -> None:
     laws.join_undoes_fork(history)
 
 
 @given(steps=laws.walls)
-def test_hybrid_stamps_rise_within_the_bound(steps: Sequence[laws.Step]) -> None:
+def test_hybrid_timestamps_increase_and_stay_within_max_offset(steps: Sequence[laws.Step]) -> None:
     laws.hybrid_stamps_rise_within_the_bound(steps)
 
 
 @given(steps=laws.histories)
-def test_lamport_stamps_rise(steps: Sequence[laws.Step]) -> None:
+def test_lamport_timestamps_increase(steps: Sequence[laws.Step]) -> None:
     laws.lamport_stamps_rise(steps)
 
 
 @given(clock=laws.everything)
-def test_clocks_read_back(clock: Any) -> None:
+def test_clocks_round_trip_through_bytes_and_json(clock: Any) -> None:
     laws.reads_back(clock)
 
 
 @given(value=laws.any_values, clock=laws.clocks)
 @example(value={1: "x"}, clock=VectorClock())
 @example(value=[(1,)], clock=VectorClock())
-def test_values_read_back_or_are_refused(value: Any, clock: VectorClock) -> None:
+def test_versioned_values_round_trip_or_are_rejected(value: Any, clock: VectorClock) -> None:
     laws.values_read_back_or_are_refused(value, clock)
 
 
 @given(clock=laws.everything, at=st.integers(0, 500), bit=st.integers(0, 7))
 @example(clock=DottedVersionVectorSet({"00¡": (128, ({"": None},))}), at=36, bit=6)  # text as a key becomes a number
-def test_a_changed_byte_is_a_typed_error_or_another_clock(clock: Any, at: int, bit: int) -> None:
+def test_corrupted_clock_bytes_decode_or_raise_typed_error(clock: Any, at: int, bit: int) -> None:
     laws.a_changed_byte_is_a_typed_error_or_another_clock(clock, at, bit)

@@ -1,6 +1,6 @@
-"""Does each law of clocks notice when the step it guards is left out?
+"""Tests that the clock laws detect mutants, each of which omits one step.
 
-test_clock_laws.py shows that the laws hold where nothing is left out.
+test_clock_laws.py shows that the laws hold for the real code.
 """
 
 from collections.abc import Callable
@@ -40,7 +40,7 @@ walls = st.tuples(laws.walls)
 
 
 def breaks(law: Callable[..., None], arguments: st.SearchStrategy[Any]) -> bool:
-    """Whether some example makes the law fail."""
+    """Return whether some example violates the law."""
 
     def fails(example: tuple[Any, ...]) -> bool:
         try:
@@ -56,7 +56,7 @@ def breaks(law: Callable[..., None], arguments: st.SearchStrategy[Any]) -> bool:
     return True
 
 
-def test_a_merge_must_keep_the_higher_count(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_laws_detect_merge_that_overwrites_higher_count(monkeypatch: pytest.MonkeyPatch) -> None:
     def merge(self: VectorClock, other: VectorClock) -> VectorClock:
         self._counts.update(other._counts)
         return self
@@ -67,13 +67,13 @@ def test_a_merge_must_keep_the_higher_count(monkeypatch: pytest.MonkeyPatch) -> 
     assert breaks(laws.vector_order_is_happened_before, history)
 
 
-def test_a_receive_must_merge(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_laws_detect_receive_without_merge(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(VectorClock, "merge", lambda self, other: self)
 
     assert breaks(laws.vector_order_is_happened_before, history)
 
 
-def test_zeros_must_be_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_laws_detect_stored_zero_counters(monkeypatch: pytest.MonkeyPatch) -> None:
     def keep(self: VectorClock, node: str, count: int) -> None:
         self._counts[node] = count
 
@@ -82,7 +82,7 @@ def test_zeros_must_be_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
     assert breaks(laws.zeros_are_as_absent, st.tuples(laws.counts, laws.clocks))
 
 
-def test_dots_must_not_be_their_maximum(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_laws_detect_dot_set_collapsed_to_its_maximum(monkeypatch: pytest.MonkeyPatch) -> None:
     def replace(self: VersionVector, actor: str, found: list[tuple[int, int]]) -> None:
         self._prefix[actor] = max((last for _, last in found), default=0)
 
@@ -91,15 +91,15 @@ def test_dots_must_not_be_their_maximum(monkeypatch: pytest.MonkeyPatch) -> None
     assert breaks(laws.vectors_are_sets_of_dots, two_sets)
 
 
-def test_a_sync_must_drop_what_one_side_has_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_laws_detect_sync_that_keeps_overwritten_siblings(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dotted, "_merged", lambda one, other: max(one, other, key=lambda entry: entry[0]))
 
     assert breaks(laws.siblings_are_exact, history)
 
 
-def test_a_sync_must_keep_what_one_side_never_knew(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_laws_detect_sync_that_drops_concurrent_siblings(monkeypatch: pytest.MonkeyPatch) -> None:
     def merged(one: Entry, other: Entry) -> Entry:
-        """Takes a lower count for older values, as version vectors with servers' names do."""
+        """Treat a lower count as older values, as version vectors keyed by server do."""
         return max(one, other, key=lambda entry: (entry[0], -len(entry[1])))
 
     monkeypatch.setattr(dotted, "_merged", merged)
@@ -107,27 +107,27 @@ def test_a_sync_must_keep_what_one_side_never_knew(monkeypatch: pytest.MonkeyPat
     assert breaks(laws.siblings_are_exact, history)
 
 
-def test_a_tree_must_be_compared_from_its_base(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_laws_detect_interval_tree_comparison_that_ignores_base(monkeypatch: pytest.MonkeyPatch) -> None:
     right = interval_tree._leq
     monkeypatch.setattr(interval_tree, "_leq", lambda one, one_base, other, base: right(one, 0, other, 0))
 
     assert breaks(laws.tree_order_is_happened_before, history)
 
 
-def test_a_fork_must_share_what_it_owned(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_laws_detect_fork_that_duplicates_identity(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(IntervalTreeClock, "fork", lambda self: (self, self))
 
     assert breaks(laws.tree_order_is_happened_before, history)
     assert breaks(laws.join_undoes_fork, history)
 
 
-def test_an_event_must_not_fill_what_others_own(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_laws_detect_event_that_fills_intervals_of_other_owners(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(interval_tree, "_fill", lambda identity, events: interval_tree._highest(events))
 
     assert breaks(laws.tree_order_is_happened_before, history)
 
 
-def test_a_full_counter_must_not_start_anew_in_its_millisecond(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_laws_detect_hybrid_counter_wrapping_within_a_millisecond(monkeypatch: pytest.MonkeyPatch) -> None:
     advance = HybridLogicalClock._advance
 
     def advancing(self: HybridLogicalClock, now_ms: int, remote_ms: int, *rest: Any) -> HybridTimestamp:
@@ -142,7 +142,7 @@ def test_a_full_counter_must_not_start_anew_in_its_millisecond(monkeypatch: pyte
     assert breaks(laws.hybrid_stamps_rise_within_the_bound, walls)
 
 
-def test_a_restarted_clock_must_stand_above_its_bound(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_laws_detect_hybrid_clock_restarting_below_persisted_bound(monkeypatch: pytest.MonkeyPatch) -> None:
     def forgetful(node: str, kept: dict[str, int]) -> HybridLogicalClock:
         clock = resumed(node, kept)
         clock._physical_ms, clock._logical = 0, 0
@@ -154,7 +154,7 @@ def test_a_restarted_clock_must_stand_above_its_bound(monkeypatch: pytest.Monkey
     assert breaks(laws.hybrid_stamps_rise_within_the_bound, walls)
 
 
-def test_a_stamp_must_wait_for_its_bound(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_laws_detect_hybrid_clock_that_never_persists_its_bound(monkeypatch: pytest.MonkeyPatch) -> None:
     def late(node: str, kept: dict[str, int]) -> HybridLogicalClock:
         clock = resumed(node, kept)
         clock._persist = lambda bound_ms: None
@@ -166,7 +166,7 @@ def test_a_stamp_must_wait_for_its_bound(monkeypatch: pytest.MonkeyPatch) -> Non
     assert breaks(laws.hybrid_stamps_rise_within_the_bound, walls)
 
 
-def test_a_stamp_beyond_the_bound_must_not_be_absorbed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_laws_detect_accepting_timestamp_beyond_max_offset(monkeypatch: pytest.MonkeyPatch) -> None:
     def trusting(node: str, kept: dict[str, int]) -> HybridLogicalClock:
         clock = resumed(node, kept)
         clock.max_offset_ms = 10 * laws.MAX_OFFSET_MS
@@ -178,13 +178,13 @@ def test_a_stamp_beyond_the_bound_must_not_be_absorbed(monkeypatch: pytest.Monke
     assert breaks(laws.hybrid_stamps_rise_within_the_bound, walls)
 
 
-def test_a_lamport_receive_must_take_the_higher_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_laws_detect_lamport_receive_that_ignores_remote_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(LamportClock, "receive", lambda self, remote: self.tick())
 
     assert breaks(laws.lamport_stamps_rise, history)
 
 
-def test_values_that_would_change_on_the_way_must_be_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_laws_detect_accepting_values_that_do_not_round_trip(monkeypatch: pytest.MonkeyPatch) -> None:
     """Numbers as keys would come out of JSON as text, tuples as lists."""
     for module in (dotted, versioned):
         monkeypatch.setattr(module, "carried", lambda value, carrier, path: value)
@@ -192,7 +192,7 @@ def test_values_that_would_change_on_the_way_must_be_refused(monkeypatch: pytest
     assert breaks(laws.values_read_back_or_are_refused, st.tuples(laws.any_values, laws.clocks))
 
 
-def test_values_that_come_back_must_not_be_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_laws_detect_rejecting_values_that_round_trip(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(values, "BYTES", values.JSON)
     for module in (dotted, versioned):
         monkeypatch.setattr(module, "BYTES", values.JSON)

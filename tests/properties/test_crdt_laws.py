@@ -1,4 +1,4 @@
-"""Does every replicated type, nested ones too, keep the laws of a delta-state lattice?"""
+"""Tests that every CRDT, including nested ones, satisfies the laws of a delta-state lattice."""
 
 import pytest
 from hypothesis import example, given
@@ -19,8 +19,8 @@ ONCE_BROKEN: dict[str, list[list[Step]]] = {
 
 
 @pytest.mark.parametrize("name", [*(name for name in LIVES if name not in MIXED_MAPS), *long(*MIXED_MAPS)])
-def test_type_keeps_the_laws(name: str) -> None:
-    """All laws judge the same histories: to draw one costs as much as to judge it."""
+def test_crdt_satisfies_lattice_laws(name: str) -> None:
+    """All laws check the same histories, because generating one costs as much as checking it."""
 
     @given(taken=steps)
     def keeps(taken: list[Step]) -> None:

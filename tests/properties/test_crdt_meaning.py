@@ -1,4 +1,4 @@
-"""Do the types mean what they say? Values from the happens-before graph, clocks an hour apart, escrow in partitions."""
+"""Tests of CRDT semantics: values by the happens-before graph, clock skew, and bounded counters in partitions."""
 
 import itertools
 import random
@@ -18,7 +18,7 @@ HOUR_MS = 3_600_000
 
 
 @pytest.mark.parametrize("name", ORACLES)
-def test_the_value_is_what_the_happens_before_graph_says(name: str) -> None:
+def test_crdt_value_matches_happens_before_model(name: str) -> None:
     """L11: add wins, remove wins, reset-remove and the rest, from the causes of each event alone."""
 
     @given(taken=steps)
@@ -29,7 +29,7 @@ def test_the_value_is_what_the_happens_before_graph_says(name: str) -> None:
 
 
 @given(taken=st.lists(st.tuples(st.booleans(), st.sampled_from("xyz")), max_size=30))
-def test_one_replica_alone_is_the_plain_python_type(taken: list[tuple[bool, str]]) -> None:
+def test_single_replica_behaves_like_python_set_dict_and_list(taken: list[tuple[bool, str]]) -> None:
     """L11, sequential: set, dict and list."""
     plain_set: set[str] = set()
     plain_map: dict[str, int] = {}
@@ -59,8 +59,8 @@ def test_one_replica_alone_is_the_plain_python_type(taken: list[tuple[bool, str]
 
 
 @given(taken=steps)
-def test_a_remove_takes_only_what_its_context_has(taken: list[Step]) -> None:
-    """L12: whatever came after the read stays."""
+def test_remove_affects_only_adds_in_its_read_context(taken: list[Step]) -> None:
+    """L12: an add after the read survives."""
     history = History(LIVES["ORSet"], taken)
     history.exchange()
     server, other = history.replicas[0], history.replicas[1]
@@ -82,7 +82,7 @@ def test_a_remove_takes_only_what_its_context_has(taken: list[Step]) -> None:
     ),
     has_actors=st.booleans(),
 )
-def test_all_orders_of_delivery_give_one_winner(writes: list[tuple[int, int, Any]], has_actors: bool) -> None:
+def test_lww_register_converges_for_every_delivery_order(writes: list[tuple[int, int, Any]], has_actors: bool) -> None:
     """L13: equal stamps, clocks an hour apart, values that Python calls equal."""
     registers = [LWWRegister(name if has_actors else None) for name in "abc"]
     deltas = []
@@ -101,7 +101,7 @@ def test_all_orders_of_delivery_give_one_winner(writes: list[tuple[int, int, Any
 
 
 @given(stamps=st.lists(st.tuples(st.integers(0, 2), st.integers(0, 3)), min_size=1, max_size=6))
-def test_a_local_write_is_read_back_however_slow_the_clock(stamps: list[tuple[int, int]]) -> None:
+def test_lww_local_write_is_visible_despite_slow_clock(stamps: list[tuple[int, int]]) -> None:
     """L13: of a register and of a map, also just after merging a stamp from the future."""
     registers, maps = [LWWRegister(name) for name in "abc"], [LWWMap(name) for name in "abc"]
     ahead = LWWRegister("z")
@@ -130,7 +130,7 @@ def test_a_bounded_counter_never_falls_below_its_bound(taken: list[tuple[int, in
 
 
 @pytest.mark.parametrize("make", [ORSet, LWWMap, MVRegister])
-def test_a_delta_is_far_smaller_than_the_state(make: Callable[[str], Any]) -> None:
+def test_delta_of_one_update_is_at_most_200_bytes(make: Callable[[str], Any]) -> None:
     """L7: one add to 10,000 elements travels in at most 200 bytes, and says nothing of the others."""
     replica = make("node-1.7f3a9c5e21b84d06")
     write = {
@@ -147,7 +147,7 @@ def test_a_delta_is_far_smaller_than_the_state(make: Callable[[str], Any]) -> No
 
 
 @pytest.mark.long
-def test_a_peer_that_lacks_ten_of_100_000_keys_is_brought_level_with_a_hundredth() -> None:
+def test_delta_for_ten_of_100_000_keys_is_under_one_percent_of_state() -> None:
     one = LWWMap("a")
     for number in range(100_000):
         one.set(f"key-{number}", f"value-{number}", 1)
@@ -164,7 +164,7 @@ def test_a_peer_that_lacks_ten_of_100_000_keys_is_brought_level_with_a_hundredth
 
 
 @given(taken=steps, loss=st.integers(0, 2**31))
-def test_three_rounds_after_the_heal_all_are_level(taken: list[Step], loss: int) -> None:
+def test_replicas_converge_within_three_rounds_after_partition(taken: list[Step], loss: int) -> None:
     """A round: each replica has exchanged with each peer once; 3 in 10 messages are lost and asked for again."""
     history = History(LIVES["ORMap of sets and counters"], taken)
     rng = random.Random(loss)

@@ -1,4 +1,4 @@
-"""Would the laws notice? Each mutant leaves one step out, as real implementations did, and a law must catch it."""
+"""Tests that the CRDT laws detect mutants. Each mutant omits one step, as real implementations have done."""
 
 import random
 from collections.abc import Callable
@@ -54,7 +54,7 @@ def escrow(seed: int) -> None:
 
 
 def a_remove_reaches_who_has_not_heard(seed: int) -> None:
-    """A delta alone: of a retirement, and so under which name the element goes that it removes."""
+    """Check a remove delta that reaches a replica which doesn't know of the retirement of the element's actor."""
     one, left = ORSet("one"), ORSet("left")
     one.merge(left.add("x"))
     other = one.copy("other")
@@ -85,7 +85,7 @@ def a_write_beside_a_remove_stays(seed: int) -> None:
 
 
 def add_once_in_a_map(patch: Patch) -> None:
-    """An element that is in needs no second dot: until the first one goes with its key."""
+    """Give a present element no second dot, so that it is lost when its key's removal takes the first."""
 
     def add(self: GSet, element: Any) -> Delta:
         return self._emit({}) if element in self._store else self._replace(element, True, [])
@@ -94,13 +94,13 @@ def add_once_in_a_map(patch: Patch) -> None:
 
 
 def ship_the_living_context(patch: Patch) -> None:
-    """A state that has left goes on seeing what its replica sees: what came later counts as removed."""
+    """Share the context with a sent state, so that later updates count as removed."""
     copied = Replica._copied
     patch.setattr(Replica, "_copied", lambda self: copied(self)._replace(context=self._context))
 
 
 def ship_the_whole_context(patch: Patch) -> None:
-    """The delta claims dots that the receiver never got: they count as removed there."""
+    """Send the whole context with a delta, so that dots which the receiver never got count as removed."""
     emit = Replica._emit
 
     def emitting(self: Any, fragment: Any, gone: Any = (), round: Any = None) -> Delta:
@@ -117,12 +117,12 @@ def forget_what_a_change_replaced(patch: Patch) -> None:
 
 
 def join_without_context(patch: Patch) -> None:
-    """The original's sets: a removed element comes back with the next merge of a stale replica."""
+    """Merge as the original's sets do: a removed element returns with the next merge of a stale replica."""
     patch.setattr(kernel, "_keys_to_check", lambda *_: [])
 
 
 def take_the_maximum_of_dots(patch: Patch) -> None:
-    """The original's dotted version vectors: what lies below a gap is claimed as seen."""
+    """Keep only the highest dot, as the original's dotted version vectors do, so that gaps count as seen."""
     add_run = VersionVector._replace
 
     def replacing(self: Any, actor: str, found: Any) -> None:
@@ -145,7 +145,7 @@ def keep_mine_of_equal_stamps(patch: Patch) -> None:
 
 
 def leave_rounds_open(patch: Patch) -> None:
-    """What is counted after a copy left still goes under the dot that somebody may have reset."""
+    """Keep counting under a dot that was already sent, and that another replica may have reset."""
     patch.setattr(Replica, "_close_rounds", lambda self: None)
     patch.setattr(Delta, "store", property(lambda self: self._store))
 
@@ -162,7 +162,7 @@ def count_under_one_dot(patch: Patch) -> None:
 
 
 def replace_unseen_writes(patch: Patch) -> None:
-    """A multi-value register that keeps one dot per replica: a last write wins in disguise."""
+    """Keep one dot per replica in a multi-value register, which makes it last-write-wins."""
 
     def resolve(kind: Any, mine: Any, my_context: Any, theirs: Any, their_context: Any) -> Any:
         found = original(kind, mine, my_context, theirs, their_context)
@@ -199,7 +199,7 @@ def level_without_removals(patch: Patch) -> None:
 
 
 def level_with_everything(patch: Patch) -> None:
-    """The peer takes all entries that stand for removed."""
+    """Send the whole context with a partial store, so that the peer treats its other entries as removed."""
 
     def since(self: Delta, context: Any) -> Delta:
         store = kernel.since(self.kind, self.store, context)
@@ -247,7 +247,7 @@ def order_siblings_by_arrival(patch: Patch) -> None:
 
 
 def collect_what_is_not_stable(patch: Patch) -> None:
-    """A remove that not all have seen is forgotten: an older write comes back."""
+    """Collect a remove that some replicas haven't seen, so that an older write returns."""
 
     def collect(cls: Any, store: Any, cut: Any) -> int:
         for key, leaf in [*store.items()]:
@@ -261,7 +261,7 @@ def collect_what_is_not_stable(patch: Patch) -> None:
 
 
 def fold_into_the_lowest_dot(patch: Patch) -> None:
-    """Replicas that fold at different times, or not yet, no longer agree on where the sum is."""
+    """Fold into the lowest dot, so that replicas that fold at different times disagree on the sum's dot."""
 
     def fold(store: Any, cut: Any) -> int:
         below = sorted(dot for dot in store if dot in cut)
@@ -277,7 +277,7 @@ def fold_into_the_lowest_dot(patch: Patch) -> None:
 
 
 def collect_without_telling(patch: Patch) -> None:
-    """Neither deltas nor states that were made after a collection carry the cut."""
+    """Omit the cut from the deltas and states that are created after a collection."""
     emit = Replica._emit
 
     def emitting(self: Any, fragment: Any, gone: Any = (), round: Any = None) -> Delta:
@@ -291,7 +291,7 @@ def collect_without_telling(patch: Patch) -> None:
 
 
 def ignore_the_cut_of_a_delta(patch: Patch) -> None:
-    """Whole states tell of a collection, deltas don't."""
+    """Take a collection's cut from full states, but not from deltas."""
     opened = replica._exported_parts
     patch.setattr(
         replica,
@@ -306,7 +306,7 @@ def part_without_the_gone(patch: Patch) -> None:
 
 
 def collect_adds_that_may_have_seen_the_remove(patch: Patch) -> None:
-    """Ours: an add above the cut goes with the remove, although only the delta between them may be missing."""
+    """Repeat a former bug: collect an add above the cut with the remove, though only a delta may be missing."""
 
     def collect_store(cls: Any, store: Any, cut: Any) -> int:
         for element, leaf in [*store.items()]:
@@ -320,7 +320,7 @@ def collect_adds_that_may_have_seen_the_remove(patch: Patch) -> None:
 
 
 def join_old_names(patch: Patch) -> None:
-    """Akka: what comes from before an actor was pruned brings it back."""
+    """Akka: a state from before an actor was pruned brings the actor back."""
     patch.setattr(replica, "raised", lambda kind, parts, to, whose: parts)
 
 
@@ -330,7 +330,7 @@ def forget_names_at_once(patch: Patch) -> None:
 
 
 def retire_to_the_same_dots(patch: Patch) -> None:
-    """Two retired actors' dots become the same ones."""
+    """Map the dots of two retired actors to the same dots."""
     right = replica.retirements
 
     def retirements(*arguments: Any) -> Any:
@@ -402,7 +402,7 @@ SEEDS = 400
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.what)
-def test_the_mutant_is_caught(mutant: Mutant, monkeypatch: Patch) -> None:
+def test_laws_detect_crdt_mutant(mutant: Mutant, monkeypatch: Patch) -> None:
     mutant.apply(monkeypatch)
 
     caught = None

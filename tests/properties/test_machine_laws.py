@@ -1,4 +1,4 @@
-"""Do the key-value machine and the sessions do what obvious, slow twins of theirs do, whatever they are asked?"""
+"""Compare the key-value machine and sessions with reference models."""
 
 import dataclasses
 from typing import Any
@@ -55,7 +55,7 @@ queries = some.one_of(
 
 
 class Twin:
-    """A key-value machine over one dict that is copied for every command and sorted for every question."""
+    """A reference key-value machine: one dict, copied for every command and sorted for every query."""
 
     def __init__(self) -> None:
         self.items: dict[bytes, tuple[bytes, int]] = {}
@@ -63,7 +63,7 @@ class Twin:
         self.wrote = False
 
     def do(self, asked: Any) -> Any:
-        """The result as a client sees it; "not an integer" for that failure."""
+        """Return the result as a client sees it, or "not an integer" for that failure."""
         before, self.wrote = dict(self.items), False
         result = self._do(asked, self.revision + 1)
         if result == "not an integer" or (isinstance(result, commands.BatchResult) and not result.succeeded):
@@ -146,7 +146,7 @@ class Twin:
 
 
 def seen(result: Any) -> Any:
-    """As a client sees it."""
+    """Return a result as a client sees it."""
     if type(result) is Failure:
         assert result.status == NOT_AN_INTEGER
         return "not an integer"
@@ -155,7 +155,7 @@ def seen(result: Any) -> Any:
 
 @given(some.lists(key_value_commands | queries, max_size=30))
 @settings(max_examples=300)
-def test_the_key_value_machine_is_a_dict_with_versions(asked: list[Any]) -> None:
+def test_key_value_machine_matches_reference_model(asked: list[Any]) -> None:
     machine, twin = KeyValueMachine(), Twin()
 
     for each in asked:
@@ -214,7 +214,7 @@ CODE = [
 
 @some.composite
 def damaged(draw: some.DrawFn) -> bytes:
-    """A message with some bytes replaced, removed or inserted."""
+    """Draw a message with some bytes replaced, removed or inserted."""
     data = bytearray(draw(some.sampled_from(CODE)))
     for _ in range(draw(some.integers(1, 3))):
         position = draw(some.integers(0, len(data)))
@@ -225,7 +225,7 @@ def damaged(draw: some.DrawFn) -> bytes:
 @pytest.mark.long
 @given(damaged() | some.binary(max_size=40))
 @settings(max_examples=500)
-def test_whatever_comes_in_is_a_command_or_an_invalid_one_and_never_another_error(data: bytes) -> None:
+def test_arbitrary_bytes_are_applied_or_raise_invalid_argument(data: bytes) -> None:
     for machine in (SessionMachine(KeyValueMachine()), machine_for(Parts)):
         before = machine.digest()
         machine.query(data)
@@ -255,7 +255,7 @@ REFUSALS = {SESSION_EXPIRED: "expired", REFUSED: "refused"}
 
 
 class SessionTwin:
-    """Every command ever applied, looked through from its beginning for every decision."""
+    """A reference model of sessions, which scans all applied commands for every decision."""
 
     def __init__(self) -> None:
         self.total = 0
@@ -295,7 +295,7 @@ class SessionTwin:
 @pytest.mark.long
 @given(some.lists(some.tuples(some.integers(0, 30), some.lists(opens | writes, min_size=1, max_size=5)), max_size=25))
 @settings(max_examples=300)
-def test_sessions_are_what_their_whole_history_says(history: list[tuple[int, list[tuple[Any, ...]]]]) -> None:
+def test_sessions_match_reference_model(history: list[tuple[int, list[tuple[Any, ...]]]]) -> None:
     machine, twin = SessionMachine(KeyValueMachine(), sessions_max=SESSIONS_MAX, idle_ms=IDLE_MS), SessionTwin()
     now_ms = 0
 

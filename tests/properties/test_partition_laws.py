@@ -1,4 +1,4 @@
-"""Do keys and strategies keep the laws of partitioning, whatever their values?"""
+"""Property tests of the laws of partition keys and strategies."""
 
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -41,17 +41,17 @@ CUTTABLE = sorted(set(STRATEGIES) - {"slots"})
 
 
 @given(first=laws.values, second=laws.values)
-def test_bytes_sort_as_values_do(first: Any, second: Any) -> None:
+def test_key_encoding_preserves_sort_order(first: Any, second: Any) -> None:
     laws.bytes_sort_as_values_do(first, second)
 
 
 @given(value=laws.values)
-def test_bytes_read_back(value: Any) -> None:
+def test_key_encoding_round_trips(value: Any) -> None:
     laws.bytes_read_back(value)
 
 
 @given(key=st.lists(laws.scalars, min_size=1, max_size=3).map(tuple), length=st.integers(1, 3), other=laws.scalars)
-def test_a_prefix_range_is_exact(key: tuple[Any, ...], length: int, other: Any) -> None:
+def test_prefix_range_contains_exactly_the_keys_with_that_prefix(key: tuple[Any, ...], length: int, other: Any) -> None:
     laws.a_prefix_range_is_exact(key, key[:length])
     laws.a_prefix_range_is_exact(key, (*key[: length - 1], other))
     if isinstance(key[0], str | bytes):
@@ -61,8 +61,8 @@ def test_a_prefix_range_is_exact(key: tuple[Any, ...], length: int, other: Any) 
 
 @pytest.mark.parametrize("name", sorted(STRATEGIES))
 @given(case=st.data())
-def test_each_key_has_one_range_also_after_a_split_and_from_bytes(name: str, case: st.DataObject) -> None:
-    """The laws judge the same example: to draw one costs more than to judge it."""
+def test_each_key_has_one_range_even_after_split_and_reload(name: str, case: st.DataObject) -> None:
+    """The laws check the same example, because generating one costs more than checking it."""
     strategy, keys = STRATEGIES[name]
     cuts = case.draw(st.lists(keys, max_size=3)) if name in CUTTABLE else []
     looked_up = case.draw(st.lists(keys, min_size=1, max_size=8))
@@ -75,7 +75,7 @@ def test_each_key_has_one_range_also_after_a_split_and_from_bytes(name: str, cas
 
 @pytest.mark.parametrize("name", sorted(STRATEGIES))
 @given(case=st.data())
-def test_a_scan_misses_nothing(name: str, case: st.DataObject) -> None:
+def test_range_scan_covers_partitions_of_all_matching_keys(name: str, case: st.DataObject) -> None:
     strategy, keys = STRATEGIES[name]
     low, high = case.draw(st.none() | keys), case.draw(st.none() | keys)
     inclusive = case.draw(st.tuples(st.booleans(), st.booleans()))
@@ -85,7 +85,7 @@ def test_a_scan_misses_nothing(name: str, case: st.DataObject) -> None:
 
 @pytest.mark.parametrize("name", ["range of composites", "list of composites", "composite", "time of composites"])
 @given(case=st.data())
-def test_a_prefix_scan_misses_nothing(name: str, case: st.DataObject) -> None:
+def test_prefix_scan_covers_partitions_of_all_matching_keys(name: str, case: st.DataObject) -> None:
     strategy, keys = STRATEGIES[name]
     prefix = case.draw(keys)[: case.draw(st.integers(1, 2))]
     laws.a_prefix_scan_misses_nothing(strategy, case.draw(st.lists(keys, min_size=1, max_size=8)), prefix)
@@ -95,7 +95,7 @@ def test_a_prefix_scan_misses_nothing(name: str, case: st.DataObject) -> None:
 @given(
     lists=st.dictionaries(st.text(max_size=2), st.lists(laws.scalars, max_size=3), max_size=4), default=st.booleans()
 )
-def test_lists_of_anything_read_back(lists: dict[str, list[Any]], default: bool) -> None:
+def test_list_strategy_round_trips_with_any_values(lists: dict[str, list[Any]], default: bool) -> None:
     try:
         strategy = ListStrategy("id", lists, default="the rest" if default else None)
     except (NoPartition, InvalidBoundary):
@@ -104,7 +104,7 @@ def test_lists_of_anything_read_back(lists: dict[str, list[Any]], default: bool)
 
 
 @given(bounds=st.lists(laws.values, max_size=4))
-def test_bounds_of_anything_read_back(bounds: list[Any]) -> None:
+def test_range_strategy_round_trips_with_any_bounds(bounds: list[Any]) -> None:
     try:
         strategy = RangeStrategy("id", sorted(bounds, key=PartitionKey))
     except InvalidBoundary:
@@ -114,14 +114,14 @@ def test_bounds_of_anything_read_back(bounds: list[Any]) -> None:
 
 @pytest.mark.parametrize("name", sorted(STRATEGIES))
 @given(case=st.data(), at=st.integers(0, 300), bit=st.integers(0, 7))
-def test_damage_is_a_typed_error(name: str, case: st.DataObject, at: int, bit: int) -> None:
+def test_corrupted_partition_map_raises_typed_error(name: str, case: st.DataObject, at: int, bit: int) -> None:
     strategy, keys = STRATEGIES[name]
     cuts = [] if name == "slots" else case.draw(st.lists(keys, max_size=2))
     laws.damage_is_a_typed_error(strategy, cuts, at, bit)
 
 
 @given(bounds=st.tuples(laws.raw, st.none() | laws.raw), count=st.integers(1, 20))
-def test_pieces_make_up_the_whole(bounds: tuple[bytes, bytes | None], count: int) -> None:
+def test_split_ranges_exactly_cover_original_range(bounds: tuple[bytes, bytes | None], count: int) -> None:
     try:
         part = PartitionRange(*bounds)
         part.split(count)
@@ -132,5 +132,5 @@ def test_pieces_make_up_the_whole(bounds: tuple[bytes, bytes | None], count: int
 
 @pytest.mark.parametrize("unit", ["hour", "day", "week", "month", "year", timedelta(minutes=7)])
 @given(time=laws.times)
-def test_a_bucket_holds_its_times(unit: str | timedelta, time: datetime) -> None:
+def test_time_bucket_contains_its_timestamps(unit: str | timedelta, time: datetime) -> None:
     laws.a_bucket_holds_its_times(TimeStrategy("at", unit), time)

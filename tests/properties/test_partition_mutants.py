@@ -1,6 +1,6 @@
-"""Does each law of partitioning notice when the step it guards is left out?
+"""Tests that the partitioning laws detect mutants, each of which omits one step.
 
-test_partition_laws.py shows that the laws hold where nothing is left out.
+test_partition_laws.py shows that the laws hold for the real code.
 """
 
 from collections.abc import Callable
@@ -37,7 +37,7 @@ SEARCH = settings(max_examples=1_000, database=None, deadline=None, phases=[Phas
 
 
 def breaks(law: Callable[..., None], arguments: st.SearchStrategy[Any]) -> bool:
-    """Whether some example makes the law fail."""
+    """Return whether some example violates the law."""
 
     def fails(example: tuple[Any, ...]) -> bool:
         try:
@@ -53,20 +53,20 @@ def breaks(law: Callable[..., None], arguments: st.SearchStrategy[Any]) -> bool:
     return True
 
 
-def test_zero_bytes_must_be_escaped(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_laws_detect_unescaped_zero_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(encoding, "_ESCAPED_ZERO", b"\x00")
 
     assert breaks(laws.bytes_read_back, st.tuples(laws.values))
 
 
-def test_a_prefix_must_end_with_its_last_value(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_laws_detect_prefix_range_that_matches_longer_values(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(strategy, "after_composite_prefix", encoding.after_prefix)
 
     case = st.tuples(st.tuples(laws.texts), st.tuples(laws.texts))
     assert breaks(laws.a_prefix_range_is_exact, case)
 
 
-def test_composites_must_end_their_parts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_laws_detect_composite_key_without_terminator(monkeypatch: pytest.MonkeyPatch) -> None:
     """A value that goes on with low bytes must not sort before the end of a shorter one."""
     monkeypatch.setattr(encoding, "_END", b"")
 
@@ -74,13 +74,13 @@ def test_composites_must_end_their_parts(monkeypatch: pytest.MonkeyPatch) -> Non
     assert breaks(laws.bytes_sort_as_values_do, st.tuples(composites, composites))
 
 
-def test_numbers_must_not_be_their_decimal_text(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_laws_detect_integers_encoded_as_decimal_text(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(encoding, "_encode_int", lambda value: b"\x14" + str(value).encode() + b"\x00")
 
     assert breaks(laws.bytes_sort_as_values_do, st.tuples(laws.numbers, laws.numbers))
 
 
-def test_negative_numbers_must_be_complemented(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_laws_detect_uncomplemented_negative_integers(monkeypatch: pytest.MonkeyPatch) -> None:
     right = encoding._encode_int
 
     def wrong(value: int) -> bytes:
@@ -99,7 +99,7 @@ class HashedRange(RangeStrategy):
         return key.hash_value().to_bytes(8, "big")
 
 
-def test_a_range_must_compare_keys_and_not_their_hashes() -> None:
+def test_laws_detect_range_strategy_that_compares_hashes() -> None:
     keys = st.lists(st.integers(-50, 50), min_size=1, max_size=5)
     bound = st.integers(-50, 50)
     case = st.tuples(st.just(HashedRange("id", [100])), keys, bound, bound, st.just((True, True)), st.just([]))
@@ -112,7 +112,7 @@ class ModuloHash(HashStrategy):
         return PartitionKey(key).hash_value() % self.partition_count
 
 
-def test_a_hash_must_choose_by_range_and_not_by_remainder() -> None:
+def test_modulo_hashing_puts_keys_outside_their_partitions_range() -> None:
     hashed = ModuloHash("id", 8)
 
     chosen = {key: hashed.initial_ranges[hashed.partition_for_key(key)] for key in range(100)}
@@ -121,13 +121,13 @@ def test_a_hash_must_choose_by_range_and_not_by_remainder() -> None:
 
 
 class FirstListForAll(ListStrategy):
-    """Puts what is not listed into partition 0 without a word, but doesn't scan it for that."""
+    """Silently assigns unlisted values to partition 0, but doesn't scan that partition for them."""
 
     def _prefix(self, key: PartitionKey) -> bytes:
         return self._ordinals.get(key.encoded, 0).to_bytes(2, "big")
 
 
-def test_an_unlisted_value_must_not_fall_into_the_first_list() -> None:
+def test_laws_detect_unlisted_value_assigned_to_first_partition() -> None:
     lists = FirstListForAll("id", {"eu": ["de"], "am": ["us"]})
     keys = st.lists(st.sampled_from(["de", "us", "xx"]), min_size=1, max_size=3)
     case = st.tuples(st.just(lists), keys, st.just("x"), st.just("z"), st.just((True, True)), st.just([]))
@@ -135,7 +135,7 @@ def test_an_unlisted_value_must_not_fall_into_the_first_list() -> None:
     assert breaks(laws.a_scan_misses_nothing, case)
 
 
-def test_time_before_1970_must_be_floored(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_laws_detect_wrong_rounding_of_times_before_1970(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(
         calendar._UNITS, "day", (lambda us: int(us / calendar._DAY_US), lambda number: number * calendar._DAY_US)
     )
@@ -144,14 +144,14 @@ def test_time_before_1970_must_be_floored(monkeypatch: pytest.MonkeyPatch) -> No
     assert breaks(laws.a_bucket_holds_its_times, st.tuples(st.just(TimeStrategy("at", "day")), early))
 
 
-def test_months_must_have_their_true_length(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_laws_detect_fixed_30_day_months(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(calendar, "_month_start", lambda number: number * 30 * calendar._DAY_US)
     monkeypatch.setitem(calendar._UNITS, "month", (calendar._month_number, calendar._month_start))
 
     assert breaks(laws.a_bucket_holds_its_times, st.tuples(st.just(TimeStrategy("at", "month")), laws.times))
 
 
-def test_pieces_must_not_overlap(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_laws_detect_overlapping_split_ranges(monkeypatch: pytest.MonkeyPatch) -> None:
     def split(self: PartitionRange, count: int) -> tuple[PartitionRange, ...]:
         pieces = whole(self, count)
         # The mistake: the last end becomes inclusive.
@@ -165,7 +165,7 @@ def test_pieces_must_not_overlap(monkeypatch: pytest.MonkeyPatch) -> None:
     assert breaks(laws.pieces_make_up_the_whole, case)
 
 
-def test_the_order_of_lists_must_be_kept_in_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_laws_detect_encoding_that_reorders_list_partitions(monkeypatch: pytest.MonkeyPatch) -> None:
     right = ListStrategy._settings
     monkeypatch.setattr(ListStrategy, "_settings", lambda self: {k: v and sorted(v) for k, v in right(self).items()})
 
@@ -173,7 +173,7 @@ def test_the_order_of_lists_must_be_kept_in_bytes(monkeypatch: pytest.MonkeyPatc
     assert breaks(laws.partitionings_read_back, st.tuples(st.just(lists), st.just(["de"]), st.just([])))
 
 
-def test_splits_must_be_kept_in_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_laws_detect_encoding_that_omits_splits(monkeypatch: pytest.MonkeyPatch) -> None:
     right = PartitionMap.to_bytes
     monkeypatch.setattr(PartitionMap, "to_bytes", lambda self: right(PartitionMap(self.strategy)))
 
@@ -181,7 +181,7 @@ def test_splits_must_be_kept_in_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
     assert breaks(laws.partitionings_read_back, split)
 
 
-def test_bytes_must_carry_a_check_sum(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_laws_detect_encoding_without_checksum(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(envelope.xxhash, "xxh3_64_digest", lambda body: bytes(8))
 
     case = st.tuples(st.just(RangeStrategy("id", [3])), st.just([]), st.integers(0, 100), st.integers(0, 7))

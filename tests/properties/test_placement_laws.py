@@ -1,4 +1,4 @@
-"""Do all eight placements keep the laws of placement, whatever their nodes and keys?"""
+"""Property tests of the placement laws for all eight algorithms."""
 
 import pytest
 from hypothesis import given
@@ -15,10 +15,10 @@ EXACT = ["ring", "ketama", "maglev", "bounded_load"]
 @pytest.mark.long
 @pytest.mark.parametrize("algorithm", EVERY)
 @given(case=st.data(), keys=laws.keys, replicas=st.integers(1, 10))
-def test_a_placement_keeps_the_laws_of_lookups(
+def test_placement_satisfies_lookup_laws(
     algorithm: str, case: st.DataObject, keys: list[str | bytes], replicas: int
 ) -> None:
-    """The laws judge the same example: to draw one costs more than to judge it."""
+    """The laws check the same example, because generating one costs more than checking it."""
     make, nodes = MAKERS[algorithm], case.draw(laws.node_lists(weighted=algorithm in WEIGHTED))
     leaver = case.draw(st.sampled_from([None, *(node.id for node in nodes)]))
 
@@ -32,7 +32,7 @@ def test_a_placement_keeps_the_laws_of_lookups(
 
 @pytest.mark.parametrize("algorithm", EVERY)
 @given(case=st.data(), keys=laws.keys)
-def test_a_placement_keeps_the_laws_of_coming_and_going(
+def test_placement_satisfies_node_addition_and_removal_laws(
     algorithm: str, case: st.DataObject, keys: list[str | bytes]
 ) -> None:
     make, nodes = MAKERS[algorithm], case.draw(laws.node_lists(least=2, weighted=algorithm in WEIGHTED))
@@ -50,25 +50,25 @@ def test_a_placement_keeps_the_laws_of_coming_and_going(
 
 @pytest.mark.parametrize("algorithm", EVERY)
 @given(case=st.data(), n=st.integers(1, 8))
-def test_replicas_spread_as_far_as_they_can(algorithm: str, case: st.DataObject, n: int) -> None:
+def test_replicas_spread_over_as_many_zones_as_possible(algorithm: str, case: st.DataObject, n: int) -> None:
     nodes = case.draw(laws.node_lists())
     laws.replicas_spread_as_far_as_they_can(MAKERS[algorithm], nodes, case.draw(laws.keys), n)
 
 
 @pytest.mark.parametrize("algorithm", EXACT)
 @given(case=st.data())
-def test_a_plan_covers_every_move(algorithm: str, case: st.DataObject) -> None:
+def test_migration_plan_covers_every_moved_key(algorithm: str, case: st.DataObject) -> None:
     before, after = case.draw(laws.node_lists(weighted=True)), case.draw(laws.node_lists(weighted=True))
     laws.a_plan_covers_every_move(MAKERS[algorithm], before, after, case.draw(laws.keys))
 
 
 @given(steps=laws.changes)
-def test_no_node_is_above_its_cap(steps: list[tuple[str, str, float]]) -> None:
+def test_bounded_load_keeps_every_node_within_capacity(steps: list[tuple[str, str, float]]) -> None:
     laws.no_node_is_above_its_cap(MAKERS["bounded_load"], steps)
 
 
 @given(id=st.sampled_from(NAMES[2:]), factor=st.sampled_from([1.5, 2.0, 4.0]), looked_up=laws.keys)
-def test_a_heavier_node_only_gains(id: str, factor: float, looked_up: list[str | bytes]) -> None:
+def test_raising_node_weight_moves_keys_only_to_that_node(id: str, factor: float, looked_up: list[str | bytes]) -> None:
     for algorithm in ("ring", "rendezvous"):
         placement = MAKERS[algorithm]([Node(name) for name in NAMES])
         old = placement.get_many(looked_up)

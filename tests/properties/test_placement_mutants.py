@@ -1,6 +1,6 @@
-"""Does each law notice when the step it guards is left out? One mutant per step, run against the very same laws.
+"""Tests that the placement laws detect mutants, each of which omits one step.
 
-test_placement_laws.py shows that the laws hold where nothing is left out.
+test_placement_laws.py shows that the laws hold for the real code.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -44,7 +44,7 @@ CROWDED = HashFunction("crowded", lambda key: mix(sum(key) + 257 * len(key), 7) 
 
 
 def breaks(law: Callable[..., None], arguments: st.SearchStrategy[tuple[Any, ...]]) -> bool:
-    """Whether some example makes the law fail."""
+    """Return whether some example violates the law."""
 
     def fails(example: tuple[Any, ...]) -> bool:
         try:
@@ -75,7 +75,7 @@ class LastPointWins(HashRing):
         return iter(by_position.values())
 
 
-def test_colliding_points_must_not_replace_each_other() -> None:
+def test_laws_detect_colliding_ring_points_replacing_each_other() -> None:
     def crowded(kind: type[HashRing]) -> laws.Make:
         return lambda nodes: kind(4, nodes=nodes, hash_function=CROWDED)
 
@@ -90,7 +90,7 @@ def with_leaver(make: laws.Make) -> st.SearchStrategy[tuple[Any, ...]]:
     )
 
 
-def test_the_circle_must_wrap(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_laws_detect_ring_without_wraparound(monkeypatch: pytest.MonkeyPatch) -> None:
     def locate(self: RingView, position: int) -> str:
         index = ring.bisect_left(self.points, position)
         return self.owners[min(index, len(self.points) - 1)]
@@ -109,7 +109,7 @@ def two_lists(make: laws.Make) -> st.SearchStrategy[tuple[Any, ...]]:
     return st.tuples(st.just(make), laws.node_lists(), laws.node_lists(), laws.keys)
 
 
-def test_slots_with_a_boundary_must_be_bisected(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_laws_detect_ring_lookup_without_binary_search(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ring, "_only_owner", lambda points, owners, first, slot_after: owners[first])
     monkeypatch.setattr(ring, "_SLOTS_PER_POINT", 1)
 
@@ -124,20 +124,20 @@ class BatchWithoutBisection(HashRing):
         return [view.table[position >> view.shift] or view.owners[0] for position in positions]
 
 
-def test_a_batch_must_bisect_too() -> None:
+def test_laws_detect_batch_lookup_without_binary_search() -> None:
     make = lambda nodes: BatchWithoutBisection(20, nodes=nodes)  # noqa: E731
     assert breaks(laws.a_batch_is_its_single_lookups, nodes_and_keys(make))
 
 
 class Modulo(HashRing):
-    """Not consistent at all: hash % n."""
+    """Places keys by hash % n, which is not consistent hashing."""
 
     def get_many(self, keys: Any) -> list[str]:
         ids = sorted(node.id for node in self.nodes)
         return [ids[self.key_position(key) % len(ids)] for key in keys]
 
 
-def test_hash_modulo_n_moves_keys_between_nodes_that_stay() -> None:
+def test_laws_detect_modulo_hashing_moving_keys_between_existing_nodes() -> None:
     assert breaks(laws.only_the_newcomer_gains, nodes_and_keys(lambda nodes: Modulo(20, nodes=nodes)))
 
 
@@ -145,7 +145,7 @@ def test_hash_modulo_n_moves_keys_between_nodes_that_stay() -> None:
 
 
 class WeightTimesHash(RendezvousHash):
-    """The obvious way to weigh, which gives heavier nodes too much."""
+    """Multiplies the hash by the weight, which gives heavier nodes too many keys."""
 
     def _node_at(self, view: Any, position: int) -> str:
         weights = view.weights or [1.0] * len(view.ids)
@@ -153,7 +153,7 @@ class WeightTimesHash(RendezvousHash):
         return str(view.ids[bids.index(max(bids))])
 
 
-def test_rendezvous_weights_must_go_through_the_logarithm() -> None:
+def test_linear_rendezvous_weights_skew_key_distribution() -> None:
     nodes = [Node("n1"), Node("n2"), Node("n3", 2.0)]
 
     exact = laws.share_of_keys(RendezvousHash(nodes=nodes), 20_000)
@@ -170,12 +170,12 @@ class InOrderOfArrival(MaglevHash):
         return MaglevTable(slots, len(nodes))
 
 
-def test_maglev_must_fill_in_the_order_of_names() -> None:
+def test_laws_detect_maglev_table_depending_on_insertion_order() -> None:
     make = lambda nodes: InOrderOfArrival(1_009, nodes=nodes)  # noqa: E731
     assert breaks(laws.the_order_of_additions_does_not_matter, nodes_and_keys(make))
 
 
-def test_anchor_must_redraw_among_those_of_its_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_laws_detect_anchor_hash_ignoring_removal_history(monkeypatch: pytest.MonkeyPatch) -> None:
     def lookup(self: Anchor, position: int) -> int:
         bucket = position % len(self.size_when_removed)
         if self.size_when_removed[bucket]:
@@ -195,7 +195,7 @@ class WithoutItsPast(AnchorHash):
         return [sorted(history.buckets.items()), sorted(history.unused)]
 
 
-def test_anchor_bytes_must_hold_the_order_of_removals() -> None:
+def test_anchor_hash_encoding_without_removal_order_changes_lookups() -> None:
     placement = WithoutItsPast(16, nodes=[f"n{index}" for index in range(8)])
     for id in ("n2", "n5", "n1"):
         placement.remove_node(id)
@@ -214,20 +214,20 @@ class FromScratch(BoundedLoad):
         return super()._reassigned(nodes, (), set())
 
 
-def test_bounded_load_must_start_from_what_stands() -> None:
+def test_laws_detect_bounded_load_reassigning_from_scratch() -> None:
     make = lambda nodes: FromScratch(29, 1.05, vnodes=10, nodes=nodes)  # noqa: E731
     assert breaks(laws.only_the_leaver_loses, with_leaver(make))
 
 
 class Unbounded(BoundedLoad):
-    """Enforces no cap, but still says what it would be."""
+    """Reports a capacity but doesn't enforce it."""
 
     def _reassigned(self, nodes: dict[str, Node], old: Sequence[str], added: set[str]) -> tuple[str, ...]:
         ring = self._ring_of(nodes)
         return tuple(next(self._preference(ring, partition)) for partition in range(self.partition_count))
 
 
-def test_bounded_load_must_keep_its_caps() -> None:
+def test_laws_detect_bounded_load_exceeding_capacity() -> None:
     make = lambda nodes: Unbounded(29, 1.25, vnodes=10, nodes=nodes)  # noqa: E731
     assert breaks(laws.no_node_is_above_its_cap, st.tuples(st.just(make), laws.changes))
 
@@ -235,40 +235,40 @@ def test_bounded_load_must_keep_its_caps() -> None:
 # --- replicas, plans, bytes, copies ---------------------------------------------------------------------------------
 
 
-def test_replicas_must_look_at_labels(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_laws_detect_replica_selection_ignoring_labels(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(spread, "_spread_out", lambda candidates, nodes, n, labels: spread._first(candidates, n))
 
     law = lambda make, nodes, keys: laws.replicas_spread_as_far_as_they_can(make, nodes, keys, 2)  # noqa: E731
     assert breaks(law, nodes_and_keys(MAKERS["ring"]))
 
 
-def test_what_is_not_met_must_be_said(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_laws_detect_unreported_spread_violations(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(spread, "_unmet", lambda chosen, nodes, n, labels: ())
 
     law = lambda make, nodes, keys: laws.replicas_spread_as_far_as_they_can(make, nodes, keys, 4)  # noqa: E731
     assert breaks(law, nodes_and_keys(MAKERS["ring"]))
 
 
-def test_a_plan_must_look_beyond_the_last_point(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_laws_detect_migration_plan_missing_last_ring_segment(monkeypatch: pytest.MonkeyPatch) -> None:
     whole = plan._exact
     monkeypatch.setattr(plan, "_exact", lambda cuts, bits: iter(list(whole(cuts, bits))[:-1]))
 
     assert breaks(laws.a_plan_covers_every_move, two_lists(lambda nodes: HashRing(1, nodes=nodes)))
 
 
-def test_bytes_must_have_one_order_of_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_laws_detect_encoding_that_depends_on_node_order(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(base.PlacementBase, "_canonical_nodes", lambda self, nodes: nodes.values())
 
     assert breaks(laws.the_order_of_additions_does_not_matter, nodes_and_keys(MAKERS["ring"]))
 
 
 class ChangedInPlace(HashRing):
-    """Shares its nodes with copies and changes them where they are."""
+    """Shares its nodes with its copies and modifies them in place."""
 
     def remove_node(self, id: str) -> None:
         del self._snapshot.nodes[id]
         self._snapshot.view = None
 
 
-def test_a_change_must_not_reach_copies() -> None:
+def test_laws_detect_mutation_shared_between_copies() -> None:
     assert breaks(laws.the_backup_takes_over, nodes_and_keys(lambda nodes: ChangedInPlace(20, nodes=nodes)))

@@ -1,4 +1,4 @@
-"""Does the quorum arithmetic agree with its definition, said as slowly as possible? (Raft §5.3; joint: thesis §4.3.)"""
+"""Compare the quorum arithmetic with its brute-force definition (Raft §5.3; joint consensus: thesis §4.3)."""
 
 from itertools import combinations
 
@@ -23,22 +23,22 @@ votes = st.dictionaries(st.sampled_from(NAMES + "xyz"), st.booleans())
 
 
 def majorities(of: set[str]) -> list[tuple[str, ...]]:
-    """Every group of more than half, by counting groups of all sizes."""
+    """Return every subset with more than half of the voters, by enumeration."""
     return [group for size in range(len(of) + 1) for group in combinations(sorted(of), size) if 2 * size > len(of)]
 
 
 def committed_slowly(of: set[str], held: dict[str, int]) -> int:
-    """The definition itself: the best index that some majority reaches together."""
+    """Return the highest index that some majority has reached, by enumeration."""
     return max(min(held.get(voter, 0) for voter in group) for group in majorities(of))
 
 
 @given(voters=some_voters, matches=matches)
-def test_committed_agrees_with_its_definition(voters: set[str], matches: dict[str, int]) -> None:
+def test_commit_index_matches_brute_force_definition(voters: set[str], matches: dict[str, int]) -> None:
     assert committed(voters, matches) == committed_slowly(voters, matches)
 
 
 @given(voters=some_voters, outgoing=some_voters, matches=matches)
-def test_jointly_committed_is_held_by_a_majority_of_each_half(
+def test_joint_commit_index_needs_old_and_new_majorities(
     voters: set[str], outgoing: set[str], matches: dict[str, int]
 ) -> None:
     expected = max(
@@ -73,7 +73,7 @@ def test_an_election_is_decided_exactly_when_no_missing_vote_can_change_it(
 
 
 @given(voters=some_voters, votes=votes)
-def test_votes_of_strangers_change_nothing(voters: set[str], votes: dict[str, bool]) -> None:
+def test_votes_of_non_voters_do_not_affect_outcome(voters: set[str], votes: dict[str, bool]) -> None:
     of_voters = {name: granted for name, granted in votes.items() if name in voters}
 
     assert election_outcome(voters, (), votes) == election_outcome(voters, (), of_voters)
@@ -86,7 +86,7 @@ def test_any_two_majorities_share_a_voter(one: set[str], size: int) -> None:
     assert all(first & second for first in groups for second in groups)
 
 
-def test_an_empty_half_of_a_joint_configuration_holds_nobody_back() -> None:
+def test_empty_half_of_joint_configuration_imposes_no_limit() -> None:
     assert committed((), {"a": 3}) == NO_LIMIT
     assert jointly_committed(("a",), (), {"a": 3}) == 3
     assert has_majority((), ())

@@ -1,4 +1,4 @@
-"""Do the five properties of Figure 3 hold under any schedule of delays, losses, duplicates, slow disks and crashes?"""
+"""Check the five properties of Raft's Figure 3 under random delays, losses, duplicates, slow disks and crashes."""
 
 from random import Random
 
@@ -10,7 +10,7 @@ from tests.support.variants import long
 
 
 class Witness:
-    """Remembers what may never be contradicted, over all nodes and their restarts."""
+    """Records the facts that must never be contradicted, across all nodes and restarts."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
@@ -45,7 +45,7 @@ class Witness:
                 assert log.term_at(index) == held.term, f"leader {name} lacks committed {held}"
 
     def disks_hold_what_logs_hold(self) -> None:
-        """What was rewritten in memory was rewritten on disk: a restart finds the log that this node spoke of."""
+        """Check that entries rewritten in memory were rewritten on disk, so that a restart finds the same log."""
         for name, raft in self.cluster.rafts.items():
             self.cluster.take(name)
             self.cluster.finish_writes(name)
@@ -73,7 +73,7 @@ def _same(mine: Entry, theirs: Entry) -> bool:
 
 
 def disturb(cluster: Cluster, random: Random) -> None:
-    """One step of anything that can happen."""
+    """Perform one random action or fault."""
     names = cluster.names
     alive = sorted(cluster.rafts)
     dice = random.random()
@@ -122,7 +122,7 @@ def disturb(cluster: Cluster, random: Random) -> None:
 
 
 @pytest.mark.parametrize("seed", [*range(5), *long(*range(5, 24))])
-def test_nothing_that_was_committed_is_ever_contradicted(seed: int) -> None:
+def test_raft_safety_properties_hold_under_random_faults(seed: int) -> None:
     random = Random(seed)
     options = {"pre_vote": random.random() < 0.7, "check_quorum": random.random() < 0.7}
     cluster = Cluster("abcde" if seed % 4 == 0 else "abc", seed=seed, append_bytes_max=100, **options)

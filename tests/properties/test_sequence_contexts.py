@@ -1,4 +1,4 @@
-"""Is a remote client's edit of a list or a text made where the client saw it, whatever came to the server since?"""
+"""Tests that a remote edit of a list or text uses the positions that the client read, despite later changes."""
 
 from typing import Any
 
@@ -14,7 +14,7 @@ from tests.properties.crdt_histories import LIVES, History, Step, drawn_steps, s
 
 
 def edit(sequence: Any, at: int, is_delete: bool, context: VersionVector | None, length: int) -> None:
-    """What the client does, who saw `length` elements."""
+    """Make the edit of a client that read `length` elements."""
     if is_delete and length:
         sequence.delete(at % length, context=context)
     else:
@@ -22,7 +22,7 @@ def edit(sequence: Any, at: int, is_delete: bool, context: VersionVector | None,
 
 
 def law_edit_as_read(name: str, before: list[Step], after: list[Step], at: int, is_delete: bool) -> None:
-    """An edit with a read context is the edit made when it was read, and merged with all that came since."""
+    """An edit with a read context equals the edit made at the time of the read, merged with all later changes."""
     history = History(LIVES[name], before)
     server = history.replicas[0]
     read = server.read()
@@ -42,7 +42,7 @@ def law_edit_as_read(name: str, before: list[Step], after: list[Step], at: int, 
 
 
 @pytest.mark.parametrize("name", ["List", "Text"])
-def test_an_edit_with_a_read_context_is_the_edit_made_when_it_was_read(name: str) -> None:
+def test_edit_with_read_context_equals_edit_made_at_read_time(name: str) -> None:
     @given(before=steps, after=steps, at=st.integers(0, 9), is_delete=st.booleans())
     def keeps(before: list[Step], after: list[Step], at: int, is_delete: bool) -> None:
         law_edit_as_read(name, before, after, at, is_delete)
@@ -50,7 +50,7 @@ def test_an_edit_with_a_read_context_is_the_edit_made_when_it_was_read(name: str
     keeps()
 
 
-def test_the_law_notices_an_edit_that_is_made_where_the_server_stands(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_law_detects_edit_that_ignores_read_context(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Sequence, "_as_read", lambda self, context: self)
 
     caught = 0
@@ -63,7 +63,7 @@ def test_the_law_notices_an_edit_that_is_made_where_the_server_stands(monkeypatc
     assert caught >= 10
 
 
-def test_a_client_inserts_and_deletes_by_the_positions_that_it_saw() -> None:
+def test_insert_and_delete_use_positions_from_clients_read() -> None:
     server, peer = Text("a"), Text("b")
     server.append("one two")
     peer.merge(server)
@@ -79,7 +79,7 @@ def test_a_client_inserts_and_deletes_by_the_positions_that_it_saw() -> None:
     assert (read.value, str(server), str(peer)) == ("one two", "zero wo!", "zero wo!")
 
 
-def test_a_text_in_a_map_is_edited_by_what_the_client_read_of_the_map() -> None:
+def test_text_nested_in_map_accepts_maps_read_context() -> None:
     server = ORMap("a")
     server.at("title", Text).append("ab")
     read = server.read()
@@ -90,7 +90,7 @@ def test_a_text_in_a_map_is_edited_by_what_the_client_read_of_the_map() -> None:
     assert server.value() == {"title": "> a-b"}
 
 
-def test_contexts_that_the_server_cannot_judge_are_refused() -> None:
+def test_unusable_read_contexts_are_rejected() -> None:
     server = Text("a")
     server.append("ab")
     early = server.read()

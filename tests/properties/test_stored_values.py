@@ -78,7 +78,7 @@ def survives_unchecked(hint: Any, value: Any) -> bool:
 
 
 @pytest.mark.parametrize("seeds", seed_ranges(800))
-def test_a_collection_returns_an_equal_value_or_refuses_the_write(seeds: range) -> None:
+def test_collection_round_trips_value_or_rejects_write(seeds: range) -> None:
     outcomes = Counter[str]()
     for seed in seeds:
         kind = Kinds(seed).draw()
@@ -224,7 +224,7 @@ def received(method: Any, result: Any) -> Any:
 
 @pytest.mark.parametrize("seeds", seed_ranges(200))
 @pytest.mark.parametrize("replica_of", [Single, Instances])
-def test_a_class_returns_an_equal_value_or_refuses_the_call(replica_of: Any, seeds: range) -> None:
+def test_replicated_class_round_trips_value_or_rejects_call(replica_of: Any, seeds: range) -> None:
     outcomes = Counter[str]()
     for seed in seeds:
         kind, given = Kinds(seed, is_open=seed % 10 == 0).draw(), []
@@ -263,7 +263,7 @@ class Salted(Generic[T]):
         self.password += "#"
 
 
-def test_a_value_that_each_decoding_changes_is_refused_as_argument_state_and_result() -> None:
+def test_value_with_non_idempotent_post_init_is_rejected() -> None:
     value = Salted(SECRET, 7)
     replica = Single(cls := class_for(Kind(Salted[int], lambda: value), [value]))
 
@@ -274,7 +274,7 @@ def test_a_value_that_each_decoding_changes_is_refused_as_argument_state_and_res
     assert "__post_init__" in replica.call(cls.make).detail[1]
 
 
-def test_a_class_of_attrs_is_refused_by_name() -> None:
+def test_attrs_class_is_rejected_with_its_name() -> None:
     @attrs.define
     class Point:
         x: int

@@ -1,4 +1,4 @@
-"""Two-phase commit: one outcome for all, whatever is lost, late, doubled or crashes."""
+"""Tests that two-phase commit has one outcome despite lost, delayed and duplicated messages and crashes."""
 
 from random import Random
 
@@ -57,7 +57,7 @@ class Site:
 
 
 @pytest.mark.parametrize("seed", range(25))
-def test_all_participants_have_one_outcome(seed: int) -> None:
+def test_all_participants_reach_same_outcome_under_faults(seed: int) -> None:
     random = Random(seed)
     sites = {name: Site(name, random) for name in NAMES}
     stored: set[str] = set()  # commits that the coordinators decided
@@ -109,7 +109,7 @@ def test_all_participants_have_one_outcome(seed: int) -> None:
         assert not site.handler.locked_keys
 
 
-def test_a_held_key_makes_the_next_transaction_fail() -> None:
+def test_prepare_fails_on_key_locked_by_another_transaction() -> None:
     handler = ParticipantHandler("a")
     handler.handle_prepare(PrepareRequest("t1", ("k",)))
 
@@ -119,7 +119,7 @@ def test_a_held_key_makes_the_next_transaction_fail() -> None:
     assert handler.locked_keys == {"k"}
 
 
-def test_only_a_prepared_transaction_commits_and_a_decided_one_never_aborts() -> None:
+def test_commit_requires_prepare_and_forbids_later_abort() -> None:
     commit = TwoPhaseCommit("t", {"a": ("k",)})
 
     with pytest.raises(InvalidArgument, match="only a prepared one"):
@@ -131,7 +131,7 @@ def test_only_a_prepared_transaction_commits_and_a_decided_one_never_aborts() ->
         commit.abort()
 
 
-def test_keys_that_are_no_list_are_refused() -> None:
+def test_keys_argument_rejects_single_value_instead_of_list() -> None:
     with pytest.raises(InvalidArgument, match="keys of a = 'order/17' is a single value"):
         TwoPhaseCommit("t", {"a": "order/17"})
     with pytest.raises(InvalidArgument, match="keys of t = 'order/17' is a single value"):
@@ -140,7 +140,7 @@ def test_keys_that_are_no_list_are_refused() -> None:
         TwoPhaseCommit("t", ["a"])  # type: ignore[arg-type]
 
 
-def test_messages_travel_as_bytes() -> None:
+def test_messages_round_trip_through_json() -> None:
     message = PrepareResponse("t", "a", False, "no")
 
     assert msgspec.json.decode(msgspec.json.encode(message), type=TwoPhaseMessage) == message

@@ -1,4 +1,4 @@
-"""How are transcripts run, and rewritten? `pytest tests/scenarios --rewrite`, then read the diff."""
+"""Add the option that rewrites transcripts: run `pytest tests/scenarios --rewrite`, then review the diff."""
 
 import pytest
 

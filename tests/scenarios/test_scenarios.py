@@ -1,8 +1,8 @@
-"""Does every cluster still say what its transcript says?
+"""Run each transcript's commands on a cluster, and compare the output with the transcript.
 
-A transcript is blocks, a blank line between two: commands, `----`, and everything the cluster said. Lines that begin
-with `#` are for the reader. `quietly COMMAND` leaves out the messages and the disks; `leader` as a name is whoever
-leads the latest term. What the commands are: `Teller`.
+A transcript consists of blocks, separated by blank lines: commands, `----`, and the cluster's output. Lines that begin
+with `#` are comments. `quietly COMMAND` omits messages and disk writes. The name `leader` stands for the leader of the
+latest term. `Teller` defines the commands.
 """
 
 from collections.abc import Callable
@@ -34,7 +34,7 @@ TRANSCRIPTS = sorted(DIRECTORY.glob("*.txt"))
 
 
 @pytest.mark.parametrize("path", TRANSCRIPTS, ids=lambda path: path.stem)
-def test_the_cluster_says_what_the_transcript_says(path: Path, is_rewriting: bool) -> None:
+def test_cluster_output_matches_transcript(path: Path, is_rewriting: bool) -> None:
     written = path.read_text(encoding="utf-8")
 
     said = retell(written)
@@ -45,11 +45,11 @@ def test_the_cluster_says_what_the_transcript_says(path: Path, is_rewriting: boo
         assert said == written, f"{path.name}: if the cluster is right, run pytest tests/scenarios --rewrite"
 
 
-def test_there_are_transcripts() -> None:
+def test_transcript_files_are_found() -> None:
     assert len(TRANSCRIPTS) > 20
 
 
-def test_a_transcript_that_is_wrong_is_noticed() -> None:
+def test_wrong_transcript_differs_from_actual_output() -> None:
     said = retell("cluster a b c\nelect a\n----\nnothing happens\n")
 
     assert "a: leader in term 2" in said
@@ -57,7 +57,7 @@ def test_a_transcript_that_is_wrong_is_noticed() -> None:
 
 
 def retell(transcript: str) -> str:
-    """The transcript with what the cluster really says."""
+    """Return the transcript with the cluster's actual output."""
     teller = Teller()
     blocks = []
     for block in transcript.strip().split("\n\n"):
@@ -73,7 +73,7 @@ def retell(transcript: str) -> str:
 
 
 class TellingCluster(Cluster):
-    """A cluster that tells all it does."""
+    """A cluster that records everything it does."""
 
     def tell_to(self, tell: Callable[[str], None]) -> None:
         self._tell = tell
@@ -103,7 +103,7 @@ class TellingCluster(Cluster):
 
 
 class Teller:
-    """Carries out a transcript's commands on a cluster."""
+    """Runs a transcript's commands on a cluster."""
 
     def __init__(self) -> None:
         self.cluster = TellingCluster("a")
@@ -141,16 +141,16 @@ class Teller:
         self.cluster.tell_to(self.tell)
 
     def elect(self, name: str) -> None:
-        """elect NAME: it loses patience first; then whatever follows."""
+        """elect NAME: make it time out first, then run until idle."""
         self.cluster.elect(name)
 
     def time_out(self, name: str) -> None:
-        """timeout NAME: its deadline comes; nobody else's clock moves. Then whatever follows."""
+        """timeout NAME: advance only its clock to its deadline, then run until idle."""
         self.cluster[name].tick(self.cluster[name].deadline_ms)
         self.cluster.run()
 
     def lose_patience(self, name: str) -> None:
-        """impatient NAME: its deadline comes; nothing else happens yet."""
+        """impatient NAME: advance its clock to its deadline, and do nothing else."""
         self.cluster[name].tick(self.cluster[name].deadline_ms)
         self.cluster.take(name)
 
@@ -159,27 +159,27 @@ class Teller:
         self.cluster.pass_time(float(duration_ms))
 
     def propose(self, name: str, *payloads: str) -> None:
-        """propose NAME COMMAND...: appended there; nothing leaves yet."""
+        """propose NAME COMMAND...: append the commands there, without sending anything."""
         for payload in payloads:
             self.cluster.propose(payload.encode(), to=name)
 
     def put(self, name: str, *payloads: str) -> None:
-        """put NAME COMMAND...: proposed one by one, and whatever follows each."""
+        """put NAME COMMAND...: propose the commands one by one, and run until idle after each."""
         for payload in payloads:
             self.cluster.propose(payload.encode(), to=name)
             self.cluster.run()
 
     def read(self, name: str) -> None:
-        """read NAME: a linearizable read, and whatever follows."""
+        """read NAME: start a linearizable read, then run until idle."""
         self.cluster[name].read()
         self.cluster.run()
 
     def run(self, rounds: str = "") -> None:
-        """run [N]: everything that can happen happens, or N rounds of it (take all output, finish writes, deliver)."""
+        """run [N]: run until idle, or for N rounds (take all output, finish writes, deliver messages)."""
         self.cluster.run(int(rounds) if rounds else None)
 
     def take_output(self, name: str) -> None:
-        """take NAME: its output is carried out; writes wait for the disk, messages for `deliver`."""
+        """take NAME: process its output. Writes wait for the disk, and messages for `deliver`."""
         self.cluster.take(name)
 
     def finish(self, name: str, count: str = "1000") -> None:
@@ -187,7 +187,7 @@ class Teller:
         self.cluster.finish_writes(name, int(count))
 
     def deliver(self, source: str, target: str, count: str = "1000") -> None:
-        """deliver A B [N]: all, or the N oldest, messages on the way from A to B arrive."""
+        """deliver A B [N]: deliver all, or the N oldest, messages in flight from A to B."""
         for _ in range(int(count)):
             positions = [
                 position for position, packet in enumerate(self.cluster.network) if packet[:2] == (source, target)
@@ -197,17 +197,17 @@ class Teller:
             self.cluster.deliver(positions[0])
 
     def keep_back(self, source: str, target: str) -> None:
-        """late A B: the messages on the way from A to B will come later, with `arrive`."""
+        """late A B: hold back the messages in flight from A to B until `arrive`."""
         self.late = [packet for packet in self.cluster.network if packet[:2] == (source, target)]
         self.cluster.network = [packet for packet in self.cluster.network if packet not in self.late]
 
     def arrive(self) -> None:
-        """arrive: what was kept back by `late` is on its way again."""
+        """arrive: release the messages that `late` held back."""
         self.cluster.network += self.late
         self.late = []
 
     def lose(self) -> None:
-        """lose: all messages on their way are lost."""
+        """lose: drop all messages in flight."""
         self.cluster.network.clear()
 
     def cut(self, one: str, *others: str) -> None:
@@ -234,12 +234,12 @@ class Teller:
             self.cluster.crash(name)
 
     def start(self, *names: str) -> None:
-        """start NAME...: again, from its disk."""
+        """start NAME...: restart it from its disk."""
         for name in names:
             self.cluster.start(name)
 
     def hold_disk(self, *names: str) -> None:
-        """hold-disk NAME...: its writes take until `finish`."""
+        """hold-disk NAME...: keep its writes pending until `finish`."""
         self.cluster.held_disks.update(names)
 
     def release_disk(self, *names: str) -> None:
@@ -247,7 +247,7 @@ class Teller:
         self.cluster.held_disks.difference_update(names)
 
     def save_snapshot(self, name: str, keep_from: str = "") -> None:
-        """snapshot NAME [KEEP]: of what it has applied; its log then starts behind, or at entry KEEP."""
+        """snapshot NAME [KEEP]: save its applied state. Its log then starts after the snapshot, or at entry KEEP."""
         self.cluster.snapshot(name, keep_from=int(keep_from) if keep_from else None)
 
     def lose_peer(self, name: str, peer: str) -> None:
@@ -261,7 +261,7 @@ class Teller:
         self.cluster.run()
 
     def change(self, leader: str, what: str, *words: str) -> None:
-        """change LEADER add X [promote], promote X, demote X, remove X, replace X Y, [jointly]: and what follows."""
+        """change LEADER add X [promote], promote X, demote X, remove X, replace X Y, [jointly]: then run until idle."""
         joint = words[-1] == "jointly"
         names = [word for word in words if word not in ("jointly", "promote")]
         kind = {"add": AddLearner, "promote": Promote, "demote": Demote, "remove": Remove, "replace": Replace}[what]
@@ -271,12 +271,12 @@ class Teller:
         self.cluster.run()
 
     def transfer(self, leader: str, *target: str) -> None:
-        """transfer LEADER [TARGET]: it hands over, and whatever follows."""
+        """transfer LEADER [TARGET]: transfer leadership, then run until idle."""
         self.cluster[leader].transfer(*target)
         self.cluster.run()
 
     def show_members(self, *names: str) -> None:
-        """members NAME...: voters, outgoing voters, learners as each has them in force, and since which entry."""
+        """members NAME...: show each one's current voters, outgoing voters, learners and configuration index."""
         for name in names or sorted(self.cluster.rafts):
             raft = self.cluster[name]
             held = raft.configuration
@@ -332,7 +332,7 @@ COMMANDS: dict[str, Callable[..., None]] = {
 
 
 def ids(entries: list[Entry] | tuple[Entry, ...]) -> str:
-    """The entries as term:index, first to last."""
+    """Format the entries as term:index, first to last."""
     first, last = text(entries[0].id), text(entries[-1].id)
     return first if first == last else f"{first} to {last}"
 
@@ -342,7 +342,7 @@ def text(at: EntryId) -> str:
 
 
 def describe(message: Message) -> str:
-    """A message in a few words: its kind, its term, and what is not as always."""
+    """Describe a message briefly: its kind, its term, and any unusual fields."""
     kind = type(message).__name__
     words = [kind, str(message.term)]
     if isinstance(message, RequestVote):
@@ -367,7 +367,7 @@ def describe(message: Message) -> str:
 
 
 def describe_write(write: LogWrite) -> str:
-    """What goes to disk, in the order in which it does."""
+    """Describe the parts of a write, in the order in which they reach the disk."""
     parts = []
     if write.snapshot is not None:
         parts.append(f"snapshot {text(write.snapshot.id)}" + (", whole log reset" if write.reset else ""))

@@ -1,4 +1,4 @@
-"""Do we repeat what others got wrong, where a transcript would be too long? tests/known-bugs.md names all."""
+"""Tests for bugs of other Raft implementations that are too long for a transcript. See tests/known-bugs.md."""
 
 from itertools import product
 
@@ -11,8 +11,8 @@ ELECTIONS = 300  # more than ten thousand in 5,000 simulated seeds
 
 
 @pytest.mark.long
-def test_links_that_come_and_go_give_each_term_one_leader() -> None:
-    """camunda#1068, #5356: links cut and mended every one or two election timeouts, through very many elections."""
+def test_flapping_links_never_elect_two_leaders_in_one_term() -> None:
+    """camunda#1068, #5356: links fail and recover every one or two election timeouts, over many elections."""
     led: dict[int, str] = {}
     seed = 0
     while len(led) < ELECTIONS:
@@ -33,7 +33,7 @@ def test_links_that_come_and_go_give_each_term_one_leader() -> None:
         assert len(led) > seen, f"seed {seed}: nobody was elected"
 
 
-def test_what_was_overwritten_under_a_snapshot_does_not_come_back() -> None:
+def test_overwritten_entries_do_not_reappear_after_snapshot_and_restart() -> None:
     """etcd#22442: entries that a new leader replaced were there again when the log was read back."""
     cluster = Cluster("abc")
     cluster.elect("a")
@@ -64,12 +64,12 @@ def test_what_was_overwritten_under_a_snapshot_does_not_come_back() -> None:
 
 
 @pytest.mark.parametrize("holders", list(product((0, 1, 2), repeat=3)), ids=lambda each: "".join(map(str, each)))
-def test_whoever_holds_which_configuration_the_leader_that_dies_is_followed_by_another(
+def test_leader_crash_at_any_stage_of_joint_change_elects_successor(
     holders: tuple[int, ...],
 ) -> None:
-    """camunda#57386, openraft#1796: a joint change and PreVote, each split of who holds C-old,new and C-new.
+    """camunda#57386, openraft#1796: a joint change with PreVote, for each distribution of C-old,new and C-new.
 
-    Of two other voters and the newcomer each holds none (0), the first (1) or both (2) of the two entries.
+    Two other voters and the new node each hold none (0), the first (1) or both (2) of the two entries.
     """
     cluster = Cluster("abcde", voters="abcd", seed=sum(holders))
     cluster.elect("a")
@@ -98,7 +98,7 @@ def test_whoever_holds_which_configuration_the_leader_that_dies_is_followed_by_a
 
 
 def reach(cluster: Cluster, names: list[str]) -> None:
-    """What the leader says arrives at these only."""
+    """Deliver the leader's messages to these nodes only."""
     cluster.heal()
     for other in "bcde":
         if other not in names:
@@ -106,6 +106,6 @@ def reach(cluster: Cluster, names: list[str]) -> None:
 
 
 def held_by(cluster: Cluster, name: str) -> int:
-    """How many of the change's two entries a node has."""
+    """Return how many of the change's two entries a node has."""
     configuration = cluster[name].configuration
     return 1 if configuration.is_joint else 2 * ("e" in configuration.voters)

@@ -1,4 +1,4 @@
-"""Machines as users write them: a good one, and some whose nodes would come to differ."""
+"""Sample user state machines: a deterministic one, and several whose replicas diverge."""
 
 import os
 import random
@@ -11,7 +11,7 @@ from aegis_replication.state_machine._user.api import call
 
 
 class Shop(aegis.StateMachine):
-    """A good one."""
+    """A deterministic machine."""
 
     stock: dict[str, int]
 
@@ -36,7 +36,7 @@ class Shop(aegis.StateMachine):
 
 
 class Dice(Shop):
-    """Throws dice on every node."""
+    """Uses random numbers that differ between nodes."""
 
     @aegis.command
     def roll(self) -> int:
@@ -44,7 +44,7 @@ class Dice(Shop):
 
 
 class SetOrder(Shop):
-    """Takes the first of a set, which is another one under another hash seed."""
+    """Takes the first element of a set, which depends on the hash seed."""
 
     @aegis.command
     def pick(self) -> str:
@@ -52,7 +52,7 @@ class SetOrder(Shop):
 
 
 class SilentSetOrder(Shop):
-    """Keeps the order of a set, and answers nothing that depends on it."""
+    """Stores the iteration order of a set, but returns nothing that depends on it."""
 
     order: list[str] = []  # noqa: RUF012
 
@@ -62,7 +62,7 @@ class SilentSetOrder(Shop):
 
 
 class LocalDate(Shop):
-    """Takes the day from the clock of the log, by the time zone of each machine."""
+    """Converts the log's time to a date in each host's local time zone."""
 
     @aegis.command
     def sign(self) -> str:
@@ -70,7 +70,7 @@ class LocalDate(Shop):
 
 
 class Vanishing(Shop):
-    """Takes its process with it, as the system does when memory runs out."""
+    """Kills its process, as the out-of-memory killer would."""
 
     @aegis.command
     def vanish(self) -> None:
@@ -78,7 +78,7 @@ class Vanishing(Shop):
 
 
 class OneRequest(Shop):
-    """Brings its own workload."""
+    """Defines its own workload."""
 
     @staticmethod
     def simulated_request(random: Random) -> Any:
@@ -86,7 +86,7 @@ class OneRequest(Shop):
 
 
 class Unbearable(Shop):
-    """Brings a workload that is none."""
+    """Defines an invalid workload."""
 
     @staticmethod
     def simulated_request(random: Random) -> Any:

@@ -48,7 +48,7 @@ def entry(term: int, index: int, *payloads: bytes) -> Entry:
 
 
 def flushed(*writes: LogWrite) -> DurabilityChecker:
-    """A checker of node "a" whose disk holds `writes`."""
+    """Return a checker of node "a", whose disk holds `writes`."""
     checker = DurabilityChecker()
     for write in writes:
         checker.shadow("a", 1).write(write)
@@ -73,7 +73,7 @@ HELD = LogWrite(1, 1, HardState(2, "b"), (entry(1, 1), entry(2, 2)))
     ],
     ids=repr,
 )
-def test_a_message_that_the_disk_bears_out_may_leave(message: Any) -> None:
+def test_checker_accepts_message_backed_by_durable_state(message: Any) -> None:
     flushed(HELD).on_sent("a", 1, "b", message)
 
 
@@ -89,17 +89,17 @@ def test_a_message_that_the_disk_bears_out_may_leave(message: Any) -> None:
     ],
     ids=repr,
 )
-def test_a_message_that_promises_more_than_the_disk_holds_is_caught(message: Any) -> None:
+def test_checker_detects_message_sent_before_flush(message: Any) -> None:
     with pytest.raises(InvariantBroken, match="promise before flush"):
         flushed(HELD).on_sent("a", 1, "b", message)
 
 
-def test_a_vote_for_another_than_the_disk_says_is_caught() -> None:
+def test_checker_detects_vote_that_differs_from_durable_vote() -> None:
     with pytest.raises(InvariantBroken, match="a vote for b"):
         flushed(HELD).on_sent("a", 1, "c", VoteReply(2, True))
 
 
-def test_a_restart_finds_what_was_flushed_and_any_beginning_of_what_was_under_way() -> None:
+def test_checker_accepts_recovery_with_any_prefix_of_unflushed_writes() -> None:
     under_way = LogWrite(1, 2, HardState(3, None), (entry(3, 2), entry(3, 3)))
     found = [
         (HardState(2, "b"), [entry(1, 1), entry(2, 2)]),
@@ -125,7 +125,7 @@ def test_a_restart_finds_what_was_flushed_and_any_beginning_of_what_was_under_wa
     ],
     ids=["vote lost", "entry lost", "entry exchanged", "half of a write, out of order", "more than there ever was"],
 )
-def test_a_restart_that_finds_anything_else_is_caught(hard_state: HardState, entries: list[Entry]) -> None:
+def test_checker_detects_durable_state_lost_in_recovery(hard_state: HardState, entries: list[Entry]) -> None:
     checker = flushed(HELD)
     checker.shadow("a", 1).write(LogWrite(1, 2, HardState(3, None), (entry(3, 2), entry(3, 3))))
 
@@ -141,7 +141,7 @@ def restart_after_snapshot(snapshot: EntryId, found: HardState) -> None:
     checker.on_recovered("a", 1, RecoveredGroup(found, snapshot, [], meta))
 
 
-def test_a_restart_may_adopt_the_term_of_a_received_snapshot() -> None:
+def test_checker_accepts_recovery_with_term_of_received_snapshot() -> None:
     restart_after_snapshot(EntryId(4, 9), HardState(4, None))
 
 
@@ -150,7 +150,7 @@ def test_a_restart_may_adopt_the_term_of_a_received_snapshot() -> None:
     [(4, HardState(3, None)), (4, HardState(4, "b")), (2, HardState(2, None)), (1, HardState(1, None))],
     ids=["another term", "vote carried over", "vote lost", "term lowered"],
 )
-def test_a_received_snapshot_excuses_no_other_term_or_vote(snapshot_term: int, found: HardState) -> None:
+def test_checker_detects_wrong_term_or_vote_after_received_snapshot(snapshot_term: int, found: HardState) -> None:
     with pytest.raises(InvariantBroken, match="term and vote are"):
         restart_after_snapshot(EntryId(snapshot_term, 9), found)
 
@@ -160,20 +160,20 @@ def agreement() -> AgreementChecker:
 
 
 class NoLog:
-    """A replica of which nothing is looked at but whether its disk is damaged."""
+    """A stub replica that only reports whether its disk is damaged."""
 
     def __init__(self, *, is_damaged: bool = False) -> None:
         self.raft = SimpleNamespace(repair=SimpleNamespace(is_needed=is_damaged))
 
 
-def test_a_candidate_with_a_damaged_disk_is_caught() -> None:
+def test_checker_detects_candidate_with_damaged_disk() -> None:
     checker = agreement()
 
     with pytest.raises(InvariantBroken, match="a damaged disk doesn't lead"):
         checker.on_change("a", RoleChanged(1, 2, "candidate", None, ""), NoLog(is_damaged=True))  # type: ignore[arg-type]
 
 
-def test_an_entry_that_was_sent_unlike_it_was_made_is_caught() -> None:
+def test_checker_detects_entry_altered_before_sending() -> None:
     checker = agreement()
     made = make_entry(1, 2, 7, Kind.COMMANDS, b"payload", count=1)
     checker.entries[made.id] = (crc32(made.frame), 2)
@@ -183,7 +183,7 @@ def test_an_entry_that_was_sent_unlike_it_was_made_is_caught() -> None:
         checker.on_sent("a", "b", EntryFound(replace(made, frame=made.frame[:-1] + b"?")))
 
 
-def test_two_leaders_of_a_term_are_caught() -> None:
+def test_checker_detects_two_leaders_in_one_term() -> None:
     checker = agreement()
     checker.on_change("a", RoleChanged(1, 2, "leader", "a", ""), NoLog())  # type: ignore[arg-type]
     checker.on_change("b", RoleChanged(1, 3, "leader", "b", ""), NoLog())  # type: ignore[arg-type]
@@ -192,7 +192,7 @@ def test_two_leaders_of_a_term_are_caught() -> None:
         checker.on_change("c", RoleChanged(1, 2, "leader", "c", ""), NoLog())  # type: ignore[arg-type]
 
 
-def test_two_votes_in_a_term_are_caught() -> None:
+def test_checker_detects_two_votes_in_one_term() -> None:
     checker = agreement()
     checker.on_sent("a", "b", VoteReply(2, True))
     checker.on_sent("a", "b", VoteReply(2, True))
@@ -202,7 +202,7 @@ def test_two_votes_in_a_term_are_caught() -> None:
         checker.on_sent("a", "c", VoteReply(2, True))
 
 
-def test_a_candidate_that_votes_for_another_is_caught() -> None:
+def test_checker_detects_candidate_voting_for_rival() -> None:
     checker = agreement()
     checker.on_sent("a", "b", RequestVote(2, NOTHING))
 
@@ -210,7 +210,7 @@ def test_a_candidate_that_votes_for_another_is_caught() -> None:
         checker.on_sent("a", "c", VoteReply(2, True))
 
 
-def test_a_term_that_falls_is_caught() -> None:
+def test_checker_detects_decreasing_term() -> None:
     checker = agreement()
     checker.on_sent("a", "b", VoteReply(2, True))
 
@@ -224,14 +224,14 @@ SESSION = b"0123456789abcdef"
 
 
 def leader_with(*commands: bytes) -> Any:
-    """A leader that was told to hold 1,500 bytes of commands, and has taken these since it was elected."""
+    """Return a leader with a limit of 1,500 bytes of commands, which has accepted these since its election."""
     log = ReplicatedLog(1, entries=[entry(2, index, command) for index, command in enumerate(commands, 1)])
     config = SimpleNamespace(max_uncommitted_bytes=1500, max_unapplied_bytes=1500)
     raft = SimpleNamespace(is_leader=True, term=2, log=log, config=config)
     return SimpleNamespace(raft=raft, applied=0, intake=SimpleNamespace(size_bytes=0, commands=[]))
 
 
-def test_a_leader_that_holds_more_than_it_was_told_to_is_caught_unless_it_is_one_command() -> None:
+def test_checker_detects_exceeded_byte_limit_but_allows_one_large_command() -> None:
     checker = BackpressureChecker()
     checker.on_turn("a", leader_with())
 
@@ -268,7 +268,7 @@ EVERYTHING = (
 )
 
 
-def test_the_model_and_the_machine_agree_on_every_command() -> None:
+def test_reference_model_agrees_with_machine_on_every_command() -> None:
     machine, checker = SessionMachine(KeyValueMachine()), machines()
     one = entry(1, 1, *encoded(*EVERYTHING))
     again = entry(1, 2, *encoded(*EVERYTHING))
@@ -277,7 +277,7 @@ def test_the_model_and_the_machine_agree_on_every_command() -> None:
     checker.on_applied("a", again, machine.apply(again), machine)
 
 
-def test_a_machine_that_answers_otherwise_is_caught() -> None:
+def test_checker_detects_result_that_differs_from_model() -> None:
     machine, checker = SessionMachine(KeyValueMachine()), machines()
     one = entry(1, 1, *encoded(commands.Put(b"k", b"1")))
 
@@ -285,7 +285,7 @@ def test_a_machine_that_answers_otherwise_is_caught() -> None:
         checker.on_applied("a", one, [*machine.apply(one)[:-1], 99], machine)
 
 
-def test_machines_that_differ_are_caught() -> None:
+def test_checker_detects_differing_state_digests() -> None:
     checker = machines()
     checker.compare("a", 16, "one digest")
 
@@ -293,7 +293,7 @@ def test_machines_that_differ_are_caught() -> None:
         checker.compare("b", 16, "another")
 
 
-def test_an_acknowledgement_without_a_committed_entry_is_caught() -> None:
+def test_checker_detects_acknowledgement_without_committed_entry() -> None:
     machine, checker = SessionMachine(KeyValueMachine()), machines()
     one = entry(1, 1, *encoded(commands.Put(b"k", b"1")))
     checker.on_applied("a", one, machine.apply(one), machine)
@@ -304,7 +304,7 @@ def test_an_acknowledgement_without_a_committed_entry_is_caught() -> None:
             checker.on_acknowledged(SESSION, sequence, answer, committed=committed)
 
 
-def test_a_list_that_mixes_two_states_is_caught() -> None:
+def test_checker_detects_list_result_mixing_two_states() -> None:
     machine, checker = SessionMachine(KeyValueMachine()), machines()
     for index in (1, 2):
         each = entry(
@@ -335,7 +335,7 @@ def get(value: bytes | None, called: int, returned: int) -> Operation:
     return Operation("r", "k", ("get",), called, returned, value)
 
 
-def test_the_logs_order_explains_a_good_history() -> None:
+def test_log_order_check_accepts_linearizable_history() -> None:
     placed = [(1, put(b"a", 1, 4)), (2, put(b"b", 2)), (3, put(b"c", 3, 6))]
     reads = [get(None, 1, 2), get(b"a", 2, 3), get(b"b", 3, 5), get(b"c", 4, 7), get(b"c", 8, 9)]
 
@@ -354,5 +354,7 @@ def test_the_logs_order_explains_a_good_history() -> None:
     ],
     ids=["stale", "out of real time", "back in time", "before the call", "lost", "from nowhere"],
 )
-def test_the_logs_order_refutes_a_bad_one(placed: list[tuple[int, Operation]], reads: list[Operation]) -> None:
+def test_log_order_check_rejects_non_linearizable_history(
+    placed: list[tuple[int, Operation]], reads: list[Operation]
+) -> None:
     assert check_in_order(placed, reads) is not None

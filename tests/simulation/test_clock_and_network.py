@@ -8,7 +8,7 @@ from aegis_replication.simulation.network import Network
 
 
 class World:
-    """A network between any sites, and what has arrived."""
+    """A simulated network, with the packets that it has delivered."""
 
     def __init__(self, weather: Weather = CALM, seed: int = 1) -> None:
         self.clock = Clock(seed)
@@ -26,7 +26,7 @@ class World:
         return self.arrived
 
 
-def test_time_jumps_to_what_comes_next_and_equal_times_keep_their_order() -> None:
+def test_events_run_in_time_order_with_ties_in_fifo_order() -> None:
     clock = Clock(1)
     seen: list[tuple[str, float]] = []
     for name, when_ms in [("late", 20.0), ("first", 5.0), ("second", 5.0), ("past", -3.0)]:
@@ -38,7 +38,7 @@ def test_time_jumps_to_what_comes_next_and_equal_times_keep_their_order() -> Non
     assert (clock.now_ms, clock.steps) == (100.0, 4)
 
 
-def test_each_concern_draws_its_own_numbers() -> None:
+def test_named_random_streams_are_independent() -> None:
     clock = Clock(1)
     first = [clock.random("disk").random() for _ in range(3)]
 
@@ -48,20 +48,20 @@ def test_each_concern_draws_its_own_numbers() -> None:
     assert Clock(2).random("disk").random() != first[0]
 
 
-def test_a_calm_network_delivers_each_packet_once() -> None:
+def test_fault_free_network_delivers_each_packet_once() -> None:
     world = World()
 
     assert sorted(world.carry(100)) == [b"%03d" % number for number in range(100)]
     assert not world.faults
 
 
-def test_packets_overtake_each_other() -> None:
+def test_random_delays_reorder_packets() -> None:
     world = World(Weather(delay_mean_ms=10.0))
 
     assert world.carry(50) != sorted(world.arrived)
 
 
-def test_bad_weather_drops_doubles_and_delays_and_counts_each() -> None:
+def test_network_counts_dropped_duplicated_and_delayed_packets() -> None:
     world = World(Weather(drop=0.2, duplicate=0.3, straggle=0.1))
 
     arrived = Counter(world.carry(500))
@@ -71,13 +71,13 @@ def test_bad_weather_drops_doubles_and_delays_and_counts_each() -> None:
     assert world.faults["message_delayed"] > 10
 
 
-def test_a_connection_doubles_nothing() -> None:
+def test_packets_on_a_connection_are_never_duplicated() -> None:
     world = World(Weather(duplicate=1.0))
 
     assert len(world.carry(20, once=True)) == 20
 
 
-def test_a_cut_is_one_way_and_takes_what_is_on_its_way() -> None:
+def test_cut_is_one_way_and_drops_packets_in_flight() -> None:
     world = World()
     world.network.send("a", "b", b"on its way")
     world.network.cut("a", "b")
@@ -89,7 +89,7 @@ def test_a_cut_is_one_way_and_takes_what_is_on_its_way() -> None:
     assert world.faults["partition_one_way"] == 6
 
 
-def test_what_arrives_over_a_link_can_be_kept() -> None:
+def test_packets_delivered_over_a_link_can_be_recorded() -> None:
     world = World()
     kept: list[bytes] = []
     world.network.keep("a", "b", kept)
@@ -103,7 +103,7 @@ def test_what_arrives_over_a_link_can_be_kept() -> None:
     assert len(world.arrived) == 8
 
 
-def test_a_split_stops_both_ways_until_it_heals() -> None:
+def test_partition_blocks_both_directions_until_healed() -> None:
     world = World()
     world.network.split(["a"], ["b", "c"])
     world.carry(3, "a", "c")
@@ -116,7 +116,7 @@ def test_a_split_stops_both_ways_until_it_heals() -> None:
     assert world.faults["partition"] == 6
 
 
-def test_a_slow_link_is_slow_one_way() -> None:
+def test_slow_link_delays_only_one_direction() -> None:
     world = World()
     world.network.slow("a", "b", 1_000.0)
     world.network.send("a", "b", b"slow")

@@ -108,16 +108,16 @@ BAD = {
 
 
 @pytest.mark.parametrize("name", GOOD)
-def test_a_possible_history_is_accepted(name: str) -> None:
+def test_linearizable_history_is_accepted(name: str) -> None:
     assert check(GOOD[name]) is None
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_an_impossible_history_is_rejected(name: str) -> None:
+def test_non_linearizable_history_is_rejected(name: str) -> None:
     assert check(BAD[name]) is not None
 
 
-def test_an_anomaly_names_the_key_the_answer_and_what_was_possible() -> None:
+def test_anomaly_reports_key_result_and_possible_values() -> None:
     anomaly = check(BAD["a stale read"])
 
     assert "key 'k'" in str(anomaly)
@@ -135,7 +135,7 @@ def test_keys_are_independent() -> None:
     assert check(history) is None
 
 
-def test_many_unanswered_writes_do_not_hide_an_anomaly_nor_take_for_ever() -> None:
+def test_anomaly_is_found_despite_many_unanswered_writes() -> None:
     unanswered = [operation(f"u{number}", ("put", b"u%d" % number), number) for number in range(30)]
     answered = [operation("1", ("put", b"a"), 100, 101, True), operation("1", ("get",), 102, 103, b"nobody wrote this")]
 
@@ -143,7 +143,7 @@ def test_many_unanswered_writes_do_not_hide_an_anomaly_nor_take_for_ever() -> No
     assert check(unanswered + answered) is not None
 
 
-def test_many_equal_increments_without_answers_can_be_told_apart_from_one_too_many() -> None:
+def test_read_exceeding_all_unanswered_increments_is_rejected() -> None:
     unanswered = [operation(f"u{number}", ("increment", 1), number) for number in range(40)]
     reads = [operation("1", ("get",), 100 + 2 * at, 101 + 2 * at, b"%d" % at) for at in range(1, 42)]
 
@@ -151,7 +151,7 @@ def test_many_equal_increments_without_answers_can_be_told_apart_from_one_too_ma
     assert check(unanswered + reads) is not None
 
 
-def test_a_history_with_too_many_orders_is_undecided() -> None:
+def test_history_with_too_many_orderings_raises_undecided() -> None:
     unanswered = [operation(f"u{number}", ("increment", 2**number), number) for number in range(20)]
     answered = [operation("1", ("get",), 100, 101, b"nobody can add up to this")]
 
@@ -187,7 +187,7 @@ def histories(draw: st.DrawFn) -> list[Operation]:
 
 
 def possible_slowly(history: list[Operation]) -> bool:
-    """The definition itself: some order of all answered and some unanswered operations explains every answer."""
+    """Return whether some order of all answered and some unanswered operations explains every result."""
     for order in permutations(history):
         for kept in range(len(order), -1, -1):
             chosen = order[:kept]
@@ -206,5 +206,5 @@ def possible_slowly(history: list[Operation]) -> bool:
 
 
 @given(histories())
-def test_the_checker_agrees_with_the_definition(history: list[Operation]) -> None:
+def test_checker_agrees_with_brute_force_search(history: list[Operation]) -> None:
     assert (check_key(history) is None) == possible_slowly(history)

@@ -5,7 +5,7 @@ from aegis_replication.simulation.cluster import CALM_CONFIG
 from aegis_replication.simulation.disk import DiskSpeed
 
 
-def test_logs_stay_bounded_while_slow_flushes_never_pause() -> None:
+def test_log_stays_bounded_under_continuous_slow_flushes() -> None:
     config = CALM_CONFIG.replace(snapshot_threshold=10, trailing_entries=5)
     cluster = Cluster(3, seed=1, config=config, speed=DiskSpeed(10.0), flush_aside=True, segment_bytes=16 * 1024)
     leader = cluster.leader()

@@ -16,7 +16,7 @@ MACHINES = Path(__file__).with_name("machines_of_users.py")
 
 
 @pytest.mark.parametrize("seeds", [[7, 42], *long([7, 35, 40, 42])], ids=str)
-def test_a_good_machine_passes_in_both_processes(seeds: list[int]) -> None:
+def test_deterministic_machine_passes_simulation(seeds: list[int]) -> None:
     report = run_many(seeds, machine=f"{MACHINES}:Shop")
 
     assert report.is_good, "\n".join(map(str, report.failures))
@@ -24,7 +24,7 @@ def test_a_good_machine_passes_in_both_processes(seeds: list[int]) -> None:
     assert report.faults["crash"] > 0
 
 
-def test_a_machine_that_throws_dice_is_found_out() -> None:
+def test_machine_using_randomness_is_detected() -> None:
     report = run(1, machine=f"{MACHINES}:Dice")
 
     (violation,) = report.violations
@@ -32,7 +32,7 @@ def test_a_machine_that_throws_dice_is_found_out() -> None:
 
 
 @pytest.mark.long
-def test_a_machine_that_takes_the_first_of_a_set_is_found_out() -> None:
+def test_machine_depending_on_set_order_is_detected() -> None:
     report = run_many([35, 42], machine=f"{MACHINES}:SetOrder")
 
     assert {violation.invariant for violation in report.violations} == {"equal in every process"}
@@ -40,14 +40,14 @@ def test_a_machine_that_takes_the_first_of_a_set_is_found_out() -> None:
 
 
 @pytest.mark.long
-def test_a_state_that_differs_is_found_out_though_no_result_shows_it() -> None:
+def test_diverged_state_is_detected_even_if_results_agree() -> None:
     report = run_many([42], machine=f"{MACHINES}:SilentSetOrder")
 
     assert [violation.invariant for violation in report.violations] == ["equal in every process"]
 
 
 @pytest.mark.long
-def test_a_machine_that_asks_for_the_local_date_is_found_out() -> None:
+def test_machine_depending_on_time_zone_is_detected() -> None:
     report = run_many([42], machine=f"{MACHINES}:LocalDate")
 
     (violation,) = report.violations
@@ -55,19 +55,19 @@ def test_a_machine_that_asks_for_the_local_date_is_found_out() -> None:
 
 
 @pytest.mark.long
-def test_a_worker_that_is_gone_is_not_waited_for() -> None:
+def test_killed_worker_process_raises_instead_of_hanging() -> None:
     with pytest.raises(AegisError, match="a worker process was killed"):
         run_many(range(2), machine=f"{MACHINES}:Vanishing")
 
 
-def test_a_machine_can_bring_its_own_requests() -> None:
+def test_machine_can_define_its_own_workload() -> None:
     report = run(42, machine=f"{MACHINES}:OneRequest")
 
     assert report.is_good, "\n".join(map(str, report.failures))
     assert report.operations_acknowledged > 20
 
 
-def test_sessions_protect_a_users_machine_too() -> None:
+def test_duplicate_apply_mutant_is_detected_with_custom_machine() -> None:
     reports = (run(seed, mutant="retry_applied_again", machine=f"{MACHINES}:Shop") for seed in range(10))
 
     assert any(not report.is_good for report in reports)
@@ -84,7 +84,7 @@ def test_sessions_protect_a_users_machine_too() -> None:
         ("aegis_replication.errors:AegisError", "no StateMachine"),
     ],
 )
-def test_what_is_no_machine_is_refused_by_name(spec: str, said: str) -> None:
+def test_invalid_machine_spec_raises_invalid_argument(spec: str, said: str) -> None:
     with pytest.raises(InvalidArgument, match=said):
         find_subject(spec)
 
@@ -109,7 +109,7 @@ class Everything(msgspec.Struct):
     table: dict[str, frozenset[int]]
 
 
-def test_arguments_are_drawn_for_all_types_that_a_command_may_have() -> None:
+def test_arguments_are_generated_for_all_supported_types() -> None:
     drawn = [draw_call(Everything, Random(seed)) for seed in range(50)]
 
     assert all(msgspec.convert(msgspec.to_builtins(each), Everything) == each for each in drawn)
@@ -120,6 +120,6 @@ class Mystery(msgspec.Struct):
     it: Any
 
 
-def test_a_type_that_nothing_is_known_about_is_named() -> None:
+def test_error_names_argument_type_that_cannot_be_generated() -> None:
     with pytest.raises(InvalidArgument, match=r"type Any.*simulated_request"):
         draw_call(Mystery, Random(1))

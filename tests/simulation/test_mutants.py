@@ -46,13 +46,13 @@ os._exit(0)
 """
 
 
-def test_the_table_names_what_finds_each_mutant() -> None:
+def test_found_by_table_lists_every_mutant() -> None:
     names = [mutant.name for mutant in MUTANTS]
 
     assert sorted(FOUND_BY) == sorted(names), "name a test in found_by.json, or run `make mutants MUTANTS=NAME`"
 
 
-def test_the_named_tests_exist() -> None:
+def test_tests_listed_in_found_by_table_exist() -> None:
     for found in TESTS.values():
         file, test = found.partition("[")[0].split("::")
 
@@ -62,7 +62,7 @@ def test_the_named_tests_exist() -> None:
 @pytest.mark.long
 @pytest.mark.timeout(3000)
 @pytest.mark.parametrize("name", SEEDS)
-def test_a_mutant_is_found_by_a_seed(name: str) -> None:
+def test_mutant_is_detected_by_a_simulation_seed(name: str) -> None:
     """If the recorded seed no longer finds the mutant, the test searches. `make mutants` records the new seed."""
     assert find_seed(name) is not None
 
@@ -72,7 +72,7 @@ def outputs(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
     """A folder with the output of each selected mutant's test, run with the mutant applied."""
     folder = tmp_path_factory.mktemp("mutants")
     selected = {item.name for item in request.session.items}
-    names = [name for name in TESTS if f"{test_a_mutant_breaks_its_test.__name__}[{name}]" in selected]
+    names = [name for name in TESTS if f"{test_mutant_fails_its_listed_test.__name__}[{name}]" in selected]
     paths = {name: f"{ROOT}/tests/{TESTS[name].replace('::', '.py::')}" for name in names}
     subprocess.run([sys.executable, "-c", WITH_MUTANTS, json.dumps(paths), folder], cwd=ROOT, check=True)
     return folder
@@ -81,21 +81,21 @@ def outputs(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
 @pytest.mark.long
 @pytest.mark.timeout(3000)
 @pytest.mark.parametrize("name", TESTS)
-def test_a_mutant_breaks_its_test(name: str, outputs: Path) -> None:
+def test_mutant_fails_its_listed_test(name: str, outputs: Path) -> None:
     output = (outputs / name).read_text()
 
     assert f"\nFAILED tests/{TESTS[name].replace('::', '.py::')}" in output, output
 
 
-def test_there_are_many_and_each_has_a_name_of_its_own() -> None:
+def test_at_least_20_mutants_exist_with_unique_names() -> None:
     names = [mutant.name for mutant in MUTANTS]
 
     assert len(names) >= 20
     assert len(set(names)) == len(names)
 
 
-def test_a_mutant_that_cannot_be_called_as_what_it_replaces_is_refused() -> None:
-    """It would be found in every run, by its own TypeError, and prove nothing."""
+def test_mutant_with_incompatible_signature_is_rejected() -> None:
+    """Its TypeError would fail every run, which would prove nothing."""
 
     class Owner:
         def told(self, what: str, effects: list[str], *, by: str) -> None:
@@ -113,7 +113,7 @@ def test_a_mutant_that_cannot_be_called_as_what_it_replaces_is_refused() -> None
     assert effects == ["it by n1"]
 
 
-def test_a_mutant_leaves_nothing_behind() -> None:
+def test_mutant_patches_are_undone_after_exception() -> None:
     owners = {(id(patch.owner), patch.name): patch for mutant in MUTANTS for patch in mutant.patches}
     before = {key: vars_of(patch.owner)[patch.name] for key, patch in owners.items()}
 
@@ -124,7 +124,7 @@ def test_a_mutant_leaves_nothing_behind() -> None:
     assert {key: vars_of(patch.owner)[patch.name] for key, patch in owners.items()} == before
 
 
-def test_a_mutant_changes_what_it_names() -> None:
+def test_mutant_replaces_every_attribute_it_patches() -> None:
     for mutant in MUTANTS:
         before = [vars_of(patch.owner)[patch.name] for patch in mutant.patches]
         with mutant.applied():
@@ -139,5 +139,5 @@ def vars_of(owner: object) -> dict[object, object]:
     return dict(vars(owner)) if inspect.isclass(owner) or inspect.ismodule(owner) else {}
 
 
-def test_every_mutant_can_be_asked_for_by_name() -> None:
+def test_every_mutant_can_be_looked_up_by_name() -> None:
     assert all(find(mutant.name) is mutant for mutant in MUTANTS)

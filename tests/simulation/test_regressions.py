@@ -30,7 +30,7 @@ def test_late_acknowledgement_during_a_snapshot_advances_the_next_index(acknowle
     assert (progress.mode, progress.match, progress.next) == (SNAPSHOT, 15, 16)
 
 
-def test_node_replaced_during_a_comparison_is_not_blamed_for_its_old_state() -> None:
+def test_node_replaced_during_digest_comparison_is_not_reported_as_diverged() -> None:
     cluster = Cluster(5, seed=5, compare_every_ms=2_000.0)
     assert cluster.administer(Transfer("a"))
     cluster.put("k", "v")
@@ -51,7 +51,7 @@ def test_node_replaced_during_a_comparison_is_not_blamed_for_its_old_state() -> 
     assert comparison.differing == {}
 
 
-def test_once_refused_voter_campaigns_while_its_removal_is_uncommitted() -> None:
+def test_previously_refused_voter_campaigns_while_its_removal_is_uncommitted() -> None:
     """Node b lacks the removal, so b needs the vote of a, whose log is longer. Only a can win."""
     both = make_configuration("ab", incarnations={"a": 1, "b": 2})
     without_a = make_configuration("b", incarnations={"b": 2})

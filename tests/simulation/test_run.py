@@ -18,7 +18,7 @@ def good() -> Report:
 
 
 @pytest.mark.long
-def test_reports_are_told_as_they_come_and_add_up(good: Report) -> None:
+def test_run_many_reports_each_seed_and_sums_totals(good: Report) -> None:
     told: list[tuple[int, Report]] = []
 
     both = run_many([42, 1], workers=1, on_report=lambda seed, report: told.append((seed, report)))
@@ -32,7 +32,7 @@ def test_reports_are_told_as_they_come_and_add_up(good: Report) -> None:
     assert both.faults["crash"] == one.faults["crash"] + other.faults["crash"]
 
 
-def test_a_report_as_json_has_the_promised_fields(good: Report) -> None:
+def test_json_report_has_documented_fields(good: Report) -> None:
     fields = msgspec.json.decode(msgspec.json.encode(good))
 
     assert fields.keys() >= {
@@ -48,7 +48,7 @@ def test_a_report_as_json_has_the_promised_fields(good: Report) -> None:
     }
 
 
-def test_a_violation_names_seed_promise_and_moment_and_tells_its_story() -> None:
+def test_violation_includes_seed_invariant_step_and_trace() -> None:
     report = run(0, mutant=MUTANT)
 
     (violation,) = report.violations
@@ -59,13 +59,13 @@ def test_a_violation_names_seed_promise_and_moment_and_tells_its_story() -> None
     assert str(violation).startswith("seed 0 at ")
 
 
-def test_the_first_failure_can_end_it() -> None:
+def test_stop_at_first_ends_run_after_first_failure() -> None:
     report = run_many(range(5), mutant=MUTANT, workers=1, stop_at_first=True)
 
     assert report.seeds == 1
 
 
-def test_a_failed_run_is_recorded_and_breaks_at_the_same_step_again(tmp_path: Path) -> None:
+def test_replay_reproduces_recorded_violation(tmp_path: Path) -> None:
     path = tmp_path / "run.json"
     report = run(0, mutant=MUTANT)
     save_recording(path, report)
@@ -77,20 +77,20 @@ def test_a_failed_run_is_recorded_and_breaks_at_the_same_step_again(tmp_path: Pa
     assert any("RequestVote" in line for line in lines)
 
 
-def test_a_recording_of_a_mistake_that_is_gone_breaks_nothing_any_more(tmp_path: Path) -> None:
+def test_replay_passes_once_bug_is_fixed(tmp_path: Path) -> None:
     path = tmp_path / "run.json"
     recording = save_recording(path, run(0, mutant=MUTANT))
 
     assert replay(msgspec.structs.replace(recording, mutant=None)) is None
 
 
-def test_only_failures_are_recorded(tmp_path: Path, good: Report) -> None:
+def test_save_recording_rejects_passing_run(tmp_path: Path, good: Report) -> None:
     with pytest.raises(InvalidArgument, match="nothing failed"):
         save_recording(tmp_path / "run.json", good)
 
 
 @pytest.mark.parametrize("content", [b"", b"{", b"[]", b'{"seed": 1}', b'"text"'])
-def test_what_is_no_recording_is_refused(tmp_path: Path, content: bytes) -> None:
+def test_load_recording_rejects_invalid_file(tmp_path: Path, content: bytes) -> None:
     path = tmp_path / "run.json"
     path.write_bytes(content)
 
@@ -98,7 +98,7 @@ def test_what_is_no_recording_is_refused(tmp_path: Path, content: bytes) -> None
         load_recording(path)
 
 
-def test_a_recording_of_a_later_format_is_refused_by_its_number(tmp_path: Path) -> None:
+def test_load_recording_rejects_newer_format(tmp_path: Path) -> None:
     path = tmp_path / "run.json"
     path.write_bytes(b'{"format": 2}')
 
@@ -106,16 +106,16 @@ def test_a_recording_of_a_later_format_is_refused_by_its_number(tmp_path: Path) 
         load_recording(path)
 
 
-def test_a_missing_recording_is_named(tmp_path: Path) -> None:
+def test_load_recording_names_missing_file(tmp_path: Path) -> None:
     with pytest.raises(InvalidArgument, match=r"gone\.json"):
         load_recording(tmp_path / "gone.json")
 
 
-def test_no_seeds_are_a_mistake() -> None:
+def test_run_many_rejects_empty_seed_list() -> None:
     with pytest.raises(InvalidArgument, match="at least one"):
         run_many([])
 
 
-def test_an_unknown_mutant_is_answered_with_all_names() -> None:
+def test_unknown_mutant_error_lists_valid_names() -> None:
     with pytest.raises(InvalidArgument, match="vote_not_persisted"):
         run(1, mutant="nonsense")

@@ -1,4 +1,4 @@
-"""Simulated runs with shards keep every promise, repeat exactly, and notice a mistake."""
+"""Tests that simulated runs with shards hold every invariant, are deterministic, and detect a mutant."""
 
 import json
 import os
@@ -32,7 +32,7 @@ def test_a_run_with_shards_violates_no_invariant() -> None:
 
 
 @pytest.mark.long
-def test_smoke_seeds_move_shards_and_break_no_promise(played: dict[int, Report]) -> None:
+def test_smoke_seeds_move_and_split_shards_without_violations(played: dict[int, Report]) -> None:
     report = combine(played)
 
     assert report.is_good, "\n\n".join(map(str, report.failures))
@@ -43,7 +43,7 @@ def test_smoke_seeds_move_shards_and_break_no_promise(played: dict[int, Report])
 
 
 @pytest.mark.long
-def test_the_command_plays_the_same_run_in_another_process(played: dict[int, Report]) -> None:
+def test_simulate_command_reproduces_run_in_another_process(played: dict[int, Report]) -> None:
     arguments = ["simulate", "--shards", "3", "--seed", "1", "-o", "json"]
     command = [sys.executable, "-m", "aegis_replication.cli.main", *arguments]
 
@@ -54,7 +54,7 @@ def test_the_command_plays_the_same_run_in_another_process(played: dict[int, Rep
 
 
 @pytest.mark.long
-def test_a_mistake_is_found_and_its_recording_plays_it_again(tmp_path: Path) -> None:
+def test_sharding_mutant_is_detected_and_replayed(tmp_path: Path) -> None:
     report = run_many(range(20), mutant="freed_before_settled", workers=1, stop_at_first=True)
     save_recording(tmp_path / "run.json", report)
 
@@ -68,7 +68,7 @@ def test_a_mistake_is_found_and_its_recording_plays_it_again(tmp_path: Path) -> 
     ("change", "promise"),
     [({"end": b"m"}, "each token is covered once"), ({"voters": ("a", "d", "e")}, "no plan takes a majority")],
 )
-def test_a_wrong_revision_is_noticed(change: dict[str, object], promise: str) -> None:
+def test_catalog_checker_detects_invalid_shard_change(change: dict[str, object], promise: str) -> None:
     checker, shard = CatalogChecker(), Shard(2, voters=("a", "b", "c"))
     checker.on_applied("a", Catalog(1, placements={2: Placement(shard, shard.voters)}))
 
@@ -80,19 +80,19 @@ def test_a_wrong_revision_is_noticed(change: dict[str, object], promise: str) ->
     ("shards", "machine", "said"),
     [(0, None, "give 1 to 256"), (257, None, "give 1 to 256"), (8, "shop:Inventory", "can't be imported")],
 )
-def test_impossible_shards_are_refused(shards: int, machine: str | None, said: str) -> None:
+def test_invalid_shard_arguments_are_rejected(shards: int, machine: str | None, said: str) -> None:
     with pytest.raises(InvalidArgument, match=said):
         run_many([1], shards=shards, machine=machine)
 
 
 @pytest.mark.long
-def test_a_users_class_runs_as_instances_on_shards() -> None:
+def test_replicated_class_with_shards_runs_instances_scenario() -> None:
     report = run_many([1], shards=2, machine="tests.support.instance_lab:Notes")
 
     assert (report.scenario, report.violations, report.not_live) == ("instances", (), ())
 
 
 @pytest.mark.long
-def test_an_entry_that_is_appended_in_the_last_pass_of_a_turn_is_checked_at_the_time_of_that_turn() -> None:
-    """In this seed, a split command is appended by a pass that has no effects."""
+def test_entry_appended_without_effects_causes_no_false_violation() -> None:
+    """In this seed, the last pass of a turn appends a split command. It must be checked with that turn's time."""
     assert not run(237, scenario="shards").failures

@@ -11,7 +11,7 @@ PATH = f"{ROOT}/file"
 
 
 def disk_with(content: bytes, *, seed: int = 1) -> SimulatedDisk:
-    """A disk with one durable file."""
+    """Return a disk with one durable file."""
     disk = SimulatedDisk(Random(seed))
     handle = disk.open(PATH, "create")
     disk.pwritev(handle, [content], 0)
@@ -29,7 +29,7 @@ def read(disk: SimulatedDisk, path: str = PATH) -> bytes:
         disk.close(handle)
 
 
-def test_what_was_synced_survives_and_what_was_not_can_go() -> None:
+def test_power_cut_keeps_synced_data_and_can_drop_unsynced() -> None:
     disk = disk_with(b"old" * 400)
     handle = disk.open(PATH, "write")
     disk.pwritev(handle, [b"new" * 400], 0)
@@ -39,7 +39,7 @@ def test_what_was_synced_survives_and_what_was_not_can_go() -> None:
     assert read(disk) == b"old" * 400
 
 
-def test_a_write_can_lose_its_beginning_alone() -> None:
+def test_power_cut_can_lose_only_first_sectors_of_write() -> None:
     size = 8 * SECTOR_BYTES
     for seed in range(10):
         disk = disk_with(b"o" * size, seed=seed)
@@ -52,7 +52,7 @@ def test_a_write_can_lose_its_beginning_alone() -> None:
         assert read(disk) == b"o" * lost + b"n" * (size - lost), f"seed {seed}"
 
 
-def test_a_write_through_a_durable_handle_survives() -> None:
+def test_dsync_write_survives_power_cut() -> None:
     disk = disk_with(b"old")
     handle = disk.open(PATH, "write", dsync=True)
     disk.pwritev(handle, [b"new", b"er"], 1)
@@ -62,7 +62,7 @@ def test_a_write_through_a_durable_handle_survives() -> None:
     assert read(disk) == b"onewer"
 
 
-def test_a_durable_write_survives_beside_others_that_are_not() -> None:
+def test_dsync_write_survives_while_overlapping_unsynced_write_is_lost() -> None:
     disk = disk_with(bytes(3 * SECTOR_BYTES))
     plain, durable = disk.open(PATH, "write"), disk.open(PATH, "write", dsync=True)
     disk.pwritev(plain, [b"a" * 3 * SECTOR_BYTES], 0)
@@ -73,7 +73,7 @@ def test_a_durable_write_survives_beside_others_that_are_not() -> None:
     assert read(disk) == bytes(SECTOR_BYTES) + b"b" * SECTOR_BYTES + bytes(SECTOR_BYTES)
 
 
-def test_unsynced_writes_survive_in_any_subset_torn_at_sectors() -> None:
+def test_any_subset_of_unsynced_sectors_can_survive_power_cut() -> None:
     seen = set()
     for seed in range(200):
         disk = disk_with(b"0" * 3 * SECTOR_BYTES, seed=seed)
@@ -92,7 +92,7 @@ def test_unsynced_writes_survive_in_any_subset_torn_at_sectors() -> None:
     assert not seen & {b"200", b"002"}
 
 
-def test_a_name_is_lost_without_a_sync_of_its_directory() -> None:
+def test_rename_is_lost_without_directory_sync() -> None:
     disk = disk_with(b"old")
     handle = disk.open(f"{ROOT}/aside", "create")
     disk.pwritev(handle, [b"new"], 0)
@@ -106,7 +106,7 @@ def test_a_name_is_lost_without_a_sync_of_its_directory() -> None:
     assert read(disk) == b"old"
 
 
-def test_a_directory_that_was_not_synced_takes_its_files_along() -> None:
+def test_unsynced_directory_is_lost_with_its_files() -> None:
     disk = disk_with(b"old")
     disk.make_directory(f"{ROOT}/inner")
     disk.close(disk.open(f"{ROOT}/inner/file", "create"))
@@ -117,7 +117,7 @@ def test_a_directory_that_was_not_synced_takes_its_files_along() -> None:
     assert disk.list(ROOT) == ["file"]
 
 
-def test_an_ended_process_loses_nothing_but_a_later_power_cut_still_does() -> None:
+def test_unsynced_write_survives_process_kill_but_not_power_cut() -> None:
     disk = disk_with(b"old")
     disk.pwritev(disk.open(PATH, "write"), [b"new"], 0)
 
@@ -129,7 +129,7 @@ def test_an_ended_process_loses_nothing_but_a_later_power_cut_still_does() -> No
     assert read(disk) == b"old"
 
 
-def test_a_failed_flush_is_final_for_what_it_covered() -> None:
+def test_retrying_failed_flush_does_not_make_data_durable() -> None:
     disk = disk_with(b"old")
     handle = disk.open(PATH, "write")
     disk.pwritev(handle, [b"new"], 0)
@@ -143,7 +143,7 @@ def test_a_failed_flush_is_final_for_what_it_covered() -> None:
     assert read(disk) == b"old"
 
 
-def test_a_flush_beside_other_calls_covers_what_was_written_when_it_began() -> None:
+def test_background_flush_covers_only_writes_before_it_began() -> None:
     disk = disk_with(bytes(2 * SECTOR_BYTES))
     handle = disk.open(PATH, "write")
     disk.pwritev(handle, [b"a" * SECTOR_BYTES], 0)
@@ -156,7 +156,7 @@ def test_a_flush_beside_other_calls_covers_what_was_written_when_it_began() -> N
     assert read(disk) == b"a" * SECTOR_BYTES + bytes(SECTOR_BYTES)
 
 
-def test_power_fails_in_the_middle_of_a_call_and_then_nothing_works_any_more() -> None:
+def test_all_calls_fail_after_scheduled_power_cut() -> None:
     disk = disk_with(b"old")
     handle = disk.open(PATH, "write")
     disk.cut_at = disk.calls + 1
@@ -170,7 +170,7 @@ def test_power_fails_in_the_middle_of_a_call_and_then_nothing_works_any_more() -
     assert read(disk) == b"old"
 
 
-def test_a_full_disk_takes_no_growth_but_overwrites() -> None:
+def test_full_disk_allows_overwrite_but_not_growth() -> None:
     disk = disk_with(b"old")
     handle = disk.open(PATH, "write")
     disk.full = True
@@ -182,7 +182,7 @@ def test_a_full_disk_takes_no_growth_but_overwrites() -> None:
     assert read(disk) == b"new"
 
 
-def test_a_turned_bit_stays_until_it_is_put_back_or_written_over() -> None:
+def test_flipped_bit_persists_until_restored_or_overwritten() -> None:
     disk = disk_with(b"aaaa")
 
     disk.flip(PATH, 1)
@@ -195,7 +195,7 @@ def test_a_turned_bit_stays_until_it_is_put_back_or_written_over() -> None:
     assert read(disk) == b"aaba"
 
 
-def test_only_places_that_a_later_durable_write_follows_count_as_old() -> None:
+def test_old_places_lists_only_ranges_before_last_durable_write() -> None:
     disk = disk_with(b"first")
     handle = disk.open(PATH, "write", dsync=True)
     disk.pwritev(handle, [b"second"], 5)
@@ -205,7 +205,7 @@ def test_only_places_that_a_later_durable_write_follows_count_as_old() -> None:
     assert [(place.offset, place.length) for place in places] == [(0, 5)]
 
 
-def test_nor_do_those_that_the_newest_was_written_over() -> None:
+def test_old_places_excludes_ranges_overwritten_by_last_write() -> None:
     disk = disk_with(b"long and unfinished")
     handle = disk.open(PATH, "write", dsync=True)
     for offset, data in ((0, b"first"), (5, b"second")):
@@ -214,7 +214,7 @@ def test_nor_do_those_that_the_newest_was_written_over() -> None:
     assert [(place.offset, place.length) for place in disk.old_places(ROOT)] == [(0, 5)]
 
 
-def test_one_owner_holds_the_lock_until_its_process_ends() -> None:
+def test_file_lock_is_exclusive_until_process_ends() -> None:
     disk = disk_with(b"")
     disk.lock(f"{ROOT}/lock", b"1")
     with pytest.raises(BlockingIOError):

@@ -44,7 +44,7 @@ def test_smoke_seeds_pass_and_cover_nearly_every_kind_of_fault() -> None:
     assert len(missing) <= MISSING_MAX, f"{missing} happen in no run"
 
 
-def test_runs_do_substantial_work() -> None:
+def test_smoke_runs_reach_minimum_operation_and_election_counts() -> None:
     smoke = combine({seed: played(seed) for seed in SEEDS})
 
     assert smoke.operations_acknowledged > 100 * smoke.seeds
@@ -54,7 +54,7 @@ def test_runs_do_substantial_work() -> None:
 
 
 def test_a_seed_gives_the_same_run_in_every_process() -> None:
-    """Whatever the hash seed is, and whatever was played before."""
+    """The run depends neither on the hash seed nor on earlier runs."""
     seeds = [str(seed) for seed in reversed(SEEDS)]
     environment = {**os.environ, "PYTHONHASHSEED": "4242"}
 
@@ -65,7 +65,7 @@ def test_a_seed_gives_the_same_run_in_every_process() -> None:
     assert len({report.trace_digest for report in again.values()}) == len(SEEDS)
 
 
-def test_equal_stories_give_equal_digests() -> None:
+def test_identical_scripted_runs_have_equal_trace_digests() -> None:
     def told() -> str:
         cluster = Cluster(3, seed=5)
         cluster.put("k", "1")

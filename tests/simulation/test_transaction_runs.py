@@ -1,4 +1,4 @@
-"""Simulated runs with transactions over shards pass with the right code, and find a mistake."""
+"""Tests that simulated runs with cross-shard transactions pass, and detect mutants."""
 
 import pytest
 
@@ -15,7 +15,7 @@ def test_a_run_with_transactions_violates_no_invariant() -> None:
 
 
 @pytest.mark.long
-def test_transactions_keep_their_promises_under_faults() -> None:
+def test_transaction_invariants_hold_when_coordinators_crash() -> None:
     report = run_many([0, 195], transactions=True, workers=1)  # 195: the leaders of two shards never spoke before
 
     assert report.is_good, "\n".join(map(str, report.failures))
@@ -24,7 +24,7 @@ def test_transactions_keep_their_promises_under_faults() -> None:
 
 
 @pytest.mark.long
-def test_an_older_program_meets_no_command_that_it_cannot_read() -> None:
+def test_rolling_upgrade_logs_no_command_unknown_to_older_members() -> None:
     right, mistaken = run(6, transactions=True), run(6, mutant="older_member_not_checked")
 
     assert right.is_good, right.failures
@@ -34,7 +34,7 @@ def test_an_older_program_meets_no_command_that_it_cannot_read() -> None:
 
 
 @pytest.mark.long
-def test_a_read_that_fits_no_serial_order_is_found_and_recorded(tmp_path) -> None:
+def test_serializability_violation_is_detected_and_recorded(tmp_path) -> None:
     report = run_many(range(20), mutant="read_overlooks_lock", workers=1, stop_at_first=True)
 
     recording = save_recording(tmp_path / "run.json", report)
@@ -42,12 +42,12 @@ def test_a_read_that_fits_no_serial_order_is_found_and_recorded(tmp_path) -> Non
     assert (recording.violation.invariant, recording.transactions) == ("strictly serializable", True)
 
 
-def test_transactions_over_one_shard_are_refused() -> None:
+def test_transaction_simulation_requires_at_least_two_shards() -> None:
     with pytest.raises(InvalidArgument, match="2 or more"):
         run(0, shards=1, transactions=True)
 
 
 @pytest.mark.long
-def test_an_unanswered_write_that_a_split_refused_is_not_taken_as_applied() -> None:
-    """The history of this seed is too expensive to search, so the order of the log is its witness."""
+def test_unanswered_write_refused_by_split_is_not_counted_as_applied() -> None:
+    """This seed's history is too expensive to search, so it is checked in the order of the log."""
     assert not run(75, transactions=True).failures

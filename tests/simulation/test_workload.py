@@ -10,7 +10,7 @@ from aegis_replication.state_machine.commands import Put
 from aegis_replication.state_machine.sessions import WINDOW
 
 
-def test_a_late_reply_does_not_confirm_the_session_name_of_a_later_attempt():
+def test_late_reply_to_earlier_attempt_does_not_open_session():
     cluster, numbers = Cluster(1, seed=0), []
     client = cluster.add_client(1, None, timeout_ms=100.0)
     client.send = lambda site, target, packet: numbers.append(wire.REQUEST_HEAD.unpack_from(packet, 4)[2])

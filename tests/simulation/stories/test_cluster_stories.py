@@ -1,4 +1,4 @@
-"""A cluster's life in a few lines: what happens to it, and what a client then sees. Each step is checked."""
+"""Short scripted faults on a simulated cluster, and what a client then sees. Each step checks the invariants."""
 
 import pytest
 
@@ -21,7 +21,7 @@ def test_an_acknowledged_write_survives_the_crash_of_its_leader() -> None:
     assert cluster.get("k") == b"1"
 
 
-def test_an_acknowledged_write_survives_a_power_cut_of_everybody() -> None:
+def test_acknowledged_write_survives_power_loss_on_all_nodes() -> None:
     cluster = Cluster(3, seed=2)
     cluster.put("k", "1")
 
@@ -49,7 +49,7 @@ def test_a_leader_in_a_minority_answers_no_read() -> None:
     assert cluster.leader() in others
 
 
-def test_a_leader_that_wakes_up_serves_nothing_stale() -> None:
+def test_resumed_leader_serves_no_stale_read() -> None:
     cluster = Cluster(3, seed=4)
     cluster.put("k", "old")
     sleeper = cluster.leader()
@@ -66,7 +66,7 @@ def test_a_leader_that_wakes_up_serves_nothing_stale() -> None:
     assert cluster.get("k") == b"new"
 
 
-def test_a_majority_that_is_gone_stops_writes_and_loses_none() -> None:
+def test_losing_majority_stops_writes_without_losing_data() -> None:
     cluster = Cluster(3, seed=5)
     cluster.put("k", "1")
     for node in cluster.nodes[1:]:
@@ -94,7 +94,7 @@ def test_a_node_far_behind_gets_a_snapshot() -> None:
     assert cluster.get("k3") == b"3"
 
 
-def test_a_rate_limited_snapshot_arrives_in_the_time_that_a_run_allows_for_it() -> None:
+def test_rate_limited_snapshot_finishes_within_liveness_allowance() -> None:
     cluster = Cluster(3, seed=7, config=SMALL_SNAPSHOTS.replace(snapshot_bytes_per_second=5_000))
     away = next(name for name in cluster.hosts if name != cluster.leader())
     cluster.crash(away)
@@ -109,7 +109,7 @@ def test_a_rate_limited_snapshot_arrives_in_the_time_that_a_run_allows_for_it() 
     assert paced_transfer_ms(cluster) == 0
 
 
-def test_the_long_tail_of_a_lonely_leader_gives_way_to_a_snapshot() -> None:
+def test_snapshot_replaces_isolated_leaders_longer_uncommitted_log() -> None:
     """Raft §7: nothing of a log that contradicts a snapshot is kept, not even where it is longer."""
     cluster = Cluster(3, seed=7, config=SMALL_SNAPSHOTS, limits=ReplicaLimits(frame_commands=1))
     lonely = cluster.leader()
@@ -133,7 +133,7 @@ def test_the_long_tail_of_a_lonely_leader_gives_way_to_a_snapshot() -> None:
     assert cluster.get("k") == b"14"
 
 
-def test_a_failed_flush_ends_the_node_and_nothing_else() -> None:
+def test_failed_flush_stops_only_the_affected_node() -> None:
     cluster = Cluster(3, seed=8)
     unlucky = cluster.leader()
     cluster.put("k", "1")
@@ -145,7 +145,7 @@ def test_a_failed_flush_ends_the_node_and_nothing_else() -> None:
     assert cluster.get("k") == b"2"
 
 
-def test_a_disk_that_hangs_costs_the_leadership() -> None:
+def test_leader_with_stalled_disk_loses_leadership() -> None:
     cluster = Cluster(3, seed=9, flush_aside=True)
     slow = cluster.leader()
     cluster.put("k", "1")
@@ -156,7 +156,7 @@ def test_a_disk_that_hangs_costs_the_leadership() -> None:
     assert cluster.leader() != slow
 
 
-def test_damage_is_refused_and_nothing_is_changed() -> None:
+def test_node_with_corrupt_disk_refuses_to_start_and_changes_nothing() -> None:
     cluster = Cluster(3, seed=10)
     for number in range(10):
         cluster.put("k", str(number))
@@ -176,8 +176,8 @@ def test_damage_is_refused_and_nothing_is_changed() -> None:
     assert cluster.get("k") == b"9"
 
 
-def test_a_node_that_hears_nobody_unseats_nobody() -> None:
-    """Thesis §9.6, §4.2.3: neither its return nor its waiting costs the others their leader."""
+def test_node_that_receives_no_messages_does_not_depose_leader() -> None:
+    """Thesis §9.6, §4.2.3: neither the partition nor its end causes an election."""
     cluster = Cluster(3, seed=11)
     cluster.put("k", "1")
     leader, elections = cluster.leader(), cluster.watch.elections
@@ -194,7 +194,7 @@ def test_a_node_that_hears_nobody_unseats_nobody() -> None:
     assert cluster.watch.elections == elections
 
 
-def test_a_leader_that_everybody_reaches_stays_although_others_do_not_reach_each_other() -> None:
+def test_leader_stays_when_followers_cannot_reach_each_other() -> None:
     cluster = Cluster(5, seed=12)
     leader = cluster.leader()
     cluster.put("k", "1")
@@ -227,7 +227,7 @@ def test_a_partial_partition_leaves_a_steady_leader() -> None:
     assert max(host.replica(1).raft.term for host in cluster.hosts.values()) <= terms + 2
 
 
-def test_two_halves_of_an_even_cluster_do_nothing() -> None:
+def test_even_partition_commits_no_write() -> None:
     cluster = Cluster(4, seed=14)
     cluster.put("k", "1")
 
@@ -241,7 +241,7 @@ def test_two_halves_of_an_even_cluster_do_nothing() -> None:
     assert cluster.get("k") in (b"1", b"2")
 
 
-def test_a_machine_of_your_own_lives_through_it_too() -> None:
+def test_custom_state_machine_survives_leader_crash() -> None:
     class Inventory(aegis.StateMachine):
         stock: dict[str, int]
 
@@ -270,7 +270,7 @@ def test_a_machine_of_your_own_lives_through_it_too() -> None:
         cluster.call(Inventory.reserve, "teapot", 4)
 
 
-def test_a_value_that_no_entry_of_the_small_log_can_hold_is_refused_at_once() -> None:
+def test_value_larger_than_log_segment_is_rejected_immediately() -> None:
     cluster = Cluster(3, seed=5)
 
     with pytest.raises(LimitExceeded, match=r"Put \(segment_bytes=1,048,576\) has 1,100,010 bytes"):

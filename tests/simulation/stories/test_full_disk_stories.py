@@ -9,7 +9,7 @@ SEGMENT_BYTES = 16 * 1024
 
 
 def write_until_refused(cluster: Cluster) -> int:
-    """Puts until one isn't taken; how many were."""
+    """Put keys until a write is refused, and return how many succeeded."""
     for number in range(500):
         try:
             cluster.put(f"k{number}", "v" * 400)
@@ -18,7 +18,7 @@ def write_until_refused(cluster: Cluster) -> int:
     raise AssertionError("500 writes were taken on full disks")
 
 
-def test_with_every_disk_full_reads_go_on_and_nobody_has_to_start_anything_again() -> None:
+def test_full_disks_still_serve_reads_and_recover_without_restart() -> None:
     cluster = Cluster(3, seed=11, segment_bytes=SEGMENT_BYTES)
     cluster.put("first", "1")
     lives = {name: host.life for name, host in cluster.hosts.items()}
@@ -39,7 +39,7 @@ def test_with_every_disk_full_reads_go_on_and_nobody_has_to_start_anything_again
     assert {name: host.life for name, host in cluster.hosts.items()} == lives
 
 
-def test_a_leader_whose_disk_is_full_hands_over_to_one_that_has_room() -> None:
+def test_leader_with_full_disk_transfers_leadership() -> None:
     cluster = Cluster(3, seed=12, segment_bytes=SEGMENT_BYTES)
     cluster.put("first", "1")
     full = cluster.leader()
@@ -53,7 +53,7 @@ def test_a_leader_whose_disk_is_full_hands_over_to_one_that_has_room() -> None:
 
 
 def test_a_node_starts_on_a_full_disk_and_still_votes() -> None:
-    """Two nodes with full disks elect one of them: term, vote and the first entry of a term find room."""
+    """Nodes with full disks elect a leader: there is space for the term, the vote and the term's first entry."""
     cluster = Cluster(3, seed=13, segment_bytes=SEGMENT_BYTES)
     cluster.put("first", "1")
     for host in cluster.hosts.values():
@@ -73,8 +73,8 @@ def test_a_node_starts_on_a_full_disk_and_still_votes() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
-def test_what_found_no_room_is_written_as_soon_as_there_is_some(seed: int) -> None:
-    """Where each write takes new blocks, one that is under way may find none."""
+def test_pending_write_completes_when_disk_space_returns(seed: int) -> None:
+    """On a copy-on-write file system, a write in progress may run out of space."""
     cluster = Cluster(3, seed=20 + seed, segment_bytes=SEGMENT_BYTES)
     cluster.put("k", "1")
     for host in cluster.hosts.values():

@@ -1,4 +1,4 @@
-"""Members come and go in a few lines, on simulated time, network and disks. All promises are checked at each step."""
+"""Scripted membership changes on a simulated cluster. Each step checks the invariants."""
 
 import pytest
 
@@ -17,7 +17,7 @@ def configuration(cluster: Cluster, node: str = ""):
 
 
 def knows_everybody(cluster: Cluster) -> bool:
-    """Does every node have it in its log which directory each member has?"""
+    """Return whether every node's log records the incarnation of every member."""
     wanted = {name: host.incarnation for name, host in cluster.hosts.items()}
     return all(host.replica(GROUP).raft.configurations.oldest.incarnations == wanted for host in cluster.hosts.values())
 
@@ -32,7 +32,7 @@ def others(cluster: Cluster) -> list[str]:
     return [node for node in cluster.nodes if node != cluster.leader()]
 
 
-def test_a_new_node_becomes_a_voter_by_itself() -> None:
+def test_new_node_is_promoted_to_voter_automatically() -> None:
     cluster = Cluster(3, seed=1)
     cluster.put("k", "1")
 
@@ -42,7 +42,7 @@ def test_a_new_node_becomes_a_voter_by_itself() -> None:
     assert configuration(cluster, "d").voters == ("a", "b", "c", "d")
 
 
-def test_a_new_node_far_behind_comes_in_by_snapshot() -> None:
+def test_new_node_catches_up_by_snapshot() -> None:
     cluster = Cluster(3, seed=2, config=SMALL_SNAPSHOTS)
     for number in range(100):
         cluster.put(f"k{number}", "v")
@@ -55,7 +55,7 @@ def test_a_new_node_far_behind_comes_in_by_snapshot() -> None:
     assert replica.raft.configuration.voters == ("a", "b", "c", "d")
 
 
-def test_a_voter_that_was_replaced_is_missed_by_nobody() -> None:
+def test_replacing_dead_voter_restores_fault_tolerance() -> None:
     cluster = Cluster(3, seed=3)
     cluster.put("k", "1")
     dead = others(cluster)[0]
@@ -70,8 +70,8 @@ def test_a_voter_that_was_replaced_is_missed_by_nobody() -> None:
     assert cluster.get("k") == b"1"
 
 
-def test_all_founders_are_replaced_and_one_that_slept_finds_back() -> None:
-    """It knows nobody of those who are there now; that they know later members than it does is enough."""
+def test_stopped_node_rejoins_after_all_other_voters_were_replaced() -> None:
+    """It knows none of the current members, but accepts them because their configuration is newer."""
     cluster = Cluster(3, seed=4)
     cluster.put("k", "1")
     sleeper = others(cluster)[0]
@@ -104,8 +104,8 @@ def test_a_removed_leader_hands_over_without_losing_a_write() -> None:
     assert removed not in configuration(cluster).members
 
 
-def test_a_leader_that_was_removed_while_it_was_cut_off_learns_it() -> None:
-    """Without CheckQuorum it would keep its title for ever: nobody speaks with a node that was removed."""
+def test_leader_removed_while_partitioned_steps_down_after_heal() -> None:
+    """Without CheckQuorum it could stay leader forever, because no node sends to a removed one."""
     cluster = Cluster(4, seed=3, config=RaftConfig(check_quorum=False))
     cluster.put("k", "1")
     removed = cluster.leader()
@@ -123,8 +123,8 @@ def test_a_leader_that_was_removed_while_it_was_cut_off_learns_it() -> None:
     cluster.check()
 
 
-def test_a_wiped_voter_makes_no_majority() -> None:
-    """As in bugs of others: one voter away, one wiped; together with the third, the empty one must decide nothing."""
+def test_wiped_voter_does_not_count_towards_majority() -> None:
+    """A bug of other systems: with one voter down, a wiped voter and the third must not form a majority."""
     cluster = Cluster(3, seed=6)
     cluster.put("k", "1")
     cluster.wait_until(lambda: knows_everybody(cluster), "known directories")
@@ -141,7 +141,7 @@ def test_a_wiped_voter_makes_no_majority() -> None:
     assert cluster.faults["wiped_refused"] > 0
 
 
-def test_a_wiped_voter_that_is_added_anew_is_one_again() -> None:
+def test_wiped_voter_rejoins_after_remove_and_add() -> None:
     cluster = Cluster(3, seed=7)
     cluster.put("k", "1")
     cluster.wait_until(lambda: knows_everybody(cluster), "known directories")
@@ -158,7 +158,7 @@ def test_a_wiped_voter_that_is_added_anew_is_one_again() -> None:
     cluster.check()
 
 
-def test_a_learner_that_slept_takes_a_voter_that_was_added_anew() -> None:
+def test_restarted_learner_follows_leader_with_new_incarnation() -> None:
     """Found by seed 63: the learner knew only the voter's old directory, and refused its leader for ever."""
     cluster = Cluster(3, seed=8)
     cluster.put("k", "1")
@@ -179,7 +179,7 @@ def test_a_learner_that_slept_takes_a_voter_that_was_added_anew() -> None:
     assert cluster.hosts["d"].replica(GROUP).raft.leader == cluster.leader() == wiped
 
 
-def test_leadership_goes_where_it_is_sent() -> None:
+def test_transfer_makes_target_the_leader() -> None:
     cluster = Cluster(3, seed=9)
     cluster.put("k", "1")
     target = others(cluster)[1]
@@ -202,7 +202,7 @@ def test_leadership_returns_to_the_highest_priority() -> None:
     cluster.wait_until(lambda: cluster.leader() == "b", "preferred leader", within_ms=20_000)
 
 
-def test_what_can_not_be_is_refused_and_changes_nothing() -> None:
+def test_promote_and_transfer_to_unknown_node_are_refused() -> None:
     cluster = Cluster(3, seed=11)
     cluster.put("k", "1")
     before = configuration(cluster).voters
@@ -213,8 +213,8 @@ def test_what_can_not_be_is_refused_and_changes_nothing() -> None:
     assert configuration(cluster).voters == before
 
 
-def test_joint_changes_meet_crashes_at_each_step() -> None:
-    """Whoever is elected between the two steps ends what was begun, or it never was."""
+def test_joint_change_survives_leader_crash_at_each_step() -> None:
+    """A leader that is elected between the two steps completes the change, or else the change never happened."""
     for seed in range(20, 26):
         cluster = Cluster(3, seed=seed)
         cluster.put("k", "1")
@@ -230,8 +230,8 @@ def test_joint_changes_meet_crashes_at_each_step() -> None:
         cluster.check()
 
 
-def test_a_voter_that_was_away_follows_a_newcomer_that_came_by_a_snapshot() -> None:
-    """The snapshot is of before the newcomer was added: its handshakes must say that it knows of later members."""
+def test_restarted_voter_follows_new_leader_that_joined_by_snapshot() -> None:
+    """The snapshot predates the new node, whose handshakes must nevertheless announce the newer configuration."""
     cluster = Cluster(3, seed=12, config=SMALL_SNAPSHOTS)
     for number in range(100):
         cluster.put(f"k{number}", "v")
@@ -248,7 +248,7 @@ def test_a_voter_that_was_away_follows_a_newcomer_that_came_by_a_snapshot() -> N
     assert configuration(cluster, away).voters == ("a", "b", "c", "d")
 
 
-def test_a_level_voter_is_not_removed_while_every_write_would_wait_for_another() -> None:
+def test_removing_caught_up_voter_is_refused_while_another_lags() -> None:
     cluster = Cluster(3, seed=13, config=SMALL_SNAPSHOTS)
     lagging, level = others(cluster)
     cluster.crash(lagging)

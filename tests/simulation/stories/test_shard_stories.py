@@ -1,4 +1,4 @@
-"""Stories of a sharded cluster in which a second fault meets a move."""
+"""Scripted faults on a simulated sharded cluster, during moves and splits."""
 
 from itertools import takewhile
 
@@ -32,7 +32,7 @@ def manage(cluster: ShardedCluster, request: ManagementRequest) -> None:
     assert cluster.administer(order(request))
 
 
-def test_a_split_under_load_has_exact_totals() -> None:
+def test_split_under_load_keeps_key_counts_exact() -> None:
     cluster = ShardedCluster(3, Sharding("range", shard_count=1, auto_rebalance=False), config=CONFIG)
     for node, host in cluster.hosts.items():
         cluster.crash(node, losing="nothing")
@@ -57,7 +57,7 @@ def test_a_split_under_load_has_exact_totals() -> None:
 
 
 @pytest.mark.parametrize("restarts", [1, 2])
-def test_a_node_whose_saved_catalog_is_damaged_acts_on_no_older_one(restarts: int) -> None:
+def test_node_with_corrupt_catalog_snapshot_ignores_older_snapshot(restarts: int) -> None:
     """The power cut brings back the snapshot before the damaged one: its removal wasn't flushed."""
     cluster = founded(4)
     manage(cluster, MoveReplica(SHARD, "c", "d"))
@@ -77,7 +77,7 @@ def test_a_node_whose_saved_catalog_is_damaged_acts_on_no_older_one(restarts: in
     assert cluster.get("key", at="d", anywhere=True) == b"value"
 
 
-def test_a_move_that_is_called_off_too_late_goes_on_when_its_source_is_lost() -> None:
+def test_move_cancelled_too_late_completes_when_source_is_lost() -> None:
     """The shard has replaced c by d, and the catalog, which doesn't know that, wants c back."""
     cluster = founded(5)
     assert cluster.administer(Transfer("e"))
@@ -95,7 +95,7 @@ def test_a_move_that_is_called_off_too_late_goes_on_when_its_source_is_lost() ->
     assert cluster.catalog.placements[SHARD].holders == ("a", "b", "e")
 
 
-def test_a_move_is_called_off_when_its_target_gets_a_new_directory() -> None:
+def test_move_is_cancelled_when_target_is_wiped() -> None:
     cluster = founded(1, factor=1)
     target = cluster.add_node()
     assert cluster.administer(AddLearner("b", incarnation=target.incarnation))
@@ -110,7 +110,7 @@ def test_a_move_is_called_off_when_its_target_gets_a_new_directory() -> None:
     assert (cluster.catalog.shards[0].voters, cluster.get("key")) == (("a",), b"value")
 
 
-def test_the_preferred_leader_leads_if_the_only_voter_that_is_up_has_priority_0() -> None:
+def test_preferred_leader_regains_leadership_from_priority_0_voter() -> None:
     cluster = ShardedCluster(3, Sharding(shard_count=1), config=CONFIG, priorities={"a": 0})
     cluster.recover()
     for node in "bc":
@@ -126,8 +126,8 @@ def test_the_preferred_leader_leads_if_the_only_voter_that_is_up_has_priority_0(
     assert cluster.leader(SHARD) == preferred
 
 
-def test_a_drained_node_of_high_priority_does_not_take_the_catalog_back() -> None:
-    """Each new leader counts silences from 0, so a lost node would never be replaced."""
+def test_draining_high_priority_node_does_not_reclaim_catalog_leadership() -> None:
+    """Each new leader restarts the timers for unreachable nodes, so a lost node would never be replaced."""
     cluster = ShardedCluster(3, Sharding(shard_count=1), config=CONFIG, priorities={"c": 2})
     manage(cluster, SetNodeState("c", "draining"))
     cluster.recover()

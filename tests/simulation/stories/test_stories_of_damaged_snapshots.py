@@ -14,7 +14,7 @@ SNAPSHOTS = "disk/data/snapshots"
 
 
 def at_work(nodes: int = 3, *, seed: int, config: RaftConfig = SMALL_SNAPSHOTS, writes: int = 25) -> Cluster:
-    """A cluster whose nodes all have snapshots, and logs that begin after them."""
+    """Return a cluster whose nodes all have snapshots, and logs that begin after them."""
     cluster = Cluster(nodes, seed=seed, config=config)
     for number in range(writes):
         cluster.put(f"k{number}", str(number))
@@ -23,14 +23,14 @@ def at_work(nodes: int = 3, *, seed: int, config: RaftConfig = SMALL_SNAPSHOTS, 
 
 
 def snapshot_of(cluster: Cluster, node: str) -> tuple[str, int]:
-    """The path of a node's newest snapshot, and its size."""
+    """Return the path and size of a node's newest snapshot."""
     files = cluster.hosts[node].disk.durable_files(SNAPSHOTS)
     path = max(files, key=lambda name: int(name.removesuffix(".snap").rpartition("-")[2]))
     return path, files[path]
 
 
 def spoil(cluster: Cluster, node: str, at: float = 0.5) -> str:
-    """A bit turns in a node's snapshot, `at` that part of its length; its path."""
+    """Flip a bit in a node's snapshot, at the fraction `at` of its length, and return its path."""
     path, size = snapshot_of(cluster, node)
     assert cluster.hosts[node].disk.flip(path, int(at * size), 3)
     return path
@@ -45,7 +45,7 @@ def lacks_state(cluster: Cluster, node: str) -> bool:
 
 
 @pytest.mark.parametrize("at", [0.0, 0.02, 0.5, 0.999], ids=["magic", "head", "piece", "trailer"])
-def test_a_node_whose_snapshot_is_damaged_starts_and_gets_its_state_from_the_leader(at: float) -> None:
+def test_node_with_damaged_snapshot_gets_state_from_leader(at: float) -> None:
     cluster = at_work(seed=1)
     node = follower(cluster)
     cluster.stop(node)
@@ -62,7 +62,7 @@ def test_a_node_whose_snapshot_is_damaged_starts_and_gets_its_state_from_the_lea
     assert cluster.get("k3", at=node, anywhere=True) == b"3"
 
 
-def test_a_snapshot_that_is_gone_is_a_damaged_one() -> None:
+def test_missing_snapshot_is_repaired_like_damaged_one() -> None:
     cluster = at_work(seed=2)
     node = follower(cluster)
     cluster.stop(node)
@@ -79,8 +79,8 @@ def test_a_snapshot_that_is_gone_is_a_damaged_one() -> None:
     assert not lacks_state(cluster, node)
 
 
-def test_until_it_has_a_state_it_neither_leads_nor_answers_but_its_vote_and_its_acks_count() -> None:
-    """With the third node away, the two have to do; the leader's own snapshot may be older than the damaged one."""
+def test_node_awaiting_snapshot_repair_still_helps_form_majority() -> None:
+    """The third node is down, and the leader's own snapshot may be older than the damaged one."""
     cluster = at_work(seed=3)
     leader = cluster.leader()
     node, away = (each for each in cluster.nodes if each != leader)
@@ -103,7 +103,7 @@ def test_until_it_has_a_state_it_neither_leads_nor_answers_but_its_vote_and_its_
     assert cluster.get("more", at=node, anywhere=True) == b"2"
 
 
-def test_a_snapshot_newer_than_the_leaders_is_made_up_for_by_a_new_one() -> None:
+def test_leader_takes_new_snapshot_if_damaged_one_was_newer() -> None:
     cluster = at_work(seed=4)
     node = follower(cluster)
     leading = cluster.hosts[cluster.leader()].replica(1)
@@ -126,7 +126,7 @@ def test_a_snapshot_newer_than_the_leaders_is_made_up_for_by_a_new_one() -> None
     assert not lacks_state(cluster, node)
 
 
-def test_a_single_node_refuses_to_start_and_changes_nothing() -> None:
+def test_single_node_with_damaged_snapshot_refuses_to_start() -> None:
     cluster = at_work(1, seed=5)
     cluster.stop("a")
     path = spoil(cluster, "a")
@@ -144,7 +144,7 @@ def test_a_single_node_refuses_to_start_and_changes_nothing() -> None:
     assert cluster.get("k3") == b"3"
 
 
-def test_when_all_states_are_damaged_nobody_leads_and_a_copy_that_is_put_back_helps_all() -> None:
+def test_one_restored_snapshot_repairs_cluster_with_all_snapshots_damaged() -> None:
     cluster = at_work(seed=6)
     for node in cluster.nodes:
         cluster.stop(node)
@@ -165,7 +165,7 @@ def test_when_all_states_are_damaged_nobody_leads_and_a_copy_that_is_put_back_he
     assert not any(lacks_state(cluster, node) for node in cluster.nodes)
 
 
-def test_a_leader_that_finds_its_snapshot_damaged_takes_a_new_one_and_sends_that() -> None:
+def test_leader_replaces_its_damaged_snapshot_before_sending() -> None:
     cluster = at_work(seed=7)
     leader, node = cluster.leader(), follower(cluster)
     cluster.stop(node)
@@ -188,7 +188,7 @@ def test_a_leader_that_finds_its_snapshot_damaged_takes_a_new_one_and_sends_that
     assert cluster.get("k3", at=node, anywhere=True) == b"new"
 
 
-def test_a_damaged_entry_that_is_in_the_leaders_snapshot_only_is_repaired_though_nothing_is_written() -> None:
+def test_damaged_entry_compacted_on_leader_is_repaired_in_idle_cluster() -> None:
     """The leader remembers that the node acknowledged it, and later ones."""
     cluster = at_work(seed=8)
     leader, node = cluster.leader(), follower(cluster)

@@ -11,7 +11,7 @@ from aegis_replication.simulation.cluster import GROUP
 SMALL_SNAPSHOTS = RaftConfig(snapshot_threshold=5, trailing_entries=0)
 
 
-def test_a_single_node_has_flushed_whatever_it_acknowledges() -> None:
+def test_single_node_flushes_before_acknowledging() -> None:
     """etcd#14370: a cluster of one acknowledged writes that its disk didn't hold yet."""
     cluster = Cluster(1, seed=1)
     for number in range(30):
@@ -23,7 +23,7 @@ def test_a_single_node_has_flushed_whatever_it_acknowledges() -> None:
         assert cluster.get("k") == b"%d" % number
 
 
-def test_a_majority_that_loses_what_it_has_not_flushed_loses_nothing_acknowledged() -> None:
+def test_power_loss_on_majority_loses_no_acknowledged_write() -> None:
     """Jepsen's findings in NATS, dragonboat#201: logs flushed now and then, and acknowledged before."""
     for aside in (False, True):
         cluster = Cluster(3, seed=2, flush_aside=aside)
@@ -38,7 +38,7 @@ def test_a_majority_that_loses_what_it_has_not_flushed_loses_nothing_acknowledge
 
 
 @pytest.mark.long
-def test_all_nodes_start_again_and_again_while_snapshots_are_taken() -> None:
+def test_repeated_crashes_during_snapshots_lose_no_write() -> None:
     """canonical/raft#199, redisraft#43: after a kill the log lay behind the snapshot, and the node didn't start."""
     cluster = Cluster(3, seed=3, config=SMALL_SNAPSHOTS, segment_bytes=16 * 1024)
     random = cluster.clock.random("this story")
@@ -60,7 +60,7 @@ def test_all_nodes_start_again_and_again_while_snapshots_are_taken() -> None:
 
 
 @pytest.mark.long
-def test_a_follower_that_loses_power_in_any_call_while_it_takes_a_snapshot_starts_and_is_level_again() -> None:
+def test_follower_recovers_from_power_loss_during_snapshot_install() -> None:
     """rqlite#2759, etcd#17780, #13766: state and applied index apart after a crash in the middle of a restore."""
     for call in range(1, 40):
         cluster = Cluster(3, seed=4, config=SMALL_SNAPSHOTS)
@@ -81,7 +81,7 @@ def test_a_follower_that_loses_power_in_any_call_while_it_takes_a_snapshot_start
         assert replica.machine.digest() == leading.machine.digest(), f"call {call}"
 
 
-def test_messages_of_long_ago_bring_back_no_removed_replica() -> None:
+def test_replayed_old_messages_do_not_revive_removed_replica() -> None:
     """tikv#5852, #15919, cockroach/pull/1865: a late message made a removed replica anew, or spoke for it."""
     cluster = Cluster(3, seed=5)
     cluster.put("k", "1")

@@ -1,4 +1,4 @@
-"""Reads that once went wrong elsewhere, and how they go here. All promises are checked at each step."""
+"""Scripted tests for read anomalies known from other systems. Each step checks the invariants."""
 
 import pytest
 
@@ -11,7 +11,7 @@ CONFIG = RaftConfig(election_timeout=(150, 300), heartbeat_interval=50)
 
 
 def leasing(seed: int, nodes: int = 3) -> Cluster:
-    """A cluster whose leader has a lease, and "k" is "old"."""
+    """Return a cluster whose leader holds a read lease, and in which key `k` has the value `old`."""
     cluster = Cluster(nodes, seed=seed, config=CONFIG, lease=True)
     cluster.put("k", "old")
     cluster.run(200)
@@ -31,8 +31,8 @@ def has_lease(cluster: Cluster, node: str) -> bool:
 
 
 @pytest.mark.parametrize("at", ["leader", "follower"])
-def test_a_read_right_after_an_election_waits_for_the_new_leaders_first_commit(at: str) -> None:
-    """Before its own no-op is committed a leader doesn't know what is (a read index once fell behind a write)."""
+def test_read_after_election_waits_for_new_leaders_first_commit(at: str) -> None:
+    """Until its no-op commits, a leader doesn't know the commit index. (A read index once fell behind a write.)"""
     cluster = Cluster(3, seed=11, config=CONFIG)
     for round_ in range(5):
         cluster.put("k", str(round_))
@@ -46,7 +46,7 @@ def test_a_read_right_after_an_election_waits_for_the_new_leaders_first_commit(a
         cluster.recover()
 
 
-def test_a_read_right_after_a_hand_over_sees_what_the_leader_before_acknowledged() -> None:
+def test_read_after_leadership_transfer_sees_acknowledged_writes() -> None:
     cluster = Cluster(3, seed=12, config=CONFIG)
     for round_ in range(6):
         cluster.put("k", str(round_))
@@ -56,8 +56,8 @@ def test_a_read_right_after_a_hand_over_sees_what_the_leader_before_acknowledged
         assert cluster.get("k", at=target, anywhere=True) == str(round_).encode()
 
 
-def test_a_leader_that_sleeps_with_followers_questions_in_hand_serves_nothing_stale_when_it_wakes() -> None:
-    """Late answers to a question that was sent twice once confirmed a newer read."""
+def test_leader_paused_with_pending_follower_reads_serves_no_stale_read() -> None:
+    """Late replies to a resent request once confirmed a newer read."""
     cluster = Cluster(3, seed=13, config=CONFIG)
     cluster.put("k", "old")
     sleeper = cluster.leader()
@@ -75,7 +75,7 @@ def test_a_leader_that_sleeps_with_followers_questions_in_hand_serves_nothing_st
     assert cluster.get("k", at=follower, anywhere=True) == b"new"
 
 
-def test_a_follower_that_is_cut_off_answers_no_linearizable_read() -> None:
+def test_partitioned_follower_serves_no_linearizable_read() -> None:
     cluster = Cluster(3, seed=14, config=CONFIG)
     cluster.put("k", "old")
     lonely = others(cluster, cluster.leader())[0]
@@ -92,7 +92,7 @@ def test_a_follower_that_is_cut_off_answers_no_linearizable_read() -> None:
 # --- leases ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_leader_with_a_lease_asks_nobody() -> None:
+def test_leader_with_lease_reads_without_contacting_followers() -> None:
     cluster = leasing(21)
     leader = cluster.leader()
 
@@ -101,7 +101,7 @@ def test_a_leader_with_a_lease_asks_nobody() -> None:
     assert cluster.get("k", at=leader, within_ms=20) == b"old"
 
 
-def test_a_lease_is_over_before_others_lead() -> None:
+def test_lease_expires_before_new_leader_is_elected() -> None:
     cluster = leasing(22)
     leader = cluster.leader()
     cluster.isolate(leader)
@@ -111,7 +111,7 @@ def test_a_lease_is_over_before_others_lead() -> None:
         cluster.get("k", at=leader, within_ms=2_000)
 
 
-def test_a_wall_clock_that_jumps_back_prolongs_no_lease() -> None:
+def test_wall_clock_set_back_does_not_extend_lease() -> None:
     """Leases by the wall clock once served stale reads after it was set back."""
     cluster = leasing(23)
     leader = cluster.leader()
@@ -123,7 +123,7 @@ def test_a_wall_clock_that_jumps_back_prolongs_no_lease() -> None:
         cluster.get("k", at=leader, within_ms=2_000)
 
 
-def test_a_leader_whose_clock_is_slow_and_whose_voters_clocks_are_fast_serves_nothing_stale() -> None:
+def test_lease_reads_stay_linearizable_under_clock_drift() -> None:
     for seed in range(24, 34):
         cluster = leasing(seed)
         leader = cluster.leader()
@@ -139,7 +139,7 @@ def test_a_leader_whose_clock_is_slow_and_whose_voters_clocks_are_fast_serves_no
             cluster.get("k", at=leader, within_ms=500)
 
 
-def test_a_leader_that_sleeps_with_a_lease_wakes_without_one() -> None:
+def test_lease_expires_while_leader_is_paused() -> None:
     cluster = leasing(35)
     sleeper = cluster.leader()
     cluster.pause(sleeper)
@@ -153,8 +153,8 @@ def test_a_leader_that_sleeps_with_a_lease_wakes_without_one() -> None:
         pass  # it leads no more, and says so
 
 
-def test_a_leader_that_stands_still_in_the_middle_of_a_turn_looks_at_the_clock_again() -> None:
-    """It answers what came meanwhile with the time it began with, unless it looks again."""
+def test_leader_stalled_mid_request_rechecks_lease_before_replying() -> None:
+    """Otherwise it would check the lease against the time at which its turn began."""
     cluster = leasing(36)
     sleeper = cluster.leader()
     cluster.hosts[sleeper].stall_ms = 3_000.0
@@ -166,8 +166,8 @@ def test_a_leader_that_stands_still_in_the_middle_of_a_turn_looks_at_the_clock_a
         cluster.get("k", at=sleeper, within_ms=4_000)
 
 
-def test_a_voter_that_restarts_lets_nobody_lead_beside_a_lease() -> None:
-    """It has forgotten whom it heard, and was once asked at once for its vote."""
+def test_restarted_voter_elects_no_leader_during_old_leaders_lease() -> None:
+    """The voter has forgotten its leader, and is asked for its vote immediately."""
     for seed in range(37, 47):
         cluster = leasing(seed)
         leader = cluster.leader()
@@ -183,7 +183,7 @@ def test_a_voter_that_restarts_lets_nobody_lead_beside_a_lease() -> None:
         assert cluster.leader() != leader
 
 
-def test_a_hand_over_ends_the_lease_whether_it_succeeds_or_not() -> None:
+def test_leadership_transfer_ends_lease_even_if_it_fails() -> None:
     cluster = leasing(47)
     leader = cluster.leader()
     target = others(cluster, leader)[0]
@@ -195,7 +195,7 @@ def test_a_hand_over_ends_the_lease_whether_it_succeeds_or_not() -> None:
     assert not has_lease(cluster, leader) or not cluster.hosts[leader].replica(1).raft.is_leader
 
 
-def test_leases_are_switched_while_the_cluster_is_at_work() -> None:
+def test_leases_can_be_toggled_on_running_cluster() -> None:
     cluster = Cluster(3, seed=48, config=CONFIG)
     cluster.put("k", "1")
     leader = cluster.leader()
@@ -211,7 +211,7 @@ def test_leases_are_switched_while_the_cluster_is_at_work() -> None:
     assert cluster.get("k") == b"1"
 
 
-def test_a_lease_survives_restarts_of_everybody() -> None:
+def test_lease_setting_survives_restart_of_all_nodes() -> None:
     cluster = leasing(49)
 
     for node in cluster.nodes:
@@ -225,7 +225,7 @@ def test_a_lease_survives_restarts_of_everybody() -> None:
 # --- answers of a bounded age ---------------------------------------------------------------------------------------
 
 
-def test_a_follower_that_was_told_lately_answers_by_itself() -> None:
+def test_follower_serves_stale_read_locally_within_bound() -> None:
     cluster = Cluster(3, seed=61, config=CONFIG)
     cluster.put("k", "old")
     follower = others(cluster, cluster.leader())[0]
@@ -236,7 +236,7 @@ def test_a_follower_that_was_told_lately_answers_by_itself() -> None:
     assert cluster.get("k", at=follower, staleness_ms=5_000, within_ms=50) == b"old"
 
 
-def test_a_follower_that_can_not_prove_its_age_does_not_answer() -> None:
+def test_partitioned_follower_refuses_stale_read_beyond_bound() -> None:
     cluster = Cluster(3, seed=62, config=CONFIG)
     cluster.put("k", "old")
     follower = others(cluster, cluster.leader())[0]
@@ -252,7 +252,7 @@ def test_a_follower_that_can_not_prove_its_age_does_not_answer() -> None:
     assert cluster.get("k", at=follower, staleness_ms=500) == b"new"
 
 
-def test_a_follower_far_behind_asks_the_leader_instead_of_showing_old_state() -> None:
+def test_lagging_follower_contacts_leader_before_serving_stale_read() -> None:
     cluster = Cluster(3, seed=63, config=CONFIG)
     cluster.put("k", "old")
     follower = others(cluster, cluster.leader())[0]
@@ -264,7 +264,7 @@ def test_a_follower_far_behind_asks_the_leader_instead_of_showing_old_state() ->
     assert cluster.get("k", at=follower, staleness_ms=300) == b"new"
 
 
-def test_the_leader_too_answers_by_itself_what_may_be_a_little_old() -> None:
+def test_leader_serves_stale_read_locally_within_bound() -> None:
     cluster = Cluster(3, seed=64, config=CONFIG)
     cluster.put("k", "old")
     leader = cluster.leader()

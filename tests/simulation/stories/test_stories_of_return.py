@@ -1,6 +1,6 @@
-"""A node that returns after a long absence is identified correctly and catches up.
+"""Tests that a node that returns after a long absence is identified correctly and catches up.
 
-Each story was played by somebody who looked for trouble, and lost a write or stopped a cluster then.
+Each of these sequences once lost a write or stalled a cluster.
 """
 
 from aegis_replication._core.consensus.changes import AddLearner, Remove
@@ -16,13 +16,13 @@ def raft(cluster: Cluster, node: str) -> Raft:
 
 
 def add(cluster: Cluster, node: str) -> None:
-    """As operators do, who don't know its directory; then time for it to become a voter."""
+    """Add a node without naming its incarnation, as operators do, and give it time to become a voter."""
     assert cluster.administer(AddLearner(node, cluster.hosts[node].peer_info.peer_address, promote=True))
     cluster.run(3_000.0)
 
 
-def test_a_node_that_was_removed_and_added_again_is_known_by_its_directory() -> None:
-    """Nobody had shaken hands anew, and when its disk was lost later, the empty one was taken for the voter it was."""
+def test_incarnation_is_recorded_when_removed_node_is_added_again() -> None:
+    """No new handshake took place, so after a later disk loss the empty node was accepted as the old voter."""
     cluster = Cluster(3, seed=2, config=RaftConfig())
     cluster.put("k", "old")
     assert cluster.administer(Transfer("a"))
@@ -37,8 +37,8 @@ def test_a_node_that_was_removed_and_added_again_is_known_by_its_directory() -> 
     assert "doesn't have the node's earlier votes" in cluster.hosts["b"].judge_peer(cluster.hosts["c"])
 
 
-def test_a_leader_that_was_removed_and_added_again_is_followed_by_who_was_away() -> None:
-    """It applied the removal, and dropped every later word of the one that would have told it of the return."""
+def test_returning_node_follows_leader_that_was_removed_and_added_again() -> None:
+    """The node once applied the removal, and then dropped all messages from the leader that would have undone it."""
     cluster = Cluster(3, seed=1, config=RaftConfig())
     cluster.put("k", "1")
     assert cluster.administer(Transfer("b"))
@@ -61,8 +61,8 @@ def test_a_leader_that_was_removed_and_added_again_is_followed_by_who_was_away()
     assert raft(cluster, "c").leader == "a"
 
 
-def test_an_older_copy_gets_what_it_lacks_though_nobody_reads() -> None:
-    """Rounds tell an old refusal from a loss, and there were none without reads."""
+def test_node_restored_from_older_disk_catches_up_without_reads() -> None:
+    """Round numbers distinguish a stale rejection from lost entries, and once only reads started new rounds."""
     cluster = Cluster(3, seed=3)
     cluster.put("k", "1")
     cluster.run(500.0)
