@@ -1,9 +1,9 @@
 """Run `aegis` with the test-only modifications named in AEGIS_TEST_NODE. The production code has no switch for them.
 
 - calm: a node that is slow for seconds isn't considered dead, so only the test changes the leader. The first election,
-and the one after a kill, are as quick as usual.
+  and the one after a kill, are as quick as usual.
 - power-cut: data reaches a file only when it is flushed, so a killed process loses the rest, as in a power failure.
-kill -9 alone proves nothing, because the operating system keeps unflushed writes.
+  kill -9 alone proves nothing, because the operating system keeps unflushed writes.
 - aside: flushes run in the helper process from the start.
 - failing-disk: every write fails once a file "fail-n1" exists beside the data directory n1.
 - full-disk: the disk is full while a file "full-n1" exists beside the data directory n1.

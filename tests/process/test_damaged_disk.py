@@ -64,7 +64,7 @@ def wait_for(cluster, name: str, is_so, what: str) -> dict:
 
 
 def wait_at_work(cluster, name: str) -> None:
-    """Wait until a node has appended entries three times, so that the first thirty aren't in its last write."""
+    """Wait until a node has applied new entries three times, so that the first thirty aren't in its last write."""
     applied = 0
     for _ in range(3):
         group = wait_for(

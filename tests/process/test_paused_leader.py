@@ -20,7 +20,7 @@ STALENESS_SECONDS = 0.4
 
 
 class Readers:
-    """Readers of a counter that only grows. Each read must show all increments acknowledged before it began."""
+    """A writer of an increasing counter, and readers that record stale values."""
 
     def __init__(self, writer: Client, readers: list[Client]) -> None:
         self._writer, self._readers = writer, readers
