@@ -64,7 +64,7 @@ def test_page_shows_the_loss_and_return_of_a_leader(browser, page, start_cluster
     own_page.close()
 
 
-def test_the_shard_map_shows_splits_moves_and_keys_as_text(page, start_cluster, screenshot):
+def test_shard_map_shows_splits_moves_and_keys_as_text(page, start_cluster, screenshot):
     slow_moves = {"AEGIS_RAFT__SNAPSHOT_BYTES_PER_SECOND": "1000"}
     cluster = start_cluster(sharding=Sharding("range", 1, auto_rebalance=False), environment=slow_moves)
     with sync.connect(cluster.url) as db:
@@ -91,7 +91,7 @@ def test_the_shard_map_shows_splits_moves_and_keys_as_text(page, start_cluster, 
 
 
 @pytest.mark.parametrize("tls", [False, True], ids=["plain", "tls"])
-def test_a_cluster_with_users_asks_for_a_token(page, start_cluster, tls):
+def test_cluster_with_users_asks_for_a_token(page, start_cluster, tls):
     cluster = start_cluster(tls=tls, options=["--tls-client-cert", "optional"] if tls else [])
     with sync.connect(cluster.url, tls=cluster.tls) as db:
         db.add_user("root", "admin")

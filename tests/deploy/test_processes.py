@@ -126,7 +126,7 @@ def wait_for_probes(pod):
         pod.wait(kind, lambda probe=probe: pod.answers_https(ports[probe["port"]], probe["path"]))
 
 
-def test_the_stateful_set_restarts_scales_and_replaces_a_lost_volume(network, authority, tmp_path):
+def test_stateful_set_restarts_scales_and_replaces_a_lost_volume(network, authority, tmp_path):
     for ordinal in range(4):
         authority.issue("node", f"aegis-{ordinal}")
     secret = [tmp_path / "certs/ca.crt", *tmp_path.glob("certs/aegis-*")]
@@ -158,7 +158,7 @@ def wait_healthy(container):
     container.wait("healthy", lambda: container.run(*command) is not None)
 
 
-def test_the_compose_services_restart_and_grow(network):
+def test_compose_services_restart_and_grow(network):
     *initial, extra = (
         Host(network, name, ENTRYPOINT + service["command"], IMAGE_ENVIRONMENT | service["environment"])
         for name, service in SERVICES.items()
@@ -191,7 +191,7 @@ def wait_ready(machine):
     machine.wait("ready", lambda: machine.answers_https(7482, "/readyz"))
 
 
-def test_the_systemd_unit_survives_a_reload_and_restarts(network, authority):
+def test_systemd_unit_survives_a_reload_and_restarts(network, authority):
     machines = [make_machine(network, number, authority) for number in (1, 2, 3)]
     start(machines, wait_ready)
 

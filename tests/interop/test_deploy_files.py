@@ -55,7 +55,7 @@ def test_hadolint_accepts_the_dockerfile():
 
 
 @pytest.mark.timeout(900)
-def test_the_build_stage_of_the_dockerfile_installs_a_complete_package(tmp_path):
+def test_build_stage_of_the_dockerfile_installs_a_complete_package(tmp_path):
     _, stage, _ = (DEPLOY / "docker/Dockerfile").read_text().replace("\\\n", "").split("\nFROM ")
     admitted = re.findall(r"^!(.+)", (DEPLOY / "docker/Dockerfile.dockerignore").read_text(), re.MULTILINE)
     context, prefix = tmp_path / "src", tmp_path / "opt"

@@ -214,7 +214,7 @@ def etcd_url(spawn, tmp_path):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-async def test_the_gateway_answers_like_etcd(seed, etcd_url):
+async def test_gateway_answers_like_etcd(seed, etcd_url):
     async with (
         LocalCluster(1) as cluster,
         serve_etcd(lambda token: cluster.client(token=token), "127.0.0.1:0") as url,

@@ -54,7 +54,7 @@ def test_jetcd_etcd_client_py_and_etcdctl_exclude_each_other_through_a_leader_ch
         successor.wait_for(text)
 
 
-def test_a_jetcd_waiter_gets_the_lock_after_its_gateway_was_killed(deployment, spawn):
+def test_jetcd_waiter_gets_the_lock_after_its_gateway_was_killed(deployment, spawn):
     etcdctl = "etcdctl", f"--endpoints={deployment.urls}", "--command-timeout=30s", "--dial-timeout=30s"
     holder, java = spawn(*etcdctl, "lock", "--ttl=600", "job"), spawn(*JETCD, deployment.urls)
     holder.wait_for("job/")

@@ -95,7 +95,7 @@ def test_gunicorn_workers_serve_concurrent_requests(project, db, preload, page):
         assert sorted(pool.map(visit, range(30))) == [*range(1, 31)]
 
 
-def test_a_celery_worker_uses_the_client_beside_the_orm(project, db):
+def test_celery_worker_uses_the_client_beside_the_orm(project, db):
     (project.directory / "queue").mkdir()
     project.run("python -c 'import shop; [shop.visit.delay() for _ in range(10)]'").check_returncode()
 
@@ -125,7 +125,7 @@ with sync.open("data", store={store!r}, timeout=60) as db:
     assert output_of(project, program) == "{None} ran b'50' 0\n"
 
 
-def test_a_gevent_timeout_cancels_a_waiting_call(project, db):
+def test_gevent_timeout_cancels_a_waiting_call(project, db):
     program = """
 db = sync.connect(os.environ["AEGIS_ENDPOINTS"], timeout=60)
 with db.watch("never") as watch, gevent.Timeout(0.05, False):
@@ -135,7 +135,7 @@ print(db.increment("n"))
     assert output_of(project, program) == "1\n"
 
 
-def test_the_client_works_after_a_greenlet_is_killed_at_any_step_of_a_call(project, db):
+def test_client_works_after_a_greenlet_is_killed_at_any_step_of_a_call(project, db):
     program = """
 db = sync.connect(os.environ["AEGIS_ENDPOINTS"], timeout=60)
 for steps in range(20):
@@ -149,7 +149,7 @@ print(db.increment("n"))
     assert output_of(project, program) == "21\n"
 
 
-def test_a_lock_is_released_after_a_greenlet_is_killed_at_any_step(project, db):
+def test_lock_is_released_after_a_greenlet_is_killed_at_any_step(project, db):
     program = """
 db = sync.connect(os.environ["AEGIS_ENDPOINTS"], timeout=60)
 lock = db.lock("job", ttl=600, timeout=60)
@@ -172,7 +172,7 @@ print(db.get("n").value)
     assert output_of(project, program) == "b'60'\n"
 
 
-def test_the_parents_event_loop_does_not_run_in_a_forked_child(project, db):
+def test_parents_event_loop_does_not_run_in_a_forked_child(project, db):
     program = """
 from aegis_replication._base.loop_thread import background
 

@@ -9,7 +9,7 @@ from tests.support.free_ports import addresses
 README = (Path(__file__).parents[2] / "README.md").read_text(encoding="utf-8")
 
 
-def test_the_client_example_writes_and_reads_a_key(project):
+def test_client_example_writes_and_reads_a_key(project):
     (address,) = addresses(1)
     source = re.search(r"^```python no-run.*?\n(.*?)^```", README, re.MULTILINE | re.DOTALL)[1]
     (project.directory / "client.py").write_text(re.sub(r'aegis://[^"]+', address, source))

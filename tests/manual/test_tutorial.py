@@ -33,7 +33,7 @@ def console_steps(page: str) -> list[tuple[str, str]]:
 
 
 @pytest.mark.timeout(900)
-def test_the_tutorial_works_as_shown(project):
+def test_tutorial_works_as_shown(project):
     (web_port,), demo_port = free_ports(1), free_demo_port()
     page = project.copy_files("tutorial.md").replace(":8000", f":{web_port}")
     start_demo, start_service = re.findall(r"^```sh\n(.*)\n```", page, re.MULTILINE)

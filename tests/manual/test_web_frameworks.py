@@ -60,14 +60,14 @@ def test_django_reads_what_flask_wrote(project, carts):
 
 
 @pytest.mark.parametrize("program", [FLASK, DJANGO], ids=["flask", "django"])
-def test_an_unreachable_cluster_gives_503(project, program):
+def test_unreachable_cluster_gives_503(project, program):
     project.copy_files("how-to/web-frameworks.md")
     project.environment["AEGIS_ENDPOINTS"] = NOBODY
 
     assert output_of(project, program) == "503 {'error': 'Unavailable'}\n"
 
 
-def test_a_celery_task_that_is_delivered_twice_has_one_effect(project, carts):
+def test_celery_task_that_is_delivered_twice_has_one_effect(project, carts):
     (project.directory / "queue").mkdir()
     output_of(project, CELERY)
 

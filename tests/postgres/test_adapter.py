@@ -104,7 +104,7 @@ async def test_swallowed_sql_error_aborts_the_whole_transaction(
     await wait_until_closed(stores)
 
 
-async def test_a_commit_survives_the_loss_of_its_prepared_connection(stores: Stores, db: Any) -> None:
+async def test_commit_survives_the_loss_of_its_prepared_connection(stores: Stores, db: Any) -> None:
     last = FakeResource("last")
     terminate = f"SELECT pg_terminate_backend(pid) {OTHER_SESSIONS}"
     last.once["after prepare"] = partial(asyncio.to_thread, sql, stores.servers[0], terminate)
@@ -191,7 +191,7 @@ async def test_closing_the_enlisted_connection_aborts_everything(stores: Stores,
     assert stores.orders() == []
 
 
-async def test_a_transaction_may_set_its_isolation_use_savepoints_or_stay_empty(stores: Stores, db: Any) -> None:
+async def test_transaction_may_set_its_isolation_use_savepoints_or_stay_empty(stores: Stores, db: Any) -> None:
     async with db.transaction() as tx:
         await tx.enlist(stores.resource("empty", stores.servers[0]))
         connection = await tx.enlist(stores.resources[0])
@@ -206,7 +206,7 @@ async def test_a_transaction_may_set_its_isolation_use_savepoints_or_stay_empty(
 
 
 @pytest.mark.parametrize("stores", ["psycopg", "psycopg2", "pg8000", "pg8000.dbapi"], indirect=True)
-async def test_an_autocommit_connection_is_atomic_or_refused(stores: Stores, db: Any) -> None:
+async def test_autocommit_connection_is_atomic_or_refused(stores: Stores, db: Any) -> None:
     def connect() -> Any:
         connection = stores.connector(stores.servers[1])()
         connection.autocommit = True
@@ -231,7 +231,7 @@ async def test_an_autocommit_connection_is_atomic_or_refused(stores: Stores, db:
     ],
     indirect=["stores"],
 )
-async def test_a_connection_may_have_its_own_row_type(stores: Stores, db: Any, option: dict[str, Any]) -> None:
+async def test_connection_may_have_its_own_row_type(stores: Stores, db: Any, option: dict[str, Any]) -> None:
     stores.resources[1] = DbApiResource("b", partial(stores.connector(stores.servers[1]), **option))
     await leave_prepared(stores, db)
 
@@ -260,7 +260,7 @@ async def test_one_pooled_connection_serves_commits_refusals_and_recovery(stores
 @pytest.mark.parametrize(
     ("stores", "kind"), [("psycopg", ConnectionPool), ("async", AsyncConnectionPool)], indirect=["stores"]
 )
-async def test_a_psycopg_pool_replaces_a_connection_that_was_left_prepared(stores: Stores, db: Any, kind: Any) -> None:
+async def test_psycopg_pool_replaces_a_connection_that_was_left_prepared(stores: Stores, db: Any, kind: Any) -> None:
     pool = kind(stores.servers[1], min_size=1, max_size=1, close_returns=True, open=False)
     await resolved(pool.open())
     stores.resources[1] = DbApiResource("b", pool.getconn)
@@ -324,7 +324,7 @@ async def test_recovery_in_the_wrong_database_keeps_the_decision(
     assert stores.orders() == ["order"]
 
 
-async def test_a_commit_that_reconnects_to_another_server_is_incomplete(
+async def test_commit_that_reconnects_to_another_server_is_incomplete(
     stores: Stores, db: Any, monkeypatch: Any
 ) -> None:
     monkeypatch.setattr(dbapi, "RETRY_SECONDS", ())
@@ -346,7 +346,7 @@ async def test_a_commit_that_reconnects_to_another_server_is_incomplete(
     assert stores.orders() == ["order"]
 
 
-async def test_a_decided_commit_that_was_rolled_back_by_hand_is_reported(stores: Stores, db: Any) -> None:
+async def test_decided_commit_that_was_rolled_back_by_hand_is_reported(stores: Stores, db: Any) -> None:
     xid = await leave_prepared(stores, db)
     await stores.resources[1].rollback(xid)
 
@@ -367,7 +367,7 @@ async def test_user_without_privileges_for_receipts_still_commits(stores: Stores
 
 
 @pytest.mark.parametrize("stores", ["psycopg", "psycopg2"], indirect=True)
-async def test_a_user_who_may_not_list_prepared_transactions_still_commits(stores: Stores, db: Any) -> None:
+async def test_user_who_may_not_list_prepared_transactions_still_commits(stores: Stores, db: Any) -> None:
     with as_clerk(stores, "SELECT ON pg_prepared_xacts"):
         await db.transact(partial(fill, stores))
 
@@ -376,7 +376,7 @@ async def test_a_user_who_may_not_list_prepared_transactions_still_commits(store
 
 @pytest.mark.parametrize("statement", ["SET LOCAL ROLE tenant", "SET ROLE tenant"])
 @pytest.mark.parametrize("is_refused", [False, True])
-async def test_a_transaction_that_changes_its_role_leaves_nothing_prepared(
+async def test_transaction_that_changes_its_role_leaves_nothing_prepared(
     stores: Stores, db: Any, statement: str, is_refused: bool
 ) -> None:
     last = FakeResource("last")

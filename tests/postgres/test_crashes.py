@@ -80,9 +80,7 @@ class TestInterruptedRecovery:
 
         assert stores.orders() == (ORDERS if action == "commit" else [])
 
-    def test_a_paused_recovery_agrees_with_the_client(
-        self, stores: Stores, left_at: str, action: str, step: str
-    ) -> None:
+    def test_paused_recovery_agrees_with_the_client(self, stores: Stores, left_at: str, action: str, step: str) -> None:
         with stopped(stores, "order", left_at) as client, stopped(stores, "recover", step.format(action)) as recovery:
             outcome = resume(client)
             assert resume(recovery) == "complete"

@@ -312,7 +312,7 @@ def test_import_reports_the_line_of_an_oversized_value(aegis, tmp_path):
     assert b"limit" in ran.stderr
 
 
-def test_a_closed_pipe_ends_an_export_quietly(aegis, cluster):
+def test_closed_pipe_ends_an_export_quietly(aegis, cluster):
     ran = subprocess.run(
         [
             "bash",

@@ -49,7 +49,7 @@ async def test_switching_store_type_under_load_and_kills_loses_no_write(cluster_
         assert await load.find_lost() == []
 
 
-async def test_a_flipped_bit_is_repaired_from_a_peer_and_a_backup_restores(cluster_of, tmp_path):
+async def test_flipped_bit_is_repaired_from_a_peer_and_a_backup_restores(cluster_of, tmp_path):
     cluster = configured(cluster_of(changed="calm"), "disk")
     leader = await asyncio.to_thread(start_all, cluster)
     victim = next(node for name, node in cluster.nodes.items() if name != leader)
@@ -78,7 +78,7 @@ async def test_a_flipped_bit_is_repaired_from_a_peer_and_a_backup_restores(clust
 
 
 @pytest.mark.skipif(sys.platform != "linux" or not shutil.which("cc"), reason="needs Linux and a C compiler")
-async def test_a_store_without_space_refuses_writes_and_recovers_in_the_same_process(cluster_of, tmp_path):
+async def test_store_without_space_refuses_writes_and_recovers_in_the_same_process(cluster_of, tmp_path):
     library, full = tmp_path / "no_space.so", tmp_path / "full"
     command = ["cc", "-shared", "-fPIC", "-o", library, Path(__file__).with_name("no_space.c")]
     await asyncio.to_thread(subprocess.run, command, check=True)

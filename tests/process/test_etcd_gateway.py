@@ -93,7 +93,7 @@ async def test_bad_requests_are_refused_with_their_reason(etcd):
     assert (await etcd.post("kv/put", '{"key": "aw=="}', {"Origin": "null"}))["http"] == 403
 
 
-async def test_a_gzip_request_is_decompressed_by_the_gateway_within_the_size_limit(etcd):
+async def test_gzip_request_is_decompressed_by_the_gateway_within_the_size_limit(etcd):
     put = partial(etcd.stub("Put"), compression=grpc.Compression.Gzip)
 
     await put(pb.PutRequest(key=b"k", value=bytes(100_000)))
@@ -119,7 +119,7 @@ async def test_health_checks_and_peer_urls_are_served(etcd):
 
 
 @pytest.mark.parametrize("protocol", ["grpc", "json"])
-async def test_a_caller_that_cancels_its_lock_call_leaves_the_queue(etcd, protocol):
+async def test_caller_that_cancels_its_lock_call_leaves_the_queue(etcd, protocol):
     call = getattr(etcd, protocol)
     await call("Lock", name=b"job")
     watch = etcd.stub("Watch")([pb.WatchRequest(create_request={"key": b"job/", "range_end": b"job0"})])
@@ -133,7 +133,7 @@ async def test_a_caller_that_cancels_its_lock_call_leaves_the_queue(etcd, protoc
     assert (left.type, left.kv.key) == (left.DELETE, joined.kv.key)
 
 
-async def test_a_malformed_header_is_not_logged(etcd, caplog):
+async def test_malformed_header_is_not_logged(etcd, caplog):
     url = (await etcd.session.get("/version")).url
     reader, writer = await asyncio.open_connection(url.host, url.port)
 
@@ -144,7 +144,7 @@ async def test_a_malformed_header_is_not_logged(etcd, caplog):
     writer.close()
 
 
-async def test_a_connection_beyond_the_limit_is_closed_and_the_others_go_on(etcd, monkeypatch):
+async def test_connection_beyond_the_limit_is_closed_and_the_others_go_on(etcd, monkeypatch):
     monkeypatch.setattr(port, "CONNECTIONS_MAX", 1)
     await etcd.grpc("Put", key=b"k")
 
@@ -188,7 +188,7 @@ async def test_tls_caller_never_inherits_the_rights_of_the_gateways_certificate(
             assert "requires TLS" in await (await plain.session.get("/version")).text()
 
 
-async def test_an_unprotected_port_beyond_loopback_is_refused(tmp_path, monkeypatch):
+async def test_unprotected_port_beyond_loopback_is_refused(tmp_path, monkeypatch):
     monkeypatch.setattr("aegis_replication._gateway.server.is_loopback", lambda address: False)
     optional = Certificates(tmp_path / "certs").good("node", "g1", client_cert="optional")
 
@@ -198,7 +198,7 @@ async def test_an_unprotected_port_beyond_loopback_is_refused(tmp_path, monkeypa
                 await gateway_of(cluster, tls=tls).__aenter__()
 
 
-async def test_a_sharded_cluster_is_refused():
+async def test_sharded_cluster_is_refused():
     async with aegis.LocalCluster(1, shards=2) as cluster:
         with pytest.raises(ConfigError, match="a single revision order"):
             await gateway_of(cluster).__aenter__()

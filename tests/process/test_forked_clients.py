@@ -76,7 +76,7 @@ def test_every_write_of_parent_children_and_grandchild_counts_once(api: str, is_
 
 
 @pytest.mark.long
-def test_a_grpc_client_works_in_children_unless_the_parent_has_used_grpc() -> None:
+def test_grpc_client_works_in_children_unless_the_parent_has_used_grpc() -> None:
     pytest.importorskip("grpc")
 
     unused = run_program("grpc", "sync", False, transport="grpc")

@@ -18,7 +18,7 @@ HUNG_SECONDS = 60.0
 @pytest.mark.long
 @pytest.mark.tcp_only
 @pytest.mark.usefixtures("small_segments")
-async def test_a_cluster_changes_from_tcp_to_grpc_node_by_node_under_load(cluster_of, loaded) -> None:
+async def test_cluster_changes_from_tcp_to_grpc_node_by_node_under_load(cluster_of, loaded) -> None:
     cluster = cluster_of()
     cluster.start()
     await asyncio.to_thread(cluster.wait_leader)

@@ -23,7 +23,7 @@ def running(command):
 
 
 @pytest.mark.long
-def test_a_killed_node_keeps_the_instances_of_classes_from_a_module_and_a_file(tmp_path):
+def test_killed_node_keeps_the_instances_of_classes_from_a_module_and_a_file(tmp_path):
     clients, peers = addresses(2)
     command = [Path(sys.executable).with_name("aegis"), "node", "start", "--name", "n1", "--data", tmp_path]
     command += ["--listen", clients, "--peers", f"n1={peers}"]

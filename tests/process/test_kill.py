@@ -72,7 +72,7 @@ async def test_nothing_acknowledged_is_lost_to_power_cuts(cluster_of, loaded, fl
 
 
 @pytest.mark.long
-async def test_a_reply_before_the_flush_loses_writes_to_a_power_cut(cluster_of, loaded):
+async def test_reply_before_the_flush_loses_writes_to_a_power_cut(cluster_of, loaded):
     """This shows that the previous test can fail, by using nodes that reply before they flush."""
     cluster = cluster_of(changed="calm,power-cut,reply-before-flush")
     await asyncio.to_thread(start_all, cluster)

@@ -131,7 +131,7 @@ def test_command_inherits_environment_descriptors_and_signal_settings(jobs: Jobs
     assert process.returncode == 9
 
 
-def test_the_command_has_the_terminal_and_gets_its_signals_once(jobs: Jobs) -> None:
+def test_command_has_the_terminal_and_gets_its_signals_once(jobs: Jobs) -> None:
     process, terminal = jobs.start_in_terminal(f"read answer < /dev/tty; echo $answer; exec {REPORT}")
     os.write(terminal, b"yes\n")
     output_lines(2)
@@ -152,7 +152,7 @@ def test_the_command_has_the_terminal_and_gets_its_signals_once(jobs: Jobs) -> N
 
 @long
 @pytest.mark.parametrize("send", [os.kill, os.killpg])
-def test_a_signal_for_aegis_or_its_group_reaches_the_command_once(jobs: Jobs, send: Any) -> None:
+def test_signal_for_aegis_or_its_group_reaches_the_command_once(jobs: Jobs, send: Any) -> None:
     process = jobs.start(f"exec {REPORT}")
     line_of(process)
 
@@ -191,7 +191,7 @@ def test_background_processes_finish_under_the_lock(jobs: Jobs) -> None:
 
 
 @long
-def test_the_exit_code_is_not_0_if_background_processes_are_interrupted(jobs: Jobs) -> None:
+def test_exit_code_is_not_0_if_background_processes_are_interrupted(jobs: Jobs) -> None:
     process = jobs.start("sleep 600 & echo $$")
     shell = int(line_of(process))
     until("the shell's end", lambda: not Path(f"/proc/{shell}").exists())
@@ -263,7 +263,7 @@ def test_no_descendant_outlives_a_killed_lock_command(jobs: Jobs, victim: str) -
 
 
 @long
-def test_a_suspended_job_keeps_the_lock(jobs: Jobs) -> None:
+def test_suspended_job_keeps_the_lock(jobs: Jobs) -> None:
     process = jobs.start(f"echo $$; {UNTIL_RELEASED}", ttl=3)
     shell = int(line_of(process))
 
@@ -294,7 +294,7 @@ def test_suspended_waiter_does_not_block_other_waiters(jobs: Jobs) -> None:
 
 @long
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 130), (signal.SIGKILL, -9)])
-def test_a_signal_ends_the_wait_for_the_lock(jobs: Jobs, number: int, code: int) -> None:
+def test_signal_ends_the_wait_for_the_lock(jobs: Jobs, number: int, code: int) -> None:
     with jobs.db.lock("job"), jobs.db.watch(prefix="locks/") as changes:
         process = jobs.start("echo ran")
         next(changes)

@@ -40,7 +40,7 @@ def single(tmp_path, all_nodes_copied):
         yield cluster.nodes["n1"]
 
 
-def test_a_second_process_on_a_data_directory_is_refused(single):
+def test_second_process_on_a_data_directory_is_refused(single):
     ran = start_node("--name", "n1", "--data", str(single.directory))
 
     assert ran.returncode == 1
@@ -56,7 +56,7 @@ def test_a_second_process_on_a_data_directory_is_refused(single):
         (["--name", "n2"], ("n2", "n1")),
     ],
 )
-def test_a_directory_of_another_cluster_or_node_is_refused(single, words, names):
+def test_directory_of_another_cluster_or_node_is_refused(single, words, names):
     single.terminate()
 
     ran = start_node("--data", str(single.directory), *words)
@@ -67,7 +67,7 @@ def test_a_directory_of_another_cluster_or_node_is_refused(single, words, names)
 
 
 @pytest.mark.usefixtures("all_nodes_copied")
-def test_a_snapshot_of_another_cluster_is_refused(tmp_path):
+def test_snapshot_of_another_cluster_is_refused(tmp_path):
     with LocalProcesses(tmp_path, count=1) as cluster:
         cluster.start()
         cluster.wait_leader()
@@ -88,7 +88,7 @@ def test_a_snapshot_of_another_cluster_is_refused(tmp_path):
         assert cluster.wait_leader() == "n1", "without the strange file it goes on"
 
 
-def test_a_client_of_another_cluster_is_refused(single):
+def test_client_of_another_cluster_is_refused(single):
     with pytest.raises(Refused, match="other"):
         Connection(single.client_address, cluster="other")
 
@@ -104,7 +104,7 @@ def test_port_in_use_gives_a_one_line_error(single, tmp_path):
 
 
 @pytest.mark.long
-def test_python_without_assertions_is_refused(tmp_path):
+def test_node_refuses_to_start_with_assertions_disabled(tmp_path):
     start = [sys.executable, "-O", "-m", "aegis_replication.cli.main", "node", "start", *PORTS]
 
     ran = subprocess.run(

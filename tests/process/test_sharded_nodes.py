@@ -109,7 +109,7 @@ async def test_decommissioning_moves_shards_to_the_remaining_node(
         assert await cluster.client().count() == 40
 
 
-async def test_a_sixth_node_is_a_learner_of_the_catalog() -> None:
+async def test_sixth_node_is_a_learner_of_the_catalog() -> None:
     async with aegis.LocalCluster(4, shards=1, timeout=HUNG_SECONDS) as cluster:
         added = [await cluster.add_node(), await cluster.add_node()]
 

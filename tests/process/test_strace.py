@@ -161,7 +161,7 @@ def _strace() -> None:
 
 
 @pytest.mark.parametrize("changed", ["calm", *long("calm,aside")])
-async def test_a_majority_has_flushed_before_each_reply_is_sent(cluster_of, tmp_path, changed):
+async def test_majority_has_flushed_before_each_reply_is_sent(cluster_of, tmp_path, changed):
     cluster = cluster_of(changed=changed, options=("--loop", "asyncio"))
 
     assert await asyncio.to_thread(replies_too_early, cluster, tmp_path) == []

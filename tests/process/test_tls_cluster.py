@@ -165,7 +165,7 @@ def test_invalid_clients_and_replayed_traffic_change_nothing(alone):
     until(lambda: "refused 127.0.0.1: this port requires TLS" in node.log_path.read_text())
 
 
-def test_pages_need_a_certificate_and_probes_do_not(alone):
+def test_status_and_metrics_need_a_certificate_but_probes_do_not(alone):
     cluster, node, certs = alone
 
     renewed = certs.authority.issue("node", "n1", days=9, renew=True)
@@ -183,7 +183,7 @@ def test_pages_need_a_certificate_and_probes_do_not(alone):
     assert [fetch(node, "/v1/status", ca)[0] for ca in (None, certs.ca)] == [400, 403]
 
 
-def test_commands_work_beside_idle_and_slow_connections_and_all_files_are_private(alone):
+def test_commands_work_despite_slow_connections_and_node_files_are_owner_only(alone):
     cluster, node, _ = alone
     target = ["--endpoints", cluster.endpoints, "--tls-cert", cluster.tls.cert]
     bench = "bench kv --clients 2 --keys 8 --value-bytes 99000 --seconds 0.1 --warmup-seconds 0 --allow-memory"
@@ -233,7 +233,7 @@ async def test_ca_and_all_certificates_are_rotated_under_load(cluster_of, loaded
 
 
 @pytest.mark.long
-async def test_a_running_cluster_turns_tls_on_node_by_node(cluster_of, loaded, tmp_path):
+async def test_running_cluster_turns_tls_on_node_by_node(cluster_of, loaded, tmp_path):
     cluster, certs = cluster_of(), Certificates(tmp_path / "certs")
     cluster.start()
 
@@ -310,7 +310,7 @@ def test_sighup_reloads_certificates_without_stopping_the_node(alone):
 
 
 @pytest.mark.long
-def test_a_closed_terminal_stops_a_node_cleanly(cluster_of):
+def test_closed_terminal_stops_a_node_cleanly(cluster_of):
     window, terminal = os.openpty()
     attach = "import os, sys; os.dup2(os.open(sys.argv[1], os.O_RDWR), 0); os.execv(sys.argv[2], sys.argv[2:])"
     cluster = cluster_of(count=1, prefix=(sys.executable, "-c", attach, os.ttyname(terminal)))
@@ -324,7 +324,7 @@ def test_a_closed_terminal_stops_a_node_cleanly(cluster_of):
 
 
 @pytest.mark.parametrize("shards", [None, pytest.param(2, marks=pytest.mark.long)])
-async def test_a_nodes_certificate_is_an_admin_from_its_join_until_its_removal(cluster_of, shards):
+async def test_node_certificate_has_admin_rights_only_while_the_node_is_a_member(cluster_of, shards):
     cluster = cluster_of(count=1, tls=True, sharding=local_sharding(shards, 1))
     cluster.start()
     url, node = cluster.url, cluster.add("n2")

@@ -126,7 +126,7 @@ def released_source(tmp_path) -> Path:
 
 @pytest.mark.long
 @pytest.mark.tcp_only
-async def test_a_released_cluster_gains_watches_and_locks_by_a_rolling_upgrade(released_source, tmp_path, loaded):
+async def test_released_cluster_gains_watches_and_locks_by_a_rolling_upgrade(released_source, tmp_path, loaded):
     with LocalProcesses(tmp_path / "cluster", environment={"PYTHONPATH": str(released_source)}) as cluster:
         await asyncio.to_thread(start_all, cluster)
 

@@ -25,7 +25,7 @@ def say(line: str) -> None:
 
 
 @pytest.mark.usefixtures("all_nodes_copied")
-async def test_a_cluster_stays_linearizable_under_kills_pauses_and_partitions(tmp_path):
+async def test_cluster_stays_linearizable_under_kills_pauses_and_partitions(tmp_path):
     schedule = [
         Fault("partition", 0.5, 1.0, 0, 1, False, "halves"),
         Fault("pause", 1.0, 1.5, 0, 2, True),
@@ -195,7 +195,7 @@ async def test_watches_and_locks_hold_while_nodes_and_clients_are_killed_and_pau
 
 
 @pytest.mark.long
-async def test_a_flood_that_fills_the_history_does_not_count_as_unbounded_growth(tmp_path):
+async def test_write_flood_is_not_reported_as_unbounded_growth(tmp_path):
     plan = VerifyPlan(seconds=5.0, faults=("flood",), seed=SEED, workload="lock", clients=2, keys=1)
 
     report, _ = await verify(plan, tmp_path / "cluster", say, faults=[Fault("flood", 1.0, 3.5, 1, 2, True)])

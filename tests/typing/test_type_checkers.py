@@ -75,7 +75,7 @@ def findings(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFa
     return [each._replace(path=pages.get(each.path, each.path)) for each in found]
 
 
-def test_exactly_the_misuses_are_rejected(findings: list[Finding]) -> None:
+def test_type_checkers_reject_exactly_the_marked_lines(findings: list[Finding]) -> None:
     lines = MISUSES.read_text(encoding="utf-8").splitlines()
 
     wrong = {number for number, line in enumerate(lines, 1) if line.endswith("# wrong")}

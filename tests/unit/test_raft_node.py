@@ -143,7 +143,7 @@ async def test_another_node_leads_when_the_leader_stops() -> None:
         assert leader.leader is None
 
 
-async def test_a_node_that_was_stopped_starts_again_on_its_directory(tmp_path: Path) -> None:
+async def test_node_that_was_stopped_starts_again_on_its_directory(tmp_path: Path) -> None:
     node = RaftNode(RaftConfig(node_id="solo"), tmp_path, cluster="solo")
     async with node:
         await node.wait_leader()

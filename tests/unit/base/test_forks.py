@@ -54,7 +54,7 @@ def open_files() -> str:
 
 
 @pytest.mark.parametrize("own_thread", [False, True])
-async def test_a_child_keeps_neither_the_directory_nor_the_ports(tmp_path: Path, own_thread: bool) -> None:
+async def test_child_keeps_neither_the_directory_nor_the_ports(tmp_path: Path, own_thread: bool) -> None:
     peers, listen = addresses(2)
     options = {"peers": {"n1": peers}, "listen": listen, "own_thread": own_thread, "timeout": 60.0}
     db = aegis.open(tmp_path, **options)
@@ -118,7 +118,7 @@ async def test_using_the_parents_raft_node_in_a_child_raises() -> None:
             assert f"opened in process {os.getpid()}, and this process was forked from it" in said
 
 
-def test_a_child_may_open_a_database_of_its_own(tmp_path: Path) -> None:
+def test_child_may_open_a_database_of_its_own(tmp_path: Path) -> None:
     with sync.open(tmp_path / "parent") as db:
         db.put("k", "v")
 

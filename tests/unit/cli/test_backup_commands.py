@@ -28,7 +28,7 @@ def backup(tmp_path_factory: pytest.TempPathFactory):
 
 
 @pytest.mark.parametrize("words", [("backup",), ("snapshot", "save")])
-def test_a_backup_without_a_cluster_is_unavailable_and_leaves_no_file(aegis, tmp_path, words):
+def test_backup_without_a_cluster_is_unavailable_and_leaves_no_file(aegis, tmp_path, words):
     ran = aegis(*words, str(tmp_path / "b"), "--endpoints", NOBODY, "--timeout", "0.5")  # not an hour
 
     assert ran.code == exit_codes.UNAVAILABLE, ran.err

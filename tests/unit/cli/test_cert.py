@@ -49,7 +49,7 @@ def test_cert_commands_write_owner_only_files_and_renewal_keeps_hosts(aegis, tmp
         ("client n1 --renew", "not the certificate of client n1"),
     ],
 )
-def test_a_refused_command_writes_nothing(aegis, certs, words, said):
+def test_refused_command_writes_nothing(aegis, certs, words, said):
     before = {path: path.read_bytes() for path in Path().rglob("*.*")}
 
     ran = aegis("cert", *words.split())
@@ -121,7 +121,7 @@ def test_public_address_needs_required_tls_or_insecure():
         load_config(flags={"node.tls": "require"}, environment={})
 
 
-def test_the_expiry_of_the_authority_includes_intermediates(tmp_path):
+def test_expiry_of_the_authority_includes_intermediates(tmp_path):
     middle = external(tmp_path / "middle.crt", "CN=middle", external(tmp_path / "ca.crt", "CN=root"), until=2150)
 
     loaded = Credentials(Tls(external(tmp_path / "n1.crt", "CN=n1,OU=aegis-node", middle)), "n1").current()
@@ -130,14 +130,14 @@ def test_the_expiry_of_the_authority_includes_intermediates(tmp_path):
 
 
 @pytest.mark.parametrize("extensions", [[], [x509.SubjectKeyIdentifier(b"12345")]])
-def test_an_intermediate_with_any_key_identifier_issues_valid_certificates(tmp_path, extensions):
+def test_intermediate_with_any_key_identifier_issues_valid_certificates(tmp_path, extensions):
     external(tmp_path / "ca.crt", "CN=middle", external(tmp_path / "root.crt", "CN=root"), extensions=extensions)
 
     assert Credentials(Certificates(tmp_path).good("node", "n1"), "n1").current().expiries
 
 
 @pytest.mark.parametrize(("role", "allowed"), [("node", x509.OID_CLIENT_AUTH), ("client", x509.OID_SERVER_AUTH)])
-def test_a_certificate_that_nodes_would_refuse_is_not_saved(tmp_path, role, allowed):
+def test_certificate_that_nodes_would_refuse_is_not_saved(tmp_path, role, allowed):
     external(tmp_path / "ca.crt", "CN=root", extensions=[x509.ExtendedKeyUsage([allowed])])
 
     with pytest.raises(ConfigError, match=f"can't issue a valid {role} certificate .*purpose"):
@@ -158,7 +158,7 @@ def test_pem_files_load_despite_encoding_whitespace_and_concatenation(certs, enc
     assert Certificates(Path("certs")).good("client", "bob").cert.exists()
 
 
-def test_a_pem_file_that_cannot_be_converted_is_refused_with_its_encoding(certs, monkeypatch):
+def test_pem_file_that_cannot_be_converted_is_refused_with_its_encoding(certs, monkeypatch):
     monkeypatch.delattr("os.memfd_create", raising=False)
     certs.ca.write_text(certs.ca.read_text(), "utf-16")
 

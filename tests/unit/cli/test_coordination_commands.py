@@ -51,7 +51,7 @@ def test_export_keeps_ttls_and_omits_leased_keys(aegis: Any, served: sync.Client
     assert aegis("kv", "watch", "--since", changes.cursor).code == 5
 
 
-def test_a_user_locks_and_watches_only_within_its_prefix(aegis_cluster_sync: sync.LocalCluster) -> None:
+def test_user_locks_and_watches_only_within_its_prefix(aegis_cluster_sync: sync.LocalCluster) -> None:
     admin = aegis_cluster_sync.client()
     admin.add_user("root", "admin")
     db = aegis_cluster_sync.client(token=admin.add_user("shop", "write", prefix="shop/"))
@@ -93,7 +93,7 @@ def test_kv_watch_has_a_timeout_only_if_one_is_given(
     assert watch.call_args.kwargs["timeout"] == timeout
 
 
-def test_an_interrupted_start_stops_a_blocking_mirror(served: sync.Client) -> None:
+def test_interrupted_start_stops_a_blocking_mirror(served: sync.Client) -> None:
     mirror, call = served.mirror("cfg/"), LoopThread.call
     interruptions = [KeyboardInterrupt()]
 

@@ -40,7 +40,7 @@ def test_output_follows_a_symlink_and_is_owner_only(aegis, served, command):
 
 
 @pytest.mark.parametrize("command", ["backup", "snapshot save", "crdt export", "verify --history", "simulate --record"])
-def test_a_dash_is_refused_where_the_output_must_be_a_file(aegis, served, command):
+def test_dash_is_refused_where_the_output_must_be_a_file(aegis, served, command):
     ran = aegis(*(f"{command}=-" if "--" in command else f"{command} -- -").split())
 
     assert ran.code != exit_codes.OK
@@ -59,7 +59,7 @@ def test_dash_means_stdout_for_commands_that_default_to_it(aegis, served, comman
 
 
 @pytest.mark.parametrize("command", [*WRITERS, "config init"])
-def test_a_bare_dash_never_names_a_file(aegis, served, command):
+def test_bare_dash_never_names_a_file(aegis, served, command):
     """Whether the parser takes a bare dash for an option depends on the version of cyclopts."""
     served.put("k", "v")
 
@@ -88,7 +88,7 @@ def test_history_is_saved_through_a_dangling_symlink():
     ],
     ids=lambda command: command.partition(" --")[0],
 )
-def test_a_fifo_is_refused_where_a_regular_file_is_needed(aegis, command):
+def test_fifo_is_refused_where_a_regular_file_is_needed(aegis, command):
     os.mkfifo("fifo")
 
     ran = aegis(*command.split(), "fifo")
@@ -105,7 +105,7 @@ def test_export_rejects_a_dev_fd_path(aegis):
     assert "give a regular file" in ran.err
 
 
-def test_a_failed_write_leaves_only_the_old_file():
+def test_failed_write_leaves_only_the_old_file():
     Path("file").write_text("old")
 
     with pytest.raises(KeyboardInterrupt), atomic_output("file"):
@@ -147,7 +147,7 @@ def test_reading_a_value_stops_at_the_limit(aegis, monkeypatch, command):
         assert huge.buffer.raw.tell() == (8 << 20) + 1
 
 
-def test_a_huge_configuration_is_refused(aegis):
+def test_huge_configuration_is_refused(aegis):
     Path("huge").write_text(("#" * 9999 + "\n") * 500)
 
     assert "over the limit" in aegis("config", "check", "huge").err

@@ -58,7 +58,7 @@ def test_shard_count_with_range_sharding_gives_a_warning(aegis, file):
 
 
 @pytest.mark.parametrize("name", ["tls_cert", "join_token_file", "data"])
-def test_a_relative_path_is_sought_in_the_working_directory_then_beside_the_file(file, name):
+def test_relative_path_is_sought_in_the_working_directory_then_beside_the_file(file, name):
     file.write_text(f'[node]\n{name} = "x"')
     Path("etc/x").touch()
 
@@ -69,7 +69,7 @@ def test_a_relative_path_is_sought_in_the_working_directory_then_beside_the_file
     assert getattr(flagged.node, name) == getattr(load_config(file).node, name) == "x"
 
 
-def test_a_new_data_directory_stays_in_the_working_directory(file):
+def test_new_data_directory_stays_in_the_working_directory(file):
     file.write_text(f'{BOOTSTRAP}[node]\ndata = "x"')
     Path("etc/x").mkdir()
 
@@ -89,7 +89,7 @@ def test_omitted_cluster_and_node_names_come_from_the_data_directory(file):
 
 
 @pytest.mark.parametrize("served", [None, 2], indirect=True)
-async def test_a_joining_node_takes_the_name_of_the_cluster(served, file):
+async def test_joining_node_takes_the_name_of_the_cluster(served, file):
     flags = {"cluster.node_id": "n2", "cluster.join": os.environ["AEGIS_ENDPOINTS"]}
     ports = {"node.listen": "127.0.0.1:0", "node.peer_listen": "127.0.0.1:0"}
 

@@ -90,7 +90,7 @@ def test_each_shard_is_recovered_from_its_own_best_survivor(aegis, tmp_path):
 
 
 @pytest.mark.parametrize("lagging", ["shard", "catalog"])
-def test_a_survivor_that_has_seen_half_of_a_split_keeps_all_keys(aegis, tmp_path, lagging):
+def test_recovery_from_a_half_finished_split_keeps_all_keys(aegis, tmp_path, lagging):
     async def split():
         async with LocalCluster(3, shards=1, directory=tmp_path, seed=1) as cluster:
             await fill(db := cluster.client())
@@ -161,7 +161,7 @@ def test_recovery_requires_abandon_for_shards_without_a_survivor(aegis, tmp_path
     assert run(read_and_write(tmp_path, "n1", "n2")).keys() == {k for k in KEYS if shards.shard_for_key(k).id != 4}
 
 
-def test_a_recovery_that_is_needless_or_mistaken_changes_nothing(aegis, tmp_path):
+def test_recovery_that_is_needless_or_mistaken_changes_nothing(aegis, tmp_path):
     run(store(tmp_path, nodes=3, shards=1))
     assert recover(aegis, "n3").code == exit_codes.OK
     before = files_in(tmp_path)
@@ -175,7 +175,7 @@ def test_a_recovery_that_is_needless_or_mistaken_changes_nothing(aegis, tmp_path
     assert files_in(tmp_path) == before
 
 
-def test_a_lone_survivor_settles_transactions_takes_new_nodes_and_refuses_old_ones(aegis, tmp_path, monkeypatch):
+def test_lone_survivor_settles_transactions_takes_new_nodes_and_refuses_old_ones(aegis, tmp_path, monkeypatch):
     async def leave_locks():
         async with LocalCluster(3, shards=2, directory=tmp_path, seed=1) as cluster:
             batch = cluster.client().batch()
@@ -203,7 +203,7 @@ def test_a_lone_survivor_settles_transactions_takes_new_nodes_and_refuses_old_on
 
 
 @pytest.mark.long
-def test_an_interrupted_recovery_can_be_repeated(aegis, tmp_path, monkeypatch):
+def test_interrupted_recovery_can_be_repeated(aegis, tmp_path, monkeypatch):
     def then_fail(work):
         def step(*arguments):
             work(*arguments)

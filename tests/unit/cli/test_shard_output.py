@@ -23,7 +23,7 @@ def status(node: str, leader: str | None, **others: object) -> dict:
     return {"node": node, "address": "", "groups": {"2": replica | others}}
 
 
-def test_the_map_shows_a_move_and_a_missing_copy(capsys):
+def test_map_shows_a_move_and_a_missing_copy(capsys):
     shard = replace(SHARD, voters=("n4", "n2", "n3"), copies=("n1", "n2"))
     move = MoveRow(2, ("n1",), ("n4",), "n1 is leaving", 500, 2000)
 
@@ -52,7 +52,7 @@ def test_each_planned_step_starts_from_the_previous_placement():
     ]
 
 
-def test_a_shard_has_no_leader_only_if_neither_nodes_nor_catalog_know_one():
+def test_shard_has_no_leader_only_if_neither_nodes_nor_catalog_know_one():
     unled = replace(WELL, shards=(replace(SHARD, leader=None),))
 
     assert not list(shard_problems([status("n1", "n1")], unled))

@@ -61,7 +61,7 @@ async def test_read_ahead_is_bounded_and_in_order():
     assert parsed <= 5000 + (BATCHES_MAX + 1) * BATCH_ITEMS_MAX
 
 
-async def test_the_loop_runs_while_an_output_pipe_is_full(pipe):
+async def test_loop_runs_while_an_output_pipe_is_full(pipe):
     source, sink = pipe
     data = bytes(range(256)) * 8192
 

@@ -16,7 +16,7 @@ from tests.support.free_ports import addresses
 
 
 @pytest.mark.parametrize(("transport", "scheme"), [("tcp", "aegis"), ("grpc", "grpc")])
-async def test_a_client_connected_before_bootstrap_refuses_a_new_cluster(transport: Any, scheme: str) -> None:
+async def test_client_connected_before_bootstrap_refuses_a_new_cluster(transport: Any, scheme: str) -> None:
     if transport == "grpc":
         pytest.importorskip("grpc")
     listen, hidden, first, second = addresses(4)
@@ -38,7 +38,7 @@ async def test_a_client_connected_before_bootstrap_refuses_a_new_cluster(transpo
 
 
 @pytest.mark.usefixtures("small_segments")
-async def test_a_client_survives_a_restart_and_is_refused_after_a_restore(tmp_path: Path) -> None:
+async def test_client_survives_a_restart_and_is_refused_after_a_restore(tmp_path: Path) -> None:
     (listen,) = addresses(1)
     shards = aegis.Sharding(strategy="range", replication_factor=1)
     async with aegis.connect(listen, timeout=60) as db:

@@ -162,7 +162,7 @@ async def test_every_write_method_rejects_a_lossy_value(db: aegis.Client) -> Non
     assert await db.count() == 0
 
 
-async def test_cas_can_expect_a_value_that_could_not_be_written(db: aegis.Client) -> None:
+async def test_cas_accepts_a_lossy_expected_value(db: aegis.Client) -> None:
     logins = db.collection("l/", Login)
     await db.put("l/1", '{"password":"a"}')
 
@@ -353,7 +353,7 @@ def test_pydantic_validation_applies_inside_other_classes(kind: Any, valid: byte
     assert reading.value.field == writing.value.field == path
 
 
-def test_a_missing_field_of_a_nested_pydantic_dataclass_gets_its_default() -> None:
+def test_missing_field_of_a_nested_pydantic_dataclass_gets_its_default() -> None:
     assert loaded(around(Line), b'{"item":{"code":"cmVk"}}').item == Line(b"red", quantity=1)
     assert loaded(around(Period), b'{"item":{"start":1}}').item.notes == []
     with pytest.raises(aegis.InvalidValue, match=r"field 'item\.start'.*required"):
@@ -367,7 +367,7 @@ def test_a_missing_field_of_a_nested_pydantic_dataclass_gets_its_default() -> No
     ("hint", "given", "expected"),
     [(Sequence[int], (1, 2), [1, 2]), (dict[str, Sequence[int]] | None, {"a": ()}, {"a": []})],
 )
-def test_a_tuple_in_a_sequence_field_comes_back_as_a_list(hint, given, expected):
+def test_tuple_in_a_sequence_field_comes_back_as_a_list(hint, given, expected):
     assert loaded(hint, stored(hint, given)) == expected
     for kind in (around(hint), pydantic.create_model("Model", item=(hint, ...))):
         assert loaded(kind, stored(kind, kind(item=given))).item == expected

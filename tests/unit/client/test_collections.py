@@ -123,7 +123,7 @@ async def test_plain_and_nested_types_round_trip(db: aegis.Client) -> None:
         assert await values.get_entry("1") == aegis.Entry("1", value, version), kind
 
 
-async def test_an_invalid_stored_value_raises_an_error_that_names_key_and_field(db: aegis.Client) -> None:
+async def test_invalid_stored_value_raises_an_error_that_names_key_and_field(db: aegis.Client) -> None:
     for kind, stored, path in [
         (Order, '{"item": "cup", "quantity": "secret"}', "quantity"),
         (Order, "{}", "item"),
@@ -144,7 +144,7 @@ async def test_an_invalid_stored_value_raises_an_error_that_names_key_and_field(
         assert "secret" not in str(raised.value)
 
 
-async def test_a_value_that_readers_could_not_load_is_not_written(db: aegis.Client) -> None:
+async def test_value_that_readers_could_not_load_is_not_written(db: aegis.Client) -> None:
     changed = Line(quantity=1)
     changed.quantity = 0
     for kind, value, reason in [
@@ -176,7 +176,7 @@ async def test_old_values_load_and_compare_after_a_field_with_a_default_is_added
     assert await old.get_many(["1", "2"]) == [Order("pot"), None]
 
 
-async def test_cas_requires_all_its_expectations(db: aegis.Client) -> None:
+async def test_cas_checks_both_expected_value_and_version(db: aegis.Client) -> None:
     numbers = db.collection("n/", int)
     assert await numbers.cas("a", 1, expect=0) == aegis.Swap(False, 0)
     version = (await numbers.cas("a", 0, expect_version=0)).version
@@ -248,7 +248,7 @@ async def test_batches_transactions_and_snapshots_span_collections(db: aegis.Cli
     assert (await orders.get("2"), await stock.get("cup")) == (Order("pot"), 6)
 
 
-async def test_a_watch_continues_after_an_invalid_value_and_resumes_at_a_cursor(db: aegis.Client) -> None:
+async def test_watch_continues_after_an_invalid_value_and_resumes_at_a_cursor(db: aegis.Client) -> None:
     orders = db.collection("o/", Order)
     await orders.put("1", Order("cup"))
 
@@ -269,7 +269,7 @@ async def test_a_watch_continues_after_an_invalid_value_and_resumes_at_a_cursor(
         db.collection("other/", Order).watch(since=last.cursor)
 
 
-async def test_a_mirror_returns_fresh_objects_and_survives_an_invalid_value(db: aegis.Client) -> None:
+async def test_mirror_returns_fresh_objects_and_survives_an_invalid_value(db: aegis.Client) -> None:
     orders = db.collection("o/", Order)
     await orders.put("1", Order("cup"))
     await db.put("o/2", "broken")
@@ -285,7 +285,7 @@ async def test_a_mirror_returns_fresh_objects_and_survives_an_invalid_value(db: 
         assert mirror == {"1": Order("cup"), "2": Order("pot")}
 
 
-async def test_a_codec_replaces_json_and_its_errors_name_the_key(db: aegis.Client) -> None:
+async def test_codec_replaces_json_and_its_errors_name_the_key(db: aegis.Client) -> None:
     orders = db.collection("o/", Order, codec=MessagePack())
     await db.put("o/2", "{}")
 
@@ -316,7 +316,7 @@ async def test_invalid_collection_arguments_raise_a_descriptive_error(db: aegis.
             call()
 
 
-def test_a_blocking_collection_runs_the_codec_in_the_calling_thread() -> None:
+def test_blocking_collection_runs_the_codec_in_the_calling_thread() -> None:
     threads = set()
 
     class Recording(MessagePack):

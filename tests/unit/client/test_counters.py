@@ -93,7 +93,7 @@ async def test_concurrent_increments_count_once_in_each_ttl_window(cluster, db):
 
 
 @story
-async def test_an_increment_with_a_ttl_of_an_existing_key_is_one_command(cluster, db):
+async def test_increment_with_a_ttl_of_an_existing_key_is_one_command(cluster, db):
     await db.increment("k", ttl=60)
     cluster.commands.clear()
 
@@ -129,7 +129,7 @@ async def test_batches_and_transactions_match_a_model_of_values_and_ttls(cluster
 
 
 @story
-async def test_a_batch_of_many_new_counters_takes_two_attempts(cluster, db):
+async def test_batch_of_new_counters_with_ttl_needs_only_two_attempts(cluster, db):
     batch = db.batch()
     for number in range(50):
         batch.increment(f"{{t}}{number}", ttl=60)
@@ -139,7 +139,7 @@ async def test_a_batch_of_many_new_counters_takes_two_attempts(cluster, db):
     assert sum(type(each) is Batch for each in cluster.commands) == 2
 
 
-async def test_a_failed_condition_stops_an_increment_with_a_ttl(aegis_cluster):
+async def test_failed_condition_stops_an_increment_with_a_ttl(aegis_cluster):
     db = aegis_cluster.client()
 
     done = await db.batch().require("a", expect_version=0).require("b", expect="1").increment("k", ttl=60).commit()
@@ -147,7 +147,7 @@ async def test_a_failed_condition_stops_an_increment_with_a_ttl(aegis_cluster):
     assert (done.succeeded, done.failed, await db.get("k")) == (False, 1, None)
 
 
-async def test_a_transaction_increments_across_the_whole_range_of_64_bits(aegis_cluster):
+async def test_transaction_increments_across_the_whole_range_of_64_bits(aegis_cluster):
     db = aegis_cluster.client()
     await db.put("k", str(-(2**63)), ttl=1000)
 
@@ -179,7 +179,7 @@ def test_increment_times_out_if_its_key_is_repeatedly_created_and_deleted():
 
 
 @story
-async def test_a_failed_condition_is_not_reported_as_committed_while_a_voter_lags(cluster, db):
+async def test_failed_condition_is_not_reported_as_committed_while_a_voter_lags(cluster, db):
     await db.put(cluster.a, "1")
     db._shards.layouts.groups[2].wait_shown = pytest.fail
 

@@ -27,7 +27,7 @@ async def result_of(value: Any) -> Any:
 
 @pytest.mark.parametrize("shards", [None, 2])
 @pytest.mark.parametrize("api", [aegis, sync], ids=["async", "blocking"])
-async def test_a_dropped_client_is_closed_with_its_last_handle(api: Any, shards: int | None) -> None:
+async def test_dropped_client_is_closed_with_its_last_handle(api: Any, shards: int | None) -> None:
     async def use_and_drop(address: str) -> None:
         for make, use in HANDLES:
             db = api.connect(address, timeout=60)

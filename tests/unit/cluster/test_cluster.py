@@ -123,7 +123,7 @@ async def test_transaction_coordinator_commits_its_operations(aegis_cluster: Loc
     assert [item and item.value for item in await db.get_many(["a", "b"])] == [b"2", b"new"]
 
 
-async def test_a_rolled_back_transaction_writes_nothing(aegis_cluster: LocalCluster) -> None:
+async def test_rolled_back_transaction_writes_nothing(aegis_cluster: LocalCluster) -> None:
     db = aegis_cluster.client()
     coordinator = TransactionCoordinator(db)
     tx = await coordinator.begin()

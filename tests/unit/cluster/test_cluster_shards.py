@@ -79,7 +79,7 @@ async def test_move_and_rebalance_support_dry_run_progress_and_events(local: Loc
 
 
 @story
-async def test_a_node_is_drained_resumed_and_decommissioned(local: LocalCluster, cluster: Cluster) -> None:
+async def test_node_is_drained_resumed_and_decommissioned(local: LocalCluster, cluster: Cluster) -> None:
     node, keys = local.leader, [f"k{n}" for n in range(12)]
     for key in keys:
         await cluster.client.increment(key)

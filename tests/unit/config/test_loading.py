@@ -175,7 +175,7 @@ def test_variable_missing_an_underscore_is_rejected_but_unrelated_ones_are_ignor
         load(tmp_path, environment={"AEGIS_RAFT_HEARTBEAT_INTERVAL": "20"})
 
 
-def test_the_process_environment_is_read_by_default(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_process_environment_is_read_by_default(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("AEGIS_NODE__DATA", "elsewhere")
 
     assert load_config().node.data == "elsewhere"

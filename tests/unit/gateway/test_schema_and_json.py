@@ -63,7 +63,7 @@ async def test_json_objects_are_split_correctly_at_any_chunk_boundary():
 
 
 @pytest.mark.parametrize("body", [b"[" * 100_001, b'{"key": "' + b"A" * 2**22], ids=["parts", "bytes"])
-async def test_an_oversized_object_is_refused_before_it_ends(body):
+async def test_oversized_object_is_refused_before_it_ends(body):
     with pytest.raises(EtcdError, match="too large"):
         await split(body)
 
@@ -97,7 +97,7 @@ def test_decompression_stops_at_the_size_limit():
 
 
 @pytest.mark.filterwarnings("ignore::FutureWarning")
-def test_fields_of_any_type_give_a_request_or_a_clear_error():
+def test_json_field_of_any_type_parses_or_raises_invalid_argument():
     random, verdicts = Random(1), set()
     values = [
         "null",

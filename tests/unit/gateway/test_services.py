@@ -102,7 +102,7 @@ def in_virtual_time(test):
 
 
 @in_virtual_time
-async def test_a_range_read_in_pages_equals_one_read_at_once(call, monkeypatch):
+async def test_range_read_in_pages_equals_one_read_at_once(call, monkeypatch):
     for number in range(30):
         await call("Put", key=b"%d" % (number * 7 % 20), value=b"%d" % (number % 4))
     options = {}, {"limit": 3, "revision": 15}, {"limit": 9, "sort_order": 2, "sort_target": 4, "keys_only": True}
@@ -146,7 +146,7 @@ async def test_unread_watch_stream_has_bounded_memory_and_loses_no_events(call, 
 
 
 @in_virtual_time
-async def test_a_large_change_for_many_watches_of_a_stream_is_read_once(call, monkeypatch):
+async def test_large_change_for_many_watches_of_a_stream_is_read_once(call, monkeypatch):
     watcher = await call.watch(*[ALL] * 20)
     reads = record_calls(monkeypatch, backend.Backend, "read")
 
@@ -171,7 +171,7 @@ async def test_watches_of_one_key_share_one_poll_which_ends_with_the_last_of_the
 
 
 @in_virtual_time
-async def test_many_idle_watches_need_few_polls_and_their_progress_few_reads(call, monkeypatch):
+async def test_idle_watches_share_polls_and_progress_reads(call, monkeypatch):
     polls, reads = (record_calls(monkeypatch, backend.Backend, name) for name in ("poll", "read"))
     watcher = await call.watch({"key": b"leader"}, *({"key": b"service/%d" % each} for each in range(500)))
     await call.db.put("other", "")
@@ -186,7 +186,7 @@ async def test_many_idle_watches_need_few_polls_and_their_progress_few_reads(cal
 
 
 @in_virtual_time
-async def test_a_bulk_delete_ends_only_the_watches_of_its_keys_on_a_shared_feed(call, monkeypatch):
+async def test_bulk_delete_ends_only_the_watches_of_its_keys_on_a_shared_feed(call, monkeypatch):
     monkeypatch.setattr(feeds, "EXACT_FEEDS_MAX", 2)
     await call("Txn", success=[{"request_put": {"key": b"m%d" % each}} for each in range(30)])
     await call.db._write(LimitHistory(rows_max=16), None, None)
@@ -201,7 +201,7 @@ async def test_a_bulk_delete_ends_only_the_watches_of_its_keys_on_a_shared_feed(
 
 
 @in_virtual_time
-async def test_an_idle_watch_survives_compactions_before_progress_a_failover_and_its_cancellation(call, monkeypatch):
+async def test_idle_watch_survives_compactions_and_a_failover(call, monkeypatch):
     async def compact():
         revisions = [await call.db.put("other", "") for _ in range(3)]
         await call("Compact", revision=revisions[-1])
@@ -305,7 +305,7 @@ def test_each_watch_gets_complete_revisions_in_order_before_progress_reports(see
 
 
 @in_virtual_time
-async def test_a_stream_limits_its_watches_and_reports_compaction_and_progress(call, monkeypatch):
+async def test_stream_limits_its_watches_and_reports_compaction_and_progress(call, monkeypatch):
     monkeypatch.setattr(watches, "WATCHES_MAX", 1)
     monkeypatch.setattr(watches, "PROGRESS_SECONDS", 1)
     quiet = await call.watch({"key": b"quiet", "progress_notify": True}, ALL)
@@ -338,7 +338,7 @@ async def test_without_a_majority_each_call_fails_or_waits_as_in_etcd(call, monk
 
 
 @in_virtual_time
-async def test_a_caller_has_the_rights_of_its_token(call, monkeypatch):
+async def test_caller_has_the_rights_of_its_token(call, monkeypatch):
     assert await call("Authenticate", name="shop", password="x") == statuses.AUTH_DISABLED
     root, shop = await call.db.add_user("root", "admin"), await call.db.add_user("shop", "write", prefix="s/")
     await call("LeaseGrant", root, ID=1, TTL=60)
@@ -360,7 +360,7 @@ async def test_a_caller_has_the_rights_of_its_token(call, monkeypatch):
 
 
 @in_virtual_time
-async def test_a_token_that_cannot_be_sent_is_ignored_until_the_cluster_has_users(call, monkeypatch):
+async def test_token_that_cannot_be_sent_is_ignored_until_the_cluster_has_users(call, monkeypatch):
     def connect(token):
         if token == "u" * 40:
             raise Refused("the token would cross the network unencrypted")
@@ -418,7 +418,7 @@ async def test_locks_are_granted_in_order_with_the_go_clients_key_names(call, mo
 
 
 @in_virtual_time
-async def test_a_lock_without_a_lease_gets_one_and_an_unknown_lease_is_refused(call, monkeypatch):
+async def test_lock_without_a_lease_gets_one_and_an_unknown_lease_is_refused(call, monkeypatch):
     key = (await call("Lock", name=b"job")).key
 
     assert (await call("LeaseTimeToLive", ID=int(key[4:], 16))).grantedTTL == 60
@@ -441,7 +441,7 @@ async def test_waiter_with_an_expired_lease_fails_and_later_waiters_keep_waiting
 
 
 @in_virtual_time
-async def test_a_call_cancelled_at_any_step_leaves_the_queue_but_keeps_a_lock_held_before(call, monkeypatch):
+async def test_cancelled_lock_call_leaves_the_queue_but_keeps_an_already_held_lock(call, monkeypatch):
     await queue_up(call, "Lock", 1)
     await call("LeaseGrant", ID=2, TTL=600)
 
@@ -477,7 +477,7 @@ async def test_lock_waiters_survive_an_outage_and_cancelled_ones_leave_the_queue
 
 
 @in_virtual_time
-async def test_the_late_cleanup_of_a_cancelled_call_does_not_release_the_lock_of_its_retry(call, monkeypatch):
+async def test_late_cleanup_of_a_cancelled_call_does_not_release_the_lock_of_its_retry(call, monkeypatch):
     other_gateway, connected = Gateway(call.cluster), asyncio.Event()
     async with other_gateway.api._backends.use("") as cut_off:
         write = cut_off.write
@@ -545,7 +545,7 @@ class Observer:
 
 
 @in_virtual_time
-async def test_an_observer_sees_each_value_of_each_leader_also_after_an_outage(call, monkeypatch):
+async def test_observer_sees_each_value_of_each_leader_also_after_an_outage(call, monkeypatch):
     observer, strict = Observer(call.api), Observer(call.api, requires_leader=True)
     assert await call("Leader", name=b"job") == statuses.NOBODY_ELECTED
     first, second = await queue_up(call, "Campaign", 1, 2, value=b"a")
@@ -569,7 +569,7 @@ async def test_an_observer_sees_each_value_of_each_leader_also_after_an_outage(c
 
 
 @in_virtual_time
-async def test_a_lock_needs_write_access_to_its_name(call, monkeypatch):
+async def test_lock_needs_write_access_to_its_name(call, monkeypatch):
     root, db = await call.db.add_user("root", "admin"), call.db
     writer, reader = await db.add_user("w", "write", prefix="job/"), await db.add_user("r", "read", prefix="job/")
     holder, waiter = await queue_up(call, "Lock", 1, 2, token=writer)
@@ -599,7 +599,7 @@ async def test_only_idle_clients_are_evicted_for_a_new_token(call, monkeypatch):
 
 
 @in_virtual_time
-async def test_a_range_returns_exactly_the_keys_within_any_bounds(etcd, monkeypatch):
+async def test_range_returns_exactly_the_keys_within_any_bounds(etcd, monkeypatch):
     random, keys = Random(1), [b"\0", b"a", b"a\0", b"b", b"m", b"\xff", b"\xff\xff"]
     for key in keys:
         revision = (await etcd("Put", key=key, value=b"1")).header.revision

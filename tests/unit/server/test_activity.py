@@ -72,7 +72,7 @@ def test_earlier_samples_are_marked_missing_for_restarted_but_not_new_nodes():
     assert cluster.points(["n1", "new", "restarted"], 1021)[-1].missing == ["restarted"]
 
 
-def test_the_samples_of_a_dead_node_stay_until_they_leave_the_window():
+def test_samples_of_a_dead_node_stay_until_they_leave_the_window():
     cluster = ClusterActivity()
     cluster.add("n1", report_of(1000, 1020), 1021)
 

@@ -39,14 +39,14 @@ async def check_restore(file, directory):
 
 
 @pytest.mark.parametrize("options", [{}, {"shards": 2}])
-def test_a_backup_holds_the_objects_of_all_reachable_members(tmp_path, options):
+def test_backup_holds_the_objects_of_all_reachable_members(tmp_path, options):
     head = run(take_backup(tmp_path / "backup", **options))
 
     assert head.objects_missing == ("n3",)
     run(check_restore(tmp_path / "backup", tmp_path / "restored"))
 
 
-def test_the_golden_backup_with_objects_restores(tmp_path):
+def test_golden_backup_with_objects_restores(tmp_path):
     run(check_restore(GOLDEN, tmp_path / "restored"))
 
 

@@ -201,7 +201,7 @@ def test_users_survive_a_restore_and_a_recovery(tmp_path, caplog):
     assert "state=done: begin a backup" in caplog.text
 
 
-def test_the_golden_backup_is_restored(tmp_path):
+def test_golden_backup_is_restored(tmp_path):
     """`take_backup` wrote the file. Every later release must restore it."""
 
     async def main():
@@ -213,7 +213,7 @@ def test_the_golden_backup_is_restored(tmp_path):
     run(main())
 
 
-def test_a_damaged_backup_or_a_wrong_list_of_nodes_restores_nothing(tmp_path, monkeypatch):
+def test_damaged_backup_or_a_wrong_list_of_nodes_restores_nothing(tmp_path, monkeypatch):
     async def main():
         async with aegis.open(shards=2) as db:
             await db.backup(file := tmp_path / "b")

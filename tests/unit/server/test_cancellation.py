@@ -63,7 +63,7 @@ async def test_closing_during_the_start_stops_the_node(kind: str, tmp_path: Path
 
 
 @pytest.mark.parametrize("own_thread", [False, True])
-async def test_a_second_start_is_refused_and_leaves_the_node_running(own_thread: bool) -> None:
+async def test_second_start_is_refused_and_leaves_the_node_running(own_thread: bool) -> None:
     db = aegis.open(own_thread=own_thread)
 
     _, second = await asyncio.gather(db.start(), db.start(), return_exceptions=True)
@@ -92,7 +92,7 @@ async def test_cancelled_stop_still_wakes_wait_leader() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("shards", [None, 2])
-async def test_a_client_stays_usable_after_any_cancelled_call(shards: int | None, tmp_path: Path) -> None:
+async def test_client_stays_usable_after_any_cancelled_call(shards: int | None, tmp_path: Path) -> None:
     files = (tmp_path / f"{number}.backup" for number in itertools.count())
     calls = [
         lambda db: db.put("a", "1", consistency="all"),

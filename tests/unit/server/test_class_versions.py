@@ -92,7 +92,7 @@ async def differing(db):
 
 @pytest.mark.parametrize("mode", ["single", "instances", "shards", *long("disk")])
 @pytest.mark.parametrize("source", ["log", "backup"])
-def test_a_rollback_stops_the_node_instead_of_erasing_a_field(tmp_path, mode, source):
+def test_class_rollback_fails_the_node_instead_of_erasing_a_field(tmp_path, mode, source):
     old, new = user(), user(is_new=True)
     directory = tmp_path / "n1"
 
@@ -115,7 +115,7 @@ def test_a_rollback_stops_the_node_instead_of_erasing_a_field(tmp_path, mode, so
 
 
 @in_each_mode
-def test_an_older_node_accepts_a_new_field_only_with_its_default(mode):
+def test_older_node_accepts_a_new_field_only_with_its_default(mode):
     old, new = user(), user(is_new=True, color="blue")
 
     async def main():
@@ -154,7 +154,7 @@ def test_unreadable_result_tells_an_older_client_that_the_command_was_applied(mo
 
 
 @in_each_mode
-def test_a_node_with_another_initial_value_is_reported(tmp_path, mode, caplog):
+def test_node_with_another_initial_value_is_reported(tmp_path, mode, caplog):
     classes = [user(), user(token="b"), user()]
 
     async def main():
@@ -171,7 +171,7 @@ def test_a_node_with_another_initial_value_is_reported(tmp_path, mode, caplog):
 
 
 @in_each_mode
-def test_a_new_attribute_is_not_reported_as_a_difference(tmp_path, mode):
+def test_new_attribute_is_not_reported_as_a_difference(tmp_path, mode):
     old = user()
     new = type("User", (old,), {"__annotations__": {"limit": int}, "limit": 10})
 
@@ -204,7 +204,7 @@ def test_digests_without_initial_values_are_still_compared(tmp_path, monkeypatch
 
 
 @in_each_mode
-def test_a_node_refuses_to_replay_its_log_on_another_initial_value(tmp_path, mode):
+def test_node_refuses_to_replay_its_log_on_another_initial_value(tmp_path, mode):
     async def advance(cls):
         async with aegis.open(tmp_path, **options(mode, cls)) as db:
             await db.machine(cls).advance()
@@ -224,7 +224,7 @@ def test_a_node_refuses_to_replay_its_log_on_another_initial_value(tmp_path, mod
 
 
 @in_each_mode
-def test_a_changed_initial_value_that_no_command_reads_is_only_a_warning(tmp_path, mode, caplog):
+def test_changed_initial_value_that_no_command_reads_is_only_a_warning(tmp_path, mode, caplog):
     async def main():
         for steps, color in enumerate(["red", "blue"], 1):  # commands assign `current`, and only a query reads it
             async with aegis.open(tmp_path, **options(mode, cls := user(color=color))) as db:
@@ -236,7 +236,7 @@ def test_a_changed_initial_value_that_no_command_reads_is_only_a_warning(tmp_pat
     assert "the initial value of User.current differs from that at this node's last start" in caplog.text
 
 
-def test_the_order_of_an_initial_dict_is_not_a_change(tmp_path, caplog):
+def test_order_of_an_initial_dict_is_not_a_change(tmp_path, caplog):
     """A dict that is built from a set of strings has another order in each process."""
 
     async def add(names):
@@ -263,7 +263,7 @@ def test_the_order_of_an_initial_dict_is_not_a_change(tmp_path, caplog):
     run(main())
 
 
-def test_a_single_class_with_a_snapshot_may_start_with_another_initial_value(tmp_path, caplog):
+def test_changed_initial_value_is_only_a_warning_after_a_snapshot(tmp_path, caplog):
     async def main():
         async with aegis.open(tmp_path, state_machine=(cls := user()), snapshot_threshold=5) as db:
             for _ in range(10):

@@ -54,7 +54,7 @@ async def test_restore_increases_fencing_tokens_and_invalidates_watch_cursors(tm
 
 
 @pytest.mark.long
-async def test_more_watches_than_one_connection_holds_work_over_grpc() -> None:
+async def test_grpc_serves_over_a_thousand_concurrent_watches() -> None:
     address = f"127.0.0.1:{free_ports(1)[0]}"
     async with aegis.open(listen=address, transport="grpc"), aegis.connect(f"grpc://{address}", timeout=60) as db:
         watches = await asyncio.gather(*(db.watch().__aenter__() for _ in range(1100)))
@@ -65,5 +65,5 @@ async def test_more_watches_than_one_connection_holds_work_over_grpc() -> None:
 
 
 @pytest.mark.long
-def test_a_forked_child_neither_holds_nor_releases_a_lock() -> None:
+def test_forked_child_neither_holds_nor_releases_a_lock() -> None:
     assert subprocess.run([sys.executable, "-c", FORKING, f"127.0.0.1:{free_ports(1)[0]}"], check=False).returncode == 0

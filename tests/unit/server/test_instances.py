@@ -142,7 +142,7 @@ def test_roles_apply_to_the_key_of_an_instance(shards):
 
 
 @with_and_without_shards
-def test_a_class_is_usable_once_a_rolling_update_has_reached_all_members(tmp_path, shards):
+def test_class_is_usable_once_a_rolling_update_has_reached_all_members(tmp_path, shards):
     names = ["n1", "n2", "n3"]
 
     def node(name, machines=()):
@@ -204,7 +204,7 @@ def test_restore_does_not_need_the_replicated_classes(tmp_path, shards):
 
 
 @with_and_without_shards
-def test_a_node_fails_without_a_class_that_its_log_needs(tmp_path, shards):
+def test_node_fails_without_a_class_that_its_log_needs(tmp_path, shards):
     async def main():
         async with aegis.open(tmp_path, machines=BOTH, shards=shards) as db:
             await deposit_all(db)

@@ -38,7 +38,7 @@ async def test_in_memory_node_keeps_its_data_across_kill_and_start() -> None:
         assert await db.count() == 1
 
 
-async def test_a_stopped_node_catches_up() -> None:
+async def test_stopped_node_catches_up() -> None:
     async with LocalCluster(3) as cluster:
         db = cluster.client(timeout=60)
         follower = next(name for name in cluster.nodes if name != cluster.leader)

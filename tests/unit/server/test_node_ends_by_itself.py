@@ -141,7 +141,7 @@ async def test_raft_node_raises_node_failed(tmp_path: Path) -> None:
         await program()
 
 
-async def test_a_database_that_failed_can_be_started_again(tmp_path: Path) -> None:
+async def test_database_that_failed_can_be_started_again(tmp_path: Path) -> None:
     db = aegis.open(tmp_path / "data", timeout=HUNG_SECONDS)
     await db.start()
     await db.put("k", "v")

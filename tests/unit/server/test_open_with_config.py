@@ -46,7 +46,7 @@ async def test_joining_node_inherits_cluster_name_and_shards_and_can_restart(tmp
                 assert [db.node.status()[key] for key in ("cluster", "node", "peer_address")] == ["shop", "b", two_peer]
 
 
-async def test_a_server_configuration_without_peers_does_not_bootstrap_on_an_empty_directory(tmp_path):
+async def test_server_configuration_without_peers_does_not_bootstrap_on_an_empty_directory(tmp_path):
     flags = dict(zip(("node.listen", "node.peer_listen"), addresses(2), strict=True))
 
     with pytest.raises(ConfigError, match="holds no data"):

@@ -29,7 +29,7 @@ async def test_peer_listen_lets_a_second_node_join_and_both_restart(nodes, shard
 
 
 @pytest.mark.parametrize("shards", [None, 2])
-async def test_a_node_without_a_peer_port_refuses_remote_members(nodes, shards):
+async def test_node_without_a_peer_port_refuses_remote_members(nodes, shards):
     first, second = nodes
 
     async with aegis.open(first["path"], listen=first["listen"], shards=shards, timeout=60) as db:
@@ -42,7 +42,7 @@ async def test_a_node_without_a_peer_port_refuses_remote_members(nodes, shards):
         assert [row.node for row in (await db.members()).members] == ["n1"]
 
 
-async def test_a_cluster_within_one_process_refuses_a_remote_node(nodes):
+async def test_cluster_within_one_process_refuses_a_remote_node(nodes):
     first, second = nodes
     local = {"cluster": "within-one-process", "timeout": 60}
 

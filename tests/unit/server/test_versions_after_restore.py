@@ -80,7 +80,7 @@ def test_versions_jump_forward_after_restoring_an_older_backup_and_splitting(tmp
     run(main())
 
 
-def test_a_transaction_that_is_prepared_in_the_backup_keeps_its_versions(tmp_path):
+def test_transaction_that_is_prepared_in_the_backup_keeps_its_versions(tmp_path):
     async def main():
         async with aegis.open(shards=2) as db:
             batch = db.batch()
@@ -102,7 +102,7 @@ def test_a_transaction_that_is_prepared_in_the_backup_keeps_its_versions(tmp_pat
 
 
 @pytest.mark.parametrize("shards", [None, 2])
-def test_a_recovered_node_reuses_no_version_of_the_writes_that_it_missed(tmp_path, shards):
+def test_recovered_node_reuses_no_version_of_the_writes_that_it_missed(tmp_path, shards):
     async def main():
         async with aegis.LocalCluster(3, shards=shards, directory=tmp_path, seed=1, timeout=30.0) as cluster:
             await write(cluster.client())

@@ -39,7 +39,7 @@ def interrupt_everywhere(statement: Callable[[], None]) -> Iterator[Interrupted]
 
 
 @pytest.mark.parametrize("is_shared", [False, True])
-def test_an_interrupted_lock_is_released(db: sync.Client, is_shared: bool) -> None:
+def test_interrupted_lock_is_released(db: sync.Client, is_shared: bool) -> None:
     shared = db.lock("job", ttl=600)
 
     def statement() -> None:
@@ -52,7 +52,7 @@ def test_an_interrupted_lock_is_released(db: sync.Client, is_shared: bool) -> No
     assert db.count() == 0
 
 
-def test_an_interrupted_lease_is_not_renewed(db: sync.Client) -> None:
+def test_interrupted_lease_is_not_renewed(db: sync.Client) -> None:
     def statement() -> None:
         with db.lease(600) as lease:
             db.put("locks/{job}/holder/0", "", lease=lease)
@@ -94,7 +94,7 @@ def test_context_manager_releases_its_own_semaphore_slot_from_any_thread(db: syn
     assert db.count(prefix="locks/{pool}/holder/") == 0
 
 
-def test_an_exit_stack_releases_its_own_slot_in_a_thread_that_holds_another(db: sync.Client) -> None:
+def test_exit_stack_releases_its_own_slot_in_a_thread_that_holds_another(db: sync.Client) -> None:
     semaphore, stack = db.semaphore("pool", 2), ExitStack()
     with ThreadPoolExecutor(1) as pool:
         theirs = pool.submit(stack.enter_context, semaphore).result()
@@ -113,7 +113,7 @@ def test_exit_without_enter_does_not_release_another_threads_lock(db: sync.Clien
         assert held.is_valid
 
 
-def test_a_thread_may_leave_and_enter_a_lock_within_its_with_statement(db: sync.Client) -> None:
+def test_thread_may_leave_and_enter_a_lock_within_its_with_statement(db: sync.Client) -> None:
     lock = db.lock("job")
 
     with lock as first:
@@ -124,7 +124,7 @@ def test_a_thread_may_leave_and_enter_a_lock_within_its_with_statement(db: sync.
     assert not second.is_valid
 
 
-def test_a_collected_generator_keeps_its_lock_during_its_cleanup(db: sync.Client) -> None:
+def test_collected_generator_keeps_its_lock_during_its_cleanup(db: sync.Client) -> None:
     was_held = []
 
     def rows(cycle: list[object]) -> Iterator[None]:
@@ -146,7 +146,7 @@ def test_a_collected_generator_keeps_its_lock_during_its_cleanup(db: sync.Client
     assert db.count() == 0
 
 
-def test_a_held_lock_does_not_keep_its_wrapper_alive(db: sync.Client) -> None:
+def test_lock_can_be_released_by_its_owners_finalizer(db: sync.Client) -> None:
     lock = db.lock("job")
 
     class Guard:

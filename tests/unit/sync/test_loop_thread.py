@@ -22,7 +22,7 @@ def thread() -> Iterator[LoopThread]:
     thread.stop()
 
 
-def test_threads_wake_each_other_without_the_timer(thread, monkeypatch):
+def test_concurrent_calls_complete_without_the_fallback_timer(thread, monkeypatch):
     monkeypatch.setattr(loop_thread, "RELAY_SECONDS", 10 * HUNG_SECONDS)
 
     def echo(first):
@@ -34,14 +34,14 @@ def test_threads_wake_each_other_without_the_timer(thread, monkeypatch):
     assert [number for part in parts for number in part] == list(range(800))
 
 
-def test_a_call_runs_in_the_context_of_its_thread(thread):
+def test_call_runs_in_the_context_of_its_thread(thread):
     variable = ContextVar("variable")
     variable.set("mine")
 
     assert thread.call_function(variable.get) == "mine"
 
 
-def test_an_interrupt_cancels_the_call_and_later_calls_work(thread, monkeypatch):
+def test_interrupt_cancels_the_call_and_later_calls_work(thread, monkeypatch):
     started, cancelled = threading.Event(), threading.Event()
 
     async def forever():

@@ -16,7 +16,7 @@ def db(request):
 
 
 @pytest.mark.parametrize("reverse", [False, True])
-def test_a_transaction_depends_only_on_the_pages_that_it_has_reached(db, reverse):
+def test_transaction_depends_only_on_the_pages_that_it_has_reached(db, reverse):
     jobs = db.collection("jobs/", int)
 
     with db.transaction() as tx:
@@ -28,7 +28,7 @@ def test_a_transaction_depends_only_on_the_pages_that_it_has_reached(db, reverse
 
 
 @pytest.mark.parametrize("limit", [1, 7, 100])
-def test_a_scan_sees_a_write_to_a_later_page(db, limit):
+def test_scan_sees_a_write_to_a_later_page(db, limit):
     jobs = db.collection("jobs/", int)
     scan = jobs.scan(limit=limit)
     next(scan)
@@ -38,7 +38,7 @@ def test_a_scan_sees_a_write_to_a_later_page(db, limit):
     assert [entry.value for entry in scan] == [*range(1, 250), -1, *range(251, 600)]
 
 
-def test_a_scan_yields_the_entries_before_one_that_cannot_be_decoded(db):
+def test_scan_yields_the_entries_before_one_that_cannot_be_decoded(db):
     db.put("jobs/003", "not a number")
     scan = db.collection("jobs/", int).scan()
 

@@ -47,7 +47,7 @@ def test_blocking_calls_return_the_same_results_as_async_ones() -> None:
         assert db.node.is_leader
 
 
-def test_a_scan_is_an_iterator_that_may_be_left_early() -> None:
+def test_scan_is_an_iterator_that_may_be_left_early() -> None:
     with sync.open() as db:
         for number in range(600):
             db.put(f"k{number:03}", "v")

@@ -176,7 +176,7 @@ async def test_client_uses_the_contended_path_only_while_a_lock_has_waiters(clus
 
 
 @story()
-async def test_leadership_passes_to_a_known_successor_in_one_revision(cluster: LocalCluster, db: Client) -> None:
+async def test_election_hands_over_to_a_known_successor_in_one_revision(cluster: LocalCluster, db: Client) -> None:
     election, tasks, tokens = db.election("job"), [], []
 
     async def lead(name: str) -> None:

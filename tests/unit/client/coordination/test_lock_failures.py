@@ -104,7 +104,7 @@ async def test_lease_loss_during_a_fenced_batch_reports_whether_it_was_applied(
 
 
 @story()
-async def test_a_holder_loses_the_lock_when_its_key_changes(cluster: LocalCluster, db: Client) -> None:
+async def test_holder_loses_the_lock_when_its_key_changes(cluster: LocalCluster, db: Client) -> None:
     for change in (db.delete, lambda key: db.put(key, "mine")):
         async with db.lock("other", ttl=3) as other:
             with pytest.raises(aegis.LeaseLost, match="deleted or overwritten"):  # noqa: PT012
@@ -142,7 +142,7 @@ async def test_election_candidates_and_observers_survive_an_outage(cluster: Loca
 
 
 @story(3)
-async def test_a_watch_polls_leaderless_replicas_at_a_limited_rate(cluster: LocalCluster, db: Client) -> None:
+async def test_watch_polls_leaderless_replicas_at_a_limited_rate(cluster: LocalCluster, db: Client) -> None:
     polls, read = Counter[int](), Polls._read
 
     async def counted(*arguments: Any) -> bytes:
@@ -187,7 +187,7 @@ async def test_timeout_and_cancellation_do_not_wait_for_lease_revocation(cluster
 
 
 @story(3)
-async def test_the_timeout_of_a_put_includes_the_grant_of_its_lease(cluster: LocalCluster, db: Client) -> None:
+async def test_timeout_of_a_put_includes_the_grant_of_its_lease(cluster: LocalCluster, db: Client) -> None:
     async with db.lease(60) as lease:
         isolate(cluster)
         began = now()
@@ -198,7 +198,7 @@ async def test_the_timeout_of_a_put_includes_the_grant_of_its_lease(cluster: Loc
 
 
 @story()
-async def test_a_burst_on_a_semaphore_takes_few_requests(cluster: LocalCluster, db: Client) -> None:
+async def test_burst_on_a_semaphore_takes_few_requests(cluster: LocalCluster, db: Client) -> None:
     clients, tasks, all_inside = [db, cluster.client(), cluster.client()], 90, asyncio.Barrier(90)
 
     async def work(client: Client) -> None:
@@ -247,9 +247,7 @@ async def test_ambiguous_semaphore_exit_raises_and_the_last_exit_releases_all(
 
 
 @story()
-async def test_an_exit_stack_releases_its_own_slot_in_a_task_that_holds_another(
-    cluster: LocalCluster, db: Client
-) -> None:
+async def test_exit_stack_releases_its_own_slot_in_a_task_that_holds_another(cluster: LocalCluster, db: Client) -> None:
     semaphore, first, second = db.semaphore("pool", 2), AsyncExitStack(), AsyncExitStack()
     theirs = await asyncio.create_task(first.enter_async_context(semaphore))
     ours = await second.enter_async_context(semaphore)

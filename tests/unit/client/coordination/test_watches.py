@@ -124,7 +124,9 @@ async def test_watch_checks_with_the_leader_if_a_follower_reports_compacted(clus
 
 
 @story
-async def test_compacted_from_a_follower_lets_the_client_find_the_leader(cluster: LocalCluster, db: Client) -> None:
+async def test_client_finds_the_new_leader_after_a_follower_reports_compacted(
+    cluster: LocalCluster, db: Client
+) -> None:
     await limit_history(db)
     async with (idle := cluster.client()).watch("level") as changes:
         topology = await idle._topology("leader")

@@ -33,7 +33,7 @@ async def test_replicated_crdts_behave_like_local_ones(lab, db):
 
 
 @story()
-async def test_objects_nest_in_maps_and_changes_take_read_contexts(lab, db):
+async def test_crdts_nest_in_maps_and_updates_accept_a_read_context(lab, db):
     users = db.crdt("users", ORMap)
     note = users.at(("ann", 1), ORMap).at("note", Text)
     await note.append("world")

@@ -97,7 +97,7 @@ def test_calls_avoid_an_address_reused_by_another_cluster(origin: int) -> None:
     run(story())
 
 
-def test_a_node_of_an_earlier_version_is_accepted_by_its_cluster_name() -> None:
+def test_node_of_an_earlier_version_is_accepted_by_its_cluster_name() -> None:
     async def story() -> None:
         network = Network(FakeCluster())
         async with Client(network, "a") as db:
@@ -110,7 +110,7 @@ def test_a_node_of_an_earlier_version_is_accepted_by_its_cluster_name() -> None:
     run(story())
 
 
-def test_another_cluster_never_sees_the_token(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_token_is_never_sent_to_another_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     async def story() -> None:
         network, sent = Network(FakeCluster("a")), []
         async with Client(network, "a", login=Login(new_token(), insecure=True)) as db:

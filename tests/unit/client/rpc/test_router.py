@@ -143,7 +143,7 @@ def test_duplicate_reply_causes_only_one_retry() -> None:
     run(story())
 
 
-def test_a_call_waits_for_a_leader_until_its_deadline() -> None:
+def test_call_waits_for_a_leader_until_its_deadline() -> None:
     async def story() -> None:
         cluster = FakeCluster()
         cluster.lead(None)
@@ -271,7 +271,7 @@ def test_retried_write_keeps_its_sequence_number(status: int) -> None:
     run(story())
 
 
-def test_a_write_whose_answer_was_lost_is_not_applied_again() -> None:
+def test_write_whose_answer_was_lost_is_not_applied_again() -> None:
     async def story() -> None:
         def lose_the_answer(connection: Connection, request: Request, answer: Any) -> Any:
             if len(cluster.writes()) == 1:

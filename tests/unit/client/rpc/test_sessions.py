@@ -37,7 +37,7 @@ def test_floor_is_the_lowest_unanswered_sequence_number(random: Random, window: 
         assert session.has_capacity == (session.next_sequence < session.floor + window)
 
 
-def test_a_session_is_opened_by_the_first_write_and_never_by_reads() -> None:
+def test_session_is_opened_by_the_first_write_and_never_by_reads() -> None:
     async def story() -> None:
         cluster = FakeCluster()
         db = cluster.client()

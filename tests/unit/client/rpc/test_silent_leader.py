@@ -32,7 +32,7 @@ def test_client_leaves_a_silent_leader_once_a_successor_is_elected() -> None:
     run(story())
 
 
-def test_a_write_that_the_silent_leader_has_applied_is_not_applied_again() -> None:
+def test_write_that_the_silent_leader_has_applied_is_not_applied_again() -> None:
     async def story() -> None:
         cluster = FakeCluster()
         db = cluster.client()

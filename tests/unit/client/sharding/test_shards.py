@@ -56,7 +56,7 @@ async def test_all_shards_share_one_map_and_one_connection_to_each_node(cluster:
 
 
 @story
-async def test_a_call_waits_until_the_nodes_know_their_shards(cluster: FakeShards, db: Client) -> None:
+async def test_call_waits_until_the_nodes_know_their_shards(cluster: FakeShards, db: Client) -> None:
     cluster.revision = 0
     with pytest.raises(Unavailable, match=r"put b'k': timed out; .*has no shards yet, and knows no leader"):
         await db.put("k", "1", timeout=1.0)
@@ -150,7 +150,7 @@ async def test_moving_shard_stays_reachable_while_its_target_node_is_down(cluste
 
 
 @story
-async def test_the_successor_of_a_silent_leader_is_found(cluster: FakeShards, db: Client) -> None:
+async def test_successor_of_a_silent_leader_is_found(cluster: FakeShards, db: Client) -> None:
     await db.increment(cluster.key_in(2))
 
     cluster.nodes["a"].is_deaf = True
@@ -169,7 +169,7 @@ async def test_inconsistent_shard_ranges_require_a_new_client(cluster: FakeShard
         await db.get(cluster.key_in(2))
 
 
-def test_a_cluster_without_shards_is_never_asked_for_routes() -> None:
+def test_cluster_without_shards_is_never_asked_for_routes() -> None:
     async def main() -> None:
         cluster = FakeCluster()
         async with cluster.client() as db:
@@ -219,7 +219,7 @@ async def test_reads_over_all_shards_keep_their_order(cluster: FakeShards, db: C
 
 
 @story
-async def test_pages_fetch_little_more_than_they_return(cluster: FakeShards, db: Client) -> None:
+async def test_cross_shard_paging_fetches_little_more_than_it_returns(cluster: FakeShards, db: Client) -> None:
     keys = [b"%04d" % n for n in range(2000)]
     await fill(db, keys, b"v" * 500)
 
@@ -234,7 +234,7 @@ async def test_pages_fetch_little_more_than_they_return(cluster: FakeShards, db:
 
 
 @story
-async def test_a_range_within_one_hash_tag_asks_one_shard(cluster: FakeShards, db: Client) -> None:
+async def test_range_within_one_hash_tag_asks_one_shard(cluster: FakeShards, db: Client) -> None:
     await fill(db, [b"{u1}/a", b"{u1}/b", b"{u10}/a", b"{u2}/a", b"{}/a", b"{}/b"])
 
     assert (await db.count(prefix="{u1}"), cluster.kinds[wire.QUERY]) == (2, 1)

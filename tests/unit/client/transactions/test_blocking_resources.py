@@ -46,7 +46,7 @@ def test_dbapi_resource_requires_a_connection_factory_with_two_phase_commit() ->
 
 @pytest.mark.usefixtures("small_segments")
 @pytest.mark.parametrize("shards", [None, *long(Sharding(strategy="range", replication_factor=1))])
-def test_an_xid_is_foreign_after_a_restore_but_not_after_a_restart(tmp_path: Path, shards: Sharding | None) -> None:
+def test_xid_is_foreign_after_a_restore_but_not_after_a_restart(tmp_path: Path, shards: Sharding | None) -> None:
     resource = FakeResource("a")
     resource.once["before commit"] = fail
     with sync.open(tmp_path / "old", shards=shards) as db:

@@ -126,7 +126,7 @@ def test_unsupported_xid_listing_fails_prepare_and_leaves_nothing_prepared(db: A
     assert (db.get("order"), server.rows, server.prepared) == (None, [], {})
 
 
-def test_a_prepare_that_silently_discards_the_work_is_refused(db: Any) -> None:
+def test_prepare_that_silently_discards_the_work_is_refused(db: Any) -> None:
     server = Server()
     server.ignored = {"prepare"}
 
@@ -136,7 +136,7 @@ def test_a_prepare_that_silently_discards_the_work_is_refused(db: Any) -> None:
     assert db.get("order") is None
 
 
-def test_a_commit_that_leaves_the_work_prepared_is_incomplete_until_it_succeeds(db: Any) -> None:
+def test_commit_that_leaves_the_work_prepared_is_incomplete_until_it_succeeds(db: Any) -> None:
     resource = DbApiResource("a", partial(Connection, server := Server()))
     server.ignored = {"commit"}
     with pytest.raises(CommitIncomplete):
@@ -150,7 +150,7 @@ def test_a_commit_that_leaves_the_work_prepared_is_incomplete_until_it_succeeds(
     assert server.rows == ["order"]
 
 
-def test_the_entries_of_other_transaction_managers_are_ignored(db: Any) -> None:
+def test_entries_of_other_transaction_managers_are_ignored(db: Any) -> None:
     resource = DbApiResource("a", partial(Connection, server := Server()))
     similar = f"aegis:{16 * '0'}:{12 * '0'}:{24 * '0'}"
     server.others = [(None, "other", None), (7, similar, "a"), (FORMAT_ID, b"\xff", b""), (1, 1, 0, b"\xff"), "other"]

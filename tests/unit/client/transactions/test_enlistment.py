@@ -103,7 +103,7 @@ def in_shop(test: Any, layouts: Any = LAYOUTS, size: int = 1) -> Any:
 
 
 @in_shop
-async def test_a_commit_reaches_all_resources_and_leaves_no_record(shop: Shop) -> None:
+async def test_commit_reaches_all_resources_and_leaves_no_record(shop: Shop) -> None:
     await shop.order()
 
     assert await shop.orders() == ["order"]
@@ -111,7 +111,7 @@ async def test_a_commit_reaches_all_resources_and_leaves_no_record(shop: Shop) -
 
 
 @in_shop
-async def test_a_transaction_without_keys_commits_a_resource_that_it_enlisted_twice(shop: Shop) -> None:
+async def test_transaction_without_keys_commits_a_resource_that_it_enlisted_twice(shop: Shop) -> None:
     async with shop.db.transaction() as tx:
         for rows in await asyncio.gather(tx.enlist(shop.a), tx.enlist(shop.a)):
             rows.append("row")
@@ -122,7 +122,7 @@ async def test_a_transaction_without_keys_commits_a_resource_that_it_enlisted_tw
 @pytest.mark.parametrize("step", ["after begin", "before prepare", "after prepare"])
 @pytest.mark.parametrize(("fault", "error"), [(fail, OSError), (partial(asyncio.sleep, 60), DeadlineExceeded)])
 @in_shop
-async def test_a_fault_before_the_decision_rolls_back_everything(shop: Shop, step: str, fault: Any, error: Any) -> None:
+async def test_fault_before_the_decision_rolls_back_everything(shop: Shop, step: str, fault: Any, error: Any) -> None:
     shop.b.once[step] = fault
 
     with pytest.raises(error):
@@ -142,7 +142,7 @@ async def test_prepare_returning_false_rolls_back_everything(shop: Shop) -> None
 
 
 @in_shop
-async def test_a_retry_after_a_conflict_commits_the_resources_once(shop: Shop) -> None:
+async def test_retry_after_a_conflict_commits_the_resources_once(shop: Shop) -> None:
     shop.b.once["after prepare"] = partial(shop.other.put, "count", "10")
 
     async def work(tx: Any) -> int:
@@ -208,7 +208,7 @@ async def test_next_recovery_rolls_back_a_late_prepare(shop: Shop) -> None:
 
 
 @in_shop
-async def test_a_paused_client_cannot_commit_after_its_abort_record_is_removed(shop: Shop, monkeypatch: Any) -> None:
+async def test_paused_client_cannot_commit_after_its_abort_record_is_removed(shop: Shop, monkeypatch: Any) -> None:
     monkeypatch.setattr(decisions, "ABORT_RECORDS_MAX", 1)
     shop.b.once["after prepare"] = shop.recover
 
@@ -280,7 +280,7 @@ async def test_commit_record_is_kept_until_the_resource_confirms_its_receipt(sho
 
 
 @in_shop
-async def test_a_commit_record_without_receipts_has_the_released_format(shop: Shop) -> None:
+async def test_commit_record_without_receipts_has_the_released_format(shop: Shop) -> None:
     await shop.order_without_b()
 
     assert await shop.records() == [b"commit a b"]
@@ -306,7 +306,7 @@ async def test_recovery_does_not_confirm_commits_newer_than_its_xid_listing(shop
 
 
 @in_shop
-async def test_an_xid_of_another_cluster_is_reported_and_kept(shop: Shop) -> None:
+async def test_xid_of_another_cluster_is_reported_and_kept(shop: Shop) -> None:
     await shop.order_without_b()
     (xid,) = shop.b.prepared
 
@@ -319,7 +319,7 @@ async def test_an_xid_of_another_cluster_is_reported_and_kept(shop: Shop) -> Non
 
 @pytest.mark.parametrize("is_imported", [False, True])
 @in_shop
-async def test_a_deleted_decision_is_not_presumed_aborted(shop: Shop, is_imported: bool) -> None:
+async def test_deleted_decision_is_not_presumed_aborted(shop: Shop, is_imported: bool) -> None:
     await shop.recover()
     export = await shop.db.list()
     await shop.order_without_b()
@@ -381,7 +381,7 @@ async def test_resources_stay_prepared_while_the_decision_is_unknown(shop: Shop)
 
 @pytest.mark.parametrize(("step", "orders"), [("begin", []), ("prepare", []), ("commit", ["order"])])
 @in_shop
-async def test_a_cancelled_transaction_needs_no_recovery(shop: Shop, step: str, orders: list[str]) -> None:
+async def test_cancelled_transaction_leaves_no_resource_prepared(shop: Shop, step: str, orders: list[str]) -> None:
     async def cancel() -> None:
         ordering.cancel()
         await asyncio.sleep(0.1)
@@ -397,7 +397,7 @@ async def test_a_cancelled_transaction_needs_no_recovery(shop: Shop, step: str, 
 
 
 @in_shop
-async def test_a_user_needs_the_write_role_on_the_decision_log(shop: Shop) -> None:
+async def test_user_needs_the_write_role_on_the_decision_log(shop: Shop) -> None:
     root = shop.other
     await root.add_user("root", "admin")
     shop.db = shop.other = shop.cluster.client(token=await root.add_user("shop", "write", prefix="order"))
@@ -490,9 +490,9 @@ FOUND_BY = {
     "confirmed_by_stale_listing": test_recovery_does_not_confirm_commits_newer_than_its_xid_listing,
     "receipt_ignored": test_commit_record_is_kept_until_the_resource_confirms_its_receipt,
     "late_prepare_kept": test_next_recovery_rolls_back_a_late_prepare,
-    "foreign_xid_aborted": test_an_xid_of_another_cluster_is_reported_and_kept,
-    "lost_decision_aborted": test_a_deleted_decision_is_not_presumed_aborted,
-    "abort_removed_unfenced": test_a_paused_client_cannot_commit_after_its_abort_record_is_removed,
+    "foreign_xid_aborted": test_xid_of_another_cluster_is_reported_and_kept,
+    "lost_decision_aborted": test_deleted_decision_is_not_presumed_aborted,
+    "abort_removed_unfenced": test_paused_client_cannot_commit_after_its_abort_record_is_removed,
     "unknown_outcome_rolled_back": test_resources_follow_the_logged_decision_after_a_lost_reply,
 }
 

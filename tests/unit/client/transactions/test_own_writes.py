@@ -54,7 +54,7 @@ async def test_transact_stops_after_two_attempts_aborted_by_its_own_client_write
 
 
 @pytest.mark.parametrize("write", WRITES.values(), ids=WRITES)
-def test_the_blocking_api_warns_at_the_call_and_stops_after_two_attempts(write):
+def test_blocking_transact_warns_of_direct_writes_and_stops_after_two_attempts(write):
     def work(tx):
         runs.append(db.put("k", "1"))
         tx.count(prefix="k")
@@ -73,7 +73,7 @@ def test_the_blocking_api_warns_at_the_call_and_stops_after_two_attempts(write):
 
 
 @story
-async def test_a_write_before_the_read_does_not_wait_for_the_reservation(cluster, db):
+async def test_direct_write_does_not_wait_for_its_own_transactions_reservation(cluster, db):
     async def work(tx):
         runs.append(now())
         await db.increment("k")
@@ -100,7 +100,7 @@ async def test_own_write_warning_raised_as_error_ends_the_first_attempt(cluster,
 
 
 @story
-async def test_an_error_of_the_second_attempt_is_raised_without_a_third(cluster, db):
+async def test_transact_raises_the_second_attempts_error_after_direct_writes(cluster, db):
     async def work(tx):
         await tx.get_many(["k", "other"])
         raise LookupError(await db.increment("k"))

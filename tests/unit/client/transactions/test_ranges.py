@@ -91,7 +91,7 @@ async def expect_conflict(tx, match="keys from"):
 
 
 @story
-async def test_a_phantom_in_an_empty_shard_is_a_conflict(cluster, db):
+async def test_phantom_in_an_empty_shard_is_a_conflict(cluster, db):
     await db.put(cluster.a, "1")
     await pairs(tx := db.transaction(), prefix="k")
 
@@ -114,7 +114,7 @@ async def test_inserted_then_deleted_key_conflicts_only_if_it_was_read(cluster, 
 
 
 @range_story
-async def test_a_change_between_two_pages_is_a_conflict(cluster, db):
+async def test_change_between_two_pages_is_a_conflict(cluster, db):
     await fill(db, "a", "b")
     first = await (tx := db.transaction()).list(limit=1)
 
@@ -125,7 +125,7 @@ async def test_a_change_between_two_pages_is_a_conflict(cluster, db):
 
 
 @story
-async def test_a_change_beyond_the_page_is_no_conflict(cluster, db):
+async def test_change_beyond_the_page_is_no_conflict(cluster, db):
     await fill(db, *KEYS)
     async with db.transaction() as tx:
         await tx.list(limit=2, reverse=True)
@@ -136,7 +136,7 @@ async def test_a_change_beyond_the_page_is_no_conflict(cluster, db):
 
 
 @range_story
-async def test_a_split_since_the_read_is_a_conflict(cluster, db):
+async def test_split_since_the_read_is_a_conflict(cluster, db):
     await (tx := db.transaction()).count(end="y")
 
     cluster.split(b"m")
@@ -157,7 +157,7 @@ async def while_delayed(cluster, kind, first, second):
 
 
 @story
-async def test_a_prepared_range_check_blocks_inserts(cluster, db):
+async def test_prepared_range_check_blocks_inserts(cluster, db):
     await (tx := db.transaction()).count(prefix="k")
 
     has_waited, _ = await while_delayed(cluster, Commit, tx.commit(), db.put(cluster.a, "1"))
@@ -180,7 +180,7 @@ async def test_delete_range_waits_for_an_unresolved_committed_insert(cluster, db
 
 
 @story
-async def test_a_snapshot_shows_all_of_a_half_resolved_transaction(cluster, db):
+async def test_snapshot_shows_all_of_a_half_resolved_transaction(cluster, db):
     async def count():
         async with db.snapshot() as view:
             return await view.count()
@@ -189,7 +189,7 @@ async def test_a_snapshot_shows_all_of_a_half_resolved_transaction(cluster, db):
 
 
 @range_story
-async def test_a_snapshot_opens_and_reads_across_splits(cluster, db):
+async def test_snapshot_opens_and_reads_across_splits(cluster, db):
     await fill(db, "a", "n", "y")
     cluster.split(b"m")
     async with db.snapshot() as view:
@@ -220,7 +220,7 @@ async def test_range_checks_are_refused_until_all_members_are_upgraded(cluster, 
         await db.transact(lambda tx: tx.count())
 
 
-def test_the_blocking_api_reads_more_keys_than_one_reply_holds():
+def test_blocking_api_reads_more_keys_than_one_reply_holds():
     with sync.LocalCluster(1) as cluster:
         db = cluster.client()
         batch = db.batch()
@@ -242,12 +242,12 @@ def one_newest_for_all_pages(ranges):
 @pytest.mark.parametrize(
     ("mistake", "check"),
     [
-        (instead(Ranges, "operations", one_newest_for_all_pages), test_a_change_between_two_pages_is_a_conflict),
+        (instead(Ranges, "operations", one_newest_for_all_pages), test_change_between_two_pages_is_a_conflict),
         (
             instead(Ranges, "operations", lambda ranges: [each for each in ranges.checks if each.count]),
-            test_a_phantom_in_an_empty_shard_is_a_conflict,
+            test_phantom_in_an_empty_shard_is_a_conflict,
         ),
-        (instead(Layout, "_id_of_guard", lambda layout, guard: guard.shard), test_a_split_since_the_read_is_a_conflict),
+        (instead(Layout, "_id_of_guard", lambda layout, guard: guard.shard), test_split_since_the_read_is_a_conflict),
     ],
     ids=["one newest version for all pages", "empty shards are not checked", "splits are ignored"],
 )
@@ -258,7 +258,7 @@ def test_range_conflict_mutants_are_detected(mistake, check):
     assert caught.group_contains(pytest.fail.Exception, match="DID NOT RAISE")
 
 
-def test_the_logged_commands_keep_their_encoding():
+def test_logged_commands_keep_their_encoding():
     golden = json.loads((Path(__file__).parents[3] / "golden" / "ranges-3.json").read_bytes())
     commands = CheckRange(2, 1, b"a", None, 3, 4), MarkRevision(2, 1, b"a", None), Priority(2, 5, 6), Defer(b"a")
 

@@ -59,7 +59,7 @@ async def test_commit_keeps_the_version_of_a_key_that_was_only_read(aegis_cluste
     assert found.version == version
 
 
-async def test_a_changed_key_is_a_conflict_and_nothing_is_written(aegis_cluster: LocalCluster) -> None:
+async def test_changed_key_is_a_conflict_and_nothing_is_written(aegis_cluster: LocalCluster) -> None:
     db = aegis_cluster.client()
     await db.put("a", "1")
     tx = db.transaction()
@@ -108,7 +108,7 @@ async def test_reads_are_repeatable(aegis_cluster: LocalCluster) -> None:
     assert await tx.get("a") == first
 
 
-async def test_a_block_that_raises_writes_nothing(aegis_cluster: LocalCluster) -> None:
+async def test_block_that_raises_writes_nothing(aegis_cluster: LocalCluster) -> None:
     db = aegis_cluster.client()
 
     async def fail(tx: Transaction) -> None:
@@ -346,7 +346,7 @@ def test_transact_raises_conflict_when_retries_reach_the_timeout() -> None:
     run(main())
 
 
-def test_a_transaction_that_has_timed_out_sends_no_commit() -> None:
+def test_transaction_that_has_timed_out_sends_no_commit() -> None:
     async def main() -> None:
         async with FakeCluster("a").client() as db:
             tx = db.transaction(timeout=1.0)
@@ -473,7 +473,7 @@ def test_transact_accepts_lazy_results_with_no_pending_operations() -> None:
 
 
 @pytest.mark.parametrize("shards", [None, 2])
-async def test_a_failed_attempt_cannot_write_into_the_next(shards: int | None) -> None:
+async def test_failed_attempt_cannot_write_into_the_next(shards: int | None) -> None:
     attempts: list[Transaction] = []
 
     async def work(tx: Transaction) -> None:
@@ -494,7 +494,7 @@ async def test_a_failed_attempt_cannot_write_into_the_next(shards: int | None) -
         assert [tx.state for tx in attempts] == ["aborted", "committed"]
 
 
-def test_a_failed_blocking_attempt_cannot_write_into_the_next() -> None:
+def test_failed_blocking_attempt_cannot_write_into_the_next() -> None:
     attempts: list[sync.Transaction] = []
 
     def work(tx: sync.Transaction) -> None:
@@ -513,7 +513,7 @@ def test_a_failed_blocking_attempt_cannot_write_into_the_next() -> None:
         assert db.increment("stock", 0) == 9
 
 
-async def test_a_call_that_began_before_restart_after_does_not_join_the_new_attempt() -> None:
+async def test_call_that_began_before_restart_after_does_not_join_the_new_attempt() -> None:
     answer: asyncio.Future[Any] = asyncio.Future()
     tx = Transaction(lambda *_, name: answer, None, timeout=None, random=Random(1))
     straggler = asyncio.create_task(tx.increment("stock", -1))
@@ -528,7 +528,7 @@ async def test_a_call_that_began_before_restart_after_does_not_join_the_new_atte
 
 
 @pytest.mark.parametrize("example", [0, 1])
-async def test_the_examples_of_the_manual_do_not_oversell(example: int) -> None:
+async def test_manual_examples_never_sell_more_than_the_stock(example: int) -> None:
     page = (Path(__file__).parents[4] / "docs/how-to/transactions.md").read_text(encoding="utf-8")
     source = re.findall(r"```python\n(.*?)```", page, re.DOTALL)[example]
     sold_out = re.sub(r'"\d+"\)', '"0")', source).replace("Cluster(3)", "Cluster(1)").replace("range(20)", "range(1)")

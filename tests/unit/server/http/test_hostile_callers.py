@@ -333,7 +333,7 @@ def test_connections_are_limited_per_client_address() -> None:
     run(test)
 
 
-def test_a_token_in_a_malformed_header_is_not_logged(caplog: pytest.LogCaptureFixture) -> None:
+def test_token_in_a_malformed_header_is_not_logged(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
 
     async def test() -> None:

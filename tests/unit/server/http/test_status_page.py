@@ -122,7 +122,7 @@ def test_viewer_token_is_forwarded_only_if_the_node_lacks_credentials(needs_toke
     assert "secret" not in json.dumps(state) + repr(Request(token=b"secret"))
 
 
-def test_a_failed_node_reports_its_failure_instead_of_its_last_state():
+def test_failed_node_reports_its_failure_instead_of_its_last_state():
     cluster = FakeCluster()
     cluster.failure = "stopped by itself: the disk failed"
 

@@ -5,7 +5,7 @@ from aegis_replication._server.node.probes import Readiness
 from tests.support.sharded_engines import SHARD, ShardedEngines
 
 
-def test_a_shard_counts_for_readiness_only_once_it_has_caught_up() -> None:
+def test_shard_counts_for_readiness_only_once_it_has_caught_up() -> None:
     cluster, readiness = ShardedEngines(4, auto_rebalance=False), Readiness()
 
     def failed_checks() -> list[str]:

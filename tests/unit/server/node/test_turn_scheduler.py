@@ -38,7 +38,7 @@ class Turns:
         return at_once
 
 
-async def test_single_requests_run_at_once_and_concurrent_ones_share_turns(monkeypatch):
+async def test_single_requests_run_immediately_and_concurrent_ones_are_batched(monkeypatch):
     turns = Turns(monkeypatch)
 
     light = [await turns.iteration(1) for _ in range(2)]

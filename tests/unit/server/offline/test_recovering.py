@@ -143,7 +143,7 @@ def look_format(directory: Path) -> int:
         return recovering.configuration_of(inspection.groups()[1]).format
 
 
-def test_the_audit_record_and_the_data_survive_restarts(root):
+def test_audit_record_and_the_data_survive_restarts(root):
     recovered(root / "n1")
 
     async def start() -> tuple[int, list]:
