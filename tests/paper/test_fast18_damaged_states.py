@@ -94,11 +94,11 @@ def test_leaders_snapshot_repairs_damaged_state_and_apply_resumes(index: int) ->
 
     raft.step("b", InstallSnapshot(2, meta, 0, 10, b"x"))
     chunks = raft.take_output().received_chunks
-    is_news = raft.on_snapshot_installed("b", meta)
+    is_installed = raft.on_snapshot_installed("b", meta)
     output = raft.take_output()
 
     assert [chunk.meta for _, chunk in chunks] == [meta]
-    assert is_news
+    assert is_installed
     assert not raft.repair.is_needed
     assert [each.index for each in output.committed] == list(range(index + 1, 7))
     assert [each.why for each in output.changes] == [

@@ -40,7 +40,7 @@ def wanted(*ids: tuple[int, int]) -> EntriesWanted:
     return EntriesWanted(tuple(Loss(*each) for each in ids))
 
 
-# --- what it may still do, and what not ---
+# --- restrictions on a damaged replica --------------------------------------------------------------------------------
 
 
 def test_vote_compares_logs_even_if_last_entry_is_damaged() -> None:
@@ -96,7 +96,7 @@ def test_replica_does_not_serve_damaged_entries_to_peers() -> None:
     assert only(sent, EntriesLacked) == [EntriesLacked((Loss(2, 3),))]
 
 
-# --- how it becomes whole ---
+# --- repair -----------------------------------------------------------------------------------------------------------
 
 
 def test_replica_requests_damaged_entries_from_all_peers_and_retries() -> None:
@@ -264,11 +264,11 @@ def test_leaders_snapshot_replaces_damaged_entry_it_covers() -> None:
 
     raft.step("b", InstallSnapshot(2, meta, 0, 10, b"x"))
     chunks = raft.take_output().received_chunks
-    is_news = raft.on_snapshot_installed("b", meta)
+    is_installed = raft.on_snapshot_installed("b", meta)
     sent = settle(raft)
 
     assert [chunk.meta for _, chunk in chunks] == [meta]
-    assert is_news
+    assert is_installed
     assert not raft.log.is_damaged
     assert (raft.log.base, raft.log.last) == ((2, 4), (2, 5))
     assert [each.installed for each in only(sent, SnapshotReply)] == [5]
@@ -297,7 +297,7 @@ def test_already_applied_damaged_entry_is_dropped_by_next_snapshot() -> None:
     assert not raft.log.is_damaged
 
 
-# --- what it says meanwhile ---
+# --- repair status ----------------------------------------------------------------------------------------------------
 
 
 def test_repair_status_names_damaged_entries_and_awaited_peers() -> None:
@@ -347,7 +347,7 @@ def test_two_damaged_replicas_repair_each_other_without_leader() -> None:
     assert one.log.slice(1, 6) == other.log.slice(1, 6) == log_of(*LOG)
 
 
-# --- known mistakes ---
+# --- mutants ----------------------------------------------------------------------------------------------------------
 
 
 def test_mutant_counting_damaged_entry_as_durable_applies_it(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -52,7 +52,7 @@ def newer(format: int = 2) -> bytes:
     return make_configuration("abc", format=format).encode()
 
 
-# --- raised ---
+# --- upgrading the format ---------------------------------------------------------------------------------------------
 
 
 def test_format_is_upgraded_once_all_members_support_it() -> None:
@@ -155,7 +155,7 @@ def test_configuration_changes_preserve_format() -> None:
     assert (raft.configuration.format, raft.configuration.lease_ms) == (2, 150)
 
 
-# --- kept out ---
+# --- nodes that lack the format ---------------------------------------------------------------------------------------
 
 
 def test_startup_fails_on_log_in_unsupported_format() -> None:

@@ -413,12 +413,12 @@ def test_paused_leader_awaits_flush_result_before_stepping_down() -> None:
     assert write is not None
 
     raft.tick(raft.deadline_ms + 5000)
-    is_patient = raft.is_leader
+    is_still_leader = raft.is_leader
     raft.on_persisted(write.number)
     raft.step("b", AppendReply(raft.term, 0, 0))
     time_out(raft)
 
-    assert is_patient
+    assert is_still_leader
     assert raft.is_leader
 
 

@@ -26,7 +26,7 @@ def compacted(*, last: int = 30, keep_from: int = 21) -> tuple[list[Entry], Entr
     return entries, EntryId(2, keep_from - 1), snapshot_meta(2, 20)
 
 
-# --- one's own snapshots ---
+# --- local snapshots --------------------------------------------------------------------------------------------------
 
 
 def test_a_snapshot_replaces_the_entries_it_covers() -> None:

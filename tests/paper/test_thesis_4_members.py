@@ -45,7 +45,7 @@ def with_learner(**arguments):
     return raft
 
 
-# --- who is listened to ---------------------------------------------------------------------------------------------
+# --- peer admission ---------------------------------------------------------------------------------------------------
 
 
 def test_learner_answers_request_vote() -> None:
@@ -129,7 +129,7 @@ def test_a_voter_with_another_data_directory_is_refused() -> None:
     assert refusal("b", PeerInfo(8, configuration=EntryId(1, 9))) is None, "added anew, as we have not heard yet"
 
 
-# --- what members say of themselves ---------------------------------------------------------------------------------
+# --- incarnations and addresses ---------------------------------------------------------------------------------------
 
 
 def test_leader_records_members_incarnations_and_addresses() -> None:
@@ -192,7 +192,7 @@ def test_member_added_with_new_incarnation_restarts_replication_from_zero() -> N
     assert to_x[-1].previous == EntryId(0, 0)
 
 
-# --- falling back ---------------------------------------------------------------------------------------------------
+# --- truncated configurations -----------------------------------------------------------------------------------------
 
 
 def test_truncating_two_configurations_leaves_latest_remaining_one_in_effect() -> None:

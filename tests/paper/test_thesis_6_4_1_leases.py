@@ -368,7 +368,7 @@ def test_no_new_leader_is_elected_before_partitioned_leaders_lease_expires() -> 
     assert cluster["a"].lease_until_ms <= cluster.now_ms
 
 
-# --- how old a state may be -----------------------------------------------------------------------------------------
+# --- bounded staleness ------------------------------------------------------------------------------------------------
 
 
 def test_freshness_proof_takes_effect_once_its_entry_is_applied() -> None:

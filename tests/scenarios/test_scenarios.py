@@ -149,7 +149,7 @@ class Teller:
         self.cluster[name].tick(self.cluster[name].deadline_ms)
         self.cluster.run()
 
-    def lose_patience(self, name: str) -> None:
+    def expire_timer(self, name: str) -> None:
         """impatient NAME: advance its clock to its deadline, and do nothing else."""
         self.cluster[name].tick(self.cluster[name].deadline_ms)
         self.cluster.take(name)
@@ -301,7 +301,7 @@ COMMANDS: dict[str, Callable[..., None]] = {
     "cluster": Teller.start_cluster,
     "elect": Teller.elect,
     "timeout": Teller.time_out,
-    "impatient": Teller.lose_patience,
+    "impatient": Teller.expire_timer,
     "pass": Teller.pass_time,
     "propose": Teller.propose,
     "put": Teller.put,

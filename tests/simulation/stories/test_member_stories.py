@@ -79,10 +79,10 @@ def test_stopped_node_rejoins_after_all_other_voters_were_replaced() -> None:
         assert join(cluster, name)
         cluster.wait_until(lambda name=name: name in configuration(cluster).voters, "new voter")
     cluster.crash(sleeper)
-    for founder in [node for node in "abc" if node != sleeper]:
-        assert cluster.administer(Remove(founder))
-        cluster.crash(founder)
-        cluster.hosts[founder].is_retired = True
+    for old_voter in [node for node in "abc" if node != sleeper]:
+        assert cluster.administer(Remove(old_voter))
+        cluster.crash(old_voter)
+        cluster.hosts[old_voter].is_retired = True
     cluster.put("k", "2")
 
     cluster.start(sleeper)

@@ -19,7 +19,7 @@ SHARD = 2  # it begins on a, b and c, and a leads it
 CONFIG = RaftConfig(election_timeout=(150, 200), heartbeat_interval=50)
 
 
-def founded(nodes: int, factor: int = 3) -> ShardedCluster:
+def one_shard_cluster(nodes: int, factor: int = 3) -> ShardedCluster:
     """Return a cluster with one shard, which holds one key."""
     sharding = Sharding(shard_count=1, replication_factor=factor, auto_rebalance=False, replace_after_ms=1000)
     cluster = ShardedCluster(nodes, sharding, config=CONFIG)
@@ -59,7 +59,7 @@ def test_split_under_load_keeps_key_counts_exact() -> None:
 @pytest.mark.parametrize("restarts", [1, 2])
 def test_node_with_corrupt_catalog_snapshot_ignores_older_snapshot(restarts: int) -> None:
     """The power cut brings back the snapshot before the damaged one: its removal wasn't flushed."""
-    cluster = founded(4)
+    cluster = one_shard_cluster(4)
     manage(cluster, MoveReplica(SHARD, "c", "d"))
     cluster.recover()
     host = cluster.hosts["d"]
@@ -79,7 +79,7 @@ def test_node_with_corrupt_catalog_snapshot_ignores_older_snapshot(restarts: int
 
 def test_move_cancelled_too_late_completes_when_source_is_lost() -> None:
     """The shard has replaced c by d, and the catalog, which doesn't know that, wants c back."""
-    cluster = founded(5)
+    cluster = one_shard_cluster(5)
     assert cluster.administer(Transfer("e"))
     cluster.hosts["d"].stall_snapshots(300)
     manage(cluster, MoveReplica(SHARD, "c", "d"))
@@ -96,7 +96,7 @@ def test_move_cancelled_too_late_completes_when_source_is_lost() -> None:
 
 
 def test_move_is_cancelled_when_target_is_wiped() -> None:
-    cluster = founded(1, factor=1)
+    cluster = one_shard_cluster(1, factor=1)
     target = cluster.add_node()
     assert cluster.administer(AddLearner("b", incarnation=target.incarnation))
     cluster.recover()

@@ -107,7 +107,7 @@ def test_leader_takes_new_snapshot_if_damaged_one_was_newer() -> None:
     cluster = at_work(seed=4)
     node = follower(cluster)
     leading = cluster.hosts[cluster.leader()].replica(1)
-    cluster.hosts[cluster.leader()].disk.full = True  # its next one finds no room, the follower's does
+    cluster.hosts[cluster.leader()].disk.full = True  # only the follower can save its next snapshot
     for _ in range(15):
         cluster.put("k", "v")
     cluster.hosts[cluster.leader()].disk.full = False
@@ -193,7 +193,7 @@ def test_damaged_entry_compacted_on_leader_is_repaired_in_idle_cluster() -> None
     cluster = at_work(seed=8)
     leader, node = cluster.leader(), follower(cluster)
     host = cluster.hosts[node]
-    host.disk.full = True  # no room for a snapshot: its log stays
+    host.disk.full = True  # no space for a snapshot: its log stays
     for number in range(15):
         cluster.put(f"k{number}", "new")
     cluster.run(200)

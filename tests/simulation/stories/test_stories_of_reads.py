@@ -222,7 +222,7 @@ def test_lease_setting_survives_restart_of_all_nodes() -> None:
     assert has_lease(cluster, cluster.leader())
 
 
-# --- answers of a bounded age ---------------------------------------------------------------------------------------
+# --- bounded staleness ------------------------------------------------------------------------------------------------
 
 
 def test_follower_serves_stale_read_locally_within_bound() -> None:

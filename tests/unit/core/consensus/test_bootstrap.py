@@ -16,11 +16,11 @@ ABORT_AFTER_MS = 1000.0
 FIRST = EntryId(1, 1)
 
 
-def founding() -> Bootstrap:
+def new_guard() -> Bootstrap:
     return Bootstrap(("b", "c"), ABORT_AFTER_MS)
 
 
-def founder(founding: Bootstrap) -> Raft:
+def initial_voter(guard: Bootstrap) -> Raft:
     return Raft(
         node="a",
         group=1,
@@ -29,7 +29,7 @@ def founder(founding: Bootstrap) -> Raft:
         bootstrap=make_configuration("abc"),
         random=Random(1),
         now_ms=0.0,
-        founding=founding,
+        founding=guard,
     )
 
 
@@ -43,70 +43,70 @@ def said(raft: Raft) -> list:
 
 
 def test_bootstrap_is_allowed_once_all_peers_report_empty_logs() -> None:
-    asked = founding()
+    guard = new_guard()
 
-    asked.note_log("b", False)
-    assert not asked.may_begin(0.0)
-    asked.note_log("c", False)
+    guard.note_log("b", False)
+    assert not guard.may_begin(0.0)
+    guard.note_log("c", False)
 
-    assert asked.may_begin(0.0)
-    assert asked.refusal == ""
+    assert guard.may_begin(0.0)
+    assert guard.refusal == ""
 
 
 def test_bootstrap_stops_waiting_for_unreachable_peers_after_timeout() -> None:
-    asked = founding()
-    asked.note_log("b", False)
+    guard = new_guard()
+    guard.note_log("b", False)
 
-    assert not asked.may_begin(ABORT_AFTER_MS - 1.0)
-    assert asked.may_begin(ABORT_AFTER_MS)
+    assert not guard.may_begin(ABORT_AFTER_MS - 1.0)
+    assert guard.may_begin(ABORT_AFTER_MS)
 
 
 @pytest.mark.parametrize("now_ms", [0.0, ABORT_AFTER_MS, 1e9])
 def test_one_peer_with_entries_blocks_bootstrap_permanently(now_ms: float) -> None:
-    asked = founding()
-    asked.note_log("b", False)
+    guard = new_guard()
+    guard.note_log("b", False)
 
-    asked.note_log("c", True)
+    guard.note_log("c", True)
 
-    assert not asked.may_begin(now_ms)
-    assert "c already had entries of this cluster" in asked.refusal
+    assert not guard.may_begin(now_ms)
+    assert "c already had entries of this cluster" in guard.refusal
 
 
 def test_peer_reporting_entries_after_timeout_still_blocks_bootstrap() -> None:
-    asked = founding()
-    asked.note_log("b", False)
-    assert asked.may_begin(ABORT_AFTER_MS)
+    guard = new_guard()
+    guard.note_log("b", False)
+    assert guard.may_begin(ABORT_AFTER_MS)
 
-    asked.note_log("c", True)
+    guard.note_log("c", True)
 
-    assert not asked.may_begin(ABORT_AFTER_MS)
+    assert not guard.may_begin(ABORT_AFTER_MS)
 
 
 def test_bootstrap_uses_only_first_report_of_each_peer() -> None:
     """A later report may count entries that both nodes have bootstrapped since, in another group."""
-    asked = founding()
-    asked.note_log("b", False)
-    asked.note_log("c", False)
+    guard = new_guard()
+    guard.note_log("b", False)
+    guard.note_log("c", False)
 
-    asked.note_log("b", True)
+    guard.note_log("b", True)
 
-    assert asked.may_begin(0.0)
+    assert guard.may_begin(0.0)
 
 
 def test_finished_bootstrap_ignores_peer_reports() -> None:
-    asked = founding()
-    asked.note_log("c", True)
+    guard = new_guard()
+    guard.note_log("c", True)
 
-    asked.is_over = True
+    guard.is_over = True
 
-    assert asked.may_begin(0.0)
-    assert asked.refusal == ""
+    assert guard.may_begin(0.0)
+    assert guard.refusal == ""
 
 
 def test_blocked_node_neither_campaigns_nor_votes_for_empty_candidate() -> None:
-    asked = founding()
-    asked.note_log("c", True)
-    raft = founder(asked)
+    guard = new_guard()
+    guard.note_log("c", True)
+    raft = initial_voter(guard)
     said(raft)
 
     raft.tick(raft.deadline_ms)
@@ -122,26 +122,26 @@ def test_blocked_node_neither_campaigns_nor_votes_for_empty_candidate() -> None:
 
 def test_blocked_node_votes_for_nonempty_candidate_after_all_peers_report() -> None:
     """This is how an initial voter that missed the first start joins."""
-    asked = founding()
-    asked.note_log("c", True)
-    raft = founder(asked)
+    guard = new_guard()
+    guard.note_log("c", True)
+    raft = initial_voter(guard)
     said(raft)
 
     raft.step("c", RequestVote(3, EntryId(2, 2)))
     assert said(raft) == [VoteReply(3, False)]
 
-    asked.note_log("b", True)
+    guard.note_log("b", True)
     raft.step("c", RequestVote(4, EntryId(2, 2)))
     assert said(raft) == [VoteReply(4, True)]
 
 
 def test_refused_node_votes_only_after_configuration_lists_its_incarnation() -> None:
     """A wiped node must not elect a candidate that was removed meanwhile, when neither knows of it."""
-    asked = founding()
-    asked.note_log("b", True)
-    asked.note_log("c", True)
-    asked.is_refused = asked.is_over = True  # even a late packet to its former self makes it no member
-    raft = founder(asked)
+    guard = new_guard()
+    guard.note_log("b", True)
+    guard.note_log("c", True)
+    guard.is_refused = guard.is_over = True  # even a late packet to its former self makes it no member
+    raft = initial_voter(guard)
     raft.on_introduction("a", PeerInfo(incarnation=7))
     said(raft)
 
@@ -159,10 +159,10 @@ def test_refused_node_votes_only_after_configuration_lists_its_incarnation() -> 
 
 
 def test_node_allowed_to_bootstrap_campaigns_and_votes() -> None:
-    asked = founding()
-    asked.note_log("b", False)
-    asked.note_log("c", False)
-    raft = founder(asked)
+    guard = new_guard()
+    guard.note_log("b", False)
+    guard.note_log("c", False)
+    raft = initial_voter(guard)
     said(raft)
 
     raft.step("b", RequestVote(2, FIRST))
@@ -174,19 +174,19 @@ def test_node_allowed_to_bootstrap_campaigns_and_votes() -> None:
 
 def test_unlisted_peer_with_entries_blocks_bootstrap() -> None:
     """Such a peer replaced an initial voter, and holds the entries that the others have lost."""
-    asked = founding()
+    guard = new_guard()
 
-    asked.note_log("d", True)
-    asked.note_log("b", False)
-    asked.note_log("c", False)
+    guard.note_log("d", True)
+    guard.note_log("b", False)
+    guard.note_log("c", False)
 
-    assert not asked.may_begin(ABORT_AFTER_MS)
-
-
-# --- a founder that was told of no others ----------------------------------------------------------------------------
+    assert not guard.may_begin(ABORT_AFTER_MS)
 
 
-def lone(asked: Bootstrap) -> Raft:
+# --- bootstrap without peers ------------------------------------------------------------------------------------------
+
+
+def lone(guard: Bootstrap) -> Raft:
     return Raft(
         node="a",
         group=1,
@@ -195,7 +195,7 @@ def lone(asked: Bootstrap) -> Raft:
         bootstrap=make_configuration("a"),
         random=Random(1),
         now_ms=0.0,
-        founding=asked,
+        founding=guard,
     )
 
 
@@ -217,10 +217,10 @@ def test_single_node_bootstrap_waits_for_peers_before_leading() -> None:
 
 
 def test_single_node_joins_existing_cluster_instead_of_bootstrapping() -> None:
-    asked = Bootstrap((), ABORT_AFTER_MS, is_alone=True)
-    raft = lone(asked)
+    guard = Bootstrap((), ABORT_AFTER_MS, is_alone=True)
+    raft = lone(guard)
 
-    asked.note_log("b", True)
+    guard.note_log("b", True)
     pass_time(raft, until_ms=5 * ABORT_AFTER_MS)
     assert (raft.role, raft.log.last_index) == ("follower", 0)
 

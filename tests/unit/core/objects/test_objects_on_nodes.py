@@ -29,7 +29,7 @@ pytestmark = pytest.mark.usefixtures("small_segments")
 
 
 async def test_object_log_does_not_affect_node_status_or_leadership():
-    async with aegis.open(None, node_id="n1", peers=["n1", "n2", "n3"], cluster="never founded", timeout=HUNG) as db:
+    async with aegis.open(None, node_id="n1", peers=["n1", "n2", "n3"], cluster="unstarted", timeout=HUNG) as db:
         node = db.node
         before = node.engine.peer_info
 
@@ -147,7 +147,7 @@ async def until_leaving(node, why):
 async def test_node_removed_while_down_rejects_updates_but_allows_export(tmp_path):
     async with aegis.LocalCluster(3, directory=tmp_path, timeout=HUNG) as cluster:
         db = cluster.client()
-        await db.put("founded", "yes", consistency="all")
+        await db.put("bootstrapped", "yes", consistency="all")
         await db.transfer_leader("n1")
         cluster.partition(["n1", "n2"], ["n3"])
         await db.crdt("visits", PNCounter, node="n3").increment()

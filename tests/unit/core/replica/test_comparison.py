@@ -205,7 +205,7 @@ class Broken(Large):
     """A machine that can't copy its state."""
 
     def comparable_pieces(self) -> Iterator[bytes]:
-        raise OSError("no room for a copy")
+        raise OSError("no space for a copy")
 
 
 def test_state_copy_failure_is_logged_once_without_crash() -> None:
@@ -219,7 +219,7 @@ def test_state_copy_failure_is_logged_once_without_crash() -> None:
 
     assert not broken.has_work(8)
     assert [change.why for change in effects.changes] == [
-        "the state can't be compared with that of other replicas: OSError('no room for a copy')"
+        "the state can't be compared with that of other replicas: OSError('no space for a copy')"
     ]
 
 

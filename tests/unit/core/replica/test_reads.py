@@ -41,7 +41,7 @@ def follower_of(cluster: Engines) -> str:
     return next(name for name in cluster.names if name != cluster.leader)
 
 
-# --- at followers ---------------------------------------------------------------------------------------------------
+# --- follower reads ---------------------------------------------------------------------------------------------------
 
 
 def test_follower_read_sees_acknowledged_write(cluster: Engines) -> None:
@@ -202,7 +202,7 @@ def test_answered_reads_no_longer_count_towards_limit() -> None:
         assert {cluster.answer(request)[0] for request in requests} == {wire.OK}
 
 
-# --- of a bounded age -----------------------------------------------------------------------------------------------
+# --- bounded staleness ------------------------------------------------------------------------------------------------
 
 
 def test_stale_read_reuses_recent_read_index(cluster: Engines) -> None:
@@ -234,7 +234,7 @@ def test_stale_read_requests_new_read_index_after_staleness_bound(cluster: Engin
     assert sum(isinstance(message, ReadIndex) for _, _, message in cluster.messages) == asked + 1
 
 
-# --- by lease -------------------------------------------------------------------------------------------------------
+# --- lease reads ------------------------------------------------------------------------------------------------------
 
 
 def get(cluster: Engines, name: str) -> tuple[int, Effects]:

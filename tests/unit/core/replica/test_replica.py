@@ -410,7 +410,7 @@ def test_snapshot_installed_is_reported_only_after_restore_finishes(monkeypatch:
     cluster.cut = set()
     cluster.pass_time(1000)
 
-    told = [(applied, each) for _, applied, news in turns for each in news if isinstance(each, SnapshotInstalled)]
+    told = [(applied, each) for _, applied, changes in turns for each in changes if isinstance(each, SnapshotInstalled)]
     assert any(is_restoring for is_restoring, _, _ in turns), "it was restored in one turn"
     assert [each.source for _, each in told] == [leader]
     assert all(applied >= each.index for applied, each in told)

@@ -9,8 +9,8 @@ from aegis_replication._core.sharding import decisions
 from tests.support.sharded_engines import SHARD, ShardedEngines
 
 
-def fill_disk(cluster, name, room_bytes=1_000_000):
-    cluster.engines[name].handle(DiskSpaceChanged(room_bytes, "the disk is full"))
+def fill_disk(cluster, name, free_bytes=1_000_000):
+    cluster.engines[name].handle(DiskSpaceChanged(free_bytes, "the disk is full"))
     cluster.pass_time(400)
 
 
@@ -80,7 +80,7 @@ def test_move_to_node_whose_disk_fills_can_be_reversed():
 
 def test_a_node_too_full_to_follow_the_catalog_can_be_decommissioned():
     cluster = ShardedEngines(4)
-    fill_disk(cluster, "n3", room_bytes=0)
+    fill_disk(cluster, "n3", free_bytes=0)
 
     cluster.manage(SetNodeState("n3", "leaving"))
 
@@ -92,7 +92,7 @@ def test_learner_with_free_disk_space_replaces_removed_voter():
     for name in ("n4", "n5"):
         cluster.join(name, voter=False)
     cluster.rest()
-    fill_disk(cluster, "n4", room_bytes=0)
+    fill_disk(cluster, "n4", free_bytes=0)
 
     cluster.admin(Remove("n3"))
 

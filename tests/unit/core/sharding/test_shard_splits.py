@@ -127,7 +127,7 @@ def test_key_versions_continue_in_new_shard():
     assert cluster.ask_leader(wire.COMMAND, NEW, put_body(b"z", b"2", 2)) == (wire.OK, before + 1)
 
 
-# --- the keys that change hands ---
+# --- the keys that move -----------------------------------------------------------------------------------------------
 
 
 def test_parent_snapshot_keeps_moved_keys_until_new_shard_is_durable():
@@ -256,7 +256,7 @@ def test_node_wiped_during_split_receives_both_shards():
     assert cluster.holders(SHARD) == cluster.holders(NEW) == cluster.founders
 
 
-# --- by size, and what is refused ---
+# --- automatic splits and invalid requests ----------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("strategy", ["range", "hash"])

@@ -187,7 +187,7 @@ async def test_a_range_deletion_waits_for_a_reserved_key(cluster, db):
     assert await deletion == 1
 
 
-# --- values that come with a grant ---
+# --- values returned with a reservation -------------------------------------------------------------------------------
 
 
 async def retry_of(db, keys, *, change=None):

@@ -66,7 +66,7 @@ def forget_sessions(cluster, shard):
         engine.replicas[shard].machine._sessions.clear()
 
 
-# --- what callers see ---
+# --- results and errors -----------------------------------------------------------------------------------------------
 
 
 @story

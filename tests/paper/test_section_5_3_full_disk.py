@@ -6,11 +6,11 @@ from tests.support.raft_cluster import Cluster
 from tests.support.raft_replicas import append, only, replica, settle, told
 
 
-def follower(room_bytes: int | None):
+def follower(free_bytes: int | None):
     """Return a follower of b in term 1 that holds entries 1 to 3 and has little or no free disk space."""
     raft = replica(log=(1, 1, 1))
     told(raft, "b", append(1, (1, 3)))
-    raft.on_room_changed(room_bytes)
+    raft.on_room_changed(free_bytes)
     return raft
 
 
