@@ -1,4 +1,4 @@
-"""Settings that hold for every test of the project, and which tests may run side by side."""
+"""Fixtures and hooks for all tests, and the scheduling of tests across pytest-xdist workers."""
 
 import fcntl
 import gc
@@ -42,9 +42,9 @@ SMALL_SEGMENT_BYTES = 2 * 1024 * 1024
 
 @pytest.fixture
 def small_segments(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nodes in this process and those of `cluster_of` make small log segments.
+    """Give small log segments to nodes in this process and to those of `cluster_of`.
 
-    A new node fills three segments with zeros, which costs more than all else in a test that writes little.
+    A new node fills three segments with zeros, which dominates the cost of a test that writes little.
     """
     monkeypatch.setitem(DirectoryStorage.open.__kwdefaults__, "segment_bytes", SMALL_SEGMENT_BYTES)
     monkeypatch.setenv("TEST_SEGMENT_BYTES", str(SMALL_SEGMENT_BYTES))
@@ -66,10 +66,10 @@ def frozen_survivors() -> Iterator[None]:
 
 
 class InGroups(LoadScopeScheduling):  # type: ignore[misc]
-    """Gives file after file to the worker that is free, so that the tests of a file share what its fixtures made.
+    """Assigns whole files to free workers, so that the tests of a file share their fixtures.
 
-    Files with real processes are two groups, so that two such tests run at once: each starts three nodes or more.
-    pytest-xdist's own groups come to nothing with pytest 9.2.
+    Files that start real processes form two groups, so that only two such tests run at once: each starts at least three
+    nodes. pytest-xdist's own groups have no effect with pytest 9.2.
     """
 
     def __init__(self, config: pytest.Config, log: Any) -> None:
@@ -93,7 +93,7 @@ class InGroups(LoadScopeScheduling):  # type: ignore[misc]
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> InGroups | None:
-    """For `--dist loadgroup`."""
+    """Return the scheduler for `--dist loadgroup`."""
     return InGroups(config, log) if config.getvalue("dist") == "loadgroup" else None
 
 

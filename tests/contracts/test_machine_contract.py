@@ -1,4 +1,4 @@
-"""Every machine keeps the contract: equal logs give equal results and states, and a snapshot is the state."""
+"""Contract tests for every state machine: determinism, snapshots, queries and digests."""
 
 import dataclasses
 from collections.abc import Callable, Iterator, Sequence
@@ -97,7 +97,7 @@ def bank_commands(random: Random) -> Iterator[Any]:
 
 
 class Kit:
-    """A kind of machine with a log that puts it through its paces, and a query."""
+    """A kind of machine, with a log that exercises it and a query."""
 
     def __init__(self, make: Callable[[], Machine], bodies: Callable[[Random], Iterator[Any]], query: bytes) -> None:
         self.make, self.bodies, self.query = make, bodies, query
@@ -157,7 +157,7 @@ def encoded(results: Sequence[Any]) -> list[bytes]:
     return [msgspec.msgpack.encode((type(result) is Failure, result)) for result in results]
 
 
-def test_one_result_per_command_in_order(kit: Kit, seed: int) -> None:
+def test_apply_returns_one_result_per_command(kit: Kit, seed: int) -> None:
     machine = kit.make()
 
     for entry in kit.entries(seed):
@@ -175,7 +175,7 @@ def test_equal_logs_give_equal_results_states_and_answers(kit: Kit, seed: int) -
     assert list(one.freeze()) == list(other.freeze())
 
 
-def test_a_restored_machine_goes_on_as_if_it_had_been_there(kit: Kit, seed: int) -> None:
+def test_restored_machine_continues_identically(kit: Kit, seed: int) -> None:
     entries = kit.entries(seed)
     one, other = kit.make(), kit.make()
     for entry in entries[:5]:
@@ -190,7 +190,7 @@ def test_a_restored_machine_goes_on_as_if_it_had_been_there(kit: Kit, seed: int)
     assert list(one.freeze()) == list(other.freeze())
 
 
-def test_a_freeze_shows_the_state_of_its_moment_however_late_its_pieces_are_pulled(kit: Kit, seed: int) -> None:
+def test_snapshot_ignores_commands_applied_while_it_is_read(kit: Kit, seed: int) -> None:
     entries = kit.entries(seed)
     machine = kit.make()
     for entry in entries[: ENTRIES // 2]:
@@ -208,7 +208,7 @@ def test_a_freeze_shows_the_state_of_its_moment_however_late_its_pieces_are_pull
     assert pulled == [expected, expected]
 
 
-def test_a_query_leaves_no_trace(kit: Kit, seed: int) -> None:
+def test_query_does_not_change_state(kit: Kit, seed: int) -> None:
     machine = kit.make()
     for entry in kit.entries(seed):
         machine.apply(entry)
@@ -220,7 +220,7 @@ def test_a_query_leaves_no_trace(kit: Kit, seed: int) -> None:
     assert list(machine.freeze()) == before
 
 
-def test_a_digest_tells_states_apart(kit: Kit, seed: int) -> None:
+def test_different_states_have_different_digests(kit: Kit, seed: int) -> None:
     machine = kit.make()
     digests = {machine.digest()}
 
@@ -234,7 +234,7 @@ def test_a_digest_tells_states_apart(kit: Kit, seed: int) -> None:
     assert len(digests) > 10
 
 
-def test_the_log_of_this_suite_meets_what_it_is_meant_to_meet(kit: Kit) -> None:
+def test_generated_logs_cover_several_failure_statuses(kit: Kit) -> None:
     statuses: set[int] = set()
     for seed in range(3):
         machine = kit.make()

@@ -1,4 +1,4 @@
-"""Every storage keeps the contract of storage/base.py. One suite tests a directory on disk and one in memory."""
+"""Contract tests for storage/base.py, run against a directory on disk and a storage in memory."""
 
 from collections.abc import Callable, Iterable
 from pathlib import Path
@@ -72,14 +72,14 @@ def restarted(reopen: Open, group: int = 1) -> RecoveredGroup:
 # --- the log --------------------------------------------------------------------------------------------------------
 
 
-def test_a_new_storage_holds_nothing(reopen: Open) -> None:
+def test_new_storage_is_empty(reopen: Open) -> None:
     storage = reopen()
 
     assert storage.recover() == {}
     assert storage.identity == IDENTITY
 
 
-def test_what_was_written_comes_back_after_a_restart(reopen: Open) -> None:
+def test_hard_state_and_entries_survive_restart(reopen: Open) -> None:
     storage = reopen()
     storage.recover()
 
@@ -88,7 +88,7 @@ def test_what_was_written_comes_back_after_a_restart(reopen: Open) -> None:
     assert restarted(reopen) == RecoveredGroup(HardState(3, "n2"), NOTHING, list(entries(1, 4, term=3)))
 
 
-def test_frames_come_back_byte_for_byte(reopen: Open) -> None:
+def test_entry_frames_are_recovered_byte_for_byte(reopen: Open) -> None:
     storage = reopen()
     storage.recover()
     written = [entry(index, payload=bytes([index]) * (index * 37)) for index in range(1, 30)]
@@ -98,7 +98,7 @@ def test_frames_come_back_byte_for_byte(reopen: Open) -> None:
     assert [found.frame for found in restarted(reopen).entries] == [made.frame for made in written]
 
 
-def test_groups_share_one_write_and_stay_apart(reopen: Open) -> None:
+def test_groups_in_one_write_are_recovered_separately(reopen: Open) -> None:
     storage = reopen()
     storage.recover()
 
@@ -111,7 +111,7 @@ def test_groups_share_one_write_and_stay_apart(reopen: Open) -> None:
         assert recovered.entries == list(entries(1, 3, group=group))
 
 
-def test_an_entry_replaces_the_one_of_its_index_and_all_after(reopen: Open) -> None:
+def test_overwriting_an_entry_truncates_the_log_after_it(reopen: Open) -> None:
     storage = reopen()
     storage.recover()
     storage.write([LogWrite(1, 1, entries=entries(1, 6))], durable=True)
@@ -138,7 +138,7 @@ def test_two_writes_of_one_group_in_one_flush_apply_in_order(reopen: Open) -> No
     assert [found.id for found in recovered.entries] == [(1, 1), (2, 2)]
 
 
-def test_a_gap_is_refused_as_a_bug(reopen: Open) -> None:
+def test_gap_in_log_indexes_raises_assertion_error(reopen: Open) -> None:
     storage = reopen()
     storage.recover()
     storage.write([LogWrite(1, 1, entries=entries(1, 3))], durable=True)
@@ -147,7 +147,7 @@ def test_a_gap_is_refused_as_a_bug(reopen: Open) -> None:
         storage.write([LogWrite(1, 2, entries=entries(4, 5))], durable=True)
 
 
-def test_writes_flushed_later_come_back_too(reopen: Open) -> None:
+def test_writes_with_deferred_flush_survive_restart(reopen: Open) -> None:
     storage = reopen()
     storage.recover()
 
@@ -158,7 +158,7 @@ def test_writes_flushed_later_come_back_too(reopen: Open) -> None:
     assert len(restarted(reopen).entries) == 4
 
 
-def test_a_restarted_storage_goes_on_where_it_was(reopen: Open) -> None:
+def test_appends_continue_across_restarts(reopen: Open) -> None:
     storage = reopen()
     for first in range(1, 40):
         storage.recover()
@@ -168,7 +168,7 @@ def test_a_restarted_storage_goes_on_where_it_was(reopen: Open) -> None:
     assert storage.recover()[1].entries == list(entries(1, 40))
 
 
-def test_marks_and_housekeeping_change_nothing(reopen: Open) -> None:
+def test_flush_marks_and_maintenance_preserve_entries(reopen: Open) -> None:
     storage = reopen()
     storage.recover()
     for first in range(1, 400, 2):
@@ -180,7 +180,7 @@ def test_marks_and_housekeeping_change_nothing(reopen: Open) -> None:
     assert restarted(reopen).entries == list(entries(1, 401))
 
 
-def test_after_a_failed_flush_elsewhere_everything_is_refused(reopen: Open) -> None:
+def test_all_calls_fail_after_background_flush_error(reopen: Open) -> None:
     storage = reopen()
     storage.recover()
 
@@ -200,7 +200,7 @@ def test_after_a_failed_flush_elsewhere_everything_is_refused(reopen: Open) -> N
 # --- snapshots and the log's beginning ------------------------------------------------------------------------------
 
 
-def test_a_snapshot_with_a_tail_keeps_the_entries_that_may_be_asked_for(reopen: Open) -> None:
+def test_snapshot_retains_requested_log_tail(reopen: Open) -> None:
     storage = reopen()
     storage.recover()
     storage.write([LogWrite(1, 1, entries=entries(1, 11))], durable=True)
@@ -214,7 +214,7 @@ def test_a_snapshot_with_a_tail_keeps_the_entries_that_may_be_asked_for(reopen: 
     assert recovered.entries == list(entries(6, 11))
 
 
-def test_a_snapshot_alone_is_where_the_log_begins(reopen: Open) -> None:
+def test_snapshot_without_tail_discards_covered_entries(reopen: Open) -> None:
     storage = reopen()
     storage.recover()
     storage.write([LogWrite(1, 1, entries=entries(1, 11))], durable=True)
@@ -227,7 +227,7 @@ def test_a_snapshot_alone_is_where_the_log_begins(reopen: Open) -> None:
     assert recovered.entries == list(entries(9, 11))
 
 
-def test_a_reset_leaves_nothing_of_the_old_log(reopen: Open) -> None:
+def test_reset_discards_the_whole_old_log(reopen: Open) -> None:
     storage = reopen()
     storage.recover()
     storage.write([LogWrite(1, 1, HardState(2), entries(1, 31, term=2))], durable=True)
@@ -241,7 +241,7 @@ def test_a_reset_leaves_nothing_of_the_old_log(reopen: Open) -> None:
     assert recovered == RecoveredGroup(HardState(5), EntryId(5, 20), list(entries(21, 22, term=5)), meta(20, term=5))
 
 
-def test_a_snapshot_that_contradicts_the_log_leaves_nothing_of_it(reopen: Open) -> None:
+def test_conflicting_snapshot_discards_the_whole_log(reopen: Open) -> None:
     """Raft §7: only a log that holds the snapshot's last entry may keep what follows it."""
     storage = reopen()
     storage.recover()
@@ -268,7 +268,7 @@ def test_an_older_snapshot_changes_nothing(reopen: Open) -> None:
     assert recovered.entries == list(entries(9, 11))
 
 
-def test_a_named_snapshot_that_the_log_does_not_know_yet_is_taken_up(reopen: Open) -> None:
+def test_completed_snapshot_missing_from_log_is_recovered(reopen: Open) -> None:
     storage = reopen()
     storage.recover()
     storage.write([LogWrite(1, 1, HardState(1, "n1"), entries(1, 11))], durable=True)
@@ -282,7 +282,7 @@ def test_a_named_snapshot_that_the_log_does_not_know_yet_is_taken_up(reopen: Ope
     assert reopen().recover() == found
 
 
-def test_a_snapshot_gives_back_its_pieces(reopen: Open) -> None:
+def test_snapshot_pieces_round_trip(reopen: Open) -> None:
     storage = reopen()
     storage.recover()
     pieces = [bytes([count % 251]) * (count * 1000 + 1) for count in range(50)]
@@ -321,7 +321,7 @@ def test_an_aborted_snapshot_leaves_no_trace(reopen: Open) -> None:
 
 
 @pytest.mark.parametrize("chunk_bytes", [1, 7, 100, 1 << 20])
-def test_a_snapshot_travels_in_raw_chunks(reopen: Open, chunk_bytes: int) -> None:
+def test_snapshot_can_be_transferred_in_raw_chunks(reopen: Open, chunk_bytes: int) -> None:
     source = MemoryStorage(Identity("contract", "n2", 99))
     pieces = [b"state of", b" another node"]
     total = save(source, 1, meta(9), pieces)
@@ -343,16 +343,14 @@ def test_a_snapshot_travels_in_raw_chunks(reopen: Open, chunk_bytes: int) -> Non
 
 
 def sent_snapshot(pieces: tuple[bytes, ...] = (b"state" * 100, b"of", b"several pieces" * 20)) -> bytes:
-    """A whole snapshot file, as a peer sends it."""
+    """Return a complete snapshot file, as a peer sends it."""
     source = MemoryStorage(Identity("contract", "n2", 99))
     total = save(source, 1, meta(9), list(pieces))
     return source.snapshots.read(1, meta(9).id, 0, total)[0]
 
 
 @pytest.mark.parametrize("chunk_bytes", [40, 10_000])
-def test_a_damaged_chunk_is_found_and_only_what_lies_behind_the_last_good_piece_is_wanted_again(
-    reopen: Open, chunk_bytes: int
-) -> None:
+def test_corrupt_chunk_rewinds_transfer_to_last_valid_piece(reopen: Open, chunk_bytes: int) -> None:
     data = sent_snapshot()
     target = reopen()
     target.recover()
@@ -370,7 +368,7 @@ def test_a_damaged_chunk_is_found_and_only_what_lies_behind_the_last_good_piece_
         assert list(target.snapshots.pieces(1, meta(9).id)) == [b"state" * 100, b"of", b"several pieces" * 20]
 
 
-def test_a_chunk_out_of_order_is_answered_with_the_offset_wanted(reopen: Open) -> None:
+def test_out_of_order_chunk_returns_expected_offset(reopen: Open) -> None:
     data = sent_snapshot()
     total = len(data)
     target = reopen()
@@ -384,8 +382,8 @@ def test_a_chunk_out_of_order_is_answered_with_the_offset_wanted(reopen: Open) -
     assert target.snapshots.receiver.receive(1, meta(9), 20, total, data[20:]) == total
 
 
-def test_bytes_of_another_snapshot_are_never_added(reopen: Open) -> None:
-    """Not at the offset that is wanted, and not although both are whole: the one that begins anew counts."""
+def test_chunks_of_a_different_snapshot_are_not_appended(reopen: Open) -> None:
+    """This holds even at the expected offset. A chunk of another snapshot restarts the transfer."""
     data = sent_snapshot()
     total = len(data)
     target = reopen()
@@ -399,7 +397,7 @@ def test_bytes_of_another_snapshot_are_never_added(reopen: Open) -> None:
 
 
 @pytest.mark.parametrize("sent_bytes", [1, 60, 530, 570, 880, 895])
-def test_after_a_restart_a_transfer_goes_on_behind_the_last_whole_piece(reopen: Open, sent_bytes: int) -> None:
+def test_transfer_resumes_after_last_complete_piece_on_restart(reopen: Open, sent_bytes: int) -> None:
     data = sent_snapshot()
     total = len(data)
     target = reopen()
@@ -422,7 +420,7 @@ def test_after_a_restart_a_transfer_goes_on_behind_the_last_whole_piece(reopen: 
     assert list(target.snapshots.pieces(1, meta(9).id)) == [b"state" * 100, b"of", b"several pieces" * 20]
 
 
-def test_a_transfer_that_nobody_resumed_can_be_resumed_after_the_next_restart(reopen: Open) -> None:
+def test_partial_transfer_survives_several_restarts(reopen: Open) -> None:
     data = sent_snapshot()
     target = reopen()
     target.recover()
@@ -436,7 +434,7 @@ def test_a_transfer_that_nobody_resumed_can_be_resumed_after_the_next_restart(re
     assert target.snapshots.receiver.resume(1, meta(9), len(data)) > 0
 
 
-def test_what_came_before_a_restart_gives_way_to_another_snapshot(reopen: Open) -> None:
+def test_newer_snapshot_discards_partial_transfer(reopen: Open) -> None:
     data = sent_snapshot()
     target = reopen()
     target.recover()
@@ -450,8 +448,8 @@ def test_what_came_before_a_restart_gives_way_to_another_snapshot(reopen: Open) 
     assert list(target.snapshots.pieces(1, meta(12).id)) == [b"one", b"two"]
 
 
-def test_two_snapshots_of_one_name_never_become_one(reopen: Open) -> None:
-    """Two leaders may have written the state at one index in different pieces: each of a mixture's pieces is good."""
+def test_different_snapshots_at_same_index_are_never_mixed(reopen: Open) -> None:
+    """Two leaders may divide the state at one index into different pieces. Each piece of a mixture would be valid."""
     one = sent_snapshot((b"a" * 400, b"b" * 400, b"c" * 400))
     other = sent_snapshot((b"d" * 400, b"e" * 400, b"f" * 400))
     boundless = sent_snapshot((b"g" * 300, b"h" * 500, b"i" * 400))
@@ -473,7 +471,7 @@ def test_two_snapshots_of_one_name_never_become_one(reopen: Open) -> None:
         assert pieces in (b"d" * 400 + b"e" * 400 + b"f" * 400, b"g" * 300 + b"h" * 500 + b"i" * 400)
 
 
-def test_a_snapshot_of_another_group_or_cluster_is_refused_by_name(reopen: Open) -> None:
+def test_snapshot_of_another_group_or_cluster_is_rejected(reopen: Open) -> None:
     data = sent_snapshot()
     stranger = MemoryStorage(Identity("elsewhere", "n2", 99))
     total = save(stranger, 1, meta(9))
@@ -491,7 +489,7 @@ def test_a_snapshot_of_another_group_or_cluster_is_refused_by_name(reopen: Open)
     assert target.snapshots.receiver.receive(1, meta(9), 0, len(data), data) == len(data)
 
 
-def test_status_counts_what_is_needed(reopen: Open) -> None:
+def test_stats_count_live_bytes(reopen: Open) -> None:
     storage = reopen()
     storage.recover()
     storage.write([LogWrite(1, 1, entries=entries(1, 101))], durable=True)
@@ -509,7 +507,7 @@ def test_status_counts_what_is_needed(reopen: Open) -> None:
 # --- a group that leaves --------------------------------------------------------------------------------------------
 
 
-def test_gone_leaves_no_record(reopen: Open) -> None:
+def test_removed_group_leaves_no_records(reopen: Open) -> None:
     storage = reopen()
     storage.recover()
     storage.write([LogWrite(22, 1, HardState(1, "n2"), entries(1, 4, group=22))], durable=True)
@@ -531,7 +529,7 @@ def test_gone_leaves_no_record(reopen: Open) -> None:
     assert reopen().recover() == {22: RecoveredGroup(HardState(1, "n2"), EntryId(1, 2), [entry(3, group=22)], meta(2))}
 
 
-def test_a_group_that_was_gone_begins_anew(reopen: Open) -> None:
+def test_removed_group_can_be_recreated_empty(reopen: Open) -> None:
     storage = reopen()
     storage.recover()
     save(storage, 2, meta(5))
@@ -545,7 +543,7 @@ def test_a_group_that_was_gone_begins_anew(reopen: Open) -> None:
     assert restarted(reopen, 2) == RecoveredGroup(HardState(1), EntryId(1, 1), [entry(2, group=2)], meta(1))
 
 
-def test_a_gone_group_is_found_while_its_snapshots_are_not_dropped(reopen: Open) -> None:
+def test_removed_group_is_recovered_until_its_snapshots_are_dropped(reopen: Open) -> None:
     storage = reopen()
     storage.recover()
     save(storage, 2, meta(5))

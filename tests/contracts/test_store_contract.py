@@ -99,7 +99,7 @@ def test_overlapping_snapshots_do_not_see_later_writes(store, seed):
         assert list(chain(pulled, *pieces)) == [(key, *item) for key, item in expected]
 
 
-def test_a_piece_ends_with_the_row_that_reaches_its_size(store):
+def test_snapshot_piece_ends_at_first_row_reaching_size_limit(store):
     finish(store.restore([rows(b"a", b"b", b"c")]))  # 18 bytes each
 
     assert list(store.snapshot(36)) == [rows(b"a", b"b"), rows(b"c")]
@@ -107,7 +107,7 @@ def test_a_piece_ends_with_the_row_that_reaches_its_size(store):
     assert list(store.snapshot(36, b"d")) == []
 
 
-def test_a_restore_takes_effect_at_its_end_and_leaves_snapshots_alone(store):
+def test_restore_is_atomic_and_does_not_affect_open_snapshots(store):
     store.put(b"old", ITEM)
     snapshot = store.snapshot(100)
 
@@ -135,7 +135,7 @@ def test_a_failed_or_abandoned_restore_changes_nothing(store):
 
 
 @pytest.mark.parametrize("strategy", ["range", "hash"])
-def test_a_shard_splits_and_restores_on_the_store_that_it_was_given(store, strategy):
+def test_shard_splits_and_restores_on_custom_store(store, strategy):
     given, default = shard_machine(store=store), shard_machine()
 
     for machine in (given, default):

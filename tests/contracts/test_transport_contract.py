@@ -1,4 +1,4 @@
-"""The transports in memory, over TCP and over gRPC keep the same promises, on asyncio's loop and on uvloop's."""
+"""Contract tests for the in-memory, TCP and gRPC transports, on asyncio and uvloop."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
@@ -57,7 +57,7 @@ def packet(kind: int, body: bytes) -> bytes:
 
 
 class Heard:
-    """What one node's handler was told. It lets in the `members` alone."""
+    """A peer handler that records its callbacks and admits only `members`."""
 
     def __init__(self, members: Collection[NodeId]) -> None:
         self.members = members
@@ -141,7 +141,7 @@ async def world(request: pytest.FixtureRequest) -> AsyncIterator[World]:
 # --- peers ----------------------------------------------------------------------------------------------------------
 
 
-async def test_a_peer_is_reported_up_once_with_what_its_handshake_says(world: World) -> None:
+async def test_peer_is_reported_up_once_with_its_handshake(world: World) -> None:
     _, heard_by_first, _, heard_by_second = await world.pair(incarnation=9)
 
     assert [(hello.node, hello.incarnation, hello.client_address) for hello in heard_by_first.up] == [("n2", 9, "n2:1")]
@@ -161,7 +161,7 @@ async def test_packets_arrive_whole_with_their_sender(world: World) -> None:
 
 
 @pytest.mark.parametrize("size", [10_000, 2 * PIECE_BYTES])
-async def test_packets_that_are_sent_together_arrive_one_by_one(world: World, size: int) -> None:
+async def test_send_all_delivers_packets_separately(world: World, size: int) -> None:
     first, _, _, heard = await world.pair()
 
     first.send_all("n2", [(packet(NODE_MESSAGE, bytes(size)), False), (packet(APPEND, b"entries"), True)])
@@ -184,7 +184,7 @@ async def test_bulk_packets_keep_their_order_whatever_their_size(world: World) -
     assert [body for _, _, body in heard.packets] == bodies
 
 
-async def test_an_urgent_packet_overtakes_bulk_that_waits(world: World) -> None:
+async def test_urgent_packet_overtakes_queued_bulk_packets(world: World) -> None:
     first, _, _, heard = await world.pair(queue_bytes=100_000_000)
 
     for _ in range(30):
@@ -196,7 +196,7 @@ async def test_an_urgent_packet_overtakes_bulk_that_waits(world: World) -> None:
     assert place < 10, f"arrived after {place} of 30 bulk packets"
 
 
-async def test_a_packet_for_who_cannot_be_reached_is_dropped(world: World) -> None:
+async def test_packet_for_unreachable_peer_is_dropped(world: World) -> None:
     first, _ = await world.start("n1", ["n1", "n2"])
 
     first.send("n2", packet(REQUEST_VOTE, b"lost"), bulk=False)
@@ -209,7 +209,7 @@ async def test_a_packet_for_who_cannot_be_reached_is_dropped(world: World) -> No
     assert heard.bodies(REQUEST_VOTE) == [b"later"]
 
 
-async def test_a_peer_that_stops_is_reported_down_and_up_again_when_it_returns(world: World) -> None:
+async def test_restarted_peer_is_reported_down_then_up(world: World) -> None:
     first, heard_by_first, _, _ = await world.pair()
 
     await world.stop("n2")
@@ -224,7 +224,7 @@ async def test_a_peer_that_stops_is_reported_down_and_up_again_when_it_returns(w
     assert heard_by_second.bodies(APPEND) == [b"again"]
 
 
-async def test_what_waits_for_a_peer_that_does_not_read_is_bounded(world: World) -> None:
+async def test_send_queue_for_stalled_peer_is_bounded(world: World) -> None:
     first, _, _, heard = await world.pair(queue_bytes=4_000_000)
     offered = 60
 
@@ -257,7 +257,7 @@ async def test_a_packet_above_the_limit_is_dropped_and_the_next_one_arrives(worl
     assert heard_by_first.down == []
 
 
-async def test_a_node_that_is_not_listed_gets_no_word_through(world: World) -> None:
+async def test_packets_from_unlisted_node_are_not_delivered(world: World) -> None:
     first, heard_by_first = await world.start("n1", ["n1", "n2"])
     _, heard_by_second = await world.start("n2", ["n1", "n2"])
 
@@ -272,8 +272,8 @@ async def test_a_node_that_is_not_listed_gets_no_word_through(world: World) -> N
     assert heard_by_first.packets == []
 
 
-async def test_a_node_that_is_no_longer_listed_is_told_by_whom(world: World) -> None:
-    """It may lead, and learn by nothing else that it was removed."""
+async def test_removed_node_learns_which_peer_refused_it(world: World) -> None:
+    """It may be the leader, and have no other way to learn that it was removed."""
     first, heard_by_first, second, heard_by_second = await world.pair()
     assert heard_by_first.refused_by == set()
 
@@ -285,7 +285,7 @@ async def test_a_node_that_is_no_longer_listed_is_told_by_whom(world: World) -> 
     assert first.connected() == set()
 
 
-async def test_after_stop_the_handler_hears_nothing_more(world: World) -> None:
+async def test_handler_gets_no_callbacks_after_stop(world: World) -> None:
     first, _, _, heard_by_second = await world.pair()
 
     await world.stop("n2")
@@ -302,7 +302,7 @@ async def test_after_stop_the_handler_hears_nothing_more(world: World) -> None:
 
 
 class Asked:
-    """A node's side of a port: remembers requests and answers when told to."""
+    """A client port's handler that records requests and replies on demand."""
 
     def __init__(self) -> None:
         self.requests: list[tuple[int, Request]] = []
@@ -318,7 +318,7 @@ class Asked:
 
 
 class Counter:
-    """A client's side of a connection, and the port it leads to."""
+    """A client port, and the client side of connections to it."""
 
     def __init__(self, kind: str) -> None:
         own = Hello("client", 1, 1, cluster="c", node="n1", limits=LIMITS)
@@ -354,7 +354,7 @@ async def counter(request: pytest.FixtureRequest) -> AsyncIterator[Counter]:
     await counter.client_port.stop()
 
 
-async def test_requests_arrive_in_order_and_many_at_once(counter: Counter) -> None:
+async def test_requests_arrive_in_order_and_in_batches(counter: Counter) -> None:
     connection = await counter.connect()
     sent = [
         (COMMAND, 0, 1, b"put"),
@@ -387,7 +387,7 @@ async def test_replies_reach_the_client_that_asked(counter: Counter) -> None:
     )
 
 
-async def test_a_ping_is_answered_without_the_node(counter: Counter) -> None:
+async def test_ping_is_answered_without_calling_the_handler(counter: Counter) -> None:
     connection = await counter.connect()
 
     connection.send(encode_request(PING, 0, 41, b""))
@@ -418,14 +418,14 @@ async def test_a_request_above_the_limit_is_refused_before_it_is_sent(counter: C
         pytest.param({"role": "admin"}, "'admin' is unknown", id="an-unknown-role"),
     ],
 )
-async def test_a_client_that_does_not_belong_here_is_told_why(
+async def test_mismatched_client_handshake_is_refused_with_reason(
     counter: Counter, hello: dict[str, Any], named: str
 ) -> None:
     with pytest.raises(Refused, match=named):
         await counter.connect(**hello)
 
 
-async def test_a_closed_connection_is_told_to_the_node_once_and_replies_to_it_are_dropped(counter: Counter) -> None:
+async def test_closed_connection_is_reported_once_and_its_replies_are_dropped(counter: Counter) -> None:
     connection = await counter.connect()
     connection.send(encode_request(COMMAND, 0, 1, b"asked"))
     await until(lambda: counter.node.requests, "asked")
@@ -442,7 +442,7 @@ async def test_a_closed_connection_is_told_to_the_node_once_and_replies_to_it_ar
     assert counter.replies == []
 
 
-async def test_a_port_that_stops_is_told_to_the_client_once(counter: Counter) -> None:
+async def test_client_is_notified_once_when_port_stops(counter: Counter) -> None:
     connection = await counter.connect()
 
     await counter.client_port.stop()

@@ -1,7 +1,7 @@
-"""Do the alert rules in deploy/ name only metrics and labels that are there, and does each say what is wrong and why?
+"""Check that the alert rules in deploy/ use only existing metrics and labels, and explain each alert.
 
-The project has no parser of YAML. The files keep to a form that can be read line by line, which is held as well; where
-promtool is installed, it reads them and runs their own tests.
+The project has no YAML parser, so the files keep to a format that can be read line by line, which is checked too. If
+promtool is installed, it validates the files and runs their own tests.
 """
 
 import re
@@ -33,7 +33,7 @@ class Rule(msgspec.Struct):
 
 
 def read(text: str) -> list[Rule]:
-    """The rules of a file in our form: two blanks a level, one key a line, long texts folded (>-) and indented."""
+    """Parse a rule file: two spaces per level, one key per line, and long texts folded (>-) and indented."""
     rules: list[Rule] = []
     folded, level = "", 0
     for number, line in enumerate(text.splitlines(), 1):
@@ -68,7 +68,7 @@ def read(text: str) -> list[Rule]:
 ALL = read(RULES)
 
 
-def test_the_rules_cover_what_stops_a_cluster() -> None:
+def test_rules_cover_the_main_outage_causes() -> None:
     names = [rule.alert for rule in ALL]
 
     assert len(names) == len(set(names)) >= 10
@@ -78,7 +78,7 @@ def test_the_rules_cover_what_stops_a_cluster() -> None:
 
 
 @pytest.mark.parametrize("rule", ALL, ids=lambda rule: rule.alert)
-def test_a_rule_names_only_metrics_and_labels_that_are_there(rule: Rule) -> None:
+def test_rule_uses_only_existing_metrics_and_labels(rule: Rule) -> None:
     metrics = re.findall(r"\b(?:aegis|process)_\w+", rule.expr)
     grouped = re.findall(r"\bby \(([^)]*)\)", rule.expr)
     said = re.findall(r"\$labels\.(\w+)", rule.summary + rule.description)
@@ -95,7 +95,7 @@ def test_a_rule_names_only_metrics_and_labels_that_are_there(rule: Rule) -> None
 
 
 @pytest.mark.parametrize("rule", ALL, ids=lambda rule: rule.alert)
-def test_a_rule_says_how_bad_it_is_what_it_means_and_what_to_do(rule: Rule) -> None:
+def test_rule_has_severity_summary_and_description(rule: Rule) -> None:
     assert re.fullmatch(r"Aegis[A-Z]\w+", rule.alert)
     assert rule.severity in ("page", "ticket")
     assert re.fullmatch(r"\d+[sm]", rule.wait)
@@ -103,7 +103,7 @@ def test_a_rule_says_how_bad_it_is_what_it_means_and_what_to_do(rule: Rule) -> N
     assert len(rule.description) > 80
 
 
-def test_a_file_that_is_out_of_form_is_noticed() -> None:
+def test_rule_parser_rejects_malformed_file() -> None:
     for bad in ("      - alert: A\n       expr: x", "      - alert: A\n        exprs: x", "\t- alert: A", "rules"):
         with pytest.raises(AssertionError, match="line"):
             read(bad)

@@ -17,7 +17,7 @@ def layers() -> str:
 
 
 def exists(name: str) -> bool:
-    """`name` is a module of the package, or something in one, such as `_client.client.Client.put`."""
+    """Return whether `name` is a module of the package or an object in one, such as `_client.client.Client.put`."""
     module, *attributes = name.removeprefix("aegis_replication.").split(".")
     found = import_module(f"aegis_replication.{module}")
     for attribute in attributes:
@@ -30,7 +30,7 @@ def exists(name: str) -> bool:
     return True
 
 
-def test_the_page_shows_the_layers_that_are_enforced() -> None:
+def test_documented_layers_match_import_contracts() -> None:
     drawn = re.search(r"<!-- layers -->\n```\n(.*?)\n```\n<!-- /layers -->", PAGE, re.DOTALL)
 
     assert drawn is not None
@@ -46,7 +46,7 @@ def test_every_name_on_the_page_exists() -> None:
     assert not missing, f"renamed or gone; put the new names into docs/architecture.md: {missing}"
 
 
-def test_a_name_that_is_gone_is_noticed() -> None:
+def test_name_check_detects_missing_names() -> None:
     assert exists("_client.client.Client.put")
     assert not exists("_client.client.Client.never_was")
     assert not exists("_client.never_was")

@@ -1,4 +1,4 @@
-"""Does anything in src/ run bytes as code, or let Python's salted hash leave the process?"""
+"""Check that no code in src/ executes bytes as code, or lets Python's salted hash leave the process."""
 
 import ast
 import re
@@ -60,7 +60,7 @@ def test_source_has_no_banned_call() -> None:
         "import subprocess\nsubprocess.run('ls', shell=True)",
     ],
 )
-def test_each_banned_form_is_found(source: str) -> None:
+def test_checker_detects_each_banned_call(source: str) -> None:
     assert len(list(banned(source))) >= 1
 
 
@@ -74,12 +74,12 @@ def test_each_banned_form_is_found(source: str) -> None:
         "from aegis_replication.hash import HashRing",
     ],
 )
-def test_what_only_looks_like_one_is_allowed(source: str) -> None:
+def test_checker_allows_similar_harmless_calls(source: str) -> None:
     assert list(banned(source)) == []
 
 
 def banned(source: str) -> Iterator[tuple[int, str]]:
-    """Line and reason of each banned import, call or use of the builtin `hash`."""
+    """Yield the line and reason of each banned import, call or use of the builtin `hash`."""
     if SUSPECT_WORDS.isdisjoint(re.findall(r"\w+", source)):
         return
     waiting: list[tuple[ast.AST, bool]] = [(ast.parse(source), False)]

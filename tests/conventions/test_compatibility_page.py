@@ -1,4 +1,4 @@
-"""Is every name that docs/reference/compatibility.md gives importable?"""
+"""Check that every name in docs/reference/compatibility.md can be imported."""
 
 import re
 from importlib import import_module
@@ -13,7 +13,7 @@ ROWS = [line.split("|") for line in PAGE.splitlines() if line.startswith("| ") a
 NAMES = sorted({name for row in ROWS for name in re.findall(r"`(aegis_replication[\w.]*)`", row[2])})
 
 
-def test_every_row_says_what_is_here_or_that_nothing_is() -> None:
+def test_every_row_names_an_equivalent_or_says_not_offered() -> None:
     silent = [
         row[1] for row in ROWS if row[1].strip() != "The crate" and "`" not in row[2] and "not offered" not in row[2]
     ]
@@ -21,7 +21,7 @@ def test_every_row_says_what_is_here_or_that_nothing_is() -> None:
     assert not silent
 
 
-def test_the_names_can_be_imported() -> None:
+def test_documented_names_can_be_imported() -> None:
     assert len(NAMES) > 50
     assert [name for name in NAMES if not is_importable(name)] == []
 
@@ -32,6 +32,6 @@ def test_every_entry_format_is_listed() -> None:
 
 
 def is_importable(name: str) -> bool:
-    """Whether it is a module, or a name in one."""
+    """Return whether a dotted name is a module or an object in one."""
     module, _, attribute = name.rpartition(".")
     return hasattr(import_module(module), attribute) or find_spec(name) is not None

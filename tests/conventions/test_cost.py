@@ -35,7 +35,7 @@ def costs() -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("workload", BUDGET)
-def test_requests_stay_within_their_budget(costs: dict[str, Any], workload: str) -> None:
+def test_requests_stay_within_call_and_packet_budget(costs: dict[str, Any], workload: str) -> None:
     calls, turns, packets = BUDGET[workload]
 
     cost = costs[workload]

@@ -1,8 +1,9 @@
-"""Does every Python block of README.md and docs/ run, and print what the page says it prints?
+"""Run every Python block of README.md and docs/, and compare its output with the page.
 
-A page is one program: its blocks share one namespace and one event loop, and may `await` at the top level. A block that
-doesn't runs outside the loop, so it may be a whole program that ends with `asyncio.run(main())`. A block fenced as
-```` ```text output ```` is compared with what the Python block above it printed. A block that cannot run here says why:
+A page is one program: its blocks share one namespace and one event loop, and may `await` at the top level. A block
+without `await` runs outside the loop, so it may be a whole program that ends with `asyncio.run(main())`. A block fenced
+as ```` ```text output ```` is compared with the output of the Python block above it. A block that cannot run here gives
+the reason:
 ```` ```python no-run: needs three machines ````.
 """
 
@@ -30,20 +31,22 @@ class Block(msgspec.Struct, frozen=True, gc=False):
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_blocks_of_page_run(page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_python_blocks_run_and_print_documented_output(
+    page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
 
     run_page(page.read_text(encoding="utf-8"), str(page))
 
 
-def test_a_wrong_block_is_noticed() -> None:
+def test_page_runner_detects_wrong_output_and_exceptions() -> None:
     with pytest.raises(AssertionError, match="printed"):
         run_page("```python\nprint(1 + 1)\n```\n\n```text output\n3\n```\n", "page.md")
     with pytest.raises(ZeroDivisionError):
         run_page("```python\n1 / 0\n```\n", "page.md")
 
 
-def test_blocks_share_a_namespace_and_may_await_or_be_a_program() -> None:
+def test_blocks_share_a_namespace_and_support_top_level_await() -> None:
     run_page(
         "```python\nimport asyncio\nfuture = asyncio.get_running_loop().create_future()\nawait asyncio.sleep(0)\n```\n"
         "```python\nfuture.set_result(2)\nprint(await future)\n```\n\n```text output\n2\n```\n"
@@ -72,7 +75,7 @@ def run_page(page: str, name: str) -> None:
 
 
 def run_block(block: Block, name: str, namespace: dict[str, object], runner: asyncio.Runner) -> str:
-    """What the block printed. Its lines keep the page's numbers, so that a traceback points into the page."""
+    """Run a block and return its output. It keeps the page's line numbers, so that tracebacks point into the page."""
     code = compile(
         "\n" * block.line + block.text, name, "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT, dont_inherit=True
     )

@@ -1,4 +1,4 @@
-"""Do the examples about clients and ports run, and do they fit a page?"""
+"""Run the examples about clients and ports, and check their length."""
 
 import subprocess
 import sys
@@ -31,7 +31,7 @@ LONG = LAST.keys() - {"kv.py", "replicated_class.py", "raft_node.py", "embedded.
 
 
 @pytest.mark.parametrize("name", [pytest.param(name, marks=[pytest.mark.long] * (name in LONG)) for name in LAST])
-def test_example_runs_and_fits_a_page(name: str) -> None:
+def test_example_runs_and_has_at_most_60_lines(name: str) -> None:
     path = ROOT / "examples" / name
 
     ended = subprocess.run([sys.executable, steady_time.__file__, path], capture_output=True, text=True, check=False)

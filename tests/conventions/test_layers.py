@@ -32,7 +32,7 @@ def test_all_import_contracts_are_kept() -> None:
         pytest.param("_base/ids.py", "import time\n", "No I/O", id="clock-below-the-core"),
     ],
 )
-def test_a_breach_is_reported_by_name(tmp_path: Path, module: str, addition: str, named: str) -> None:
+def test_import_contract_violation_is_reported(tmp_path: Path, module: str, addition: str, named: str) -> None:
     shutil.copytree(PACKAGE, tmp_path / PACKAGE.name, ignore=shutil.ignore_patterns("__pycache__"))
 
     with (tmp_path / PACKAGE.name / module).open("a", encoding="utf-8") as file:
@@ -62,7 +62,7 @@ def test_no_modules_import_each_other_in_a_cycle() -> None:
 
 
 def lint_imports(directory: Path, source: Path) -> subprocess.CompletedProcess[str]:
-    """Runs the project's contracts on the package found in `source`, without a cache."""
+    """Check the project's import contracts on the package in `source`, without a cache."""
     command = Path(sys.executable).with_name("lint-imports")
     assert command.exists(), f"{command} is missing; run: make install"
     return subprocess.run(

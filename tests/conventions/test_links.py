@@ -29,7 +29,7 @@ def broken(page: Path, text: str) -> list[str]:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_links_lead_somewhere(page: Path) -> None:
+def test_relative_links_point_to_existing_files_and_headings(page: Path) -> None:
     assert broken(page, page.read_text(encoding="utf-8")) == []
 
 
@@ -41,7 +41,7 @@ def test_the_index_lists_every_page_of_the_manual() -> None:
     assert {docs / path for path in ["index.md", *listed]} == set(docs.rglob("*.md"))
 
 
-def test_a_broken_link_is_noticed() -> None:
+def test_link_check_detects_missing_file_and_heading() -> None:
     page = ROOT / "README.md"
 
     assert broken(page, "[a](docs/never-was.md) [b](docs/how-to/client.md#never-was) [c](docs/how-to/client.md)") == [

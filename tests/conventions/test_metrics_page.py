@@ -1,4 +1,4 @@
-"""Does docs/reference/metrics.md list exactly the metrics that a node has, and do its expressions name no others?"""
+"""Check that docs/reference/metrics.md lists exactly a node's metrics, and that its queries use no others."""
 
 import re
 from pathlib import Path
@@ -17,7 +17,7 @@ def test_the_page_lists_every_metric_with_its_kind_labels_and_meaning() -> None:
     ]
 
 
-def test_expressions_on_the_page_name_metrics_that_are_there() -> None:
+def test_example_queries_use_only_existing_metrics() -> None:
     series = {each.name for each in METRICS} | {
         f"{each.name}_{end}" for each in METRICS if each.kind == "histogram" for end in ("bucket", "sum", "count")
     }

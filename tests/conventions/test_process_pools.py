@@ -1,4 +1,4 @@
-"""What can be sent through a process pool? Every error, whole, and every strategy."""
+"""Tests that errors and partitioning strategies can be sent through a process pool."""
 
 import copy
 from concurrent.futures import ProcessPoolExecutor
@@ -36,7 +36,7 @@ MADE = [
 ]
 
 
-def test_all_errors_that_are_made_of_parts_are_here() -> None:
+def test_samples_cover_every_error_with_custom_constructor() -> None:
     own = {
         kind
         for kind in vars(errors).values()
@@ -47,14 +47,14 @@ def test_all_errors_that_are_made_of_parts_are_here() -> None:
 
 
 @pytest.mark.parametrize("error", MADE, ids=lambda error: type(error).__name__)
-def test_an_error_comes_back_as_it_was(error: errors.AegisError) -> None:
+def test_copied_error_keeps_type_message_and_attributes(error: errors.AegisError) -> None:
     again = copy.copy(error)  # by the same road as through a pool
 
     assert type(again) is type(error)
     assert (str(again), again.args, vars(again)) == (str(error), error.args, vars(error))
 
 
-def test_a_worker_answers_with_an_error_or_a_strategy() -> None:
+def test_errors_and_strategies_cross_a_process_pool() -> None:
     strategies = [HashStrategy(), RangeStrategy(bounds=["m"]), TimeStrategy("at", "week")]
     strategies.append(TimeStrategy("at", timedelta(hours=6)))
     with ProcessPoolExecutor(1, get_context("spawn")) as pool:

@@ -1,4 +1,4 @@
-"""Is the public list one list: what loads, what type checkers are told, and what the blocking API offers?"""
+"""Check that the package's exports, its type stub and the blocking API list the same names."""
 
 import ast
 import importlib.util
@@ -33,7 +33,7 @@ def test_an_unknown_name_is_an_attribute_error() -> None:
         aegis_replication.opne  # type: ignore[attr-defined]  # noqa: B018
 
 
-def test_both_apis_offer_the_same_names() -> None:
+def test_async_and_blocking_apis_export_the_same_names() -> None:
     twins = {name for name in sync.__all__ if getattr(sync, name) is not getattr(aegis_replication, name)}
     shared = [getattr(sync, name) for name in {*sync.__all__} - twins]
 
@@ -60,7 +60,7 @@ def test_each_error_that_the_manual_names_is_exported(page: str) -> None:
     assert {name for name in named if hasattr(aegis_replication.errors, name)} - {*sync.__all__} == set()
 
 
-def test_type_checkers_are_told_the_same_list() -> None:
+def test_type_stub_matches_runtime_exports() -> None:
     stub = ast.parse((PACKAGE / "__init__.pyi").read_text(encoding="utf-8"))
 
     told = {alias.asname for node in stub.body if isinstance(node, ast.ImportFrom) for alias in node.names}
@@ -69,7 +69,7 @@ def test_type_checkers_are_told_the_same_list() -> None:
     assert (told | declared) - {None} == set(dir(aegis_replication))
 
 
-def test_importing_the_package_loads_none_of_its_parts() -> None:
+def test_importing_the_package_loads_submodules_lazily() -> None:
     result = subprocess.run(
         [sys.executable, "-c", "import aegis_replication, sys; print(*sys.modules)"],
         capture_output=True,

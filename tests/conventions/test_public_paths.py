@@ -1,4 +1,4 @@
-"""Does any file of the project name a path of somebody's machine, or where its packages were downloaded?"""
+"""Check that no file of the project contains a developer's local path or a package registry's address."""
 
 import re
 import subprocess
@@ -20,7 +20,7 @@ PATTERNS = {
 
 
 def project_files() -> list[Path]:
-    """What git tracks or would track; in an unpacked source archive, all that is there."""
+    """Return the files that git tracks or would track, or all files of an unpacked source archive."""
     listing = subprocess.run(
         ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"],
         cwd=ROOT,
@@ -44,7 +44,7 @@ def test_no_file_names_a_private_path_or_a_registry() -> None:
 
 
 @pytest.mark.parametrize("path", sorted((ROOT / "requirements").glob("*.txt")), ids=lambda path: path.name)
-def test_lock_files_hold_hashes_and_no_address(path: Path) -> None:
+def test_lock_files_have_hashes_and_no_urls(path: Path) -> None:
     text = path.read_text(encoding="utf-8")
 
     pins = re.findall(r"^[a-z0-9][\w.-]*==\S+(.*(?:\n    .*)*)", text, flags=re.MULTILINE)
@@ -65,14 +65,14 @@ def test_lock_files_hold_hashes_and_no_address(path: Path) -> None:
         "py" + "pi" + ".org",
     ],
 )
-def test_each_private_form_is_found(text: str) -> None:
+def test_checker_detects_each_kind_of_private_path(text: str) -> None:
     assert private(text.encode())
 
 
 @pytest.mark.parametrize(
     "text", ["the root of the tree", "n1/root/x", "https://www.apache.org/licenses/", "/var/lib/aegis"]
 )
-def test_what_only_looks_like_one_is_allowed(text: str) -> None:
+def test_checker_allows_similar_harmless_text(text: str) -> None:
     assert private(text.encode()) == []
 
 

@@ -11,7 +11,7 @@ CALM = Sample(0.3, 0.3, 0.3, 20)
 GOOD = Result(CALM, [CALM] * 99 + [Sample(50, 50, 50, 60)], 1, 0)
 
 
-def test_a_single_slow_turn_passes() -> None:
+def test_single_slow_outlier_is_tolerated() -> None:
     assert not list(GOOD.failures())
 
 
@@ -25,7 +25,7 @@ def test_a_single_slow_turn_passes() -> None:
         ({"wrong_reads": 1}, "oldest jobs"),
     ],
 )
-def test_each_check_can_fail(change: dict, message: str) -> None:
+def test_each_queue_load_check_can_fail(change: dict, message: str) -> None:
     [failure] = GOOD._replace(**change).failures()
 
     assert message in failure

@@ -1,4 +1,4 @@
-"""Do version, changelog, dependencies and their documentation agree?"""
+"""Check that the version, the changelog, the dependencies and their documentation agree."""
 
 import re
 import subprocess
@@ -21,7 +21,7 @@ def test_version_has_one_source() -> None:
     assert re.fullmatch(r"\d+\.\d+\.\d+", VERSION)
 
 
-def test_changelog_begins_with_unreleased_and_never_runs_ahead_of_the_version() -> None:
+def test_changelog_headings_are_ordered_and_not_ahead_of_version() -> None:
     headings = re.findall(r"^## (.+)$", (ROOT / "CHANGELOG.md").read_text(encoding="utf-8"), flags=re.MULTILINE)
 
     released = [re.fullmatch(r"\[(\d+)\.(\d+)\.(\d+)\] - \d{4}-\d{2}-\d{2}", heading) for heading in headings[1:]]
@@ -33,7 +33,7 @@ def test_changelog_begins_with_unreleased_and_never_runs_ahead_of_the_version() 
     assert all(version <= tuple(map(int, VERSION.split("."))) for version in versions)
 
 
-def test_each_dependency_is_explained() -> None:
+def test_each_dependency_is_documented() -> None:
     extras, groups = PROJECT["project"]["optional-dependencies"], PROJECT["dependency-groups"]
     requirements = [*PROJECT["project"]["dependencies"], *chain(*extras.values(), *groups.values())]
     names = {re.split(r"[\[>=;~!< ]", requirement)[0] for requirement in requirements}
@@ -44,7 +44,7 @@ def test_each_dependency_is_explained() -> None:
     assert names - {"aegis-replication"} == set(explained)
 
 
-def test_importing_the_package_loads_no_extra() -> None:
+def test_importing_the_package_loads_no_optional_dependency() -> None:
     heavy = ("cyclopts", "grpc", "h11", "hypothesis", "prometheus_client", "pytest", "rich", "uvloop")
 
     result = subprocess.run(
@@ -59,7 +59,7 @@ def test_importing_the_package_loads_no_extra() -> None:
     assert not loaded & set(heavy)
 
 
-def test_every_word_of_the_makefile_is_listed_by_help() -> None:
+def test_make_help_lists_every_target() -> None:
     text = (ROOT / "Makefile").read_text(encoding="utf-8")
     phony = re.search(r"^\.PHONY: (.+)$", text, flags=re.MULTILINE)
 

@@ -124,7 +124,7 @@ def test_a_removed_renamed_moved_or_newly_required_parameter_is_detected(today, 
     assert accepts_calls_of(today, "(key, value=, *, timeout=)") == is_accepted
 
 
-def test_an_old_path_gives_the_same_module_as_the_new_one():
+def test_old_import_path_gives_same_module_as_new_path():
     for old, new in MOVED_MODULES.items():
         module = import_module(f"aegis_replication.{old}")
 
@@ -159,7 +159,7 @@ def test_docs_and_examples_show_no_internal_path():
     assert [(path, file) for path, file in shown if re.search(r"\b_[a-z]", path)] == []
 
 
-def test_the_project_uses_no_old_path():
+def test_project_uses_no_old_import_path():
     used = paths_in("*.md", "docs/**/*.md", "examples/*.py", "benchmarks/*.py", "tools/*.py", "src/**/*.py")
 
     old = [(path, file) for path, file in used if any(is_moved(path.rsplit(".", cut)[0]) for cut in range(4))]

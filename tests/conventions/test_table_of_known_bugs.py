@@ -15,7 +15,7 @@ def rows() -> list[tuple[str, str, str]]:
 
 
 def exists(name: str) -> bool:
-    """A transcript, or a function of a test file."""
+    """Return whether `name` is a transcript or a function in a test file."""
     file, _, function = name.partition("::")
     if not function:
         return (TESTS / f"{file}.txt").is_file()
@@ -45,8 +45,8 @@ def test_every_bug_has_a_test_or_says_why_there_is_none() -> None:
     assert len({where for where, _, _ in found}) == len(found), "a bug stands there twice"
 
 
-def test_a_name_that_is_gone_is_noticed() -> None:
-    assert exists("conventions/test_table_of_known_bugs::test_a_name_that_is_gone_is_noticed")
+def test_name_check_detects_missing_tests() -> None:
+    assert exists("conventions/test_table_of_known_bugs::test_name_check_detects_missing_tests")
     assert not exists("conventions/test_table_of_known_bugs::test_that_never_was")
     assert not exists("conventions/test_that_never_was::test_x")
     assert not exists("scenarios/that_never_was")

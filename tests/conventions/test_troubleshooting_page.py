@@ -10,7 +10,7 @@ VARIABLE = re.compile(r"\.\.\.|\bN\b|\bn\d\b|\d+")
 
 
 def texts(source: str) -> list[str]:
-    """All literal texts of a source file; an f-string is one text with gaps."""
+    """Return the string literals of a source file. An f-string counts as one string with gaps."""
     nodes = list(ast.walk(ast.parse(source)))
     joined = [
         "".join(str(getattr(part, "value", "")) for part in node.values if isinstance(part, ast.Constant))
@@ -20,7 +20,7 @@ def texts(source: str) -> list[str]:
     return joined + [node.value for node in nodes if isinstance(node, ast.Constant) and isinstance(node.value, str)]
 
 
-def test_every_message_on_the_page_is_one_of_the_program() -> None:
+def test_every_documented_message_exists_in_the_source() -> None:
     said = "\n".join(text for path in (ROOT / "src").rglob("*.py") for text in texts(path.read_text(encoding="utf-8")))
     messages = [
         message for row in re.findall(r"^\| (.+?) \|", PAGE, re.MULTILINE) for message in re.findall('"(.+?)"', row)

@@ -1,4 +1,4 @@
-"""How was the golden data directory of this format made? Run once per format version; what it made is never changed.
+"""Write the golden data directory of a format. Run it once per format version, and never change its output.
 
 python tests/golden/make_directory.py tests/golden/directory-1
 python tests/golden/make_directory.py tests/golden/directory-2
@@ -85,7 +85,7 @@ def main(path: Path, format: int = FORMAT_LOWEST) -> None:
 
 
 def renew(storage: DirectoryStorage, path: Path) -> DirectoryStorage:
-    """As a recovery from a lost majority does; what is written after it carries both."""
+    """Renew the incarnation, as a recovery from a lost majority does. Later writes carry both incarnations."""
     storage.close()
     write_identity(RealFiles(), str(path), RENEWED)
     storage = DirectoryStorage.open(path, segment_bytes=SEGMENT_BYTES)
@@ -138,7 +138,7 @@ def reread(storage: DirectoryStorage, path: Path) -> dict[int, RecoveredGroup]:
 
 
 def show(found: RecoveredGroup) -> dict[str, Any]:
-    """A group as JSON keeps it."""
+    """Return a group in its JSON form."""
     meta = found.snapshot
     return {
         "hard_state": [found.hard_state.term, found.hard_state.voted_for],

@@ -1,4 +1,4 @@
-"""How were the golden bytes of clocks and replicated types made? What is in the file is never changed, only added to.
+"""Write the golden bytes of clocks and CRDTs. Entries are only ever added to the file, never changed.
 
 python tests/golden/make_values.py tests/golden/values-1.json
 """
@@ -48,7 +48,7 @@ def main(path: Path) -> None:
 
 
 def two(kind: Any, change: Callable[[Any, int], object], **settings: Any) -> Callable[[], Any]:
-    """Two replicas that change at once, merge, and change again: dots of both, some of them gone."""
+    """Let two replicas change concurrently, merge, and change again, leaving live and removed dots of both."""
 
     def make() -> Any:
         one, other = kind("n1", **settings), kind("n2", **settings)

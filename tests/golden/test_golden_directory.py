@@ -1,4 +1,4 @@
-"""Do data directories that were made with each format version so far still open, and hold what they held?"""
+"""Tests that data directories of every format version still open with the same contents."""
 
 import json
 import shutil
@@ -18,17 +18,17 @@ FRAMES = sorted(HERE.glob("frames-*[0-9]"))  # in a directory of format 1; those
 GOLDEN = [*VERSIONS, *FRAMES]
 
 
-def test_there_is_one_for_every_format_version() -> None:
+def test_every_directory_format_has_a_golden_directory() -> None:
     assert [path.name for path in VERSIONS] == [f"directory-{version}" for version in range(1, FORMAT_VERSION + 1)]
 
 
-def test_there_is_one_for_every_format_of_frames() -> None:
+def test_every_frame_format_has_a_golden_directory() -> None:
     later = range(FORMAT_LOWEST + 1, FORMAT_HIGHEST + 1)
     assert [path.name for path in FRAMES] == [f"frames-{format}" for format in later]
 
 
 @pytest.mark.parametrize("golden", GOLDEN, ids=lambda path: path.name)
-def test_a_golden_directory_opens_and_holds_what_it_held(golden: Path, tmp_path: Path) -> None:
+def test_golden_directory_opens_with_expected_contents(golden: Path, tmp_path: Path) -> None:
     expected = json.loads(golden.with_suffix(".json").read_text())
     data = tmp_path / "data"
     shutil.copytree(golden, data)

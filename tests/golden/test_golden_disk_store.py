@@ -26,7 +26,7 @@ async def values(directory, store):
         return [item and item.value for item in await db.get_many([f"{number:02}" for number in range(100)])]
 
 
-async def test_it_verifies_and_keeps_its_store(directory):
+async def test_golden_store_verifies_and_opens_as_disk_store(directory):
     with Inspection(directory) as inspection:
         assert inspection.verify() == []
 
@@ -39,7 +39,7 @@ def described(directory):
     return {path: (path.is_file() and path.read_bytes(), path.stat().st_mtime_ns) for path in directory.rglob("*")}
 
 
-def test_reading_it_offline_changes_no_file(directory):
+def test_offline_inspection_changes_no_file(directory):
     before = described(directory)
 
     with Inspection(directory) as inspection:
@@ -51,7 +51,7 @@ def test_reading_it_offline_changes_no_file(directory):
 
 
 @pytest.mark.parametrize("store", ["memory", "disk"])
-async def test_it_opens_after_a_conversion_that_ended_halfway(directory, store, monkeypatch):
+async def test_directory_opens_after_interrupted_store_conversion(directory, store, monkeypatch):
     def first_group_only(snapshots, group, snapshot, full_pieces=opening.full_pieces):
         if group != 2:
             raise StorageError("interrupted")
@@ -66,7 +66,7 @@ async def test_it_opens_after_a_conversion_that_ended_halfway(directory, store, 
     assert (directory / "store").exists() == (store == "disk")
 
 
-async def test_without_the_extra_the_error_names_the_command_that_installs_it(directory, monkeypatch):
+async def test_missing_disk_extra_error_gives_install_command(directory, monkeypatch):
     monkeypatch.setattr(opening, "find_spec", lambda name: None)
 
     with pytest.raises(ConfigError, match=r"pip install 'aegis-replication\[disk\]'"):

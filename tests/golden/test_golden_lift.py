@@ -11,19 +11,19 @@ from aegis_replication.state_machine.commands import Get, encode_query
 GOLDEN = json.loads(Path(__file__).with_name("lift-3.json").read_text(encoding="utf-8"))
 
 
-def test_a_configuration_still_needs_its_lift():
+def test_golden_configuration_decodes_with_needs_lift_flag():
     configuration = decode_configuration(bytes.fromhex(GOLDEN["configuration"]))
 
     assert configuration == Configuration(("n1",), format=3, needs_lift=True)
 
 
-def test_a_logged_lift_decides_the_next_version():
+def test_logged_revision_lift_sets_the_next_version():
     entry = make_entry(2, 1, 1, Kind.COMMANDS, bytes.fromhex(GOLDEN["lift and put"]), count=2, format=3)
 
     assert shard_machine().apply(entry) == [None, 1_800_000_000_000_001]
 
 
-def test_a_logged_split_with_totals_keeps_its_keys_in_delimited_pieces():
+def test_logged_counted_split_produces_golden_snapshot():
     machine = shard_machine()
     golden = json.loads(Path(__file__).with_name("counted-split-4.json").read_text(encoding="utf-8"))
 
@@ -32,7 +32,7 @@ def test_a_logged_split_with_totals_keeps_its_keys_in_delimited_pieces():
     assert [piece.hex() for piece in machine.freeze()] == golden["shard"]
 
 
-def test_split_off_keys_keep_what_their_shard_inherits():
+def test_golden_split_snapshot_restores_the_child_shard():
     parent, child = shard_machine(), shard_machine()
 
     parent.restore(map(bytes.fromhex, GOLDEN["shard"]))

@@ -1,4 +1,4 @@
-"""Nodes start from the directories of an earlier program, with their snapshots and the commands behind them."""
+"""Tests that nodes start from the directories of earlier releases, with their snapshots and later log entries."""
 
 import shutil
 import tarfile
@@ -20,7 +20,7 @@ def unpack(name: str, into: Path, *folders: str) -> None:
 
 
 @pytest.mark.parametrize("name", WITH_SHARDS)
-async def test_a_sharded_node_goes_on_with_its_catalog_and_transactions(name: str, tmp_path: Path) -> None:
+async def test_sharded_directory_of_earlier_release_stays_usable(name: str, tmp_path: Path) -> None:
     unpack(name, tmp_path, "./shards")
 
     async with aegis.open(tmp_path / "shards") as db:
@@ -31,7 +31,7 @@ async def test_a_sharded_node_goes_on_with_its_catalog_and_transactions(name: st
 
 
 @pytest.mark.parametrize("name", ["nodes-316b77d.tar.xz", *WITH_SHARDS])
-async def test_nodes_go_on_with_the_directories_of_an_earlier_program(name: str, tmp_path: Path) -> None:
+async def test_unsharded_directories_of_earlier_release_stay_usable(name: str, tmp_path: Path) -> None:
     unpack(name, tmp_path, "./keys", "./seats")
 
     async with aegis.open(tmp_path / "keys") as db:
@@ -46,7 +46,7 @@ async def test_nodes_go_on_with_the_directories_of_an_earlier_program(name: str,
 
 
 @pytest.mark.usefixtures("small_segments")
-async def test_a_node_goes_on_with_its_users_their_tokens_and_their_roles(tmp_path: Path) -> None:
+async def test_users_tokens_and_roles_of_earlier_release_stay_valid(tmp_path: Path) -> None:
     directory = shutil.copytree(Path(__file__).with_name("users-1"), tmp_path / "users")
 
     async with aegis.open(directory, token=ROOT) as db:

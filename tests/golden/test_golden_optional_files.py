@@ -49,7 +49,7 @@ async def test_golden_initial_values_match_the_same_class_and_refuse_another_val
         await aegis.open(tmp_path, machines=[account_with(11)]).start()
 
 
-def test_golden_garbage_hint_yields_its_ranges(tmp_path):
+def test_golden_garbage_file_decodes_to_expected_ranges(tmp_path):
     shutil.copy(GOLDEN / "garbage-1", tmp_path / "garbage")
 
     reclaimer = Reclaimer(None, str(tmp_path))

@@ -1,4 +1,4 @@
-"""Do clocks and replicated types still have the bytes that they had, and refuse those of a newer program?"""
+"""Tests that clocks and CRDTs keep their encoding, and reject that of a newer release."""
 
 import json
 from pathlib import Path
@@ -16,7 +16,7 @@ HERE = Path(__file__).parent
 GOLDEN: dict[str, str] = json.loads((HERE / f"values-{FORMAT_VERSION}.json").read_text())
 
 
-def test_there_is_one_for_every_type() -> None:
+def test_every_crdt_type_has_golden_bytes() -> None:
     types = {type(make()).__name__ for make in MADE.values()}
 
     assert {kind.__name__ for kind in KINDS.values()} <= types
@@ -24,7 +24,7 @@ def test_there_is_one_for_every_type() -> None:
 
 
 @pytest.mark.parametrize("name", MADE)
-def test_golden_bytes_are_written_and_read_as_they_were(name: str) -> None:
+def test_encoding_and_decoding_match_golden_bytes(name: str) -> None:
     made, golden = MADE[name](), bytes.fromhex(GOLDEN[name])
 
     read = type(made).from_bytes(golden)
@@ -38,7 +38,7 @@ def test_golden_bytes_are_written_and_read_as_they_were(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", MADE)
-def test_bytes_of_a_newer_version_are_refused_naming_both(name: str) -> None:
+def test_from_bytes_rejects_newer_version(name: str) -> None:
     _, kind, body = msgspec.msgpack.decode(bytes.fromhex(GOLDEN[name]))
     newer = msgspec.msgpack.encode([FORMAT_VERSION + 1, kind, {"laid out": "as nobody knows", "was": body}])
 
@@ -49,7 +49,7 @@ def test_bytes_of_a_newer_version_are_refused_naming_both(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", MADE)
-def test_bytes_of_another_type_are_refused_naming_it(name: str) -> None:
+def test_from_bytes_rejects_another_type(name: str) -> None:
     other: Any = MADE["VectorClock" if name != "VectorClock" else "GCounter"]()
 
     with pytest.raises(UndecodableBytes, match=f"are a {type(other).__name__}"):

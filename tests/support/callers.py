@@ -1,4 +1,4 @@
-"""Who connects to a port under test? A caller whose bytes go straight into the protocol: no socket, no real clock."""
+"""A fake HTTP caller that feeds bytes directly into a port's protocol, without a socket or a real clock."""
 
 import asyncio
 import json
@@ -65,7 +65,7 @@ class Caller:
         self.protocol.data_received(data)
 
     def leave(self) -> None:
-        """Says that nothing more will come."""
+        """Signal the end of the input."""
         self.protocol.eof_received()
 
     @property
@@ -73,17 +73,17 @@ class Caller:
         return self.transport.is_closing()
 
     async def closed(self) -> float:
-        """Waits until the port has closed the connection; the loop's time then."""
+        """Wait until the port has closed the connection, and return the loop's time."""
         await self.transport.closed.wait()
         return asyncio.get_running_loop().time()
 
     async def settle(self) -> None:
-        """Lets the port do all that it can do at once."""
+        """Let the port do all work that needs no waiting."""
         for _ in range(20):
             await asyncio.sleep(0)
 
     def answers(self, *methods: str) -> list[tuple[int, dict[str, str], bytes]]:
-        """What it got so far, taken apart by the rules of HTTP: status, headers, body; for GETs unless said."""
+        """Parse the HTTP responses so far into status, headers and body. The requests are GETs by default."""
         found, client = [], h11.Connection(h11.CLIENT)
         client.receive_data(bytes(self.transport.written))
         if self.is_closed or self.transport.is_ended:
@@ -106,12 +106,12 @@ class Caller:
         return found
 
     def answer(self, *methods: str) -> tuple[int, dict[str, str], Any]:
-        """The one answer that it got, its body out of JSON."""
+        """Return the only response, with its body decoded from JSON."""
         [(status, headers, body)] = self.answers(*methods)
         return status, headers, json.loads(body) if body else None
 
 
 def get(path: str, *headers: str, method: str = "GET") -> bytes:
-    """A request as a well-behaved client sends it."""
+    """Return a well-formed GET request."""
     lines = [f"{method} {path} HTTP/1.1", "Host: localhost", *headers]
     return "\r\n".join(lines).encode() + b"\r\n\r\n"

@@ -59,7 +59,7 @@ class ServedEngines(ShardedEngines):
         return self.engines[self.leader(shard)].replicas[shard]
 
     def client(self):
-        self.clients.append(Client(self, self.founders, random=Random(0)))
+        self.clients.append(Client(self, self.initial_voters, random=Random(0)))
         return self.clients[-1]
 
     async def dial(self, address, *, timeout, on_replies, on_lost):

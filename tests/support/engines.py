@@ -77,7 +77,7 @@ class Engines:
         return leaders[0]
 
     def elect(self) -> str:
-        """Let time pass until somebody leads and everybody knows."""
+        """Advance time until a leader is elected and all nodes know it."""
         for _ in range(40):
             self.pass_time(50)
             if any(self.replica(name).raft.is_leader for name in self.names if name not in self.cut):
@@ -97,7 +97,7 @@ class Engines:
         self.engines[name].handle(event)
 
     def ask(self, name: str, body: bytes, *, kind: int = wire.COMMAND, connection: int = 7) -> int:
-        """Hand over one request without running; its number."""
+        """Submit one request without running the engines, and return its number."""
         self._next_request += 1
         self.tell(name, Requested(connection, self._next_request, kind, GROUP, body))
         return self._next_request
@@ -133,7 +133,7 @@ class Engines:
         raise AssertionError("the engines never come to rest")
 
     def finish_writes(self, name: str) -> None:
-        """A held disk finishes what it has, and is quick again."""
+        """Complete the pending writes of a held disk, and stop holding it."""
         for write in self.held.pop(name):
             self.tell(name, Persisted(write.group, write.number))
         self.run()

@@ -1,4 +1,4 @@
-"""Nodes whose answers a test decides, around one real state machine with real sessions."""
+"""Fake nodes whose replies a test controls, around one real state machine with real sessions."""
 
 import asyncio
 from collections.abc import Callable
@@ -22,7 +22,7 @@ Answer = tuple[int, Any] | None
 
 
 class FakeCluster:
-    """Nodes a, b, c; the first one leads. `before` and `after` decide about each request, around its being applied."""
+    """Nodes a, b and c, of which a leads. The hooks `before` and `after` run around applying each request."""
 
     def __init__(self, *names: str, machine: Machine | None = None) -> None:
         self.machine = machine or SessionMachine(KeyValueMachine())
@@ -52,11 +52,11 @@ class FakeCluster:
         return Client(self, endpoints or [*self.nodes], timeout=timeout, random=Random(0))
 
     def commands(self) -> list[tuple[bytes, int, int, Any]]:
-        """Session, sequence, floor and body of every command that came, as often as it came."""
+        """Return the session, sequence, floor and body of every command received, including duplicates."""
         return [msgspec.msgpack.decode(request.body) for _, request in self.requests if request.kind == wire.COMMAND]
 
     def writes(self) -> list[tuple[bytes, int, int, Any]]:
-        """The same without those that open a session."""
+        """Return the commands received, except those that open a session."""
         return [command for command in self.commands() if command[1]]
 
     def lead(self, name: str | None, *, term: int | None = None) -> None:

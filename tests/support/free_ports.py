@@ -1,4 +1,4 @@
-"""Where can a test listen? Addresses on loopback that nobody has now."""
+"""Free loopback addresses for tests."""
 
 import atexit
 import socket
@@ -14,5 +14,5 @@ NOBODY = f"127.0.0.1:{_held.getsockname()[1]}"
 
 
 def addresses(count: int) -> list[str]:
-    """`count` addresses that nobody listens on."""
+    """Return `count` addresses on which no process listens."""
     return [f"127.0.0.1:{port}" for port in free_ports(count)]

@@ -43,7 +43,7 @@ class Notes(aegis.StateMachine):
 
 
 class Lab:
-    """One replica. Without classes, it acts as an offline tool does."""
+    """One replica. Without classes, it acts like an offline tool."""
 
     def __init__(self, *classes: Any, residency: Residency = TINY, store: Any = None, pieces: Any = None) -> None:
         self.machine = shard_machine(store=store)

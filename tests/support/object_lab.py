@@ -1,4 +1,4 @@
-"""A simulated cluster with objects, for calls one by one, and for real clients in virtual time."""
+"""A simulated cluster with CRDT objects, for single calls and for real clients in virtual time."""
 
 import asyncio
 from itertools import count

@@ -43,7 +43,7 @@ class Disk:
         return write
 
     def recovered(self) -> RecoveredGroup:
-        """What the node finds on this disk when it starts."""
+        """Return the state that the node recovers from this disk."""
         return RecoveredGroup(self.hard_state, self.base, list(self.entries), self.snapshot)
 
 
@@ -120,7 +120,7 @@ class Cluster:
 
     @property
     def leaders(self) -> list[str]:
-        """All that lead, in whatever term."""
+        """Return all leaders, of any term."""
         return [name for name, raft in sorted(self.rafts.items()) if raft.is_leader]
 
     @property
@@ -132,7 +132,7 @@ class Cluster:
     # --- time ---
 
     def take(self, name: str) -> bool:
-        """Take one replica's output and carry it out as far as nothing is held back; says whether there was any."""
+        """Carry out one replica's output, except what is held back. Return whether there was any."""
         raft = self.rafts[name]
         output = raft.take_output()
         if output:
@@ -173,7 +173,7 @@ class Cluster:
             self.snapshots[name] = meta
 
     def finish_writes(self, name: str, count: int = 1_000) -> int:
-        """Let the disk finish `count` of its writes at the most; returns how many it finished."""
+        """Finish at most `count` pending writes, and return how many were finished."""
         disk = self.disks[name]
         count = min(count, len(disk.unfinished))
         for _ in range(count):
@@ -181,13 +181,13 @@ class Cluster:
         return count
 
     def deliver(self, position: int = 0) -> None:
-        """Deliver one message from the network, if nothing is in its way."""
+        """Deliver one message, unless the network blocks it."""
         source, target, message = self.network.pop(position)
         if (source, target) not in self.cuts and target in self.rafts:
             self.rafts[target].step(source, message)
 
     def run(self, rounds: int | None = None) -> None:
-        """Let everything happen that can without time passing, or only `rounds` rounds of it."""
+        """Run until nothing more can happen without time passing, or for `rounds` rounds."""
         for _ in range(10_000 if rounds is None else rounds):
             is_quiet = True
             for name in list(self.rafts):
@@ -204,7 +204,7 @@ class Cluster:
         assert rounds is not None, "never quiet"
 
     def pass_time(self, duration_ms: float, step_ms: float = 10.0) -> None:
-        """Let time pass for all, in steps, with everything happening that can."""
+        """Advance the clock in steps, and run the cluster after each step."""
         until = self.now_ms + duration_ms
         while self.now_ms < until:
             self.now_ms = min(self.now_ms + step_ms, until)
@@ -224,11 +224,11 @@ class Cluster:
         self.run()
 
     def propose(self, payload: bytes = b"", *, to: str | None = None, count: int = 1) -> Entry:
-        """Propose to the leader, and let nothing else happen yet."""
+        """Propose to the leader without running the cluster."""
         return self.rafts[to or self.leader].propose(COMMANDS, payload, count=count)
 
     def put(self, payload: bytes = b"") -> Entry:
-        """Propose to the leader and let everything happen."""
+        """Propose to the leader and run the cluster."""
         new = self.propose(payload)
         self.run()
         return new

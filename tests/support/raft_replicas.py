@@ -1,4 +1,4 @@
-"""Single replicas in any state, for tests of the core, and messages from whoever they need."""
+"""Builders of single replicas in any state, and of messages to them, for tests of the core."""
 
 from collections.abc import Iterable, Sequence
 from random import Random
@@ -35,7 +35,7 @@ NO_OP, COMMANDS, CONFIGURATION = Kind.NO_OP, Kind.COMMANDS, Kind.CONFIGURATION
 
 
 class CheckedRaft(Raft):
-    """A replica that checks its invariants after each input, and does nothing else of its own."""
+    """A Raft replica that checks its invariants after each input."""
 
     def __init__(self, **arguments: Any) -> None:
         super().__init__(**arguments)
@@ -66,9 +66,9 @@ class CheckedRaft(Raft):
         self._checked()
 
     def on_snapshot_installed(self, source: str, meta: SnapshotMeta) -> bool:
-        is_news = super().on_snapshot_installed(source, meta)
+        is_newer = super().on_snapshot_installed(source, meta)
         self._checked()
-        return is_news
+        return is_newer
 
     def take_output(self) -> Output:
         output = super().take_output()
@@ -80,12 +80,12 @@ class CheckedRaft(Raft):
 
 
 def entry(term: int, index: int, payload: bytes = b"", *, kind: int = COMMANDS, count: int = 1) -> Entry:
-    """An entry as a leader of `term` made it; its stamp is its index."""
+    """Return an entry of `term` whose stamp is its index."""
     return make_entry(GROUP, term, index, kind, payload, count=count, stamp=index)
 
 
 def broken(whole: Entry) -> Entry:
-    """The entry as a damaged disk gives it back: its head is right, its payload is not."""
+    """Return the entry with a valid header and a corrupt payload, as read from a damaged disk."""
     return replace(whole, frame=whole.frame[:FRAME_HEADER_BYTES] + b"\xee" * len(whole.payload))
 
 
@@ -115,7 +115,7 @@ def replica(
     seed: int = 0,
     **config: Any,
 ) -> CheckedRaft:
-    """A follower that has just started with this term, vote and log on its disk, the `damaged` entries not whole."""
+    """Return a follower that has just started with this term, vote and log. The `damaged` entries are corrupt."""
     if entries is None:
         entries = log_of(*log, voters=voters)
         if learners:
@@ -157,17 +157,17 @@ def told(raft: Raft, source: str, message: Message) -> Sent:
 
 
 def only(sent: Sent, kind: type) -> list[Any]:
-    """The messages of one type, whoever they are for."""
+    """Return the messages of one type, for any recipient."""
     return [message for _, message in sent if type(message) is kind]
 
 
 def time_out(raft: Raft) -> None:
-    """Let the replica's deadline come."""
+    """Advance the clock to the replica's deadline."""
     raft.tick(raft.deadline_ms)
 
 
 def campaign(raft: Raft) -> Raft:
-    """Make a follower a candidate of the next term, its own vote durable, nobody else's counted."""
+    """Make a follower a candidate of the next term, with only its own durable vote."""
     time_out(raft)
     voters = [voter for voter in raft.configuration.voters if voter != raft.node]
     for voter in voters:
@@ -178,7 +178,7 @@ def campaign(raft: Raft) -> Raft:
 
 
 def elected(name: str = "a", **arguments: Any) -> CheckedRaft:
-    """A replica that has just won the next term and has said nothing yet."""
+    """Return a replica that has just won the next term and has sent nothing yet."""
     raft = replica(name, **arguments)
     campaign(raft)
     for voter in raft.configuration.voters:
@@ -189,7 +189,7 @@ def elected(name: str = "a", **arguments: Any) -> CheckedRaft:
 
 
 def leader(name: str = "a", **arguments: Any) -> CheckedRaft:
-    """A replica that has just won the next term; its no-op is durable here and nothing of it is acknowledged."""
+    """Return a new leader whose no-op is durable locally, but not yet acknowledged."""
     raft = elected(name, **arguments)
     settle(raft)
     return raft
@@ -206,7 +206,7 @@ def replicating(name: str = "a", **arguments: Any) -> CheckedRaft:
 
 
 def request_vote(term: int, last: tuple[int, int] = (9, 99), **fields: bool) -> RequestVote:
-    """A vote request; by default of a candidate whose log is ahead of everybody's."""
+    """Return a vote request, by default from a candidate with the most up-to-date log."""
     return RequestVote(term, EntryId(*last), **fields)
 
 
@@ -218,7 +218,7 @@ def append(
     commit: int = 0,
     round: int = 0,
 ) -> AppendEntries:
-    """A leader's append of entries with these terms behind `previous`."""
+    """Return a leader's append of entries with these terms after `previous`."""
     entries = tuple(entry(of_term, index, b"%d" % index) for index, of_term in enumerate(terms, previous[1] + 1))
     return AppendEntries(term, EntryId(*previous), commit, round, entries)
 

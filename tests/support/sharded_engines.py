@@ -39,12 +39,12 @@ SHARD = 2  # the first one: it begins on n1, n2 and n3, and n1 should lead it
 
 
 class ShardedEngines:
-    """A cluster that has founded its shards and is at rest."""
+    """A cluster that has bootstrapped its shards and is idle."""
 
     def __init__(self, nodes=3, shards=1, *, sites=None, format_highest=1, **settings):
         self.format_highest = format_highest
         self.now_ms = 1000.0
-        self.founders = [f"n{number}" for number in range(1, nodes + 1)]
+        self.initial_voters = [f"n{number}" for number in range(1, nodes + 1)]
         self.sharding = Sharding(shard_count=shards, **settings)
         self.sites = sites or {}
         self.disks, self.engines, self.replies = {}, {}, {}
@@ -54,7 +54,7 @@ class ShardedEngines:
         self.writes = []  # (node, write)
         self._links = set()
         self._numbers = count(1)
-        for name in self.founders:
+        for name in self.initial_voters:
             self.start(name, is_new=True, joins=False)
         self.rest()
 
@@ -67,7 +67,7 @@ class ShardedEngines:
         peer_info = PeerInfo(
             disk.identity.incarnation, is_sharded=True, client_address=name, format_highest=self.format_highest
         )
-        options = NodeOptions(config=RaftConfig(name, self.founders, **raft), peer_info=peer_info)
+        options = NodeOptions(config=RaftConfig(name, self.initial_voters, **raft), peer_info=peer_info)
         found = disk.recover()
         self.engines[name] = ShardedEngine(
             node=name,

@@ -1,4 +1,4 @@
-"""A node's storage on a simulated disk, and short makers of what is written to it."""
+"""A node's storage on a simulated disk, with builders for its writes."""
 
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -127,7 +127,7 @@ class Lab:
 
 
 def copy_of(files: MemoryFiles) -> MemoryFiles:
-    """Return a copy of all files, which can be changed alone."""
+    """Return an independent copy of all files."""
     copy = MemoryFiles()
     copy._directories = set(files._directories)
     copy._files = {path: bytearray(content) for path, content in files._files.items()}
@@ -135,5 +135,5 @@ def copy_of(files: MemoryFiles) -> MemoryFiles:
 
 
 def forgotten(lab: Lab, index: LogIndex, group: GroupId = 1, *, term: Term = 1) -> LogWrite:
-    """Save a snapshot up to `index`, and return the write that lets the log before it go."""
+    """Save a snapshot up to `index`, and return the write that compacts the log up to it."""
     return LogWrite(group, index, snapshot=lab.save(index, term, group))

@@ -39,7 +39,7 @@ async def at_rest(db):
 
 
 def unnoted_splits():
-    """Return a block in which the catalog learns of no split."""
+    """Return a context in which the catalog isn't notified of splits."""
     return patch.object(splits, "note_splits", lambda catalog, survey: catalog)
 
 

@@ -1,4 +1,4 @@
-"""A user's machine with an attribute of every kind that matters, and every way in which a command may change it."""
+"""A replicated class with every relevant kind of attribute, and every way in which a command can change them."""
 
 # ruff: noqa: RUF012 - state in a class body is a beginning that every instance gets a copy of
 
@@ -47,7 +47,7 @@ class Order:
 
 
 class Store(StateMachine):
-    """Has an attribute of every kind that matters."""
+    """A replicated class with every relevant kind of attribute."""
 
     limit: ClassVar[int] = 100
 
@@ -96,7 +96,7 @@ class Store(StateMachine):
 
     @command
     def run(self, what: str) -> None:
-        """Carries out one of the ways below: a test can't send code."""
+        """Run one of the mutations in WAYS by name, because a test can't send code."""
         WAYS[what](self)
 
     @command
@@ -184,7 +184,7 @@ CHANGING = sorted(set(WAYS) - {"nothing", "pop with default"})
 
 
 class Node:
-    """One replica of a Store, fed by hand."""
+    """One replica of a Store, to which the test applies entries directly."""
 
     def __init__(self, machine: Any = Store) -> None:
         self.machine = machine_for(machine)

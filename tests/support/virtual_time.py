@@ -28,7 +28,7 @@ class _Selector(selectors.SelectSelector):
 
 
 class VirtualLoop(asyncio.SelectorEventLoop):
-    """Nothing here may wait for anything but timers and other tasks."""
+    """An event loop in virtual time. Its tasks may wait only for timers and other tasks."""
 
     def __init__(self) -> None:
         self.now = 1000.0

@@ -1,4 +1,4 @@
-"""Waits for what a cluster of real processes shows. A deadline only says "hung"."""
+"""Wait for conditions in a cluster of real processes. The deadlines only detect hangs."""
 
 import time
 from collections.abc import Callable
@@ -24,7 +24,7 @@ def group_of(cluster: LocalProcesses, name: str) -> dict[str, Any]:
 
 
 def start_all(cluster: LocalProcesses) -> str:
-    """Start the nodes, and return the leader once all follow it. It goes on leading if the nodes are "calm"."""
+    """Start the nodes, and return the leader once all follow it. With "calm" nodes, it remains the leader."""
     cluster.start()
     cluster.wait_leader()
     cluster.wait_caught_up()

@@ -1,4 +1,4 @@
-"""Is every misuse one typed error, with the replica left as it was?"""
+"""Tests of invalid input to CRDTs: each misuse raises a typed error and leaves the replica unchanged."""
 
 import enum
 import random
@@ -83,7 +83,7 @@ from aegis_replication.vector_clock.codec import pack
         lambda: BoundedCounter("a", bound=1).merge(BoundedCounter("b", bound=2)),
     ],
 )
-def test_misuse_is_an_invalid_argument(misuse: Callable[[], object]) -> None:
+def test_api_misuse_raises_invalid_argument(misuse: Callable[[], object]) -> None:
     with pytest.raises(InvalidArgument):
         misuse()
 
@@ -109,7 +109,7 @@ def test_misuse_is_an_invalid_argument(misuse: Callable[[], object]) -> None:
         lambda value: List("a").append(value),
     ],
 )
-def test_a_value_that_would_come_back_changed_is_refused_by_its_path(
+def test_value_that_cannot_round_trip_is_rejected_with_its_path(
     put: Callable[[Any], object], value: Any, path: str
 ) -> None:
     with pytest.raises(UnencodableValue) as refused:
@@ -118,7 +118,7 @@ def test_a_value_that_would_come_back_changed_is_refused_by_its_path(
     assert refused.value.path == path
 
 
-def test_other_types_and_other_bounds_do_not_merge() -> None:
+def test_merging_different_types_raises_merge_mismatch() -> None:
     elements = ORSet("a")
 
     with pytest.raises(MergeMismatch, match="a GSet can't be merged into a ORSet"):
@@ -127,7 +127,7 @@ def test_other_types_and_other_bounds_do_not_merge() -> None:
     assert elements.value() == set()
 
 
-def test_a_re_used_actor_is_noticed_by_its_owner_and_by_others() -> None:
+def test_reused_actor_id_is_detected_on_merge() -> None:
     """antidote #129, riak_kv pull 814: a backup was restored, and its replica wrote on under the same name."""
     replica = ORSet("a")
     replica.add("x")
@@ -160,7 +160,7 @@ def test_a_re_used_actor_is_noticed_by_its_owner_and_by_others() -> None:
         (ORSet, lambda each: each.add("x"), lambda each: each.add("y")),
     ],
 )
-def test_one_dot_with_two_meanings_is_noticed_by_anyone(
+def test_same_dot_with_different_values_raises_actor_reused(
     make: Callable[[str], Any], first: Callable[[Any], Delta], second: Callable[[Any], Delta]
 ) -> None:
     one, twin, third = make("a"), make("a"), make("c")
@@ -175,7 +175,7 @@ def test_one_dot_with_two_meanings_is_noticed_by_anyone(
     assert third.to_bytes() == before
 
 
-def test_a_read_context_from_elsewhere_waits_until_its_writes_are_here() -> None:
+def test_context_with_unseen_writes_is_rejected_until_merged() -> None:
     here, there = ORSet("a"), ORSet("b")
     there.add("x")
     read = there.read()
@@ -188,7 +188,7 @@ def test_a_read_context_from_elsewhere_waits_until_its_writes_are_here() -> None
     assert here.value() == set()
 
 
-def test_a_cut_must_be_seen_and_rise() -> None:
+def test_garbage_collection_cut_must_be_seen_and_monotonic() -> None:
     counter, other = ResettableCounter("a"), ResettableCounter("b")
     other.increment()
     counter.increment()
@@ -206,7 +206,7 @@ def test_a_cut_must_be_seen_and_rise() -> None:
     assert counter.value() == 2
 
 
-def test_no_client_resets_a_part_of_what_is_folded() -> None:
+def test_reset_with_context_older_than_collection_cut_is_rejected() -> None:
     """A context from before the cut would take 5 of 7 here, while elsewhere 7 is one number already."""
     a, b = ResettableCounter("a"), ResettableCounter("b")
     b.merge(a.increment(5))
@@ -228,7 +228,7 @@ def test_no_client_resets_a_part_of_what_is_folded() -> None:
     assert a.value() == b.value() == 0
 
 
-def test_a_replica_that_was_away_while_garbage_was_collected_is_refused() -> None:
+def test_replica_that_missed_garbage_collection_cannot_merge() -> None:
     here, away = LWWMap("a"), LWWMap("b")
     away.set("k", "old", 5)
     here.set("k", "new", 6)
@@ -276,20 +276,20 @@ def test_bytes_from_a_newer_version_are_refused() -> None:
         [None, ["a"], [[0, 1, 1]], 7, []],
     ],
 )
-def test_a_body_that_is_no_state_is_refused(body: Any) -> None:
+def test_from_bytes_rejects_malformed_state(body: Any) -> None:
     with pytest.raises(UndecodableBytes):
         ORSet.from_bytes(pack("ORSet", body))
 
 
-def test_a_map_in_bytes_holds_only_what_a_map_may_hold() -> None:
+def test_from_bytes_rejects_map_with_unsupported_value_type() -> None:
     for name in ("GCounter", "Unheard", 5):
         with pytest.raises(UndecodableBytes):
             ORMap.from_bytes(pack("ORMap", [None, [], [], [[name, "k", []]], []]))
 
 
 @pytest.mark.parametrize("name", KINDS)
-def test_damaged_bytes_are_one_typed_error(name: str) -> None:
-    """Cut anywhere, or with bytes changed at random: a state, or one error; never another exception."""
+def test_corrupt_bytes_raise_only_aegis_errors(name: str) -> None:
+    """Truncated or randomly changed bytes either decode to a state or raise AegisError."""
     replica = example(name)
     encoded = replica.to_bytes()
     rng = random.Random(3)
@@ -329,7 +329,7 @@ def example(name: str) -> Any:
     return replica
 
 
-def test_text_is_no_list_of_elements_or_actors() -> None:
+def test_string_is_rejected_where_a_collection_is_expected() -> None:
     for misuse in (
         lambda: ORSet("a").update("abc"),
         lambda: ORSet("a").update(b"abc"),
@@ -341,7 +341,7 @@ def test_text_is_no_list_of_elements_or_actors() -> None:
         LWWMap("a").update("abc")  # type: ignore[arg-type]
 
 
-def test_numbers_of_numpy_are_numbers_and_are_kept_as_pythons_own() -> None:
+def test_numpy_numbers_are_stored_as_builtin_numbers() -> None:
     numpy = pytest.importorskip("numpy")
     two = numpy.int64(2)
 
@@ -363,10 +363,10 @@ def test_numbers_of_numpy_are_numbers_and_are_kept_as_pythons_own() -> None:
 
 
 class Label(str):
-    """Text of another library, as numpy has its own."""
+    """A string type from a third-party library, such as numpy.str_."""
 
 
-def test_text_of_other_libraries_is_kept_as_pythons_own() -> None:
+def test_str_subclasses_are_stored_as_plain_str() -> None:
     def made(text: Any) -> list[Any]:
         elements, values = ORSet(text), LWWMap(text)
         elements.add(text)
@@ -378,7 +378,7 @@ def test_text_of_other_libraries_is_kept_as_pythons_own() -> None:
     assert made(Label("a")) == made("a")
 
 
-def test_a_member_of_an_enum_is_refused_as_a_value_because_it_would_lose_its_name() -> None:
+def test_enum_members_are_rejected_as_values() -> None:
     with pytest.raises(UnencodableValue, match="a Level can't round-trip"):
         LWWMap("a").set("level", Level.HIGH)
     with pytest.raises(InvalidArgument, match="HIGH"):

@@ -57,6 +57,6 @@ def test_an_explicit_timestamp_overrides_the_clock():
 
 
 @pytest.mark.parametrize("clock", [NOW, lambda: NOW * 1000, lambda: -1, lambda: "now", lambda: float("nan")])
-def test_a_bad_clock_is_refused(clock):
+def test_invalid_clock_raises_invalid_argument(clock):
     with pytest.raises(InvalidArgument, match=r"time\.time"):
         LWWRegister(clock=clock).set("v")

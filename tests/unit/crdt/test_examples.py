@@ -1,4 +1,4 @@
-"""Do the examples of clocks and replicated types run and fit a page, and is their growth drawn?"""
+"""Run the examples and the benchmark of clocks and CRDTs, and check the growth plot."""
 
 import subprocess
 import sys
@@ -17,7 +17,7 @@ ROOT = Path(__file__).parents[3]
         ("vector_clocks.py", "after a restart it goes on above: True"),
     ],
 )
-def test_example_runs_and_fits_a_page(example: str, said: str) -> None:
+def test_example_runs_and_has_at_most_60_lines(example: str, said: str) -> None:
     path = ROOT / "examples" / example
 
     result = subprocess.run([sys.executable, str(path)], capture_output=True, text=True, check=False)

@@ -1,4 +1,4 @@
-"""Do the traces on which other implementations failed come out right here? Each names what went wrong, and where."""
+"""Regression tests from the bugs of other CRDT implementations. Each docstring cites its source."""
 
 import itertools
 
@@ -39,7 +39,7 @@ def test_an_element_removed_on_two_replicas_stays_removed() -> None:
     assert b.value() == set()
 
 
-def test_a_removed_element_does_not_return_with_an_older_union() -> None:
+def test_merging_older_state_does_not_resurrect_removed_element() -> None:
     """riak_dt #78: foo and bar at 1, baz at 2, C is their union, 1 removes bar, then merges C."""
     one, two, union = ORSet("1"), ORSet("2"), ORSet("3")
     one.add("foo")
@@ -55,7 +55,7 @@ def test_a_removed_element_does_not_return_with_an_older_union() -> None:
 
 
 @pytest.mark.parametrize("kind", [EWFlag, DWFlag])
-def test_flags_do_not_have_it_either(kind: type[EWFlag]) -> None:
+def test_flag_disabled_on_two_replicas_stays_disabled(kind: type[EWFlag]) -> None:
     """riak_dt #78 and #82 for flags."""
     a, b, c = kind("a"), kind("b"), kind("c")
     a.enable()
@@ -72,7 +72,7 @@ def test_flags_do_not_have_it_either(kind: type[EWFlag]) -> None:
     assert b.value() is False
 
 
-def test_a_field_removed_beside_an_addition_keeps_the_addition_alone() -> None:
+def test_field_removal_concurrent_with_add_keeps_only_the_add() -> None:
     """riak_dt #92 and #93."""
     a, b = ORMap("a"), ORMap("b")
     a.at("f", ORSet).add("x")
@@ -92,7 +92,7 @@ def test_a_field_removed_beside_an_addition_keeps_the_addition_alone() -> None:
     assert a.value() == b.value() == {"f": {"y", "z"}}
 
 
-def test_reset_beside_an_increment_resets_exactly_what_it_saw() -> None:
+def test_counter_reset_preserves_concurrent_increment() -> None:
     """A map's counter holds 5; reset beside an increment of 1 gives 1. Riak's embedded counter gives 6."""
     a, b = ORMap("a"), ORMap("b")
     a.at("n", ResettableCounter).increment(5)
@@ -106,7 +106,7 @@ def test_reset_beside_an_increment_resets_exactly_what_it_saw() -> None:
     assert a.value() == b.value() == {"n": 1}
 
 
-def test_a_counter_increments_in_its_round_until_a_context_or_a_copy_leaves() -> None:
+def test_counter_coalesces_increments_until_its_state_is_observed() -> None:
     counter, other = ResettableCounter("a"), ResettableCounter("b")
     for _ in range(100):
         counter.increment()
@@ -122,7 +122,7 @@ def test_a_counter_increments_in_its_round_until_a_context_or_a_copy_leaves() ->
     assert counter.value() == other.value() == 10
 
 
-def test_equal_stamps_give_one_winner_in_every_order() -> None:
+def test_timestamp_tie_has_same_winner_in_every_merge_order() -> None:
     """rust-crdt #95, the delta CRDT reference code #7, Truxify #13124: the tie kept the local value."""
     for make in (LWWRegister, lambda name: LWWRegister()):
         registers = [make(name) for name in "abc"]
@@ -136,7 +136,7 @@ def test_equal_stamps_give_one_winner_in_every_order() -> None:
         assert len(values) == 1
 
 
-def test_two_writes_of_one_node_in_one_tick_keep_the_second() -> None:
+def test_second_local_write_with_same_timestamp_wins() -> None:
     """actor-ts #950, and the original's register, which diverged."""
     register, other = LWWRegister("a"), LWWRegister("b")
 
@@ -148,7 +148,7 @@ def test_two_writes_of_one_node_in_one_tick_keep_the_second() -> None:
     assert register.value() == other.value() == "second"
 
 
-def test_a_slow_clock_drops_no_local_write() -> None:
+def test_local_write_wins_despite_lagging_clock() -> None:
     """riak_dt_lwwreg and the original: `set` was ignored when the wall clock was behind."""
     register, other = LWWRegister("a"), LWWRegister("b")
     other.set("ahead", 9_000)
@@ -160,7 +160,7 @@ def test_a_slow_clock_drops_no_local_write() -> None:
     assert register.value() == other.value() == "mine"
 
 
-def test_equal_concurrent_values_keep_clocks_of_their_own() -> None:
+def test_equal_concurrent_register_values_are_tracked_separately() -> None:
     """The original keyed them by value, so that one overwrote the other's clock; Rust's crdts #10."""
     a, b, c = MVRegister("a"), MVRegister("b"), MVRegister("c")
     a.set("same")
@@ -190,7 +190,7 @@ def test_removals_survive_the_merge_of_a_stale_replica() -> None:
     assert entries.value() == {}
 
 
-def test_a_remove_that_never_saw_the_add_does_not_delete_it() -> None:
+def test_remove_does_not_affect_unobserved_add() -> None:
     """crdts on the package index: its ORSet is a set of last writes, ordered by a Lamport clock."""
     a, b = ORSet("a"), ORSet("b")
     for _ in range(5):
@@ -203,7 +203,7 @@ def test_a_remove_that_never_saw_the_add_does_not_delete_it() -> None:
     assert "x" in a
 
 
-def test_comparing_sees_removals() -> None:
+def test_equality_takes_removals_into_account() -> None:
     """python3-crdt never compared the remove set."""
     a = ORSet("a")
     a.add("x")
@@ -218,7 +218,7 @@ def test_comparing_sees_removals() -> None:
     assert a != b
 
 
-def test_a_delta_that_says_nothing_still_moves_the_context() -> None:
+def test_delta_without_visible_effect_still_advances_context() -> None:
     """Akka: a None delta that did not advance the version broke causal delivery."""
     a, b = ORSet("a"), ORSet("b")
     added = a.add("x")
@@ -246,7 +246,7 @@ def test_a_map_does_not_resurrect_old_values() -> None:
     assert a.value() == b.value() == {"cart": {"new"}}
 
 
-def test_a_change_of_type_spoils_no_merge() -> None:
+def test_concurrent_values_of_different_types_under_one_key_merge() -> None:
     """In Akka it can't be repaired."""
     a, b = ORMap("a"), ORMap("b")
     a.at("k", ORSet).add("x")
@@ -259,7 +259,7 @@ def test_a_change_of_type_spoils_no_merge() -> None:
     assert [kind.NAME for kind in a.kinds("k")] == ["ORSet", "ResettableCounter"]
 
 
-def test_all_orders_of_add_merge_and_remove_are_the_observed_remove() -> None:
+def test_or_set_matches_observed_remove_model_in_all_orders() -> None:
     """riak_dt pull 78, #113: against the set of (add, seen by a remove) pairs."""
     for order in itertools.permutations(range(6)):
         replicas = [ORSet(name) for name in "abc"]
@@ -281,7 +281,7 @@ def test_all_orders_of_add_merge_and_remove_are_the_observed_remove() -> None:
                 assert ("x" in replica) == bool(known - gone), f"order {order}"
 
 
-def test_runs_typed_at_one_place_are_not_mixed() -> None:
+def test_concurrent_text_insertions_do_not_interleave() -> None:
     """RGA may interleave them; forwards, and backwards key by key."""
     base = Text("base")
     base.insert(0, "[]")
@@ -298,7 +298,7 @@ def test_runs_typed_at_one_place_are_not_mixed() -> None:
     assert a.value() in ("[helloworld]", "[worldhello]")
 
 
-def test_both_delete_and_one_inserts_there() -> None:
+def test_list_insert_survives_concurrent_deletes_around_it() -> None:
     a = List("a")
     a.insert(0, 1, 2, 3)
     b = a.copy("b")
@@ -333,8 +333,8 @@ def test_the_same_deltas_in_any_order_give_equal_digests() -> None:
         assert digests == {whole.digest()}
 
 
-def test_an_add_from_after_a_collection_outlives_the_remove_that_was_collected() -> None:
-    """Our own: the add's delta says nothing of the remove, and was dropped with it where that was collected later."""
+def test_add_after_garbage_collection_survives_collected_remove() -> None:
+    """The add's delta doesn't mention the remove. A replica that collects the remove later must not drop the add."""
     a, b = RWSet("a"), RWSet("b")
     a.remove("x")
     b.merge(a)
@@ -349,8 +349,8 @@ def test_an_add_from_after_a_collection_outlives_the_remove_that_was_collected()
     assert seen_at_once == b.value() == a.value() == {"x"}
 
 
-def test_an_add_whose_delta_came_without_the_one_before_outlives_a_collection() -> None:
-    """Our own: the add had replaced the remove, but stood beside it where the delta between them was missing."""
+def test_add_delivered_out_of_order_survives_garbage_collection() -> None:
+    """The add replaced the remove, but the two coexist on a replica that missed the delta between them."""
     a, b = RWSet("a"), RWSet("b")
     a.remove("x")
     b.merge(a)
@@ -370,7 +370,7 @@ def test_an_add_whose_delta_came_without_the_one_before_outlives_a_collection() 
     assert a.value() == b.value() == late.value() == {"x"}
 
 
-def test_a_delta_from_after_a_collection_is_refused_by_a_replica_that_was_away() -> None:
+def test_replica_that_missed_garbage_collection_rejects_later_delta() -> None:
     a, away = RWSet("a"), RWSet("b")
     away.add("y")
     before = away.to_bytes()

@@ -1,4 +1,4 @@
-"""Do actors that left for good leave no growing trace, and is every misuse of their names one typed error?"""
+"""Tests of actor retirement: retired actors don't grow the state, and misuse of their ids raises a typed error."""
 
 from collections.abc import Callable
 from typing import Any
@@ -41,8 +41,8 @@ from aegis_replication.vector_clock import VersionVector
         (ORMap, lambda each: each.at("n", ResettableCounter).increment()),
     ],
 )
-def test_a_thousand_retired_actors_leave_no_more_than_ten(kind: Any, change: Callable[[Any], Delta]) -> None:
-    """As a process does that gets a new name with each start: two replicas, one of them always new."""
+def test_state_size_does_not_grow_with_retired_actors(kind: Any, change: Callable[[Any], Delta]) -> None:
+    """This models a process that gets a new actor id at each start: two replicas, one of which is always new."""
     stays = kind("stays")
     sizes = {}
 
@@ -59,7 +59,7 @@ def test_a_thousand_retired_actors_leave_no_more_than_ten(kind: Any, change: Cal
     assert kind is not GCounter or stays.value() == 2_000
 
 
-def test_a_client_that_read_before_a_retirement_may_change_what_it_read() -> None:
+def test_context_read_before_retirement_stays_valid_until_next_collection() -> None:
     server, left = ORSet("server"), ORSet("left")
     left.add("x")
     server.merge(left)
@@ -76,7 +76,7 @@ def test_a_client_that_read_before_a_retirement_may_change_what_it_read() -> Non
         server.remove("x", context=read.context)
 
 
-def test_a_peer_that_has_not_heard_of_a_retirement_is_brought_level() -> None:
+def test_replica_unaware_of_retirement_converges_after_merge() -> None:
     one, left = ORMap("one"), ORMap("left")
     left.at("t", Text).append("abc")
     left.at("s", ORSet).add("x")
@@ -99,7 +99,7 @@ def test_a_peer_that_has_not_heard_of_a_retirement_is_brought_level() -> None:
     assert other.context().actors == ["(retired)", "one", "other"]
 
 
-def test_the_members_must_agree_on_who_is_retired_first() -> None:
+def test_replicas_with_conflicting_retirement_order_cannot_merge() -> None:
     one = ORSet("one")
     for name in ("x", "y"):
         left = one.copy(name)
@@ -115,7 +115,7 @@ def test_the_members_must_agree_on_who_is_retired_first() -> None:
     assert one.value() == {"x", "y"}
 
 
-def test_a_retired_name_cannot_be_used_again() -> None:
+def test_retired_actor_id_cannot_be_reused() -> None:
     replica, left = ORSet("a"), ORSet("left")
     left.add("x")
     replica.merge(left)
@@ -134,7 +134,7 @@ def test_a_retired_name_cannot_be_used_again() -> None:
     assert left.value() == {"x", "after it had left"}
 
 
-def test_what_is_older_than_all_names_that_are_remembered_is_refused() -> None:
+def test_state_older_than_retirement_history_is_rejected() -> None:
     replica, left = ORSet("a"), ORSet("left")
     delta = left.add("x")
     replica.merge(left)
@@ -163,7 +163,7 @@ def test_what_is_older_than_all_names_that_are_remembered_is_refused() -> None:
         (["gap"], "use a cut that includes all of them"),
     ],
 )
-def test_who_may_still_write_is_not_retired(retired: list[str], reason: str) -> None:
+def test_actor_that_may_still_write_cannot_be_retired(retired: list[str], reason: str) -> None:
     replica, late, gap = ORSet("a"), ORSet("late"), ORSet("gap")
     replica.add("x")
     replica.merge(late.add("x"))
@@ -179,7 +179,7 @@ def test_who_may_still_write_is_not_retired(retired: list[str], reason: str) -> 
     assert replica.to_bytes() == before
 
 
-def test_nobody_gets_the_name_that_stands_for_all_who_left() -> None:
+def test_actor_id_reserved_for_retired_actors_is_rejected() -> None:
     for use in (lambda: ORSet("(retired)"), lambda: ORSet("a").copy("(retired)")):
         with pytest.raises(InvalidArgument, match="reserved for retired actors"):
             use()
@@ -198,7 +198,7 @@ def test_nobody_gets_the_name_that_stands_for_all_who_left() -> None:
         (7, "not the body"),
     ],
 )
-def test_retirements_that_cannot_be_are_refused_in_bytes(retired: Any, reason: str) -> None:
+def test_from_bytes_rejects_inconsistent_retirements(retired: Any, reason: str) -> None:
     replica = ORSet("a")
     for name in ("x", "y"):
         replica.merge(replica.copy(name).add(name))
@@ -213,7 +213,7 @@ def test_retirements_that_cannot_be_are_refused_in_bytes(retired: Any, reason: s
         ORSet.from_bytes(forged)
 
 
-def test_actors_that_never_wrote_leave_nothing_to_retire() -> None:
+def test_retiring_an_unknown_actor_has_no_effect() -> None:
     replica = ORSet("a")
     replica.add("x")
 

@@ -1,4 +1,4 @@
-"""Does each type say what its page says? The forms of the README, and what the laws can't see."""
+"""Tests of each CRDT's documented behaviour, beyond the merge laws."""
 
 import copy
 
@@ -32,7 +32,7 @@ from aegis_replication.errors import InsufficientRights, InvalidArgument
 from aegis_replication.vector_clock import HybridTimestamp
 
 
-def test_the_forms_of_the_readme() -> None:
+def test_readme_examples_work() -> None:
     counter, remote = GCounter("n1"), GCounter("n2")
     register, elements = LWWRegister(), ORSet("n1")
 
@@ -49,7 +49,7 @@ def test_the_forms_of_the_readme() -> None:
     assert elements.value() == {"other"}
 
 
-def test_a_signed_counter_goes_below_zero() -> None:
+def test_pn_counter_can_go_negative() -> None:
     counter = PNCounter("a")
 
     counter.increment(2)
@@ -58,7 +58,7 @@ def test_a_signed_counter_goes_below_zero() -> None:
     assert counter.value() == counter.node_value("a") == -3
 
 
-def test_a_two_phase_set_never_takes_back_what_was_removed() -> None:
+def test_two_phase_set_cannot_re_add_removed_element() -> None:
     elements = TwoPSet("a")
 
     elements.remove("never was")
@@ -72,7 +72,7 @@ def test_a_two_phase_set_never_takes_back_what_was_removed() -> None:
     assert not elements.is_removed("never was")
 
 
-def test_a_grow_only_set_adds_once() -> None:
+def test_g_set_add_is_idempotent() -> None:
     elements = GSet("a")
 
     first, second = elements.add("x"), elements.add("x")
@@ -82,7 +82,7 @@ def test_a_grow_only_set_adds_once() -> None:
     assert second.is_empty
 
 
-def test_add_wins_and_remove_wins() -> None:
+def test_concurrent_add_wins_in_or_set_and_loses_in_rw_set() -> None:
     for kind, expected in ((ORSet, {"x"}), (RWSet, set[str]())):
         one, other = kind("a"), kind("b")
         one.add("x")
@@ -98,7 +98,7 @@ def test_add_wins_and_remove_wins() -> None:
         assert one.value() == {"x"}
 
 
-def test_enable_wins_and_disable_wins() -> None:
+def test_concurrent_enable_wins_in_ew_flag_and_loses_in_dw_flag() -> None:
     for kind, expected in ((EWFlag, True), (DWFlag, False)):
         one, other = kind("a"), kind("b")
         before = one.value()
@@ -116,7 +116,7 @@ def test_enable_wins_and_disable_wins() -> None:
         assert bool(one) is True
 
 
-def test_a_bag_counts() -> None:
+def test_bag_counts_occurrences_of_elements() -> None:
     one, other = Bag("a"), Bag("b")
     one.add("x", 3)
     other.merge(one)
@@ -135,7 +135,7 @@ def test_a_bag_counts() -> None:
     assert "y" not in one
 
 
-def test_the_highest_and_the_lowest() -> None:
+def test_max_and_min_registers_converge_to_extreme_value() -> None:
     for kind, expected in ((MaxRegister, 2.5), (MinRegister, -1)):
         one, other = kind("a"), kind("b")
 
@@ -149,7 +149,7 @@ def test_the_highest_and_the_lowest() -> None:
     assert MaxRegister("a").value() is None
 
 
-def test_a_register_of_last_writes() -> None:
+def test_lww_register_keeps_the_newest_write() -> None:
     register = LWWRegister.with_value({"a": [1, None, True, 1.5, b"x"]}, 10, "n1")
 
     older = register.set_if_newer("older", 10)
@@ -166,7 +166,7 @@ def test_a_register_of_last_writes() -> None:
     assert LWWRegister().timestamp is None
 
 
-def test_a_register_that_keeps_concurrent_values() -> None:
+def test_mv_register_keeps_concurrent_values() -> None:
     one, other = MVRegister("a"), MVRegister("b")
 
     one.set("x")
@@ -180,7 +180,7 @@ def test_a_register_that_keeps_concurrent_values() -> None:
     assert one.get() == []
 
 
-def test_a_map_of_last_writes() -> None:
+def test_lww_map_supports_dict_operations() -> None:
     entries = LWWMap("a")
 
     entries.set("b", 1, 5)
@@ -195,7 +195,7 @@ def test_a_map_of_last_writes() -> None:
         entries["b"]
 
 
-def test_many_at_once_are_one_delta() -> None:
+def test_bulk_update_returns_a_single_delta() -> None:
     elements, entries, other = ORSet("a"), LWWMap("a"), LWWMap("b")
     elements.add("x")
     entries.set("k", "old", 9)
@@ -211,7 +211,7 @@ def test_many_at_once_are_one_delta() -> None:
     assert entries.update({}).is_empty
 
 
-def test_maps_nest() -> None:
+def test_or_map_supports_nested_maps() -> None:
     one, other = ORMap("a"), ORMap("b")
 
     one.at("user", ORMap).at("tags", ORSet).add("x")
@@ -231,7 +231,7 @@ def test_maps_nest() -> None:
     assert other.value() == {}
 
 
-def test_a_view_of_a_map_stays_good_after_remove_and_merge() -> None:
+def test_nested_value_handle_stays_valid_after_remove_and_merge() -> None:
     entries, other = ORMap("a"), ORMap("b")
     text, elements = entries.at("t", Text), entries.at("s", ORSet)
     text.insert(0, "hello")
@@ -250,7 +250,7 @@ def test_a_view_of_a_map_stays_good_after_remove_and_merge() -> None:
     assert entries.at("t", Text) is text
 
 
-def test_only_types_that_can_be_reset_stand_in_maps() -> None:
+def test_or_map_accepts_only_resettable_types() -> None:
     for kind in KINDS.values():
         assert issubclass(kind, Replica)
         if kind.IS_RESETTABLE:
@@ -264,7 +264,7 @@ def test_only_types_that_can_be_reset_stand_in_maps() -> None:
     }
 
 
-def test_escrow() -> None:
+def test_bounded_counter_decrement_needs_transferred_rights() -> None:
     one, other = BoundedCounter("a", bound=0), BoundedCounter("b", bound=0)
     one.increment(10)
     other.merge(one)
@@ -280,7 +280,7 @@ def test_escrow() -> None:
     assert (one.value(), one.bound, one.rights(), one.rights("b")) == (6, 0, 4, 2)
 
 
-def test_sequences() -> None:
+def test_list_and_text_support_sequence_operations() -> None:
     values, text = List("a"), Text("a")
 
     values.append(1, [2], None)
@@ -298,7 +298,7 @@ def test_sequences() -> None:
     assert text.insert(0, "").is_empty
 
 
-def test_watchers_are_told_of_keys_and_origin() -> None:
+def test_watchers_receive_changed_keys_and_origin() -> None:
     entries, other = ORMap("a"), ORMap("b")
     told: list[Change] = []
     below: list[Change] = []
@@ -318,8 +318,8 @@ def test_watchers_are_told_of_keys_and_origin() -> None:
     assert [(change.keys, change.is_local) for change in below] == [(("x",), True), (("y",), False), (("z",), True)]
 
 
-def test_a_remote_client_changes_what_it_has_read() -> None:
-    """Read contexts: as with dotted versions, its write replaces what it had read and stands beside the rest."""
+def test_write_with_read_context_replaces_only_values_that_were_read() -> None:
+    """As with dotted version vectors, the write is concurrent with all values that its context doesn't cover."""
     register = MVRegister("server")
     register.set("first")
     ours, theirs = register.read(), register.read()
@@ -332,7 +332,7 @@ def test_a_remote_client_changes_what_it_has_read() -> None:
     assert register.value() == ["both"]
 
 
-def test_size_tells_what_is_kept() -> None:
+def test_size_reports_entries_actors_and_encoded_bytes() -> None:
     elements = ORSet("a")
     for number in range(100):
         elements.add(number)
@@ -345,7 +345,7 @@ def test_size_tells_what_is_kept() -> None:
     assert size.encoded_bytes == len(elements.to_bytes())
 
 
-def test_collecting_keeps_values_and_drops_what_is_past() -> None:
+def test_garbage_collection_drops_metadata_and_keeps_values() -> None:
     counter, entries, text = ResettableCounter("a"), LWWMap("a"), Text("a")
     for number in range(50):
         counter.increment()
@@ -367,7 +367,7 @@ def test_collecting_keeps_values_and_drops_what_is_past() -> None:
     assert text.value() == "x" * 10 + "!"
 
 
-def test_bytes_keep_the_actor_out_and_the_state_in() -> None:
+def test_serialization_keeps_state_but_not_actor_id() -> None:
     elements = ORSet("a")
     elements.add(("x", 1, b"y"))
 
@@ -381,7 +381,7 @@ def test_bytes_keep_the_actor_out_and_the_state_in() -> None:
     assert ORSet.from_bytes(ORSet("c").to_bytes()) == ORSet("d")
 
 
-def test_json_shows_every_value() -> None:
+def test_to_json_encodes_bytes_tuples_and_non_string_keys() -> None:
     entries = LWWMap("a")
     entries.set(2, b"ab", 1)
     entries.set("x", {"b": 1.5, "a": None}, 1)
@@ -393,7 +393,7 @@ def test_json_shows_every_value() -> None:
     assert elements.to_json() == '[["t",1]]'
 
 
-def test_equal_stamps_are_settled_by_what_was_written_and_not_by_who_wrote_it() -> None:
+def test_timestamp_ties_are_broken_by_value_not_actor() -> None:
     """A name may change when its actor is retired."""
     for first, second in (("a", "b"), ("b", "a")):
         one, other = LWWMap(first), LWWMap(second)
@@ -411,7 +411,7 @@ def test_equal_stamps_are_settled_by_what_was_written_and_not_by_who_wrote_it() 
         assert one.value() == other.value() == {"k": "y", "removed": 2}
 
 
-def test_what_is_written_beside_a_remove_stays_in_types_that_only_grow() -> None:
+def test_grow_only_values_keep_writes_concurrent_with_key_removal() -> None:
     a, b = ORMap("a"), ORMap("b")
     a.at("tags", GSet).add("x")
     a.at("best", MaxRegister).set(10)
@@ -429,14 +429,14 @@ def test_what_is_written_beside_a_remove_stays_in_types_that_only_grow() -> None
     assert a.value() == b.value() == {"tags": {"x"}, "best": 7, "least": 12}
 
 
-def test_a_map_without_an_actor_takes_no_writes() -> None:
+def test_map_without_actor_id_rejects_writes() -> None:
     entries = ORMap()
 
     with pytest.raises(InvalidArgument, match="has no actor id, so it can only merge"):
         entries.at("k", LWWRegister).set("v", 1)
 
 
-def test_removed_keys_leave_nothing_behind_unless_somebody_holds_their_object() -> None:
+def test_removed_keys_are_freed_unless_a_handle_is_held() -> None:
     entries = ORMap("a")
     held = entries.at("held", ORSet)
     held.add("x")
@@ -451,7 +451,7 @@ def test_removed_keys_leave_nothing_behind_unless_somebody_holds_their_object() 
     assert entries.value() == {"held": {"y"}}
 
 
-def test_a_copy_of_a_replica_is_read_only_however_it_is_made() -> None:
+def test_copy_and_deepcopy_give_read_only_replicas() -> None:
     elements = ORSet("a")
     elements.add("x")
 
@@ -461,7 +461,7 @@ def test_a_copy_of_a_replica_is_read_only_however_it_is_made() -> None:
             twin.add("y")
 
 
-def test_a_log_replayed_out_of_order_gives_a_map_its_newest_writes() -> None:
+def test_set_if_newer_keeps_newest_write_in_any_order() -> None:
     entries = LWWMap("a")
     entries.set_if_newer("k", "new", 200)
     entries.set_if_newer("k", "old", 100)
@@ -479,7 +479,7 @@ def test_slices_of_a_list_hold_plain_values() -> None:
     assert values[0:2] == [[1], {"b": 2}]
 
 
-def test_none_is_a_value_of_a_multi_value_register_on_other_replicas_too() -> None:
+def test_none_in_mv_register_replicates_as_a_value() -> None:
     here, there = MVRegister("a"), MVRegister("b")
 
     there.merge(here.set(None))

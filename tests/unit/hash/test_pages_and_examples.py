@@ -1,4 +1,4 @@
-"""Do the pages about placement and partitioning show what the command and the examples really print?"""
+"""Check the pages on placement and partitioning against the output of the command and the examples."""
 
 import re
 import shlex
@@ -23,12 +23,12 @@ def run(*words: str) -> str:
     return "".join(f"{line.rstrip()}\n" for line in ended.stdout.splitlines())
 
 
-def test_the_page_has_commands() -> None:
+def test_placement_page_contains_console_examples() -> None:
     assert len(console_blocks()) >= 3
 
 
 @pytest.mark.parametrize(("command", "shown"), console_blocks())
-def test_commands_print_what_the_page_shows(command: str, shown: str) -> None:
+def test_documented_commands_print_the_documented_output(command: str, shown: str) -> None:
     program, *words = shlex.split(command)
 
     printed = run("-m", "aegis_replication.cli.main", *words)
@@ -41,7 +41,7 @@ def test_commands_print_what_the_page_shows(command: str, shown: str) -> None:
     ("example", "last"),
     [("hash_ring.py", "another process agrees: True"), ("partitioning.py", "orders of one day: [1]")],
 )
-def test_examples_run_and_fit_a_page(example: str, last: str) -> None:
+def test_examples_run_and_have_at_most_60_lines(example: str, last: str) -> None:
     path = ROOT / "examples" / example
 
     printed = run(str(path))
@@ -50,7 +50,7 @@ def test_examples_run_and_fit_a_page(example: str, last: str) -> None:
     assert len(path.read_text("utf-8").splitlines()) <= 60
 
 
-def test_growth_is_drawn_as_well_formed_svg() -> None:
+def test_growth_plot_is_well_formed_svg() -> None:
     sys.path.insert(0, str(ROOT / "benchmarks"))
     from xml.etree import ElementTree
 

@@ -1,4 +1,4 @@
-"""Do placements keep their members, refuse clearly what they can't do, and answer alike everywhere?"""
+"""Tests of the placement algorithms: membership, validation and determinism."""
 
 import subprocess
 import sys
@@ -52,7 +52,7 @@ def placement(algorithm: str, *nodes: Any) -> Any:
 
 
 @pytest.mark.parametrize("algorithm", ["ring", "ketama", "rendezvous", "maglev", "bounded_load"])
-def test_a_mapping_gives_names_and_weights(algorithm: str) -> None:
+def test_nodes_can_be_given_as_name_to_weight_mapping(algorithm: str) -> None:
     made: Any = ALGORITHMS[algorithm]
     weighed = made(nodes={"small": 1, "large": 9})
 
@@ -65,7 +65,7 @@ def test_a_mapping_gives_names_and_weights(algorithm: str) -> None:
 
 
 @pytest.mark.parametrize("algorithm", ["jump", "anchor", "multi_probe"])
-def test_weights_of_a_mapping_are_never_dropped(algorithm: str) -> None:
+def test_unweighted_algorithm_rejects_mapping_with_weights(algorithm: str) -> None:
     made: Any = ALGORITHMS[algorithm]
 
     assert made(nodes={"a": 1, "b": 1.0}) == made(nodes=["a", "b"])
@@ -74,7 +74,7 @@ def test_weights_of_a_mapping_are_never_dropped(algorithm: str) -> None:
 
 
 @pytest.mark.parametrize("algorithm", EVERY)
-def test_text_is_no_list_of_nodes_or_keys(algorithm: str) -> None:
+def test_string_is_rejected_as_list_of_nodes_or_keys(algorithm: str) -> None:
     made: Any = ALGORITHMS[algorithm]
 
     for text in ("abc", b"abc"):
@@ -89,14 +89,14 @@ def test_text_is_no_list_of_nodes_or_keys(algorithm: str) -> None:
 
 
 @pytest.mark.parametrize("algorithm", EVERY)
-def test_the_nodes_of_a_set_have_one_order_on_every_host(algorithm: str) -> None:
+def test_nodes_given_as_set_have_deterministic_order(algorithm: str) -> None:
     names = [f"n{number}" for number in range(9)]
     made: Any = ALGORITHMS[algorithm]
 
     assert made(nodes=set(names)) == made(nodes=frozenset(reversed(names))) == made(nodes=names)
 
 
-def test_numbers_of_numpy_are_numbers() -> None:
+def test_numpy_numbers_are_accepted() -> None:
     numpy = pytest.importorskip("numpy")
     three = numpy.int64(3)
 
@@ -118,7 +118,7 @@ def test_numbers_of_numpy_are_numbers() -> None:
 
 
 @pytest.mark.parametrize("algorithm", sorted({*EVERY} - {"ketama"}))  # whose hash function is its own
-def test_a_change_computes_nothing_anew_for_the_nodes_that_stay(algorithm: str) -> None:
+def test_membership_change_does_not_rehash_existing_nodes(algorithm: str) -> None:
     hashed: list[bytes] = []
     function = HashFunction("counted", lambda key: hashed.append(key) or HASH_FUNCTIONS["xxh3_64"].digest(key))
     made: Any = ALGORITHMS[algorithm]
@@ -137,7 +137,7 @@ def test_a_change_computes_nothing_anew_for_the_nodes_that_stay(algorithm: str) 
 
 @pytest.mark.long
 @pytest.mark.parametrize("made", [lambda **given: HashRing(7, **given), KetamaRing], ids=["ring", "ketama"])
-def test_a_ring_that_changed_looks_up_by_the_tables_of_a_new_one(made: Any) -> None:
+def test_incrementally_updated_ring_equals_rebuilt_ring(made: Any) -> None:
     random = Random(5)
     ring = made()
 
@@ -156,7 +156,7 @@ def test_a_ring_that_changed_looks_up_by_the_tables_of_a_new_one(made: Any) -> N
             assert changed.table == new.table
 
 
-def test_a_ring_hashes_only_the_points_of_a_new_node_for_the_next_lookup() -> None:
+def test_ring_hashes_only_the_added_nodes_points() -> None:
     hashed: list[bytes] = []
     function = HashFunction("counted", lambda key: hashed.append(key) or HASH_FUNCTIONS["xxh3_64"].digest(key))
     ring = HashRing(50, nodes=[f"n{number}" for number in range(100)], hash_function=function)
@@ -169,7 +169,7 @@ def test_a_ring_hashes_only_the_points_of_a_new_node_for_the_next_lookup() -> No
     assert len(hashed) == 51
 
 
-def test_an_anchor_of_any_capacity_changes_at_the_cost_of_the_nodes_it_has() -> None:
+def test_anchor_hash_state_is_independent_of_capacity() -> None:
     large = AnchorHash(1 << 20, nodes=["a", "b", "c"])
     large.remove_node("b")
 
@@ -180,7 +180,7 @@ def test_an_anchor_of_any_capacity_changes_at_the_cost_of_the_nodes_it_has() -> 
 
 
 @pytest.mark.parametrize("algorithm", EVERY)
-def test_every_algorithm_speaks_the_protocol(algorithm: str) -> None:
+def test_every_algorithm_implements_placement_protocol(algorithm: str) -> None:
     made: Placement = placement(algorithm)
 
     assert made.algorithm == algorithm
@@ -190,7 +190,7 @@ def test_every_algorithm_speaks_the_protocol(algorithm: str) -> None:
 
 
 @pytest.mark.parametrize("algorithm", EVERY)
-def test_empty_placement_says_so(algorithm: str) -> None:
+def test_lookup_without_nodes_raises_empty_placement(algorithm: str) -> None:
     empty = ALGORITHMS[algorithm]()  # type: ignore[call-arg]
 
     assert empty.is_empty
@@ -226,7 +226,7 @@ def test_duplicate_and_unknown_nodes_are_refused_and_change_nothing(algorithm: s
 
 
 @pytest.mark.parametrize("algorithm", EVERY)
-def test_add_and_remove_may_be_repeated(algorithm: str) -> None:
+def test_add_and_remove_are_idempotent(algorithm: str) -> None:
     made = placement(algorithm)
     made.add("n4", labels={"zone": "a"})
     made.add("n4", labels={"zone": "a"})
@@ -244,7 +244,7 @@ def test_add_and_remove_may_be_repeated(algorithm: str) -> None:
 
 @pytest.mark.parametrize("algorithm", EVERY)
 @pytest.mark.parametrize("weight", [0, 0.0, -1, float("nan"), float("inf"), "2", None, True])
-def test_weights_that_are_none_are_refused(algorithm: str, weight: Any) -> None:
+def test_invalid_weights_are_rejected(algorithm: str, weight: Any) -> None:
     made = placement(algorithm)
 
     with pytest.raises(InvalidWeight, match="n4"):
@@ -254,7 +254,7 @@ def test_weights_that_are_none_are_refused(algorithm: str, weight: Any) -> None:
 
 
 @pytest.mark.parametrize("algorithm", ["jump", "anchor", "multi_probe"])
-def test_algorithms_without_weights_refuse_them_and_name_another(algorithm: str) -> None:
+def test_unweighted_algorithms_reject_weights_and_suggest_alternative(algorithm: str) -> None:
     made = placement(algorithm)
 
     with pytest.raises(NotSupported, match="RendezvousHash"):
@@ -263,7 +263,7 @@ def test_algorithms_without_weights_refuse_them_and_name_another(algorithm: str)
         made.set_weight("n1", 2.0)
 
 
-def test_weights_too_small_to_be_honoured_are_refused() -> None:
+def test_weights_too_small_or_large_are_rejected() -> None:
     with pytest.raises(InvalidWeight, match="150 vnodes"):
         HashRing(nodes=["n1"]).add_node("n2", weight=0.001)
     with pytest.raises(InvalidWeight, match="65,536"):
@@ -275,7 +275,7 @@ def test_weights_too_small_to_be_honoured_are_refused() -> None:
 
 
 @pytest.mark.parametrize("id", ["", 7, None, b"n1", "x" * 256, "\ud800"])
-def test_names_must_be_usable_text(id: Any) -> None:
+def test_invalid_node_names_and_labels_are_rejected(id: Any) -> None:
     with pytest.raises(InvalidNode):
         HashRing().add_node(id)
     with pytest.raises(InvalidNode):
@@ -295,7 +295,7 @@ def test_keys_must_be_text_or_bytes(algorithm: str, key: Any) -> None:
             made.get_many(many)
 
 
-def test_keys_may_be_any_bytes_but_only_real_text() -> None:
+def test_bytes_like_keys_are_accepted_and_surrogates_rejected() -> None:
     ring = placement("ring")
 
     assert ring.get_node(bytearray(b"k")) == ring.get_node(memoryview(b"k")) == ring.get_node("k")
@@ -344,14 +344,14 @@ def test_counts_out_of_range_are_refused(make: Any) -> None:
         make()
 
 
-def test_maglev_names_a_table_size_that_would_do() -> None:
+def test_invalid_maglev_table_size_error_suggests_valid_size() -> None:
     with pytest.raises(InvalidCount, match=r"2 \* 32769: give a prime, such as 65539"):
         MaglevHash(65_538)
     with pytest.raises(InvalidCount, match=r"MaglevHash\(table_size=(\d+)\)"):
         MaglevHash(251, nodes=["n1", "n2", "n3"])
 
 
-def test_jump_removes_only_its_newest_and_says_who_can() -> None:
+def test_jump_hash_can_remove_only_its_last_node() -> None:
     jump = JumpHash(4)
 
     with pytest.raises(NotSupported, match="AnchorHash"):
@@ -361,7 +361,7 @@ def test_jump_removes_only_its_newest_and_says_who_can() -> None:
     assert jump.node_count == 3
 
 
-def test_hash_functions_are_found_by_name_or_given() -> None:
+def test_hash_function_can_be_given_by_name_or_object() -> None:
     with pytest.raises(UnknownHashFunction, match=r"'md4'.*xxh3_64"):
         HashRing(hash_function="md4")
     own = HashFunction("own", lambda key: len(key) << 60)
@@ -381,7 +381,7 @@ def test_hash_functions_are_found_by_name_or_given() -> None:
 
 
 @pytest.mark.parametrize("algorithm", EVERY)
-def test_all_refusals_are_of_one_family(algorithm: str) -> None:
+def test_placement_errors_are_aegis_errors_and_value_errors(algorithm: str) -> None:
     with pytest.raises(AegisError):
         placement(algorithm).add_node("n1")
     with pytest.raises(ValueError, match="n1"):
@@ -416,7 +416,7 @@ def test_ring_goes_clockwise_and_wraps_at_the_top() -> None:
     assert "wraps" in str(ring.explain("top"))
 
 
-def test_colliding_points_belong_to_the_lesser_name_and_come_back() -> None:
+def test_point_collisions_are_resolved_by_node_name() -> None:
     everything_collides = HashFunction("constant", lambda key: 5)
     ring = HashRing(3, nodes=["b", "a", "c"], hash_function=everything_collides)
 
@@ -426,7 +426,7 @@ def test_colliding_points_belong_to_the_lesser_name_and_come_back() -> None:
 
 
 @pytest.mark.long
-def test_ring_with_many_more_points_than_slots_is_still_exact() -> None:
+def test_ring_lookup_table_is_exact_with_many_virtual_nodes() -> None:
     ring = HashRing(3_000, nodes=[f"n{index}" for index in range(40)])
     view = ring._view()
 
@@ -434,7 +434,7 @@ def test_ring_with_many_more_points_than_slots_is_still_exact() -> None:
     assert ring.get_many(KEYS) == [ring.get_node(key) for key in KEYS]
 
 
-def test_first_names_of_the_readme_work() -> None:
+def test_readme_examples_work() -> None:
     ring = HashRing(150)
     for node in ("node-1", "node-2", "node-3"):
         ring.add_node(node)
@@ -457,7 +457,7 @@ print(",".join(made.get_many([f"user:{index}" for index in range(2_000)])))
 
 
 @pytest.mark.parametrize("algorithm", [*EVERY[:2], *long(*EVERY[2:])])
-def test_another_process_with_another_hash_seed_agrees(algorithm: str) -> None:
+def test_placement_is_independent_of_python_hash_seed(algorithm: str) -> None:
     made = placement(algorithm, "n1", "n2", "n3", "n4")
 
     answer = subprocess.run(
@@ -471,7 +471,7 @@ def test_another_process_with_another_hash_seed_agrees(algorithm: str) -> None:
     assert answer.stdout.strip() == ",".join(made.get_many(KEYS))
 
 
-def test_without_numpy_the_answers_are_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_results_are_identical_without_numpy(monkeypatch: pytest.MonkeyPatch) -> None:
     ring, jump = HashRing(nodes=[f"n{index}" for index in range(20)]), JumpHash(1_000)
     whatever_is_here = ring.get_many(KEYS), jump.get_many(KEYS), jump.bucket_many(KEYS)
 
@@ -483,7 +483,7 @@ def test_without_numpy_the_answers_are_the_same(monkeypatch: pytest.MonkeyPatch)
     assert jump.bucket_many(KEYS) == [jump.bucket(key) for key in KEYS]
 
 
-def test_ketama_answers_for_custom_positions_of_32_bits() -> None:
+def test_ketama_node_at_accepts_only_32_bit_positions() -> None:
     ring = KetamaRing(nodes=["n1", "n2"])
 
     assert ring.node_at((1 << 32) - 1) in {"n1", "n2"}

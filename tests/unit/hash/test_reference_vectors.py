@@ -1,4 +1,4 @@
-"""Do our algorithms agree with the published ones, number by number, and do the original's mistakes stay out?"""
+"""Check the placement algorithms against published reference values, balance bounds and bugs of the original crate."""
 
 from collections import Counter
 
@@ -76,7 +76,7 @@ def peak(counts: Counter[str], node_count: int) -> float:
 
 
 @pytest.mark.parametrize(("node_count", "limit"), [(3, 1.25), (5, 1.25), (10, 1.25), (20, 1.25), (100, 1.30)])
-def test_ring_of_150_points_stays_within_its_peak(node_count: int, limit: float) -> None:
+def test_ring_with_150_vnodes_has_bounded_peak_load(node_count: int, limit: float) -> None:
     """The original's ring, with an unfinished hash, had 1.30 to 1.49 with 3 to 20 nodes, and 2.09 with 100."""
     ring = HashRing(nodes=[f"node-{index}" for index in range(node_count)])
 
@@ -85,7 +85,7 @@ def test_ring_of_150_points_stays_within_its_peak(node_count: int, limit: float)
 
 
 @pytest.mark.parametrize(("node_count", "limit"), [(3, 1.08), (5, 1.08), (10, 1.08), (20, 1.08)])
-def test_rendezvous_is_even(node_count: int, limit: float) -> None:
+def test_rendezvous_distributes_keys_evenly(node_count: int, limit: float) -> None:
     """The original's had 4.99 with 10 nodes and 5.58 with 20, and left others with 0.04 of their share."""
     counts = Counter(RendezvousHash(nodes=[f"node-{i}" for i in range(node_count)]).get_many(KEYS[:40_000]))
 
@@ -102,7 +102,7 @@ def test_rendezvous_is_even(node_count: int, limit: float) -> None:
      (lambda: BoundedLoad(nodes=[f"n{i}" for i in range(10)]), 1.27)],
     ids=["jump", "maglev", "anchor", "multi_probe", "bounded_load"],
 )  # fmt: skip
-def test_the_others_stay_within_their_peaks(make, limit) -> None:
+def test_other_algorithms_have_bounded_peak_load(make, limit) -> None:
     assert peak(Counter(make().get_many(KEYS)), 10) <= limit
 
 
@@ -118,7 +118,7 @@ def test_maglev_shares_are_equal_within_one_percent() -> None:
     ("algorithm", "over_ideal"),
     [("ring", 1.3), ("rendezvous", 1.05), ("jump", 1.05), ("anchor", 1.05), ("maglev", 1.10), ("bounded_load", 1.5)],
 )
-def test_adding_the_eleventh_node_moves_little_more_than_its_share(algorithm: str, over_ideal: float) -> None:
+def test_adding_a_node_moves_close_to_the_minimum_of_keys(algorithm: str, over_ideal: float) -> None:
     placement = ALGORITHMS[algorithm](nodes=[f"node-{index}" for index in range(10)])  # type: ignore[call-arg]
     before = placement.get_many(KEYS)
     placement.add_node("node-10")
@@ -131,7 +131,7 @@ def test_adding_the_eleventh_node_moves_little_more_than_its_share(algorithm: st
 
 
 @pytest.mark.long
-def test_a_heavier_rendezvous_node_takes_exactly_its_part() -> None:
+def test_raising_rendezvous_weight_moves_keys_only_to_that_node() -> None:
     nodes = [Node(f"n{index}", weight=2.0) for index in range(5)]
     placement = RendezvousHash(nodes=nodes)
     before = placement.get_many(KEYS)
@@ -146,7 +146,7 @@ def test_a_heavier_rendezvous_node_takes_exactly_its_part() -> None:
     assert all(now in (was, "n0") for was, now in zip(before, after))
 
 
-def test_anchor_gives_back_exactly_what_a_node_had() -> None:
+def test_anchor_hash_restores_placement_when_nodes_are_re_added() -> None:
     anchor = AnchorHash(64, nodes=[f"n{index}" for index in range(20)])
     before = anchor.get_many(KEYS)
     for id in ("n3", "n11", "n0"):
@@ -160,7 +160,7 @@ def test_anchor_gives_back_exactly_what_a_node_had() -> None:
     assert all(was == now for was, now in zip(before, without) if was not in ("n3", "n11", "n0"))
 
 
-def test_bounded_load_moves_less_than_starting_anew_would() -> None:
+def test_bounded_load_update_moves_fewer_keys_than_rebuild() -> None:
     """With tight caps, starting anew would move partitions between nodes that stay."""
     nodes = [f"node-{index}" for index in range(10)]
     bounded = BoundedLoad(load_factor=1.05, vnodes=20, nodes=nodes)
@@ -175,12 +175,12 @@ def test_bounded_load_moves_less_than_starting_anew_would() -> None:
 # --- the original's mistakes ----------------------------------------------------------------------------------------
 
 
-def test_a_ring_without_points_is_refused_and_not_a_ring_that_routes_nothing() -> None:
+def test_ring_rejects_zero_virtual_nodes() -> None:
     with pytest.raises(InvalidCount, match="vnodes = 0"):
         HashRing(0)
 
 
-def test_jump_of_no_buckets_is_refused_and_not_the_largest_number() -> None:
+def test_jump_hash_rejects_zero_buckets() -> None:
     with pytest.raises(InvalidCount, match="buckets = 0"):
         JumpHash(0)
 
@@ -192,7 +192,7 @@ def test_jump_is_even_over_five_buckets() -> None:
     assert all(100 <= count <= 300 for count in counts.values())
 
 
-def test_three_nodes_share_a_thousand_keys() -> None:
+def test_ring_spreads_keys_evenly_over_three_nodes() -> None:
     ring = HashRing(150, nodes=["node1", "node2", "node3"])
     counts = Counter(ring.get_many([f"key{index}" for index in range(1_000)]))
 
@@ -203,7 +203,7 @@ def test_three_nodes_share_a_thousand_keys() -> None:
 
 
 @pytest.mark.parametrize("algorithm", sorted(ALGORITHMS))
-def test_damaged_bytes_are_noticed_wherever_they_are_damaged(algorithm: str) -> None:
+def test_from_bytes_detects_corruption_and_truncation(algorithm: str) -> None:
     encoded = ALGORITHMS[algorithm](nodes=["n1", "n2"]).to_bytes()  # type: ignore[call-arg]
 
     for at in range(0, len(encoded), max(1, len(encoded) // 60)):
@@ -216,7 +216,7 @@ def test_damaged_bytes_are_noticed_wherever_they_are_damaged(algorithm: str) -> 
             placement_from_bytes(encoded[:length])
 
 
-def test_bytes_of_a_newer_version_are_refused_naming_both() -> None:
+def test_from_bytes_rejects_newer_version() -> None:
     encoded = HashRing(nodes=["n1"]).to_bytes()
     newer = encoded[:4] + bytes([9]) + encoded[5:]
 
@@ -231,7 +231,7 @@ def test_bytes_of_another_algorithm_are_refused() -> None:
         placement_from_bytes(7)  # type: ignore[arg-type]
 
 
-def test_bytes_carry_the_hash_functions_name() -> None:
+def test_from_bytes_requires_custom_hash_function_to_be_supplied() -> None:
     own = HashFunction("own", lambda key: len(key) << 60)
     encoded = HashRing(nodes=["n1", "n2"], hash_function=own).to_bytes()
 
@@ -240,7 +240,7 @@ def test_bytes_carry_the_hash_functions_name() -> None:
     assert placement_from_bytes(encoded, hash_functions=[own]).get_node("abc") in {"n1", "n2"}
 
 
-def test_bytes_of_version_1_open_for_ever() -> None:
+def test_version_1_bytes_still_decode_to_same_placement() -> None:
     """Written by the first release; a change that can't read them, or places a key elsewhere, breaks every cluster."""
     for algorithm, (encoded, node) in VERSION_1.items():
         placement = placement_from_bytes(bytes.fromhex(encoded))

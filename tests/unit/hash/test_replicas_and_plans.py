@@ -1,4 +1,4 @@
-"""Do replicas spread, and do plans, statistics and explanations say what is so?"""
+"""Tests of replica spreading, movement plans, statistics and explanations."""
 
 from collections import Counter
 from typing import Any
@@ -37,7 +37,7 @@ def zoned() -> HashRing:
     return ring
 
 
-def test_replicas_lie_in_as_many_zones_as_there_are() -> None:
+def test_replicas_are_spread_over_all_zones() -> None:
     ring = zoned()
     zone_of = {node.id: node.labels["zone"] for node in ring.nodes}
 
@@ -51,7 +51,7 @@ def test_replicas_lie_in_as_many_zones_as_there_are() -> None:
         assert str(five.unmet[0]).startswith("wanted 5 distinct values of 'zone', found 3")
 
 
-def test_strict_replicas_are_all_or_nothing() -> None:
+def test_strict_mode_raises_when_spread_cannot_be_met() -> None:
     ring = zoned()
 
     with pytest.raises(SpreadNotMet, match="'zone'") as caught:
@@ -63,7 +63,7 @@ def test_strict_replicas_are_all_or_nothing() -> None:
     assert len(ring.get_nodes("k", 3, ("zone",), strict=True)) == 3
 
 
-def test_nodes_without_a_label_never_pass_for_a_spread() -> None:
+def test_unlabeled_nodes_count_as_one_zone() -> None:
     ring = HashRing(nodes=["n1", "n2", "n3"])
 
     replicas = ring.get_nodes("k", 2, ("zone",))
@@ -72,7 +72,7 @@ def test_nodes_without_a_label_never_pass_for_a_spread() -> None:
     assert [(unmet.label, unmet.found) for unmet in replicas.unmet] == [("zone", 1)]
 
 
-def test_one_spread_label_may_stand_alone() -> None:
+def test_spread_accepts_a_single_label_string() -> None:
     assert zoned().get_nodes("k", 3, "zone") == zoned().get_nodes("k", 3, ("zone",))
 
 
@@ -81,7 +81,7 @@ def test_one_spread_label_may_stand_alone() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("algorithm", EVERY)
-def test_plan_says_what_really_moves(algorithm: str) -> None:
+def test_diff_predicts_actual_key_movement(algorithm: str) -> None:
     before = placement(algorithm, *(f"n{index}" for index in range(5)))
     after = before.copy()
     after.add_node("new")
@@ -101,7 +101,7 @@ def test_plan_says_what_really_moves(algorithm: str) -> None:
 
 
 @pytest.mark.long
-def test_plan_for_replicas_keeps_to_the_ideal() -> None:
+def test_diff_with_replicas_moves_the_ideal_fraction() -> None:
     before = RendezvousHash(nodes=[Node(f"n{index}", labels={"zone": "abc"[index % 3]}) for index in range(12)])
     after = before.copy()
     after.add_node("n12", labels={"zone": "a"})
@@ -115,7 +115,7 @@ def test_plan_for_replicas_keeps_to_the_ideal() -> None:
 
 
 @pytest.mark.long
-def test_plan_between_algorithms_and_hash_functions_is_estimated() -> None:
+def test_diff_between_incomparable_placements_is_an_estimate() -> None:
     ring, other = HashRing(nodes=["n1", "n2"]), HashRing(nodes=["n1", "n2"], hash_function="blake2b_64")
 
     assert not ring.diff(other).exact
@@ -126,7 +126,7 @@ def test_plan_between_algorithms_and_hash_functions_is_estimated() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("algorithm", EVERY)
-def test_statistics_agree_with_counting(algorithm: str) -> None:
+def test_stats_match_sampled_key_distribution(algorithm: str) -> None:
     made = placement(algorithm, *(f"n{index}" for index in range(5)))
     counted = Counter(made.get_many([f"key-{index}" for index in range(50_000)]))
 
@@ -155,7 +155,7 @@ def test_explanation_names_the_node_and_how_it_was_found(algorithm: str) -> None
     assert made.explain(b"\xff").key == "\\xff"
 
 
-def test_bounded_load_tells_its_partitions_caps_and_loads() -> None:
+def test_bounded_load_reports_partitions_caps_and_loads() -> None:
     bounded = BoundedLoad(nodes=["n1", "n2", "n3"])
 
     assert bounded.partition_count == 271
@@ -166,7 +166,7 @@ def test_bounded_load_tells_its_partitions_caps_and_loads() -> None:
         bounded.partition_owner(271)
 
 
-def test_copies_and_originals_change_apart() -> None:
+def test_copy_is_independent_of_original() -> None:
     for algorithm in EVERY:
         one = placement(algorithm)
         other = one.copy()
@@ -179,7 +179,7 @@ def test_copies_and_originals_change_apart() -> None:
         assert repr(one).endswith("(n1, n2, n3)")
 
 
-def test_the_least_possible_movement_counts_no_key_twice_on_one_node() -> None:
+def test_ideal_movement_accounts_for_fewer_nodes_than_replicas() -> None:
     before, after = HashRing(nodes=["a", "b", "c"]), HashRing(nodes=["a", "b"])
 
     plan = before.diff(after, replicas=3)
@@ -190,7 +190,7 @@ def test_the_least_possible_movement_counts_no_key_twice_on_one_node() -> None:
     assert HashRing(nodes=["a"]).diff(after, replicas=1).ideal_fraction == pytest.approx(1 / 2)
 
 
-def test_labels_of_a_copy_are_its_own() -> None:
+def test_copy_does_not_share_node_labels() -> None:
     ring = HashRing(nodes=[Node("a", labels={"zone": "x"})])
 
     ring.copy().nodes[0].labels["zone"] = "y"

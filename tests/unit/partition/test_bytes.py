@@ -1,4 +1,4 @@
-"""Do bytes of a strategy and of a map say the same on every host, in this version and in the ones to come?"""
+"""Tests that serialized strategies and partition maps are stable across hosts and releases."""
 
 import os
 import subprocess
@@ -75,12 +75,12 @@ MAP = "414547530194a572616e676591a269649192a6626f756e647391c402150a93c40213fcc40
 
 
 @pytest.mark.parametrize(("strategy", "encoded"), GOLDEN, ids=lambda case: getattr(case, "NAME", ""))
-def test_bytes_of_a_strategy_stay_as_they_are(strategy: Strategy, encoded: str) -> None:
+def test_strategy_encoding_matches_golden_bytes(strategy: Strategy, encoded: str) -> None:
     assert strategy.to_bytes().hex() == encoded
     assert strategy_from_bytes(bytes.fromhex(encoded)) == strategy
 
 
-def test_bytes_of_a_map_stay_as_they_are() -> None:
+def test_partition_map_encoding_matches_golden_bytes() -> None:
     parts = PartitionMap(RangeStrategy("id", [10])).split(1, PartitionKey(500)).split(0, PartitionKey(-3))
 
     assert parts.to_bytes().hex() == MAP
@@ -88,7 +88,7 @@ def test_bytes_of_a_map_stay_as_they_are() -> None:
     assert strategy_from_bytes(bytes.fromhex(MAP)) == parts.strategy
 
 
-def test_another_process_with_another_hash_seed_places_keys_alike() -> None:
+def test_partitioning_is_independent_of_python_hash_seed() -> None:
     parts = PartitionMap(CompositeStrategy("country", "at", 8))
     code = (
         "import sys; from aegis_replication.partition import PartitionMap\n"
@@ -124,7 +124,7 @@ def test_equal_strategies_are_equal_and_hash_alike() -> None:
     assert PartitionMap(RangeStrategy("id")).split(0, PartitionKey(1)) != PartitionMap(RangeStrategy("id"))
 
 
-def test_a_hash_function_of_ones_own_is_named_and_given_again() -> None:
+def test_decoding_requires_custom_hash_function_to_be_supplied() -> None:
     own = HashFunction("length", len)
     strategy = HashStrategy("id", 4, hash_function=own)
 
@@ -135,7 +135,7 @@ def test_a_hash_function_of_ones_own_is_named_and_given_again() -> None:
     assert PartitionMap.from_bytes(PartitionMap(strategy).to_bytes(), hash_functions=[own]).strategy == strategy
 
 
-def test_bytes_of_a_newer_version_are_refused_naming_both() -> None:
+def test_from_bytes_rejects_newer_version() -> None:
     newer = bytearray(RangeStrategy("id").to_bytes())
     newer[4] = 2
 
@@ -171,23 +171,23 @@ def forged(*body: object) -> bytes:
         forged("list", ["c"], [["default", None], ["partitions", [["eu", [b"\x00"]]]]], None),
     ],
 )
-def test_bytes_that_are_no_partitioning_are_one_typed_error(encoded: bytes) -> None:
+def test_malformed_bytes_raise_corrupt_partitioning(encoded: bytes) -> None:
     with pytest.raises(CorruptPartitioning):
         strategy_from_bytes(encoded)
 
 
 @pytest.mark.parametrize("cuts", [None, [b""], [b"b", b"a"], [b"a", b"a"]])
-def test_ranges_that_overlap_or_are_missing_are_one_typed_error(cuts: object) -> None:
+def test_overlapping_or_missing_ranges_raise_corrupt_partitioning(cuts: object) -> None:
     with pytest.raises(CorruptPartitioning):
         PartitionMap.from_bytes(forged("range", ["id"], [["bounds", []]], cuts))
 
 
-def test_a_cut_through_a_slot_is_refused_from_bytes_too() -> None:
+def test_from_bytes_rejects_boundary_inside_a_slot() -> None:
     with pytest.raises(CorruptPartitioning, match="not between two slots"):
         PartitionMap.from_bytes(forged("slots", ["key"], [["partitions", 2]], [b"\x20\x00\x01"]))
 
 
-def test_a_strategy_of_ones_own_has_no_bytes_and_says_so() -> None:
+def test_custom_strategy_cannot_be_serialized() -> None:
     class Everything(Strategy):
         def _prefix(self, key: PartitionKey) -> bytes:
             return b""

@@ -1,4 +1,4 @@
-"""Do keys have one order and one byte form, and are they taken from rows as they are?"""
+"""Tests of PartitionKey and KeyExtractor: order, encoding and extraction from rows."""
 
 from datetime import UTC, date, datetime, timedelta, timezone
 from typing import Any
@@ -45,8 +45,8 @@ def utc(*parts: int) -> datetime:
         (utc(1970, 1, 1), "40 8000000000000000"),
     ],
 )
-def test_keys_have_the_published_bytes(value: Any, encoded: str | None) -> None:
-    """The FoundationDB tuple layer's own examples, and times behind them."""
+def test_key_encoding_matches_foundationdb_tuple_layer(value: Any, encoded: str | None) -> None:
+    """The FoundationDB tuple layer's own examples, followed by timestamps."""
     if encoded is None:
         with pytest.raises(UnorderableKey):
             PartitionKey(value)
@@ -60,12 +60,12 @@ def test_keys_have_the_published_bytes(value: Any, encoded: str | None) -> None:
     [1.5, float("nan"), True, None, datetime(2026, 1, 1), date(2026, 1, 1), (), ["a"], ("a", None), {"a": 1}, "\ud800",
      bytearray(b"x"), 1 << 3000, object()],
 )  # fmt: skip
-def test_values_without_one_order_are_refused(value: Any) -> None:
+def test_unorderable_values_are_rejected(value: Any) -> None:
     with pytest.raises(UnorderableKey):
         PartitionKey(value)
 
 
-def test_deep_nesting_is_refused_both_ways() -> None:
+def test_deep_nesting_is_rejected_in_encoding_and_decoding() -> None:
     deep: Any = 1
     for _ in range(40):
         deep = (deep,)
@@ -81,7 +81,7 @@ def test_deep_nesting_is_refused_both_ways() -> None:
     ["", "02", "02 61", "15", "16 00 01", "15 00", "30 01", "40 00", "ff", "14 14", "05", "05 00", "05 02 61 00",
      "02 ff 00", "1d 01 05", "1d", "40 ffffffffffffffff", "00", "0b ff"],
 )  # fmt: skip
-def test_bytes_that_are_no_key_are_refused(encoded: str) -> None:
+def test_from_bytes_rejects_malformed_key(encoded: str) -> None:
     with pytest.raises(CorruptKey):
         PartitionKey.from_bytes(bytes.fromhex(encoded))
 
@@ -95,7 +95,7 @@ def test_composite_keys_are_unambiguous() -> None:
         assert PartitionKey(left) != PartitionKey(right)
 
 
-def test_numbers_sort_as_numbers() -> None:
+def test_encoded_integers_sort_numerically() -> None:
     """The original's number keys were not ordered."""
     numbers = [-(1 << 70), -70_000, -256, -255, -2, -1, 0, 1, 2, 10, 255, 256, 70_000, 1 << 70]
 
@@ -109,7 +109,7 @@ def test_hash_value_is_the_same_on_every_platform() -> None:
     assert PartitionKey("user-1").hash_value("blake2b_64") != PartitionKey("user-1").hash_value()
 
 
-def test_equal_instants_are_one_key() -> None:
+def test_same_instant_in_different_time_zones_gives_equal_keys() -> None:
     east = timezone(timedelta(hours=2))
 
     assert PartitionKey(datetime(2026, 1, 1, 2, tzinfo=east)) == PartitionKey(utc(2026, 1, 1))
@@ -137,13 +137,13 @@ def test_one_column_gives_a_plain_key_and_several_a_composite() -> None:
         KeyExtractor(["country", "city"]).require(row)
 
 
-def test_a_number_stays_a_number() -> None:
+def test_extractor_does_not_convert_numbers_to_strings() -> None:
     """The original made text of it here and a number in its query analyser, which put them on different shards."""
     assert KeyExtractor("id").require({"id": 123}) == PartitionKey(123)
     assert KeyExtractor("id").require({"id": 123}) != PartitionKey("123")
 
 
-def test_declared_types_are_held() -> None:
+def test_extractor_enforces_declared_column_types() -> None:
     typed = KeyExtractor(["id"], types={"id": int})
 
     assert typed.require({"id": 5}) == PartitionKey(5)

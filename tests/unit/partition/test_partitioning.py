@@ -1,4 +1,4 @@
-"""Do strategies, ranges and maps answer as promised, and do the original's mistakes stay out?"""
+"""Tests of partitioning strategies, ranges and maps, including bugs of the original crate."""
 
 from collections import Counter
 from datetime import UTC, datetime, timedelta
@@ -63,7 +63,7 @@ def test_hash_ranges_and_lookups_never_disagree() -> None:
         assert parts.strategy.partition_for_key(key) == parts.partition_for_key(key)
 
 
-def test_range_strategy_compares_values() -> None:
+def test_range_strategy_compares_values_not_hashes() -> None:
     """The original compared hashes: 5 with a bound of 100 fell into partition 1."""
     strategy = RangeStrategy("id", [100, 200])
 
@@ -76,7 +76,7 @@ def test_bounds_must_ascend_and_be_of_one_kind(bounds: list[Any]) -> None:
         RangeStrategy("id", bounds)
 
 
-def test_list_strategy_matches_numbers_and_refuses_the_rest() -> None:
+def test_list_strategy_rejects_unlisted_values_without_default() -> None:
     """The original never matched numbers, and put what wasn't listed into partition 0 without a word."""
     strict = ListStrategy("n", {"odd": [1, 3], "even": [2, 4]})
     lenient = ListStrategy("n", {"odd": [1, 3], "even": [2, 4]}, default="others")
@@ -91,7 +91,7 @@ def test_list_strategy_matches_numbers_and_refuses_the_rest() -> None:
     assert strict.scan(5, 5, high_inclusive=True) == ()
 
 
-def test_lists_must_not_contradict_each_other() -> None:
+def test_list_strategy_rejects_overlapping_or_empty_lists() -> None:
     with pytest.raises(InvalidBoundary, match="'de' is listed for both 'eu' and 'world'"):
         ListStrategy("c", {"eu": ["de"], "world": ["us", "de"]})
     with pytest.raises(InvalidBoundary, match="both"):
@@ -100,7 +100,7 @@ def test_lists_must_not_contradict_each_other() -> None:
         ListStrategy("c", {})
 
 
-def test_a_new_list_moves_no_row() -> None:
+def test_adding_a_list_partition_keeps_tokens_of_other_values() -> None:
     before = ListStrategy("c", {"eu": ["de"], "am": ["us"]}, default="rest")
     after = ListStrategy("c", {"eu": ["de"], "am": ["us"], "asia": ["jp"]}, default="rest")
 
@@ -129,7 +129,7 @@ def test_composite_strategy_keeps_a_customers_rows_together_and_sorted() -> None
         CompositeStrategy([], "at")
 
 
-def test_round_robin_really_takes_turns() -> None:
+def test_round_robin_cycles_through_partitions() -> None:
     """The original's was a hash."""
     strategy = RoundRobinStrategy(4, first=1)
 
@@ -168,7 +168,7 @@ def test_time_buckets_follow_the_calendar(unit: Any, time: datetime, start: date
     assert (bucket.start, bucket.end) == (start, end)
 
 
-def test_the_last_times_have_a_bucket_too() -> None:
+def test_maximum_datetime_has_an_open_ended_bucket() -> None:
     latest = datetime.max.replace(tzinfo=UTC)
 
     for unit in ("hour", "day", "week", "month", "year"):
@@ -184,13 +184,13 @@ def test_the_last_times_have_a_bucket_too() -> None:
 
 
 @pytest.mark.parametrize("unit", [timedelta(0), timedelta(seconds=-1), "fortnight", ""])
-def test_time_units_must_be_some_time(unit: Any) -> None:
+def test_invalid_time_unit_is_rejected(unit: Any) -> None:
     """The original's Custom(0) panicked."""
     with pytest.raises(InvalidCount):
         TimeStrategy("at", unit)
 
 
-def test_time_partitions_are_cut_at_buckets() -> None:
+def test_time_partitions_align_with_bucket_boundaries() -> None:
     strategy = TimeStrategy("at", "month")
     parts = PartitionMap(strategy, strategy.ranges_between(utc(2026, 1, 15), utc(2026, 3, 2)))
 
@@ -223,7 +223,7 @@ def test_time_partitions_are_cut_at_buckets() -> None:
         ("", 0),
     ],
 )
-def test_slots_are_those_of_redis_cluster(key: str, slot: int) -> None:
+def test_slots_match_redis_cluster(key: str, slot: int) -> None:
     strategy = SlotStrategy("key", 16)
 
     assert slot_of(key) == slot_of(key.encode()) == slot
@@ -231,7 +231,7 @@ def test_slots_are_those_of_redis_cluster(key: str, slot: int) -> None:
     assert slot in strategy.slots_in(strategy.initial_ranges[strategy.partition_for_key(key)])
 
 
-def test_slot_partitions_are_whole_slots() -> None:
+def test_partition_boundaries_align_with_slots() -> None:
     strategy = SlotStrategy("key", 3)
     parts = PartitionMap(strategy)
 
@@ -247,7 +247,7 @@ def test_slot_partitions_are_whole_slots() -> None:
 
 
 @pytest.mark.parametrize("make", [HashStrategy, SlotStrategy, RoundRobinStrategy])
-def test_no_partitions_are_refused(make: Any) -> None:
+def test_invalid_partition_count_is_rejected(make: Any) -> None:
     """The original divided by zero."""
     for count in (0, -1, True, 10**9):
         with pytest.raises(InvalidCount):
@@ -270,7 +270,7 @@ def test_ranges_may_be_given_with_either_end_inclusive() -> None:
     assert not PartitionRange(b"a", b"b").overlaps(PartitionRange(b"b"))
 
 
-def test_every_token_is_in_exactly_one_piece() -> None:
+def test_split_range_covers_each_token_exactly_once() -> None:
     """The original's split made the last end inclusive, and its top hash value was in no shard."""
     pieces = PartitionRange.full().split(4)
 
@@ -300,12 +300,12 @@ def test_every_token_is_in_exactly_one_piece() -> None:
         lambda: PartitionMap(HashStrategy("id", 2)).split(1, b"\x01"),
     ],
 )
-def test_boundaries_that_cannot_be_are_refused(wrong: Any) -> None:
+def test_invalid_boundaries_are_rejected(wrong: Any) -> None:
     with pytest.raises(InvalidBoundary):
         wrong()
 
 
-def test_maps_split_and_merge_without_changing() -> None:
+def test_split_and_merge_return_new_maps() -> None:
     parts = PartitionMap(HashStrategy("id", 4))
 
     split = parts.split_evenly(1)
@@ -322,7 +322,7 @@ def test_maps_split_and_merge_without_changing() -> None:
         parts.split_evenly(0, 1)
 
 
-def test_scans_ask_only_who_may_know() -> None:
+def test_scan_selects_only_partitions_that_can_match() -> None:
     ranged = PartitionMap(RangeStrategy("id", [10, 20, 30]))
     listed = PartitionMap(ListStrategy("c", {"eu": ["de", "fr"], "am": ["us"]}, default="rest"))
     hashed = PartitionMap(HashStrategy("id", 4))
@@ -340,7 +340,7 @@ def test_scans_ask_only_who_may_know() -> None:
         hashed.partitions_for_prefix()
 
 
-def test_one_value_as_a_bound_of_several_columns_stands_for_all_keys_that_begin_with_it() -> None:
+def test_scalar_bound_acts_as_prefix_of_composite_keys() -> None:
     strategy = RangeStrategy(["country", "user"], ["g", "p"])
     partitions = PartitionMap(strategy)
 
@@ -357,7 +357,7 @@ def test_one_value_as_a_bound_of_several_columns_stands_for_all_keys_that_begin_
     assert beyond.contains(strategy.token(("jq", 1)))
 
 
-def test_a_scan_over_days_finds_rows_whose_key_has_more_than_the_time() -> None:
+def test_time_range_scan_matches_composite_keys() -> None:
     strategy = TimeStrategy(["at", "sensor"])
     first = datetime(2026, 1, 1, tzinfo=UTC)
 
@@ -367,7 +367,7 @@ def test_a_scan_over_days_finds_rows_whose_key_has_more_than_the_time() -> None:
     assert not any(each.contains(strategy.token((first + timedelta(days=1), 7))) for each in found)
 
 
-def test_slots_are_split_evenly_and_never_cut() -> None:
+def test_split_evenly_never_divides_a_slot() -> None:
     partitions = PartitionMap(SlotStrategy("key", 4))
 
     split = partitions.split_evenly(0, 4)
@@ -382,7 +382,7 @@ def test_slots_are_split_evenly_and_never_cut() -> None:
 # --- what callers pass ----------------------------------------------------------------------------------------------
 
 
-def test_text_is_no_list_of_bounds_values_or_ranges() -> None:
+def test_string_is_rejected_where_a_collection_is_expected() -> None:
     for misuse in (
         lambda: RangeStrategy("id", "mz"),
         lambda: RangeStrategy("id", b"mz"),
@@ -395,7 +395,7 @@ def test_text_is_no_list_of_bounds_values_or_ranges() -> None:
         ListStrategy("country", ["de", "fr"])  # type: ignore[arg-type]
 
 
-def test_numbers_of_numpy_are_numbers() -> None:
+def test_numpy_integers_are_accepted() -> None:
     numpy = pytest.importorskip("numpy")
     four = numpy.int64(4)
 

@@ -1,4 +1,4 @@
-"""Plans: they lead to enough replicas, evenly spread, never take a majority from a shard, and come to rest."""
+"""Tests of the rebalancing planner: plans restore and balance replicas, preserve majorities, and converge."""
 
 from collections import Counter
 from random import Random
@@ -13,7 +13,7 @@ THREE = {"n1": "up", "n2": "up", "n3": "up"}
 
 
 def carried_out(shards, moves):
-    """The shards after the moves, each checked on its way."""
+    """Apply the moves, check each one, and return the resulting shards."""
     found = {shard.id: shard for shard in shards}
     for move in moves:
         before, after = set(found[move.shard].voters), set(move.voters)
@@ -31,7 +31,7 @@ def leaders(shards):
     return Counter(shard.voters[0] for shard in shards)
 
 
-def test_a_fourth_node_gets_its_share_with_no_more_moves_than_it_takes() -> None:
+def test_new_node_gets_its_share_with_minimal_moves() -> None:
     shards = place("hash", 16, THREE)
 
     moves = plan(shards, {**THREE, "n4": "up"})
@@ -57,7 +57,7 @@ def test_replicas_of_a_lost_node_are_replaced_before_anything_else() -> None:
     assert set(replicas(after)) == {"n1", "n2", "n3", "n4"}
 
 
-def test_a_draining_node_leads_nothing_and_keeps_its_replicas() -> None:
+def test_draining_node_gives_up_leadership_but_keeps_replicas() -> None:
     shards = place("hash", 16, THREE)
 
     after = carried_out(shards, plan(shards, {**THREE, "n2": "draining"}))
@@ -66,7 +66,7 @@ def test_a_draining_node_leads_nothing_and_keeps_its_replicas() -> None:
     assert leaders(after) == {"n1": 8, "n3": 8}
 
 
-def test_too_few_nodes_for_the_factor_are_refused() -> None:
+def test_plan_rejects_fewer_nodes_than_replication_factor() -> None:
     shards = place("hash", 16, THREE)
 
     with pytest.raises(InvalidArgument, match="3 replicas of each shard need 3 nodes, but there are 2"):
@@ -74,7 +74,7 @@ def test_too_few_nodes_for_the_factor_are_refused() -> None:
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_planning_comes_to_rest_within_the_ideal(seed: int) -> None:
+def test_planning_converges_to_balanced_placement(seed: int) -> None:
     """Nodes come, leave, drain and are lost, and the factor changes; plans are sometimes cut off."""
     random = Random(seed)
     nodes = {f"n{number}": "up" for number in range(1, random.randrange(4, 9))}
@@ -111,12 +111,12 @@ def test_planning_comes_to_rest_within_the_ideal(seed: int) -> None:
         (lambda: plan(place("hash", 4, THREE), [*THREE]), "give a dict of names and states"),
     ],
 )
-def test_nodes_that_are_named_or_described_wrongly_are_refused(misuse, said) -> None:
+def test_invalid_node_names_and_states_are_rejected(misuse, said) -> None:
     with pytest.raises(InvalidArgument, match=said):
         misuse()
 
 
-def test_no_plan_takes_a_majority() -> None:
+def test_plans_preserve_majorities_and_spread_over_failure_domains() -> None:
     """Nodes are lost, leave and come at once, on shared hosts and in zones."""
     for seed in range(150):
         random = Random(seed)
@@ -142,7 +142,7 @@ def test_no_plan_takes_a_majority() -> None:
 
 
 @pytest.mark.parametrize("lost", ["n1", "n2", "n3", "n4", "n5"])
-def test_repair_and_balance_together_copy_only_what_was_lost(lost) -> None:
+def test_rebalancing_after_node_loss_copies_only_lost_replicas(lost) -> None:
     nodes = {**THREE, "n4": "up", "n5": "up"}
     shards = place("hash", 16, nodes)
 

@@ -27,7 +27,7 @@ def test_keys_are_spread_evenly() -> None:
     assert {found.count(shard.id) // 100 for shard in shards} <= {8, 9, 10, 11}
 
 
-def test_a_key_keeps_its_token_for_ever() -> None:
+def test_key_tokens_are_stable_across_releases() -> None:
     """Tokens are in stored data."""
     tokens = [place("hash", 1, NODES).token(key).hex() for key in ("a", "{user7}/name")]
 
@@ -40,7 +40,7 @@ def test_keys_with_one_hash_tag_are_in_one_shard() -> None:
     assert len({shards.shard_for_key(f"{{user7}}/{field}").id for field in range(100)}) == 1
 
 
-def test_by_range_a_scan_asks_only_the_shards_that_it_meets() -> None:
+def test_range_scan_selects_only_overlapping_shards() -> None:
     shards = ShardMap("range", [Shard(2, b"", b"g"), Shard(3, b"g", b"p"), Shard(4, b"p")])
 
     assert [shard.id for shard in shards.shards_for_range("h", "p")] == [3]
@@ -50,7 +50,7 @@ def test_by_range_a_scan_asks_only_the_shards_that_it_meets() -> None:
     assert [shard.id for shard in place("hash", 3, NODES).shards_for_range("h", "p")] == [2, 3, 4]
 
 
-def test_routes_name_the_leader_for_writes_and_the_nearest_for_reads() -> None:
+def test_writes_route_to_leader_and_reads_to_nearest_node() -> None:
     shards = ShardMap("range", [Shard(2, b"", b"g", voters=NODES), Shard(3, b"g", voters=("n4", "n5", "n6"))])
 
     assert shards.route_write("a") == Route(2, NODES)
@@ -59,7 +59,7 @@ def test_routes_name_the_leader_for_writes_and_the_nearest_for_reads() -> None:
     assert [route.nodes[0] for route in shards.route_range("a", "z", near="n6")] == ["n1", "n6"]
 
 
-def test_newer_rows_take_the_place_of_older_ones() -> None:
+def test_with_newer_replaces_only_shards_of_older_generation() -> None:
     shards = ShardMap("range", [Shard(2, b"", b"g", 4), Shard(3, b"g", None, 4)])
     split = [Shard(3, b"g", b"p", 5), Shard(9, b"p", None, 5)]
 
@@ -87,7 +87,7 @@ def test_newer_rows_take_the_place_of_older_ones() -> None:
         (lambda: place("hash", 16, NODES).token(7), InvalidKey, "give text or bytes"),  # type: ignore[arg-type]
     ],
 )
-def test_what_makes_no_map_is_refused(make, error, message) -> None:
+def test_invalid_shard_maps_are_rejected(make, error, message) -> None:
     with pytest.raises(error, match=message):
         make()
 

@@ -327,18 +327,18 @@ def deep(calls: int, run: Any) -> Any:
 def test_command_outcome_is_independent_of_callers_stack_depth() -> None:
     """Nodes apply commands from different event loops, threads and call paths, but must get the same result."""
     shallow, buried = Node(Chain), Node(Chain)
-    room = sys.getrecursionlimit()
+    limit = sys.getrecursionlimit()
 
     outcomes = [
         (shallow(Chain.walk, steps), deep(200, lambda: buried(Chain.walk, steps)))  # noqa: B023
-        for steps in (100, room - 300, *range(room - 60, room + 5), 2 * room)
+        for steps in (100, limit - 300, *range(limit - 60, limit + 5), 2 * limit)
     ]
 
     assert all(one == other for one, other in outcomes)
-    assert outcomes[1] == (room - 300, room - 300)
+    assert outcomes[1] == (limit - 300, limit - 300)
     assert outcomes[-1][0].detail[0] == "RecursionError"
     assert shallow.pieces() == buried.pieces()
-    assert sys.getrecursionlimit() == room
+    assert sys.getrecursionlimit() == limit
 
 
 def test_oversized_result_fails_and_rolls_back() -> None:

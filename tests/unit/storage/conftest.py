@@ -1,4 +1,4 @@
-"""What the storage tests share as fixtures."""
+"""Shared fixtures of the storage tests."""
 
 import pytest
 

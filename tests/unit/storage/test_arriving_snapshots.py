@@ -1,4 +1,4 @@
-"""A node that dies or finds no room while a leader's snapshot comes goes on with the good part, or begins anew."""
+"""Tests of receiving a snapshot: after a crash or a full disk, the transfer resumes or restarts."""
 
 import errno
 from typing import Any
@@ -24,7 +24,7 @@ def sent() -> bytes:
 
 
 def take(lab: Lab, data: bytes, wanted: int = 0, *, until: int = 1 << 30, flush: bool = False) -> int:
-    """Receive the file's chunks in order, as a host does, and return the offset that is wanted next."""
+    """Receive the file's chunks in order, as a host does, and return the next expected offset."""
     snapshots = lab.storage.snapshots
     if snapshots.receiver.can_resume(1, lab.meta(9)):
         snapshots.receiver.resume(1, lab.meta(9), len(data))
@@ -43,7 +43,7 @@ def pieces_of(lab: Lab) -> list[bytes]:
 
 
 @pytest.mark.parametrize("losing", ["nothing", "some", "unsynced"])
-def test_a_power_cut_in_any_call_leaves_a_part_that_can_be_gone_on_with(losing: Losing) -> None:
+def test_snapshot_transfer_completes_after_power_cut_at_any_point(losing: Losing) -> None:
     data = sent()
     resumed = 0
     for cut_at in range(1, 200):
@@ -69,7 +69,7 @@ def test_a_power_cut_in_any_call_leaves_a_part_that_can_be_gone_on_with(losing: 
     raise AssertionError("the snapshot is never whole")
 
 
-def test_what_was_flushed_before_a_power_cut_is_not_sent_again() -> None:
+def test_flushed_chunks_are_not_resent_after_power_cut() -> None:
     data = sent()
     lab = Lab()
     lab.start()
@@ -83,7 +83,7 @@ def test_what_was_flushed_before_a_power_cut_is_not_sent_again() -> None:
     assert got - 3_008 < wanted <= got, f"{got} bytes were flushed, {wanted} is wanted"
 
 
-def test_bits_that_turned_meanwhile_are_sent_again(lab: Lab) -> None:
+def test_chunks_corrupted_on_disk_are_requested_again(lab: Lab) -> None:
     data = sent()
     lab.start()
     take(lab, data, until=30_000, flush=True)
@@ -100,7 +100,7 @@ def test_bits_that_turned_meanwhile_are_sent_again(lab: Lab) -> None:
 
 
 class _Full:
-    """Files of which one call fails: the one that `refused` names."""
+    """A file system in which the call named by `refused` fails."""
 
     def __init__(self, files: Files) -> None:
         self._files = files
@@ -121,7 +121,7 @@ class _Full:
 @pytest.mark.parametrize(
     ("number", "raised"), [(errno.ENOSPC, DiskFull), (errno.EDQUOT, DiskFull), (errno.EIO, DiskFailed)]
 )
-def test_a_snapshot_that_finds_no_room_leaves_nothing_and_the_log_lives(
+def test_full_disk_discards_partial_snapshot_and_keeps_log_writable(
     call: str, number: int, raised: type[Exception]
 ) -> None:
     data = sent()
@@ -143,5 +143,5 @@ def test_a_snapshot_that_finds_no_room_leaves_nothing_and_the_log_lives(
 
     assert lab.disk.list(f"{lab.path}/snapshots") == []
     lab.write(lab.append(4, 6))
-    assert take(lab, data) == len(data), "with room it is begun anew"
+    assert take(lab, data) == len(data), "the transfer restarts once there is space"
     assert pieces_of(lab) == PIECES

@@ -1,4 +1,4 @@
-"""Writes that found no capacity keep their order."""
+"""Tests of the backlog: writes that wait for disk space keep their order."""
 
 from collections.abc import Sequence
 
@@ -14,7 +14,7 @@ def writes(index: int) -> Sequence[LogWrite]:
 
 
 class Disk:
-    """A disk with capacity for `capacity` calls. It remembers what was written."""
+    """A disk that accepts `capacity` writes and records them."""
 
     def __init__(self, capacity: int) -> None:
         self.capacity, self.written = capacity, list[int]()
@@ -31,7 +31,7 @@ def backlog_on(disk: Disk) -> Backlog:
     return Backlog(MemoryStorage(Identity("c", "n1", 1)), disk.write)
 
 
-def test_a_write_behind_one_that_waits_waits_too_even_if_there_is_room_again() -> None:
+def test_new_write_queues_behind_pending_writes_even_if_space_is_free() -> None:
     disk = Disk(capacity=1)
     backlog = backlog_on(disk)
     assert [backlog.write(writes(1)), backlog.write(writes(2))] == [True, False]
@@ -43,7 +43,7 @@ def test_a_write_behind_one_that_waits_waits_too_even_if_there_is_room_again() -
     assert (is_written, retried, disk.written, bool(backlog)) == (False, [2, 3], [1, 2, 3], False)
 
 
-def test_what_finds_no_room_again_goes_on_waiting() -> None:
+def test_retry_keeps_remaining_writes_queued_when_disk_fills_again() -> None:
     disk = Disk(capacity=0)
     backlog = backlog_on(disk)
     for index in (1, 2, 3):
@@ -57,7 +57,7 @@ def test_what_finds_no_room_again_goes_on_waiting() -> None:
     assert (first, then, disk.written) == ([1], [2, 3], [1, 2, 3])
 
 
-def test_nothing_is_marked_as_flushed_while_something_waits() -> None:
+def test_no_flush_mark_is_written_while_writes_are_pending() -> None:
     disk = Disk(capacity=0)
     backlog = backlog_on(disk)
     assert not backlog.space_change()

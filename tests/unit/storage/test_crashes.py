@@ -1,4 +1,4 @@
-"""After a power cut in any call that changes the disk, everything acknowledged is there, and nothing else."""
+"""Crash tests: a power cut during any disk operation loses no acknowledged write and invents no data."""
 
 from collections.abc import Callable, Iterator
 from random import Random
@@ -32,11 +32,11 @@ class Model:
         return self.states[-1]
 
     def acknowledge(self) -> None:
-        """Note that everything written so far was flushed."""
+        """Record that all writes so far were flushed."""
         del self.states[:-1]
 
     def write(self, write: LogWrite) -> None:
-        """Add a state for each record of a write: an unfinished write leaves the first of them."""
+        """Add a state for each record of a write, because an unfinished write can leave any prefix of its records."""
         group = write.group
         if write.snapshot is not None:
             self._change(group, lambda of: adopt(of, write.snapshot, reset=write.reset, keep_from=write.forget_below))
@@ -93,7 +93,7 @@ def append(of: RecoveredGroup, entry: Entry) -> RecoveredGroup:
 
 
 class Life:
-    """A node that writes, is killed and restarts at random. A model notes what was acknowledged."""
+    """A node that writes, crashes and restarts at random, with a model of the acknowledged writes."""
 
     def __init__(self, seed: int, *, wrap: Callable[[Files], Files] = lambda files: files) -> None:
         self.random = Random(seed)
@@ -107,7 +107,7 @@ class Life:
             self.random.choice(self._steps)(self)
 
     def check(self, found: State) -> None:
-        """Assert that nothing acknowledged is missing and nothing else was added. The model goes on from `found`."""
+        """Assert that no acknowledged write is missing and nothing was added, then reset the model to `found`."""
         assert self.model.allows(found), (
             f"acknowledged {show(self.model.states[0])}, written {show(self.model.last)}, found {show(found)}"
         )
@@ -138,12 +138,12 @@ class Life:
         return LogWrite(group, 1, HardState(term, random.choice(["n1", None])), entries)
 
     def fill_disk(self) -> None:
-        """Fill the disk. `_despite_full_disk` makes room when a write finds none."""
+        """Fill the disk. `_despite_full_disk` frees space when a write fails."""
         self.lab.disk.full = True
         self.lab.disk.full_in_place = self.random.random() < 0.3
 
     def _despite_full_disk(self, work: Callable[[], object]) -> None:
-        """Do some work. If there is no room for it, make some and do the same again."""
+        """Do some work. If the disk is full, free space and retry."""
         try:
             work()
         except DiskFull:
@@ -155,7 +155,7 @@ class Life:
         self.model.acknowledge()
 
     def flush_aside(self) -> None:
-        """Flush aside, and write while that goes on."""
+        """Start a background flush, and write while it runs."""
         handles, position = self.lab.storage.begin_flush()
         begun = [self.lab.disk.begin_sync(handle) for handle in handles]
         states = len(self.model.states)
@@ -183,7 +183,7 @@ class Life:
         self._save(group, self.lab.meta(entry.index, entry.term), keep_from=self.random.choice([0, entry.index]))
 
     def install(self) -> None:
-        """Take a leader's snapshot that ends far behind the log's last entry."""
+        """Install a leader's snapshot that ends far beyond the log's last entry."""
         group = self.random.choice([1, 2, 3])
         of = self.model.last.get(group) or RecoveredGroup(HardState(), NOTHING, [])
         last = of.entries[-1].id if of.entries else of.base
@@ -256,7 +256,7 @@ def show(state: State) -> str:
 def cut_everywhere(
     seeds: range, *, steps: int = 25, stride: int = 1, wrap: Callable[[Files], Files] = lambda files: files
 ) -> Iterator[str]:
-    """Run each seed once for every call, lose the power in that call, and check. Yields what was wrong."""
+    """Run each seed once per disk call, with a power cut in that call, and yield the violations."""
     for seed in seeds:
         whole = Life(seed, wrap=wrap)
         try:
@@ -275,7 +275,7 @@ def cut_everywhere(
 
 
 def live_and_die(life: Life, steps: int, cut_at: int, losing: Losing) -> None:
-    """Lose the power in call `cut_at`, and again during the recovery. Then recover, and write on."""
+    """Cut the power in call `cut_at` and again during recovery, then recover and continue to write."""
     disk = life.lab.disk
     disk.cut_at = cut_at
     with pytest.raises(PowerCut):
@@ -298,7 +298,7 @@ def live_and_die(life: Life, steps: int, cut_at: int, losing: Losing) -> None:
 
 
 @pytest.mark.parametrize("seed", [*range(4), *long(*range(4, 12))])
-def test_a_power_cut_in_any_call_loses_nothing_acknowledged(seed: int) -> None:
+def test_power_cut_at_any_point_loses_no_acknowledged_write(seed: int) -> None:
     violations = list(cut_everywhere(range(seed, seed + 1)))
 
     assert not violations, "\n".join(violations[:3])
@@ -308,7 +308,7 @@ def test_a_power_cut_in_any_call_loses_nothing_acknowledged(seed: int) -> None:
 
 
 class WithoutDirectorySync:
-    """Files of which no name is ever flushed."""
+    """A file system that never syncs directories."""
 
     def __init__(self, files: Files) -> None:
         self._files = files
@@ -326,12 +326,12 @@ def violations_of(mutant: str, **options: Any) -> str:
     return found
 
 
-def test_mutant_directory_not_synced_after_a_rename() -> None:
+def test_missing_directory_sync_after_rename_is_detected() -> None:
     violations_of("no directory sync", wrap=WithoutDirectorySync)
 
 
-def test_mutant_a_durable_handle_is_trusted_for_earlier_writes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """O_DSYNC makes durable what it writes, not what other handles wrote before."""
+def test_relying_on_o_dsync_for_earlier_writes_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+    """O_DSYNC makes only its own handle's writes durable, not earlier writes through other handles."""
 
     def write_gathered(self: Wal, *, durable: bool) -> None:
         unwritten, self._unwritten = [*self._unwritten, (self.current, self._buffers_start, self._buffers)], []
@@ -346,7 +346,7 @@ def test_mutant_a_durable_handle_is_trusted_for_earlier_writes(monkeypatch: pyte
     violations_of("durable handle")
 
 
-def test_mutant_flushed_before_says_what_was_written(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_overstated_flush_position_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     """If a record claims more than was flushed, an unfinished write looks like damage, and the node doesn't start."""
     append_record = Wal.append_record
 
@@ -362,13 +362,13 @@ def test_mutant_flushed_before_says_what_was_written(monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.long
-def test_mutant_a_segment_goes_before_what_was_carried_is_flushed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_freeing_segment_before_flushing_relocated_records_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Recycler, "_announce", lambda recycler, oldest: True)
 
     violations_of("freed too early")
 
 
-def test_mutant_a_segment_is_named_before_its_header_is_flushed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_renaming_segment_before_flushing_its_header_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     def name(self: SegmentFiles, handle: int, path: str, segment: int) -> None:
         from aegis_replication.storage.segments import pack_segment_header
 
@@ -381,7 +381,7 @@ def test_mutant_a_segment_is_named_before_its_header_is_flushed(monkeypatch: pyt
     violations_of("header after name")
 
 
-def test_the_search_itself_sees_a_lost_acknowledgement() -> None:
+def test_crash_checker_detects_lost_acknowledged_write() -> None:
     life = Life(1)
     life.run(10)
     life.model.write(Lab.vote(99, "n9"))

@@ -1,4 +1,4 @@
-"""Bytes that were good once and are damaged are found and named, and never taken for an unfinished write."""
+"""Tests of log corruption: it is detected and reported, and never mistaken for a torn write."""
 
 from random import Random
 
@@ -31,7 +31,7 @@ def lived_in() -> tuple[Lab, list[tuple[int, int, int]]]:
 
 
 @pytest.mark.long
-def test_a_flipped_bit_in_any_record_is_put_right_or_of_a_known_entry() -> None:
+def test_flipped_bit_is_repaired_or_its_entry_is_marked_damaged() -> None:
     lab, places = lived_in()
     truth = Lab(memory=copy_of(lab.files)).start()[1]
     random = Random(5)
@@ -56,7 +56,7 @@ def assert_true_except_for_damage(found: RecoveredGroup, truth: RecoveredGroup) 
 
 
 @pytest.mark.parametrize("size", [512, 4096])
-def test_a_zeroed_piece_of_the_middle_is_damage(size: int) -> None:
+def test_zeroed_block_inside_log_raises_corrupt_record(size: int) -> None:
     lab, places = lived_in()
     segment, offset, _ = places[len(places) // 2]
     path = lab.segment_path(segment)
@@ -71,7 +71,7 @@ def test_a_zeroed_piece_of_the_middle_is_damage(size: int) -> None:
     assert begin - 2000 < caught.value.offset < begin + size
 
 
-def test_damage_of_the_last_batch_is_known_once_the_log_is_marked(lab: Lab) -> None:
+def test_corrupt_last_batch_is_detected_after_flush_mark(lab: Lab) -> None:
     lab.start()
     lab.write(lab.append(1, 3))
     last = lab.storage._wal.end
@@ -87,7 +87,7 @@ def test_damage_of_the_last_batch_is_known_once_the_log_is_marked(lab: Lab) -> N
     assert [entry.index for entry in found.entries] == [1, 2, 3]
 
 
-def test_mutant_the_log_ends_at_the_first_bad_record(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mutant_that_truncates_at_first_bad_record_loses_entries(monkeypatch: pytest.MonkeyPatch) -> None:
     lab, places = lived_in()
     segment, offset, _ = places[40]
     lab.files._files[lab.segment_path(segment)][offset + 50] ^= 1
@@ -98,7 +98,7 @@ def test_mutant_the_log_ends_at_the_first_bad_record(monkeypatch: pytest.MonkeyP
     assert len(lost[1].entries) < 200, "the mutant shows no difference"
 
 
-def test_a_missing_segment_is_named() -> None:
+def test_missing_segment_is_reported_with_its_path() -> None:
     for gone in (1, 2):
         lab, _ = lived_in()
         lab.files.unlink(lab.segment_path(gone))
@@ -107,7 +107,7 @@ def test_a_missing_segment_is_named() -> None:
             lab.start()
 
 
-def test_a_shortened_segment_is_named() -> None:
+def test_truncated_segment_is_reported_with_its_path() -> None:
     lab, _ = lived_in()
     del lab.files._files[lab.segment_path(1)][60_000:]
 
@@ -115,7 +115,7 @@ def test_a_shortened_segment_is_named() -> None:
         lab.start()
 
 
-def test_a_segment_that_stands_in_for_another_is_named() -> None:
+def test_segment_file_with_wrong_number_is_rejected() -> None:
     lab, _ = lived_in()
     lab.files._files[lab.segment_path(2)] = bytearray(lab.read(lab.segment_path(1)))
 
@@ -124,7 +124,7 @@ def test_a_segment_that_stands_in_for_another_is_named() -> None:
 
 
 @pytest.mark.parametrize("at", [0, 9, 13, 20, 36, 41, 511])
-def test_a_damaged_segment_header_is_made_anew_when_the_first_record_proves_whose_it_is(at: int) -> None:
+def test_corrupt_segment_header_is_rebuilt_if_first_record_is_valid(at: int) -> None:
     lab, _ = lived_in()
     path = lab.segment_path(1)
     truth, right = Lab(memory=copy_of(lab.files)).start(), lab.read(path)[:512]
@@ -141,7 +141,7 @@ def test_a_damaged_segment_header_is_made_anew_when_the_first_record_proves_whos
     assert f"{path}: repaired at byte " in lab.storage.notes[0]
 
 
-def test_a_damaged_segment_header_before_no_record_of_this_place_is_named() -> None:
+def test_corrupt_segment_header_without_valid_first_record_is_an_error() -> None:
     lab, _ = lived_in()
     lab.files._files[lab.segment_path(1)][20] ^= 64
     lab.files._files[lab.segment_path(1)][4100:4130] = bytes(30)
@@ -154,8 +154,8 @@ def test_a_damaged_segment_header_before_no_record_of_this_place_is_named() -> N
     assert lab.files._files == before
 
 
-def test_a_client_can_not_forge_a_record_inside_a_value(lab: Lab) -> None:
-    """Checksums start from the directory's incarnation, which no client knows."""
+def test_records_copied_from_another_directory_are_ignored(lab: Lab) -> None:
+    """Checksums are seeded with the directory's incarnation, so a client can't forge a record inside a value."""
     lab.start()
     lab.write(lab.append(1, 2))
     real = lab.read(lab.segment_path(1))

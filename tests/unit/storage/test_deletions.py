@@ -69,7 +69,7 @@ def node(tmp_path, monkeypatch):
 
 
 def forbid_long_walks(monkeypatch, steps=700):
-    """Make each iterator fail that would step over more deleted keys and old values than `steps`."""
+    """Make an iterator fail if it skips more than `steps` deleted keys and old values."""
     options = rocks_scans._options
     monkeypatch.setattr(rocks_scans, "_options", lambda end, limit, *rest: options(end, limit or steps, *rest))
 
@@ -163,7 +163,7 @@ def test_a_store_equals_a_dict_across_deletions_splits_snapshots_and_crashes(tmp
 
 
 @pytest.mark.parametrize("order", ["ascending", "descending", "random", "range"])
-def test_the_first_reads_after_many_deletions_do_not_step_over_them(node, monkeypatch, order):
+def test_first_reads_after_mass_deletion_do_not_scan_tombstones(node, monkeypatch, order):
     monkeypatch.setattr(rocks_scans, "_SURVEY_BYTES", 8 * KIB)
     store, kept = node.store, JOBS[1500]
     node.put([b"index/1", *JOBS, b"news/1", b"news/2"])
@@ -186,7 +186,7 @@ def test_the_first_reads_after_many_deletions_do_not_step_over_them(node, monkey
     assert (store.count(b"news/", b"news0"), store.count(b"jobs/", b"jobs0")) == (2, 1)
 
 
-def test_another_range_is_read_without_a_walk_over_deletions_from_before_a_restart(tmp_path, monkeypatch):
+def test_read_does_not_scan_old_tombstones_of_adjacent_range(tmp_path, monkeypatch):
     with closing(RocksEngine(str(tmp_path / "store"))) as engine:
         store = DiskStore(DiskState(engine, NO_FILES, NO_FILES, Random(0)).space, 1)
         store.put_all([(b"news/1", (b"", 1))])
@@ -200,7 +200,7 @@ def test_another_range_is_read_without_a_walk_over_deletions_from_before_a_resta
 
 
 @pytest.mark.parametrize("backlog", [0, 10])
-def test_the_heads_of_interleaved_queues_stay_near_under_steady_puts_and_deletes(node, monkeypatch, backlog):
+def test_queue_head_reads_scan_few_tombstones_under_steady_load(node, monkeypatch, backlog):
     forbid_long_walks(monkeypatch, 200)
     queues = [(b"fifo/", False), (b"high/", True), (b"more/", False)]
 
@@ -215,7 +215,7 @@ def test_the_heads_of_interleaved_queues_stay_near_under_steady_puts_and_deletes
 
 
 @pytest.mark.parametrize("way", ["ascending", "random", "range", "overwritten"])
-def test_an_idle_node_returns_the_space_of_deleted_rows(node, way):
+def test_idle_node_reclaims_space_of_deleted_rows(node, way):
     node.put(keys := JOBS[:200], 10 * KIB)
     node.checkpoint()
     before = node.file_bytes
@@ -232,7 +232,7 @@ def test_an_idle_node_returns_the_space_of_deleted_rows(node, way):
     assert node.file_bytes < before / 20
 
 
-def test_an_idle_node_returns_the_space_of_a_dropped_group(node):
+def test_idle_node_reclaims_space_of_dropped_group(node):
     node.put(JOBS[:200], 10 * KIB)
     node.checkpoint()
     before = node.file_bytes
@@ -243,7 +243,7 @@ def test_an_idle_node_returns_the_space_of_a_dropped_group(node):
     assert node.file_bytes < before / 20
 
 
-def test_an_idle_node_returns_the_space_of_the_last_instances_of_a_class(node):
+def test_idle_node_reclaims_space_after_all_instances_are_deleted(node):
     instances = node.store.open_sibling()
     instances.put_all((key, (os.urandom(10 * KIB), 1)) for key in JOBS[:200])
     node.checkpoint()
@@ -257,7 +257,7 @@ def test_an_idle_node_returns_the_space_of_the_last_instances_of_a_class(node):
     assert node.file_bytes < before / 20
 
 
-def test_space_that_was_not_freed_before_a_restart_returns_after_it(node):
+def test_space_reclamation_resumes_after_restart(node):
     node.put(JOBS[:200], 10 * KIB)
     node.checkpoint()
     before = node.file_bytes
@@ -273,7 +273,7 @@ def test_space_that_was_not_freed_before_a_restart_returns_after_it(node):
         assert node.file_bytes < before / 20
 
 
-def test_a_damaged_file_of_samples_is_ignored(node):
+def test_corrupt_garbage_statistics_file_is_ignored(node):
     node.close()
     Path(node.engine.path, "garbage").write_bytes(b"\x93\xc4")
 
@@ -296,7 +296,7 @@ def test_puts_and_overwrites_cause_no_checkpoint_and_no_compaction(node):
     assert node.engine._reclaimer._thread is None
 
 
-def test_steady_deletions_request_a_checkpoint_without_a_pause(node):
+def test_continuous_deletions_trigger_a_checkpoint(node):
     node.put(JOBS[:300], 10 * KIB)
     node.checkpoint()
 
@@ -309,7 +309,7 @@ def test_steady_deletions_request_a_checkpoint_without_a_pause(node):
     assert 2 * MIB <= node.store.deleted_bytes < 2 * MIB + 11 * KIB  # 128 batches
 
 
-def test_a_large_deletion_waits_until_the_engine_begins_to_free_space(node, monkeypatch):
+def test_large_deletion_stalls_until_space_reclamation_starts(node, monkeypatch):
     monkeypatch.setattr(reclaiming, "_BACKLOG_BYTES", MIB)
     node.put(JOBS[:400], 10 * KIB)
     node.delete(JOBS[:250])
@@ -325,7 +325,7 @@ def test_a_large_deletion_waits_until_the_engine_begins_to_free_space(node, monk
     assert not node.store.is_stalled
 
 
-def test_the_samples_are_limited_and_keep_their_total(node, monkeypatch):
+def test_garbage_samples_are_bounded_and_preserve_total_bytes(node, monkeypatch):
     monkeypatch.setattr(reclaiming, "_SAMPLES_MAX", 10)
     for key in JOBS[:101]:
         node.engine.note_garbage(key, key, 64 * KIB)

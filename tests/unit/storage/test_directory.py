@@ -1,4 +1,4 @@
-"""A data directory belongs to one node, one process uses it at a time, and a start that was cut short is seen."""
+"""Tests of the data directory: identity, locking, formats, permissions and error messages."""
 
 import errno
 import os
@@ -47,8 +47,8 @@ def test_a_directory_keeps_its_first_incarnation(tmp_path: Path) -> None:
     storage.close()
 
 
-def test_a_directory_made_to_join_remembers_it(tmp_path: Path) -> None:
-    """A node that was made to join never begins a cluster of its own, however it is started next."""
+def test_join_flag_persists_across_restarts(tmp_path: Path) -> None:
+    """A node that was created to join never bootstraps a cluster, however it is started later."""
     make(tmp_path / "data", Identity("prod", "n1", 42, joins=True))
 
     storage = DirectoryStorage.open(tmp_path / "data", Identity("prod", "n1", 43))
@@ -57,7 +57,7 @@ def test_a_directory_made_to_join_remembers_it(tmp_path: Path) -> None:
     storage.close()
 
 
-def test_a_renewed_directory_opens_with_what_it_held_and_goes_on(tmp_path: Path) -> None:
+def test_directory_with_new_incarnation_keeps_data_and_accepts_writes(tmp_path: Path) -> None:
     make(tmp_path / "data")
     write_identity(RealFiles(), str(tmp_path / "data"), IDENTITY.renewed(42))
 
@@ -72,7 +72,7 @@ def test_a_renewed_directory_opens_with_what_it_held_and_goes_on(tmp_path: Path)
     storage.close()
 
 
-def test_a_program_that_knows_no_renewed_directory_says_so_and_does_not_call_it_damaged(tmp_path, monkeypatch) -> None:
+def test_older_release_reports_renewed_directory_as_incompatible_version(tmp_path, monkeypatch) -> None:
     make(tmp_path / "data")
     make(tmp_path / "other")
     write_identity(RealFiles(), str(tmp_path / "data"), IDENTITY.renewed(42))
@@ -87,8 +87,8 @@ def test_a_program_that_knows_no_renewed_directory_says_so_and_does_not_call_it_
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="open files can't be deleted there")
-def test_a_directory_that_was_removed_under_its_node_ends_it(tmp_path: Path) -> None:
-    """Open files that were deleted take writes as before, and a restart finds nothing of them."""
+def test_removing_directory_of_running_node_raises_disk_failed(tmp_path: Path) -> None:
+    """Deleted files that are still open accept writes, but a restart would find none of them."""
     storage = DirectoryStorage.open(tmp_path / "data", IDENTITY, segment_bytes=SEGMENT)
     storage.recover()
     shutil.rmtree(tmp_path / "data")
@@ -97,9 +97,7 @@ def test_a_directory_that_was_removed_under_its_node_ends_it(tmp_path: Path) -> 
         storage.mark()
 
 
-def test_a_program_that_changes_its_working_directory_keeps_its_storage(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_relative_storage_path_survives_chdir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     storage = DirectoryStorage.open("data", IDENTITY, segment_bytes=SEGMENT)
     storage.recover()
@@ -110,10 +108,8 @@ def test_a_program_that_changes_its_working_directory_keeps_its_storage(
     storage.close()
 
 
-def test_a_directory_that_cannot_be_looked_at_now_is_still_there(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Too many open files at one moment must not end a node whose log is open and well."""
+def test_transient_listing_error_does_not_fail_storage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A temporary shortage of file descriptors must not stop a node whose log is open and intact."""
     storage = DirectoryStorage.open(tmp_path / "data", IDENTITY, segment_bytes=SEGMENT)
     storage.recover()
 
@@ -127,7 +123,7 @@ def test_a_directory_that_cannot_be_looked_at_now_is_still_there(
     storage.close()
 
 
-def test_missing_parents_are_made(tmp_path: Path) -> None:
+def test_missing_parent_directories_are_created(tmp_path: Path) -> None:
     make(tmp_path / "var" / "lib" / "aegis")
 
     with Inspection(tmp_path / "var" / "lib" / "aegis") as inspection:
@@ -135,7 +131,7 @@ def test_missing_parents_are_made(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("other", [Identity("prod", "n2", 1), Identity("test", "n1", 1)])
-def test_another_nodes_directory_is_refused_naming_both(tmp_path: Path, other: Identity) -> None:
+def test_open_rejects_directory_of_another_node(tmp_path: Path, other: Identity) -> None:
     make(tmp_path / "data")
 
     with pytest.raises(
@@ -144,7 +140,7 @@ def test_another_nodes_directory_is_refused_naming_both(tmp_path: Path, other: I
         DirectoryStorage.open(tmp_path / "data", other)
 
 
-def test_a_segment_of_another_node_is_refused_naming_both(tmp_path: Path) -> None:
+def test_recover_rejects_segment_of_another_node(tmp_path: Path) -> None:
     make(tmp_path / "one")
     make(tmp_path / "two", Identity("prod", "n2", 5))
     name = Path("log") / "0000000001.wal"
@@ -156,7 +152,7 @@ def test_a_segment_of_another_node_is_refused_naming_both(tmp_path: Path) -> Non
     storage.close()
 
 
-def test_a_later_format_is_refused_naming_both_versions(tmp_path: Path) -> None:
+def test_open_rejects_newer_directory_format(tmp_path: Path) -> None:
     make(tmp_path / "data")
     write_identity(RealFiles(), str(tmp_path / "data"), Identity("prod", "n1", 1, FORMAT_VERSION + 1))
 
@@ -166,7 +162,7 @@ def test_a_later_format_is_refused_naming_both_versions(tmp_path: Path) -> None:
         DirectoryStorage.open(tmp_path / "data")
 
 
-def test_a_later_format_of_a_segment_alone_is_refused(tmp_path: Path) -> None:
+def test_recover_rejects_newer_segment_format(tmp_path: Path) -> None:
     make(tmp_path / "data")
     later = Identity("prod", "n1", IDENTITY.incarnation, FORMAT_VERSION + 1)
     with (tmp_path / "data" / "log" / "0000000001.wal").open("r+b") as segment:
@@ -178,7 +174,7 @@ def test_a_later_format_of_a_segment_alone_is_refused(tmp_path: Path) -> None:
     storage.close()
 
 
-def test_a_damaged_version_of_an_identity_is_damage_and_no_later_program(tmp_path: Path) -> None:
+def test_corrupt_format_version_is_reported_as_corruption(tmp_path: Path) -> None:
     make(tmp_path / "data")
     path = tmp_path / "data" / "identity"
     path.write_bytes(path.read_bytes().replace(b'"format_version":1', b'"format_version":9'))
@@ -187,7 +183,7 @@ def test_a_damaged_version_of_an_identity_is_damage_and_no_later_program(tmp_pat
         DirectoryStorage.open(tmp_path / "data")
 
 
-def test_a_damaged_identity_is_named(tmp_path: Path) -> None:
+def test_corrupt_identity_file_is_detected(tmp_path: Path) -> None:
     make(tmp_path / "data")
     path = tmp_path / "data" / "identity"
     text = path.read_bytes()
@@ -201,7 +197,7 @@ def test_a_damaged_identity_is_named(tmp_path: Path) -> None:
             DirectoryStorage.open(tmp_path / "data")
 
 
-def test_a_directory_in_use_names_the_process(tmp_path: Path) -> None:
+def test_directory_in_use_error_names_the_locking_process(tmp_path: Path) -> None:
     storage = DirectoryStorage.open(tmp_path / "data", IDENTITY, segment_bytes=SEGMENT)
 
     with pytest.raises(DirectoryInUse, match=rf"in use by process {os.getpid()}"):
@@ -213,7 +209,7 @@ def test_a_directory_in_use_names_the_process(tmp_path: Path) -> None:
     DirectoryStorage.open(tmp_path / "data").close()
 
 
-def test_another_processs_lock_ends_with_it(tmp_path: Path) -> None:
+def test_directory_lock_is_released_when_its_process_dies(tmp_path: Path) -> None:
     make(tmp_path / "data")
     script = (
         "import sys; from aegis_replication.storage.directory import DirectoryStorage\n"
@@ -233,7 +229,7 @@ def test_another_processs_lock_ends_with_it(tmp_path: Path) -> None:
     DirectoryStorage.open(tmp_path / "data").close()
 
 
-def test_a_failed_open_gives_the_lock_back(tmp_path: Path) -> None:
+def test_failed_open_releases_the_lock(tmp_path: Path) -> None:
     make(tmp_path / "data")
 
     for _ in range(2):
@@ -243,7 +239,7 @@ def test_a_failed_open_gives_the_lock_back(tmp_path: Path) -> None:
     DirectoryStorage.open(tmp_path / "data").close()
 
 
-def test_files_are_for_their_owner_alone(tmp_path: Path) -> None:
+def test_files_are_accessible_only_to_their_owner(tmp_path: Path) -> None:
     make(tmp_path / "data")
 
     for path in [tmp_path / "data", *(tmp_path / "data").rglob("*")]:
@@ -251,7 +247,7 @@ def test_files_are_for_their_owner_alone(tmp_path: Path) -> None:
         assert mode == (0o700 if path.is_dir() else 0o600), f"{path} has {mode:o}"
 
 
-def test_what_is_not_a_data_directory_is_refused(tmp_path: Path) -> None:
+def test_open_rejects_path_that_is_not_a_data_directory(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("text")
     (tmp_path / "empty").mkdir()
 
@@ -272,12 +268,12 @@ def test_what_is_not_a_data_directory_is_refused(tmp_path: Path) -> None:
         (errno.EACCES, "check the path and its permissions"),
     ],
 )
-def test_a_directory_that_the_system_refuses_is_told_with_the_cure(number: int, cure: str) -> None:
+def test_os_errors_are_reported_with_a_remedy(number: int, cure: str) -> None:
     with pytest.raises(StorageError, match=f"^n1/log: {os.strerror(number)}: {cure}$"), storage_errors("n1"):
         raise OSError(number, os.strerror(number), "n1/log")
 
 
-def test_a_directory_that_lost_its_identity_is_not_made_anew(tmp_path: Path) -> None:
+def test_directory_with_log_but_no_identity_is_not_reinitialized(tmp_path: Path) -> None:
     make(tmp_path / "data")
     (tmp_path / "data" / "identity").unlink()
 
@@ -285,7 +281,7 @@ def test_a_directory_that_lost_its_identity_is_not_made_anew(tmp_path: Path) -> 
         DirectoryStorage.open(tmp_path / "data", IDENTITY)
 
 
-def test_links_are_not_followed(tmp_path: Path) -> None:
+def test_symlinked_identity_file_is_rejected(tmp_path: Path) -> None:
     make(tmp_path / "data")
     (tmp_path / "elsewhere").write_bytes((tmp_path / "data" / "identity").read_bytes())
     (tmp_path / "data" / "identity").unlink()
@@ -295,7 +291,7 @@ def test_links_are_not_followed(tmp_path: Path) -> None:
         DirectoryStorage.open(tmp_path / "data")
 
 
-def test_status_says_where_the_data_is(tmp_path: Path) -> None:
+def test_stats_report_filesystem_segments_and_flush_mode(tmp_path: Path) -> None:
     storage = DirectoryStorage.open(tmp_path / "data", IDENTITY, segment_bytes=SEGMENT)
     storage.recover()
 
@@ -306,7 +302,7 @@ def test_status_says_where_the_data_is(tmp_path: Path) -> None:
     storage.close()
 
 
-def test_real_files_say_what_the_protocol_says(tmp_path: Path) -> None:
+def test_real_files_implement_the_files_protocol(tmp_path: Path) -> None:
     files, path = RealFiles(), str(tmp_path / "f")
 
     with pytest.raises(FileNotFoundError):
@@ -331,7 +327,7 @@ def test_real_files_say_what_the_protocol_says(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("path", ["data", "data/", "deep/er/data", "./data"])
-def test_a_new_directory_s_name_is_durable_also_under_a_relative_path(
+def test_parents_of_new_directory_are_synced_also_for_relative_path(
     path: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -351,8 +347,8 @@ def test_a_new_directory_s_name_is_durable_also_under_a_relative_path(
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="links need rights there")
-def test_a_directory_behind_a_link_is_one_like_any_other(tmp_path: Path) -> None:
-    """The state directories that systemd makes are links."""
+def test_data_directory_can_be_reached_through_symlink(tmp_path: Path) -> None:
+    """systemd creates state directories as symbolic links."""
     (tmp_path / "private").mkdir()
     (tmp_path / "state").symlink_to(tmp_path / "private")
     (tmp_path / "private" / "n2").mkdir()
@@ -368,7 +364,7 @@ def test_a_directory_behind_a_link_is_one_like_any_other(tmp_path: Path) -> None
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="file names are text there")
-def test_messages_about_a_directory_whose_name_is_no_utf_8_can_be_sent(tmp_path: Path) -> None:
+def test_messages_with_non_utf8_paths_can_be_encoded(tmp_path: Path) -> None:
     path = tmp_path / os.fsdecode(b"d\xe9pot")
     storage = DirectoryStorage.open(path, IDENTITY, segment_bytes=SEGMENT)
     storage.recover()
@@ -381,8 +377,8 @@ def test_messages_about_a_directory_whose_name_is_no_utf_8_can_be_sent(tmp_path:
     storage.close()
 
 
-def test_no_file_takes_the_place_of_a_closed_standard_input_output_or_error(tmp_path: Path) -> None:
-    """If one did, whatever a library prints would be written into the log."""
+def test_files_never_reuse_standard_stream_descriptors(tmp_path: Path) -> None:
+    """Otherwise, anything that a library prints would be written into the log."""
     opened = """if True:
         import os, sys
         from aegis_replication.storage.files import RealFiles

@@ -68,7 +68,7 @@ def assert_holds(store, model):
 
 @pytest.mark.parametrize("strategy", ["range", "hash"])
 @pytest.mark.parametrize("seed", range(3))
-def test_a_crash_at_any_batch_returns_rows_and_indexes_to_the_checkpoint(strategy, seed):
+def test_crash_at_any_batch_reverts_rows_and_indexes_to_checkpoint(strategy, seed):
     lab = Lab(seed)
     random, store, model, keys = lab.random, lab.store(), {}, KEYS
     saved = lab.checkpoint(store), {}, keys
@@ -129,7 +129,7 @@ def test_refused_writes_stay_readable_and_stall_the_replica_until_the_engine_rec
     assert lab.checkpoint(store).keys == len(KEYS) - 1
 
 
-def test_a_parent_that_restarts_from_before_its_split_leaves_the_child_unchanged():
+def test_parent_shard_rollback_to_before_split_leaves_child_unchanged():
     lab = Lab()
     parent = filled(lab.store())
     before = lab.checkpoint(parent)
@@ -160,7 +160,7 @@ def test_a_range_split_counts_the_rows_and_pieces_that_move(layers):
     assert moved.size_bytes == sum(len(row[0]) + len(row[1]) + 16 for piece in pieces for row in piece)
 
 
-def test_a_split_copies_nothing_and_its_table_is_deleted_when_both_halves_have_absorbed_it():
+def test_split_shares_its_table_until_both_halves_have_copied_it():
     lab = Lab()
     parent = filled(lab.store())
     [shared] = lab.checkpoint(parent).tables
@@ -182,7 +182,7 @@ def test_a_split_copies_nothing_and_its_table_is_deleted_when_both_halves_have_a
 
 
 @pytest.mark.parametrize("strategy", ["range", "hash"])
-def test_both_stores_give_the_same_pieces_through_repeated_splits(strategy, monkeypatch):
+def test_disk_and_memory_snapshots_match_after_repeated_splits(strategy, monkeypatch):
     monkeypatch.setattr(shard_module, "_PIECE_BYTES", 50)
     lab, on_disk, in_memory = Lab(), shard_machine(), shard_machine()
     store = install_store(on_disk, 1, lab.store)
@@ -201,7 +201,7 @@ def test_both_stores_give_the_same_pieces_through_repeated_splits(strategy, monk
         assert (list(on_disk.freeze()), on_disk.digest()) == (list(in_memory.freeze()), in_memory.digest())
 
 
-def test_a_count_for_a_split_follows_later_writes():
+def test_size_count_for_split_includes_concurrent_writes():
     for strategy in "range", "hash":
         store, random = filled(Lab().store()), Random(0)
         counting = store.count_from(b"\x80", is_hashed=strategy == "hash")
@@ -219,7 +219,7 @@ def test_a_count_for_a_split_follows_later_writes():
 
 
 @pytest.mark.parametrize("strategy", ["range", "hash"])
-def test_a_split_with_totals_reads_no_row_and_gives_the_same_pieces_in_both_stores(strategy, monkeypatch):
+def test_precounted_split_reads_no_rows_and_matches_memory_store(strategy, monkeypatch):
     monkeypatch.setattr(shard_module, "_PIECE_BYTES", 50)
     lab, on_disk, in_memory, restored = Lab(), shard_machine(), shard_machine(), shard_machine()
     store = install_store(on_disk, 1, lab.store)
@@ -240,7 +240,7 @@ def test_a_split_with_totals_reads_no_row_and_gives_the_same_pieces_in_both_stor
     assert restored.inner.split_off == in_memory.inner.split_off
 
 
-def test_a_bulk_load_equals_the_same_batches_with_a_write_set_and_can_be_undone():
+def test_bulk_load_matches_regular_batches_and_can_be_rolled_back():
     lab, bulk, observed = Lab(), shard_machine(), shard_machine()
     store, random = install_store(bulk, 1, lab.store), Random(0)
     observed.inner.observe(lambda version, changes: None)
@@ -264,7 +264,7 @@ def test_the_previous_rows_are_served_until_a_snapshot_is_installed_completely()
     assert_holds(store, dict.fromkeys(KEYS[:3], (b"new", 2)))
 
 
-def test_a_checkpoint_is_refused_by_an_engine_that_is_older_newer_or_another():
+def test_checkpoint_from_mismatched_engine_state_is_rejected():
     lab = Lab()
     store = filled(lab.store())
     first, older = lab.checkpoint(store), lab.engine.copy()
@@ -278,7 +278,7 @@ def test_a_checkpoint_is_refused_by_an_engine_that_is_older_newer_or_another():
             lab.store(1, reference)
 
 
-def test_a_count_in_steps_ignores_later_writes():
+def test_incremental_count_ignores_later_writes():
     store = filled(Lab().store())
     steps = store.count_in_steps(KEYS[1], None)
 
@@ -288,7 +288,7 @@ def test_a_count_in_steps_ignores_later_writes():
     assert finish(steps) == len(KEYS) - 1
 
 
-def test_the_puts_of_an_entry_are_looked_up_together(monkeypatch):
+def test_keys_of_one_entry_are_prefetched_in_one_lookup(monkeypatch):
     lab, machine = Lab(), SessionMachine(KeyValueMachine())
     store = install_store(machine, 1, lambda group: DiskStore(lab.space, group))
     filled(store).write_buffer()
@@ -315,7 +315,7 @@ def test_a_prefetched_key_shows_later_writes():
     assert (store.get(KEYS[0]), store.get(b"new")) == (None, (b"value", 2))
 
 
-def test_a_prefetched_key_survives_the_absorption_of_its_layer():
+def test_prefetched_key_stays_readable_after_layers_are_merged():
     store = filled(Lab().store())
     finish(store.split_off(KEYS[-1], 100, is_hashed=False))
     store.prefetch(KEYS[:1])
@@ -345,7 +345,7 @@ def test_keys_deleted_after_a_split_leave_no_rows_and_stay_deleted_after_a_crash
 
 
 @pytest.mark.parametrize("reverse", [False, True])
-def test_the_head_of_a_queue_is_read_without_its_deleted_keys_during_a_split(reverse, monkeypatch):
+def test_queue_head_read_skips_tombstones_during_split(reverse, monkeypatch):
     lab, keys = Lab(), sorted(KEYS, reverse=reverse)
     store = filled(lab.store())
     finish(store.split_off(b"\xff\xff", 100, is_hashed=False))

@@ -1,4 +1,4 @@
-"""After the disk has refused a write or a flush, the storage refuses every call, and never tries again."""
+"""Tests of disk errors: after a failed write or flush, the storage rejects every call and never retries."""
 
 import errno
 from collections.abc import Callable
@@ -13,7 +13,7 @@ from tests.support.storage_lab import Lab
 
 
 class Refusing:
-    """Files of which one call fails with an errno once `failing` is set. It counts the flushes after that."""
+    """A file system in which one call fails with an errno once `failing` is set. Counts the subsequent flushes."""
 
     def __init__(self, files: Files) -> None:
         self._files = files
@@ -59,7 +59,7 @@ CALLS: dict[str, Callable[[Lab], object]] = {
 
 
 @pytest.mark.parametrize("number", [errno.EIO, errno.EROFS])
-def test_a_refused_write_is_final(number: int) -> None:
+def test_write_error_fails_storage_permanently(number: int) -> None:
     lab, files = refusing_lab()
 
     files.failing = ("pwritev", number)
@@ -75,7 +75,7 @@ def test_a_refused_write_is_final(number: int) -> None:
     assert lab.start()[1].entries == list(lab.entries(1, 3))
 
 
-def test_a_refused_flush_is_final_and_never_tried_again() -> None:
+def test_failed_flush_is_never_retried() -> None:
     lab, files = refusing_lab()
     lab.write(lab.append(3, 4), durable=False)
 
@@ -90,7 +90,7 @@ def test_a_refused_flush_is_final_and_never_tried_again() -> None:
     assert files.flushes_after == 1
 
 
-def test_too_many_open_files_are_told_with_their_own_cure() -> None:
+def test_emfile_error_advises_raising_the_open_file_limit() -> None:
     def failed(reason: str) -> DiskFailed:
         return DiskFailed(reason)
 
@@ -103,7 +103,7 @@ def test_too_many_open_files_are_told_with_their_own_cure() -> None:
         raise OSError(errno.EMFILE, "Too many open files")
 
 
-def test_a_flush_that_fails_elsewhere_is_final(lab: Lab) -> None:
+def test_failed_background_flush_fails_storage_permanently(lab: Lab) -> None:
     lab.start()
     lab.write(lab.append(1, 3), durable=False)
 
@@ -116,8 +116,8 @@ def test_a_flush_that_fails_elsewhere_is_final(lab: Lab) -> None:
             call(lab)
 
 
-def test_what_a_failed_flush_left_in_memory_is_not_believed_after_a_restart(lab: Lab) -> None:
-    """After a failed flush the system may keep pages, marked as written, that never reached the disk."""
+def test_entries_recovered_after_failed_flush_survive_power_loss(lab: Lab) -> None:
+    """After a failed flush, the kernel may keep pages marked as clean that never reached the disk."""
     lab.start()
     lab.write(lab.append(1, 3))
     lab.write(lab.append(3, 9), durable=False)
@@ -135,7 +135,7 @@ def test_what_a_failed_flush_left_in_memory_is_not_believed_after_a_restart(lab:
 
 
 @pytest.mark.parametrize("call", ["pwritev", "sync", "rename", "sync_directory", "open"])
-def test_housekeeping_that_is_refused_is_final_too(call: str) -> None:
+def test_maintenance_error_fails_storage_permanently(call: str) -> None:
     lab, files = refusing_lab()
 
     files.failing = (call, errno.EIO)
@@ -147,7 +147,7 @@ def test_housekeeping_that_is_refused_is_final_too(call: str) -> None:
         lab.write(lab.append(3, 4))
 
 
-def test_a_frame_that_no_segment_holds_is_refused_and_nothing_is_written(lab: Lab) -> None:
+def test_entry_larger_than_segment_rejects_the_whole_write(lab: Lab) -> None:
     lab.start()
     too_large = lab.append(3, 4, size=lab.segment_bytes)
 
@@ -171,12 +171,12 @@ def test_the_largest_frame_fits_a_segment(lab: Lab) -> None:
 
 
 @pytest.mark.parametrize("size", [0, 4096, 65_536 + 1, 2 * 1024**3])
-def test_a_bad_segment_size_is_refused(size: int) -> None:
+def test_invalid_segment_size_is_rejected(size: int) -> None:
     with pytest.raises(InvalidArgument, match="segment_bytes"):
         Lab(segment_bytes=size).open()
 
 
-def test_a_snapshot_on_a_full_disk_leaves_the_log_alive() -> None:
+def test_full_disk_during_snapshot_keeps_log_writable() -> None:
     lab, files = refusing_lab()
     writer = lab.storage.snapshots.create(1, lab.meta(2))
 

@@ -1,4 +1,4 @@
-"""The steps in which table files are flushed and freed."""
+"""Tests of FilePacer, which flushes and frees table files in small steps."""
 
 import os
 from contextlib import closing
@@ -27,7 +27,7 @@ def test_a_table_file_is_flushed_whenever_it_has_grown(tmp_path, flushed_sizes):
     assert flushed_sizes == [10, 30]
 
 
-def test_a_deleted_file_is_freed_in_steps_unless_it_has_another_name(tmp_path, flushed_sizes):
+def test_deleted_file_is_truncated_in_steps_unless_hard_linked(tmp_path, flushed_sizes):
     files = [tmp_path / "1.sst", tmp_path / "2.sst"]
     for file in files:
         file.touch()

@@ -44,7 +44,7 @@ def test_fast_flushes_stay_inline() -> None:
     assert policy.mode == "inline"
 
 
-def test_more_than_one_slow_flush_in_a_hundred_goes_aside() -> None:
+def test_flushes_move_to_helper_when_over_one_percent_are_slow() -> None:
     policy = FlushPolicy()
 
     changes = [change for count in range(1, 1500) if (change := policy.record(11.0 if count % 40 == 0 else 0.2))]
@@ -61,7 +61,7 @@ def test_flushes_that_are_too_short_to_delay_a_heartbeat_stay_inline() -> None:
     assert not any(policy.record(9.0 if count % 10 == 0 else 0.6) for count in range(3000))
 
 
-def test_one_stall_goes_aside_at_once() -> None:
+def test_single_stall_moves_flushes_to_helper_immediately() -> None:
     policy = FlushPolicy(stall_ms=150.0)
 
     assert policy.record(149.0) is None
@@ -73,7 +73,7 @@ def test_one_stall_goes_aside_at_once() -> None:
     )
 
 
-def test_it_returns_inline_after_a_long_calm_and_later_each_time() -> None:
+def test_flushes_return_inline_with_exponential_backoff() -> None:
     policy = FlushPolicy()
     waits = []
     for _ in range(4):
@@ -88,7 +88,7 @@ def test_it_returns_inline_after_a_long_calm_and_later_each_time() -> None:
     assert waits == [1024, 2048, 4096, 8192]
 
 
-def test_slow_flushes_keep_it_aside() -> None:
+def test_occasional_slow_flushes_prevent_return_to_inline() -> None:
     policy = FlushPolicy()
     policy.record(1000.0)
 
@@ -98,7 +98,7 @@ def test_slow_flushes_keep_it_aside() -> None:
     assert policy.mode == "aside"
 
 
-def test_without_a_helper_it_stays_inline() -> None:
+def test_flushes_stay_inline_when_mode_is_fixed() -> None:
     policy = FlushPolicy(can_change=False)
 
     assert policy.record(10_000.0) is None
@@ -153,7 +153,7 @@ def test_a_helper_flushes_several_files_and_answers_in_order(helper: HelperProce
 
 
 @aside_only
-def test_a_helper_reports_what_the_system_refuses(helper: HelperProcess) -> None:
+def test_helper_reports_flush_errors(helper: HelperProcess) -> None:
     reading, writing = os.pipe()  # a pipe can't be flushed
 
     number = helper.request([writing])
@@ -167,8 +167,8 @@ def test_a_helper_reports_what_the_system_refuses(helper: HelperProcess) -> None
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="limits of another process can't be set here")
-def test_a_file_that_the_helper_has_no_room_for_counts_as_not_flushed(helper: HelperProcess, tmp_path: Path) -> None:
-    """The system drops the descriptor and sets a flag. A helper that ignored it would report success for nothing."""
+def test_helper_reports_emfile_when_it_cannot_receive_descriptor(helper: HelperProcess, tmp_path: Path) -> None:
+    """The kernel drops the descriptor and sets a flag. Ignoring the flag would report a flush that never happened."""
     import resource
 
     with (tmp_path / "f").open("wb") as file:
@@ -184,7 +184,7 @@ def test_a_file_that_the_helper_has_no_room_for_counts_as_not_flushed(helper: He
 
 
 @aside_only
-def test_a_helper_keeps_no_descriptor(helper: HelperProcess, tmp_path: Path) -> None:
+def test_helper_does_not_leak_descriptors(helper: HelperProcess, tmp_path: Path) -> None:
     with (tmp_path / "f").open("wb") as file:
         for _ in range(100):
             helper.request([file.fileno()])
@@ -195,7 +195,7 @@ def test_a_helper_keeps_no_descriptor(helper: HelperProcess, tmp_path: Path) -> 
 
 
 @aside_only
-def test_a_helper_that_dies_under_a_flush_is_in_trouble(helper: HelperProcess, tmp_path: Path) -> None:
+def test_helper_death_during_flush_raises_flush_helper_error(helper: HelperProcess, tmp_path: Path) -> None:
     with (tmp_path / "f").open("wb") as file:
         os.kill(helper.pid, signal.SIGKILL)
         with contextlib.suppress(FlushHelperError):  # it may be dead already
@@ -206,7 +206,7 @@ def test_a_helper_that_dies_under_a_flush_is_in_trouble(helper: HelperProcess, t
 
 
 @aside_only
-def test_what_a_helper_answered_before_it_died_counts(helper: HelperProcess, tmp_path: Path) -> None:
+def test_helper_replies_are_delivered_before_its_exit_is_reported(helper: HelperProcess, tmp_path: Path) -> None:
     with (tmp_path / "f").open("wb") as file:
         number = helper.request([file.fileno()])
         wait_readable(helper)
@@ -225,7 +225,7 @@ def take_until_it_fails(helper: HelperProcess) -> None:
 
 
 @aside_only
-def test_a_helper_does_not_heed_signals_meant_for_its_node(helper: HelperProcess, tmp_path: Path) -> None:
+def test_helper_ignores_sigint_and_sigterm(helper: HelperProcess, tmp_path: Path) -> None:
     with (tmp_path / "f").open("wb") as file:
         helper.request([file.fileno()])
         wait_readable(helper)
@@ -240,7 +240,7 @@ def test_a_helper_does_not_heed_signals_meant_for_its_node(helper: HelperProcess
 
 
 @aside_only
-def test_a_helper_ends_with_its_socket(helper: HelperProcess) -> None:
+def test_helper_exits_when_its_socket_closes(helper: HelperProcess) -> None:
     helper.close()
     if helper._reaper is not None:
         helper._reaper.join(60)
@@ -249,7 +249,7 @@ def test_a_helper_ends_with_its_socket(helper: HelperProcess) -> None:
 
 
 @aside_only
-def test_nobody_waits_for_a_helper_that_hangs(helper: HelperProcess) -> None:
+def test_close_does_not_block_on_hung_helper(helper: HelperProcess) -> None:
     os.kill(helper.pid, signal.SIGSTOP)  # as in a flush that doesn't return: it can't see that its socket has ended
 
     helper.close()
@@ -283,7 +283,7 @@ class SlowDisk:
         self.written = 0
 
     def stall(self) -> None:
-        """Report an inline flush that took long."""
+        """Report a slow inline flush."""
         self.flusher.count_inline_flush(1000.0)
 
     def helped(self) -> HelperProcess:
@@ -296,7 +296,7 @@ class SlowDisk:
         return helper
 
     def begin_flush(self) -> "asyncio.Future[DiskFailed | None]":
-        """Write an entry and begin to flush it aside. The future ends with the flush."""
+        """Write an entry and start a background flush. Return a future for its completion."""
         self.written += 1
         ended: asyncio.Future[DiskFailed | None] = asyncio.get_running_loop().create_future()
         self.storage.write([entry_write(self.written)], durable=False)
@@ -317,14 +317,14 @@ async def disk(tmp_path: Path) -> AsyncIterator[SlowDisk]:
 
 
 def program(path: Path, script: str) -> str:
-    """Make a program of this shell script, and return its path."""
+    """Write this shell script to an executable file, and return its path."""
     path.write_text(f"#!/bin/sh\n{script}\n")
     path.chmod(0o755)
     return str(path)
 
 
 @aside_only
-async def test_a_flush_aside_makes_durable_what_was_written_before_it(disk: SlowDisk) -> None:
+async def test_background_flush_makes_earlier_writes_durable(disk: SlowDisk) -> None:
     disk.stall()
     disk.helped()
     storage, loop = disk.storage, asyncio.get_running_loop()
@@ -346,9 +346,7 @@ async def test_a_flush_aside_makes_durable_what_was_written_before_it(disk: Slow
 
 
 @aside_only
-async def test_a_flush_of_more_files_than_a_request_holds_is_done_inline(
-    disk: SlowDisk, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_flush_of_too_many_files_for_helper_runs_inline(disk: SlowDisk, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("aegis_replication.storage.flush_helper.DESCRIPTORS_MAX", 1)
     disk.stall()
     disk.helped()
@@ -370,7 +368,7 @@ async def test_flushes_stay_inline_until_the_helper_has_answered(disk: SlowDisk)
 
 
 @aside_only
-async def test_a_flush_aside_that_fails_ends_the_storage(disk: SlowDisk, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_failed_background_flush_fails_the_storage(disk: SlowDisk, monkeypatch: pytest.MonkeyPatch) -> None:
     disk.stall()
     disk.helped()
     reading, writing = os.pipe()
@@ -398,7 +396,7 @@ async def test_a_flush_aside_that_fails_ends_the_storage(disk: SlowDisk, monkeyp
         (None, "can't be started"),
     ],
 )
-async def test_a_helper_that_does_not_work_is_no_failed_disk(
+async def test_broken_helper_falls_back_to_inline_flushes(
     disk: SlowDisk,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
@@ -426,7 +424,7 @@ async def test_a_helper_that_does_not_work_is_no_failed_disk(
 
 
 @aside_only
-async def test_a_helper_that_dies_at_work_leaves_the_flush_to_the_node(disk: SlowDisk) -> None:
+async def test_node_completes_flush_inline_when_helper_dies(disk: SlowDisk) -> None:
     disk.stall()
     helper = disk.helped()
     os.kill(helper.pid, signal.SIGSTOP)
@@ -440,10 +438,8 @@ async def test_a_helper_that_dies_at_work_leaves_the_flush_to_the_node(disk: Slo
 
 
 @aside_only
-async def test_a_disk_that_fails_while_the_helper_dies_is_a_failed_disk(
-    disk: SlowDisk, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The system reports an error once to each open file. So the node doesn't use the one that the helper had."""
+async def test_disk_error_is_not_lost_when_helper_dies(disk: SlowDisk, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The kernel reports an error once per open file, so the node must not reuse the file that the helper had."""
     disk.stall()
     helper = disk.helped()
     os.kill(helper.pid, signal.SIGSTOP)
@@ -483,7 +479,7 @@ async def test_a_helper_that_died_idle_is_replaced_after_a_pause(
 
 
 @pytest.mark.parametrize("name", ["uwsgi", "uwsgi_python3", "seats-server", "", None])
-def test_a_program_that_is_not_python_is_not_started_again(
+def test_find_python_skips_non_python_executable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str | None
 ) -> None:
     own = program(tmp_path / name, "exit 0") if name else name
@@ -492,14 +488,14 @@ def test_a_program_that_is_not_python_is_not_started_again(
     assert os.path.basename(find_python()).startswith("python")
 
 
-def test_a_frozen_program_has_no_python_to_start(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_find_python_finds_nothing_in_frozen_application(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "frozen", True, raising=False)
 
     assert find_python() == ""
 
 
 @aside_only
-async def test_without_any_python_flushes_stay_inline_and_that_is_said_once(
+async def test_missing_interpreter_keeps_flushes_inline_and_is_logged_once(
     disk: SlowDisk, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(flush, "find_python", lambda: "")

@@ -1,4 +1,4 @@
-"""On a full disk the log takes what finds room, keeps the reserve for votes, and goes on once there is room."""
+"""Tests of the log on a full disk: it keeps its reserve for votes, and resumes when space is freed."""
 
 import pytest
 
@@ -10,7 +10,7 @@ from tests.support.storage_lab import Lab, forgotten
 
 
 def filled(lab: Lab) -> int:
-    """Write until the disk is full, and return the index of the last entry that found room."""
+    """Write until the disk is full, and return the index of the last entry written."""
     lab.start()
     lab.maintain()
     lab.disk.full = True
@@ -23,7 +23,7 @@ def filled(lab: Lab) -> int:
     raise AssertionError("a full disk took everything")
 
 
-def test_the_reserve_is_set_aside_before_anybody_needs_it(lab: Lab) -> None:
+def test_reserve_segment_is_allocated_in_advance(lab: Lab) -> None:
     lab.start()
 
     lab.maintain()
@@ -32,11 +32,11 @@ def test_the_reserve_is_set_aside_before_anybody_needs_it(lab: Lab) -> None:
     assert lab.storage.room_bytes is None
 
 
-def test_a_replica_reckons_with_no_less_for_an_entry_than_the_log_takes() -> None:
+def test_replica_size_estimate_covers_record_overhead() -> None:
     assert RECORD_BYTES >= RECORD_OVERHEAD_BYTES
 
 
-def test_a_full_disk_says_how_much_it_takes_and_why(lab: Lab) -> None:
+def test_stats_report_full_disk_and_space_to_free(lab: Lab) -> None:
     taken = filled(lab)
 
     stats = lab.storage.stats()
@@ -46,7 +46,7 @@ def test_a_full_disk_says_how_much_it_takes_and_why(lab: Lab) -> None:
     assert stats.reserve_bytes == lab.segment_bytes
 
 
-def test_votes_find_room_when_entries_find_none(lab: Lab) -> None:
+def test_votes_can_be_written_on_full_disk(lab: Lab) -> None:
     taken = filled(lab)
 
     for term in range(2, 400):
@@ -58,7 +58,7 @@ def test_votes_find_room_when_entries_find_none(lab: Lab) -> None:
     assert len(found.entries) == taken
 
 
-def test_what_found_no_room_is_refused_whole_and_taken_by_the_same_call_later(lab: Lab) -> None:
+def test_write_rejected_on_full_disk_succeeds_when_retried(lab: Lab) -> None:
     taken = filled(lab)
     write = LogWrite(1, 9, HardState(7, "n3"), lab.entries(taken + 1, taken + 200, term=7, size=1000))
 
@@ -74,7 +74,7 @@ def test_what_found_no_room_is_refused_whole_and_taken_by_the_same_call_later(la
     assert found.entries == [*lab.entries(1, taken + 1, size=1000), *write.entries]
 
 
-def test_housekeeping_sees_when_there_is_room_again(lab: Lab) -> None:
+def test_maintenance_detects_freed_space_and_restores_reserve(lab: Lab) -> None:
     filled(lab)
     lab.write(lab.vote(2, "n2"))
     while lab.storage.stats().reserve_bytes:
@@ -90,10 +90,10 @@ def test_housekeeping_sees_when_there_is_room_again(lab: Lab) -> None:
     assert lab.storage.stats().reserve_bytes == lab.segment_bytes
 
 
-def test_a_snapshot_gives_the_log_room_on_a_full_disk(lab: Lab) -> None:
+def test_log_compaction_frees_space_on_full_disk(lab: Lab) -> None:
     taken = filled(lab)
     lab.disk.full = False
-    compacted = forgotten(lab, taken)  # it found room for itself, by chance
+    compacted = forgotten(lab, taken)  # the snapshot itself happened to fit
     lab.disk.full = True
 
     lab.write(compacted)
@@ -103,7 +103,7 @@ def test_a_snapshot_gives_the_log_room_on_a_full_disk(lab: Lab) -> None:
     lab.write(lab.append(taken + 1, taken + 20, size=1000))
 
 
-def test_a_write_that_was_cut_short_for_want_of_room_is_written_anew(lab: Lab) -> None:
+def test_partial_write_on_full_disk_is_rewritten_on_retry(lab: Lab) -> None:
     lab.start()
     lab.write(lab.append(1, 3))
     lab.disk.full = lab.disk.full_in_place = True
@@ -119,10 +119,10 @@ def test_a_write_that_was_cut_short_for_want_of_room_is_written_anew(lab: Lab) -
     assert lab.start()[1].entries == list(lab.entries(1, 9))
 
 
-def test_what_waits_for_room_in_an_earlier_segment_is_not_read_from_there(lab: Lab) -> None:
-    """Housekeeping carried it out of a segment that it was not in yet, and took what it read for damage.
+def test_recycling_does_not_read_records_that_await_disk_space(lab: Lab) -> None:
+    """Recycling must not try to relocate a record that is not in its segment yet, and report it as damaged.
 
-    The first segment is nearly full, and of nothing that is still needed.
+    The first segment is nearly full, and holds no live records.
     """
     lab.start()
     lab.maintain()
@@ -145,7 +145,7 @@ def test_what_waits_for_room_in_an_earlier_segment_is_not_read_from_there(lab: L
     assert lab.start()[1].entries == list(lab.entries(1, 9, size=1000))
 
 
-def test_what_waits_for_room_counts_for_no_flush_that_runs_meanwhile(lab: Lab) -> None:
+def test_flush_position_excludes_writes_that_await_disk_space(lab: Lab) -> None:
     lab.start()
     lab.write(lab.append(1, 3), durable=False)
     before = lab.storage._wal.end
@@ -158,7 +158,7 @@ def test_what_waits_for_room_counts_for_no_flush_that_runs_meanwhile(lab: Lab) -
     assert position == before < lab.storage._wal.end
 
 
-def test_a_node_starts_on_a_full_disk_and_knows_it_soon(lab: Lab) -> None:
+def test_node_starts_and_votes_on_full_disk(lab: Lab) -> None:
     taken = filled(lab)
     lab.lose_power("some")
 
@@ -170,7 +170,7 @@ def test_a_node_starts_on_a_full_disk_and_knows_it_soon(lab: Lab) -> None:
     assert lab.restart()[1].hard_state == HardState(9, "n2")
 
 
-def test_a_clean_stop_on_a_full_disk_is_no_error(lab: Lab) -> None:
+def test_close_succeeds_on_full_disk(lab: Lab) -> None:
     taken = filled(lab)
     lab.disk.full_in_place = True
 
@@ -180,7 +180,7 @@ def test_a_clean_stop_on_a_full_disk_is_no_error(lab: Lab) -> None:
     assert len(lab.start()[1].entries) == taken
 
 
-def test_a_leaders_snapshot_without_room_leaves_nothing_behind(lab: Lab) -> None:
+def test_snapshot_received_on_full_disk_leaves_no_partial_file(lab: Lab) -> None:
     lab.start()
     lab.disk.full = True
 
@@ -192,8 +192,8 @@ def test_a_leaders_snapshot_without_room_leaves_nothing_behind(lab: Lab) -> None
     assert lab.disk.list(f"{lab.path}/snapshots") == []
 
 
-def test_a_full_disk_that_never_writes_in_place_ends_no_node(lab: Lab) -> None:
-    """Copy-on-write file systems need room even for the reserve. A check for room must not write each time."""
+def test_full_copy_on_write_disk_does_not_fail_storage(lab: Lab) -> None:
+    """Copy-on-write file systems need space even to write the reserve. A space check must not write each time."""
     lab.start()
     lab.maintain()
     term = 0

@@ -1,4 +1,4 @@
-"""A group that leaves a node gives its room back: after a crash, on a full disk, and in the middle of recycling."""
+"""Tests that a removed group's space is freed: after a crash, on a full disk, and during recycling."""
 
 import pytest
 
@@ -9,7 +9,7 @@ GONE = LogWrite(2, 0, is_gone=True)
 
 
 @pytest.mark.parametrize("is_damaged", [False, True])
-def test_snapshots_that_a_crash_left_of_a_gone_group_are_deleted_unread(lab: Lab, is_damaged: bool) -> None:
+def test_leftover_snapshots_of_removed_group_are_deleted_at_startup(lab: Lab, is_damaged: bool) -> None:
     lab.start()
     lab.write(lab.append(1, 9, group=2), forgotten(lab, 5, 2), GONE)
     if is_damaged:
@@ -21,7 +21,7 @@ def test_snapshots_that_a_crash_left_of_a_gone_group_are_deleted_unread(lab: Lab
     assert lab.restart() == {}
 
 
-def test_dropped_snapshots_stay_away_after_a_power_cut_and_so_do_unfinished_ones(lab: Lab) -> None:
+def test_dropped_and_partial_snapshots_stay_deleted_after_power_cut(lab: Lab) -> None:
     lab.start()
     meta, snapshots = lab.save(5, group=2, pieces=[bytes(100)] * 3), lab.storage.snapshots
     data, size = snapshots.read(2, meta.id, 0, 200)
@@ -35,7 +35,7 @@ def test_dropped_snapshots_stay_away_after_a_power_cut_and_so_do_unfinished_ones
     assert lab.start() == {}
 
 
-def test_a_group_that_leaves_makes_room_on_a_full_disk(lab: Lab) -> None:
+def test_removing_a_group_frees_space_on_full_disk(lab: Lab) -> None:
     lab.start()
     lab.write(lab.vote(3, "n2", group=0), lab.append(1, 300, group=2, size=1000))
     lab.maintain()
@@ -51,7 +51,7 @@ def test_a_group_that_leaves_makes_room_on_a_full_disk(lab: Lab) -> None:
     assert lab.restart() == {0: RecoveredGroup(HardState(3, "n2"), NOTHING, [])}
 
 
-def test_a_group_that_leaves_while_its_records_are_carried_forward_does_not_come_back(lab: Lab) -> None:
+def test_group_removed_during_recycling_stays_removed(lab: Lab) -> None:
     lab.start()
     lab.write(lab.vote(3, group=2), lab.append(1, 5, group=2), lab.append(1, 300, size=1000), forgotten(lab, 299))
     while lab.storage._recycler._carrying is None:

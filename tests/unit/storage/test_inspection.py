@@ -1,4 +1,4 @@
-"""An inspection shows all of a stopped node's directory, names what is wrong, and changes nothing."""
+"""Tests of Inspection, which reads and verifies a stopped node's directory without changing it."""
 
 import pytest
 
@@ -18,7 +18,7 @@ def stopped() -> Lab:
     return lab
 
 
-def test_records_are_shown_in_order_with_their_places() -> None:
+def test_records_are_listed_in_order_with_positions() -> None:
     lab = stopped()
 
     with Inspection(lab.path, files=lab.files) as inspection:
@@ -36,7 +36,7 @@ def test_records_are_shown_in_order_with_their_places() -> None:
     assert shown[-1].flushed_before == shown[-1].position
 
 
-def test_a_directory_that_is_well_has_no_findings_and_is_not_touched() -> None:
+def test_intact_directory_has_no_findings_and_is_not_modified() -> None:
     lab = stopped()
     before = copy_of(lab.files)._files
 
@@ -51,7 +51,7 @@ def test_a_directory_that_is_well_has_no_findings_and_is_not_touched() -> None:
     assert lab.files._files == before
 
 
-def test_damage_and_torn_tails_are_told_apart() -> None:
+def test_verify_distinguishes_corruption_from_torn_tail() -> None:
     lab = stopped()
     path = lab.segment_path(1)
     lab.files._files[path][4200] ^= 1
@@ -73,7 +73,7 @@ def test_damage_and_torn_tails_are_told_apart() -> None:
     assert torn.files._files == before
 
 
-def test_a_damaged_entry_that_a_whole_snapshot_covers_is_not_needed() -> None:
+def test_damaged_entry_covered_by_snapshot_is_reported_as_healed() -> None:
     lab = stopped()
     with Inspection(lab.path, files=lab.files) as inspection:
         covered, needed = [each for each in inspection.records() if each.type == "frame" and each.index in (2, 3)]
@@ -88,7 +88,7 @@ def test_a_damaged_entry_that_a_whole_snapshot_covers_is_not_needed() -> None:
     assert found[1].message.endswith("entry 3 of group 1 is damaged: the node fetches it from the other members")
 
 
-def test_every_damaged_part_is_found() -> None:
+def test_verify_reports_every_damaged_file() -> None:
     lab = stopped()
     snapshot = f"{lab.path}/snapshots/1-3-2.snap"
     lab.files._files[snapshot][-40] ^= 1
@@ -100,7 +100,7 @@ def test_every_damaged_part_is_found() -> None:
     assert all(finding.severity == "damage" for finding in found)
 
 
-def test_a_damaged_identity_or_none_is_an_error() -> None:
+def test_corrupt_or_missing_identity_is_an_error() -> None:
     lab = stopped()
     lab.files._files[f"{lab.path}/identity"][3] ^= 1
     with pytest.raises(CorruptRecord, match="identity"):
@@ -111,7 +111,7 @@ def test_a_damaged_identity_or_none_is_an_error() -> None:
         verify(lab)
 
 
-def test_a_copy_without_its_lock_file_can_be_looked_at() -> None:
+def test_directory_without_lock_file_can_be_inspected() -> None:
     lab = stopped()
     lab.files.unlink(f"{lab.path}/lock")
 
@@ -124,7 +124,7 @@ def verify(lab: Lab) -> list[Finding]:
         return inspection.verify()
 
 
-def test_a_place_that_the_disk_does_not_give_back_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_verify_reports_offset_of_unreadable_block(monkeypatch: pytest.MonkeyPatch) -> None:
     lab = stopped()
     pread = lab.files.pread
 

@@ -41,7 +41,7 @@ class Load:
         lab.storage.maintain()
 
     def run_until_freed(self, segment: int) -> None:
-        """Take turns until the step that frees `segment`."""
+        """Run turns until `segment` is freed."""
         while self.wal.segment_ids[0] <= segment:
             assert self.last < 500, f"segment {segment} is never freed"
             self.turn(1)
@@ -49,7 +49,9 @@ class Load:
 
 @pytest.mark.parametrize("mode", ["inline", "aside"])
 @pytest.mark.parametrize(("entries", "idle_entries", "group"), [(20, 3, 1), (1, 3, OWN_GROUP), (5, 200, 1)])
-def test_no_load_outruns_recycling(mode: FlushMode, entries: int, idle_entries: int, group: int) -> None:
+def test_segment_recycling_keeps_log_bounded_under_load(
+    mode: FlushMode, entries: int, idle_entries: int, group: int
+) -> None:
     lab = Lab(memory=MemoryFiles())
     load = Load(lab, mode, idle_entries=idle_entries, group=group)
     checker = LogSizeChecker(lab.storage, lab.files)
@@ -62,7 +64,7 @@ def test_no_load_outruns_recycling(mode: FlushMode, entries: int, idle_entries: 
     assert lab.restart()[IDLE].entries == list(load.idle.entries)
 
 
-def test_filling_the_next_segment_does_not_starve_recycling() -> None:
+def test_segment_preallocation_does_not_starve_recycling() -> None:
     lab = Lab(segment_bytes=8 * FILL_STEP_BYTES, memory=MemoryFiles())
     load = Load(lab, "inline", idle_entries=0)
 
@@ -84,7 +86,7 @@ def test_a_power_cut_after_a_segment_was_freed_under_load_loses_nothing(seed: in
     assert (found.hard_state, found.entries) == (HardState(9, "n3"), list(load.idle.entries))
 
 
-def test_damage_of_a_record_carried_under_load_does_not_pass_for_an_unfinished_write(lab: Lab) -> None:
+def test_corrupt_relocated_record_is_not_mistaken_for_torn_write(lab: Lab) -> None:
     load = Load(lab, "aside", idle_entries=1)
     load.run_until_freed(1)
     [place] = load.wal.live.of(IDLE).places

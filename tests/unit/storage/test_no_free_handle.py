@@ -1,4 +1,4 @@
-"""A process whose file handles are all in use goes on writing its log and its snapshots."""
+"""Tests that a process without free file descriptors can still write its log and snapshots."""
 
 import errno
 import os
@@ -20,7 +20,7 @@ import resource
 
 
 class Leak:
-    """What else runs in this process: it takes each handle that is free."""
+    """Simulates other code in the process that uses up all free file descriptors."""
 
     def __init__(self) -> None:
         self._taken: list[int] = []
@@ -55,7 +55,7 @@ def open_handles() -> int:
     return len(os.listdir("/dev/fd"))
 
 
-def test_the_log_and_snapshots_go_on_without_a_free_handle(tmp_path: Path, leak: Leak) -> None:
+def test_log_and_snapshots_work_when_descriptors_are_exhausted(tmp_path: Path, leak: Leak) -> None:
     storage = DirectoryStorage.open(tmp_path / "data", Lab.identity, segment_bytes=16 * 1024)
     storage.recover()
 
@@ -81,7 +81,7 @@ def test_the_log_and_snapshots_go_on_without_a_free_handle(tmp_path: Path, leak:
     assert found.entries == list(Lab.entries(181, 201, size=1000))
 
 
-def test_a_closed_storage_keeps_no_handle(tmp_path: Path, leak: Leak) -> None:
+def test_close_releases_all_descriptors(tmp_path: Path, leak: Leak) -> None:
     before = open_handles()
     storage = DirectoryStorage.open(tmp_path / "data", Lab.identity, segment_bytes=16 * 1024)
     storage.recover()
@@ -94,8 +94,8 @@ def test_a_closed_storage_keeps_no_handle(tmp_path: Path, leak: Leak) -> None:
     assert open_handles() == before
 
 
-def test_a_process_without_standard_input_has_spare_handles_too(tmp_path: Path) -> None:
-    """Number 0 is free then. Neither a spare handle nor a file of the log may have it."""
+def test_spare_descriptors_work_when_stdin_is_closed(tmp_path: Path) -> None:
+    """Descriptor 0 is then free, but neither a spare descriptor nor a log file may use it."""
     opened = """if True:
         import os, resource, sys
         from aegis_replication.storage.files import RealFiles
@@ -120,7 +120,7 @@ def test_a_process_without_standard_input_has_spare_handles_too(tmp_path: Path) 
     assert log > 2
 
 
-def test_without_a_spare_handle_the_refusal_is_raised(tmp_path: Path, leak: Leak) -> None:
+def test_open_raises_emfile_without_spare_descriptors(tmp_path: Path, leak: Leak) -> None:
     files = RealFiles()  # holds no lock, so it is no node's
 
     leak.take_all()

@@ -1,4 +1,4 @@
-"""A record counts exactly if it is the one that was written there."""
+"""Tests of the record format: a record is valid only if it is unchanged and at its original position."""
 
 import pytest
 from hypothesis import given
@@ -38,7 +38,7 @@ def segment_with(body: bytes = FRAME, *, at: int = 4096, type_: int = RecordType
     return bytes(at) + header + body + padding(len(body)) + bytes(behind)
 
 
-def test_a_record_says_what_was_written() -> None:
+def test_record_header_round_trips() -> None:
     data = segment_with()
 
     header = read_header(SEED, 9, data, 4096)
@@ -51,7 +51,7 @@ def test_a_record_says_what_was_written() -> None:
 
 
 @given(st.integers(0, record_bytes(len(FRAME)) * 8 - 1))
-def test_any_flipped_bit_of_a_record_is_found(bit: int) -> None:
+def test_any_flipped_bit_in_record_is_detected(bit: int) -> None:
     data = bytearray(segment_with())
     data[4096 + bit // 8] ^= 1 << bit % 8
 
@@ -60,7 +60,7 @@ def test_any_flipped_bit_of_a_record_is_found(bit: int) -> None:
     assert header is None or body_fault(header, bytes(data)) is not None
 
 
-def test_an_entrys_identity_stays_known_when_only_its_payload_is_damaged() -> None:
+def test_header_stays_readable_when_payload_is_corrupt() -> None:
     data = bytearray(segment_with())
     data[4096 + HEADER_BYTES + 44] ^= 1
 
@@ -71,7 +71,7 @@ def test_an_entrys_identity_stays_known_when_only_its_payload_is_damaged() -> No
 
 
 @given(st.binary(max_size=400))
-def test_random_bytes_are_no_record(noise: bytes) -> None:
+def test_random_bytes_are_not_parsed_as_record(noise: bytes) -> None:
     data = bytes(16) + noise
 
     assert read_header(SEED, 9, data, 16) is None
@@ -79,7 +79,7 @@ def test_random_bytes_are_no_record(noise: bytes) -> None:
 
 
 @given(st.integers(0, 8), st.integers(0, 300), st.binary(max_size=64))
-def test_later_headers_finds_all_and_only_those_at_home(count: int, gap: int, noise: bytes) -> None:
+def test_header_search_ignores_stale_and_foreign_records(count: int, gap: int, noise: bytes) -> None:
     parts, places, at = [noise.ljust(-(-len(noise) // 16) * 16, b"\0")], [], 0
     at = len(parts[0])
     for _ in range(count):
@@ -107,33 +107,33 @@ def test_later_headers_finds_all_and_only_those_at_home(count: int, gap: int, no
         FirstBody(17),
     ],
 )
-def test_small_bodies_come_back(body: HardStateBody | BaseBody | FirstBody) -> None:
+def test_record_bodies_round_trip(body: HardStateBody | BaseBody | FirstBody) -> None:
     types = {HardStateBody: RecordType.HARD_STATE, BaseBody: RecordType.BASE, FirstBody: RecordType.FIRST}
 
     assert decode_body(types[type(body)], encode_body(body)) == body
 
 
 @given(st.integers(0, 255), st.binary(max_size=120))
-def test_decoding_nonsense_raises_only_our_errors(type_: int, body: bytes) -> None:
+def test_decoding_garbage_raises_only_aegis_errors(type_: int, body: bytes) -> None:
     try:
         decode_body(type_, body)
     except AegisError:
         pass
 
 
-def test_a_record_type_of_a_later_version_says_so() -> None:
+def test_unknown_record_type_raises_incompatible_version() -> None:
     with pytest.raises(IncompatibleVersion, match="a record of type 8: this release supports 1 to 7"):
         decode_body(8, b"")
 
 
 @given(st.binary(max_size=600))
-def test_a_segment_header_of_nonsense_raises_only_our_errors(data: bytes) -> None:
+def test_garbage_segment_header_raises_only_aegis_errors(data: bytes) -> None:
     with pytest.raises(AegisError):
         read_segment_header("path", data)
 
 
 @given(st.data())
-def test_a_chain_over_any_bytes_ends_somewhere(data: st.DataObject) -> None:
+def test_reading_corrupt_segment_terminates_with_whole_records(data: st.DataObject) -> None:
     """Reading any bytes as a segment ends without an error, and returns whole records only."""
     content = bytearray(segment_with(behind=3000))
     for _ in range(data.draw(st.integers(0, 5))):

@@ -1,4 +1,4 @@
-"""The log stays small, and nothing is forgotten, when its segments are used again."""
+"""Tests of segment recycling: the log stays small and loses no live record."""
 
 import pytest
 
@@ -13,7 +13,7 @@ from tests.support.storage_lab import Lab, forgotten
 MIB = 1024 * 1024
 
 
-def test_a_quiet_groups_vote_and_entries_outlive_their_segment(lab: Lab) -> None:
+def test_idle_groups_vote_and_entries_survive_recycling(lab: Lab) -> None:
     keep_one_group_quiet(lab)
 
     found = lab.restart()[5]
@@ -34,7 +34,7 @@ def keep_one_group_quiet(lab: Lab) -> None:
     assert lab.storage._wal.segment_ids[0] > 1, "the first segment is still there"
 
 
-def test_mutant_recycle_without_carrying_the_vote(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mutant_that_skips_relocating_the_vote_loses_it(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     def forget(self: Recycler, oldest: int, group: int, of: object) -> int:
         self._wal.live._subtract_bytes(*of.hard_place)  # type: ignore[attr-defined]
         of.hard_place = (0, 0)  # type: ignore[attr-defined]
@@ -46,8 +46,8 @@ def test_mutant_recycle_without_carrying_the_vote(lab: Lab, monkeypatch: pytest.
     assert lab.restart()[5].hard_state == HardState(), "the mutant shows no difference"
 
 
-def test_carried_entries_meet_those_written_since(lab: Lab) -> None:
-    """Entries 1 to 3 are carried forward, and stand behind 4 to 9 then. Reading the log back puts them in order."""
+def test_relocated_entries_are_recovered_in_index_order(lab: Lab) -> None:
+    """Relocation puts entries 1 to 3 after entries 4 to 9 in the log. Recovery restores their order."""
     lab.start()
     lab.write(lab.append(1, 4, group=5))
     expected = list(lab.entries(1, 4, group=5))
@@ -66,7 +66,7 @@ def test_carried_entries_meet_those_written_since(lab: Lab) -> None:
     assert lab.restart()[5].entries == expected
 
 
-def test_a_log_start_carried_forward_does_not_undo_what_came_after(lab: Lab) -> None:
+def test_relocated_log_start_record_does_not_discard_later_entries(lab: Lab) -> None:
     lab.start()
     lab.write(lab.vote(6, group=5), lab.append(1, 9, term=2, group=5))
     meta = lab.save(20, 6, 5)
@@ -84,7 +84,7 @@ def test_a_log_start_carried_forward_does_not_undo_what_came_after(lab: Lab) -> 
 
 
 @pytest.mark.long
-def test_a_thousand_groups_of_which_ten_write_keep_the_log_small() -> None:
+def test_log_stays_small_with_many_idle_groups() -> None:
     lab = Lab(segment_bytes=MIB)
     lab.start()
     for group in range(1000):
@@ -116,7 +116,7 @@ def test_a_thousand_groups_of_which_ten_write_keep_the_log_small() -> None:
         assert found[group].entries == list(lab.entries(1, 3, 2, group, size=600))
 
 
-def test_segments_are_prepared_ahead_and_used_again(lab: Lab) -> None:
+def test_segments_are_preallocated_and_reused(lab: Lab) -> None:
     lab.start()
     lab.maintain()
     assert lab.disk.list(lab.log) == ["0000000001.wal", "0000000002.wal", "reserve"]
@@ -131,7 +131,7 @@ def test_segments_are_prepared_ahead_and_used_again(lab: Lab) -> None:
     assert lab.storage._wal.current.id > 8
 
 
-def test_writing_does_not_wait_for_housekeeping(lab: Lab) -> None:
+def test_writes_create_segments_without_waiting_for_maintenance(lab: Lab) -> None:
     lab.start()
 
     lab.write(lab.append(1, 1000, size=300))
@@ -140,7 +140,7 @@ def test_writing_does_not_wait_for_housekeeping(lab: Lab) -> None:
     assert lab.restart()[1].entries == list(lab.entries(1, 1000, size=300))
 
 
-def test_a_damaged_record_is_not_carried_forward(lab: Lab) -> None:
+def test_recycling_fails_on_corrupt_live_record(lab: Lab) -> None:
     lab.start()
     lab.write(lab.append(1, 4, term=8, group=5))
     lab.disk.flip(lab.segment_path(1), 4096 + 100)
@@ -158,7 +158,7 @@ def write_through_segments(lab: Lab) -> None:
         lab.maintain()
 
 
-def test_a_record_of_an_earlier_life_is_never_believed() -> None:
+def test_stale_record_in_recycled_segment_is_ignored() -> None:
     seed, frame = 5, Lab.entry(1).frame
     header, _ = records.pack_header(seed, records.position_of(3, 4096), 1, 0, 0, 0, frame, 1)
     data = bytes(4096) + header + frame + bytes(100)
@@ -169,14 +169,14 @@ def test_a_record_of_an_earlier_life_is_never_believed() -> None:
     assert records.later_headers(seed, 7, data, 0) == []
 
 
-def test_mutant_no_check_of_segment_and_position(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mutant_without_position_check_accepts_stale_record(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(records, "is_in_place", lambda *places: True)
 
     with pytest.raises(AssertionError):
-        test_a_record_of_an_earlier_life_is_never_believed()
+        test_stale_record_in_recycled_segment_is_ignored()
 
 
-def test_the_account_of_needed_bytes_adds_up(lab: Lab) -> None:
+def test_live_record_accounting_matches_after_restart(lab: Lab) -> None:
     """The table of needed records equals the one that a restart makes from the log."""
     lab.start()
     for first in range(1, 800, 10):
@@ -204,7 +204,7 @@ def needed_bytes(live: LiveRecords) -> int:
     return sum(of.hard_place[1] + of.base_place[1] + sum(of.sizes) for of in live.groups.values())
 
 
-def test_the_next_segment_is_filled_a_little_ahead_of_the_writer_not_all_at_once() -> None:
+def test_next_segment_is_preallocated_incrementally() -> None:
     lab = Lab(segment_bytes=4 * FILL_STEP_BYTES)
     lab.start()
     wal = lab.storage._wal
@@ -221,7 +221,7 @@ def test_the_next_segment_is_filled_a_little_ahead_of_the_writer_not_all_at_once
     assert filled[-1][2] == 1, f"no segment is ready when the current one is nearly full: {filled[-1]}"
 
 
-def test_on_a_slow_disk_no_flush_of_the_next_segment_holds_up_the_node() -> None:
+def test_next_segment_is_not_zero_filled_on_slow_disk() -> None:
     lab = Lab(segment_bytes=4 * FILL_STEP_BYTES)
     lab.start()
     lab.storage.flushes.mode = "aside"
@@ -237,8 +237,8 @@ def test_on_a_slow_disk_no_flush_of_the_next_segment_holds_up_the_node() -> None
     assert len(wal.preallocation.ready) == 1
 
 
-def test_nothing_is_given_free_while_a_flush_is_under_way_elsewhere(lab: Lab) -> None:
-    """If that flush fails, what was carried out of the segment isn't durable, and no other flush reports it."""
+def test_no_segment_is_freed_during_background_flush(lab: Lab) -> None:
+    """If that flush fails, the relocated records aren't durable, and no other flush reports the error."""
     lab.start()
     for first in range(1, 200, 10):
         lab.write(lab.append(first, first + 10, size=300))

@@ -1,4 +1,4 @@
-"""A damaged record is never taken for something else, whichever byte of a small log it is, or larger piece."""
+"""Tests of log repair: a corrupt byte or block is repaired, attributed to an entry or reported, but never accepted."""
 
 from collections.abc import Callable, Iterator
 from itertools import combinations
@@ -39,7 +39,7 @@ def small_log() -> tuple[Lab, dict[int, RecoveredGroup], int]:
 
 
 def damaged_copies(lab: Lab, end: int, changes: Callable[[], int]) -> Iterator[tuple[MemoryFiles, str]]:
-    """Yield copies of the log with one changed byte each, for every third byte, and say which it is."""
+    """Yield a copy of the log for every third byte, with that byte changed, and a description of the change."""
     path = lab.segment_path(1)
     for at in range(4096, end, 3):
         change, copy = changes(), copy_of(lab.files)
@@ -48,7 +48,7 @@ def damaged_copies(lab: Lab, end: int, changes: Callable[[], int]) -> Iterator[t
 
 
 def start(files: MemoryFiles) -> tuple[dict[int, RecoveredGroup], str]:
-    """Start a node. Returns what it finds, or the error for which it doesn't start."""
+    """Start a node, and return the recovered groups or the error that prevents the start."""
     try:
         return Lab(memory=files).start(), ""
     except StorageError as error:
@@ -56,7 +56,7 @@ def start(files: MemoryFiles) -> tuple[dict[int, RecoveredGroup], str]:
 
 
 def is_true(found: dict[int, RecoveredGroup], truth: dict[int, RecoveredGroup]) -> bool:
-    """Is everything there, and each changed entry known to be damaged, with its term and index?"""
+    """Return whether all entries are present, and each changed one is marked damaged, with its term and index."""
     for group, right in truth.items():
         has = found.get(group)
         if has is None or (has.hard_state, has.base, has.snapshot) != (right.hard_state, right.base, right.snapshot):
@@ -71,7 +71,7 @@ def is_true(found: dict[int, RecoveredGroup], truth: dict[int, RecoveredGroup]) 
 
 @pytest.mark.long
 @pytest.mark.parametrize("what", ["bit", "byte"])
-def test_whatever_is_damaged_is_put_right_known_or_refused_by_name(what: str) -> None:
+def test_corrupt_byte_is_repaired_marked_damaged_or_reported(what: str) -> None:
     lab, truth, end = small_log()
     random = Random(3)
     put_right = known = refused = 0
@@ -99,7 +99,7 @@ def test_whatever_is_damaged_is_put_right_known_or_refused_by_name(what: str) ->
 
 
 def cancelling_bits(size: int) -> list[int]:
-    """Return four bits of `size` bytes that can be turned without changing their CRC-32; [] if there are none."""
+    """Return four bits of `size` bytes that can be flipped without changing their CRC-32, or [] if there are none."""
     zeros = crc32(bytes(size))
     traces = []
     for bit in range(size * 8):
@@ -115,8 +115,8 @@ def cancelling_bits(size: int) -> list[int]:
 
 
 @pytest.mark.long
-def test_three_wrong_bits_of_a_payload_are_never_taken_for_one() -> None:
-    """With a fourth bit turned the checksum would be right, for a payload that nobody wrote."""
+def test_three_bit_payload_error_is_not_miscorrected() -> None:
+    """Flipping a fourth bit would give a valid checksum for a payload that was never written."""
     lab = Lab(memory=MemoryFiles())
     lab.start()
     entry = lab.entry(1, kind=Kind.CONTROL, size=600)
@@ -134,8 +134,8 @@ def test_three_wrong_bits_of_a_payload_are_never_taken_for_one() -> None:
     assert found.damaged == (1,), "a guess was believed"
 
 
-def test_a_damaged_configuration_is_refused_by_its_name() -> None:
-    """Without it a node doesn't know whether leases are on, and a leader counts on its vote being held back."""
+def test_corrupt_configuration_prevents_startup() -> None:
+    """Without it, a node doesn't know whether read leases are on, and a leader relies on it to withhold its vote."""
     lab, _, _ = small_log()
     at = lab.read(lab.segment_path(1)).index(b"1:1:1;") + 10
     lab.files._files[lab.segment_path(1)][at] ^= 4
@@ -147,8 +147,8 @@ def test_a_damaged_configuration_is_refused_by_its_name() -> None:
     assert lab.files._files == before
 
 
-def test_a_head_that_another_byte_fits_is_not_written_down() -> None:
-    """The guess only tells which entry it is. Another member's copy must confirm that, also after the next start."""
+def test_guessed_frame_header_repair_is_not_persisted() -> None:
+    """The guess only identifies the entry. Another member's copy must confirm it, also after the next start."""
     lab, truth, _ = small_log()
     at = lab.read(lab.segment_path(1)).index(b"1:3:7;") - 20  # in the frame's head
     lab.files._files[lab.segment_path(1)][at] ^= 0b111
@@ -161,12 +161,12 @@ def test_a_head_that_another_byte_fits_is_not_written_down() -> None:
     assert lab.read(lab.segment_path(1)) == before
 
 
-def test_what_a_header_covers_is_too_short_for_such_bits() -> None:
-    """If turning one bit makes a header's checksum right, that bit was wrong, unless four or more were."""
+def test_header_checksum_detects_all_four_bit_errors() -> None:
+    """If flipping one bit makes a header's checksum valid, that bit was wrong, unless four or more were."""
     assert cancelling_bits(FIELDS_BYTES + COVERED_BYTES) == []
 
 
-def test_what_was_put_right_is_so_on_the_disk() -> None:
+def test_repairs_are_persisted_to_disk() -> None:
     lab, truth, end = small_log()
     random = Random(8)
     path = lab.segment_path(1)
@@ -185,7 +185,7 @@ def test_what_was_put_right_is_so_on_the_disk() -> None:
 
 
 @pytest.mark.parametrize("size", [16, *long(2, 40, 512)])
-def test_a_smashed_piece_is_known_or_refused_and_never_believed(size: int) -> None:
+def test_corrupt_block_is_never_accepted_as_valid(size: int) -> None:
     lab, truth, end = small_log()
     random = Random(size)
     path = lab.segment_path(1)
@@ -204,7 +204,7 @@ def test_a_smashed_piece_is_known_or_refused_and_never_believed(size: int) -> No
     assert started or size == 512
 
 
-def test_a_record_whose_header_is_gone_is_told_from_the_entry_behind_it() -> None:
+def test_zeroed_record_header_is_reconstructed() -> None:
     lab, truth, _ = small_log()
     with Inspection(lab.path, files=lab.files) as inspection:
         frames = [int(each.position.split(":")[1]) for each in inspection.records() if each.type == "frame"]
@@ -218,7 +218,7 @@ def test_a_record_whose_header_is_gone_is_told_from_the_entry_behind_it() -> Non
         assert found == truth, f"record at {offset}"
 
 
-def test_repaired_entries_are_whole_after_the_next_start_and_named_as_healed() -> None:
+def test_repaired_entry_survives_restart_and_is_reported_as_healed() -> None:
     lab, truth, _ = small_log()
     with Inspection(lab.path, files=lab.files) as inspection:
         view = next(each for each in inspection.records() if each.type == "frame" and each.index == 6)
@@ -239,7 +239,7 @@ def test_repaired_entries_are_whole_after_the_next_start_and_named_as_healed() -
         assert [(each.severity, each.offset) for each in inspection.verify()] == [(HEALED, offset)]
 
 
-def test_a_segment_with_a_missing_entry_is_kept_until_it_is_whole() -> None:
+def test_segment_with_damaged_entry_is_kept_until_repair() -> None:
     lab = Lab(memory=MemoryFiles(), segment_bytes=16 * 1024)
     lab.start()
     lab.write(lab.vote(1, "n1"), lab.append(1, 3, size=200))
@@ -262,7 +262,7 @@ def test_a_segment_with_a_missing_entry_is_kept_until_it_is_whole() -> None:
     assert again.entries[1] == right
 
 
-def test_mutant_a_guess_is_believed_without_its_followers_word(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mutant_that_trusts_unconfirmed_repair_recovers_wrong_data(monkeypatch: pytest.MonkeyPatch) -> None:
     lab, truth, _ = small_log()
     at = lab.read(lab.segment_path(1)).index(b"1:3:7;") - 44
     for field in (8, 16):  # of the frame, its term and its index
@@ -280,7 +280,7 @@ def test_mutant_a_guess_is_believed_without_its_followers_word(monkeypatch: pyte
     assert not is_true(found, truth), "the mutant shows no difference"
 
 
-def test_a_chain_without_a_rescue_refuses(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_corrupt_log_is_rejected_when_repair_is_disabled(monkeypatch: pytest.MonkeyPatch) -> None:
     lab, _, end = small_log()
     with instead(Chain, "_rescue", lambda *arguments: None).applied():
         for files, what in list(damaged_copies(lab, end, lambda: 4))[::17]:

@@ -35,7 +35,7 @@ def saved_options(path):
 
 
 @pytest.mark.parametrize(("limit", "reserved"), [(1024, 256), (65_536, 512)])
-def test_an_open_engine_takes_its_files_out_of_the_budget_for_connections(path, monkeypatch, limit, reserved):
+def test_engine_reserves_descriptors_from_connection_budget(path, monkeypatch, limit, reserved):
     monkeypatch.setattr(pytest.importorskip("resource"), "getrlimit", lambda kind: (limit, limit))
     monkeypatch.setattr(descriptors, "_reserved", {})
 
@@ -101,7 +101,7 @@ def test_level_0_grows_with_the_data_up_to_a_limit(path, monkeypatch, step_bytes
         assert f" max_bytes_for_level_base={files * 64 * 2**20}\n" in saved_options(path)
 
 
-def test_a_backlog_counts_as_a_full_disk_while_compactions_fail(path, monkeypatch):
+def test_failing_compactions_are_reported_as_full_disk(path, monkeypatch):
     state = SimpleNamespace(seconds=0.0, errors=0)
     monkeypatch.setattr(rocks, "time", SimpleNamespace(monotonic=lambda: state.seconds))
     with closing(RocksEngine(path)) as engine:
@@ -176,7 +176,7 @@ def test_closing_releases_the_directory_and_fails_open_scans(path):
         list(rows)
 
 
-def test_a_reopened_engine_has_its_cache_and_neither_pickles_nor_logs(path):
+def test_reopened_engine_keeps_cache_size_and_disables_wal_and_pickle(path):
     with closing(RocksEngine(path)) as engine:
         engine.write(ROWS)
 
@@ -198,7 +198,7 @@ def no_descriptors():
         resource.setrlimit(resource.RLIMIT_NOFILE, limits)
 
 
-def test_without_descriptors_no_flush_begins_and_writes_resume_later(path, monkeypatch):
+def test_writes_pause_while_descriptors_are_exhausted(path, monkeypatch):
     monkeypatch.setattr(rocks, "WRITE_BUFFER_BYTES", 4 * 2**20)
     large = [(b"large", bytes(3 * 2**20))]
     with closing(RocksEngine(path)) as engine:
@@ -222,7 +222,7 @@ def test_a_flush_that_runs_out_of_descriptors_names_the_cause(path, monkeypatch)
             engine.flush()
 
 
-def test_a_read_only_engine_names_the_real_path_of_a_damaged_file_and_removes_its_links(path, tmp_path, monkeypatch):
+def test_read_only_engine_reports_real_path_of_corrupt_file(path, tmp_path, monkeypatch):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     [file] = Path(path).glob("*.sst")
     file.write_bytes(file.read_bytes().replace(ROWS[100][1], bytes(500)))

@@ -116,7 +116,7 @@ def test_segments_are_created_and_freed_without_blocking_the_loop(monkeypatch):
     assert node.files.in_loop.keys() <= {"pread"}, "only records that are carried forward may be read"
 
 
-def test_an_idle_node_starts_the_flushes_that_freeing_needs(monkeypatch):
+def test_idle_node_flushes_to_free_old_segments(monkeypatch):
     node = SlowNode(monkeypatch, memory=MemoryFiles())
     for _ in range(200):
         node.turn(compacts=False)
@@ -132,7 +132,7 @@ def test_an_idle_node_starts_the_flushes_that_freeing_needs(monkeypatch):
 
 
 @pytest.mark.parametrize("entries", [1, 5, 40])
-def test_no_load_outruns_the_jobs(monkeypatch, entries):
+def test_background_jobs_keep_log_bounded_under_load(monkeypatch, entries):
     node = SlowNode(monkeypatch, memory=MemoryFiles())
     checker = LogSizeChecker(node.lab.storage, node.files)
 
@@ -182,7 +182,7 @@ def test_an_error_in_a_job_fails_the_log(monkeypatch):
     assert node.wal.has_failed
 
 
-def test_a_job_that_finds_the_disk_full_refuses_writes_until_there_is_space(monkeypatch):
+def test_enospc_in_job_rejects_writes_until_space_is_freed(monkeypatch):
     node = SlowNode(monkeypatch)
     node.write_until_a_job_prepares()
     node.files.error = OSError(errno.ENOSPC, "No space left on device")
@@ -197,7 +197,7 @@ def test_a_job_that_finds_the_disk_full_refuses_writes_until_there_is_space(monk
     assert list(node.wal.preallocation.ready) == [node.wal.current.id + 1]
 
 
-def test_closing_waits_for_the_job(monkeypatch):
+def test_close_waits_for_running_job(monkeypatch):
     node = SlowNode(monkeypatch)
     node.write_until_a_job_runs()
 
@@ -206,7 +206,7 @@ def test_closing_waits_for_the_job(monkeypatch):
     assert node.job is None
 
 
-def test_a_job_runs_in_a_thread_or_inline_if_none_can_be_started(monkeypatch):
+def test_job_runs_inline_if_thread_cannot_start(monkeypatch):
     def refuse(thread):
         raise RuntimeError("can't start new thread")
 

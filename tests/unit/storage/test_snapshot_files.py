@@ -1,4 +1,4 @@
-"""A snapshot is complete when it has its name, damage of it is found, and no state is lost for it."""
+"""Tests of snapshot files: atomic creation, detection of corruption, and fallback to an older snapshot or the log."""
 
 from collections.abc import Callable, Iterator
 
@@ -28,7 +28,7 @@ def path_of(lab: Lab, name: str = "1-1-9.snap") -> str:
     return f"{lab.path}/snapshots/{name}"
 
 
-def test_every_flipped_byte_of_a_snapshot_is_found() -> None:
+def test_any_corrupt_byte_in_snapshot_is_detected() -> None:
     lab = with_snapshot()
     path, size = path_of(lab), len(lab.files._files[path_of(lab)])
     lab.storage.close()
@@ -47,7 +47,7 @@ def read_all(node: Lab) -> None:
     list(node.storage.snapshots.pieces(1, EntryId(1, 9)))
 
 
-def test_a_snapshot_of_a_later_format_is_refused_whatever_formats_directories_have() -> None:
+def test_newer_snapshot_format_is_rejected() -> None:
     lab = with_snapshot()
     path, later = path_of(lab), snapshot_format.FORMAT_CHECKPOINT + 1
     lab.storage.close()
@@ -66,7 +66,7 @@ def test_a_snapshot_of_a_later_format_is_refused_whatever_formats_directories_ha
     assert receiver.storage.snapshots.receiver.receive(1, lab.meta(9), 0, len(data), data) == 0
 
 
-def test_every_shortened_snapshot_is_found_and_kept() -> None:
+def test_truncated_snapshot_is_detected_and_not_deleted() -> None:
     lab = with_snapshot()
     path, whole = path_of(lab), bytes(lab.files._files[path_of(lab)])
     lab.storage.close()
@@ -80,7 +80,7 @@ def test_every_shortened_snapshot_is_found_and_kept() -> None:
         assert node.read(path) == whole[:size]
 
 
-def test_swapped_pieces_are_found() -> None:
+def test_swapped_snapshot_pieces_are_detected() -> None:
     lab = Lab(memory=MemoryFiles())
     lab.start()
     lab.save(9, pieces=[b"aaaa", b"bbbb"])
@@ -92,8 +92,8 @@ def test_swapped_pieces_are_found() -> None:
         list(lab.storage.snapshots.pieces(1, EntryId(1, 9)))
 
 
-def test_a_snapshot_that_the_log_needs_and_that_is_gone_is_named_and_known() -> None:
-    """The log holds the snapshot's meta, and in it the members."""
+def test_missing_snapshot_keeps_its_metadata_and_fails_on_read() -> None:
+    """The log holds the snapshot's metadata, which includes the members."""
     lab = with_snapshot()
     lab.storage.close()
     lab.files.unlink(path_of(lab))
@@ -106,8 +106,8 @@ def test_a_snapshot_that_the_log_needs_and_that_is_gone_is_named_and_known() -> 
 
 
 @pytest.mark.parametrize("what", ["gone", "damaged"])
-def test_a_directory_without_a_whole_state_is_not_one_to_go_on_with(what: str) -> None:
-    """`aegis cluster recover` would make its node the only voter, and nobody could send it the state."""
+def test_inspection_rejects_group_with_missing_or_corrupt_snapshot(what: str) -> None:
+    """`aegis cluster recover` would make this node the only voter, and no other node could send it the state."""
     lab = with_snapshot()
     lab.storage.close()
     if what == "gone":
@@ -120,7 +120,7 @@ def test_a_directory_without_a_whole_state_is_not_one_to_go_on_with(what: str) -
 
 
 def with_two_snapshots(*, forget_below: int) -> Lab:
-    """Return a stopped node that crashed after it had named a second snapshot and before it removed the first."""
+    """Return a stopped node that crashed after it completed a second snapshot and before it removed the first."""
     lab = Lab(memory=MemoryFiles())
     lab.start()
     lab.write(lab.append(1, 12))
@@ -133,7 +133,7 @@ def with_two_snapshots(*, forget_below: int) -> Lab:
 
 
 @pytest.mark.parametrize("at", [3, 60, 200, -3], ids=["magic", "meta", "piece", "trailer"])
-def test_an_older_snapshot_that_the_log_reaches_takes_the_place_of_a_damaged_one(at: int) -> None:
+def test_recovery_falls_back_to_older_snapshot_if_log_connects(at: int) -> None:
     lab = with_two_snapshots(forget_below=4)
     lab.files._files[path_of(lab)][at] ^= 1
 
@@ -148,7 +148,7 @@ def test_an_older_snapshot_that_the_log_reaches_takes_the_place_of_a_damaged_one
     assert lab.restart()[1] == found
 
 
-def test_an_older_snapshot_that_the_log_does_not_reach_takes_nobodys_place() -> None:
+def test_recovery_ignores_older_snapshot_if_log_does_not_connect() -> None:
     lab = with_two_snapshots(forget_below=10)
     lab.files._files[path_of(lab)][200] ^= 1
 
@@ -159,7 +159,7 @@ def test_an_older_snapshot_that_the_log_does_not_reach_takes_nobodys_place() -> 
         list(lab.storage.snapshots.pieces(1, EntryId(1, 9)))
 
 
-def test_a_damaged_snapshot_is_not_missed_where_the_log_reaches_back_to_the_beginning() -> None:
+def test_corrupt_snapshot_is_skipped_when_log_is_complete() -> None:
     lab = Lab(memory=MemoryFiles())
     lab.start()
     lab.write(lab.append(1, 12))
@@ -174,8 +174,8 @@ def test_a_damaged_snapshot_is_not_missed_where_the_log_reaches_back_to_the_begi
 
 
 @pytest.mark.parametrize("at", [3, 60, 200], ids=["magic", "meta", "piece"])
-def test_a_state_that_stands_in_a_damaged_snapshot_only_is_never_taken_for_none(at: int) -> None:
-    """That is so after a restore, and after a crash between naming a leader's snapshot and writing that to the log."""
+def test_corrupt_snapshot_without_log_is_not_treated_as_empty_state(at: int) -> None:
+    """This occurs after a restore, and after a crash between completing a leader's snapshot and logging it."""
     lab = Lab(memory=MemoryFiles())
     lab.start()
     lab.save(9, pieces=PIECES)
@@ -187,7 +187,7 @@ def test_a_state_that_stands_in_a_damaged_snapshot_only_is_never_taken_for_none(
 
 
 @pytest.mark.parametrize("index", [9, 11])
-def test_a_damaged_snapshot_stays_until_a_whole_one_has_taken_its_place(index: int) -> None:
+def test_corrupt_snapshot_is_kept_until_replaced(index: int) -> None:
     lab = with_snapshot()
     lab.storage.close()
     lab.files._files[path_of(lab)][200] ^= 1
@@ -207,7 +207,7 @@ def test_a_damaged_snapshot_stays_until_a_whole_one_has_taken_its_place(index: i
 
 
 @pytest.mark.parametrize("chunk_bytes", [7, 100, 10_000])
-def test_damage_is_found_by_whoever_reads_a_snapshot_to_send_it(chunk_bytes: int) -> None:
+def test_corruption_is_detected_while_sending_snapshot(chunk_bytes: int) -> None:
     lab = with_snapshot()
     whole = lab.read(path_of(lab))
     snapshots = lab.storage.snapshots
@@ -230,7 +230,7 @@ def test_damage_is_found_by_whoever_reads_a_snapshot_to_send_it(chunk_bytes: int
         assert snapshots.newest(1) is None
 
 
-def test_a_snapshot_that_the_disk_can_not_read_any_more_is_a_damaged_one(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_snapshot_read_error_raises_corrupt_record(monkeypatch: pytest.MonkeyPatch) -> None:
     lab = with_snapshot()
 
     def fail(handle: int, size: int, offset: int) -> bytes:
@@ -245,7 +245,7 @@ def test_a_snapshot_that_the_disk_can_not_read_any_more_is_a_damaged_one(monkeyp
         lab.storage.snapshots.read(1, EntryId(1, 9), 0, 100)
 
 
-def test_a_snapshot_that_is_gone_is_not_missed_where_the_log_still_reaches_back() -> None:
+def test_missing_snapshot_is_skipped_when_log_is_complete() -> None:
     lab = Lab(memory=MemoryFiles())
     lab.start()
     lab.write(lab.append(1, 12))
@@ -260,7 +260,7 @@ def test_a_snapshot_that_is_gone_is_not_missed_where_the_log_still_reaches_back(
     assert lab.restart()[1].snapshot == lab.meta(5)
 
 
-def test_leftovers_of_a_crash_are_removed_and_strange_files_are_not(lab: Lab) -> None:
+def test_startup_removes_temporary_files_and_keeps_unknown_ones(lab: Lab) -> None:
     lab.start()
     lab.save(3)
     half = lab.storage.snapshots.create(1, lab.meta(5))
@@ -276,7 +276,7 @@ def test_leftovers_of_a_crash_are_removed_and_strange_files_are_not(lab: Lab) ->
     assert lab.disk.list(directory) == ["1-1-3.snap", "2-1-7.part", "notes.txt"], "what a peer sent is gone on with"
 
 
-def test_an_older_snapshot_that_a_crash_left_is_removed(lab: Lab) -> None:
+def test_startup_removes_superseded_snapshot(lab: Lab) -> None:
     lab.start()
     lab.save(3)
     lab.storage.snapshots.remove = lambda _: None  # type: ignore[method-assign]
@@ -289,7 +289,7 @@ def test_an_older_snapshot_that_a_crash_left_is_removed(lab: Lab) -> None:
     assert lab.disk.list(f"{lab.path}/snapshots") == ["1-1-8.snap"]
 
 
-def test_a_power_cut_in_any_call_leaves_the_old_snapshot_or_the_new_one() -> None:
+def test_power_cut_leaves_either_old_or_new_snapshot() -> None:
     for cut_at in range(1, 100):
         lab = Lab(cut_at)
         lab.start()
@@ -317,15 +317,15 @@ def test_a_power_cut_in_any_call_leaves_the_old_snapshot_or_the_new_one() -> Non
     raise AssertionError("the snapshot is never finished")
 
 
-def test_mutant_the_name_comes_before_the_flush(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_renaming_snapshot_before_flush_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(snapshot_writing.AppendedFile, "sync", lambda self: None)
 
     with pytest.raises((AssertionError, CorruptRecord)):
-        test_a_power_cut_in_any_call_leaves_the_old_snapshot_or_the_new_one()
+        test_power_cut_leaves_either_old_or_new_snapshot()
 
 
-def test_a_large_snapshot_is_flushed_piece_by_piece(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
-    """There are flushes in between, so that the last one doesn't take long."""
+def test_large_snapshot_is_flushed_incrementally(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Intermediate flushes keep the final one short."""
     lab.start()
     flushes: list[int] = []
     sync = snapshot_writing.AppendedFile.sync
@@ -346,7 +346,7 @@ def test_a_large_snapshot_is_flushed_piece_by_piece(lab: Lab, monkeypatch: pytes
     )
 
 
-def test_a_piece_beyond_the_limit_is_refused(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oversized_snapshot_piece_is_rejected(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(snapshot_writing, "PIECE_BYTES_MAX", 100)
     lab.start()
     writer = lab.storage.snapshots.create(1, lab.meta(5))
@@ -356,7 +356,7 @@ def test_a_piece_beyond_the_limit_is_refused(lab: Lab, monkeypatch: pytest.Monke
         writer.write(bytes(101))
 
 
-def test_a_snapshot_that_a_newer_one_replaced_says_so(lab: Lab) -> None:
+def test_reading_replaced_snapshot_raises_storage_error(lab: Lab) -> None:
     lab.start()
     lab.save(3)
     lab.save(9)
@@ -365,7 +365,7 @@ def test_a_snapshot_that_a_newer_one_replaced_says_so(lab: Lab) -> None:
         list(lab.storage.snapshots.pieces(1, EntryId(1, 3)))
 
 
-def test_two_snapshots_at_once_and_one_coming_in_do_not_meet(lab: Lab) -> None:
+def test_concurrent_snapshot_writes_and_receive_do_not_interfere(lab: Lab) -> None:
     source = with_snapshot()
     total = source.storage.snapshots.read(1, EntryId(1, 9), 0, 1)[1]
     data = source.storage.snapshots.read(1, EntryId(1, 9), 0, total)[0]
@@ -385,7 +385,7 @@ def test_two_snapshots_at_once_and_one_coming_in_do_not_meet(lab: Lab) -> None:
     assert list(lab.storage.snapshots.pieces(2, EntryId(1, 9))) == [b"two"]
 
 
-def test_a_snapshot_says_nothing_of_the_node_that_wrote_it() -> None:
+def test_snapshot_bytes_are_independent_of_node_identity() -> None:
     made: list[bytes] = []
     for incarnation in (1, 2):
         lab = Lab(memory=MemoryFiles())
@@ -398,7 +398,7 @@ def test_a_snapshot_says_nothing_of_the_node_that_wrote_it() -> None:
 
 
 @pytest.mark.parametrize("total", [0, 1, 60])
-def test_a_peers_nonsense_is_refused_without_harm(lab: Lab, total: int) -> None:
+def test_garbage_snapshot_from_peer_is_discarded(lab: Lab, total: int) -> None:
     lab.start()
 
     receive: Callable[..., int] = lab.storage.snapshots.receiver.receive
@@ -409,17 +409,17 @@ def test_a_peers_nonsense_is_refused_without_harm(lab: Lab, total: int) -> None:
     assert lab.disk.list(f"{lab.path}/snapshots") == []
 
 
-def test_what_can_not_be_begun_leaves_nothing_open(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A backup on a full disk tries again and again, and must not cost the node a descriptor each time."""
+def test_failed_snapshot_creation_leaks_no_descriptor(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A backup on a full disk retries repeatedly, and must not leak a descriptor each time."""
     lab = Lab(memory=MemoryFiles())
     lab.start()
 
-    def no_room(handle: int, buffers: object, offset: int) -> None:
+    def raise_disk_full(handle: int, buffers: object, offset: int) -> None:
         raise OSError(28, "No space left on device")
 
     closed = list[int]()
     close = lab.files.close
-    monkeypatch.setattr(lab.files, "pwritev", no_room)
+    monkeypatch.setattr(lab.files, "pwritev", raise_disk_full)
     monkeypatch.setattr(lab.files, "close", lambda handle: (closed.append(handle), close(handle)))
 
     with pytest.raises(DiskFailed, match="The disk is full"):
@@ -429,7 +429,7 @@ def test_what_can_not_be_begun_leaves_nothing_open(monkeypatch: pytest.MonkeyPat
     assert lab.files.list(f"{lab.path}/snapshots") == []
 
 
-def test_a_snapshot_that_somebody_removed_is_gone_and_one_that_can_not_be_opened_now_waits(
+def test_read_distinguishes_deleted_snapshot_from_transient_open_error(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     lab = with_snapshot()

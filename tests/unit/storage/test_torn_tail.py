@@ -1,4 +1,4 @@
-"""An unfinished last write is cut off for good, wherever it broke off and whatever lies behind it."""
+"""Tests of torn writes: recovery permanently truncates an unfinished last write, whatever follows it on disk."""
 
 from collections.abc import Callable
 from random import Random
@@ -22,7 +22,7 @@ def garbage_behind(lab: Lab) -> None:
 
 
 def earlier_life_behind(lab: Lab) -> None:
-    """Have the log go on in a segment that is full of records of its earlier use."""
+    """Make the log continue in a recycled segment that is full of stale records."""
     lab.write(lab.append(1, 100, group=9))
     first = 100
     while lab.storage._wal.current.id < 4 or lab.storage._wal.end & 0xFFFF_FFFF > 20_000:
@@ -36,7 +36,7 @@ def earlier_life_behind(lab: Lab) -> None:
 
 
 @pytest.mark.parametrize("behind", [nothing_behind, garbage_behind, earlier_life_behind])
-def test_a_write_torn_at_any_byte_leaves_its_whole_records(behind: Callable[[Lab], None]) -> None:
+def test_torn_write_keeps_its_complete_records(behind: Callable[[Lab], None]) -> None:
     lab = Lab(memory=MemoryFiles())
     lab.start()
     behind(lab)
@@ -64,13 +64,13 @@ def test_a_write_torn_at_any_byte_leaves_its_whole_records(behind: Callable[[Lab
         assert node.restart()[1].entries == entries, f"torn at {after}, then written to"
 
 
-def test_records_behind_a_lost_one_are_not_taken_for_proof_of_damage(lab: Lab) -> None:
-    """Unflushed writes reach the disk in any order, so a valid record behind a gap proves nothing."""
+def test_valid_records_after_unflushed_gap_are_not_corruption(lab: Lab) -> None:
+    """Unflushed writes reach the disk in any order, so a valid record after a gap proves nothing."""
     assert lose_the_middle(lab) == list(lab.entries(1, 3))
 
 
 def lose_the_middle(lab: Lab) -> list[object]:
-    """Acknowledge entries 1 and 2, write 3 to 5 without a flush, and lose 3 of these. Returns what a start finds."""
+    """Acknowledge entries 1 and 2, write 3 to 5 without a flush, and lose entry 3. Return the recovered entries."""
     lab.start()
     lab.write(lab.append(1, 3))
     lost_at = lab.storage._wal.end
@@ -81,7 +81,9 @@ def lose_the_middle(lab: Lab) -> list[object]:
     return list(lab.start()[1].entries)
 
 
-def test_mutant_damage_decided_by_a_valid_record_that_follows(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mutant_that_ignores_flush_positions_reports_false_corruption(
+    lab: Lab, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(recovery, "proof_of_flush", lambda end, leftovers: leftovers[0] if leftovers else None)
 
     with pytest.raises(Exception, match="damaged"):
@@ -103,17 +105,17 @@ def cut_and_write_the_same_again(lab: Lab) -> HardState:
     return lab.start()[1].hard_state
 
 
-def test_what_was_cut_off_never_comes_back(lab: Lab) -> None:
+def test_truncated_records_never_reappear(lab: Lab) -> None:
     assert cut_and_write_the_same_again(lab) == HardState()
 
 
-def test_mutant_the_cut_tail_is_left_in_place(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mutant_that_skips_truncation_resurrects_old_records(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(wal_opening, "cut_unfinished_write", lambda files, segments, chain: None)
 
     assert cut_and_write_the_same_again(lab) == HardState(7, "n3"), "the mutant shows no difference"
 
 
-def test_a_torn_write_over_a_segments_end_is_cut_in_both() -> None:
+def test_torn_write_across_segment_boundary_is_truncated() -> None:
     for seed in range(30):
         lab = Lab(seed)
         lab.start()
@@ -129,8 +131,8 @@ def test_a_torn_write_over_a_segments_end_is_cut_in_both() -> None:
         assert lab.restart()[1].entries == [*found, *lab.entries(len(found) + 1, 140, 2, size=400)], f"seed {seed}"
 
 
-def test_what_a_killed_process_left_in_memory_is_durable_before_it_counts(lab: Lab) -> None:
-    """After a kill the log is read from the system's memory. What the node says of it then must be on the disk."""
+def test_entries_recovered_from_page_cache_survive_power_loss(lab: Lab) -> None:
+    """After a kill, the log is read from the page cache. It must be on disk before the node acknowledges it."""
     lab.start()
     lab.write(lab.append(1, 10), durable=False)
     lab.disk.kill()
@@ -141,7 +143,7 @@ def test_what_a_killed_process_left_in_memory_is_durable_before_it_counts(lab: L
     assert lab.start()[1].entries == promised
 
 
-def test_mutant_a_recovered_log_is_not_flushed(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mutant_that_skips_flush_after_recovery_loses_entries(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     lab.start()
     lab.write(lab.append(1, 10), durable=False)
     lab.disk.kill()
@@ -155,13 +157,13 @@ def test_mutant_a_recovered_log_is_not_flushed(lab: Lab, monkeypatch: pytest.Mon
     assert lab.start() == {}, "the mutant shows no difference"
 
 
-def test_a_record_follows_only_the_one_it_was_written_after() -> None:
-    """A record of the same length in another one's place isn't followed by what followed that one."""
+def test_chained_checksum_rejects_record_after_substituted_predecessor() -> None:
+    """Replacing a record with another of the same length invalidates the records after it."""
     assert splice_two_lives() == [1, 2]
 
 
 def splice_two_lives() -> list[int]:
-    """Put a record of one node's log between two of another's that began the same. Returns the entries read."""
+    """Put a record of one log between two records of another with the same prefix. Return the recovered entries."""
     images = []
     for term in (1, 2):
         lab = Lab(memory=MemoryFiles())
@@ -178,13 +180,13 @@ def splice_two_lives() -> list[int]:
     return [entry.index for entry in node.start()[1].entries]
 
 
-def test_mutant_no_checksum_of_the_previous_record(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mutant_without_chained_checksum_accepts_spliced_log(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(recovery, "follows", lambda header, previous: True)
 
     assert splice_two_lives() == [1, 2, 3], "the mutant shows no difference"
 
 
-def test_a_chain_needs_the_segment_that_it_goes_on_in(lab: Lab) -> None:
+def test_recovery_fails_when_next_segment_is_missing(lab: Lab) -> None:
     lab.start()
     lab.write(lab.append(1, 200, size=400))
     lab.storage.close()

@@ -1,4 +1,4 @@
-"""What the tests of the transports share: both event loops, raw sockets, and waiting for an observed state."""
+"""Fixtures for the transport tests: both event loops, raw sockets, and waiting for a condition."""
 
 import asyncio
 import socket
@@ -45,7 +45,7 @@ async def wait_until(condition: Callable[[], object]) -> None:
 
 
 class Heard:
-    """A node's side: what its transport and its port told it."""
+    """A handler that records the callbacks of a node's transport and client port."""
 
     def __init__(self) -> None:
         self.packets: list[tuple[NodeId, int, bytes]] = []
@@ -80,7 +80,7 @@ class Heard:
 
 
 class Stranger:
-    """A raw socket or gRPC stream: sends what it likes, reads what comes."""
+    """A raw socket or gRPC stream that sends and reads arbitrary bytes."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader, self.writer = reader, writer
@@ -100,7 +100,7 @@ class Stranger:
             pass
 
     async def hello(self) -> Hello:
-        """The other side's handshake."""
+        """Read the other side's handshake."""
         buffer = bytearray()
         async with asyncio.timeout(HUNG_SECONDS):
             while (hello := take_hello(buffer)) is None:
@@ -114,7 +114,7 @@ class Stranger:
             return await self.reader.readexactly(size)
 
     async def read_to_end(self) -> bytes:
-        """What still comes until the other side closes."""
+        """Read until the other side closes, and return the bytes."""
         data = b""
         try:
             async with asyncio.timeout(HUNG_SECONDS):
@@ -129,7 +129,7 @@ class Stranger:
 
 
 class Sandbox:
-    """Makes nodes' transports and ports, strangers and hostile servers, and closes them all."""
+    """Creates transports, client ports, raw connections and misbehaving servers, and closes them all."""
 
     def __init__(self, kind: TransportKind = "tcp") -> None:
         self.kind = kind
@@ -142,7 +142,7 @@ class Sandbox:
                         "client_address": "127.0.0.1:7777", "limits": LIMITS, **facts})  # fmt: skip
 
     async def peers_port(self, peers: Mapping[NodeId, str] | None = None, **options: Any) -> TcpPeerTransport:
-        """Node n1's transport; it knows n2, which nobody is unless a test is."""
+        """Start the peer transport of node n1. It lists n2, which exists only if the test plays it."""
         own = options.pop("own", self.own())
         known = {"n2": NOBODY} if peers is None else peers
         transport = port_makers(self.kind)[0](own, known, listen="127.0.0.1:0", random=Random(7), **options)
@@ -152,7 +152,7 @@ class Sandbox:
         return transport
 
     async def clients_port(self, **options: Any) -> TcpClientPort:
-        """Node n1's port for clients."""
+        """Start the client port of node n1."""
         client_port = port_makers(self.kind)[1](
             self.own(), listen="127.0.0.1:0", peer_address="127.0.0.1:6666", **options
         )
@@ -169,19 +169,19 @@ class Sandbox:
         return stranger
 
     async def peer(self, address: str, **facts: Any) -> Stranger:
-        """A stranger that shook hands as n2."""
+        """Return a raw connection that completed the handshake as n2."""
         stranger = await self.stranger(address, encode_hello(self.own(**{"node": "n2", "target": "n1", **facts})))
         assert not (await stranger.hello()).refusal
         return stranger
 
     async def client(self, address: str) -> Stranger:
-        """A stranger that shook hands as a client."""
+        """Return a raw connection that completed the handshake as a client."""
         stranger = await self.stranger(address, encode_hello(Hello("client", 1, 1)))
         assert not (await stranger.hello()).refusal
         return stranger
 
     async def server(self, serve: Callable[[Stranger], Awaitable[None]]) -> str:
-        """The address of a server that treats each caller with `serve`, then closes."""
+        """Start a server that handles each connection with `serve` and then closes it. Return its address."""
         tasks: set[asyncio.Task[None]] = set()
 
         async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -239,12 +239,12 @@ async def sandbox(transport_kind: TransportKind) -> AsyncIterator[Sandbox]:
 
 @pytest.fixture
 def until() -> Callable[[Callable[[], object]], Awaitable[None]]:
-    """`await until(lambda: condition)`: returns once it holds; the deadline only says "hung"."""
+    """Return a function that waits until a condition holds. Its deadline only detects hangs."""
     return wait_until
 
 
 class NameServer:
-    """What this process is told of host names: `addresses` by name; a name in `silent` gets no answer."""
+    """A fake resolver that looks names up in `addresses`, and never answers for names in `silent`."""
 
     def __init__(self) -> None:
         self.addresses: dict[str, list[str]] = {}

@@ -1,4 +1,4 @@
-"""Addresses that users write are taken apart, and refused with an example."""
+"""Tests of address parsing and loopback detection."""
 
 import pytest
 
@@ -15,7 +15,7 @@ from aegis_replication.transport.addresses import Address, is_loopback, parse_ad
         ("[fe80::1%eth0]:80", "fe80::1%eth0", 80),
     ],
 )
-def test_an_address_is_taken_apart_and_put_together_again(text: str, host: str, port: int) -> None:
+def test_address_round_trips_through_parse_and_str(text: str, host: str, port: int) -> None:
     address = parse_address(text, what="listen")
 
     assert address == (host, port)
@@ -46,12 +46,12 @@ def test_an_address_is_taken_apart_and_put_together_again(text: str, host: str, 
         "“host:1",
     ],
 )
-def test_what_is_no_address_is_refused_with_its_name_and_an_example(text: str) -> None:
+def test_invalid_address_error_names_setting_and_gives_example(text: str) -> None:
     with pytest.raises(ConfigError, match=r"listen = .*127\.0\.0\.1:7001"):
         parse_address(text, what="listen")
 
 
-def test_port_0_is_for_listening_only() -> None:
+def test_port_0_is_accepted_for_listening() -> None:
     assert parse_address("127.0.0.1:0", what="listen", any_port=True) == ("127.0.0.1", 0)
 
 
@@ -61,5 +61,5 @@ def test_port_0_is_for_listening_only() -> None:
      ("localhost.", True), ("::ffff:127.0.0.1", True), ("::ffff:10.0.0.1", False), ("0.0.0.0", False),
      ("::", False), ("10.0.0.1", False), ("example.org", False)],
 )  # fmt: skip
-def test_loopback_is_told_from_the_world(host: str, expected: bool) -> None:
+def test_is_loopback_recognizes_only_loopback_hosts(host: str, expected: bool) -> None:
     assert is_loopback(Address(host, 1)) == expected

@@ -1,4 +1,4 @@
-"""A client learns when nobody, a stranger, or a node that falls silent is at the other end."""
+"""Tests of the client connection: unreachable, foreign and silent servers, and the order of requests."""
 
 import asyncio
 from typing import Any
@@ -61,12 +61,12 @@ def answering(answer: bytes, *, then_close: bool = False) -> Any:
     return serve
 
 
-async def test_nobody_there_is_said_with_the_address() -> None:
+async def test_connection_refused_error_names_the_address() -> None:
     with pytest.raises(Unavailable, match=rf"{NOBODY} can't be reached \(Connection refused\)"):
         await Ear().connect(NOBODY)
 
 
-async def test_no_answer_is_given_up_after_the_timeout_and_the_connection_closed(
+async def test_handshake_timeout_closes_the_connection(
     sandbox: Any, until: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     closed, timeout = [], asyncio.timeout
@@ -86,7 +86,7 @@ async def test_no_answer_is_given_up_after_the_timeout_and_the_connection_closed
     await until(lambda: closed)
 
 
-async def test_a_refusal_reaches_the_caller_in_its_own_words(sandbox: Any) -> None:
+async def test_handshake_refusal_is_raised_with_servers_reason(sandbox: Any) -> None:
     refusal = Hello("peer", 1, 1, node="n1", refusal="this is n1's port for peers")
     address = await sandbox.server(answering(encode_hello(refusal)))
 
@@ -95,28 +95,28 @@ async def test_a_refusal_reaches_the_caller_in_its_own_words(sandbox: Any) -> No
 
 
 @pytest.mark.parametrize("answer", [b"HTTP/1.1 400 Bad Request\r\n\r\n", LENGTH.pack(2**32 - 1), b"\x00" * 40])
-async def test_an_answer_that_is_no_handshake_is_a_protocol_error(sandbox: Any, answer: bytes) -> None:
+async def test_invalid_handshake_reply_raises_protocol_error(sandbox: Any, answer: bytes) -> None:
     address = await sandbox.server(answering(answer))
 
     with pytest.raises(ProtocolError, match=f"{address}: .*not an aegis handshake .*: is the port right"):
         await Ear().connect(address)
 
 
-async def test_another_protocol_version_names_both_ranges(sandbox: Any) -> None:
+async def test_protocol_version_mismatch_names_both_ranges(sandbox: Any) -> None:
     address = await sandbox.server(answering(encode_hello(Hello("client", 4, 5))))
 
     with pytest.raises(ProtocolError, match="versions 4 to 5, and this side 1 to 1"):
         await Ear().connect(address)
 
 
-async def test_an_end_before_the_handshake_is_unavailable(sandbox: Any) -> None:
+async def test_close_before_handshake_raises_unavailable(sandbox: Any) -> None:
     address = await sandbox.server(answering(b"", then_close=True))
 
     with pytest.raises(Unavailable, match="before the handshake"):
         await Ear().connect(address)
 
 
-async def test_an_end_after_the_handshake_is_told_once(sandbox: Any, until: Any) -> None:
+async def test_close_after_handshake_is_reported_once(sandbox: Any, until: Any) -> None:
     ear = Ear()
     address = await sandbox.server(answering(encode_hello(NODE), then_close=True))
 
@@ -130,7 +130,9 @@ async def test_an_end_after_the_handshake_is_told_once(sandbox: Any, until: Any)
 
 
 @pytest.mark.parametrize("length", [0, 2**31 - 1, 2**32 - 1])
-async def test_a_replys_length_is_checked_before_its_bytes_come(sandbox: Any, until: Any, length: int) -> None:
+async def test_invalid_reply_length_closes_connection_before_body_arrives(
+    sandbox: Any, until: Any, length: int
+) -> None:
     ear = Ear()
     address = await sandbox.server(answering(encode_hello(NODE) + LENGTH.pack(length)))
 
@@ -152,7 +154,7 @@ async def test_replies_that_come_with_the_handshake_are_not_lost(sandbox: Any, u
     assert ear.reads == 1
 
 
-async def test_what_is_sent_in_one_turn_leaves_in_order_and_before_close(sandbox: Any, until: Any) -> None:
+async def test_buffered_requests_are_sent_in_order_before_close(sandbox: Any, until: Any) -> None:
     received = bytearray()
 
     async def serve(stranger: Any) -> None:
@@ -179,7 +181,7 @@ async def test_what_is_sent_in_one_turn_leaves_in_order_and_before_close(sandbox
         (COMMAND, 400, [128] * 3 + [16], [200] * 2),
     ],
 )
-async def test_many_requests_leave_in_parts_of_half_the_concurrency(kind, count, first_parts, later_parts) -> None:
+async def test_requests_are_written_in_batches_of_half_the_concurrency(kind, count, first_parts, later_parts) -> None:
     transport, connection = Mock(), TcpClientConnection("n1:1", NODE, Mock(), Mock())
     transport.get_extra_info.return_value = None
     connection.connection_made(transport)
@@ -198,7 +200,7 @@ async def test_many_requests_leave_in_parts_of_half_the_concurrency(kind, count,
         assert b"".join(written) == b"".join(requests)
 
 
-async def test_a_node_that_falls_silent_is_pinged_and_then_given_up(sandbox: Any, until: Any) -> None:
+async def test_silent_node_is_pinged_then_disconnected(sandbox: Any, until: Any) -> None:
     ear, pings = Ear(), []
 
     async def serve(stranger: Any) -> None:
@@ -219,7 +221,7 @@ async def test_a_node_that_falls_silent_is_pinged_and_then_given_up(sandbox: Any
     assert {packet[0] for packet in pings} == {PING}
 
 
-async def test_a_node_that_answers_pings_is_kept_and_the_answers_are_not_replies(sandbox: Any, until: Any) -> None:
+async def test_ping_replies_keep_connection_open_and_are_not_delivered(sandbox: Any, until: Any) -> None:
     ear, port = Ear(), await sandbox.clients_port()
 
     connection = await ear.connect(port.address)
@@ -233,7 +235,7 @@ async def test_a_node_that_answers_pings_is_kept_and_the_answers_are_not_replies
     connection.close()
 
 
-async def test_the_checks_go_on_by_themselves_until_the_connection_ends(sandbox: Any, until: Any) -> None:
+async def test_keepalive_timer_disconnects_silent_node(sandbox: Any, until: Any) -> None:
     ear = Ear()
     address = await sandbox.server(answering(encode_hello(NODE)))
 
@@ -255,7 +257,7 @@ async def test_a_cancelled_connect_leaves_no_connection_behind(sandbox: Any, unt
     await until(lambda: not port.open_connections)
 
 
-async def test_a_node_that_is_full_is_unavailable_until_a_client_leaves(sandbox: Any, until: Any) -> None:
+async def test_node_at_connection_limit_is_unavailable_until_client_leaves(sandbox: Any, until: Any) -> None:
     port = await sandbox.clients_port(limits=PortLimits(connections=1))
     first = await sandbox.client(port.address)
 

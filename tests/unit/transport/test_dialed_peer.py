@@ -1,4 +1,4 @@
-"""A dialed connection whose socket is full sends no keepalives, and is judged by whether its data leaves."""
+"""Tests of keepalive checks on an outgoing connection whose send buffer is full."""
 
 from unittest.mock import Mock
 
@@ -9,7 +9,7 @@ from aegis_replication.transport.keepalive import PEER_SILENCE_MAX
 
 
 @pytest.mark.parametrize("is_draining", [True, False])
-def test_a_full_connection_is_kept_only_while_the_peer_takes_its_data(is_draining):
+def test_connection_with_full_send_buffer_stays_open_only_while_draining(is_draining):
     link = Mock()
     connection = DialedPeer(link)
     connection.transport = Mock()

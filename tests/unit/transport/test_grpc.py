@@ -62,7 +62,7 @@ def stubs(tmp_path_factory: pytest.TempPathFactory) -> tuple[Any, Any]:
         return importlib.import_module("node_pb2").Chunk, importlib.import_module("node_pb2_grpc").NodeStub
 
 
-async def test_stubs_made_from_the_page_alone_speak_to_a_node_in_their_own_process(stubs: Any) -> None:
+async def test_stubs_generated_from_documented_proto_can_call_a_node(stubs: Any) -> None:
     chunk, stub = stubs
     address = f"127.0.0.1:{free_ports(1)[0]}"
     hello = b"\xffAEGIS\r\n\x1a" + msgspec.msgpack.encode({"role": "client", "lowest": 1, "highest": 1})
@@ -87,7 +87,7 @@ async def test_stubs_made_from_the_page_alone_speak_to_a_node_in_their_own_proce
     assert (request, outcome, msgspec.msgpack.decode(body)["node"]) == (7, wire.OK, "n1")
 
 
-def test_chunks_are_read_and_written_as_protobuf_does(stubs: Any) -> None:
+def test_chunk_encoding_matches_protobuf(stubs: Any) -> None:
     random = Random(22)
 
     for data in map(random.randbytes, (1, 127, 128, 16_384, CHUNK_BYTES)):
@@ -98,7 +98,7 @@ def test_chunks_are_read_and_written_as_protobuf_does(stubs: Any) -> None:
             decode_field(random.randbytes(random.randrange(12)))
 
 
-async def test_health_is_checked_and_watched_within_a_limit(sandbox: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_health_service_supports_check_and_limited_watches(sandbox: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(health, "WATCH_SECONDS", 0.001)
     monkeypatch.setattr(health, "CALLS_MAX", 2)
     port, reasons = await sandbox.peers_port({}), {"leader": "none is known"}
@@ -115,7 +115,7 @@ async def test_health_is_checked_and_watched_within_a_limit(sandbox: Any, monkey
         assert await watching.read() == b"\x08\x01"
 
 
-async def test_a_caller_may_ping_as_often_as_it_likes(sandbox: Any) -> None:
+async def test_frequent_http2_pings_are_allowed(sandbox: Any) -> None:
     port = await sandbox.clients_port()
     sandbox.kind = "tcp"
     caller = await sandbox.stranger(port.address, PREFACE)
@@ -149,7 +149,7 @@ async def test_a_bad_message_ends_only_its_call(sandbox: Any, until: Any, messag
 
 
 @pytest.mark.parametrize(("transport_kind", "used", "cure"), [("grpc", "tcp", "grpc://"), ("tcp", "grpc", "aegis://")])
-async def test_a_client_of_the_other_kind_is_told_which_to_use(sandbox: Any, used: str, cure: str) -> None:
+async def test_transport_mismatch_error_names_the_transport_to_use(sandbox: Any, used: str, cure: str) -> None:
     port = await sandbox.clients_port()
 
     with pytest.raises(Refused, match=f"{port.address}: the node speaks .*: connect with {cure}"):
@@ -157,7 +157,7 @@ async def test_a_client_of_the_other_kind_is_told_which_to_use(sandbox: Any, use
 
 
 @pytest.mark.parametrize("transport_kind", ["both"])
-async def test_a_port_for_both_serves_either_kind(sandbox: Any) -> None:
+async def test_dual_port_serves_tcp_and_grpc_clients(sandbox: Any) -> None:
     port = await sandbox.clients_port()
 
     for sandbox.kind in ("tcp", "grpc"):
@@ -167,7 +167,7 @@ async def test_a_port_for_both_serves_either_kind(sandbox: Any) -> None:
 
 
 @pytest.mark.parametrize(("called", "caller"), [("tcp", "grpc"), ("grpc", "tcp"), ("grpc", "grpc")])
-async def test_peers_speak_grpc_if_both_can_and_else_tcp(sandbox: Any, until: Any, called: str, caller: str) -> None:
+async def test_peers_use_grpc_only_if_both_support_it(sandbox: Any, until: Any, called: str, caller: str) -> None:
     sandbox.kind = called
     first = await sandbox.peers_port({})
 
@@ -178,7 +178,7 @@ async def test_peers_speak_grpc_if_both_can_and_else_tcp(sandbox: Any, until: An
     assert is_grpc(first.accepted["n2"].transport) == (called == caller)
 
 
-async def test_a_server_of_http_1_is_named(sandbox: Any) -> None:
+async def test_http_1_server_is_identified_in_the_error(sandbox: Any) -> None:
     async def serve(caller: Any) -> None:
         await caller.send(b"HTTP/1.1 400 Bad Request\r\n\r\n")
         await caller.read_to_end()
@@ -187,7 +187,7 @@ async def test_a_server_of_http_1_is_named(sandbox: Any) -> None:
         await connect(await sandbox.server(serve))
 
 
-def test_without_the_extra_each_door_says_how_to_install_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_grpc_extra_error_gives_install_command(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "grpc", None)
 
     for door in (
@@ -205,7 +205,7 @@ def test_without_the_extra_each_door_says_how_to_install_it(monkeypatch: pytest.
 
 @contextlib.asynccontextmanager
 async def proxy_to(address: str, cut: asyncio.Event, service: str = "aegis.v1.Node") -> AsyncIterator[str]:
-    """Give the address of a proxy that passes on calls of `service` over one connection, and ends them at `cut`."""
+    """Yield the address of a proxy that forwards calls of `service` over one connection, and ends them at `cut`."""
 
     async def forward(messages: AsyncIterator[bytes], context: Any) -> None:
         call = channel.stream_stream(EXCHANGE)(messages)
@@ -225,7 +225,9 @@ async def proxy_to(address: str, cut: asyncio.Event, service: str = "aegis.v1.No
             await proxy.stop(None)
 
 
-async def test_a_proxy_that_cuts_streams_is_named(sandbox: Any, until: Any, caplog: pytest.LogCaptureFixture) -> None:
+async def test_stream_cut_by_proxy_is_reported_as_proxy_timeout(
+    sandbox: Any, until: Any, caplog: pytest.LogCaptureFixture
+) -> None:
     port, cut, lost = await sandbox.clients_port(), asyncio.Event(), []
 
     async with proxy_to(port.address, cut) as address:
@@ -239,7 +241,7 @@ async def test_a_proxy_that_cuts_streams_is_named(sandbox: Any, until: Any, capl
         assert re.search("a proxy cut the gRPC stream .*upstream request timeout.*time limits", text)
 
 
-async def test_a_proxy_without_a_route_is_named_to_callers_of_both_kinds(sandbox: Any) -> None:
+async def test_proxy_without_route_is_explained_to_tcp_and_grpc_clients(sandbox: Any) -> None:
     port = await sandbox.clients_port()
 
     async with proxy_to(port.address, asyncio.Event(), service="other") as address:
@@ -254,7 +256,7 @@ async def test_a_proxy_without_a_route_is_named_to_callers_of_both_kinds(sandbox
         await connect(await sandbox.server(serve), "tcp")
 
 
-async def test_proxy_variables_are_ignored(sandbox: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_proxy_environment_variables_are_ignored(sandbox: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     port = await sandbox.clients_port()
     monkeypatch.setenv("no_grpc_proxy", "")
     monkeypatch.setenv("grpc_proxy", f"http://127.0.0.1:{free_ports(1)[0]}")
@@ -262,7 +264,7 @@ async def test_proxy_variables_are_ignored(sandbox: Any, monkeypatch: pytest.Mon
     await sandbox.client(port.address)
 
 
-async def test_a_peer_that_hangs_is_given_up_and_dialed_again(sandbox: Any, until: Any) -> None:
+async def test_hung_peer_is_disconnected_and_redialed(sandbox: Any, until: Any) -> None:
     first = await sandbox.peers_port({})
     second = await sandbox.peers_port({"n1": first.address}, own=sandbox.own("n2"))
     await until(second.connected)
@@ -278,7 +280,7 @@ async def test_a_peer_that_hangs_is_given_up_and_dialed_again(sandbox: Any, unti
 # --- limits ---
 
 
-async def test_streams_count_as_connections_of_their_address(sandbox: Any) -> None:
+async def test_streams_count_towards_per_address_connection_limit(sandbox: Any) -> None:
     port = await sandbox.clients_port(limits=PortLimits(connections_per_address=1))
     port._timer.cancel()
     await sandbox.client(port.address)
@@ -289,7 +291,7 @@ async def test_streams_count_as_connections_of_their_address(sandbox: Any) -> No
     assert [each.remote for each in port.connections.values()] == ["127.0.0.1"]
 
 
-async def test_connections_without_a_stream_keep_no_peer_out(sandbox: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_connections_without_streams_do_not_block_peers(sandbox: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "UNUSED_MAX", 3)
     port = await sandbox.peers_port({})
     await sandbox.peer(port.address, node="n3")
@@ -304,7 +306,7 @@ async def test_connections_without_a_stream_keep_no_peer_out(sandbox: Any, monke
     assert sorted(port.accepted) == ["n2", "n3"]
 
 
-async def test_a_call_that_bypasses_the_port_is_refused(sandbox: Any) -> None:
+async def test_direct_call_to_internal_grpc_server_is_refused(sandbox: Any) -> None:
     port = await sandbox.clients_port()
 
     async with grpc.aio.insecure_channel(port.server._target, DIRECT) as channel:
@@ -342,7 +344,7 @@ async def test_a_stream_has_the_certificate_of_its_connection(sandbox: Any, auth
     assert certified == [Certified("alice", "client"), Certified("bob", "client")]
 
 
-async def test_required_tls_refuses_strangers_and_answers_probes(
+async def test_required_tls_rejects_untrusted_clients_but_answers_health_checks(
     sandbox: Any, authority: Authority, tmp_path: Path
 ) -> None:
     port = await sandbox.clients_port(credentials=credentials(authority, "node", "n1"))
@@ -363,7 +365,7 @@ async def test_required_tls_refuses_strangers_and_answers_probes(
 
 
 @pytest.mark.parametrize("door", ["clients", "peers"])
-async def test_a_stranger_cannot_fill_grpc_with_unfinished_messages(
+async def test_unauthenticated_caller_cannot_buffer_large_partial_messages(
     sandbox: Any, authority: Authority, door: str
 ) -> None:
     own = credentials(authority, "node", "n1")
@@ -395,7 +397,7 @@ async def test_a_peer_needs_its_own_certificate(
     assert not first.accepted
 
 
-async def test_a_node_that_prefers_tls_speaks_with_one_without(sandbox: Any, until: Any, authority: Authority) -> None:
+async def test_node_preferring_tls_connects_to_plaintext_peer(sandbox: Any, until: Any, authority: Authority) -> None:
     first = await sandbox.peers_port({}, credentials=credentials(authority, "node", "n1", mode="prefer"))
     second = await sandbox.peers_port({"n1": first.address}, own=sandbox.own("n2"))
 
@@ -406,9 +408,7 @@ async def test_a_node_that_prefers_tls_speaks_with_one_without(sandbox: Any, unt
     assert is_grpc(second.accepted["n1"].transport)
 
 
-async def test_new_certificates_are_used_while_streams_go_on(
-    sandbox: Any, authority: Authority, tmp_path: Path
-) -> None:
+async def test_certificate_rotation_keeps_existing_streams(sandbox: Any, authority: Authority, tmp_path: Path) -> None:
     port = await sandbox.clients_port(credentials=credentials(authority, "node", "n1"))
     before = await connect(port.address, credentials=credentials(authority, "client", "alice"))
 

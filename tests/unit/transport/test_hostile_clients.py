@@ -1,4 +1,4 @@
-"""Nonsense, floods and stalled readers on the port for clients do no harm to the other clients."""
+"""Tests of the client port: garbage, floods and stalled readers don't affect other clients."""
 
 import asyncio
 import tracemalloc
@@ -37,7 +37,7 @@ def head(length: int, kind: int = COMMAND, request: int = 77) -> bytes:
 
 
 async def is_served(sandbox: Any, until: Any, address: str) -> None:
-    """A well-behaved client gets through to the node."""
+    """Assert that a well-behaved client's request reaches the node."""
     client = await sandbox.client(address)
     before = len(sandbox.heard.requests)
     await client.send(encode_request(COMMAND, 0, 1, b"served"))
@@ -59,7 +59,7 @@ async def is_served(sandbox: Any, until: Any, address: str) -> None:
         *[pytest.param(LENGTH.pack(n), id=f"{n}") for n in (0, 1, HELLO_BYTES_MAX + 1, 2**31 - 1, 2**32 - 1)],
     ],
 )
-async def test_what_is_no_handshake_is_closed_unanswered_and_counted(sandbox: Any, until: Any, first: bytes) -> None:
+async def test_invalid_handshake_is_closed_without_reply_and_counted(sandbox: Any, until: Any, first: bytes) -> None:
     port = await sandbox.clients_port()
 
     stranger = await sandbox.stranger(port.address, first)
@@ -69,7 +69,7 @@ async def test_what_is_no_handshake_is_closed_unanswered_and_counted(sandbox: An
     await is_served(sandbox, until, port.address)
 
 
-async def test_a_peer_that_comes_here_is_told_the_right_port(sandbox: Any) -> None:
+async def test_peer_on_client_port_is_refused_with_peer_address(sandbox: Any) -> None:
     port = await sandbox.clients_port()
 
     stranger = await sandbox.stranger(port.address, encode_hello(sandbox.own("n2", target="n1")))
@@ -78,7 +78,7 @@ async def test_a_peer_that_comes_here_is_told_the_right_port(sandbox: Any) -> No
     assert await stranger.read_to_end() == b""
 
 
-async def test_half_handshakes_are_closed_after_their_deadline(sandbox: Any, until: Any) -> None:
+async def test_incomplete_handshakes_time_out(sandbox: Any, until: Any) -> None:
     port = await sandbox.clients_port()
     whole = encode_hello(Hello("client", 1, 1))
     strangers = [await sandbox.stranger(port.address, whole[:seen]) for seen in (0, 1, 4, 5, 20)]
@@ -94,7 +94,7 @@ async def test_half_handshakes_are_closed_after_their_deadline(sandbox: Any, unt
 
 @pytest.mark.long
 @pytest.mark.tcp_only
-async def test_500_idle_connections_leave_a_client_served(sandbox: Any, until: Any) -> None:
+async def test_client_is_served_despite_500_idle_connections(sandbox: Any, until: Any) -> None:
     port = await sandbox.clients_port()
 
     idle = [await sandbox.client(port.address) for _ in range(500)]
@@ -106,9 +106,7 @@ async def test_500_idle_connections_leave_a_client_served(sandbox: Any, until: A
     assert port.statistics().late == 0
 
 
-async def test_idle_connections_are_closed_in_the_end_but_not_those_that_wait_for_an_answer(
-    sandbox: Any, until: Any
-) -> None:
+async def test_idle_timeout_spares_connections_with_pending_requests(sandbox: Any, until: Any) -> None:
     port = await sandbox.clients_port(limits=PortLimits(idle=20))
     idle, waiting = await sandbox.client(port.address), await sandbox.client(port.address)
     await waiting.send(encode_request(COMMAND, 0, 1, b""))
@@ -122,7 +120,7 @@ async def test_idle_connections_are_closed_in_the_end_but_not_those_that_wait_fo
     assert await waiting.read(len(encode_reply(1, OK, b"\xc0"))) == encode_reply(1, OK, b"\xc0")
 
 
-async def test_connections_above_the_caps_are_told_so(sandbox: Any, until: Any) -> None:
+async def test_connection_over_limit_is_refused_with_reason(sandbox: Any, until: Any) -> None:
     port = await sandbox.clients_port(limits=PortLimits(connections_per_address=3))
     kept = [await sandbox.client(port.address) for _ in range(3)]
 
@@ -139,7 +137,7 @@ async def test_connections_above_the_caps_are_told_so(sandbox: Any, until: Any) 
 
 
 @pytest.mark.tcp_only
-async def test_silent_connections_above_the_cap_go_within_a_second(sandbox: Any, until: Any) -> None:
+async def test_silent_connections_over_limit_are_closed_within_a_second(sandbox: Any, until: Any) -> None:
     port = await sandbox.clients_port(limits=PortLimits(connections=2))
     for _ in range(2):
         await sandbox.client(port.address)
@@ -158,7 +156,7 @@ async def test_silent_connections_above_the_cap_go_within_a_second(sandbox: Any,
 
 
 @pytest.mark.parametrize("length", [0, 1, 12, REQUEST_BYTES + 1, 2**31 - 1, 2**32 - 1])
-async def test_a_requests_length_is_checked_before_anything_is_stored(sandbox: Any, until: Any, length: int) -> None:
+async def test_invalid_request_length_is_rejected_before_buffering(sandbox: Any, until: Any, length: int) -> None:
     port = await sandbox.clients_port()
     client = await sandbox.client(port.address)
 
@@ -176,7 +174,7 @@ async def test_a_requests_length_is_checked_before_anything_is_stored(sandbox: A
 
 
 @pytest.mark.parametrize("length", [13, REQUEST_BYTES])
-async def test_a_requests_length_within_the_limit_is_waited_for(sandbox: Any, until: Any, length: int) -> None:
+async def test_request_within_length_limit_is_buffered_until_complete(sandbox: Any, until: Any, length: int) -> None:
     port = await sandbox.clients_port()
     client = await sandbox.client(port.address)
 
@@ -188,7 +186,7 @@ async def test_a_requests_length_within_the_limit_is_waited_for(sandbox: Any, un
     assert sandbox.heard.requests[0][1] == (COMMAND, 0, 77, bytes(length - 13))
 
 
-async def test_a_client_whose_request_is_too_large_is_told_the_limit(sandbox: Any) -> None:
+async def test_oversized_request_gets_limit_exceeded_reply(sandbox: Any) -> None:
     port = await sandbox.clients_port()
     client = await sandbox.client(port.address)
 
@@ -201,9 +199,7 @@ async def test_a_client_whose_request_is_too_large_is_told_the_limit(sandbox: An
 
 
 @pytest.mark.parametrize("kind", [0, 1, 15, 30, REPLY, 255])
-async def test_a_kind_that_is_no_request_ends_the_connection_after_the_good_ones(
-    sandbox: Any, until: Any, kind: int
-) -> None:
+async def test_invalid_request_kind_closes_connection_after_valid_requests(sandbox: Any, until: Any, kind: int) -> None:
     port = await sandbox.clients_port()
     client = await sandbox.client(port.address)
 
@@ -214,7 +210,7 @@ async def test_a_kind_that_is_no_request_ends_the_connection_after_the_good_ones
     assert port.statistics().garbage == 1
 
 
-async def test_absurd_fields_in_a_valid_packet_reach_the_node_as_they_are(sandbox: Any, until: Any) -> None:
+async def test_extreme_field_values_are_passed_to_handler_unchanged(sandbox: Any, until: Any) -> None:
     port = await sandbox.clients_port()
     client = await sandbox.client(port.address)
 
@@ -224,7 +220,7 @@ async def test_absurd_fields_in_a_valid_packet_reach_the_node_as_they_are(sandbo
     assert sandbox.heard.requests[0][1] == (STATUS, 2**32 - 1, 2**64 - 1, b"\xff" * 100)
 
 
-async def test_requests_do_not_depend_on_where_reads_end(sandbox: Any, until: Any) -> None:
+async def test_request_parsing_is_independent_of_read_boundaries(sandbox: Any, until: Any) -> None:
     port = await sandbox.clients_port()
     requests = [(COMMAND, 0, number, bytes([number]) * (number % 7)) for number in range(30)]
     stream = encode_hello(Hello("client", 1, 1)) + b"".join(encode_request(*request) for request in requests)
@@ -239,9 +235,7 @@ async def test_requests_do_not_depend_on_where_reads_end(sandbox: Any, until: An
         assert [request for _, request in sandbox.heard.requests] == requests, f"in steps of {step}"
 
 
-async def test_a_packet_that_is_not_complete_in_time_is_closed_however_its_bytes_trickle(
-    sandbox: Any, until: Any
-) -> None:
+async def test_slowly_trickled_packet_times_out(sandbox: Any, until: Any) -> None:
     port = await sandbox.clients_port()
     client = await sandbox.client(port.address)
     protocol = next(iter(port.connections.values()))
@@ -257,7 +251,7 @@ async def test_a_packet_that_is_not_complete_in_time_is_closed_however_its_bytes
     assert sandbox.heard.requests == []
 
 
-async def test_the_clock_of_a_packet_starts_anew_with_each_packet(sandbox: Any, until: Any) -> None:
+async def test_packet_deadline_restarts_with_each_packet(sandbox: Any, until: Any) -> None:
     port = await sandbox.clients_port()
     client = await sandbox.client(port.address)
     protocol = next(iter(port.connections.values()))
@@ -288,9 +282,7 @@ async def test_pings_are_answered_between_requests(sandbox: Any, until: Any) -> 
 # --- floods ---------------------------------------------------------------------------------------------------------
 
 
-async def test_a_client_that_sends_without_waiting_is_read_only_as_fast_as_it_is_answered(
-    sandbox: Any, until: Any
-) -> None:
+async def test_pipelining_client_gets_backpressure(sandbox: Any, until: Any) -> None:
     port = await sandbox.clients_port(limits=PortLimits(requests_in_flight=100))
     client = await sandbox.client(port.address)
     offered, body = 20_000, bytes(1000)
@@ -316,7 +308,7 @@ async def test_a_client_that_sends_without_waiting_is_read_only_as_fast_as_it_is
     assert [request.number for _, request in sandbox.heard.requests] == list(range(offered))
 
 
-async def test_a_client_that_takes_no_replies_is_not_read_and_closed_in_the_end(sandbox: Any, until: Any) -> None:
+async def test_client_that_reads_no_replies_is_paused_then_closed(sandbox: Any, until: Any) -> None:
     port = await sandbox.clients_port(limits=PortLimits(reply_bytes_queued=100_000))
     client = await sandbox.client(port.address)
     client.reader._limit = 1000  # it reads next to nothing
@@ -336,8 +328,8 @@ async def test_a_client_that_takes_no_replies_is_not_read_and_closed_in_the_end(
     assert [request.number for where, request in sandbox.heard.requests if where == connection] == [1] * 50
 
 
-async def test_a_client_for_which_too_much_waits_is_told_to_ask_again(sandbox: Any, until: Any) -> None:
-    """Memory stays bounded, and whoever asked for too much at once gets it in parts; closed, it would begin anew."""
+async def test_replies_over_queue_limit_are_replaced_by_retry_status(sandbox: Any, until: Any) -> None:
+    """Memory stays bounded, and the client gets its replies in parts. After a disconnect it would start over."""
     port = await sandbox.clients_port(limits=PortLimits(reply_bytes_queued=100_000, reply_bytes_max=5_000_000))
     client = await sandbox.client(port.address)
     client.reader._limit = 1000
@@ -360,7 +352,7 @@ async def test_a_client_for_which_too_much_waits_is_told_to_ask_again(sandbox: A
     assert not sandbox.heard.gone
 
 
-async def test_after_stop_everybody_is_gone_and_the_node_was_told(sandbox: Any, until: Any) -> None:
+async def test_stop_closes_all_connections_and_notifies_handler(sandbox: Any, until: Any) -> None:
     port = await sandbox.clients_port()
     clients = [await sandbox.client(port.address) for _ in range(3)]
     stranger = await sandbox.stranger(port.address)

@@ -1,4 +1,4 @@
-"""Nonsense on the port for peers is closed, counted and seldom logged. Nothing of it is kept, and peers get through."""
+"""Tests of the peer port: garbage is rejected, counted and logged at a limited rate, and doesn't block peers."""
 
 import logging
 import tracemalloc
@@ -49,7 +49,7 @@ def packet(kind: int, body: bytes = b"") -> bytes:
         pytest.param(LENGTH.pack(9) + bytes([HELLO]) + MAGIC, id="magic-alone"),
     ],
 )
-async def test_what_is_no_handshake_is_closed_unanswered_and_counted(sandbox: Any, first: bytes) -> None:
+async def test_invalid_handshake_is_closed_without_reply_and_counted(sandbox: Any, first: bytes) -> None:
     transport = await sandbox.peers_port()
 
     stranger = await sandbox.stranger(transport.address, first)
@@ -60,7 +60,7 @@ async def test_what_is_no_handshake_is_closed_unanswered_and_counted(sandbox: An
 
 
 @pytest.mark.parametrize("length", [0, 1, HELLO_BYTES_MAX + 1, 2**31 - 1, 2**32 - 1])
-async def test_a_handshakes_length_is_checked_before_its_bytes_come(sandbox: Any, length: int) -> None:
+async def test_invalid_handshake_length_is_rejected_before_body_arrives(sandbox: Any, length: int) -> None:
     transport = await sandbox.peers_port()
 
     stranger = await sandbox.stranger(transport.address, LENGTH.pack(length))
@@ -83,7 +83,7 @@ async def test_a_handshake_may_come_byte_by_byte(sandbox: Any, until: Any) -> No
 
 
 @pytest.mark.parametrize("seen", [0, 3, 4, 5, 12, 13, 40])
-async def test_half_a_handshake_is_closed_after_its_deadline(sandbox: Any, until: Any, seen: int) -> None:
+async def test_incomplete_handshake_times_out(sandbox: Any, until: Any, seen: int) -> None:
     transport = await sandbox.peers_port()
     stranger = await sandbox.stranger(transport.address, encode_hello(sandbox.own("n2", target="n1"))[:seen])
     await until(lambda: transport.unidentified)
@@ -97,7 +97,7 @@ async def test_half_a_handshake_is_closed_after_its_deadline(sandbox: Any, until
 
 
 @pytest.mark.tcp_only
-async def test_a_handshake_cut_anywhere_leaves_nothing_behind(sandbox: Any, until: Any) -> None:
+async def test_handshake_truncated_at_any_byte_leaks_no_connection(sandbox: Any, until: Any) -> None:
     transport = await sandbox.peers_port()
     whole = encode_hello(sandbox.own("n2", target="n1"))
 
@@ -112,7 +112,7 @@ async def test_a_handshake_cut_anywhere_leaves_nothing_behind(sandbox: Any, unti
     assert not transport.accepted
 
 
-async def test_many_silent_connections_do_not_keep_a_peer_out(sandbox: Any, until: Any) -> None:
+async def test_silent_connections_do_not_block_peers(sandbox: Any, until: Any) -> None:
     transport = await sandbox.peers_port()
 
     for _ in range(500):
@@ -139,7 +139,7 @@ async def test_many_silent_connections_do_not_keep_a_peer_out(sandbox: Any, unti
         pytest.param({"limits": Limits(packet_bytes=-1)}, "packets of -1 bytes", id="absurd-limits"),
     ],
 )
-async def test_who_does_not_belong_here_is_told_why_and_both_sides_can_log_it(
+async def test_mismatched_handshake_is_refused_with_reason_and_logged_once(
     sandbox: Any, caplog: pytest.LogCaptureFixture, facts: dict[str, Any], named: str
 ) -> None:
     transport = await sandbox.peers_port()
@@ -165,7 +165,7 @@ async def test_who_does_not_belong_here_is_told_why_and_both_sides_can_log_it(
 
 
 @pytest.mark.parametrize("length", [0, PIECE_BYTES + 1, PACKET_BYTES, 2**31 - 1, 2**32 - 1])
-async def test_a_packets_length_is_checked_before_anything_is_stored(sandbox: Any, length: int) -> None:
+async def test_invalid_packet_length_is_rejected_before_buffering(sandbox: Any, length: int) -> None:
     transport = await sandbox.peers_port()
     peer = await sandbox.peer(transport.address)
 
@@ -180,7 +180,7 @@ async def test_a_packets_length_is_checked_before_anything_is_stored(sandbox: An
     assert peak_bytes < 500_000
 
 
-async def test_the_largest_length_costs_only_what_comes(sandbox: Any, until: Any) -> None:
+async def test_announced_packet_length_is_not_preallocated(sandbox: Any, until: Any) -> None:
     transport = await sandbox.peers_port()
     peers = [await sandbox.peer(transport.address)]
     tracemalloc.start()
@@ -211,9 +211,7 @@ async def test_the_largest_length_costs_only_what_comes(sandbox: Any, until: Any
         pytest.param(encode_hello(Hello("peer", 1, 1)), id="a-second-handshake"),
     ],
 )
-async def test_an_impossible_packet_ends_the_connection_and_a_new_one_works(
-    sandbox: Any, until: Any, data: bytes
-) -> None:
+async def test_malformed_packet_closes_connection_and_peer_can_reconnect(sandbox: Any, until: Any, data: bytes) -> None:
     transport = await sandbox.peers_port()
     peer = await sandbox.peer(transport.address)
 
@@ -227,7 +225,7 @@ async def test_an_impossible_packet_ends_the_connection_and_a_new_one_works(
     assert sandbox.heard.packets == [("n2", REQUEST_VOTE, b"next")]
 
 
-async def test_a_packet_in_pieces_arrives_whole_with_others_between(sandbox: Any, until: Any) -> None:
+async def test_fragmented_packet_is_reassembled_despite_interleaved_packets(sandbox: Any, until: Any) -> None:
     transport = await sandbox.peers_port()
     peer = await sandbox.peer(transport.address)
     body = bytes(range(256)) * 1000
@@ -264,7 +262,7 @@ async def test_garbage_is_logged_once_a_second_at_most(sandbox: Any, caplog: pyt
 # --- who counts as a peer -------------------------------------------------------------------------------------------
 
 
-async def test_signs_of_life_are_answered(sandbox: Any) -> None:
+async def test_keepalives_are_answered(sandbox: Any) -> None:
     transport = await sandbox.peers_port()
     peer = await sandbox.peer(transport.address)
 
@@ -273,7 +271,7 @@ async def test_signs_of_life_are_answered(sandbox: Any) -> None:
     assert await peer.read(3 * len(ALIVE_PACKET)) == ALIVE_PACKET * 3
 
 
-async def test_a_peer_without_a_sign_of_life_is_closed(sandbox: Any) -> None:
+async def test_peer_without_keepalives_is_disconnected(sandbox: Any) -> None:
     transport = await sandbox.peers_port()
     peer = await sandbox.peer(transport.address)
 
@@ -284,7 +282,7 @@ async def test_a_peer_without_a_sign_of_life_is_closed(sandbox: Any) -> None:
     assert not transport.accepted
 
 
-async def test_the_newest_connection_of_a_peer_wins(sandbox: Any, until: Any) -> None:
+async def test_new_connection_from_peer_replaces_the_old_one(sandbox: Any, until: Any) -> None:
     transport = await sandbox.peers_port()
     old = await sandbox.peer(transport.address)
 
@@ -297,7 +295,7 @@ async def test_the_newest_connection_of_a_peer_wins(sandbox: Any, until: Any) ->
     assert transport.statistics().replaced == 1
 
 
-async def test_a_peer_that_is_cut_off_gets_no_further_word_through_from_the_same_read(
+async def test_buffered_packets_of_removed_peer_are_dropped(
     sandbox: Any, until: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     transport = await sandbox.peers_port()
@@ -315,7 +313,7 @@ async def test_a_peer_that_is_cut_off_gets_no_further_word_through_from_the_same
     assert heard == [b"first"]
 
 
-async def test_a_peer_that_is_no_longer_listed_is_cut_off(sandbox: Any) -> None:
+async def test_removed_peer_is_disconnected(sandbox: Any) -> None:
     transport = await sandbox.peers_port({"n2": NOBODY, "n3": NOBODY})
     peer = await sandbox.peer(transport.address)
 

@@ -1,4 +1,4 @@
-"""Large requests take turns, so that none has to be refused and nobody waits for a client that is slow or gone."""
+"""Tests of backpressure for large requests: they are queued, not rejected, and a slow client blocks no other."""
 
 from typing import Any
 
@@ -12,12 +12,12 @@ ONE_AT_A_TIME = PortLimits(large_request_bytes=100_000)
 
 
 def numbers(sandbox: Any) -> list[int]:
-    """The requests that reached the node."""
+    """Return the numbers of the requests that reached the node."""
     return [request.number for _, request in sandbox.heard.requests]
 
 
 def put(client: Any, *packets: bytes) -> None:
-    """Send without waiting: the node may not read it yet."""
+    """Send without waiting, because the node may not read yet."""
     client.writer.write(b"".join(packets))
 
 
@@ -26,7 +26,7 @@ def answer(sandbox: Any, port: Any, number: int) -> None:
     port.reply(connection, encode_reply(number, OK, b"\xc0"))
 
 
-async def test_a_large_request_waits_unread_until_there_is_room_and_small_ones_pass(sandbox: Any, until: Any) -> None:
+async def test_large_request_waits_for_capacity_while_small_ones_pass(sandbox: Any, until: Any) -> None:
     port = await sandbox.clients_port(limits=ONE_AT_A_TIME)
     clients = [await sandbox.client(port.address) for _ in range(3)]
 
@@ -41,7 +41,7 @@ async def test_a_large_request_waits_unread_until_there_is_room_and_small_ones_p
     await until(lambda: numbers(sandbox) == [10, 12, 11])
 
 
-async def test_many_large_requests_of_one_connection_are_taken_one_after_another(sandbox: Any, until: Any) -> None:
+async def test_large_requests_of_one_connection_are_read_sequentially(sandbox: Any, until: Any) -> None:
     port = await sandbox.clients_port(limits=ONE_AT_A_TIME)
     client = await sandbox.client(port.address)
     put(client, *(encode_request(COMMAND, 1, number, LARGE) for number in range(1, 31)))
@@ -55,7 +55,7 @@ async def test_many_large_requests_of_one_connection_are_taken_one_after_another
     assert port.large.under_way == 0
 
 
-async def test_a_client_that_stalls_within_a_request_holds_up_nobody(sandbox: Any, until: Any) -> None:
+async def test_client_stalled_mid_request_does_not_block_others(sandbox: Any, until: Any) -> None:
     port = await sandbox.clients_port(limits=ONE_AT_A_TIME)
     stalled, other = await sandbox.client(port.address), await sandbox.client(port.address)
     put(stalled, encode_request(COMMAND, 1, 1, LARGE)[:1000])
@@ -69,7 +69,7 @@ async def test_a_client_that_stalls_within_a_request_holds_up_nobody(sandbox: An
     await until(lambda: numbers(sandbox) == [2])
 
 
-async def test_clients_that_leave_give_their_room_back(sandbox: Any, until: Any) -> None:
+async def test_disconnected_client_releases_its_capacity(sandbox: Any, until: Any) -> None:
     port = await sandbox.clients_port(limits=ONE_AT_A_TIME)
     clients = [await sandbox.client(port.address) for _ in range(3)]
     put(clients[0], encode_request(COMMAND, 1, 1, LARGE))
@@ -85,7 +85,7 @@ async def test_clients_that_leave_give_their_room_back(sandbox: Any, until: Any)
     assert port.large.under_way == 0
 
 
-async def test_a_client_whose_request_waits_gets_signs_of_life(sandbox: Any, until: Any) -> None:
+async def test_client_with_pending_large_request_gets_keepalives(sandbox: Any, until: Any) -> None:
     """Without them it would look for another leader, and send everything again."""
     port = await sandbox.clients_port(limits=ONE_AT_A_TIME)
     client = await sandbox.client(port.address)
@@ -98,7 +98,7 @@ async def test_a_client_whose_request_waits_gets_signs_of_life(sandbox: Any, unt
     assert (number, status) == (0, OK)
 
 
-async def test_the_node_takes_a_turn_before_more_is_read_of_large_requests(sandbox: Any, until: Any) -> None:
+async def test_reading_large_requests_yields_to_the_event_loop(sandbox: Any, until: Any) -> None:
     port = await sandbox.clients_port()
     clients = [await sandbox.client(port.address) for _ in range(2)]
     packets = [encode_request(COMMAND, 1, number, LARGE) for number in (1, 2)]

@@ -1,4 +1,4 @@
-"""A name server that gives no answer holds up one name only, and every address of a name is tried."""
+"""Tests of DNS lookups: a hung lookup delays only its own name, and every address of a name is tried."""
 
 import asyncio
 import socket
@@ -28,7 +28,7 @@ async def connect(address: str, *, timeout: float = 60.0) -> Any:
 # --- names ----------------------------------------------------------------------------------------------------------
 
 
-async def test_callers_of_one_name_share_one_lookup(name_server: Any, until: Any) -> None:
+async def test_concurrent_lookups_of_one_name_are_shared(name_server: Any, until: Any) -> None:
     names = Names()
     name_server.silent.add("n3.test")
 
@@ -41,7 +41,7 @@ async def test_callers_of_one_name_share_one_lookup(name_server: Any, until: Any
     assert all(isinstance(answer, socket.gaierror) for answer in answers)
 
 
-async def test_addresses_found_last_serve_while_the_name_server_is_silent(name_server: Any) -> None:
+async def test_cached_addresses_are_used_while_dns_hangs(name_server: Any) -> None:
     names = Names()
     name_server.addresses["n1.test"] = ["127.0.0.1"]
     await names.find("n1.test")
@@ -51,7 +51,7 @@ async def test_addresses_found_last_serve_while_the_name_server_is_silent(name_s
     assert names.is_waiting("n1.test")
 
 
-async def test_a_name_server_in_trouble_forgets_no_name_and_one_that_denies_it_does(
+async def test_cached_addresses_survive_temporary_dns_errors_but_not_nxdomain(
     name_server: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("aegis_replication.transport.names.FALLBACK_SECONDS", 60.0)
@@ -70,7 +70,7 @@ async def test_a_name_server_in_trouble_forgets_no_name_and_one_that_denies_it_d
         await names.find("n1.test")
 
 
-async def test_lookups_at_a_time_are_bounded(name_server: Any, until: Any) -> None:
+async def test_concurrent_lookups_are_limited(name_server: Any, until: Any) -> None:
     names = Names()
     hosts = [f"n{number}.test" for number in range(LOOKUPS_MAX)]
     name_server.silent.update(hosts)
@@ -84,7 +84,7 @@ async def test_lookups_at_a_time_are_bounded(name_server: Any, until: Any) -> No
     await asyncio.gather(*callers, return_exceptions=True)
 
 
-async def test_a_forked_process_looks_names_up_again(name_server: Any, until: Any) -> None:
+async def test_pending_lookup_is_restarted_after_fork(name_server: Any, until: Any) -> None:
     names = Names()
     name_server.silent.add("n1.test")
     caller = asyncio.ensure_future(names.find("n1.test"))
@@ -98,7 +98,7 @@ async def test_a_forked_process_looks_names_up_again(name_server: Any, until: An
     caller.cancel()
 
 
-async def test_a_client_and_its_timeout_wait_for_no_lookup(name_server: Any, until: Any) -> None:
+async def test_connect_timeout_covers_hung_dns_lookup(name_server: Any, until: Any) -> None:
     name_server.silent.add("n3.test")
     await until(lambda: not NAMES.is_waiting("n3.test"))  # the lookup of an earlier test would be shared
 
@@ -106,14 +106,12 @@ async def test_a_client_and_its_timeout_wait_for_no_lookup(name_server: Any, unt
         await connect("n3.test:7480", timeout=0.05)
 
 
-async def test_a_name_that_cannot_be_one_is_unavailable_not_a_failure() -> None:
+async def test_invalid_host_name_raises_unavailable() -> None:
     with pytest.raises(Unavailable, match="is not a valid host name"):
         await connect(f"{'a' * 63}.{'ü' * 63}.test:7480")
 
 
-async def test_peers_reach_each_other_while_the_name_of_a_third_hangs(
-    name_server: Any, sandbox: Any, until: Any
-) -> None:
+async def test_hung_dns_lookups_do_not_block_other_peers(name_server: Any, sandbox: Any, until: Any) -> None:
     silent = {f"n{number}": f"n{number}.test:1" for number in range(3, 13)}  # more than a loop has threads
     name_server.silent.update(f"n{number}.test" for number in range(3, 13))
     name_server.addresses["n2.test"] = ["127.0.0.1"]
@@ -135,7 +133,7 @@ class Connection:
         self.is_closed = True
 
 
-async def test_an_address_without_an_answer_does_not_keep_the_next_one_from_being_tried() -> None:
+async def test_next_address_is_tried_while_first_connect_hangs() -> None:
     async def connect_to(address: str, port: int) -> Connection:
         if address == "silent":
             await asyncio.Event().wait()
@@ -144,7 +142,7 @@ async def test_an_address_without_an_answer_does_not_keep_the_next_one_from_bein
     assert (await first_connected(["silent", "good"], 1, connect_to)).address == "good"
 
 
-async def test_the_connection_that_comes_second_is_closed() -> None:
+async def test_losing_parallel_connection_is_closed() -> None:
     made: list[Connection] = []
     both = asyncio.Event()
 
@@ -161,7 +159,7 @@ async def test_the_connection_that_comes_second_is_closed() -> None:
     assert [connection.is_closed for connection in made] == [connection is not winner for connection in made]
 
 
-async def test_of_several_errors_the_one_that_may_pass_is_told() -> None:
+async def test_transient_error_is_raised_when_all_addresses_fail() -> None:
     async def connect_to(address: str, port: int) -> Connection:
         raise Refused("another cluster") if address == "wrong" else ConnectionRefusedError("nobody there")
 
@@ -169,7 +167,7 @@ async def test_of_several_errors_the_one_that_may_pass_is_told() -> None:
         await first_connected(["wrong", "down"], 1, connect_to)
 
 
-async def test_a_client_gets_past_a_stranger_at_the_first_address(name_server: Any, sandbox: Any) -> None:
+async def test_client_skips_foreign_server_at_first_address(name_server: Any, sandbox: Any) -> None:
     port = await sandbox.clients_port()
     stranger = await listen(asyncio.Protocol, f"127.0.0.2:{port_of(port.address)}", what="stranger", backlog=1)
     name_server.addresses["n1.test"] = ["127.0.0.2", "127.0.0.1"]
@@ -181,9 +179,7 @@ async def test_a_client_gets_past_a_stranger_at_the_first_address(name_server: A
     stranger.close()
 
 
-async def test_a_peer_is_found_behind_a_stranger_at_the_first_address(
-    name_server: Any, sandbox: Any, until: Any
-) -> None:
+async def test_peer_skips_foreign_server_at_first_address(name_server: Any, sandbox: Any, until: Any) -> None:
     class Closing(asyncio.Protocol):
         def connection_made(self, transport: Any) -> None:
             transport.abort()
@@ -201,7 +197,7 @@ async def test_a_peer_is_found_behind_a_stranger_at_the_first_address(
 # --- listening ------------------------------------------------------------------------------------------------------
 
 
-async def test_an_address_that_is_taken_is_a_config_error_that_says_so() -> None:
+async def test_address_in_use_raises_config_error() -> None:
     port = await listen(asyncio.Protocol, "127.0.0.1:0", what="peer address", backlog=1)
 
     with pytest.raises(ConfigError, match=rf"= '{port.address}': cannot listen there \(Address already in use"):
@@ -210,7 +206,7 @@ async def test_an_address_that_is_taken_is_a_config_error_that_says_so() -> None
     port.close()
 
 
-async def test_a_name_is_listened_at_on_each_address_that_this_machine_has(name_server: Any) -> None:
+async def test_listen_binds_every_local_address_of_a_name(name_server: Any) -> None:
     name_server.addresses["n1.test"] = ["192.0.2.1", "127.0.0.1", "127.0.0.2"]  # the first is nowhere
 
     port = await listen(asyncio.Protocol, "n1.test:0", what="peer address", backlog=1)
@@ -221,14 +217,14 @@ async def test_a_name_is_listened_at_on_each_address_that_this_machine_has(name_
     port.close()
 
 
-async def test_a_name_of_other_machines_is_a_config_error(name_server: Any) -> None:
+async def test_listening_on_non_local_name_raises_config_error(name_server: Any) -> None:
     name_server.addresses["n1.test"] = ["192.0.2.1"]
 
     with pytest.raises(ConfigError, match=r"peer address = 'n1\.test:0'.*give an address of this machine"):
         await take_port("n1.test:0", what="peer address")
 
 
-async def test_a_port_that_was_taken_is_refused_to_callers_until_it_serves() -> None:
+async def test_reserved_port_refuses_connections_until_it_serves() -> None:
     port = await take_port("127.0.0.1:0", what="peer address")
 
     with pytest.raises(ConnectionRefusedError):

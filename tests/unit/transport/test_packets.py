@@ -1,4 +1,4 @@
-"""What comes on a connection is cut into the same packets wherever a read ends."""
+"""Tests of PacketBuffer, which splits a byte stream into packets."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -8,7 +8,7 @@ from aegis_replication.transport.packets import PacketBuffer
 
 
 @given(stream=st.lists(st.binary(min_size=1, max_size=40), max_size=20), data=st.data())
-def test_packets_come_out_whole_wherever_reads_end(stream: list[bytes], data: st.DataObject) -> None:
+def test_packet_framing_is_independent_of_read_boundaries(stream: list[bytes], data: st.DataObject) -> None:
     wire = b"".join(LENGTH.pack(len(packet)) + packet for packet in stream)
     buffer, packets = PacketBuffer(), []
 

@@ -1,4 +1,4 @@
-"""Strangers and clients leave room for peers, and requests without values are small."""
+"""Tests that unidentified connections and clients leave capacity for peers, and of the limit for small requests."""
 
 from unittest.mock import Mock
 
@@ -11,7 +11,7 @@ from aegis_replication.transport.accepted_client import SMALL_REQUEST_BYTES, Acc
 from aegis_replication.transport.tcp_peers import UNIDENTIFIED_MAX
 
 
-async def test_a_flood_from_one_address_pushes_out_only_its_own_connections(sandbox):
+async def test_connection_flood_evicts_only_connections_from_same_address(sandbox):
     port, peer = await sandbox.peers_port({}), Mock(remote="peer")
     flood = [Mock(remote="flood") for _ in range(UNIDENTIFIED_MAX)]
 
@@ -21,7 +21,7 @@ async def test_a_flood_from_one_address_pushes_out_only_its_own_connections(sand
     assert [each for each in (peer, *flood) if each.abort.called] == flood[:1]
 
 
-async def test_full_ports_leave_descriptors_for_peers_and_the_log(sandbox, monkeypatch):
+async def test_connection_limits_reserve_descriptors_for_peers_and_log(sandbox, monkeypatch):
     monkeypatch.setattr(tcp_clients, "descriptors_max", lambda: 1024)
     port, http = await sandbox.clients_port(), HttpLimits()
 
@@ -34,7 +34,7 @@ async def test_full_ports_leave_descriptors_for_peers_and_the_log(sandbox, monke
 
 
 @pytest.mark.parametrize(("kind", "cut"), [(wire.STATUS, 0), (wire.LOGIN, 4), (wire.ACCESS, 10)])
-async def test_a_request_without_values_is_refused_by_its_head_when_it_is_large(sandbox, kind, cut):
+async def test_oversized_control_request_is_rejected_from_its_header(sandbox, kind, cut):
     port = await sandbox.clients_port()
     port.own = sandbox.own(role="client", limits=wire.Limits())
     client = await sandbox.client(port.address)

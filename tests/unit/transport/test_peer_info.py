@@ -1,4 +1,4 @@
-"""What a node says of itself reaches its peers whole, by the handshake's bytes."""
+"""Tests that PeerInfo reaches other nodes unchanged in the handshake."""
 
 from typing import Any
 
@@ -38,14 +38,14 @@ def received(hello: Any) -> PeerInfo:
     return read_peer_info(decode_hello(packet[LENGTH.size], packet[LENGTH.size + 1 :]))
 
 
-def test_each_field_of_an_introduction_is_in_the_handshake() -> None:
+def test_every_peer_info_field_round_trips_through_handshake() -> None:
     peer_info = PeerInfo(**SAID)
 
     assert received(own_hello("c", "n1", peer_info, Limits())) == peer_info
 
 
-def test_a_later_introduction_takes_the_place_of_the_first_but_for_the_commands() -> None:
-    """A transport leaves out commands that find no room: they must not come back."""
+def test_updating_peer_info_replaces_all_fields_except_commands() -> None:
+    """A transport omits commands that don't fit into the handshake. An update must not add them again."""
     first = own_hello("c", "n1", PeerInfo(), Limits())
 
     later = with_peer_info(first, PeerInfo(**SAID))
@@ -53,6 +53,6 @@ def test_a_later_introduction_takes_the_place_of_the_first_but_for_the_commands(
     assert received(later) == PeerInfo(**{**SAID, "commands": b""})
 
 
-def test_a_cluster_name_that_fits_no_handshake_is_refused_at_once() -> None:
+def test_cluster_name_too_long_for_handshake_raises_config_error() -> None:
     with pytest.raises(ConfigError, match="cluster"):
         fit_hello(Hello("peer", 1, 1, cluster="c" * 4000))

@@ -1,4 +1,4 @@
-"""A link finds its peer again, notices when it is dead, and keeps what waits for it within bounds."""
+"""Tests of outgoing peer links: reconnection, keepalives and bounded send queues."""
 
 import asyncio
 import logging
@@ -26,7 +26,7 @@ def packet(kind: int, body: bytes = b"") -> bytes:
 
 
 class Script:
-    """A hostile or unlucky n2: answers the handshake as told, then does as told."""
+    """A scripted peer n2 that sends a given handshake reply and then behaves as configured."""
 
     def __init__(self, sandbox: Any, answer: bytes | None = None, *, read: bool = True, alive: bool = False) -> None:
         self.answer = encode_hello(sandbox.own("n2")) if answer is None else answer
@@ -51,7 +51,7 @@ class Script:
             self.open -= 1
 
 
-def test_backoff_doubles_from_20_ms_to_a_second_and_is_spread() -> None:
+def test_backoff_doubles_from_20_ms_to_1_s_with_jitter() -> None:
     backoff = Backoff(Random(3))
 
     waits = [backoff.next_seconds() for _ in range(200)]
@@ -63,7 +63,7 @@ def test_backoff_doubles_from_20_ms_to_a_second_and_is_spread() -> None:
     assert backoff.next_seconds() <= 1.5 * BACKOFF_FIRST_SECONDS
 
 
-async def test_a_peer_is_dialed_again_until_it_is_there(sandbox: Any, until: Any) -> None:
+async def test_peer_is_redialed_until_it_answers(sandbox: Any, until: Any) -> None:
     script = Script(sandbox)
     refusing = await sandbox.server(lambda stranger: asyncio.sleep(0))
     transport = await sandbox.peers_port({"n2": refusing})
@@ -76,7 +76,7 @@ async def test_a_peer_is_dialed_again_until_it_is_there(sandbox: Any, until: Any
     assert script.calls[0].client_address == "127.0.0.1:7777"
 
 
-async def test_a_peer_is_found_where_the_cluster_says_or_where_this_start_said(sandbox: Any, until: Any) -> None:
+async def test_peer_is_dialed_at_both_replicated_and_configured_address(sandbox: Any, until: Any) -> None:
     """Either may be out of date: peers move while a node's own settings stay, or all move at once."""
     script = Script(sandbox)
     here, gone = await sandbox.server(script), NOBODY
@@ -91,7 +91,7 @@ async def test_a_peer_is_found_where_the_cluster_says_or_where_this_start_said(s
         await until(lambda: transport.connected() == {"n2"})  # noqa: B023
 
 
-async def test_a_peer_that_says_where_it_is_now_is_not_dialed_anew_there(sandbox: Any, until: Any) -> None:
+async def test_address_update_to_current_address_keeps_the_connection(sandbox: Any, until: Any) -> None:
     script = Script(sandbox)
     here = await sandbox.server(script)
     transport = await sandbox.peers_port({"n2": here})
@@ -105,7 +105,7 @@ async def test_a_peer_that_says_where_it_is_now_is_not_dialed_anew_there(sandbox
     assert len(script.calls) == calls
 
 
-async def test_a_peer_that_drops_every_connection_is_not_dialed_in_a_rush(
+async def test_peer_that_drops_connections_is_redialed_with_backoff(
     sandbox: Any, until: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tcp_links, "BACKOFF_MAX_SECONDS", 0.16)
@@ -117,7 +117,7 @@ async def test_a_peer_that_drops_every_connection_is_not_dialed_in_a_rush(
     assert len(sandbox.heard.up) >= 3
 
 
-async def test_the_round_trip_of_each_answered_sign_of_life_is_measured(sandbox: Any, until: Any) -> None:
+async def test_keepalive_round_trips_are_measured(sandbox: Any, until: Any) -> None:
     answering = await sandbox.peers_port({"n1": NOBODY}, own=sandbox.own("n2"))
     silent = Script(sandbox, encode_hello(sandbox.own("n3")))
     addresses = {"n2": answering.address, "n3": await sandbox.server(silent)}
@@ -131,7 +131,7 @@ async def test_the_round_trip_of_each_answered_sign_of_life_is_measured(sandbox:
     assert transport.statistics().round_trips["n3"].count == 0
 
 
-async def test_a_dial_that_was_asked_for_starts_the_backoff_anew(sandbox: Any, until: Any) -> None:
+async def test_retry_now_resets_the_backoff(sandbox: Any, until: Any) -> None:
     transport = await sandbox.peers_port({"n2": NOBODY})
     link = transport._links["n2"]
     await until(lambda: link._backoff._seconds == BACKOFF_MAX_SECONDS)
@@ -140,7 +140,7 @@ async def test_a_dial_that_was_asked_for_starts_the_backoff_anew(sandbox: Any, u
     await until(lambda: link._backoff._seconds == 2 * BACKOFF_FIRST_SECONDS)
 
 
-async def test_an_inbound_connection_of_a_peer_ends_the_wait_before_the_next_dial(
+async def test_inbound_connection_triggers_immediate_redial(
     sandbox: Any, until: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tcp_links, "BACKOFF_FIRST_SECONDS", 3600.0)
@@ -157,7 +157,7 @@ async def test_an_inbound_connection_of_a_peer_ends_the_wait_before_the_next_dia
     await second.stop()
 
 
-async def test_a_new_incarnation_of_a_peer_replaces_the_link_to_the_old_one(sandbox: Any, until: Any) -> None:
+async def test_new_peer_incarnation_replaces_existing_link(sandbox: Any, until: Any) -> None:
     script = Script(sandbox, alive=True)
     transport = await sandbox.peers_port({"n2": await sandbox.server(script)})
     await until(lambda: transport.connected() == {"n2"})
@@ -180,7 +180,7 @@ async def test_a_new_incarnation_of_a_peer_replaces_the_link_to_the_old_one(sand
         pytest.param({"refusal": "go\naway"}, "refused this node: 'go\\naway'", id="a-refusal"),
     ],
 )
-async def test_who_answers_wrongly_is_given_up_with_one_line_and_tried_again(
+async def test_mismatched_handshake_reply_is_logged_once_and_retried(
     sandbox: Any, until: Any, caplog: pytest.LogCaptureFixture, answer: dict[str, Any], named: str
 ) -> None:
     caplog.set_level(logging.INFO, "aegis_replication.transport")
@@ -202,7 +202,7 @@ async def test_who_answers_wrongly_is_given_up_with_one_line_and_tried_again(
         pytest.param(b"", id="silence-then-end"),
     ],
 )
-async def test_who_answers_no_handshake_is_given_up(sandbox: Any, until: Any, answer: bytes) -> None:
+async def test_invalid_handshake_reply_closes_the_link(sandbox: Any, until: Any, answer: bytes) -> None:
     async def serve(stranger: Any) -> None:
         await stranger.hello()
         await stranger.send(answer)
@@ -220,7 +220,7 @@ async def test_who_answers_no_handshake_is_given_up(sandbox: Any, until: Any, an
     [packet(REQUEST_VOTE, b"x"), LENGTH.pack(2), LENGTH.pack(0), packet(APPEND)],
     ids=["a-vote", "a-length", "length-0", "another-kind"],
 )
-async def test_only_signs_of_life_may_come_back_on_a_link(
+async def test_outgoing_link_closes_on_any_reply_except_keepalive(
     sandbox: Any, until: Any, caplog: pytest.LogCaptureFixture, extra: bytes
 ) -> None:
     caplog.set_level(logging.INFO, "aegis_replication.transport")
@@ -234,7 +234,7 @@ async def test_only_signs_of_life_may_come_back_on_a_link(
     assert "no keepalive" not in lost, "given up for its silence, not for its nonsense"
 
 
-async def test_bytes_that_come_after_a_link_was_given_up_do_not_revive_it(sandbox: Any, until: Any) -> None:
+async def test_late_data_does_not_revive_closed_link(sandbox: Any, until: Any) -> None:
     transport = await sandbox.peers_port({"n2": await sandbox.server(Script(sandbox, b""))})
     link = transport._links["n2"]
     await until(lambda: link._connection)
@@ -247,9 +247,7 @@ async def test_bytes_that_come_after_a_link_was_given_up_do_not_revive_it(sandbo
     assert sandbox.heard.up == []
 
 
-async def test_a_link_without_a_sign_of_life_is_given_up_and_another_peer_is_not_affected(
-    sandbox: Any, until: Any
-) -> None:
+async def test_silent_link_is_closed_without_affecting_other_peers(sandbox: Any, until: Any) -> None:
     hole, living = Script(sandbox), Script(sandbox, encode_hello(sandbox.own("n3")), alive=True)
     transport = await sandbox.peers_port({"n2": await sandbox.server(hole), "n3": await sandbox.server(living)})
     await until(lambda: transport.connected() == {"n2", "n3"})
@@ -264,7 +262,7 @@ async def test_a_link_without_a_sign_of_life_is_given_up_and_another_peer_is_not
     await until(lambda: len(hole.calls) == 2)
 
 
-async def test_what_waits_for_a_black_hole_is_bounded_and_others_get_their_packets(sandbox: Any, until: Any) -> None:
+async def test_stalled_peer_has_bounded_queue_and_does_not_block_others(sandbox: Any, until: Any) -> None:
     hole, living = Script(sandbox, read=False), Script(sandbox, encode_hello(sandbox.own("n3")))
     transport = await sandbox.peers_port(
         {"n2": await sandbox.server(hole), "n3": await sandbox.server(living)}, queue_bytes=2_000_000
@@ -284,7 +282,7 @@ async def test_what_waits_for_a_black_hole_is_bounded_and_others_get_their_packe
     assert statistics.dropped_full["n3"] == 0
 
 
-async def test_a_packet_is_the_systems_when_send_returns(sandbox: Any, until: Any) -> None:
+async def test_send_hands_packet_to_kernel_before_returning(sandbox: Any, until: Any) -> None:
     """A flush that blocks the loop may follow at once: the packet must be on its way by then."""
     script = Script(sandbox)
     transport = await sandbox.peers_port({"n2": await sandbox.server(script)})
@@ -296,7 +294,7 @@ async def test_a_packet_is_the_systems_when_send_returns(sandbox: Any, until: An
         assert transport._links["n2"]._connection.transport.get_write_buffer_size() == 0
 
 
-async def test_a_peer_that_is_no_longer_listed_is_reported_down_and_not_dialed_again(sandbox: Any, until: Any) -> None:
+async def test_removed_peer_is_reported_down_and_not_redialed(sandbox: Any, until: Any) -> None:
     script = Script(sandbox)
     transport = await sandbox.peers_port({"n2": await sandbox.server(script)})
     await until(lambda: transport.connected() == {"n2"})
@@ -311,7 +309,7 @@ async def test_a_peer_that_is_no_longer_listed_is_reported_down_and_not_dialed_a
     assert script.received == b""
 
 
-async def test_what_waits_is_thrown_away_with_the_connection(sandbox: Any, until: Any) -> None:
+async def test_send_queue_is_discarded_on_disconnect(sandbox: Any, until: Any) -> None:
     hole = Script(sandbox, read=False)
     transport = await sandbox.peers_port({"n2": await sandbox.server(hole)}, queue_bytes=20_000_000)
     await until(lambda: transport.connected() == {"n2"})
@@ -331,7 +329,7 @@ async def test_what_waits_is_thrown_away_with_the_connection(sandbox: Any, until
     assert transport.statistics().queued_bytes["n2"] == 0
 
 
-async def test_urgent_packets_go_between_the_pieces_of_a_large_one(sandbox: Any, until: Any) -> None:
+async def test_urgent_packets_are_sent_between_fragments_of_large_packet(sandbox: Any, until: Any) -> None:
     script = Script(sandbox)
     script.read = False
     gate = asyncio.Event()
@@ -365,7 +363,7 @@ def kinds_of(stream: bytes) -> list[int]:
     return kinds
 
 
-async def test_a_packet_above_the_peers_limit_is_dropped_and_said_once(
+async def test_oversized_packet_is_dropped_and_logged_once(
     sandbox: Any, until: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     script = Script(sandbox)
@@ -379,7 +377,7 @@ async def test_a_packet_above_the_peers_limit_is_dropped_and_said_once(
     assert len([record for record in caplog.records if "1,000,000" in record.message]) == 1
 
 
-async def test_stop_ends_everything_even_towards_a_black_hole(sandbox: Any, until: Any) -> None:
+async def test_stop_completes_despite_stalled_peer(sandbox: Any, until: Any) -> None:
     hole = Script(sandbox, read=False)
     transport = await sandbox.peers_port({"n2": await sandbox.server(hole)})
     await until(lambda: transport.connected() == {"n2"})
@@ -394,6 +392,6 @@ async def test_stop_ends_everything_even_towards_a_black_hole(sandbox: Any, unti
 
 
 @pytest.mark.parametrize("address", ["", "n2", "n2:", ":7001", "n2:0", "n2:65536", "n2:7001x", "::1:7001", "n2:٣"])
-async def test_a_peers_address_that_is_none_is_refused_by_name(sandbox: Any, address: str) -> None:
+async def test_invalid_peer_address_error_names_the_peer(sandbox: Any, address: str) -> None:
     with pytest.raises(ConfigError, match="address of peer n2"):
         await sandbox.peers_port({"n2": address})

@@ -1,4 +1,4 @@
-"""The transport asks the node, in both directions, whether a peer gets a connection, and does as the node says."""
+"""Tests of peer admission: the transport lets the node accept or refuse each inbound and outbound connection."""
 
 from typing import Any
 
@@ -18,7 +18,7 @@ from tests.support.free_ports import NOBODY
 
 @pytest.fixture
 def judge(sandbox: Any, monkeypatch: pytest.MonkeyPatch) -> list[Hello]:
-    """The node's word on each handshake: directory 13 is refused, everybody else is welcome."""
+    """Make the node refuse handshakes with incarnation 13 and accept all others."""
     asked: list[Hello] = []
 
     def judge_peer(hello: Hello) -> str:
@@ -29,7 +29,7 @@ def judge(sandbox: Any, monkeypatch: pytest.MonkeyPatch) -> list[Hello]:
     return asked
 
 
-async def test_a_caller_that_the_node_refuses_is_told_its_words(sandbox: Any, judge: list[Hello]) -> None:
+async def test_refused_peer_receives_the_reason(sandbox: Any, judge: list[Hello]) -> None:
     transport = await sandbox.peers_port()
 
     stranger = await sandbox.stranger(transport.address, encode_hello(sandbox.own("n2", target="n1", incarnation=13)))
@@ -39,7 +39,7 @@ async def test_a_caller_that_the_node_refuses_is_told_its_words(sandbox: Any, ju
     assert transport.statistics().refused == 1
 
 
-async def test_a_node_that_is_called_and_refuses_the_answer_hangs_up(
+async def test_outgoing_connection_is_closed_if_node_rejects_the_peer(
     sandbox: Any, judge: list[Hello], until: Any
 ) -> None:
     async def serve(caller: Any) -> None:
@@ -54,7 +54,7 @@ async def test_a_node_that_is_called_and_refuses_the_answer_hangs_up(
     assert sandbox.heard.up == []
 
 
-async def test_a_guest_that_nobody_listed_is_let_in_if_the_node_says_so(
+async def test_unlisted_peer_is_admitted_if_node_accepts_it(
     sandbox: Any, judge: list[Hello], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     met: list[Hello] = []
@@ -70,10 +70,8 @@ async def test_a_guest_that_nobody_listed_is_let_in_if_the_node_says_so(
     stranger.close()
 
 
-async def test_who_was_let_in_is_cut_off_when_what_is_known_now_speaks_against_it(
-    sandbox: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A voter on a new disk once reached a replica that learned of its old one later, and helped to elect it."""
+async def test_set_peers_disconnects_peer_that_node_now_rejects(sandbox: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a voter on a new disk could help to elect a replica that learns of its old incarnation only later."""
     transport = await sandbox.peers_port()
     stranger = await sandbox.peer(transport.address, incarnation=13)
 
@@ -84,8 +82,8 @@ async def test_who_was_let_in_is_cut_off_when_what_is_known_now_speaks_against_i
     assert transport.accepted == {}
 
 
-async def test_a_second_process_of_a_node_is_refused_while_the_first_lives(sandbox: Any) -> None:
-    """Somebody started a copy of its directory: both would acknowledge, and each forget what the other one did."""
+async def test_duplicate_process_of_a_connected_node_is_refused(sandbox: Any) -> None:
+    """With two processes on copies of one directory, each would lose the writes that the other acknowledged."""
     transport = await sandbox.peers_port()
     first = await sandbox.peer(transport.address, process=1, peer_address=NOBODY)
 
@@ -104,7 +102,7 @@ async def test_a_second_process_of_a_node_is_refused_while_the_first_lives(sandb
         stranger.close()
 
 
-async def test_what_a_node_says_of_itself_now_is_in_its_next_handshake(sandbox: Any) -> None:
+async def test_updated_peer_info_appears_in_next_handshake(sandbox: Any) -> None:
     transport = await sandbox.peers_port()
     assert read_peer_info(await answered(sandbox, transport)).configuration == NOTHING
 
@@ -119,8 +117,8 @@ async def answered(sandbox: Any, transport: Any) -> Hello:
 
 
 @pytest.mark.parametrize("address", ["nowhere", "h:0", "::1:7", "h:70000", "a..b:7", f"{'a' * 64}.test:7"])
-async def test_an_address_that_makes_no_sense_ends_nobody(sandbox: Any, address: str) -> None:
-    """What one member says of itself reaches all the others by the log."""
+async def test_invalid_peer_address_in_set_peers_is_tolerated(sandbox: Any, address: str) -> None:
+    """The address that one member advertises reaches all others through the log."""
     transport = await sandbox.peers_port()
 
     transport.set_peers({"n2": NOBODY, "n3": address})
@@ -130,7 +128,7 @@ async def test_an_address_that_makes_no_sense_ends_nobody(sandbox: Any, address:
     assert not (await stranger.hello()).refusal
 
 
-async def test_one_whose_address_is_not_known_may_call(sandbox: Any) -> None:
+async def test_peer_with_unknown_address_can_connect(sandbox: Any) -> None:
     transport = await sandbox.peers_port()
 
     transport.set_peers({"n3": ""})

@@ -1,4 +1,4 @@
-"""Log lines that others can cause are rare and printable."""
+"""Tests of Reporter: log lines that remote callers can cause are rate-limited and printable."""
 
 import logging
 
@@ -7,7 +7,7 @@ import pytest
 from aegis_replication.transport.reporting import Reporter, quoted
 
 
-def test_text_of_strangers_is_escaped_and_cut() -> None:
+def test_untrusted_text_is_escaped_and_truncated() -> None:
     assert quoted("\x1b[2J\n" + "x" * 100) == repr("\x1b[2J\n" + "x" * 59) + "..."
     assert quoted("grün\u202e").isascii()
 
@@ -24,7 +24,7 @@ def clock() -> Clock:
     return Clock()
 
 
-def test_an_unchanged_trouble_is_said_once_a_minute(clock: Clock, caplog: pytest.LogCaptureFixture) -> None:
+def test_repeated_problem_is_logged_once_a_minute(clock: Clock, caplog: pytest.LogCaptureFixture) -> None:
     reporter = Reporter("node=n1", clock)
 
     for _ in range(119):
@@ -34,7 +34,7 @@ def test_an_unchanged_trouble_is_said_once_a_minute(clock: Clock, caplog: pytest
     assert [record.message for record in caplog.records] == ["node=n1: unreachable"] * 2
 
 
-def test_a_trouble_that_ended_is_news_when_it_comes_back(clock: Clock, caplog: pytest.LogCaptureFixture) -> None:
+def test_resolved_problem_is_logged_again_when_it_recurs(clock: Clock, caplog: pytest.LogCaptureFixture) -> None:
     reporter = Reporter("node=n1", clock)
 
     reporter.log_change("n2", "unreachable")
@@ -45,7 +45,7 @@ def test_a_trouble_that_ended_is_news_when_it_comes_back(clock: Clock, caplog: p
     assert len(caplog.records) == 3
 
 
-def test_changing_troubles_are_said_once_a_second_with_the_count_of_the_others(
+def test_varying_messages_are_logged_once_a_second_with_suppressed_count(
     clock: Clock, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, "aegis_replication.transport")

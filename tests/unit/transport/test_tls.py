@@ -1,4 +1,4 @@
-"""TLS on the ports: who gets a connection, what a reload changes, and the limits of handshakes."""
+"""Tests of TLS on the client and peer ports: authentication, modes and handshake limits."""
 
 import asyncio
 import socket
@@ -46,7 +46,7 @@ async def dial(sandbox):
 
 
 async def port_with(sandbox, tls, node="n1", **options):
-    """Return the port for clients of n1, whose deadlines pass only when the test says so."""
+    """Return the client port of n1, whose deadlines expire only when the test advances them."""
     port = await sandbox.clients_port(credentials=load_credentials(tls, node), **options)
     port._timer.cancel()
     return port
@@ -58,7 +58,7 @@ async def link(sandbox, caller, called, *, certified_as="n2"):
     return await sandbox.peers_port({"n2": second.address}, credentials=load_credentials(caller, "n1")), second
 
 
-async def test_requests_and_replies_of_any_size_arrive_and_the_port_knows_from_whom(sandbox, certs, dial, until):
+async def test_mutual_tls_carries_any_message_size_and_identifies_client(sandbox, certs, dial, until):
     port, replies = await port_with(sandbox, certs.good("node", "n1")), []
     connection = await dial(port, certs.good("client", "alice"), replies.extend)
     bodies = [Random(size).randbytes(size) for size in (0, 1, 16_367, 16_384, 65_519, 99_000)] * 20
@@ -74,7 +74,7 @@ async def test_requests_and_replies_of_any_size_arrive_and_the_port_knows_from_w
     assert port.connections[1].certified == Certified("alice", "client")
 
 
-async def test_a_stranger_is_told_nothing_of_the_node(sandbox, certs):
+async def test_plaintext_caller_learns_nothing_about_the_node(sandbox, certs):
     credentials = Credentials(certs.good("node", "n1"), "n1")
     ports = [await port_with(sandbox, credentials.tls), await sandbox.peers_port({}, credentials=credentials)]
 
@@ -95,7 +95,7 @@ async def test_optional_certificates_are_still_verified(sandbox, certs, dial):
         await dial(port, certs.foreign("client", "alice"))
 
 
-async def test_a_client_trusts_only_the_node_that_the_certificate_names(sandbox, certs, dial, tmp_path):
+async def test_client_rejects_untrusted_or_mismatched_node_certificate(sandbox, certs, dial, tmp_path):
     alice, other = certs.good("client", "alice"), Certificates(tmp_path / "other")
     ports = {
         "is not accepted": await port_with(sandbox, other.good("node", "n1")),
@@ -109,7 +109,7 @@ async def test_a_client_trusts_only_the_node_that_the_certificate_names(sandbox,
             await asyncio.to_thread(Connection, port.address, tls=alice, timeout=60)
 
 
-async def test_only_prefer_falls_back_to_plain_and_never_after_a_bad_certificate(sandbox, certs, dial, tmp_path):
+async def test_only_prefer_mode_falls_back_to_plaintext(sandbox, certs, dial, tmp_path):
     plain = await port_with(sandbox, None)
     foreign = await port_with(sandbox, Certificates(tmp_path / "other").good("node", "n1", mode="prefer"))
     prefers = certs.good("client", "alice", mode="prefer")
@@ -126,7 +126,7 @@ async def test_only_prefer_falls_back_to_plain_and_never_after_a_bad_certificate
 
 
 @pytest.mark.parametrize("modes", ["off prefer", "prefer off", "prefer prefer", "prefer require", "require prefer"])
-async def test_peers_one_step_apart_connect_and_encrypt_if_both_can(sandbox, certs, until, modes):
+async def test_peers_in_adjacent_tls_modes_connect_and_encrypt_if_possible(sandbox, certs, until, modes):
     settings = [
         None if mode == "off" else certs.good("node", f"n{i}", mode=mode) for i, mode in enumerate(modes.split(), 1)
     ]
@@ -141,7 +141,7 @@ async def test_peers_one_step_apart_connect_and_encrypt_if_both_can(sandbox, cer
     assert is_encrypted(second.accepted["n1"].transport) == ("off" not in modes)
 
 
-async def test_a_node_says_nothing_to_a_peer_with_another_nodes_certificate(sandbox, certs, until, caplog):
+async def test_dialed_peer_with_another_nodes_certificate_is_rejected(sandbox, certs, until, caplog):
     first, second = await link(sandbox, certs.good("node", "n1"), certs.good("node", "n3"), certified_as="n3")
 
     await until(lambda: first.connected() or "belongs to node n3, not to 'n2'" in caplog.text)
@@ -150,7 +150,7 @@ async def test_a_node_says_nothing_to_a_peer_with_another_nodes_certificate(sand
     assert not second.accepted
 
 
-async def test_a_plain_handshake_whose_length_begins_like_tls_is_plain(sandbox, certs):
+async def test_plaintext_handshake_resembling_tls_prefix_is_accepted(sandbox, certs):
     port = await port_with(sandbox, certs.good("node", "n1", mode="prefer"))
     hellos = (wire.encode_hello(wire.Hello("client", 1, 1, python="x" * size)) for size in range(800))
 
@@ -159,7 +159,7 @@ async def test_a_plain_handshake_whose_length_begins_like_tls_is_plain(sandbox, 
     assert (await caller.hello()).node == "n1"
 
 
-async def test_tls_1_2_is_spoken_only_when_allowed(sandbox, certs):
+async def test_tls_1_2_is_accepted_only_when_allowed(sandbox, certs):
     strict = await port_with(sandbox, certs.good("node", "n1"))
     lenient = await port_with(sandbox, certs.good("node", "n1", version_min="1.2"))
     context = Credentials(certs.good("client", "alice", version_min="1.2")).current().dialing
@@ -174,7 +174,7 @@ async def test_tls_1_2_is_spoken_only_when_allowed(sandbox, certs):
         await asyncio.to_thread(version, strict)
 
 
-async def test_an_altered_record_ends_the_connection_unread(sandbox, certs, dial, until):
+async def test_tampered_tls_record_closes_the_connection(sandbox, certs, dial, until):
     port = await port_with(sandbox, certs.good("node", "n1"))
     layer = (await dial(port, certs.good("client", "alice"))).transport
     layer._tls.write(wire.encode_request(wire.COMMAND, 1, 1, b"pay 100"))
@@ -209,7 +209,7 @@ async def test_a_tls_handshake_is_bounded_in_bytes(sandbox, certs, caplog):
     assert "a TLS handshake of more than 32,768 bytes" in caplog.text
 
 
-async def test_unfinished_handshakes_give_way_to_a_client(sandbox, certs, dial, until, monkeypatch):
+async def test_unfinished_tls_handshakes_are_evicted_for_new_clients(sandbox, certs, dial, until, monkeypatch):
     monkeypatch.setattr(tls_layer, "HANDSHAKES_MAX", 2)
     port = await port_with(sandbox, certs.good("node", "n1"))
     for _ in range(5):
@@ -221,7 +221,7 @@ async def test_unfinished_handshakes_give_way_to_a_client(sandbox, certs, dial, 
     assert port.counts["refused"] == 4
 
 
-async def test_a_burst_of_handshakes_is_spread_over_turns(certs):
+async def test_handshake_burst_is_spread_over_event_loop_iterations(certs):
     acceptor, steps, seen = tls_layer.with_tls(asyncio.Protocol, Credentials(certs.none()), print), [], []
 
     for _ in range(5):
@@ -235,14 +235,14 @@ async def test_a_burst_of_handshakes_is_spread_over_turns(certs):
     assert seen == [2, 4, 5]
 
 
-async def test_a_client_at_the_port_for_peers_is_not_advised_to_become_a_node(sandbox, certs, dial):
+async def test_tls_client_on_peer_port_gets_wrong_port_error(sandbox, certs, dial):
     port = await sandbox.peers_port({}, credentials=Credentials(certs.good("node", "n1"), "n1"))
 
     with pytest.raises(Refused, match="port for peers"):
         await dial(port, certs.good("client", "alice"))
 
 
-async def test_a_trusted_intermediate_admits_neither_its_sibling_nor_its_root(sandbox, dial, tmp_path):
+async def test_trusting_intermediate_ca_excludes_its_sibling_and_root(sandbox, dial, tmp_path):
     root = external(tmp_path / "root.crt", "CN=root")
     own, sibling = (external(tmp_path / f"{name}.crt", f"CN={name}", root) for name in ("ca", "sibling"))
     port = await port_with(sandbox, Tls(external(tmp_path / "n1.crt", "CN=n1,OU=aegis-node", own)))
@@ -254,7 +254,7 @@ async def test_a_trusted_intermediate_admits_neither_its_sibling_nor_its_root(sa
             await dial(port, Tls(external(tmp_path / "a.crt", "CN=a,OU=aegis-client", issuer)))
 
 
-async def test_a_peer_is_dialed_with_its_host_name(sandbox, certs, until):
+async def test_peer_host_name_is_sent_as_sni(sandbox, certs, until):
     first, second = (Credentials(certs.good("node", name), name) for name in ("n1", "n2"))
     names = []
     second.current().accepting["peers"].sni_callback = lambda _socket, name, _context: names.append(name)

@@ -1,4 +1,4 @@
-"""Clients and peers are told addresses at which they reach the node, and not themselves."""
+"""Tests of the addresses that a node advertises to clients and peers."""
 
 from pathlib import Path
 from typing import Any
@@ -23,26 +23,26 @@ def config_of(**flags: Any) -> Any:
 
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "::", "0", "0.0", "::ffff:0.0.0.0", "0:0:0:0:0:0:0:0"])
-def test_every_spelling_of_all_addresses_is_one(host: str) -> None:
+def test_is_wildcard_accepts_every_spelling_of_any_address(host: str) -> None:
     assert is_wildcard(host)
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "::1", "n1", "n1.test", "10.0.0.0", "::ffff:10.0.0.1"])
-def test_an_address_of_one_machine_is_no_wildcard(host: str) -> None:
+def test_is_wildcard_rejects_specific_hosts(host: str) -> None:
     assert not is_wildcard(host)
 
 
 @pytest.mark.parametrize("listen", ["0.0.0.0:7480", "[::]:7480"])
-def test_a_node_that_listens_on_all_addresses_is_told_where_its_peers_reach_it(listen: str) -> None:
+def test_wildcard_listener_advertises_the_host_of_its_peer_address(listen: str) -> None:
     assert config_of(listen=listen).advertise == "10.0.0.1:7480"
 
 
-def test_what_is_set_is_told() -> None:
+def test_explicit_advertise_addresses_are_used() -> None:
     assert config_of(listen="0.0.0.0:7480", advertise="db-1.test:80").advertise == "db-1.test:80"
     assert config_of(peer_listen="0.0.0.0:7481", peer_advertise="db-1.test:81").peer_advertise == "db-1.test:81"
 
 
-def test_a_port_beside_one_on_loopback_says_nothing_about_other_machines() -> None:
+def test_no_address_is_derived_from_loopback_or_wildcard_peer_address() -> None:
     assert advertised_address("0.0.0.0:7480", "127.0.0.1:7481") == ""
     assert advertised_address("0.0.0.0:7480", "[::]:7481") == ""
     assert advertised_address("0.0.0.0:7480", "") == ""
@@ -61,19 +61,19 @@ def test_a_port_beside_one_on_loopback_says_nothing_about_other_machines() -> No
         ),
     ],
 )
-def test_an_address_that_leads_each_caller_to_itself_is_refused_by_name(flags: dict[str, Any], message: str) -> None:
+def test_advertising_a_wildcard_address_raises_config_error(flags: dict[str, Any], message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         config_of(**flags)
 
 
-def test_where_nothing_says_how_clients_reach_one_of_several_nodes_it_is_asked_for() -> None:
+def test_wildcard_listener_requires_advertise_if_it_cannot_be_derived() -> None:
     on_loopback = {"cluster.node_id": "a", "cluster.peers": "a=127.0.0.1:1,b=127.0.0.1:2", "node.insecure": True}
 
     with pytest.raises(ConfigError, match=r"node\.listen = '0\.0\.0\.0:7480': clients can't connect.*--advertise"):
         load_config(flags={**on_loopback, "node.listen": "0.0.0.0:7480"}, environment={})
 
 
-async def test_a_port_that_the_system_chooses_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_ephemeral_ports_are_advertised_after_binding(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     hello = Hello("client", 1, 1, cluster="aegis")
     monkeypatch.setattr("aegis_replication._server.assembly.greet_cluster", AsyncMock(return_value=hello))
     flags = {

@@ -1,4 +1,4 @@
-"""docs/internals/wire.md says what the code does: its kinds, statuses and limits, and a conversation, byte by byte."""
+"""Check docs/internals/wire.md against the code: packet kinds, statuses, limits and the example exchange."""
 
 import re
 from pathlib import Path
@@ -46,7 +46,7 @@ HELLO_1 = bytes.fromhex(
 
 
 def table(heading: str) -> dict[str, int]:
-    """Name -> number of the rows under a table's heading, whichever of its first two columns is which."""
+    """Return the table with this heading as a dict from name to number, whichever of these columns comes first."""
     rows = PAGE[PAGE.index(heading) :].split("\n\n", 1)[0].splitlines()[2:]
     found = {}
     for row in rows:
@@ -61,11 +61,11 @@ def dumps() -> list[bytes]:
     return [bytes.fromhex("".join(line.partition("#")[0] for line in block.splitlines())) for block in blocks]
 
 
-def test_the_table_of_kinds_is_complete_and_right() -> None:
+def test_documented_packet_kinds_match_the_code() -> None:
     assert table("| Kind | Name |") == KINDS
 
 
-def test_the_table_of_statuses_is_complete_and_right() -> None:
+def test_documented_statuses_match_the_code() -> None:
     names = ("OK", "NOT_LEADER", "OVERLOADED", "INVALID", "FAILED", "SESSION_EXPIRED", "DROPPED", "UNKNOWN",
              "NOT_AN_INTEGER", "REFUSED", "CHANGE_REFUSED", "DISK_FULL",
              "LIMIT_EXCEEDED", "MOVED", "UNAUTHENTICATED", "DENIED", "WRONG_TYPE", "BEHIND", "OUTDATED",
@@ -74,7 +74,7 @@ def test_the_table_of_statuses_is_complete_and_right() -> None:
     assert table("| Status | Name |") == {name: vars(wire)[name] for name in names}
 
 
-def test_the_table_of_limits_is_complete_and_right() -> None:
+def test_documented_limits_match_the_code() -> None:
     limits = {name: getattr(Limits(), name) for name in Limits.__struct_fields__}
 
     assert table("| Limit | Bytes |") == {
@@ -84,7 +84,7 @@ def test_the_table_of_limits_is_complete_and_right() -> None:
     }
 
 
-def test_the_table_of_the_handshake_names_each_field_in_order() -> None:
+def test_documented_handshake_fields_match_the_code() -> None:
     rows = PAGE[PAGE.index("| Field | Meaning |") :].split("\n\n", 1)[0].splitlines()[2:]
 
     names = [name.strip() for row in rows for name in row.strip("|").split("|")[0].split(",")]
@@ -92,7 +92,7 @@ def test_the_table_of_the_handshake_names_each_field_in_order() -> None:
     assert names == list(Hello.__struct_fields__)
 
 
-def test_the_dump_is_what_a_client_sends() -> None:
+def test_documented_hex_dump_matches_client_encoding() -> None:
     sent, _ = dumps()
     buffer = bytearray(sent)
 
@@ -103,7 +103,7 @@ def test_the_dump_is_what_a_client_sends() -> None:
     assert sent == wire.encode_hello(hello) + bytes(buffer)
 
 
-def test_a_client_of_version_1_is_understood_and_served_unless_there_are_shards() -> None:
+def test_version_1_client_is_accepted_only_by_unsharded_cluster() -> None:
     whole, sharded = (wire.own_hello("demo", "n1", PeerInfo(1, is_sharded=each), Limits()) for each in (False, True))
 
     hello = take_hello(bytearray(HELLO_1))
@@ -114,7 +114,7 @@ def test_a_client_of_version_1_is_understood_and_served_unless_there_are_shards(
         wire.choose_version(sharded, hello)
 
 
-def test_requests_about_shards_are_the_arrays_of_the_page() -> None:
+def test_shard_management_requests_decode_as_documented() -> None:
     arrays = [["describe"], ["node", "n1", "up", True], ["move", 2, "n1", "n4"], ["rebalance"], ["policy", None, 9]]
 
     found = [decode_management(msgspec.msgpack.encode(array)) for array in arrays]
@@ -129,7 +129,7 @@ def test_requests_about_shards_are_the_arrays_of_the_page() -> None:
     assert all(f'| `["{array[0]}"' in PAGE for array in arrays)
 
 
-async def test_a_node_answers_the_dump_as_the_page_says(sandbox: Any) -> None:
+async def test_node_replies_to_hex_dump_as_documented(sandbox: Any) -> None:
     sent, answered = dumps()
     port = await sandbox.clients_port()
     port.own = sandbox.own(role="client", cluster="demo")
@@ -153,7 +153,7 @@ async def test_a_node_answers_the_dump_as_the_page_says(sandbox: Any) -> None:
         "| time without a request | 10 minutes |",
     ],
 )
-def test_the_caps_in_the_text_are_those_of_the_port(claim: str) -> None:
+def test_documented_connection_limits_match_port_defaults(claim: str) -> None:
     from aegis_replication.transport.accepted_client import PortLimits
 
     limits = PortLimits()

@@ -1,4 +1,4 @@
-"""Are siblings exact: no false conflict, no lost write? Against a model that remembers each write's causes."""
+"""Tests of dotted version vector sets against a model of causality: no false conflicts and no lost writes."""
 
 import random
 
@@ -8,7 +8,7 @@ from aegis_replication.errors import UndecodableBytes, UnencodableValue
 from aegis_replication.vector_clock import DottedVersionVector, DottedVersionVectorSet, VectorClock
 
 
-def test_two_clients_of_one_server_are_siblings_and_a_reader_replaces_both() -> None:
+def test_concurrent_writes_become_siblings_until_a_reader_overwrites_them() -> None:
     """Where a version vector with server names would drop one of them, or call old values new."""
     read = VectorClock()
     stored = DottedVersionVectorSet.new("one", "s")
@@ -23,7 +23,7 @@ def test_two_clients_of_one_server_are_siblings_and_a_reader_replaces_both() -> 
     assert (both.size, both.ids) == (2, ["s"])
 
 
-def test_sync_keeps_what_one_side_wrote_and_drops_what_one_side_replaced() -> None:
+def test_sync_keeps_concurrent_values_and_drops_superseded_ones() -> None:
     base = DottedVersionVectorSet.new("old", "s")
     left = base.update("left", context=base.join(), server="s")
     right = base.update("right", context=base.join(), server="t")
@@ -37,7 +37,7 @@ def test_sync_keeps_what_one_side_wrote_and_drops_what_one_side_replaced() -> No
     assert not left.less(right)
 
 
-def test_a_delete_drops_only_what_was_read() -> None:
+def test_discard_removes_only_values_in_the_read_context() -> None:
     stored = DottedVersionVectorSet.new("seen", "s")
     read = stored.join()
 
@@ -58,7 +58,7 @@ def test_siblings_can_be_reconciled() -> None:
 
 
 @pytest.mark.parametrize("seed", range(60))
-def test_siblings_are_the_writes_that_no_known_write_has_read(seed: int) -> None:
+def test_siblings_match_causal_history_model(seed: int) -> None:
     rng = random.Random(seed)
     names = ["s", "t", "u"]
     stored = {name: DottedVersionVectorSet() for name in names}
@@ -89,12 +89,12 @@ def test_siblings_are_the_writes_that_no_known_write_has_read(seed: int) -> None
 @pytest.mark.parametrize(
     "text", ['[["s",0,[]]]', '[["s",1,"x"]]', '[["s",1,[]],["s",2,[]]]', '[["s",1,["x","y"]]]', '[["s",1]]', "7"]
 )
-def test_other_shapes_are_one_typed_error(text: str) -> None:
+def test_malformed_json_raises_undecodable_bytes(text: str) -> None:
     with pytest.raises(UndecodableBytes):
         DottedVersionVectorSet.from_json(text)
 
 
-def test_a_sibling_that_cannot_come_back_is_named_by_its_place() -> None:
+def test_unencodable_sibling_error_gives_its_path() -> None:
     stored = DottedVersionVectorSet.new({"at": [1, {2: "x"}]}, "t").update("fine", context=VectorClock(), server="s")
 
     with pytest.raises(
@@ -114,11 +114,11 @@ def test_sets_of_equal_values_hash_alike() -> None:
     assert hash(one) == hash(other)
 
 
-def test_the_original_name_is_an_alias() -> None:
+def test_dotted_version_vector_is_an_alias_of_the_set() -> None:
     assert DottedVersionVector is DottedVersionVectorSet
 
 
-def test_a_server_named_by_a_number_keeps_its_siblings() -> None:
+def test_integer_server_id_keeps_siblings() -> None:
     stored = DottedVersionVectorSet.new("a", 1)  # type: ignore[arg-type]  # as callers do who don't check types
 
     assert stored.update("b", context=VectorClock(), server=1).values() == ["b", "a"]  # type: ignore[arg-type]

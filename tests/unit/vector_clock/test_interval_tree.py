@@ -1,4 +1,4 @@
-"""Do interval tree clocks reproduce the paper's rules and its run? (Almeida, Baquero, Fonte 2008, §5 and Figure 4.)"""
+"""Tests of interval tree clocks against the rules and example of Almeida, Baquero and Fonte 2008, §5 and Figure 4."""
 
 import random
 
@@ -12,7 +12,7 @@ def stamp(clock: IntervalTreeClock) -> tuple[object, object]:
     return clock.identity, clock.events
 
 
-def test_the_run_of_the_paper() -> None:
+def test_example_run_matches_the_paper() -> None:
     first, second = IntervalTreeClock.seed().fork()
     assert (stamp(first), stamp(second)) == (((1, 0), 0), ((0, 1), 0))
 
@@ -42,8 +42,8 @@ def test_join_undoes_fork() -> None:
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_order_is_the_order_of_known_events(seed: int) -> None:
-    """Against a version vector that is told each event by name; identities always part [0, 1)."""
+def test_ordering_matches_version_vector_model(seed: int) -> None:
+    """The model records each event by name. The identities always partition [0, 1)."""
     rng = random.Random(seed)
     replicas: list[tuple[IntervalTreeClock, VersionVector]] = [(IntervalTreeClock.seed(), VersionVector())]
     events = 0
@@ -74,7 +74,7 @@ def test_order_is_the_order_of_known_events(seed: int) -> None:
         assert whole.identity == 1, f"seed {seed}, step {step}"
 
 
-def test_order_and_bytes() -> None:
+def test_clocks_compare_causally_and_round_trip() -> None:
     first, second = IntervalTreeClock.seed().fork()
 
     later = first.event()
@@ -87,17 +87,17 @@ def test_order_and_bytes() -> None:
     assert hash(IntervalTreeClock.from_bytes(later.to_bytes())) == hash(later)
 
 
-def test_not_normal_trees_are_made_normal() -> None:
+def test_trees_are_normalized_on_construction() -> None:
     assert IntervalTreeClock((1, 1), (2, 1, 1)) == IntervalTreeClock(1, 3)
     assert IntervalTreeClock(1, (2, (2, 1, 0), 3)).events == (4, (0, 1, 0), 1)
 
 
-def test_a_stamp_that_owns_nothing_cannot_count() -> None:
+def test_anonymous_stamp_cannot_record_events() -> None:
     with pytest.raises(InvalidArgument, match="owns no part"):
         IntervalTreeClock.seed().peek().event()
 
 
-def test_a_forked_stamp_that_is_still_used_is_noticed() -> None:
+def test_join_rejects_overlapping_identities() -> None:
     clock = IntervalTreeClock.seed()
     left, _ = clock.fork()
 
@@ -106,7 +106,7 @@ def test_a_forked_stamp_that_is_still_used_is_noticed() -> None:
 
 
 @pytest.mark.parametrize("text", ["[2,0]", "[1,-1]", "[[1,0,0],0]", "[1,[0,1]]", '["1",0]', "[1]", "[true,0]"])
-def test_other_trees_are_one_typed_error(text: str) -> None:
+def test_malformed_json_raises_undecodable_bytes(text: str) -> None:
     with pytest.raises(UndecodableBytes):
         IntervalTreeClock.from_json(text)
 
@@ -120,7 +120,7 @@ def test_a_tree_too_deep_is_refused() -> None:
         IntervalTreeClock(identity, 0)
 
 
-def test_a_stamp_that_was_forked_too_often_says_what_to_do() -> None:
+def test_fork_depth_limit_error_advises_joining() -> None:
     stamp = IntervalTreeClock.seed()
     for _ in range(200):
         stamp, _ = stamp.fork()

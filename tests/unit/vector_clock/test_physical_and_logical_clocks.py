@@ -1,4 +1,4 @@
-"""Do Lamport and hybrid clocks follow cause and effect, within their bounds, and across a restart?"""
+"""Tests of Lamport and hybrid logical clocks: causality, skew bounds and restarts."""
 
 import random
 
@@ -14,7 +14,7 @@ from aegis_replication.vector_clock import (
 )
 
 
-def test_a_lamport_receive_is_above_both() -> None:
+def test_lamport_receive_exceeds_local_and_remote_time() -> None:
     clock = LamportClock("a", 3)
 
     stamps = [clock.tick(), clock.receive(LamportTimestamp(10, "b")), clock.receive(2)]
@@ -26,7 +26,7 @@ def test_a_lamport_receive_is_above_both() -> None:
     assert LamportClock.from_bytes(clock.to_bytes()) == LamportClock.from_json(clock.to_json()) == clock
 
 
-def test_a_lamport_clock_refuses_what_is_no_time() -> None:
+def test_lamport_clock_rejects_invalid_times() -> None:
     with pytest.raises(InvalidArgument):
         LamportClock("a", -1)
     with pytest.raises(InvalidArgument):
@@ -36,7 +36,7 @@ def test_a_lamport_clock_refuses_what_is_no_time() -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_lamport_and_hybrid_stamps_rise_along_every_message(seed: int) -> None:
+def test_lamport_and_hybrid_timestamps_respect_causality(seed: int) -> None:
     """Kulkarni et al., Theorem 1: e happened before f implies hlc(e) < hlc(f); |l - pt| within the bound."""
     rng = random.Random(seed)
     skew_ms = {name: rng.randint(-100, 100) for name in "abc"}
@@ -63,7 +63,7 @@ def test_lamport_and_hybrid_stamps_rise_along_every_message(seed: int) -> None:
         last[name] = stamps
 
 
-def test_a_remote_stamp_beyond_the_bound_is_refused_and_not_absorbed() -> None:
+def test_remote_timestamp_beyond_max_offset_is_rejected() -> None:
     clock = HybridLogicalClock("a", max_offset_ms=250)
     before = clock.now(1_000)
 
@@ -76,7 +76,7 @@ def test_a_remote_stamp_beyond_the_bound_is_refused_and_not_absorbed() -> None:
     assert clock.offset_ms(1_000) == 250
 
 
-def test_a_clock_whose_wall_clock_fell_back_beyond_the_bound_refuses_to_stamp() -> None:
+def test_wall_clock_regression_beyond_max_offset_raises_clock_skew_error() -> None:
     clock = HybridLogicalClock("a", max_offset_ms=250)
     clock.now(10_000)
 
@@ -86,7 +86,7 @@ def test_a_clock_whose_wall_clock_fell_back_beyond_the_bound_refuses_to_stamp() 
     assert clock.now(9_750) == HybridTimestamp(10_000, 1, "a")
 
 
-def test_a_full_counter_moves_to_the_next_millisecond() -> None:
+def test_logical_counter_overflow_advances_to_next_millisecond() -> None:
     clock = HybridLogicalClock("a")
     clock.update(HybridTimestamp(1_000, 2**16 - 1, "b"), 900)
 
@@ -96,7 +96,7 @@ def test_a_full_counter_moves_to_the_next_millisecond() -> None:
     assert clock.read() == stamp
 
 
-def test_stamps_stay_below_the_persisted_bound_and_above_it_after_a_restart() -> None:
+def test_persisted_upper_bound_keeps_timestamps_monotonic_across_restart() -> None:
     persisted: list[int] = []
     clock = HybridLogicalClock("a", persist=persisted.append, persist_step_ms=100)
 
@@ -111,7 +111,7 @@ def test_stamps_stay_below_the_persisted_bound_and_above_it_after_a_restart() ->
     assert restarted.upper_bound_ms == persisted[-1] >= after.physical_ms
 
 
-def test_no_stamp_is_given_when_the_bound_could_not_be_persisted() -> None:
+def test_no_timestamp_is_issued_if_persisting_the_bound_fails() -> None:
     def refuse(bound_ms: int) -> None:
         raise OSError("disk full")
 
@@ -123,7 +123,7 @@ def test_no_stamp_is_given_when_the_bound_could_not_be_persisted() -> None:
     assert clock.read().physical_ms == 0
 
 
-def test_a_hybrid_stamp_packs_into_64_bits_that_sort_as_it() -> None:
+def test_packed_hybrid_timestamps_preserve_order() -> None:
     stamps = [
         HybridTimestamp(1, 65535),
         HybridTimestamp(2, 0),
@@ -160,5 +160,5 @@ def test_values_out_of_range_are_refused(make: object) -> None:
         make()  # type: ignore[operator]
 
 
-def test_the_original_name_is_an_alias() -> None:
+def test_hybrid_clock_is_an_alias_of_hybrid_logical_clock() -> None:
     assert HybridClock is HybridLogicalClock

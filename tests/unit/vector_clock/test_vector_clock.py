@@ -1,4 +1,4 @@
-"""Does a vector clock tell before, after, equal and concurrent, whatever zeros and order of nodes it was made with?"""
+"""Tests of VectorClock and VersionedValue: comparison, merging, validation and encoding."""
 
 import copy
 from typing import Any
@@ -44,7 +44,9 @@ def test_increment_counts_per_node() -> None:
         ({"a": 1, "b": 0}, {"a": 1}, Ordering.EQUAL),
     ],
 )
-def test_compare_has_four_outcomes(one: dict[str, int], other: dict[str, int], expected: Ordering) -> None:
+def test_compare_distinguishes_before_after_equal_and_concurrent(
+    one: dict[str, int], other: dict[str, int], expected: Ordering
+) -> None:
     left, right = VectorClock(one), VectorClock(other)
 
     assert left.compare(right) is expected
@@ -59,7 +61,7 @@ def test_compare_has_four_outcomes(one: dict[str, int], other: dict[str, int], e
     assert left.happened_before(right) == right.happened_after(left) == right.dominates(left) == (left < right)
 
 
-def test_a_count_of_zero_is_no_entry() -> None:
+def test_zero_count_equals_missing_entry() -> None:
     clock = VectorClock({"a": 1, "b": 0})
 
     clock.set("a", 0)
@@ -69,7 +71,7 @@ def test_a_count_of_zero_is_no_entry() -> None:
     assert VectorClock({"b": 0}).to_bytes() == VectorClock().to_bytes()
 
 
-def test_merge_learns_and_meet_keeps_what_both_know() -> None:
+def test_merged_takes_maximum_and_meet_takes_minimum() -> None:
     one, other = VectorClock({"a": 3, "b": 1}), VectorClock({"b": 2, "c": 1})
 
     merged = one.merged(other)
@@ -89,7 +91,7 @@ def test_prune_forgets_only_retired_nodes_below_the_stable_cut() -> None:
     assert clock.to_dict() == {"gone": 2, "here": 5}
 
 
-def test_a_clock_that_is_a_key_cannot_change() -> None:
+def test_clock_becomes_immutable_once_hashed() -> None:
     clock = VectorClock({"a": 1})
     seen = {clock: "first"}
 
@@ -101,7 +103,7 @@ def test_a_clock_that_is_a_key_cannot_change() -> None:
     assert moved > clock
 
 
-def test_reset_and_remove_forget() -> None:
+def test_remove_and_reset_delete_entries() -> None:
     clock = VectorClock({"a": 1, "b": 2})
 
     assert clock.remove("b") == 2
@@ -111,7 +113,7 @@ def test_reset_and_remove_forget() -> None:
     assert clock.is_empty
 
 
-def test_bytes_and_json_round_trip_and_do_not_depend_on_the_order_of_making() -> None:
+def test_encoding_round_trips_and_ignores_insertion_order() -> None:
     one, other = VectorClock({"a": 1, "ü": 2}), VectorClock({"ü": 2, "a": 1})
 
     assert one.to_bytes() == other.to_bytes()
@@ -121,18 +123,18 @@ def test_bytes_and_json_round_trip_and_do_not_depend_on_the_order_of_making() ->
 
 
 @pytest.mark.parametrize("node", ["", None, -1, 1.5, True, "x" * 201, "\ud800"])
-def test_a_node_without_a_name_is_refused(node: object) -> None:
+def test_invalid_node_id_is_rejected(node: object) -> None:
     with pytest.raises(InvalidArgument, match="actor id"):
         VectorClock().increment(node)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("by", [0, -1, 1.0, True, 2**63])
-def test_an_increment_is_a_positive_whole_number(by: object) -> None:
+def test_increment_must_be_a_positive_integer(by: object) -> None:
     with pytest.raises(InvalidArgument, match="increment"):
         VectorClock().increment("a", by)  # type: ignore[arg-type]
 
 
-def test_a_full_counter_is_refused() -> None:
+def test_counter_overflow_is_rejected() -> None:
     clock = VectorClock({"a": 2**63 - 1})
 
     with pytest.raises(InvalidArgument, match="limit"):
@@ -153,12 +155,12 @@ def test_a_full_counter_is_refused() -> None:
         msgspec.msgpack.encode([True, "VectorClock", []]),
     ],
 )
-def test_bytes_of_anything_else_are_one_typed_error(encoded: bytes) -> None:
+def test_malformed_bytes_raise_undecodable_bytes(encoded: bytes) -> None:
     with pytest.raises(UndecodableBytes):
         VectorClock.from_bytes(encoded)
 
 
-def test_bytes_from_a_newer_version_are_refused_naming_both() -> None:
+def test_from_bytes_rejects_newer_version() -> None:
     newer = msgspec.msgpack.encode([2, "VectorClock", []])
 
     with pytest.raises(IncompatibleVersion, match="version 2, but this release reads versions up to 1"):
@@ -179,7 +181,7 @@ def test_a_versioned_value_is_ordered_by_its_clock_alone() -> None:
 
 
 def test_equal_versioned_values_have_equal_bytes_and_hashes() -> None:
-    """However their dicts were filled; and a value without a hash doesn't stand in the way."""
+    """Neither the insertion order of a dict nor an unhashable value makes a difference."""
     one = VersionedValue({"x": 1, "y": [2]}, VectorClock({"a": 1}))
     other = VersionedValue({"y": [2], "x": 1}, VectorClock({"a": 1}))
 
@@ -201,7 +203,7 @@ def test_equal_versioned_values_have_equal_bytes_and_hashes() -> None:
         ({"a": {True: 1}}, "value['a']", "JSON"),
     ],
 )
-def test_a_value_that_would_come_back_changed_is_refused_by_its_path(value: Any, path: str, carriers: str) -> None:
+def test_value_that_cannot_round_trip_is_rejected_with_its_path(value: Any, path: str, carriers: str) -> None:
     versioned = VersionedValue(value, VectorClock())
     refused: list[UnencodableValue] = []
 
@@ -215,7 +217,7 @@ def test_a_value_that_would_come_back_changed_is_refused_by_its_path(value: Any,
     assert ", ".join(error.carrier for error in refused) == carriers
 
 
-def test_nesting_is_bounded_by_a_typed_error() -> None:
+def test_nesting_deeper_than_64_levels_is_rejected() -> None:
     value: Any = "leaf"
     for _ in range(64):
         value = [value]
@@ -225,14 +227,14 @@ def test_nesting_is_bounded_by_a_typed_error() -> None:
         VersionedValue([value], VectorClock()).to_bytes()
 
 
-def test_a_versioned_value_needs_a_clock_and_a_time_that_can_be_written() -> None:
+def test_versioned_value_rejects_invalid_clock_or_timestamp() -> None:
     with pytest.raises(InvalidArgument, match="timestamp_ms -1"):
         VersionedValue("x", VectorClock(), timestamp_ms=-1)
     with pytest.raises(InvalidArgument, match="give a VectorClock"):
         VersionedValue("x", {"a": 1})  # type: ignore[arg-type]
 
 
-def test_a_version_stands_still_while_the_writers_clock_goes_on() -> None:
+def test_versioned_value_copies_its_clock() -> None:
     clock = VectorClock()
     first = VersionedValue("a", clock.increment("n1"))
     second = VersionedValue("b", clock.increment("n1"))
@@ -240,7 +242,7 @@ def test_a_version_stands_still_while_the_writers_clock_goes_on() -> None:
     assert first.compare(second) is Ordering.BEFORE
 
 
-def test_copies_of_a_clock_go_their_own_way() -> None:
+def test_copies_of_a_clock_are_independent() -> None:
     clock = VectorClock({"n1": 1})
 
     for twin in (copy.copy(clock), copy.deepcopy(clock)):
@@ -251,7 +253,7 @@ def test_copies_of_a_clock_go_their_own_way() -> None:
     assert 1 in clock.copy().increment(1)
 
 
-def test_text_is_no_list_of_counts_dots_or_nodes() -> None:
+def test_string_is_rejected_where_a_collection_is_expected() -> None:
     for misuse in (
         lambda: VectorClock("abc"),  # type: ignore[arg-type]
         lambda: VersionVector("abc"),  # type: ignore[arg-type]
@@ -265,7 +267,7 @@ def test_text_is_no_list_of_counts_dots_or_nodes() -> None:
         VectorClock(["a", "b"])  # type: ignore[list-item]
 
 
-def test_numbers_of_numpy_are_numbers_and_are_kept_as_pythons_own() -> None:
+def test_numpy_integers_are_stored_as_builtin_integers() -> None:
     numpy = pytest.importorskip("numpy")
     two = numpy.int64(2)
 

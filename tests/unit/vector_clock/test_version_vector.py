@@ -1,4 +1,4 @@
-"""Does a version vector claim exactly the dots it saw?"""
+"""Tests that a version vector contains exactly the dots that it has seen."""
 
 import pytest
 from hypothesis import given
@@ -18,7 +18,7 @@ def vector(of: set[tuple[str, int]]) -> VersionVector:
 
 
 @given(one=dots, other=dots)
-def test_each_operation_is_the_operation_on_sets(one: set[tuple[str, int]], other: set[tuple[str, int]]) -> None:
+def test_operations_match_set_operations_on_dots(one: set[tuple[str, int]], other: set[tuple[str, int]]) -> None:
     left, right = vector(one), vector(other)
 
     assert list(left.dots()) == sorted(one)
@@ -35,7 +35,7 @@ def test_each_operation_is_the_operation_on_sets(one: set[tuple[str, int]], othe
 
 
 @given(found=dots)
-def test_equal_sets_are_equal_vectors_bytes_and_json(found: set[tuple[str, int]]) -> None:
+def test_equality_and_encoding_ignore_insertion_order(found: set[tuple[str, int]]) -> None:
     forward, backward = VersionVector.of(sorted(found)), VersionVector.of(sorted(found, reverse=True))
 
     assert forward == backward
@@ -46,7 +46,7 @@ def test_equal_sets_are_equal_vectors_bytes_and_json(found: set[tuple[str, int]]
 
 
 @given(found=dots)
-def test_renaming_renames_each_dot(found: set[tuple[str, int]]) -> None:
+def test_rename_moves_all_dots_of_an_actor(found: set[tuple[str, int]]) -> None:
     seen = VersionVector.of(found)
 
     seen.rename("a", "b", 20)
@@ -54,7 +54,7 @@ def test_renaming_renames_each_dot(found: set[tuple[str, int]]) -> None:
     assert set(seen.dots()) == {("b", number + 20) if actor == "a" else (actor, number) for actor, number in found}
 
 
-def test_gaps_are_exceptions_until_they_are_filled() -> None:
+def test_gaps_are_tracked_until_filled() -> None:
     seen = VersionVector({"a": 2})
 
     seen.add(("a", 5))
@@ -67,7 +67,7 @@ def test_gaps_are_exceptions_until_they_are_filled() -> None:
     assert seen.gap_count == 0
 
 
-def test_two_events_of_one_actor_are_two_dots() -> None:
+def test_consecutive_events_get_distinct_dots() -> None:
     """A known bug elsewhere: two events before a sync gave the same dot."""
     seen = VersionVector()
 
@@ -76,7 +76,7 @@ def test_two_events_of_one_actor_are_two_dots() -> None:
     assert dots == [("a", 1), ("a", 2)]
 
 
-def test_merging_never_claims_an_unseen_dot() -> None:
+def test_merge_never_adds_unseen_dots() -> None:
     """A known bug elsewhere: taking the maximum of dots claimed all below."""
     one, other = VersionVector({"a": 1}), VersionVector(dots=[("a", 9)])
 
@@ -88,7 +88,7 @@ def test_merging_never_claims_an_unseen_dot() -> None:
     assert one.event("a") == ("a", 10)
 
 
-def test_compare_has_four_outcomes() -> None:
+def test_compare_distinguishes_before_after_equal_and_concurrent() -> None:
     one, other = VersionVector({"a": 2}), VersionVector(dots=[("a", 2)])
 
     assert one.compare(other) is Ordering.AFTER
@@ -98,18 +98,18 @@ def test_compare_has_four_outcomes() -> None:
 
 
 @pytest.mark.parametrize("run", [("", 1, 1), ("a", 0, 1), ("a", 3, 2), ("a", 1, 2**63), ("a", True, 2)])
-def test_a_run_out_of_range_is_refused(run: tuple[str, int, int]) -> None:
+def test_add_run_rejects_invalid_range(run: tuple[str, int, int]) -> None:
     with pytest.raises(InvalidArgument):
         VersionVector().add_run(*run)
 
 
 @pytest.mark.parametrize("text", ['[["a",[1]]]', '[["a",[]]]', '[["a",[2,1]]]', '{"a":1}', "[", '[["a",[1,"2"]]]'])
-def test_json_of_anything_else_is_one_typed_error(text: str) -> None:
+def test_malformed_json_raises_undecodable_bytes(text: str) -> None:
     with pytest.raises(UndecodableBytes):
         VersionVector.from_json(text)
 
 
-def test_a_vector_that_is_a_key_cannot_change() -> None:
+def test_vector_becomes_immutable_once_hashed() -> None:
     seen = VersionVector({"a": 1})
     hash(seen)
 
@@ -117,7 +117,7 @@ def test_a_vector_that_is_a_key_cannot_change() -> None:
         seen.event("a")
 
 
-def test_a_whole_number_names_the_same_actor_as_its_text() -> None:
+def test_integer_actor_id_equals_its_string_form() -> None:
     seen = VersionVector({1: 3})  # type: ignore[dict-item]  # as callers do who don't check types
 
     assert seen.event("1") == ("1", 4)

@@ -258,8 +258,8 @@ def test_split_drops_polls_and_both_shards_expire_lease_after_restart():
 
     cluster.split(b"m")
     cluster.rest()
-    cluster.kill(*cluster.founders)
-    for name in cluster.founders:
+    cluster.kill(*cluster.initial_voters)
+    for name in cluster.initial_voters:
         cluster.start(name)
 
     assert cluster.replies[poll][0] == wire.DROPPED

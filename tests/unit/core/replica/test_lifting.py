@@ -65,8 +65,8 @@ def test_revision_is_lifted_exactly_once_across_restarts(cluster, monkeypatch):
     versions = []
 
     for _ in range(2):
-        cluster.kill(*cluster.founders)
-        for name in cluster.founders:
+        cluster.kill(*cluster.initial_voters)
+        for name in cluster.initial_voters:
             cluster.start(name)
         versions.append(cluster.put(b"k", b""))
 

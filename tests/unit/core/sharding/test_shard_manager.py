@@ -188,7 +188,7 @@ def test_shard_rejects_foreign_key_and_wrong_generation(single_copies):
 
 def test_node_with_longer_election_timeout_is_not_falsely_unreachable():
     cluster = ShardedEngines(3)
-    slow, successor = sorted(set(cluster.founders) - {cluster.leader()})
+    slow, successor = sorted(set(cluster.initial_voters) - {cluster.leader()})
     cluster.kill(slow)
     cluster.start(slow, election_timeout=(1000, 2000))
     cluster.pass_time(200)

@@ -193,7 +193,7 @@ def test_late_disk_completions_for_deleted_replica_are_ignored(cluster):
 
 
 def test_shards_serve_after_a_restart_without_the_catalogs_majority(cluster):
-    cluster.kill(*cluster.founders)
+    cluster.kill(*cluster.initial_voters)
 
     cluster.start("n1")
     cluster.start("n2")

@@ -135,10 +135,10 @@ def test_parent_snapshot_keeps_moved_keys_until_new_shard_is_durable():
     cluster = filled()
     order_unsaved(cluster)
 
-    compact(cluster, *cluster.founders)
-    restart(cluster, *cluster.founders)
+    compact(cluster, *cluster.initial_voters)
+    restart(cluster, *cluster.initial_voters)
 
-    assert all(state(cluster, name).split_off for name in cluster.founders)
+    assert all(state(cluster, name).split_off for name in cluster.initial_voters)
     assert_is_split(cluster)
 
 
@@ -210,7 +210,7 @@ def test_replica_that_missed_split_receives_new_shard():
     cluster.pass_time(1000)
 
     assert_is_split(cluster)
-    assert cluster.holders(NEW) == cluster.founders
+    assert cluster.holders(NEW) == cluster.initial_voters
 
 
 def test_split_entry_overwritten_by_new_leader_has_no_effect():
@@ -253,7 +253,7 @@ def test_node_wiped_during_split_receives_both_shards():
     restart(cluster, "n1", "n2")
 
     assert_is_split(cluster)
-    assert cluster.holders(SHARD) == cluster.holders(NEW) == cluster.founders
+    assert cluster.holders(SHARD) == cluster.holders(NEW) == cluster.initial_voters
 
 
 # --- automatic splits and invalid requests ----------------------------------------------------------------------------

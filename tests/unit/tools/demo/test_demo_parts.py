@@ -1,4 +1,4 @@
-"""Can the proof fail? Its parts, given what must not happen."""
+"""Tests of the demo's parts: the durability check, the leader monitor, progress output and the cluster directory."""
 
 import asyncio
 import json
@@ -36,7 +36,7 @@ GOOD = Proof(records=2, acknowledged=2, replicas_equal=True)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="nothing keeps a port free elsewhere")
-def test_a_free_port_is_kept_for_a_node_that_is_not_there_yet():
+def test_free_ports_reserves_port_until_node_binds_it():
     (port,) = free_ports(1)
 
     with socket.socket() as stranger, pytest.raises(OSError, match="in use"):
@@ -48,7 +48,7 @@ def test_a_free_port_is_kept_for_a_node_that_is_not_there_yet():
 
 
 @pytest.mark.long
-def test_every_named_character_is_a_record():
+def test_unicode_records_cover_every_named_character():
     records = dict(unicode_records())
 
     assert len(records) == sum(unicodedata.name(chr(point), None) is not None for point in range(0x110000))
@@ -72,7 +72,7 @@ def test_every_named_character_is_a_record():
     ],
     ids=str,
 )
-def test_a_proof_with_any_fault_does_not_hold(change):
+def test_durability_check_fails_on_any_violation(change):
     bad = msgspec.structs.replace(GOOD, **change)
 
     assert GOOD.holds
@@ -80,7 +80,7 @@ def test_a_proof_with_any_fault_does_not_hold(change):
     assert list(_failures(bad)) or not bad.records
 
 
-async def test_missing_and_changed_records_are_counted_and_only_acknowledged_ones():
+async def test_lost_count_includes_only_acknowledged_missing_or_changed_records():
     records = [(b"a", b"1"), (b"b", b"2"), (b"c", b"3"), (b"d", b"4")]
     progress = PlainProgress(write=lambda line: None)
     async with LocalCluster(1) as cluster:
@@ -116,7 +116,7 @@ def answer(role: str, term: int, flushes: int = 0) -> dict[str, object]:
     return {"groups": {"1": {"role": role, "term": term}}, "disk": {"flushes": flushes}}
 
 
-def test_leaders_are_listed_once_a_term_with_the_silence_before_them():
+def test_leader_monitor_reports_each_term_once_with_its_downtime():
     cluster, now, seen = FakeCluster(), [100.0], []
     watch = LeaderMonitor(cluster, seen.append, clock=lambda: now[0])
 
@@ -135,7 +135,7 @@ def test_leaders_are_listed_once_a_term_with_the_silence_before_them():
     assert seen[1].silent_ms == pytest.approx(400.0)
 
 
-def test_a_leader_that_is_gone_before_the_watch_sees_it_is_waited_for_again():
+def test_wait_leader_retries_if_leader_has_already_stepped_down():
     cluster, roles = FakeCluster(), iter([answer("follower", 2), answer("leader", 3)])
     cluster.wait_leader = lambda: cluster.answers.update(n1=next(roles))
     watch = LeaderMonitor(cluster)
@@ -144,7 +144,7 @@ def test_a_leader_that_is_gone_before_the_watch_sees_it_is_waited_for_again():
     watch.stop()  # as after a start that failed: its thread never ran
 
 
-async def test_the_playground_counts_the_writes_that_its_probe_misses(monkeypatch):
+async def test_playground_probe_counts_lost_writes(monkeypatch):
     database = AsyncMock(**{"get.return_value": None, "increment.side_effect": [1, 2, 1, EOFError]})
     monkeypatch.setattr(playground, "connect", lambda _, tls: nullcontext(database))
     demo = playground.Playground(Mock(), print, print)
@@ -168,7 +168,7 @@ def test_flushes_of_killed_processes_are_counted_too():
     assert watch.flushes == 10 + 2 + 9
 
 
-def test_plain_progress_says_tenths_but_not_too_often():
+def test_plain_progress_prints_rate_limited_ten_percent_steps():
     said, now = [], [0.0]
     progress = PlainProgress(write=said.append, clock=lambda: now[0])
 
@@ -187,12 +187,12 @@ def test_plain_progress_says_tenths_but_not_too_often():
 
 @pytest.fixture
 def no_other_demo(monkeypatch):
-    """Take all ports for free: the demo of another test may start at any moment."""
+    """Treat all ports as free, because the demo of another test may start at any moment."""
     monkeypatch.setattr("aegis_replication._tools.demo.cluster._is_free", lambda port: True)
 
 
 @pytest.mark.usefixtures("no_other_demo")
-def test_a_demo_remembers_its_ports_and_refuses_other_directories(tmp_path):
+def test_demo_directory_keeps_its_ports_and_rejects_mismatches(tmp_path):
     first = demo_cluster(tmp_path / "demo", nodes=3)
     again = demo_cluster(tmp_path / "demo", nodes=3)
     (tmp_path / "other").mkdir()
@@ -209,7 +209,7 @@ def test_a_demo_remembers_its_ports_and_refuses_other_directories(tmp_path):
 
 
 @pytest.mark.usefixtures("no_other_demo")
-def test_a_demos_ports_for_probes_are_beside_the_others(tmp_path):
+def test_demo_http_port_is_client_port_plus_two(tmp_path):
     without = demo_cluster(tmp_path / "demo", nodes=3)
     with_ports = demo_cluster(tmp_path / "demo", nodes=3, http=True)
 
@@ -229,14 +229,14 @@ def runtime(tmp_path, monkeypatch):
     return runtime_directory()
 
 
-def test_the_runtime_directory_is_the_users_alone(runtime):
+def test_runtime_directory_must_be_private_to_the_user(runtime):
     assert stat.S_IMODE(runtime.stat().st_mode) == 0o700
     runtime.chmod(0o777)
     with pytest.raises(ConfigError, match="can be written by others"):
         runtime_directory()
 
 
-async def test_a_running_demo_answers_and_a_second_one_is_refused(runtime):
+async def test_running_demo_serves_control_requests_and_excludes_second_demo(runtime):
     async def handler(request):
         if request.get("node") == "n9":
             raise ConfigError("no node 'n9': the nodes are")
@@ -267,7 +267,7 @@ async def test_a_running_demo_answers_and_a_second_one_is_refused(runtime):
 
 
 class StartedNodes(LocalProcesses):
-    """Three nodes that are said to run; n1 was started again, and gives `answers` one by one."""
+    """Three fake running nodes. n1 was restarted, and returns `answers` one by one."""
 
     def __init__(self, directory, *answers, running=("n1", "n2", "n3")):
         super().__init__(directory)
@@ -296,12 +296,12 @@ def no_pause(monkeypatch):
     monkeypatch.setattr(processes, "_until", lambda timeout: iter(range(3)))
 
 
-def test_a_started_node_is_waited_for_until_it_answers_and_follows(no_pause, tmp_path):
+def test_wait_answering_returns_once_node_follows_a_leader(no_pause, tmp_path):
     assert StartedNodes(tmp_path, None, following(None), following("n2")).wait_answering("n1") == "n2"
     assert StartedNodes(tmp_path, None, following(None), running=["n1"]).wait_answering("n1") is None
 
 
-def test_a_started_node_that_does_not_come_is_told_with_the_end_of_its_log(no_pause, tmp_path):
+def test_wait_answering_reports_why_a_node_failed_to_start(no_pause, tmp_path):
     (tmp_path / "n1.log").write_text("aegis: the disk failed\n")
 
     with pytest.raises(Unavailable, match="n1 has exited") as caught:
@@ -313,7 +313,7 @@ def test_a_started_node_that_does_not_come_is_told_with_the_end_of_its_log(no_pa
         StartedNodes(tmp_path, *[following(None)] * 3).wait_answering("n1")
 
 
-def test_a_demo_takes_the_chosen_port_or_says_why_not(tmp_path, monkeypatch):
+def test_demo_uses_requested_port_or_reports_the_conflict(tmp_path, monkeypatch):
     monkeypatch.setattr("aegis_replication._tools.demo.cluster._is_free", lambda port: port != 9112)
 
     cluster = demo_cluster(tmp_path / "a", nodes=3, port=9000)

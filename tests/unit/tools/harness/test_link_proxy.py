@@ -1,4 +1,4 @@
-"""Does the proxy hold, cut, slow and heal each direction by itself, and lose no byte that it holds?"""
+"""Tests of the link proxy, which holds, cuts, slows and heals each direction without losing held bytes."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
@@ -11,7 +11,7 @@ from aegis_replication._tools.harness.processes import free_ports
 
 
 class Listener:
-    """A node's peer port that keeps what comes, by connection, and can answer."""
+    """A fake peer port that records the bytes of each connection and can reply."""
 
     def __init__(self) -> None:
         self.connections: list[Connection] = []
@@ -59,7 +59,7 @@ def hello(source: str, target: str) -> bytes:
 
 
 async def until(condition: Callable[[], bool], what: str) -> None:
-    """Turns of the loop until it holds; the deadline only says "hung"."""
+    """Run the event loop until the condition holds. The deadline only detects hangs."""
     deadline = asyncio.get_running_loop().time() + 30.0
     while not condition():
         assert asyncio.get_running_loop().time() < deadline, f"hung: {what}"
@@ -81,7 +81,7 @@ class Lab:
         await self.proxy.start()
 
     async def dial(self, source: str, target: str) -> Connection:
-        """What node `source` has at hand after calling `target`, its handshake on the way."""
+        """Connect from `source` to `target`, send the handshake, and return the caller's end."""
         host, port = self.proxy.addresses[target].split(":")
         _, connection = await asyncio.get_running_loop().create_connection(Connection, host, int(port))
         connection.transport.write(hello(source, target))
@@ -89,7 +89,7 @@ class Lab:
         return connection
 
     async def connect(self, source: str, target: str) -> tuple[Connection, Connection]:
-        """Both ends of a connection that works."""
+        """Return both ends of an established connection."""
         count = len(self.nodes[target].connections)
         caller = await self.dial(source, target)
         await until(lambda: len(self.nodes[target].connections) > count, "the target is called")
@@ -112,7 +112,7 @@ async def lab() -> AsyncIterator[Lab]:
     await asyncio.sleep(0)
 
 
-async def test_bytes_go_through_both_ways(lab: Lab) -> None:
+async def test_proxy_forwards_bytes_in_both_directions(lab: Lab) -> None:
     caller, callee = await lab.connect("a", "b")
 
     caller.transport.write(b"there")
@@ -121,7 +121,7 @@ async def test_bytes_go_through_both_ways(lab: Lab) -> None:
     await until(lambda: callee.received == b"there" and caller.received == b"back", "both arrive")
 
 
-async def test_what_is_held_arrives_after_healing_whole_and_in_order(lab: Lab) -> None:
+async def test_held_bytes_arrive_in_order_after_heal(lab: Lab) -> None:
     caller, callee = await lab.connect("a", "b")
     sent = bytes(range(256)) * 100
 
@@ -134,7 +134,7 @@ async def test_what_is_held_arrives_after_healing_whole_and_in_order(lab: Lab) -
     await until(lambda: bytes(callee.received) == sent, "all of it arrives")
 
 
-async def test_a_link_that_is_held_one_way_is_open_the_other_way(lab: Lab) -> None:
+async def test_holding_one_direction_leaves_the_other_open(lab: Lab) -> None:
     a_to_b = await lab.connect("a", "b")
     b_to_a = await lab.connect("b", "a")
 
@@ -151,7 +151,7 @@ async def test_a_link_that_is_held_one_way_is_open_the_other_way(lab: Lab) -> No
     assert b_to_a[0].received == b""
 
 
-async def test_the_end_of_a_connection_is_held_as_its_bytes_are(lab: Lab) -> None:
+async def test_connection_close_is_delayed_until_heal(lab: Lab) -> None:
     """A killed process behind a black hole isn't seen to have ended."""
     caller, callee = await lab.connect("a", "b")
 
@@ -167,7 +167,7 @@ async def test_the_end_of_a_connection_is_held_as_its_bytes_are(lab: Lab) -> Non
     assert callee.received == b"last words"
 
 
-async def test_a_call_into_a_black_hole_reaches_the_target_after_healing(lab: Lab) -> None:
+async def test_connection_attempt_on_held_link_completes_after_heal(lab: Lab) -> None:
     lab.proxy.hold("b", "a")
 
     caller = await lab.dial("a", "b")
@@ -181,7 +181,7 @@ async def test_a_call_into_a_black_hole_reaches_the_target_after_healing(lab: La
     assert not caller.is_lost
 
 
-async def test_a_caller_that_gives_up_in_a_black_hole_never_reaches_the_target(lab: Lab) -> None:
+async def test_connection_aborted_on_held_link_never_reaches_target(lab: Lab) -> None:
     lab.proxy.hold("a", "b")
 
     caller = await lab.dial("a", "b")
@@ -206,7 +206,7 @@ async def test_a_cut_link_resets_connections_and_refuses_new_ones_until_healed(l
     await lab.connect("a", "b")
 
 
-async def test_a_target_that_is_down_looks_like_one_that_resets(lab: Lab) -> None:
+async def test_connection_to_stopped_target_is_closed(lab: Lab) -> None:
     lab.nodes["b"].stop()
 
     caller = await lab.dial("a", "b")
@@ -214,7 +214,7 @@ async def test_a_target_that_is_down_looks_like_one_that_resets(lab: Lab) -> Non
     await until(lambda: caller.is_lost, "the caller is told")
 
 
-async def test_the_end_of_either_side_reaches_the_other(lab: Lab) -> None:
+async def test_close_propagates_in_both_directions(lab: Lab) -> None:
     first, second = await lab.connect("a", "b"), await lab.connect("b", "a")
 
     first[0].transport.abort()
@@ -223,7 +223,7 @@ async def test_the_end_of_either_side_reaches_the_other(lab: Lab) -> None:
     await until(lambda: first[1].is_lost and second[0].is_lost, "the others hear of it")
 
 
-async def test_a_slow_link_takes_its_time_and_keeps_the_order(lab: Lab) -> None:
+async def test_slow_link_delays_bytes_and_keeps_their_order(lab: Lab) -> None:
     caller, callee = await lab.connect("a", "b")
     loop = asyncio.get_running_loop()
 
@@ -238,7 +238,7 @@ async def test_a_slow_link_takes_its_time_and_keeps_the_order(lab: Lab) -> None:
     assert [int(line) for line in callee.received.splitlines()] == list(range(100))
 
 
-async def test_healing_hurries_what_a_slow_link_still_has(lab: Lab) -> None:
+async def test_heal_delivers_delayed_bytes_immediately(lab: Lab) -> None:
     caller, callee = await lab.connect("a", "b")
 
     lab.proxy.slow("a", "b", delay_ms=3_600_000.0)
@@ -249,7 +249,7 @@ async def test_healing_hurries_what_a_slow_link_still_has(lab: Lab) -> None:
     await until(lambda: callee.received == b"an hour late", "it arrives")
 
 
-async def test_a_sender_into_a_black_hole_is_slowed_down_not_buffered_without_bound(lab: Lab) -> None:
+async def test_held_link_applies_backpressure_to_sender(lab: Lab) -> None:
     caller, _ = await lab.connect("a", "b")
     lab.proxy.hold("a", "b")
 
@@ -263,7 +263,7 @@ async def test_a_sender_into_a_black_hole_is_slowed_down_not_buffered_without_bo
     assert caller.transport.get_write_buffer_size() > 0
 
 
-async def test_bytes_that_are_no_handshake_end_the_connection(lab: Lab) -> None:
+async def test_invalid_handshake_closes_the_connection(lab: Lab) -> None:
     host, port = lab.proxy.addresses["b"].split(":")
     _, stranger = await asyncio.get_running_loop().create_connection(Connection, host, int(port))
 

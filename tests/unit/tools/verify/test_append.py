@@ -35,7 +35,7 @@ def test_known_bad_histories_are_rejected():
 
 
 @pytest.mark.parametrize("final", [{}, {0: [1]}])
-def test_an_unknown_transaction_may_commit_late_or_never(final):
+def test_transaction_with_unknown_outcome_may_commit_late_or_never(final):
     assert not find_anomalies([tx(1, [], [0], ended=2, outcome="unknown"), tx(3, [(0, 0)])], final)
 
 
@@ -51,7 +51,7 @@ async def test_concurrent_appends_are_serializable(cluster, db):
     assert not find_anomalies(lists.history, final)
 
 
-def test_a_checker_that_accepts_every_order_is_found(monkeypatch):
+def test_checker_without_dependency_edges_misses_known_anomalies(monkeypatch):
     monkeypatch.setattr(append_history, "_dependencies", lambda committed, final: ())
 
     with pytest.raises(AssertionError, match="phantom"):

@@ -27,7 +27,7 @@ CHANGES = LISTED, DELETED, PUT, EXPIRED, UNKNOWN, LAST = [
 ]
 
 
-def test_correct_watches_pass() -> None:
+def test_valid_watch_histories_are_accepted() -> None:
     events = [START, *CHANGES[:3], Dropped(5), Started(30, 31, ""), replace(LAST, is_initial=True)]
 
     assert watch_history.find_violations(WRITES, [START, *CHANGES], is_sharded=False) == []
@@ -52,7 +52,7 @@ def test_correct_watches_pass() -> None:
         ([Dropped(0)], "Compacted"),
     ],
 )
-def test_a_wrong_watch_is_rejected(events: list, violation: str) -> None:
+def test_invalid_watch_history_is_rejected(events: list, violation: str) -> None:
     found = watch_history.find_violations(WRITES, [START, *events], is_sharded=False)
 
     assert any(each.startswith(violation) for each in found), found
@@ -77,7 +77,7 @@ SECOND = [Trusted("slot", 9, 200, 300), *write(9, 210, "committed", 2)]
         (FIRST, [Trusted("other slot", 9, 50, 300)], 1),
     ],
 )
-def test_correct_holders_pass(first: list, second: list, count: int) -> None:
+def test_valid_lock_histories_are_accepted(first: list, second: list, count: int) -> None:
     assert lock_history.find_violations({"a": first, "b": second}, {"slot": count}) == []
 
 
@@ -93,7 +93,7 @@ def test_correct_holders_pass(first: list, second: list, count: int) -> None:
         (FIRST + write(5, 205, "refused"), SECOND, 3, "wrong count"),
     ],
 )
-def test_wrong_holders_are_rejected(first: list, second: list, count: int, violation: str) -> None:
+def test_invalid_lock_histories_are_rejected(first: list, second: list, count: int, violation: str) -> None:
     (found,) = lock_history.find_violations({"a": first, "b": second}, {"slot": count})
 
     assert found.startswith(violation)

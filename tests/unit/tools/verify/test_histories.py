@@ -1,4 +1,4 @@
-"""Is a recorded history kept and read as it was, and judged as what it says? Known-bad ones must be rejected."""
+"""Tests of history files and of `aegis verify --check`, with linearizable and non-linearizable histories."""
 
 import json
 from pathlib import Path
@@ -13,14 +13,14 @@ from aegis_replication.errors import InvalidArgument
 from aegis_replication.simulation.checkers import linearizability
 
 
-def test_a_history_that_could_not_be_written_ends_the_run_before_it_begins(capsys, tmp_path: Path) -> None:
+def test_unwritable_history_path_fails_before_the_run(capsys, tmp_path: Path) -> None:
     code = main(["verify", "--seconds", "3600", "--history", str(tmp_path / "missing" / "run.jsonl")])
 
     assert code == 2
     assert "No such file or directory: give a file that can be written" in capsys.readouterr().err
 
 
-def test_nothing_is_no_proof(capsys, tmp_path: Path) -> None:
+def test_empty_history_is_an_error(capsys, tmp_path: Path) -> None:
     (tmp_path / "empty.jsonl").touch()
 
     assert main(["verify", "--check", str(tmp_path / "empty.jsonl")]) == 2
@@ -30,7 +30,7 @@ def test_nothing_is_no_proof(capsys, tmp_path: Path) -> None:
 def line(
     op: str, called: int, returned: int | None, result: Any = None, *, client: str = "c1", key: str = "k", **asked: Any
 ) -> dict[str, Any]:
-    """A line of a history file; `returned` None: of unknown outcome."""
+    """Return a line of a history file. If `returned` is None, the outcome is unknown."""
     answer = {} if returned is None else {"returned_ns": returned, "result": result}
     outcome = "unknown" if returned is None else "ok"
     return {"client": client, "key": key, "op": op, "called_ns": called, "outcome": outcome, **asked, **answer}
@@ -134,7 +134,7 @@ def write(path: Path, lines: list[dict[str, Any]]) -> Path:
 
 
 @pytest.mark.parametrize("name", GOOD)
-def test_what_could_have_happened_is_accepted(tmp_path: Path, name: str) -> None:
+def test_linearizable_histories_are_accepted(tmp_path: Path, name: str) -> None:
     history = load_history(write(tmp_path / "history.jsonl", GOOD[name]))
 
     judgement = judge(history)
@@ -143,7 +143,7 @@ def test_what_could_have_happened_is_accepted(tmp_path: Path, name: str) -> None
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_what_could_not_have_happened_is_rejected(tmp_path: Path, name: str) -> None:
+def test_non_linearizable_histories_are_rejected(tmp_path: Path, name: str) -> None:
     history = load_history(write(tmp_path / "history.jsonl", BAD[name]))
 
     judgement = judge(history)
@@ -152,7 +152,7 @@ def test_what_could_not_have_happened_is_rejected(tmp_path: Path, name: str) -> 
     assert "no order of the requests explains" in judgement.why
 
 
-def test_check_exits_with_1_and_names_the_answer_that_nothing_explains(
+def test_check_exits_with_1_and_names_the_non_linearizable_key(
     tmp_path: Path, capfdbinary: pytest.CaptureFixture[bytes]
 ) -> None:
     path = write(tmp_path / "bad.jsonl", BAD["a stale read"])
@@ -166,7 +166,7 @@ def test_check_exits_with_1_and_names_the_answer_that_nothing_explains(
     assert b"not linearizable" in err
 
 
-def test_check_exits_with_0_for_a_good_one(tmp_path: Path, capfdbinary: pytest.CaptureFixture[bytes]) -> None:
+def test_check_exits_with_0_for_linearizable_history(tmp_path: Path, capfdbinary: pytest.CaptureFixture[bytes]) -> None:
     path = write(tmp_path / "good.jsonl", GOOD["one client after the other"])
 
     code = main(["verify", "--check", str(path), "-o", "json"])
@@ -176,7 +176,7 @@ def test_check_exits_with_0_for_a_good_one(tmp_path: Path, capfdbinary: pytest.C
     assert (metrics["operations"], metrics["ok"], metrics["linearizable"]) == (8, 8, True)
 
 
-def test_one_that_has_too_many_orders_is_undecided_and_exits_with_1(
+def test_check_reports_undecided_when_search_limit_is_exceeded(
     tmp_path: Path, capfdbinary: pytest.CaptureFixture[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(linearizability, "CONFIGURATIONS_MAX", 20)
@@ -213,7 +213,7 @@ GOOD_LINE = put("1", 1, 2)
         (json.dumps({**GOOD_LINE, "outcome": "unknown"}), "an answer to a request whose outcome is unknown"),
     ],
 )
-def test_a_bad_line_gets_one_error_that_names_it(
+def test_malformed_line_is_reported_with_its_line_number(
     tmp_path: Path, capfdbinary: pytest.CaptureFixture[bytes], bad: str, named: str
 ) -> None:
     path = tmp_path / "history.jsonl"
@@ -228,12 +228,12 @@ def test_a_bad_line_gets_one_error_that_names_it(
     assert len(err.splitlines()) == 1
 
 
-def test_no_such_file_is_one_error(tmp_path: Path) -> None:
+def test_missing_history_file_raises_invalid_argument(tmp_path: Path) -> None:
     with pytest.raises(InvalidArgument, match="No such file"):
         load_history(tmp_path / "none.jsonl")
 
 
-def test_a_history_reads_back_as_it_was_written(tmp_path: Path) -> None:
+def test_history_round_trips_through_file(tmp_path: Path) -> None:
     records = [
         Record("c1", "r0", "put", 10, "ok", 20, value="1"),
         Record("c2", "r0", "cas", 11, "ok", 30, value="2", expect=None, result=True),
@@ -249,7 +249,7 @@ def test_a_history_reads_back_as_it_was_written(tmp_path: Path) -> None:
     assert [path.name for path in tmp_path.iterdir()] == ["history.jsonl"]
 
 
-def test_the_longest_stall_is_between_two_answers() -> None:
+def test_longest_stall_is_largest_gap_between_replies() -> None:
     records = [Record("c1", "k", "get", 0, "ok", at * 1_000_000) for at in (1, 2, 702, 703)]
 
     stall = History([*records, Record("c1", "k", "put", 9, "unknown", value="1")]).longest_stall_ms()

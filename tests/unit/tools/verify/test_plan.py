@@ -1,4 +1,4 @@
-"""Does a seed fix the faults, and does every kind that was asked for come?"""
+"""Tests of fault plans: a seed determines the faults, and every requested kind occurs."""
 
 import asyncio
 from pathlib import Path
@@ -15,13 +15,13 @@ def drawn(seed: int, *kinds: str, seconds: float = 60.0, nodes: int = 3) -> tupl
     return draw_faults(Random(seed), kinds or KINDS, seconds=seconds, nodes=nodes, election_timeout_s=0.3)
 
 
-def test_equal_seeds_give_equal_faults_and_others_give_others() -> None:
+def test_seed_determines_the_fault_schedule() -> None:
     assert drawn(1) == drawn(1)
     assert drawn(1) != drawn(2)
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_minute_holds_every_kind_in_time_and_order(seed: int) -> None:
+def test_one_minute_plan_contains_every_fault_kind(seed: int) -> None:
     faults = drawn(seed)
 
     assert {fault.kind for fault in faults} == set(KINDS), f"seed {seed}"
@@ -36,22 +36,22 @@ def test_pauses_last_one_to_twenty_election_timeouts() -> None:
     assert 4.0 < max(lengths) <= 6.0
 
 
-def test_every_variety_of_partition_is_drawn() -> None:
+def test_every_partition_variant_is_generated() -> None:
     assert {fault.how for fault in drawn(4, "partition", seconds=500.0)} == set(PARTITION_VARIANTS)
 
 
-def test_what_needs_a_majority_without_its_victim_is_refused_to_fewer_nodes(tmp_path: Path) -> None:
+def test_membership_and_wipe_faults_are_rejected_for_two_nodes(tmp_path: Path) -> None:
     with pytest.raises(InvalidArgument, match="members,wiped-disk: 2 nodes are too few"):
         asyncio.run(verify(VerifyPlan(nodes=2, faults=("members", "kill", "wiped-disk")), tmp_path, lambda _: None))
 
 
-def test_no_faults_are_a_plan_too() -> None:
+def test_fault_list_can_be_empty_all_or_comma_separated() -> None:
     assert drawn(1, "kill", seconds=0.5) == ()
     assert faults_of("none") == ()
     assert faults_of("all") == KINDS
     assert faults_of("kill, pause,kill") == ("kill", "pause")
 
 
-def test_an_unknown_kind_is_named_beside_those_that_there_are() -> None:
+def test_unknown_fault_kind_error_lists_valid_kinds() -> None:
     with pytest.raises(InvalidArgument, match=f"meteor.*{', '.join(KINDS)}"):
         drawn(1, "meteor")

@@ -1,4 +1,4 @@
-"""Is a stall told with its faults, and is a majority found exactly where one could have gone on?"""
+"""Tests of stall reports: which faults were active, and whether a connected majority existed."""
 
 import asyncio
 from types import SimpleNamespace
@@ -20,7 +20,7 @@ def answered(client: str, *moments_ms: int) -> list[Record]:
     return [Record(client, "k", "get", (at - 1) * MS, "ok", at * MS) for at in moments_ms]
 
 
-def test_time_in_which_no_client_was_at_work_is_no_stall() -> None:
+def test_time_without_active_clients_is_not_a_stall() -> None:
     history = History([*answered("c1", 10, 20, 60), *answered("c2", 15, 70), *answered("c0", 9000, 9001)])
 
     assert history.stalls() == [
@@ -34,7 +34,7 @@ def test_time_in_which_no_client_was_at_work_is_no_stall() -> None:
     assert history.longest_stall_ms() == 40.0
 
 
-def test_the_longest_stall_names_the_faults_of_its_time() -> None:
+def test_longest_stall_lists_overlapping_faults() -> None:
     moments = [
         Moment(0, True),
         Moment(100 * MS, True, (KILL,)),
@@ -49,7 +49,7 @@ def test_the_longest_stall_names_the_faults_of_its_time() -> None:
     assert told == Stall(ms=850.0, faults=(KILL, PAUSE), had_majority=False, with_majority_ms=400.0)
 
 
-def test_a_stall_in_spite_of_a_majority_says_so() -> None:
+def test_stall_reports_that_a_majority_was_available() -> None:
     moments = [Moment(0, False), Moment(100 * MS, True, (CUT,)), Moment(150 * MS, True)]
 
     assert explain([(110 * MS, 310 * MS)], moments) == Stall(200.0, (CUT,), True, 200.0)
@@ -70,13 +70,13 @@ def test_a_run_without_answers_has_no_stall() -> None:
         ("abcde", "ac ad bd be ce", False),  # a ring: everybody reaches two others, but no three reach each other
     ],
 )
-def test_a_majority_is_alive_and_each_of_it_reaches_the_others(alive: str, silent: str, expected: bool) -> None:
+def test_majority_must_be_alive_and_fully_connected(alive: str, silent: str, expected: bool) -> None:
     links = {(link[0], link[1]) for link in silent.split()}
 
     assert has_majority("abcde", alive, lambda source, target: (source, target) in links) is expected
 
 
-async def test_a_node_counts_from_its_first_answer_until_it_is_killed_paused_or_wiped(monkeypatch) -> None:
+async def test_node_is_available_from_first_reply_until_killed_paused_or_wiped(monkeypatch) -> None:
     answers: set[str] = set()
 
     def ask(address: str, *, timeout: float) -> dict[str, Any]:
@@ -89,7 +89,7 @@ async def test_a_node_counts_from_its_first_answer_until_it_is_killed_paused_or_
     watch = StallMonitor(SimpleNamespace(nodes={"n1": node}, url_of=lambda node: node.client_address))  # type: ignore[arg-type]
 
     async def is_there() -> bool:
-        """After all questions to nodes are over."""
+        """Return whether the node counts as available, once all status requests have finished."""
         watch.look(0)
         await asyncio.gather(*watch.asking)
         watch.look(0)
