@@ -50,7 +50,7 @@ class Owner(ReplicaView, Leader, Protocol):
 
 
 class KeyServices:
-    """Connects the features of keys to one replica, which knows only the methods of this class."""
+    """The features of keys in one replica. The replica calls it for new commands, after entries, and after reads."""
 
     __slots__ = (
         "_overtaken",
@@ -73,12 +73,19 @@ class KeyServices:
         self.watches = Watches(replica, machine, self.ticker)
         self.reservations = Reservations(replica)
         self.services: dict[int, Service] = {wire.RESERVE: self.reservations}
-        self._queues: list[WaitQueue] = [] if self.waits is None else [self.waits]
-        self.gates: list[Gate] = [queue.hold_back for queue in self._queues]
+        self.gates: list[Gate] = []  # each new command passes them in this order
+        self._queues: list[WaitQueue] = []
         self.due_ms = inf  # when `after_apply` must be called at the latest
         self._overtaken = 0  # the number of replies that those of woken polls will be moved ahead of
         replica.commands.waits = replica.reads.waits = self.waits
         replica.reads.watches = self.watches
+        if self.waits is not None:
+            self.add_queue(self.waits)
+
+    def add_queue(self, queue: WaitQueue) -> None:
+        """Offer each new command to `queue`, and resume the requests that it releases."""
+        self._queues.append(queue)
+        self.gates.append(queue.hold_back)
 
     def admit(self, command: SessionCommand[Any], body: bytes, caller: Caller, replies: list[Reply]) -> None:
         """Queue a client's command for the log, keep it waiting, or refuse it. May raise InvalidCommand."""
@@ -109,12 +116,10 @@ class KeyServices:
 
     def _resume(self, waiter: Waiter, replies: list[Reply]) -> None:
         """Pass a released request on. A command must still respect reservations."""
-        body, caller = waiter.body, waiter.caller
+        body, caller, reservations = waiter.body, waiter.caller, self.reservations
         if waiter.is_read:
             self._replica.reads.resume(waiter)
-        elif not (
-            self.reservations.active and self.reservations.hold_back(decode_command(body), body, caller, replies)
-        ):
+        elif not (reservations.active and reservations.hold_back(decode_command(body), body, caller, replies)):
             self._replica.admit(body, caller, replies)
 
     def _advance_tracking(self, effects: Effects) -> None:
