@@ -332,3 +332,20 @@ def test_a_refusal_takes_the_features_of_a_later_entry_format_from_the_table(mon
 
     assert status == wire.INVALID
     assert why.startswith(f"{ENTRY_FORMATS[FORMAT_HIGHEST]} need entry format {FORMAT_HIGHEST} on all members")
+
+
+def test_a_woken_poll_is_answered_before_the_write_that_woke_it(cluster):
+    poll = cluster.poll(cluster.leader)
+
+    write = cluster.send(kv.Put(b"a", b""))
+    cluster.run()
+
+    assert [number for _, number, _, _ in cluster.replies[-2:]] == [poll, write]
+
+
+def test_a_parked_poll_sets_the_deadline_of_its_replica(cluster):
+    follower = cluster.replica(cluster.follower)
+
+    cluster.poll(cluster.follower, wait_ms=7)
+
+    assert follower.deadline_ms == follower.now_ms + 7
