@@ -4,11 +4,13 @@ from contextlib import closing
 from itertools import chain, product
 from random import Random
 
+import msgspec
 import pytest
 
 from aegis_replication._core.sharding.catalog_machine import shard_machine
 from aegis_replication._core.sharding.shard_machine import Split
-from aegis_replication.errors import InvalidArgument, ProtocolError
+from aegis_replication.errors import CorruptRecord, InvalidArgument, ProtocolError
+from aegis_replication.state_machine._references import Layers, Reference, Totals
 from aegis_replication.state_machine.base import finish
 from aegis_replication.state_machine.commands import Put
 from aegis_replication.state_machine.key_value import KeyValueMachine
@@ -22,20 +24,26 @@ KEYS = sorted(bytes(key) for length in range(4) for key in product(b"\x00a\xff",
 ITEM = (b"v", 1)
 
 
-@pytest.fixture(params=["memory", "disk", "disk after a split"])
+def basic_store(*bases):
+    """Return a store that has only the methods that OrderedStore had when it was first released."""
+    inner = MemoryStore()
+    names = ["__len__", "get", "keys", "items", "count", "put", "put_all", "delete", "delete_first"]
+    names += ["snapshot", "restore"]
+    calls = {name: lambda _, *args, name=name, **kwargs: getattr(inner, name)(*args, **kwargs) for name in names}
+    return type("Store", bases, {**calls, "label": "mine"})()
+
+
+@pytest.fixture(params=["memory", "basic", "disk", "disk after a split"])
 def store(request, tmp_path):
-    """Return an empty store. One in memory exposes nothing but the interface."""
-    if request.param == "memory":
-        inner = MemoryStore()
-        names = ["__len__", *(name for name in vars(OrderedStore) if not name.startswith("_"))]
-        calls = {name: lambda _, *args, name=name, **kwargs: getattr(inner, name)(*args, **kwargs) for name in names}
-        yield type("Store", (), calls)()
+    """Return an empty store."""
+    if not request.param.startswith("disk"):
+        yield MemoryStore() if request.param == "memory" else KeyValueMachine(store=basic_store()).store
         return
     with closing(RocksEngine(str(tmp_path / "store"))) as engine:
         store = DiskStore(TableSpace(engine, Random(0)), 1, batch_bytes=1000)
         if request.param == "disk after a split":
             finish(store.restore([rows(*KEYS)]))
-            finish(store.split_off(b"\xff" * 8, 100, is_hashed=True))
+            finish(store.detach(b"\xff" * 8, 100, is_hashed=True))
             for key in KEYS:
                 store.delete(key)
         yield store
@@ -74,12 +82,14 @@ def write_randomly(store, model, random):
 def test_a_store_behaves_like_a_sorted_dict(store, seed):
     random, model = Random(seed), {}
     for _ in range(400):
+        store.prefetch(iter(random.sample(KEYS, 5)))
         write_randomly(store, model, random)
         start, end = random.choice(KEYS), random.choice([*KEYS, None])
 
         expected = within(model, start, end)
         assert list(store.items(start, end)) == expected
         assert list(store.items(start, end, reverse=True)) == expected[::-1]
+        assert finish(store.count_in_steps(start, end)) == len(expected)
         assert list(store.keys(start, end)) == [key for key, _ in expected]
         assert (store.count(start, end), len(store), store.get(start)) == (len(expected), len(model), model.get(start))
 
@@ -153,3 +163,99 @@ def test_a_new_machine_refuses_a_store_with_keys(store):
 
     with pytest.raises(InvalidArgument):
         KeyValueMachine(store=store)
+
+
+def test_freeze_returns_the_encoded_pieces_as_of_the_call(store):
+    finish(store.restore([rows(b"a", b"b", b"c")]))
+
+    pieces = store.freeze(36)
+    store.delete(b"c")
+
+    assert list(pieces) == [msgspec.msgpack.encode(piece) for piece in (rows(b"a", b"b"), rows(b"c"))]
+
+
+@pytest.mark.parametrize("at", [b"\0", b"\x80", b"\xff" * 8])
+@pytest.mark.parametrize("strategy", ["range", "hash"])
+def test_split_off_removes_and_returns_the_rows_that_the_cut_moves(store, strategy, at):
+    finish(store.restore([rows(*KEYS)]))
+    cut, reference = Split(strategy, at).cut(), MemoryStore()
+    finish(reference.restore([rows(*KEYS)]))
+
+    pieces = list(store.resolve(finish(store.split_off(cut, 100))))
+
+    assert pieces == finish(reference.split_off(cut, 100))
+    assert [row[0] for piece in pieces for row in msgspec.msgpack.decode(piece)] == list(filter(cut.moves, KEYS))
+    assert list(store.keys()) == [key for key in KEYS if not cut.moves(key)]
+    assert len(store) == len(list(store.keys()))
+
+
+@pytest.mark.parametrize("strategy", ["range", "hash"])
+def test_split_off_reports_removed_items_unless_the_store_indexes_them(store, strategy):
+    finish(store.restore([rows(*KEYS)]))
+    cut, removed = Split(strategy, b"\x80").cut(), []
+
+    finish(store.split_off(cut, 100, on_removed=removed.extend))
+
+    assert removed == ([] if isinstance(store, DiskStore) else [(key, ITEM) for key in KEYS if cut.moves(key)])
+
+
+def test_split_off_accepts_the_totals_of_count_moving(store):
+    finish(store.restore([rows(b"a", b"b", b"c")]))
+    cut = Split("range", b"b").cut()
+
+    counting = store.count_moving(cut)
+    totals = counting and next(filter(None, counting))
+    pieces = finish(store.split_off(cut, 100, totals=totals))
+
+    assert totals == (Totals(2, 36) if isinstance(store, DiskStore) else None)
+    assert (list(store.resolve(pieces)), len(store)) == ([msgspec.msgpack.encode(rows(b"b", b"c"))], 1)
+
+
+def test_attach_rejects_a_reference_to_unknown_rows(store):
+    store.put(b"old", ITEM)
+
+    with pytest.raises((ProtocolError, CorruptRecord)):
+        finish(store.attach(Reference(7, 0, Layers(), 1, 18, 100)))
+
+    assert list(store.keys()) == [b"old"]
+
+
+def test_a_sibling_has_keys_of_its_own(store):
+    store.put(b"a", ITEM)
+
+    kept, released = store.open_sibling(), store.open_sibling()
+    kept.put(b"b", ITEM)
+    released.put(b"c", ITEM)
+    store.keep_siblings([kept])
+
+    assert (list(store.keys()), list(kept.keys())) == ([b"a"], [b"b"])
+
+
+def test_freeing_replaced_contents_keeps_the_new_ones(store):
+    finish(store.restore([rows(*(b"%04d" % number for number in range(1_001)))]))
+
+    steps = store.free_when_replaced()
+    finish(store.restore([rows(b"new")]))
+    finish(steps or iter(()))
+
+    assert list(store.keys()) == [b"new"]
+
+
+def test_free_memory_removes_only_rows_that_are_in_memory(store):
+    store.put(b"a", ITEM)
+
+    finish(store.free_memory())
+
+    assert len(store) == isinstance(store, DiskStore)
+
+
+@pytest.mark.parametrize("bases", [(), (OrderedStore,)])
+def test_a_machine_accepts_a_store_with_only_the_basic_methods(bases):
+    store = basic_store(*bases)
+    given, default = KeyValueMachine(store=store), KeyValueMachine()
+
+    for machine in (given, default):
+        machine.handlers[Put](Put(b"a", b"v"))
+
+    assert (store.get(b"a"), given.store.label) == (ITEM, "mine")
+    assert list(given.freeze()) == list(default.freeze())

@@ -27,6 +27,7 @@ from aegis_replication.errors import (
     WrongIdentity,
 )
 from aegis_replication.log import Entry
+from aegis_replication.state_machine._basic_store import complete_store
 from aegis_replication.state_machine._coordination.commands import TrackingCommands
 from aegis_replication.state_machine._coordination.items import OVERDUE_MS, expiry_of, next_item
 from aegis_replication.state_machine._coordination.queries import TrackingQueries
@@ -36,8 +37,8 @@ from aegis_replication.state_machine._coordination.tables import ROW_OVERHEAD_BY
 from aegis_replication.state_machine._coordination.txn_plan import answer_txn, apply_txn
 from aegis_replication.state_machine._instances.messages import InstanceQuery
 from aegis_replication.state_machine._instances.state import Instances
-from aegis_replication.state_machine._persistent import PersistentStore, reference_in
 from aegis_replication.state_machine._reading import READERS, check_range
+from aegis_replication.state_machine._references import reference_in
 from aegis_replication.state_machine._snapshot_formats import SnapshotFormat
 from aegis_replication.state_machine.base import (
     INVALID,
@@ -160,7 +161,7 @@ class KeyValueMachine:
     def __init__(self, limits: KeyValueLimits | None = None, store: OrderedStore | None = None) -> None:
         self.kind = KEYS_AND_VALUES
         self._limits = limits or KeyValueLimits()
-        self.store: OrderedStore = MemoryStore() if store is None else store
+        self.store: OrderedStore = MemoryStore() if store is None else complete_store(store)
         if len(self.store):
             raise InvalidArgument("the store already holds keys, whose versions would repeat: give an empty store")
         # Monotonic. Invariant: no committed item has a higher version.
@@ -224,9 +225,8 @@ class KeyValueMachine:
         self.now_ms, self.term = entry.stamp >> STAMP_LOGICAL_BITS, entry.term
 
     def prefetch(self, commands: Iterable[object]) -> None:
-        """Let a disk store look up the keys of all puts among `commands`, which are about to be applied."""
-        if isinstance(self.store, PersistentStore):
-            self.store.prefetch([command.key for command in commands if type(command) is Put])
+        """Let the store look up the keys of all puts among `commands`, which are about to be applied."""
+        self.store.prefetch(command.key for command in commands if type(command) is Put)
 
     def is_key_locked(self, key: bytes) -> bool:
         """Return False: only the machines of shards have locks."""
@@ -555,10 +555,8 @@ class KeyValueMachine:
         return None if next(self.store.keys(following, end), None) is None else following
 
     def _count(self, query: Count) -> Any:
-        """Return how many keys a range has. A store on disk has to read them, so a large range returns Steps."""
-        if isinstance(self.store, PersistentStore):
-            return first_step(self.store.count_in_steps(query.start, query.end))
-        return self.store.count(query.start, query.end)
+        """Return how many keys a range has, or Steps if the store needs more than one to count them."""
+        return first_step(self.store.count_in_steps(query.start, query.end))
 
     def _stats(self, query: Stats) -> MachineStats:
         """Return how many keys there are, and the revision."""
@@ -569,10 +567,7 @@ class KeyValueMachine:
     def freeze(self) -> Iterator[bytes]:
         """Return a consistent snapshot of the state, as pieces that are built on demand."""
         tracked = () if self.tracked is None else freeze_tracked(self.tracked, self.now_ms)
-        if isinstance(self.store, PersistentStore):
-            rows = self.store.freeze(PIECE_BYTES)
-        else:
-            rows = map(_ENCODER.encode, self.store.snapshot(PIECE_BYTES))
+        rows = self.store.freeze(PIECE_BYTES)
         return chain(self.instances.freeze(), [self._encode_head(len(self))], tracked, rows)
 
     def comparable_pieces(self) -> Iterator[bytes]:
@@ -610,7 +605,7 @@ class KeyValueMachine:
             tracked, now_ms = yield from restore_tracked(stream, self.make_tables())
             decode = partial(restore_items, tracked)
         first = list(islice(stream, 1))
-        if isinstance(self.store, PersistentStore) and first and (reference := reference_in(first[0])):
+        if first and (reference := reference_in(first[0])):
             if any(stream) or reference.keys != head.keys:
                 raise ProtocolError(f"a checkpoint of {head.keys} keys refers to other rows")
             yield from self.store.attach(reference)

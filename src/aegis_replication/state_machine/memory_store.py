@@ -1,20 +1,28 @@
 """The ordered store in memory: a map of items and a sorted index of their keys."""
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import tee
-from typing import cast
+from typing import Final, cast
+
+import msgspec
 
 from aegis_replication.errors import ProtocolError
 from aegis_replication.state_machine._large_dict import LargeDict
+from aegis_replication.state_machine._references import Reference, Totals
+from aegis_replication.state_machine.base import STEP_KEYS, Steps
 from aegis_replication.state_machine.frozen_map import FrozenMaps
 from aegis_replication.state_machine.sorted_keys import SortedKeys
-from aegis_replication.state_machine.store import Row, Stored
+from aegis_replication.state_machine.store import Cut, OnRemoved, OrderedStore, Row, Stored, in_pieces
+
+_encode: Final = msgspec.msgpack.Encoder().encode
 
 
 class MemoryStore:
     """An OrderedStore in memory. Overwriting a key changes only the map, not the index."""
 
     __slots__ = ("_frozen", "_items", "_keys", "get")
+
+    counts_by_scanning = False
 
     def __init__(self) -> None:
         self._install(LargeDict(), SortedKeys())
@@ -48,6 +56,14 @@ class MemoryStore:
         first: int = self._keys.bisect_left(start)
         after: int = len(self._keys) if end is None else self._keys.bisect_left(end)
         return max(after - first, 0)
+
+    def count_in_steps(self, start: bytes, end: bytes | None) -> Steps:
+        """Return the number of keys in a range, without a pause."""
+        yield from ()
+        return self.count(start, end)
+
+    def prefetch(self, keys: Iterable[bytes]) -> None:
+        """Do nothing: all items are in memory."""
 
     def put(self, key: bytes, item: Stored) -> Stored | None:
         """Set the item of `key`. Return the previous item, or None."""
@@ -100,11 +116,62 @@ class MemoryStore:
             yield
         self._install(items, keys)
 
-    def free_when_replaced(self) -> Iterator[None]:
-        """Return steps that free the current contents after `restore` has replaced them.
+    def freeze(self, piece_bytes: int) -> Iterator[bytes]:
+        """Return the encoded pieces of `snapshot`."""
+        return map(_encode, self.snapshot(piece_bytes))
 
-        Until the steps run, they keep these contents alive. Freeing millions of keys at once would delay heartbeats.
-        """
+    def resolve(self, pieces: Iterable[bytes]) -> Iterator[bytes]:
+        """Return `pieces` unchanged: this store makes no references."""
+        return iter(pieces)
+
+    def attach(self, reference: Reference) -> Iterator[None]:
+        """Raise ProtocolError: this store makes no references."""
+        raise ProtocolError("not a key-value snapshot: it is a checkpoint, whose rows are in a disk store")
+
+    def count_moving(self, cut: Cut) -> None:
+        """Return None: `split_off` reads the moving rows in any case."""
+
+    def split_off(
+        self, cut: Cut, piece_bytes: int, *, totals: Totals | None = None, on_removed: OnRemoved | None = None
+    ) -> Steps:
+        """Remove the keys that `cut` moves, and return their rows as encoded pieces."""
+        pieces = []
+        if cut.is_hashed:
+            for rows in self.snapshot(piece_bytes):
+                if moved := [row for row in rows if cut.moves(row[0])]:
+                    pieces.append(_encode(moved))
+                if on_removed is not None:
+                    on_removed((row[0], row[1:]) for row in moved)
+                for row in moved:
+                    self.delete(row[0])
+                yield max(len(rows), STEP_KEYS)
+        else:
+            for rows in in_pieces(self._delete_from(cut.at, on_removed), piece_bytes):
+                pieces.append(_encode(rows))
+                yield max(len(rows), STEP_KEYS)
+        return pieces
+
+    def _delete_from(self, start: bytes, on_removed: OnRemoved | None) -> Iterator[tuple[bytes, Stored]]:
+        """Remove the keys from `start` on in small batches, and yield each with its item."""
+        while items := self.delete_first(start, None, STEP_KEYS):
+            if on_removed is not None:
+                on_removed(items)
+            yield from items
+
+    def open_sibling(self) -> "MemoryStore":
+        """Return a new, independent store."""
+        return MemoryStore()
+
+    def keep_siblings(self, kept: Collection[OrderedStore]) -> None:
+        """Do nothing: a sibling is freed with the last reference to it."""
+
+    def free_memory(self) -> Iterator[None]:
+        """Remove all keys in steps."""
+        while self.delete_first(b"", None, STEP_KEYS):
+            yield
+
+    def free_when_replaced(self) -> Iterator[None] | None:
+        """Return steps that keep large contents alive, and free them after `restore` has replaced them."""
         items, keys, frozen = self._items, self._keys, self._frozen
 
         def steps() -> Iterator[None]:
@@ -114,4 +181,4 @@ class MemoryStore:
                 while keys.take(b"", None, len(keys)):
                     yield
 
-        return steps()
+        return steps() if len(keys) > STEP_KEYS else None

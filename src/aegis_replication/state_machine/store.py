@@ -1,7 +1,10 @@
 """The interface of the ordered store that holds the items of a key-value machine."""
 
-from collections.abc import Iterable, Iterator
-from typing import Final, Protocol, TypeAlias
+from collections.abc import Callable, Collection, Iterable, Iterator
+from typing import Final, NamedTuple, Protocol, TypeAlias
+
+from aegis_replication.state_machine._references import Reference, Totals
+from aegis_replication.state_machine.base import Steps
 
 Stored: TypeAlias = tuple[bytes, int] | tuple[bytes, int, int, int, int, int]
 """An item: (value, version), or (value, version, created, writes, lease, expires_ms) as in `coordination.WholeItem`.
@@ -18,6 +21,17 @@ Row: TypeAlias = tuple[bytes, bytes, int] | tuple[bytes, bytes, int, int, int, i
 ROW_OVERHEAD_BYTES: Final = 16
 """The size of a row in a piece, besides its key and value. Replicated state depends on it: never change it."""
 
+OnRemoved: TypeAlias = Callable[[Iterable[tuple[bytes, Stored]]], None]
+"""Receives keys that have left a store, with their items."""
+
+
+class Cut(NamedTuple):
+    """The keys that a split moves to the new shard: those whose token is `at` or higher."""
+
+    at: bytes
+    is_hashed: bool  # if not, each key is its own token
+    moves: Callable[[bytes], bool]  # whether a key is among them
+
 
 class OrderedStore(Protocol):
     """A map from keys to items, in bytewise order of the keys. Each read sees all earlier writes.
@@ -25,6 +39,11 @@ class OrderedStore(Protocol):
     Revisions, rollback and locks belong to the machine, and durability to the host that passes the store in. A range
     is [start, end); if `end` is None, the range has no upper bound.
     """
+
+    counts_by_scanning: bool
+    """Whether `count` reads the keys of a range, so that its cost grows with the result."""
+
+    # --- reads and writes ---
 
     def __len__(self) -> int:
         """Return the number of keys, in constant time."""
@@ -43,6 +62,12 @@ class OrderedStore(Protocol):
     def count(self, start: bytes, end: bytes | None) -> int:
         """Return the number of keys in a range."""
 
+    def count_in_steps(self, start: bytes, end: bytes | None) -> Steps:
+        """Return the number of keys that a range had at the first step. Writes may continue between the steps."""
+
+    def prefetch(self, keys: Iterable[bytes]) -> None:
+        """Announce keys that are about to be written, so that the store can look them up together."""
+
     def put(self, key: bytes, item: Stored) -> Stored | None:
         """Set the item of `key`. Return the previous item, or None."""
 
@@ -58,6 +83,8 @@ class OrderedStore(Protocol):
         A store may stop early, but returns nothing only if the range is empty or `limit` is 0.
         """
 
+    # --- snapshots ---
+
     def snapshot(self, piece_bytes: int, start: bytes = b"") -> Iterator[list[Row]]:
         """Return the rows from `start` on as of this call, in pieces that are built on demand while writes continue.
 
@@ -69,6 +96,49 @@ class OrderedStore(Protocol):
 
         The previous items stay visible until the iterator ends, and remain if it raises or is abandoned.
         """
+
+    def freeze(self, piece_bytes: int) -> Iterator[bytes]:
+        """Return the encoded pieces of `snapshot`. During a checkpoint, return one encoded Reference instead."""
+
+    def resolve(self, pieces: Iterable[bytes]) -> Iterator[bytes]:
+        """Return `pieces` with each Reference replaced by its rows. During a checkpoint, return them unchanged."""
+
+    def attach(self, reference: Reference) -> Iterator[None]:
+        """Replace all items by those of `reference`, in steps. Raises if the store doesn't have these rows."""
+
+    # --- splits ---
+
+    def count_moving(self, cut: Cut) -> Iterator[Totals | None] | None:
+        """Count the rows that `cut` moves while writes continue. Returns None if `split_off` has no use for totals.
+
+        The iterator yields None after each step, and from then on the current totals. It ends if the contents of the
+        store are replaced, or another count begins.
+        """
+
+    def split_off(
+        self, cut: Cut, piece_bytes: int, *, totals: Totals | None = None, on_removed: OnRemoved | None = None
+    ) -> Steps:
+        """Remove the keys that `cut` moves, and return a list of encoded pieces that `resolve` turns into their rows.
+
+        `totals` are the current ones from `count_moving`. A store that doesn't index leases and expiry itself passes
+        the removed items to `on_removed`. No key that `cut` moves may be written to this store afterwards.
+        """
+
+    # --- further stores of the same machine ---
+
+    def open_sibling(self) -> "OrderedStore":
+        """Return a further empty store of the same kind, which takes part in the checkpoints of this one."""
+
+    def keep_siblings(self, kept: Collection["OrderedStore"]) -> None:
+        """Release all siblings except `kept`. Each checkpoint must freeze all siblings that remain."""
+
+    # --- freeing memory, which would delay heartbeats if done at once ---
+
+    def free_memory(self) -> Iterator[None]:
+        """Return steps that free the memory of a store that is no longer used."""
+
+    def free_when_replaced(self) -> Iterator[None] | None:
+        """Return steps that free the current contents after `restore` has replaced them; None if none are needed."""
 
 
 def in_pieces(items: Iterable[tuple[bytes, Stored]], piece_bytes: int) -> Iterator[list[Row]]:

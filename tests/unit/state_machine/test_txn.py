@@ -21,6 +21,7 @@ from aegis_replication.state_machine.base import INVALID
 from aegis_replication.state_machine.commands import Store
 from aegis_replication.state_machine.coordination import Compact, Grant, Select, Track, WholeItem
 from aegis_replication.state_machine.key_value import KeyValueMachine
+from aegis_replication.state_machine.memory_store import MemoryStore
 from aegis_replication.state_machine.sessions import SessionMachine
 from aegis_replication.state_machine.txn import Compare, If, Outcome, Read, Remove, Txn, Write
 
@@ -147,7 +148,7 @@ def compare_with_model(seed):
 @pytest.mark.parametrize("seed", range(3))
 def test_random_transactions_agree_with_the_model(seed, monkeypatch):
     if seed % 2:
-        monkeypatch.setattr(txn_plan, "MemoryStore", ())  # count as on any other store
+        monkeypatch.setattr(MemoryStore, "counts_by_scanning", True)
 
     compare_with_model(seed)
 

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from aegis_replication.shard.map import token_of
-from aegis_replication.state_machine._persistent import reference_in
+from aegis_replication.state_machine._references import reference_in
 from aegis_replication.state_machine.base import finish
 from aegis_replication.storage._disk_store import gaps, reclaiming, rocks_scans
 from aegis_replication.storage._disk_store.disk_store import DiskStore
@@ -138,7 +138,7 @@ def test_a_store_equals_a_dict_across_deletions_splits_snapshots_and_crashes(tmp
                 saved = node.checkpoint(), dict(model), keys
             elif chance < 0.98:
                 *keys, moved = sorted(keys, key=lambda key: token_of(strategy, key))
-                finish(store.split_off(token_of(strategy, moved), 100, is_hashed=strategy == "hash"))
+                finish(store.detach(token_of(strategy, moved), 100, is_hashed=strategy == "hash"))
                 model.pop(moved, None)
                 keys.sort()
             elif chance < 0.985:

@@ -13,7 +13,7 @@ from aegis_replication.errors import CorruptRecord
 from aegis_replication.log import FORMAT_COORDINATION, Kind, make_entry
 from aegis_replication.shard.map import SPLIT_KEY_BYTES_MAX, token_of
 from aegis_replication.simulation.store_engine import SimulatedEngine
-from aegis_replication.state_machine._persistent import reference_in
+from aegis_replication.state_machine._references import reference_in
 from aegis_replication.state_machine.base import STEP_KEYS, finish
 from aegis_replication.state_machine.commands import Batch, Delete, DeleteRange, Put
 from aegis_replication.state_machine.key_value import KeyValueMachine
@@ -90,7 +90,7 @@ def test_crash_at_any_batch_reverts_rows_and_indexes_to_checkpoint(strategy, see
             store, model, keys = lab.store(1, saved[0]), dict(saved[1]), saved[2]
         else:
             *keys, moved = sorted(keys, key=lambda key: token_of(strategy, key))
-            finish(store.split_off(token_of(strategy, moved), 100, is_hashed=strategy == "hash"))
+            finish(store.detach(token_of(strategy, moved), 100, is_hashed=strategy == "hash"))
             model.pop(moved, None)
 
         if step % 3 == 0:
@@ -133,7 +133,7 @@ def test_parent_shard_rollback_to_before_split_leaves_child_unchanged():
     lab = Lab()
     parent = filled(lab.store())
     before = lab.checkpoint(parent)
-    moved = finish(filled(parent, b"new").split_off(b"\x80", 100, is_hashed=False))
+    moved = finish(filled(parent, b"new").detach(b"\x80", 100, is_hashed=False))
     lab.engine.flush()
 
     lab.crash()
@@ -148,12 +148,12 @@ def test_a_range_split_counts_the_rows_and_pieces_that_move(layers):
     lab = Lab()
     store = filled(lab.store())
     if layers == 2:
-        finish(store.split_off(b"\xf0", 100, is_hashed=False))
+        finish(store.detach(b"\xf0", 100, is_hashed=False))
     store.delete(KEYS[-10])
     store.put(KEYS[-11], (bytes(300), 2**40, 1, 2, 7, 9))
     pieces = list(store.snapshot(100, b"\x80"))
 
-    moved = finish(store.split_off(b"\x80", 100, is_hashed=False))
+    moved = finish(store.detach(b"\x80", 100, is_hashed=False))
 
     assert len(moved.layers.tables) == layers
     assert (moved.pieces, moved.keys) == (len(pieces), sum(map(len, pieces)))
@@ -167,7 +167,7 @@ def test_split_shares_its_table_until_both_halves_have_copied_it():
     lab.engine.flush()
     before = lab.engine.flushed_keys()
 
-    child = lab.store(2, finish(parent.split_off(b"\x80", 100, is_hashed=True)))
+    child = lab.store(2, finish(parent.detach(b"\x80", 100, is_hashed=True)))
 
     lab.engine.flush()
     assert lab.engine.flushed_keys() == before
@@ -204,7 +204,7 @@ def test_disk_and_memory_snapshots_match_after_repeated_splits(strategy, monkeyp
 def test_size_count_for_split_includes_concurrent_writes():
     for strategy in "range", "hash":
         store, random = filled(Lab().store()), Random(0)
-        counting = store.count_from(b"\x80", is_hashed=strategy == "hash")
+        counting = store.count_moving(Split(strategy, b"\x80").cut())
 
         for _ in KEYS:
             next(counting)
@@ -213,7 +213,7 @@ def test_size_count_for_split_includes_concurrent_writes():
             store.delete(random.choice(KEYS))
         totals = next(counting)
 
-        moved = finish(store.split_off(b"\x80", 100, is_hashed=strategy == "hash"))
+        moved = finish(store.detach(b"\x80", 100, is_hashed=strategy == "hash"))
         assert (totals.keys, totals.size_bytes) == (moved.keys, moved.size_bytes)
         assert list(counting) == []
 
@@ -227,7 +227,7 @@ def test_precounted_split_reads_no_rows_and_matches_memory_store(strategy, monke
         machine.inner.begin(make_entry(1, 1, 1, Kind.COMMANDS, b"", format=FORMAT_COORDINATION))
         for key in KEYS:
             machine.inner.handlers[Put](Put(key, key))
-    totals = next(filter(None, store.count_from(b"\x80", is_hashed=strategy == "hash")))
+    totals = next(filter(None, store.count_moving(Split(strategy, b"\x80").cut())))
 
     with monkeypatch.context() as patch:
         patch.setattr(lab.engine, "scan", None)
@@ -317,7 +317,7 @@ def test_a_prefetched_key_shows_later_writes():
 
 def test_prefetched_key_stays_readable_after_layers_are_merged():
     store = filled(Lab().store())
-    finish(store.split_off(KEYS[-1], 100, is_hashed=False))
+    finish(store.detach(KEYS[-1], 100, is_hashed=False))
     store.prefetch(KEYS[:1])
 
     while store.absorb_layers():
@@ -329,7 +329,7 @@ def test_prefetched_key_stays_readable_after_layers_are_merged():
 def test_keys_deleted_after_a_split_leave_no_rows_and_stay_deleted_after_a_crash():
     lab = Lab()
     store = filled(lab.store())
-    finish(store.split_off(b"\xff\xff", 100, is_hashed=False))
+    finish(store.detach(b"\xff\xff", 100, is_hashed=False))
     for key in KEYS[1:]:
         store.delete(key)
     with_layers = lab.checkpoint(store)
@@ -348,7 +348,7 @@ def test_keys_deleted_after_a_split_leave_no_rows_and_stay_deleted_after_a_crash
 def test_queue_head_read_skips_tombstones_during_split(reverse, monkeypatch):
     lab, keys = Lab(), sorted(KEYS, reverse=reverse)
     store = filled(lab.store())
-    finish(store.split_off(b"\xff\xff", 100, is_hashed=False))
+    finish(store.detach(b"\xff\xff", 100, is_hashed=False))
     read = []
     monkeypatch.setattr(lab.engine, "verify", lambda key: read.append(key) or key)
 
@@ -376,7 +376,7 @@ def test_deleting_large_values_takes_many_steps(command):
 
 def test_a_bulk_load_is_visible_where_keys_were_deleted_during_a_split():
     store = filled(Lab().store())
-    finish(store.split_off(b"\xff\xff", 100, is_hashed=False))
+    finish(store.detach(b"\xff\xff", 100, is_hashed=False))
     while store.delete_first(b"", None, 10):
         pass
     while store.absorb_layers():

@@ -7,9 +7,8 @@ from aegis_replication._base.ids import GroupId
 from aegis_replication.errors import StorageError
 from aegis_replication.events import SnapshotInstalled
 from aegis_replication.log import NOTHING, EntryId, RecoveredGroup, SnapshotMeta
-from aegis_replication.state_machine.base import STEP_KEYS, DurableMachine, Machine, restore_in_steps
+from aegis_replication.state_machine.base import DurableMachine, Machine, restore_in_steps
 from aegis_replication.state_machine.key_value import key_value_of
-from aegis_replication.state_machine.memory_store import MemoryStore
 
 _PIECES_AT_START: Final = 8
 """Pieces of a snapshot that are loaded before a node starts: a small state is complete from the first moment."""
@@ -32,11 +31,9 @@ class Restoring:
         self.index = meta.index
         # The event that tells observers of a leader's snapshot; None for the one that a node starts from.
         self.installed = installed
-        # The steps that free a large previous state once the load is complete.
-        self.cleanup: Iterator[None] | None = None
         key_value = key_value_of(machine)
-        if key_value is not None and isinstance(key_value.store, MemoryStore) and len(key_value) > STEP_KEYS:
-            self.cleanup = key_value.store.free_when_replaced()
+        # The steps that free a large previous state once the load is complete.
+        self.cleanup = None if key_value is None else key_value.store.free_when_replaced()
         self._taken_bytes, self._total_bytes = 0, size_bytes
         self._steps = load_snapshot(machine, self._counted(pieces), meta)
 

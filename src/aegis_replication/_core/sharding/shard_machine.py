@@ -17,9 +17,8 @@ from aegis_replication.errors import InvalidCommand
 from aegis_replication.log import FORMAT_COORDINATION, FORMAT_COUNTED_SPLITS, FORMAT_LOWEST, Entry
 from aegis_replication.shard.map import Strategy, token_of
 from aegis_replication.state_machine._coordination.snapshots import freeze_tracked
-from aegis_replication.state_machine._instances.snapshots import Cut
 from aegis_replication.state_machine._instances.state import is_head
-from aegis_replication.state_machine._persistent import PersistentStore, Totals, reference_in
+from aegis_replication.state_machine._references import Totals, reference_in
 from aegis_replication.state_machine._snapshot_formats import SnapshotFormat
 from aegis_replication.state_machine.base import OUTDATED, STEP_KEYS, Failure, Machine, Steps
 from aegis_replication.state_machine.key_value import key_value_of
@@ -27,7 +26,7 @@ from aegis_replication.state_machine.limits import KeyValueLimits
 from aegis_replication.state_machine.message import NO_KEYS, Footprint, Message
 from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES
 from aegis_replication.state_machine.sessions import head_without_sessions
-from aegis_replication.state_machine.store import OrderedStore, Stored, in_pieces
+from aegis_replication.state_machine.store import Cut, OrderedStore, Stored
 
 WAS_SPLIT: Final = Failure(OUTDATED, "the shard has split since this request was made: fetch the routes again")
 
@@ -50,6 +49,11 @@ class Split(Message, frozen=True, tag=13):
     at: bytes
 
     result = bool
+
+    def cut(self) -> Cut:
+        """Return the keys that move."""
+        strategy, at = self.strategy, self.at
+        return Cut(at, strategy == "hash", lambda key: token_of(strategy, key) >= at)
 
     def footprint(self) -> Footprint:
         """Return all keys, as written: with hashed tokens, any key may move."""
@@ -171,10 +175,8 @@ class ShardState(Participant):
 
     def free_memory(self) -> Iterator[None]:
         """Remove the rows from memory in steps. Dropping a large shard at once would delay heartbeats."""
-        if not isinstance(self.store, PersistentStore):
-            for store in self._stores():
-                while store.delete_first(b"", None, STEP_KEYS):
-                    yield
+        for store in self._stores():
+            yield from store.free_memory()
 
     def _stores(self) -> list[OrderedStore]:
         """Return the store of the keys, and those of the instances."""
@@ -191,15 +193,10 @@ class ShardState(Participant):
         if self.intents.prepared:
             return False
         revision, count = self._revision, len(self)
-        is_hashed, totals = command.strategy == "hash", command.totals if isinstance(command, CountedSplit) else None
-        if isinstance(self.store, PersistentStore):
-            moved = yield from self.store.split_off(command.at, _PIECE_BYTES, is_hashed=is_hashed, totals=totals)
-            pieces = [moved.encode()] if moved.keys else []
-        else:
-            pieces = yield from (self._take_hashed if is_hashed else self._take_range)(command.at)
+        cut, totals = command.cut(), command.totals if isinstance(command, CountedSplit) else None
+        pieces = yield from self.store.split_off(cut, _PIECE_BYTES, totals=totals, on_removed=self._unindex)
         self._revision = revision
-        tracked = yield from self._take_tracked(command)
-        cut = Cut(command.at, is_hashed, lambda key: token_of(command.strategy, key) >= command.at)
+        tracked = yield from self._take_tracked(cut)
         instances = yield from self.instances.split_off(cut)
         self.generation += 1
         head = self._encode_head(count - len(self))
@@ -209,43 +206,17 @@ class ShardState(Participant):
         self.split_off = SplitOff(command.at, self.generation, snapshot, inherited, is_delimited=totals is not None)
         return True
 
-    def _take_range(self, at: bytes) -> Steps:
-        """Remove the keys from `at` on, and return them as pieces of a snapshot."""
-        pieces = []
-        for rows in in_pieces(self._delete_from(at), _PIECE_BYTES):
-            pieces.append(_encode(rows))
-            yield max(len(rows), STEP_KEYS)
-        return pieces
-
-    def _delete_from(self, at: bytes) -> Iterator[tuple[bytes, Stored]]:
-        """Remove the keys from `at` on in small batches, and yield each with its item."""
-        while items := self.store.delete_first(at, None, STEP_KEYS):
-            self._unindex(items)
-            yield from items
-
-    def _take_hashed(self, at: bytes) -> Steps:
-        """Remove the keys whose hashed tokens are `at` or higher, and return them as pieces of a snapshot."""
-        pieces = []
-        for lines in self.store.snapshot(_PIECE_BYTES):
-            if taken := [line for line in lines if token_of("hash", line[0]) >= at]:
-                pieces.append(_encode(taken))
-            self._unindex((row[0], row[1:]) for row in taken)
-            for row in taken:
-                self.store.delete(row[0])
-            yield max(len(lines), STEP_KEYS)
-        return pieces
-
     def _unindex(self, items: Iterable[tuple[bytes, Stored]]) -> None:
         """Remove the keys that leave the shard from the indexes of leases and deadlines."""
         if self.tracked is not None:
             for key, item in items:
                 self.tracked.reindex(key, item, None)
 
-    def _take_tracked(self, command: Split) -> Steps:
+    def _take_tracked(self, cut: Cut) -> Steps:
         """Remove the history of the keys that leave. Return it as snapshot pieces, with a copy of all leases."""
         pieces: list[bytes] = []
         if self.tracked is not None:
-            rows = yield from self.tracked.history.extract(lambda key: token_of(command.strategy, key) >= command.at)
+            rows = yield from self.tracked.history.extract(cut.moves)
             for piece in freeze_tracked(self.tracked, self.now_ms, rows):
                 pieces.append(piece)
                 yield STEP_KEYS
@@ -264,7 +235,7 @@ class ShardState(Participant):
         if self.generation == 1:
             return super().freeze()
         first = self.split_off.freeze() if self.split_off else [_head(self.generation, 0)]
-        return chain(self.store.resolve(first) if isinstance(self.store, PersistentStore) else first, super().freeze())
+        return chain(self.store.resolve(first), super().freeze())
 
     def comparable_pieces(self) -> Iterator[bytes]:
         """Return the pieces by which replicas are compared.

@@ -9,7 +9,7 @@ from aegis_replication._core.sharding.shard_machine import CountedSplit, Release
 from aegis_replication._core.sharding.sizing import Sizing
 from aegis_replication._core.transactions.lock_waits import STUCK_MS
 from aegis_replication.shard.catalog import Catalog, SplitOrder
-from aegis_replication.state_machine._persistent import Totals
+from aegis_replication.state_machine._references import Totals
 from aegis_replication.state_machine.commands import NO_SESSION, encode_command
 
 _REMEASURE_SHARE: Final = 8
@@ -80,12 +80,13 @@ class Splitter:
 
     def _prepare(self, split: Split) -> Split | None:
         """Return `split`, with the current totals if the group can use them. Return None after a step of counting."""
-        replica = self._replica
-        if replica.store is None or replica.raft.configuration.format < CountedSplit.format_lowest:
+        if self._replica.raft.configuration.format < CountedSplit.format_lowest:
             self._count = None
+        elif self._count is None or self._count[0] != split.at:
+            counting = self._state.store.count_moving(split.cut())
+            self._count = None if counting is None else (split.at, counting)
+        if self._count is None:
             return split
-        if self._count is None or self._count[0] != split.at:
-            self._count = split.at, replica.store.count_from(split.at, is_hashed=split.strategy == "hash")
         try:
             totals = next(self._count[1])
         except StopIteration:

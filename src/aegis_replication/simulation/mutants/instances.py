@@ -27,7 +27,7 @@ def _find_without_residents(find: Any, table: InstanceTable, key: bytes) -> Any:
 
 
 def _split_nothing(split_off: Any, instances: Instances, cut: Any) -> Any:
-    return split_off(instances, cut._replace(moves=lambda key: False))
+    return split_off(instances, cut._replace(is_hashed=True, moves=lambda key: False))
 
 
 INSTANCES = tuple(

@@ -13,7 +13,6 @@ from aegis_replication.state_machine._coordination.state import NOT_TRACKED, Tra
 from aegis_replication.state_machine.base import INVALID, Failure, Steps
 from aegis_replication.state_machine.commands import Delete, Operation, Store
 from aegis_replication.state_machine.coordination import Header
-from aegis_replication.state_machine.memory_store import MemoryStore
 from aegis_replication.state_machine.store import Stored
 from aegis_replication.state_machine.txn import (
     ALWAYS,
@@ -251,12 +250,12 @@ class TxnPlan:
     def _count(self, read: Read, overlay: Overlay) -> Steps:
         """Return the number of keys in a range. The work depends on the store, so it doesn't count as examining."""
         store, count = self._machine.store, 0
-        if isinstance(store, MemoryStore):
-            count = store.count(read.start, read.end)
-        else:
+        if store.counts_by_scanning:
             for _ in store.keys(read.start, read.end):
                 count += 1
                 yield 1
+        else:
+            count = store.count(read.start, read.end)
         for key, item in overlay.items():
             count += (item is not None) - (store.get(key) is not None)
             yield 1

@@ -1,17 +1,17 @@
 """The pieces that hold one table of instances in a snapshot: a head, deferred commands, residents, then rows."""
 
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from itertools import chain
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import msgspec
 
 from aegis_replication.errors import ProtocolError
 from aegis_replication.state_machine._instances.classes import Instance, InstanceClass, Parts
 from aegis_replication.state_machine._instances.table import Deferred, InstanceTable
-from aegis_replication.state_machine._persistent import PersistentStore, reference_in
+from aegis_replication.state_machine._references import reference_in
 from aegis_replication.state_machine.base import STEP_KEYS, Steps
-from aegis_replication.state_machine.store import OrderedStore, Row
+from aegis_replication.state_machine.store import Cut, OrderedStore, Row
 
 _PIECE_BYTES: Final = 128 * 1024
 """The size of a piece of rows. Replicated state depends on it: never change it."""
@@ -31,14 +31,6 @@ class TableHead(msgspec.Struct, frozen=True, array_like=True):
     rows: int
 
 
-class Cut(NamedTuple):
-    """The keys that a split moves to the new shard."""
-
-    at: bytes  # the first token
-    is_hashed: bool
-    moves: Callable[[bytes], bool]
-
-
 _encode = msgspec.msgpack.Encoder().encode
 decode_head = msgspec.msgpack.Decoder(TableHead).decode
 _DEFERRED: Final[msgspec.msgpack.Decoder[Deferred]] = msgspec.msgpack.Decoder(Deferred)
@@ -49,11 +41,7 @@ _ROWS: Final[msgspec.msgpack.Decoder[list[Row]]] = msgspec.msgpack.Decoder(list[
 
 def freeze_table(name: str, table: InstanceTable) -> Iterator[bytes]:
     """Return the pieces of a table as of this call."""
-    rows = table.rows
-    pieces = (
-        rows.freeze(_PIECE_BYTES) if isinstance(rows, PersistentStore) else map(_encode, rows.snapshot(_PIECE_BYTES))
-    )
-    return chain(_freeze_before_rows(name, table, len(rows)), pieces)
+    return chain(_freeze_before_rows(name, table, len(table.rows)), table.rows.freeze(_PIECE_BYTES))
 
 
 def _freeze_before_rows(name: str, table: InstanceTable, row_count: int) -> Iterator[bytes]:
@@ -123,7 +111,7 @@ def _restore_values(
 def _restore_rows(store: OrderedStore, count: int, stream: Iterator[bytes]) -> Iterator[None]:
     """Fill `store` from the next pieces, which hold `count` rows or a reference to them."""
     first = next(stream, b"")
-    if isinstance(store, PersistentStore) and (reference := reference_in(first)):
+    if reference := reference_in(first):
         return store.attach(reference)
     return store.restore(_decode_rows(chain([first], stream), count))
 
@@ -149,7 +137,7 @@ def _run_deferred(table: InstanceTable) -> Iterator[None]:
 def split_table(name: str, table: InstanceTable, cut: Cut) -> Steps:
     """Remove the instances that `cut` moves. Return them as the pieces of a table, or no pieces if there are none."""
     count = len(table.rows)
-    rows = yield from _split_rows(table.rows, cut)
+    rows = yield from table.rows.split_off(cut, _PIECE_BYTES)
     moved = InstanceTable(table.rows, table.cls, table.residency, table.attribute_names)
     for source, target in ((table.oversized, moved.oversized), (table.active, moved.active)):
         for key in list(filter(cut.moves, source)):
@@ -162,18 +150,3 @@ def split_table(name: str, table: InstanceTable, cut: Cut) -> Steps:
             pieces.append(piece)
             yield 1 + len(piece) * STEP_KEYS // _PIECE_BYTES
     return pieces + rows
-
-
-def _split_rows(store: OrderedStore, cut: Cut) -> Steps:
-    """Remove the rows that `cut` moves, and return them as pieces."""
-    if isinstance(store, PersistentStore):
-        reference = yield from store.split_off(cut.at, _PIECE_BYTES, is_hashed=cut.is_hashed)
-        return [reference.encode()] if reference.keys else []
-    pieces = []
-    for rows in store.snapshot(_PIECE_BYTES, b"" if cut.is_hashed else cut.at):
-        if moved := [row for row in rows if cut.moves(row[0])]:
-            pieces.append(_encode(moved))
-        for row in moved:
-            store.delete(row[0])
-        yield max(len(rows), STEP_KEYS)
-    return pieces

@@ -1,6 +1,6 @@
 """The instances of all classes in one key-value machine: the handlers of their messages, and their snapshots."""
 
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping
 from itertools import chain
 from typing import Any, Final, Protocol, TypeAlias
 
@@ -17,13 +17,11 @@ from aegis_replication.state_machine._instances.messages import (
     QueryInstance,
 )
 from aegis_replication.state_machine._instances.table import InstanceTable, Residency
-from aegis_replication.state_machine._persistent import PersistentStore
 from aegis_replication.state_machine._snapshot_formats import SnapshotFormat
 from aegis_replication.state_machine.base import INVALID, SESSION_EXPIRED, STEP_KEYS, Failure, Steps
 from aegis_replication.state_machine.commands import Page
-from aegis_replication.state_machine.memory_store import MemoryStore
 from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES
-from aegis_replication.state_machine.store import OrderedStore
+from aegis_replication.state_machine.store import Cut, OrderedStore
 
 _RESULT_LOST: Final = Failure(SESSION_EXPIRED, "the result of this command was lost in a recovery")
 _HEAD: Final = msgspec.msgpack.Decoder(tuple[str, int, int, int])  # kind, format, tables, 0
@@ -75,7 +73,7 @@ class Instances:
             raise IncompatibleVersion(f"the log holds a command for {name}, and {explain_missing('this node', name)}")
         table = self.tables.get(name)
         if table is None:
-            table = self.tables[name] = InstanceTable(self._open_store(), self.classes.get(name), self.residency)
+            table = self.tables[name] = self._new_table(self.classes.get(name))
         if self.defers_commands:
             table.deferred.append((self._owner.now_ms, command))
             return _RESULT_LOST
@@ -85,16 +83,14 @@ class Instances:
             self.adopt(self.tables)
         return result if table.work < STEP_KEYS else _after_pause(table, result)
 
-    def _open_store(self) -> OrderedStore:
-        """Return an empty store of the same kind as that of the keys."""
-        store = self._owner.store
-        return store.open_sibling() if isinstance(store, PersistentStore) else MemoryStore()
+    def _new_table(self, cls: InstanceClass | None, attribute_names: Collection[str] = ()) -> InstanceTable:
+        """Return an empty table on a sibling of the keys' store."""
+        return InstanceTable(self._owner.store.open_sibling(), cls, self.residency, attribute_names)
 
     def adopt(self, tables: Tables) -> None:
         """Replace all tables with those of `tables` that aren't empty, and release the stores of all others."""
         self.tables = {name: table for name, table in tables.items() if not table.is_empty}
-        if isinstance(self._owner.store, PersistentStore):
-            self._owner.store.keep_siblings([table.rows for table in self.tables.values()])
+        self._owner.store.keep_siblings([table.rows for table in self.tables.values()])
 
     # --- queries ---
 
@@ -143,7 +139,7 @@ class Instances:
             return tables, first
         for _ in range(_HEAD.decode(first)[2]):
             head = snapshots.decode_head(next(stream, b""))
-            table = InstanceTable(self._open_store(), self._class_for(head), self.residency, head.attribute_names)
+            table = self._new_table(self._class_for(head), head.attribute_names)
             yield from snapshots.restore_table(table, head, stream)
             tables[head.class_name] = table
         return tables, next(stream, b"")
@@ -160,7 +156,7 @@ class Instances:
             )
         return cls
 
-    def split_off(self, cut: snapshots.Cut) -> Steps:
+    def split_off(self, cut: Cut) -> Steps:
         """Remove the instances that `cut` moves, and return them as the pieces of `freeze`."""
         moved: list[Iterable[bytes]] = []
         for name, table in sorted(self.tables.items()):

@@ -18,17 +18,10 @@ from msgspec.structs import replace
 from aegis_replication._base.ids import GroupId
 from aegis_replication.errors import CorruptRecord, ProtocolError
 from aegis_replication.state_machine._coordination.tables import Tables
-from aegis_replication.state_machine._persistent import (
-    EXPIRY_FIELD,
-    LEASE_FIELD,
-    Layers,
-    PersistentStore,
-    Reference,
-    Totals,
-    reference_in,
-)
+from aegis_replication.state_machine._persistent import PersistentStore
+from aegis_replication.state_machine._references import Layers, Reference, Totals, reference_in
 from aegis_replication.state_machine.base import STEP_KEYS, Steps, finish
-from aegis_replication.state_machine.store import ROW_OVERHEAD_BYTES, OrderedStore, Row, Stored
+from aegis_replication.state_machine.store import ROW_OVERHEAD_BYTES, Cut, OnRemoved, OrderedStore, Row, Stored
 from aegis_replication.storage._disk_store import indexes, tables
 from aegis_replication.storage._disk_store.engine import Write
 from aegis_replication.storage._disk_store.gaps import Gaps
@@ -47,6 +40,8 @@ _SMALL_RANGE_KEYS: Final = 128  # so many are counted before looking whether a r
 
 class DiskStore(PersistentStore):
     """An OrderedStore on disk. It is empty until `attach` or `restore` is called."""
+
+    counts_by_scanning = True
 
     def __init__(self, space: TableSpace, group: GroupId, batch_bytes: int = BATCH_BYTES) -> None:
         self._space, self._engine, self._group, self._batch_bytes = space, space.engine, group, batch_bytes
@@ -67,7 +62,7 @@ class DiskStore(PersistentStore):
         self._buffer_bytes = 0
         self._prefetched: dict[bytes, bytes | None] = {}  # rows as the store's table has them, without the buffer
         self._is_splitting = self.needs_checkpoint = False
-        self._tally: Tally | None = None  # of the running `count_from`
+        self._tally: Tally | None = None  # of the running `count_moving`
         self._absorbed_to = b""  # lower keys have been copied out of the layers
         self._swept_to: bytes | None = None  # after that, no lower key has an ABSENT row; None unless sweeping
         self._gaps = Gaps()  # runs of ABSENT rows, which are not gaps to the engine
@@ -122,10 +117,10 @@ class DiskStore(PersistentStore):
                     break
         return found or ABSENT
 
-    def prefetch(self, keys: list[bytes]) -> None:
+    def prefetch(self, keys: Iterable[bytes]) -> None:
         """Look up keys that are about to be written, and forget those of the previous call."""
         if not self._layers.tables:  # `absorb_layers` would make the result stale
-            prefix = self._prefix
+            prefix, keys = self._prefix, list(keys)
             self._prefetched = dict(zip(keys, self._engine.get_all([prefix + key for key in keys]), strict=True))
 
     def keys(self, start: bytes = b"", end: bytes | None = None, *, reverse: bool = False) -> Iterator[bytes]:
@@ -196,7 +191,7 @@ class DiskStore(PersistentStore):
 
     def tracked_tables(self) -> Tables:
         """Return an empty history, and the indexes of this store."""
-        return Tables(by_lease=self._indexes[LEASE_FIELD], by_expiry=self._indexes[EXPIRY_FIELD])
+        return Tables(by_lease=self._indexes[indexes.LEASE_FIELD], by_expiry=self._indexes[indexes.EXPIRY_FIELD])
 
     def _index_entries(self, start: bytes) -> Iterator[bytes]:
         """Iterate over one index from the entry `start` on, including entries that are out of date."""
@@ -211,7 +206,7 @@ class DiskStore(PersistentStore):
     def put(self, key: bytes, item: Stored) -> Stored | None:
         """Set the item of `key`. Return the previous item, or None."""
         found, encoded = self._find(key), encode(item)
-        if len(item) > LEASE_FIELD:
+        if len(item) > indexes.LEASE_FIELD:
             for entry in indexes.entries_of(key, encoded):
                 index = self._indexes[entry[0]]
                 index.lowest = min(index.lowest, entry)
@@ -405,10 +400,10 @@ class DiskStore(PersistentStore):
 
     # --- splits ---
 
-    def count_from(self, at: bytes, *, is_hashed: bool) -> Iterator[Totals | None]:
-        """Count the rows from the token `at` on: a fixed view of them in steps, and each later write as it happens."""
-        rows = self._scan(b"" if is_hashed else at, fill_cache=False)
-        tally = self._tally = Tally(Layers(is_hashed=is_hashed, low=at))
+    def count_moving(self, cut: Cut) -> Iterator[Totals | None]:
+        """Count the rows that `cut` moves: a fixed view of them in steps, and each later write as it happens."""
+        rows = self._scan(b"" if cut.is_hashed else cut.at, fill_cache=False)
+        tally = self._tally = Tally(Layers(is_hashed=cut.is_hashed, low=cut.at))
         try:
             while self._tally is tally:
                 tally.add(batch := self._batch_of(rows))
@@ -417,8 +412,18 @@ class DiskStore(PersistentStore):
             if self._tally is tally:
                 self._tally = None
 
-    def split_off(self, at: bytes, piece_bytes: int, *, is_hashed: bool, totals: Totals | None = None) -> Steps:
-        """Freeze the table, and return a Reference to the rows from the token `at` on. Without `totals`, count them."""
+    def split_off(
+        self, cut: Cut, piece_bytes: int, *, totals: Totals | None = None, on_removed: OnRemoved | None = None
+    ) -> Steps:
+        """Remove the keys that `cut` moves without copying them. Return one encoded Reference, or none if none move."""
+        moved = yield from self.detach(cut.at, piece_bytes, is_hashed=cut.is_hashed, totals=totals)
+        return [moved.encode()] if moved.keys else []
+
+    def detach(self, at: bytes, piece_bytes: int, *, is_hashed: bool, totals: Totals | None = None) -> Steps:
+        """Freeze the table, and return a Reference to the rows from the token `at` on.
+
+        If `totals` of these rows are given, no row is read, and the reference has no number of pieces.
+        """
         for _ in self._insist(self._freeze_table):
             yield STEP_KEYS
         layers = replace(self._layers, is_hashed=is_hashed)
@@ -479,6 +484,15 @@ class DiskStore(PersistentStore):
         for key, item in rows:
             if not item:
                 self._change(key, ABSENT, ABSENT)
+
+    # --- freeing memory ---
+
+    def free_memory(self) -> Iterator[None]:
+        """Return no steps: the rows are on disk."""
+        return iter(())
+
+    def free_when_replaced(self) -> None:
+        """Return None: the rows are on disk."""
 
     # --- damage ---
 

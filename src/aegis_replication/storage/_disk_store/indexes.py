@@ -7,9 +7,12 @@ the batch of its row. A layer keeps the entries of rows that have changed since,
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
-from aegis_replication.state_machine._persistent import EXPIRY_FIELD, LEASE_FIELD
 from aegis_replication.storage._disk_store.engine import Engine, Write
 from aegis_replication.storage._disk_store.tables import decode_item, header_key
+
+LEASE_FIELD: Final = 4
+EXPIRY_FIELD: Final = 5
+"""The positions of the lease and of `expires_ms` in an item of the long form."""
 
 FIELDS: Final = (LEASE_FIELD, EXPIRY_FIELD)
 _LONG_ITEM: Final = 0x96
