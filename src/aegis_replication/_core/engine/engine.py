@@ -232,7 +232,7 @@ class ReplicationEngine:
                     if replica.collect(effects):
                         self._dirty[group] = replica
                 except CorruptRecord:
-                    if replica.store is None or replica.store.damage is None:
+                    if replica.snapshots.damage is None:
                         raise
                     replica.on_store_changed(effects)
                     self._dirty[group] = replica

@@ -4,7 +4,7 @@ Checkpoints, which hold no rows, let the log be truncated. A full snapshot is ex
 needs one. Checkpoints continue meanwhile.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from aegis_replication._base.ids import GroupId, LogIndex
@@ -13,6 +13,7 @@ from aegis_replication._core.replica.effects import Effects, SaveSnapshot
 from aegis_replication._core.replica.events import SnapshotSaved
 from aegis_replication._core.replica.snapshot_policy import first_to_keep
 from aegis_replication._core.replica.snapshots import Snapshots
+from aegis_replication.errors import CorruptRecord
 from aegis_replication.log import RecoveredGroup, SnapshotMeta
 from aegis_replication.state_machine._persistent import PersistentStore
 from aegis_replication.state_machine.base import DurableMachine, Machine
@@ -46,12 +47,34 @@ class Checkpoints(Snapshots):
 
     __slots__ = ("_exported", "_exporting", "_is_export_wanted", "_store")
 
+    is_state_on_disk = True
+
     def __init__(self, group: GroupId, raft: Raft, recovered: RecoveredGroup, store: PersistentStore) -> None:
         super().__init__(group, raft, recovered)
         self._store = store
         self._is_export_wanted = False
         self._exporting: SnapshotMeta | None = None
         self._exported: SnapshotMeta | None = None
+
+    @property
+    def is_stalled(self) -> bool:  # type: ignore[override]
+        """Whether applying and restoring must pause until the store takes writes again."""
+        return self._store.is_stalled
+
+    @property
+    def needs_checkpoint(self) -> bool:  # type: ignore[override]
+        """Whether a checkpoint is due even if no further entry is applied."""
+        return self._store.needs_checkpoint
+
+    @property
+    def damage(self) -> CorruptRecord | None:  # type: ignore[override]
+        """The error for which `discard_state` must be called, or None."""
+        return self._store.damage
+
+    @property
+    def state_bytes(self) -> int:
+        """The size of the store's rows."""
+        return self._store.total_bytes
 
     @property
     def for_backups(self) -> SnapshotMeta | None:
@@ -68,6 +91,15 @@ class Checkpoints(Snapshots):
         """Make the next `save` an export, unless one is in progress. Returns whether `save` should be called."""
         self._is_export_wanted = self._exporting is None
         return self._is_export_wanted
+
+    def request_checkpoint(self) -> bool:
+        """Make a checkpoint due, and return True."""
+        self._store.needs_checkpoint = True
+        return True
+
+    def discard_state(self) -> None:
+        """Discard the store's rows."""
+        self._store.discard()
 
     @property
     def can_save(self) -> bool:
@@ -96,6 +128,13 @@ class Checkpoints(Snapshots):
             self.saving = meta
             self.applied_commands = self.applied_bytes = 0
 
+    def save_first(self, meta: SnapshotMeta, pieces: Iterator[bytes], effects: Effects) -> None:
+        """Ask the host to write the pieces that a split has produced as the first checkpoint of an empty replica."""
+        saved = self._store.checkpoint(lambda: self._store.resolve(pieces))
+        assert saved is not None, "the store of an empty replica has nothing to write"
+        self.saving = meta
+        effects.snapshot_requests.append(SaveSnapshot(self._group, meta, saved, is_urgent=True, kind="checkpoint"))
+
     def on_saved(self, event: SnapshotSaved) -> bool:
         """Use what the host has written. Returns whether it is a checkpoint that has shortened the log."""
         if event.is_export:
@@ -119,7 +158,7 @@ class Checkpoints(Snapshots):
     def on_stored(self, meta: SnapshotMeta, size_bytes: int) -> None:
         """Note a leader's snapshot that the state doesn't need, and have a checkpoint replace its file."""
         super().on_stored(meta, size_bytes)
-        self._store.needs_checkpoint = True
+        self.request_checkpoint()
 
     def _first_to_keep(self, index: LogIndex) -> LogIndex:
         """Return the first entry to keep after a checkpoint. A follower that gets the export needs all later ones."""

@@ -23,7 +23,7 @@ class SaveSnapshot(msgspec.Struct, frozen=True):
     meta: SnapshotMeta
     pieces: Iterator[bytes]  # pulled at the host's pace; each pull is a bounded amount of work
     is_urgent: bool = False  # clients wait for it, so it doesn't queue behind the snapshots of other groups
-    # With a PersistentStore: a checkpoint, published once the store is flushed, or a full snapshot only for sending.
+    # With the disk store: a checkpoint, published once the store is flushed, or a full snapshot only for sending.
     kind: Literal["full", "checkpoint", "export"] = "full"
 
 

@@ -48,7 +48,6 @@ class Replica:
 
     __slots__ = (
         "_configuration",
-        "_found_bytes",
         "_is_mistaken",
         "_led_term",
         "_members",
@@ -138,20 +137,19 @@ class Replica:
         self.reads = Reads(self.raft, self.machine, spec.limits)
         # Why this node's disk takes no writes of clients; "" while it does.
         self.full = ""
-        step_cost = 1 if self.store is None else DISK_STEP_COST
+        if self.store is None:
+            self.snapshots = Snapshots(group, self.raft, spec.recovered, spec.snapshot_bytes)
+            command_limits, step_cost = spec.limits, 1
+        else:
+            self.snapshots = Checkpoints(group, self.raft, spec.recovered, self.store)
+            command_limits, step_cost = spec.limits.on_disk(), DISK_STEP_COST
         digest_pace = digest_pace or DigestPace()
         self.comparison = StateComparison(self.raft, self.machine, spec.limits.compare_every_ms, digest_pace, step_cost)
-        self.snapshots = (
-            Snapshots(group, self.raft, spec.recovered)
-            if self.store is None
-            else Checkpoints(group, self.raft, spec.recovered, self.store)
-        )
-        self._found_bytes = spec.snapshot_bytes  # of the snapshot that this replica started from
         self.sending = SnapshotSending(group, pace, spec.limits.chunk_bytes)
         self.commands = Commands(
             self.raft,
             self.machine,
-            spec.limits if self.store is None else spec.limits.on_disk(),
+            command_limits,
             applied=start.position.index if start.restoring is None else 0,
             now_ms=now_ms,
             snapshots=self.snapshots,
@@ -206,9 +204,7 @@ class Replica:
         """The size of the newest snapshot plus the log after it, or the bytes received of an incoming snapshot."""
         log, newest = self.raft.log, self.snapshots.newest
         log_bytes = log.bytes_between(max(log.base.index, newest.index if newest else 0), log.last_index)
-        if self.store is not None:
-            return self.snapshot_flow.received_bytes or self.store.total_bytes + log_bytes
-        return self.snapshot_flow.received_bytes or (self.snapshots.size_bytes or self._found_bytes) + log_bytes
+        return self.snapshot_flow.received_bytes or self.snapshots.state_bytes + log_bytes
 
     @property
     def deadline_ms(self) -> float:
@@ -233,7 +229,7 @@ class Replica:
         if self.commands.halted or (not self.raft.is_leader and event.kind != wire.READ):
             effects.replies.append(self.not_leader(caller))
             return
-        if self.store is not None and self.snapshot_flow.is_state_lost:
+        if self.snapshot_flow.is_state_lost and self.snapshots.is_state_on_disk:
             effects.replies.append(self.not_leader(caller))
             return
         restoring = self.snapshot_flow.restoring
@@ -369,14 +365,14 @@ class Replica:
 
     def on_store_changed(self, effects: Effects) -> None:
         """If the disk store is damaged, discard the state and wait for a leader's. Raises if none can come."""
-        if self.store is None or (damage := self.store.damage) is None:
+        if (damage := self.snapshots.damage) is None:
             return
         if self.raft.log.committed:
             self.raft.wait_for_state()
             self.snapshot_flow.lose_state(damage)
             self.comparison.abandon()
             self.close(effects)
-        self.store.discard()
+        self.snapshots.discard_state()
 
     # --- one turn ---
 
@@ -411,7 +407,7 @@ class Replica:
         # The state is compared before the next entries change it.
         if output.changes or self.now_ms >= self.comparison.advance_ms:
             self._compare_states(effects)
-        if commands.unapplied or self.snapshot_flow.restoring is not None or self.store is not None:
+        if commands.unapplied or self.snapshot_flow.restoring is not None or self.snapshots.needs_checkpoint:
             self._advance_machine(effects)
         # Requests are answered after entries were applied, since that is what most of them wait for.
         if self._pending_kinds:
@@ -448,14 +444,14 @@ class Replica:
 
     def _advance_machine(self, effects: Effects) -> None:
         """Load more of a snapshot's state, or else apply the next entries."""
-        if self.store is not None and self.store.is_stalled:
+        if self.snapshots.is_stalled:
             return
         if self.snapshot_flow.restoring is not None:
             self.snapshot_flow.restore(effects)
         elif self.commands.unapplied and not self.commands.halted:
             self.commands.apply(self.now_ms, effects)
             self.snapshot_flow.save_if_due(self.now_ms, effects)
-        elif self.store is not None and self.store.needs_checkpoint:
+        elif self.snapshots.needs_checkpoint:
             self.snapshot_flow.save(effects)
 
     def _poll_services(self, effects: Effects) -> None:
@@ -503,7 +499,7 @@ class Replica:
         """Whether there is work for another turn at once, although no event comes."""
         commands, reads = self.commands, self.reads
         has_entries = (commands.unapplied and not commands.halted) or self.snapshot_flow.restoring is not None
-        if (has_entries and (self.store is None or not self.store.is_stalled)) or reads.unfinished:
+        if (has_entries and not self.snapshots.is_stalled) or reads.unfinished:
             return True
         if self.comparison.wanted and self.comparison.has_work(commands.applied):
             return True

@@ -5,7 +5,6 @@ from aegis_replication._core.consensus.messages import InstallSnapshot
 from aegis_replication._core.consensus.output import Output
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.consensus.replication import STALL_TIMEOUTS
-from aegis_replication._core.replica.checkpoints import Checkpoints
 from aegis_replication._core.replica.commands import Commands
 from aegis_replication._core.replica.effects import Effects, FreeMemory, StoreChunk
 from aegis_replication._core.replica.events import ChunkRead, ChunkStored, SnapshotSaved
@@ -182,7 +181,7 @@ class SnapshotFlow:
             if not restoring.advance(self._restore_pieces):
                 return
         except CorruptRecord as damage:
-            if not (restoring.is_start or isinstance(self.snapshots, Checkpoints)):
+            if not (restoring.is_start or self.snapshots.is_state_on_disk):
                 raise
             self.lose_state(damage)
             return

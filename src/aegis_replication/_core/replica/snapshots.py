@@ -1,10 +1,14 @@
 """Bookkeeping of a replica's local snapshots and of the entries applied since the last one."""
 
+from collections.abc import Iterator
+from typing import ClassVar
+
 from aegis_replication._base.ids import GroupId, LogIndex
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.replica.effects import Effects, SaveSnapshot
 from aegis_replication._core.replica.events import SnapshotSaved
 from aegis_replication._core.replica.snapshot_policy import first_to_keep, is_due
+from aegis_replication.errors import CorruptRecord
 from aegis_replication.log import Entry, RecoveredGroup, SnapshotMeta
 from aegis_replication.state_machine.base import DurableMachine, Machine
 
@@ -12,9 +16,26 @@ from aegis_replication.state_machine.base import DurableMachine, Machine
 class Snapshots:
     """The snapshots of one group on this node. Only the host says which one is the newest on disk."""
 
-    __slots__ = ("_group", "_raft", "applied_bytes", "applied_commands", "newest", "planned", "saving", "size_bytes")
+    __slots__ = (
+        "_group",
+        "_initial_bytes",
+        "_raft",
+        "applied_bytes",
+        "applied_commands",
+        "newest",
+        "planned",
+        "saving",
+        "size_bytes",
+    )
 
-    def __init__(self, group: GroupId, raft: Raft, recovered: RecoveredGroup) -> None:
+    # A state in memory never stalls and can't be damaged. Checkpoints overrides these, and describes them.
+    is_state_on_disk: ClassVar[bool] = False
+    is_stalled = needs_checkpoint = False
+    damage: CorruptRecord | None = None
+
+    def __init__(self, group: GroupId, raft: Raft, recovered: RecoveredGroup, initial_bytes: int = 0) -> None:
+        """`initial_bytes` is the size of the snapshot that the replica starts from."""
+        self._initial_bytes = initial_bytes
         self._group, self._raft = group, raft
         # The newest snapshot that is complete on disk. Followers that are too far behind are sent this one.
         self.newest: SnapshotMeta | None = None if raft.repair.lacks_state else recovered.snapshot
@@ -27,6 +48,11 @@ class Snapshots:
         # Commands, and bytes of their entries, that were applied since the last snapshot was begun.
         self.applied_commands = sum(entry.count for entry in recovered.entries)
         self.applied_bytes = sum(len(entry.frame) for entry in recovered.entries)
+
+    @property
+    def state_bytes(self) -> int:
+        """The size of the state on disk, without the log."""
+        return self.size_bytes or self._initial_bytes
 
     @property
     def is_saving(self) -> bool:
@@ -51,6 +77,13 @@ class Snapshots:
     def request_sendable(self) -> bool:
         """Note that a follower or a backup needs a newer snapshot. Returns whether `save` should be called."""
         return True
+
+    def request_checkpoint(self) -> bool:
+        """Make a checkpoint due. Returns False if the replica takes full snapshots instead."""
+        return False
+
+    def discard_state(self) -> None:
+        """Discard the rows for which `damage` is set."""
 
     def on_applied(self, entry: Entry) -> None:
         """Count an applied entry: the next snapshot will hold its effect."""
@@ -78,6 +111,11 @@ class Snapshots:
         if isinstance(machine, DurableMachine):
             machine.sync(self.saving.id)  # durable before the entries that it came from are deleted
         effects.snapshot_requests.append(SaveSnapshot(self._group, self.saving, machine.freeze()))
+
+    def save_first(self, meta: SnapshotMeta, pieces: Iterator[bytes], effects: Effects) -> None:
+        """Ask the host to write the pieces that a split has produced as the first snapshot of an empty replica."""
+        self.saving = meta
+        effects.snapshot_requests.append(SaveSnapshot(self._group, meta, pieces, is_urgent=True))
 
     def _take_meta(self, applied: LogIndex) -> SnapshotMeta:
         """Return the meta of a snapshot after entry `applied`, and end the plan for one."""

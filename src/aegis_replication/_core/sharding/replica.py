@@ -8,7 +8,7 @@ from aegis_replication._base.ids import NodeId
 from aegis_replication._core.consensus.messages import InstallSnapshot, Message
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import Caller, Reply, reply_results, reply_with
-from aegis_replication._core.replica.effects import Effects, SaveSnapshot
+from aegis_replication._core.replica.effects import Effects
 from aegis_replication._core.replica.events import ChunkStored, Requested, SnapshotSaved
 from aegis_replication._core.replica.key_services import KeyServices
 from aegis_replication._core.replica.replica import Replica
@@ -176,12 +176,12 @@ class ShardReplica(Replica):
 
     def _drop_released(self, effects: Effects) -> None:
         """Take a snapshot, so that the released keys leave the disk; none if the newest one lacks them already."""
-        if self.store is not None:
-            self.store.needs_checkpoint = True
-        elif self.snapshots.is_saving or self.commands.unapplied:
-            return
-        elif self.snapshots.newest is None or self.snapshots.newest.index < self._released_at:
-            self.snapshot_flow.save(effects)
+        snapshots = self.snapshots
+        if not snapshots.request_checkpoint():
+            if snapshots.is_saving or self.commands.unapplied:
+                return
+            if snapshots.newest is None or snapshots.newest.index < self._released_at:
+                self.snapshot_flow.save(effects)
         self._released_at = 0
 
     def _note_split(self, effects: Effects) -> None:
@@ -197,8 +197,8 @@ class ShardReplica(Replica):
 
     def prepare_for_split(self) -> None:
         """Flush the disk store now, so that little is left to flush while writes wait for the new shard."""
-        if self.store is not None and self.snapshots.applied_bytes > _UNFLUSHED_BYTES_MAX:
-            self.store.needs_checkpoint = True
+        if self.snapshots.applied_bytes > _UNFLUSHED_BYTES_MAX:
+            self.snapshots.request_checkpoint()
 
     def _send_back_commands(self, effects: Effects) -> None:
         """Refuse the commands that are in no entry yet, and all requests that wait for locks."""
@@ -218,13 +218,8 @@ class ShardReplica(Replica):
         split_off, tracked = parent.state.split_off, parent.state.tracked
         is_empty = not self.raft.log.last_index and self.raft.leader is None
         if is_empty and self._inherited is None and split_off and split_off.at == self._placement.shard.start:
-            store, pieces = self.store, split_off.first_snapshot()
-            saved = pieces if store is None else store.checkpoint(lambda: store.resolve(pieces))
-            assert saved is not None, "the store of an empty replica has nothing to write"
             self._inherited, self._trimmed = split_off, None if tracked is None else tracked.history.split_off
-            meta = self.snapshots.saving = first_snapshot(self._placement, split_off)
-            kind: Final = "full" if store is None else "checkpoint"
-            effects.snapshot_requests.append(SaveSnapshot(self.group, meta, saved, is_urgent=True, kind=kind))
+            self.snapshots.save_first(first_snapshot(self._placement, split_off), split_off.first_snapshot(), effects)
 
     def on_message(self, source: NodeId, message: Message, effects: Effects) -> None:
         """Pass a peer's message on. No snapshot is taken from a leader while the first one is being written."""
