@@ -1,1 +1,23 @@
-"""Watches, leases and locks without I/O."""
+"""Watches, leases and locks: the logic without I/O that isn't replicated state.
+
+The feature has the folder name `coordination` in each layer. `state_machine.coordination` declares its messages,
+`state_machine._coordination` keeps the replicated history, leases and deadlines ("tracking"), and
+`_client.coordination` provides the API. `_core.replica.key_services` connects the server side to a replica.
+
+Reading order:
+
+1. `server.polls`: the long polls that wait in a replica for a change in their range.
+2. `server.lease_clock`: the clock from which a leader logs Tick commands.
+3. `client.cursors`, `client.feed`: a watch's position in each shard, and its paging through the history.
+4. `client.validity`: how long a client may trust a lease.
+5. `client.recipes`: locks, semaphores and elections, as steps on leased keys.
+
+Invariants:
+
+- A watch delivers every change of a shard once and in order, or raises Compacted. Its position is kept by the client,
+  so it can continue on any replica.
+- Keys and leases expire only through the log, so all replicas remove them at the same entry.
+- The lease clock never runs faster than real time, and a client counts from when it sent its renewal. A client
+  therefore stops trusting a lease before the cluster ends it.
+- A lock is one leased key, whose version is the fencing token. The queue of waiters only provides fairness.
+"""

@@ -1,1 +1,25 @@
-"""One Raft group on one node: proposals, reads and snapshots."""
+"""One Raft group on one node: a `Raft`, a state machine, and the client requests that wait for them.
+
+The engine passes `events` to a `Replica`, which only checks and queues them. `Replica.collect` then does the work of
+the whole turn at once, and adds `effects` for the host. Batching follows from that, and needs no timer.
+
+Reading order:
+
+1. `events`, `effects`, `spec`: the input, the output, and what a replica starts from.
+2. `replica`: the dispatch of requests, and the order of the steps in `collect`.
+3. `intake`, `commands`: the write path, from backpressure through batching and applying to the reply.
+4. `reads`: the read path, from confirmation to the answer.
+5. `snapshot_flow`, `snapshots`, `checkpoints`, `snapshot_sending`, `restoring`: saving, sending and loading state.
+6. `services`, `administration`, `backups`: requests to the leader that are neither commands nor queries.
+7. `key_services`, `ticking`, `watches`, `entry_format`: what only a group that holds keys has.
+8. `comparison`, `lifting`: the detection of diverged replicas, and versions after a restore.
+
+Invariants:
+
+- A command is acknowledged only after its entry is committed and applied.
+- If a leader steps down, the callers of proposed commands learn that the outcome is unknown. All others are told to
+  retry, because their requests have had no effect.
+- The machine changes only by committed entries and by snapshots. Whatever waits in a leader's memory may be lost.
+- No read sees a partly applied entry.
+- Every queue has a limit, and so has the work of one turn.
+"""

@@ -1,1 +1,22 @@
-"""The engine of a sharded cluster. The catalog stores placements, and each shard's leader reconciles its members."""
+"""The engine of a sharded cluster: a replicated catalog of placements, and shards that converge on it.
+
+Group 0 runs on every node and holds the catalog. Its leader decides where each shard should be. Each shard's leader
+compares its own members with that, and takes the next step. Nobody sends one-off orders, so none can be lost.
+
+Reading order:
+
+1. `catalog_machine`, `saved_catalog`: the catalog, and the revision of it that a node acts on.
+2. `engine`, `specs`, `freeing`: opening and deleting replicas according to the catalog.
+3. `requests`, `admission`, `batching`, `replica`: the path of a client's request to a shard.
+4. `manager`, `node_reports`, `decisions`, `orders`, `overview`: the decisions of the catalog's leader.
+5. `reconciliation`: a move, as a series of membership changes.
+6. `splits`, `splitter`, `sizing`, `shard_machine`: a split, from the order to the new shard's first snapshot.
+7. `resolver`, `backups`: abandoned transactions, and consistent backups of all shards.
+
+Invariants (docs/internals/why-it-is-safe.md has the arguments):
+
+- A node acts only on a catalog revision that is durable on its own disk, so it never goes back to an older one.
+- A shard's own log, not the catalog, decides its members and its splits.
+- A request takes effect only in the shard generation that it names.
+- Keys that were split off stay in the parent's state until they are durable on a majority of the new shard.
+"""

@@ -1,4 +1,22 @@
-"""The running node, which connects the engine to a disk, a network and a clock."""
+"""The running node: the host that connects the engine to a disk, a network and a clock.
+
+One event loop owns all of a node's state. Each turn passes the queued events to the engine, and executes its effects.
+Threads and the flush helper do only blocking work, and return their results as events.
+
+Reading order:
+
+1. `startup`, `node`: the construction of the engine from the recovered data, and the node's life cycle.
+2. `turn_scheduler`, `turn_timer`, `turn_host`: when a turn runs, and the I/O that it performs.
+3. `log_work`, `snapshot_work`, `store_work`, `backup_work`: the disk work between turns.
+4. `client_ports`, `guard`, `failures`, `audit`: client connections and access control.
+5. `notifications`, `event_streams`, `probes`, `metrics`: what operators and programs can observe.
+
+Invariants:
+
+- The engine learns that a write is durable only after its flush has ended.
+- A disk error or a failed assertion stops the node, because a faulty replica could damage the others.
+- Nothing blocks the event loop for long: long work runs in steps between turns, or in a thread.
+"""
 
 from aegis_replication._base.ids import DATA_GROUP as DATA_GROUP
 from aegis_replication._server.node.node import Node as Node
