@@ -1,4 +1,4 @@
-# The single entry point. `make` lists the words.
+# The single entry point. `make` lists the targets.
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help

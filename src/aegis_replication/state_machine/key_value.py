@@ -607,7 +607,7 @@ class KeyValueMachine:
         first = list(islice(stream, 1))
         if first and (reference := reference_in(first[0])):
             if any(stream) or reference.keys != head.keys:
-                raise ProtocolError(f"a checkpoint of {head.keys} keys refers to other rows")
+                raise ProtocolError(f"the checkpoint's key count ({head.keys}) or layout doesn't match the disk store")
             yield from self.store.attach(reference)
         else:
             yield from self.store.restore(_check_count(map(decode, chain(first, stream)), head.keys))

@@ -163,7 +163,7 @@ class Raft(ReplicaView):
         if entry.term > state.term:
             self._change_role(to_follower(None, f"the catalog knows of term {entry.term}"), term=entry.term)
 
-    def stand_soon(self, delay_ms: float) -> None:
+    def campaign_soon(self, delay_ms: float) -> None:
         """Start an election within `delay_ms` if no leader is known. Used for a new group that clients wait for."""
         if isinstance(self.current_role, Follower) and self._state.leader is None:
             self.current_role.deadline_ms = min(self.current_role.deadline_ms, self._state.now_ms + delay_ms)
@@ -284,15 +284,15 @@ class Raft(ReplicaView):
     # --- input: this node's machine ---
 
     def wait_for_state(self) -> None:
-        """Decline leadership until `go_on`, while the state is loading. The replica still votes and replicates."""
+        """Decline leadership until `resume_candidacy`, while the state loads. Voting and replication continue."""
         self._decline_leadership("is loading its state")
 
-    def go_on(self) -> None:
+    def resume_candidacy(self) -> None:
         """Accept leadership again, because the state machine can apply committed entries."""
         self._state.is_halted = False
 
     def halt(self, why: str, *, since: str = "can't apply committed entries") -> None:
-        """Decline leadership until `go_on`, usually because the machine cannot apply entries.
+        """Decline leadership until `resume_candidacy`, usually because the machine cannot apply entries.
 
         The replica still votes and replicates the log. `why` is logged for operators, and `since` is the reason given
         for stepping down.
@@ -410,9 +410,11 @@ class Raft(ReplicaView):
             transition = next_transition
 
     # Names of earlier releases.
+    go_on = Renamed("resume_candidacy")
     introduce = Renamed("on_introduction")
     on_peer_lost = Renamed("on_peer_disconnected")
     peers = Renamed("peer_addresses")
+    stand_soon = Renamed("campaign_soon")
 
     def why_not(self, node: NodeId, introduction: PeerInfo) -> str:
         """Return why this replica refuses a connection of `node`; "" if it doesn't."""

@@ -305,7 +305,7 @@ class Replica:
         if mistake and not self._is_mistaken:
             self.raft.halt(mistake, since="replicates another state machine than most members")
         elif self._is_mistaken and not mistake and not self.halted and self.snapshot_flow.restoring is None:
-            self.raft.go_on()
+            self.raft.resume_candidacy()
         self._is_mistaken = bool(mistake)
 
     def compare_python(self, peer: NodeId, python: str, effects: Effects) -> None:

@@ -194,7 +194,7 @@ class SnapshotFlow:
         else:
             self._commands.resume_after(restoring.index)
             self.is_state_lost = False
-            self._raft.go_on()
+            self._raft.resume_candidacy()
         self.restoring = None
         if restoring.installed is not None:
             effects.events.append(restoring.installed)

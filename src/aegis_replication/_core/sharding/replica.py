@@ -151,7 +151,7 @@ class ShardReplica(Replica):
             self._note_leadership()
         if self._is_new and not self.loading:
             self._is_new, voters = False, (*self._placement.shard.voters, self.node)
-            self.raft.stand_soon(voters.index(self.node) * self.raft.config.heartbeat_interval_ms)
+            self.raft.campaign_soon(voters.index(self.node) * self.raft.config.heartbeat_interval_ms)
         commands = self.commands
         if self._splitter is None or commands.applied < commands.held_until or commands.unfinished_entry is not None:
             return has_more

@@ -86,7 +86,7 @@ METRICS: Final = (
     _gauge("shard_moving", "1 while a replica moves", "group"),
     _gauge("shard_moves_planned", "replica and leader moves not yet started"),
     _gauge("shard_moves_remaining_seconds", "estimated time to finish all moves"),
-    _counter("shard_tx_commits", "cross-shard commits answered as anchor", "group"),
+    _counter("shard_tx_commits", "cross-shard commits answered as the primary shard", "group"),
     _counter("shard_tx_conflicts", "votes against a commit: changed, locked, abandoned", "group", "reason"),
     _counter("shard_tx_lock_waits", "waits for a lock", "group"),
     _gauge("shard_tx_prepared", "transactions that hold locks", "group"),
