@@ -28,11 +28,11 @@ from aegis_replication._core.consensus.messages import (
 )
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.protocol import wire
-from aegis_replication._server.assembly import MachineLike, StorageLike
-from aegis_replication._server.embedded import Addresses, EmbeddedNode, raise_failure
+from aegis_replication._server.assembly import MachineLike, NodeParts, StorageLike
+from aegis_replication._server.embedded import embed, raise_failure
 from aegis_replication._server.node import Node
 from aegis_replication._server.node.event_streams import BUFFER, EventStream
-from aegis_replication._server.opening import embedded_node
+from aegis_replication.config.arguments import config_from_arguments, config_from_raft
 from aegis_replication.config.settings import NodeConfig
 from aegis_replication.errors import (
     AegisError,
@@ -109,19 +109,21 @@ class RaftNode:
         tls: Tls | None = None,
         insecure: bool = False,
     ) -> None:
-        shared: dict[str, Any] = {
-            "state_machine": state_machine,
-            "transport": transport,
-            "tls": tls,
-            "insecure": insecure,
+        kind, own_transport = (transport, None) if isinstance(transport, str) else (None, transport)
+        arguments = {
+            "cluster.name": cluster,
+            "node.data": storage,
+            "node.tls": tls,
+            "node.insecure": insecure,
+            "transport.kind": kind,
         }
+        parts = NodeParts(storage=storage, state_machine=state_machine, transport=own_transport, allows_shards=False)
         if isinstance(config, NodeConfig):
-            self._member = embedded_node(
-                storage, config, addresses=Addresses(), raft={}, cluster=cluster, allows_shards=False, **shared
-            )
+            self._member = embed(config_from_arguments(config, arguments), parts)
+            self.config = self._member.config.raft_config()
         else:
-            self._member = EmbeddedNode(config, storage, cluster="aegis" if cluster is None else cluster, **shared)
-        self.config = self._member.raft
+            self._member = embed(config_from_raft(config, arguments), parts, is_shared=True)
+            self.config = config
         self._connection: ClientConnection | None = None
         self._waiting: dict[int, asyncio.Future[tuple[int, bytes]]] = {}
         self._next_number = 1
@@ -144,7 +146,10 @@ class RaftNode:
         self._connection = await port.connect(CLIENT_HELLO, on_replies=self._on_replies, on_lost=self._on_lost)
 
     async def stop(self) -> None:
-        """Stop the node. All acknowledged writes are on disk, and pending proposals raise OutcomeUnknown."""
+        """Transfer leadership if this node leads, for at most three election timeouts, and stop the node.
+
+        All acknowledged writes are on disk. Proposals that are still pending then raise OutcomeUnknown.
+        """
         try:
             await self._member.stop()
         finally:

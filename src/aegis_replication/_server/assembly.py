@@ -1,46 +1,54 @@
-"""Assembly of a node from its storage, transports, ports and state machine."""
+"""Build a node from its configuration: storage, state machine, transports and ports.
 
+`build_node` is the only function that does this, for `aegis node start`, `open`, `RaftNode` and `LocalCluster`.
+"""
+
+import asyncio
 import contextlib
 import os
 import platform
 import secrets
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from functools import partial
 from importlib import import_module
 from pathlib import Path
 from random import Random
 from typing import Any, Final, Protocol, TypeAlias
 
+import msgspec
+
 from aegis_replication._base.ids import DATA_GROUP, NodeId
 from aegis_replication._client.client import TcpDialer
+from aegis_replication._client.rpc.local_ports import LocalPort
 from aegis_replication._client.rpc.tokens import read_token
 from aegis_replication._core.auth.rules import digest_of
-from aegis_replication._core.consensus.cluster_settings import ClusterSettings
-from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.sharding.catalog_machine import shard_machine
 from aegis_replication._server.node import Node, NodeOptions
 from aegis_replication._server.node.cluster_kind import greet_cluster
 from aegis_replication._server.node.metrics import node_metrics
-from aegis_replication._server.node.startup import bootstrap_settings, check_store
+from aegis_replication._server.node.startup import bootstrap_settings, check_store, close_machines
 from aegis_replication._server.observability.metrics import MetricSample
 from aegis_replication.config.classes import import_classes
 from aegis_replication.config.initial_values import check_initial_values
-from aegis_replication.config.remembered import stored_identity, with_stored_names
-from aegis_replication.config.settings import NodeConfig
-from aegis_replication.config.sharding import ShardSettings
+from aegis_replication.config.remembered import directory_of, stored_identity, with_stored_names
+from aegis_replication.config.settings import ARGUMENT, NodeConfig
 from aegis_replication.errors import ConfigError, StorageError
-from aegis_replication.state_machine._user.instance_classes import classes_of, with_classes
+from aegis_replication.state_machine._user.api import StateMachine
+from aegis_replication.state_machine._user.instance_classes import check_classes, classes_of, with_classes
+from aegis_replication.state_machine._user.machine import machine_for
 from aegis_replication.state_machine._user.member_programs import describe_commands
 from aegis_replication.state_machine.base import Machine
-from aegis_replication.state_machine.key_value import KeyValueMachine
-from aegis_replication.state_machine.sessions import SessionMachine
 from aegis_replication.storage.base import FORMAT_FIRST, FORMAT_SHARDED, Identity, Storage
 from aegis_replication.storage.directory import DirectoryStorage, check_identity, has_identity, holds_data
 from aegis_replication.storage.memory import MemoryStorage
+from aegis_replication.transport.addresses import parse_address
+from aegis_replication.transport.base import ClientPort, PeerTransport
 from aegis_replication.transport.kinds import ITERATIONS, TransportKind, dialed_by, with_scheme
 from aegis_replication.transport.listening import Port, take_port
+from aegis_replication.transport.memory import MemoryNetwork
+from aegis_replication.transport.memory_clients import MemoryClientPort
 from aegis_replication.transport.tcp_clients import TcpClientPort, port_limits
 from aegis_replication.transport.tcp_links import called_within
 from aegis_replication.transport.tcp_peers import TcpPeerTransport
@@ -56,92 +64,139 @@ MachineLike: TypeAlias = Any
 """None for keys and values, a StateMachine class, or what else state_machine.user_machine.machine_for takes."""
 
 
-async def make_node(config: NodeConfig) -> Node:
-    """Return a node as `aegis node start` runs it, on its data directory and with ports for peers and clients.
+class LocalPorts(dict[str, LocalPort]):
+    """The in-memory client ports of one cluster's nodes in this process, by node."""
 
-    It isn't started yet. But its ports are bound, so that it can tell the others which ones the system has chosen.
-    A new node that is to join a cluster waits here until that cluster has said its name and whether it is sharded.
-    Raises StorageError when the directory can't be used, and ConfigError for a configuration that can't work.
-    """
-    config = with_stored_names(config)
-    bootstrap_error = bootstrap_refusal(config)
-    if bootstrap_error and not holds_data(config.node.data):
-        raise ConfigError(bootstrap_error)
-    raft, shards, joins = config.raft_config(), config.shard_settings(), bool(config.cluster.join)
-    credentials, rescue_digest = preflight(config)
-    with contextlib.ExitStack() as unless_made:
-        # For a new directory, bind first, so that a failed bind leaves no directory.
-        ports = None if holds_data(config.node.data) else await _take_ports(config, unless_made)
-        is_new = not has_identity(config.node.data)
-        is_sharded = is_new and bool(shards.given)
-        if is_new and joins:
-            hello = await _wait_for_cluster(config, credentials)
-            config, is_sharded = config.with_value("cluster.name", hello.cluster, "cluster.join"), hello.is_sharded
-        storage = open_storage(
-            config.node.data, config.cluster.name, config.node_id, joins=joins, is_sharded=is_sharded
+
+class NodeParts(msgspec.Struct, frozen=True, kw_only=True):
+    """What a program supplies beside a NodeConfig. The defaults are those of `aegis node start`."""
+
+    storage: StorageLike = None  # None: `node.data`
+    state_machine: MachineLike = None  # created anew at each start, unless it is an instance
+    machines: Iterable[type[StateMachine]] = ()  # empty: the classes of `node.machines`
+    transport: PeerTransport | MemoryNetwork | None = None  # None: the peer port, if the configuration has one
+    local_ports: LocalPorts | None = None  # where to register a client port in memory; None: the node has none
+    credentials: Credentials | None = None  # set by `checked_parts`
+    random: Random | None = None  # seeds the election timeouts of each start
+    joins: bool = False  # whether new storage waits to be added to a cluster, even without `cluster.join`
+    allows_shards: bool = True
+    checks_peers: bool = True  # whether `cluster.peers` must list all members
+
+
+def checked_parts(config: NodeConfig, parts: NodeParts) -> NodeParts:
+    """Return `parts` completed from `config`, for `build_node`. Raises ConfigError if the two don't fit together."""
+    storage = config.node.data if parts.storage is None else parts.storage
+    check_store(config.storage.store, (), has_directory=storage != "memory")
+    classes = check_classes(parts.machines) or import_classes(config.node.machines)
+    is_sharded = bool(config.shard_settings().given)
+    if is_sharded and not parts.allows_shards:
+        raise ConfigError(
+            "the configuration has [sharding], but a RaftNode runs a single Raft group: use open(config=...)"
         )
-        unless_made.callback(storage.close)
-        machine = with_classes(SessionMachine(KeyValueMachine()), import_classes(config.node.machines))
-        check_initial_values(storage, machine)
-        clients, peers = ports or await _take_ports(config, unless_made)
-        unless_made.pop_all()
-    config = config.listening_at(clients=clients.number, peers=peers.number)
-    peer_info = make_peer_info(
-        raft,
-        storage,
-        machine,
-        shards,
-        client_address=config.advertise,
-        peer_address=config.peer_advertise,
-        settings=config.explicit_settings(),
-    )
-    own = wire.own_hello(config.cluster.name, config.node_id, peer_info, wire.limits_for(None))
-    make_peers, make_clients = port_makers(config.transport.kind)
-    node = Node(
-        NodeOptions(
-            config=raft,
-            cluster=config.cluster.name,
-            peer_info=peer_info,
-            listening_seconds=called_within(config.peer_listen),
-            transport_iterations=ITERATIONS[config.transport.kind],
-            bootstrap_error=bootstrap_error,
-            shards=shards,
-            rescue_digest=rescue_digest,
-            store=config.storage.store,
-        ),
+    if classes and parts.state_machine is not None:
+        raise ConfigError(
+            "machines can't be combined with state_machine: list all classes in machines, or give only state_machine"
+        )
+    if is_sharded and parts.state_machine is not None:
+        raise ConfigError(
+            "shards can't be combined with state_machine, which runs in a single Raft group: omit one of them, or "
+            "distribute instances of the class over the shards with machines=[...]"
+        )
+    return msgspec.structs.replace(
+        parts,
         storage=storage,
-        peers=make_peers(
-            own, config.peers, listen=peers, random=Random(), queue_bytes=PEER_QUEUE_BYTES, credentials=credentials
-        ),
-        client_ports=[
-            make_clients(
-                own,
-                listen=clients,
-                peer_address=config.peer_listen,
-                limits=port_limits(
-                    config.raft.max_uncommitted_bytes,
-                    connections=config.limits.connections,
-                    connections_per_address=config.limits.connections_per_address,
-                ),
-                credentials=credentials,
-            )
-        ],
-        machines={DATA_GROUP: machine},
+        machines=classes,
+        credentials=load_credentials(config.tls(), config.node_id),
+        joins=parts.joins or bool(config.cluster.join),
+        allows_shards=parts.allows_shards and parts.state_machine is None,
     )
-    serve_health(node, config.transport.kind)
+
+
+async def make_node(config: NodeConfig) -> Node:
+    """Return the node that `aegis node start` would run, not yet started. Raises ConfigError or StorageError."""
+    config = with_stored_names(config)
+    preflight(config)
+    with contextlib.ExitStack() as opened:
+        node = await build_node(config, checked_parts(config, NodeParts()), opened)
+        opened.pop_all()
     return node
 
 
-def preflight(config: NodeConfig) -> tuple[Credentials | None, bytes]:
-    """Run the checks of a node's start that take no port or lock and write nothing.
+async def build_node(config: NodeConfig, parts: NodeParts, opened: contextlib.ExitStack) -> Node:
+    """Return a node whose storage is open and whose ports are bound, but which isn't started yet.
 
-    Returns the TLS credentials and the digest of the rescue token. Raises ConfigError or StorageError.
+    `parts` is a result of `checked_parts`. Closing `opened` releases the storage, ports and machine of a node that
+    never runs. A new node with `cluster.join` waits here for that cluster to say its name and whether it is sharded.
+    Raises StorageError if the storage can't be used, and ConfigError for a configuration that can't work.
+    """
+    directory, shards = directory_of(parts.storage), config.shard_settings()
+    is_new = not has_identity(directory) if directory else parts.storage == "memory"
+    bootstrap_error = "" if parts.joins else bootstrap_refusal(config)
+    if bootstrap_error and not (directory and holds_data(directory)):
+        raise ConfigError(bootstrap_error)
+    if is_new and not parts.joins:
+        shards.check_initial_voters(len(config.peers) + 1)
+    _check_peers(config, parts)
+    rescue_digest = read_rescue_digest(config)
+
+    # A failed bind must leave no new directory, but a directory that is in use explains more than its ports do.
+    ports = await _bind_ports(config, parts, opened) if is_new else None
+    is_sharded = bool(shards.given)
+    if config.cluster.join and (is_new or not config.names_cluster):
+        hello = await _wait_for_cluster(config, parts)
+        config, is_sharded = config.with_value("cluster.name", hello.cluster, "cluster.join"), hello.is_sharded
+    machine = with_classes(_make_machine(parts.state_machine), parts.machines)
+    opened.callback(close_machines, [machine])
+    storage = open_storage(parts.storage, config.cluster.name, config.node_id, joins=parts.joins, is_sharded=is_sharded)
+    opened.callback(storage.close)
+    if storage.identity.is_sharded and not parts.allows_shards:
+        raise ConfigError(
+            f"{parts.storage} holds shards of keys and values: use aegis.open() without state_machine, or use another "
+            "directory"
+        )
+    check_initial_values(storage, machine)
+    client_port, peer_port = ports or await _bind_ports(config, parts, opened)
+    config = config.listening_at(
+        clients=client_port.number if client_port else 0, peers=peer_port.number if peer_port else 0
+    )
+
+    peer_info = _make_peer_info(config, storage, machine)
+    own = wire.own_hello(config.cluster.name, config.node_id, peer_info, wire.limits_for(None))
+    node = Node(
+        NodeOptions(
+            config=config.raft_config(),
+            cluster=config.cluster.name,
+            peer_info=peer_info,
+            listening_seconds=called_within(config.peer_listen) if config.peer_listen else 0.0,
+            transport_iterations=ITERATIONS[config.transport.kind],
+            bootstrap_error=bootstrap_error,
+            checks_peers=parts.checks_peers,
+            is_alone=peer_port is None and parts.transport is None,
+            rescue_digest=rescue_digest,
+            shards=shards,
+            store=config.storage.store,
+        ),
+        storage=storage,
+        peers=_make_peer_transport(config, parts, own, peer_port),
+        client_ports=[*_make_client_ports(config, parts, own, client_port)],
+        machines={DATA_GROUP: machine},
+        random=parts.random and Random(parts.random.getrandbits(64)),
+    )
+    _serve_health(node, config.transport.kind)
+    return node
+
+
+def preflight(config: NodeConfig) -> None:
+    """Run the checks of `aegis node start` that take no port or lock and write nothing.
+
+    Raises ConfigError or StorageError.
     """
     config.raft_config()
-    check_store(config.storage.store, (), has_directory=True)
-    import_classes(config.node.machines)
-    credentials = load_credentials(config.tls(), config.node_id)
-    rescue_digest = read_rescue_digest(config)
+    parse_address(config.node.listen, what="client address", any_port=True)  # only an embedded node may lack a port
+    parse_address(config.peer_listen, what="peer address", any_port=True)
+    checked_parts(config, NodeParts())
+    read_rescue_digest(config)
+    read_join_token(config)
     if config.node.http:
         with _importing_http("node.http", config.node.http):
             import_module("aegis_replication._server.http.metrics")
@@ -153,7 +208,12 @@ def preflight(config: NodeConfig) -> tuple[Credentials | None, bytes]:
         check_identity(str(data), identity, Identity(config.cluster.name, config.node_id, identity.incarnation))
     elif config.cluster.peers:
         config.shard_settings().check_initial_voters(len(config.peers) + 1)
-    return credentials, rescue_digest
+
+
+def read_join_token(config: NodeConfig) -> str:
+    """Return the token with which the node joins; "" if there is none. Raises ConfigError for an unusable file."""
+    path = config.node.join_token_file
+    return path and read_token(path, "node.join_token_file")
 
 
 def read_rescue_digest(config: NodeConfig) -> bytes:
@@ -183,7 +243,7 @@ def port_makers(kind: TransportKind) -> tuple[type[TcpPeerTransport], Callable[.
     return GrpcPeerTransport, partial(GrpcClientPort, takes_tcp=kind == "both")
 
 
-def serve_health(node: Node, kind: TransportKind) -> None:
+def _serve_health(node: Node, kind: TransportKind) -> None:
     """Report liveness and readiness on the node's gRPC ports, if it has any."""
     if kind == "tcp":
         return
@@ -194,20 +254,86 @@ def serve_health(node: Node, kind: TransportKind) -> None:
             port.server.health.checks.update(liveness=node.liveness, readiness=node.readiness)
 
 
-async def _wait_for_cluster(config: NodeConfig, credentials: Credentials | None) -> wire.Hello:
+def _check_peers(config: NodeConfig, parts: NodeParts) -> None:
+    """Raise ConfigError if `peers` has addresses for only some nodes, or omits those that run in this process."""
+    missing = [peer.id for peer in config.cluster.peers if not peer.address]
+    if parts.transport is None and 0 < len(missing) < len(config.cluster.peers):
+        raise ConfigError(
+            f"peers: no address for {', '.join(missing)}: give an address for every node, including this one, as "
+            f"{{{missing[0]!r}: '127.0.0.1:7101', ...}}; or only ids for nodes in this process"
+        )
+    is_checked = parts.checks_peers and not config.peers
+    if (
+        is_checked
+        and isinstance(parts.transport, MemoryNetwork)
+        and (others := parts.transport.who_knows(config.node_id))
+    ):
+        raise ConfigError(
+            f"peers: none were given, but {', '.join(others)} in this process list node {config.node_id} as a peer: "
+            "list all members, as at the first start"
+        )
+
+
+async def _bind_ports(
+    config: NodeConfig, parts: NodeParts, opened: contextlib.ExitStack
+) -> tuple[Port | None, Port | None]:
+    """Bind the client port and the peer port, as far as the node has them."""
+
+    async def bind(address: str, name: str) -> Port | None:
+        if not address:
+            return None
+        port = await take_port(address, what=name)
+        opened.callback(port.close)
+        return port
+
+    clients = await bind(config.node.listen, "listen" if config.origin("node.listen") == ARGUMENT else "client address")
+    return clients, await bind(config.peer_listen if parts.transport is None else "", "peer address")
+
+
+async def _wait_for_cluster(config: NodeConfig, parts: NodeParts) -> wire.Hello:
     """Return the handshake of the cluster that the node is to join, and answer probes until it arrives."""
     name = config.cluster.name if config.names_cluster else ""
-    async with _answering_probes(config, "is waiting to join its cluster", credentials):
-        return await greet_cluster(config.node_id, name, config.cluster.join, credentials, config.transport.kind)
+    async with _answering_probes(config, "is waiting to join its cluster", parts.credentials):
+        hello = await greet_cluster(config.node_id, name, config.cluster.join, parts.credentials, config.transport.kind)
+    if hello.is_sharded and not parts.allows_shards:
+        raise ConfigError(f"the cluster {hello.cluster!r} has shards: join it with open(), without state_machine")
+    return hello
 
 
-async def _take_ports(config: NodeConfig, unless_made: contextlib.ExitStack) -> tuple[Port, Port]:
-    """Bind the client and peer ports, and register their cleanup with `unless_made`."""
-    clients = await take_port(config.node.listen, what="client address")
-    unless_made.callback(clients.close)
-    peers = await take_port(config.peer_listen, what="peer address")
-    unless_made.callback(peers.close)
-    return clients, peers
+def _make_machine(given: MachineLike) -> Machine:
+    """Return the machine for one start, made from a class, a function or an instance."""
+    is_factory = callable(given) and not (isinstance(given, type) and issubclass(given, StateMachine))
+    return machine_for(given() if is_factory and not hasattr(given, "handlers") else given)
+
+
+def _make_peer_transport(config: NodeConfig, parts: NodeParts, own: wire.Hello, port: Port | None) -> PeerTransport:
+    """Return the transport to the peers: the one on `port`, the program's own, or one in memory."""
+    if port is not None:
+        make, _ = port_makers(config.transport.kind)
+        return make(
+            own, config.peers, listen=port, random=Random(), queue_bytes=PEER_QUEUE_BYTES, credentials=parts.credentials
+        )
+    given = parts.transport or MemoryNetwork()
+    return given.transport(own, config.peers) if isinstance(given, MemoryNetwork) else given
+
+
+def _make_client_ports(
+    config: NodeConfig, parts: NodeParts, own: wire.Hello, port: Port | None
+) -> Iterator[ClientPort]:
+    """Yield the port for clients in this process and the one for other clients, as far as the node has them."""
+    if parts.local_ports is not None:
+        local = MemoryClientPort(own)
+        parts.local_ports[config.node_id] = LocalPort(local, asyncio.get_running_loop())
+        yield local
+    if port is not None:
+        _, make = port_makers(config.transport.kind)
+        limits = port_limits(
+            config.raft.max_uncommitted_bytes,
+            connections=config.limits.connections,
+            connections_per_address=config.limits.connections_per_address,
+        )
+        peer_address = config.peer_advertise or config.peer_listen
+        yield make(own, listen=port, peer_address=peer_address, limits=limits, credentials=parts.credentials)
 
 
 def open_ports(node: Node) -> str:
@@ -220,11 +346,6 @@ def open_ports(node: Node) -> str:
     if isinstance(node.peer_transport, TcpPeerTransport):
         listed.append(f"peers {node.peer_transport.address}")
     return ", ".join(listed)
-
-
-def credentials_of(node: Node) -> Credentials | None:
-    """Return the TLS credentials of a node that `make_node` has made; None if it has none."""
-    return node.peer_transport.credentials if isinstance(node.peer_transport, TcpPeerTransport) else None
 
 
 class AdminPort(Protocol):
@@ -274,17 +395,22 @@ def make_http_port(
     return made
 
 
+def http_setting(config: NodeConfig) -> str:
+    """Return the name that errors use for the node's HTTP address."""
+    return "http" if config.origin("node.http") == ARGUMENT else "node.http"
+
+
 @contextlib.asynccontextmanager
 async def _answering_probes(config: NodeConfig, why: str, credentials: Credentials | None) -> AsyncIterator[None]:
     """Tell probes during the block that the process is alive, and `why` it has no node yet."""
     if not config.node.http:
         yield
         return
-    with _importing_http("node.http", config.node.http):
+    with _importing_http(http_setting(config), config.node.http):
         from aegis_replication._server.http.metrics import metrics_page
         from aegis_replication._server.http.pages import waiting_pages
         from aegis_replication._server.http.port import HttpPort
-    port = HttpPort(config.node_id, listen=config.node.http, setting="node.http", credentials=credentials)
+    port = HttpPort(config.node_id, listen=config.node.http, setting=http_setting(config), credentials=credentials)
     port.pages = waiting_pages(config.node_id, why, metrics_page([lambda: [MetricSample("aegis_node_ready", 0)]]))
     await port.start()
     try:
@@ -331,29 +457,20 @@ def open_storage(
     return storage
 
 
-def make_peer_info(
-    raft: RaftConfig,
-    storage: Storage,
-    machine: Machine,
-    shards: ShardSettings,
-    *,
-    client_address: str,
-    peer_address: str,
-    settings: ClusterSettings | None = None,
-) -> PeerInfo:
-    """Return the peer info that a node with this storage and machine sends in its first handshakes."""
-    initial_sharding = bootstrap_settings(shards, storage.identity)
+def _make_peer_info(config: NodeConfig, storage: Storage, machine: Machine) -> PeerInfo:
+    """Return the peer info that a node sends in its first handshakes. Without ports, its name is its address."""
+    initial_sharding = bootstrap_settings(config.shard_settings(), storage.identity)
     classes = classes_of(machine)
     return PeerInfo(
         incarnation=storage.identity.incarnation,
-        client_address=client_address,
-        peer_address=peer_address,
-        priority=raft.priority,
-        format_highest=raft.format_highest,
+        client_address=config.advertise if config.node.listen or config.peer_listen else config.node_id,
+        peer_address=config.peer_advertise,
+        priority=config.raft.priority,
+        format_highest=config.raft.format_highest,
         features=wire.FEATURES | (wire.RUNS_INSTANCES if classes else 0),
         commands=describe_commands(with_classes(shard_machine(), classes) if storage.identity.is_sharded else machine),
         python=platform.python_version(),
         is_sharded=storage.identity.is_sharded,
         sharding=initial_sharding.describe() if initial_sharding else "",
-        settings=settings,
+        settings=config.explicit_settings(),
     )

@@ -2,13 +2,14 @@
 
 import asyncio
 import logging
-from collections.abc import Sequence
 from typing import Final
 
 from aegis_replication._client.client import Client, TcpDialer
 from aegis_replication._client.rpc.tokens import Login
 from aegis_replication._core.protocol.admin import MemberList
+from aegis_replication._server.assembly import read_join_token
 from aegis_replication._server.node import Node
+from aegis_replication.config.settings import NodeConfig
 from aegis_replication.errors import (
     AegisError,
     ChangePending,
@@ -19,8 +20,8 @@ from aegis_replication.errors import (
     WrongIdentity,
 )
 from aegis_replication.shard.catalog import CATALOG_VOTERS
-from aegis_replication.transport.kinds import TransportKind, dialed_by
-from aegis_replication.transport.tls import Tls, load_credentials
+from aegis_replication.transport.kinds import dialed_by
+from aegis_replication.transport.tls import load_credentials
 
 log = logging.getLogger("aegis.node")
 
@@ -28,31 +29,25 @@ ATTEMPT_SECONDS: Final = 5.0
 CONNECT_SECONDS: Final = 10.0  # to reach the leader, which may take two connections to a distant cluster
 PAUSE_SECONDS: Final = 0.5
 REFUSED_PAUSE_SECONDS: Final = 5.0  # after a refusal that lasts until an operator does something
+_POLL_SECONDS: Final = 0.05
 
 _NEEDS_ADMIN: Final = "the cluster has users: give an admin's token in --join-token-file, or run `aegis node add`"
 
 
-async def join(
-    node: Node,
-    addresses: Sequence[str],
-    *,
-    as_voter: bool = True,
-    tls: Tls | None = None,
-    kind: TransportKind = "tcp",
-    login: Login | None = None,
-) -> None:
-    """Ask the cluster whose nodes serve clients at `addresses` to add `node`; return when it has joined or failed.
+async def join(node: Node, config: NodeConfig) -> None:
+    """Ask the cluster at `cluster.join` to add `node`, and return when it has joined or failed.
 
-    The node is added as a learner. With `as_voter` it becomes a voter by itself as soon as it has caught up, unless a
-    catalog has enough voters. A node that was removed waits until an operator adds it again.
-    A cluster with users asks for the node's certificate or an admin's `login`; after a removal, for the `login`.
+    The node is added as a learner. Unless `node.learner` is set or a catalog has enough voters, it becomes a voter as
+    soon as it has caught up, and this function waits for that. A node that was removed waits until an operator adds it
+    again. A cluster with users asks for the node's certificate or an admin's token; after a removal, for the token.
 
     Raises IncompatibleVersion if the cluster writes a newer format, NoPeerPort if its leader can't reach other
     processes, and WrongIdentity if the node's directory holds a cluster of its own. Other errors are logged once, and
     the node asks again: the cluster may have no leader for a moment, or an operator may have to remove an earlier node
     of this name.
     """
-    said = ""
+    said, was_member = "", _is_member(node)
+    login = Login(read_join_token(config), config.tls(), insecure=config.node.insecure)
     held = node.replica().raft.configuration
     if held.members == {node.id} and not (held.interventions or node.storage.identity.joins):
         raise WrongIdentity(
@@ -72,8 +67,10 @@ async def join(
             return
         pause = PAUSE_SECONDS
         try:
-            dialer = TcpDialer(node.options.cluster, load_credentials(tls), kind=dialed_by(kind))
-            async with Client(dialer, addresses, login=login) as database:
+            dialer = TcpDialer(
+                node.options.cluster, load_credentials(config.tls()), kind=dialed_by(config.transport.kind)
+            )
+            async with Client(dialer, config.cluster.join, login=login) as database:
                 members = await database.members(timeout=CONNECT_SECONDS)
                 _check_format(node, members)
                 if not any(row.address for row in members.members if row.is_leader):
@@ -81,7 +78,7 @@ async def join(
                 await database.add_node(
                     node.id,
                     node.options.peer_info.peer_address,
-                    voter=as_voter and is_vote_free(node, members),
+                    voter=not config.node.learner and is_vote_free(node, members),
                     incarnation=node.storage.identity.incarnation,
                     wait=False,
                     timeout=ATTEMPT_SECONDS,
@@ -97,6 +94,9 @@ async def join(
                 log.warning("node=%s: not a member yet, retrying: %s", node.id, why)
         await _wait_member(node, pause)
     log.info("node=%s: joined %s", node.id, ", ".join(sorted(node.replica().raft.configuration.members)))
+    # A restart doesn't wait: the nodes that it would need may be started after it.
+    while not (was_member or node.failure) and node.id in node.replica().raft.configuration.promotions:  # noqa: ASYNC110
+        await asyncio.sleep(_POLL_SECONDS)
 
 
 def is_vote_free(node: Node, members: MemberList) -> bool:
@@ -124,5 +124,5 @@ async def _wait_member(node: Node, seconds: float) -> None:
     """Wait until `node` is a member, at most for `seconds`."""
     waited = 0.0
     while waited < seconds and not _is_member(node):
-        await asyncio.sleep(0.05)
-        waited += 0.05
+        await asyncio.sleep(_POLL_SECONDS)
+        waited += _POLL_SECONDS

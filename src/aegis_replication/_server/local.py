@@ -11,6 +11,8 @@ from random import Random, SystemRandom
 from types import TracebackType
 from typing import Final, Self, Unpack
 
+from msgspec.structs import replace
+
 from aegis_replication._base.ids import CATALOG_GROUP, NodeId
 from aegis_replication._base.ids import node_id as make_node_id
 from aegis_replication._base.lifecycle import LifecycleLock, uninterrupted
@@ -21,20 +23,19 @@ from aegis_replication._client.coordination.lease_requests import wait_expired
 from aegis_replication._client.rpc.calls import why_leaderless
 from aegis_replication._client.rpc.local_ports import LocalDialer
 from aegis_replication._client.rpc.tokens import Login
-from aegis_replication._core.consensus.cluster_settings import DefaultLevel, checked_settings
+from aegis_replication._core.consensus.cluster_settings import DefaultLevel
 from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication._core.sharding.engine import ShardedEngine
-from aegis_replication._server.assembly import MachineLike
+from aegis_replication._server.assembly import LocalPorts, MachineLike, NodeParts
 from aegis_replication._server.assembly import make_node as make_node
-from aegis_replication._server.embedded import Addresses, EmbeddedNode, LocalPorts, raise_failure
+from aegis_replication._server.embedded import EmbeddedNode, embed, raise_failure
 from aegis_replication._server.joining import is_vote_free
 from aegis_replication._server.node import Node
 from aegis_replication._server.node.event_streams import BUFFER, EventStream
 from aegis_replication._server.offline.restoring import Restored
 from aegis_replication._server.offline.restoring import restore as restore_backup
-from aegis_replication._server.opening import ConfigLike, embedded_node
+from aegis_replication.config.arguments import ConfigLike, config_from_arguments, config_from_raft
 from aegis_replication.config.options import RaftOptions
-from aegis_replication.config.sharding import shard_arguments
 from aegis_replication.errors import AegisError, ConfigError, InvalidArgument, NodeFailed, Unavailable, WrongIdentity
 from aegis_replication.shard.catalog import Sharding
 from aegis_replication.state_machine._user.api import StateMachine
@@ -101,7 +102,7 @@ def open(
     * `listen`: the "host:port" for remote clients. Required if `peers` have addresses.
     * `cluster`: the cluster's name. Nodes and clients of other clusters are rejected. The default is the name in the
       directory or that of the cluster at `join`, and "aegis" for a new cluster.
-    * `join`: instead of `peers`, client addresses of a running cluster. The start waits until this node is a member.
+    * `join`: instead of `peers`, client addresses of a running cluster. The start waits until this node has joined.
     * `joins=True`: do not bootstrap a cluster, and wait until a running one adds this node (`add_node`,
       `replace_node`). `peers` needs only this node's own address then.
     * `transport`: "grpc" for peers and clients over HTTP/2; with "both", TCP clients are also accepted.
@@ -138,27 +139,29 @@ def open(
 
     Raises ConfigError for invalid settings; starting the database raises StorageError if the directory can't be used.
     """
-    member = embedded_node(
-        path,
-        config,
-        addresses=Addresses(listen=listen, advertise=advertise, peer_listen=peer_listen, peer_advertise=peer_advertise),
-        raft=raft,
-        node_id=node_id,
-        peers=peers,
-        http=http,
-        store=store,
-        cluster=cluster,
-        state_machine=state_machine,
-        machines=machines,
-        transport=transport,
-        tls=tls,
-        insecure=insecure,
-        join=join,
-        joins=joins,
-        shards=shards,
-        host=host,
-        zone=zone,
-        settings=checked_settings(consistency_level, value_bytes),
+    arguments = {
+        "cluster.node_id": node_id,
+        "cluster.name": cluster,
+        "cluster.join": join,
+        "node.data": path,
+        "node.listen": listen,
+        "node.advertise": advertise,
+        "node.peer_listen": peer_listen,
+        "node.peer_advertise": peer_advertise,
+        "node.http": http,
+        "node.host": host,
+        "node.zone": zone,
+        "node.tls": tls,
+        "node.insecure": insecure,
+        "sharding": shards,
+        "transport.kind": transport,
+        "storage.store": None if store == "auto" else store,
+        "replication.consistency_level": consistency_level,
+        "limits.value_bytes": value_bytes,
+    }
+    member = embed(
+        config_from_arguments(config, arguments, peers, raft, joins=joins),
+        NodeParts(storage=path, state_machine=state_machine, machines=machines, joins=joins),
     )
     return Database(member, own_thread=own_thread, timeout=timeout, token=token)
 
@@ -212,15 +215,12 @@ class Database(Client):
     def __init__(
         self, member: EmbeddedNode, *, own_thread: bool = False, timeout: float = TIMEOUT_SECONDS, token: str = ""
     ) -> None:
-        raft = member.raft
-        endpoints = [member.id] if raft.addresses else [member.id, *raft.peers]
+        config = member.config
+        cluster = "" if config.cluster.join and not config.names_cluster else config.cluster.name  # "": any
+        dialer = TcpDialer(cluster, member.parts.credentials, kind=dialed_by(config.transport.kind))
+        endpoints = [member.id] if config.peer_listen else [member.id, *config.peers]
         login = Login(token, insecure=True)  # the node itself refuses to leave this machine unencrypted
-        super().__init__(
-            LocalDialer(member.local_ports, TcpDialer(member.cluster, member.credentials, kind=dialed_by(member.kind))),
-            endpoints,
-            login=login,
-            timeout=timeout,
-        )
+        super().__init__(LocalDialer(member.local_ports, dialer), endpoints, login=login, timeout=timeout)
         self._refuse(_not_started)
         self._member = member
         self._member.on_failed = self._on_node_failed
@@ -286,7 +286,7 @@ class Database(Client):
     async def _expire_overdue(self) -> None:
         """If the node is the only voter, wait until the keys that expired meanwhile are deleted."""
         member = self._member
-        if member.raft.peers or not member.is_running:
+        if member.config.peers or not member.is_running:
             return
         replicas = [each for each in [*member.node.engine.replicas.values()] if key_value_of(each.machine) is not None]
         if all(each.raft.log.last_index <= 1 for each in replicas):
@@ -328,6 +328,8 @@ class Database(Client):
 
     async def close(self) -> None:
         """Close the client and stop the node. Leaving the `async with` block calls this method.
+
+        A node that leads first transfers leadership to another voter, for at most three election timeouts.
 
         All acknowledged writes are on the node's disk. A cancellation takes effect after the directory and the ports
         are released.
@@ -426,13 +428,12 @@ class LocalCluster:
         self._lifecycle = LifecycleLock()
         self._network = MemoryNetwork()
         self._local_ports = LocalPorts()
-        self._settings = checked_settings(consistency_level, value_bytes)
         self._clients: dict[Client, None] = {}  # open ones, to be closed with the cluster
         self._changed = asyncio.Event()  # set when a node was started or stopped, or follows another leader
-        self._directory, self._state_machine, self._raft = directory, state_machine, raft
-        self._machines = check_classes(machines)
+        self._directory, self._store, self._raft = directory, store, raft
+        self._state_machine, self._machines = state_machine, check_classes(machines)
+        self._initial_settings = {"replication.consistency_level": consistency_level, "limits.value_bytes": value_bytes}
         self._random = Random(seed)
-        self._store = store
         self._initial_voters = [f"n{number}" for number in range(1, size + 1)]
         self._members: dict[NodeId, EmbeddedNode] = {}
         for _ in range(size):
@@ -444,20 +445,27 @@ class LocalCluster:
         """Make the node with the next number, without starting it, and return its name."""
         number = len(self._members) + 1
         name = f"n{number}"
-        self._members[name] = EmbeddedNode(
-            RaftConfig(node_id=name, peers=self._initial_voters, **self._raft),
-            None if self._directory is None else Path(self._directory) / name,
-            cluster="local",
+        path = None if self._directory is None else Path(self._directory) / name
+        joins = name not in self._initial_voters
+        arguments = {
+            "cluster.name": "local",
+            "node.data": path,
+            "node.host": f"h{number}",
+            "sharding": shards,
+            "storage.store": self._store,
+            **({} if joins else self._initial_settings),
+        }
+        parts = NodeParts(
+            storage=path,
             state_machine=self._state_machine,
             machines=self._machines,
-            network=self._network,
+            transport=self._network,
             local_ports=self._local_ports,
-            store=self._store,
-            joins=name not in self._initial_voters,
-            shards=shard_arguments(shards, f"h{number}", ""),
             random=Random(self._random.getrandbits(64)),
-            settings=self._settings if name in self._initial_voters else None,
+            joins=joins,
         )
+        raft = RaftConfig(node_id=name, peers=self._initial_voters, **self._raft)
+        self._members[name] = EmbeddedNode(config_from_raft(raft, arguments), parts)
         return name
 
     # --- lifecycle ---
@@ -486,8 +494,9 @@ class LocalCluster:
     async def _shut_down(self) -> None:
         """Close all clients, then stop all nodes, even if some of these steps fail."""
         async with contextlib.AsyncExitStack() as steps:  # runs them in reverse order
-            for name in reversed(self._members):
-                steps.push_async_callback(self.stop, name)
+            steps.callback(self._changed.set)
+            for member in reversed(self._members.values()):
+                steps.push_async_callback(member.stop, transfers_leadership=False)  # no successor would remain
             for client in self._clients:
                 steps.push_async_callback(client.close)
 
@@ -586,7 +595,7 @@ class LocalCluster:
     async def start(self, node: NodeId) -> Node:
         """Restart a stopped or killed node with its existing data, and return it."""
         member = self._member(node)
-        member.checks_peers = len(self._members) == len(self._initial_voters)
+        member.parts = replace(member.parts, checks_peers=len(self._members) == len(self._initial_voters))
         started = await member.start()
         configuration = started.replica().raft.configuration
         founders = configuration.founders or configuration.voters
@@ -601,7 +610,7 @@ class LocalCluster:
         return started
 
     async def stop(self, node: NodeId) -> None:
-        """Stop a node gracefully. If it leads, the others elect another leader after an election timeout."""
+        """Stop a node gracefully. If it leads, it first transfers leadership to another voter."""
         try:
             await self._member(node).stop()
         finally:

@@ -9,7 +9,6 @@ from typing import Annotated, Any
 
 from cyclopts import App, Parameter
 
-from aegis_replication._client.rpc.tokens import read_token
 from aegis_replication._server.assembly import bootstrap_refusal, preflight
 from aegis_replication.cli.loops import loop_factory
 from aegis_replication.cli.options import FORMAT, Format, examples
@@ -79,8 +78,6 @@ def check(file: File = None, /) -> None:
     except (StorageError, IncompatibleVersion) as error:
         raise ConfigError(str(error)) from error
     loop_factory(settings.node.loop)
-    if settings.node.join_token_file:
-        read_token(settings.node.join_token_file, "node.join_token_file")
     shards = settings.shard_settings()
     notes = settings.notes() + path_warnings(settings) + shards.range_warnings(shards.sharding)
     if bootstrap_refusal(settings) and not holds_data(settings.node.data):

@@ -10,8 +10,8 @@ from typing import Annotated, Any, Literal
 
 from cyclopts import App, Parameter
 
-from aegis_replication._client.rpc.tokens import Login, read_token
-from aegis_replication._server.assembly import AdminPort, credentials_of, make_http_port, make_node, open_ports
+from aegis_replication._server.assembly import NodeParts, open_ports, preflight
+from aegis_replication._server.embedded import EmbeddedNode
 from aegis_replication._server.joining import join as join_cluster
 from aegis_replication._server.node import Node
 from aegis_replication._server.node.node import EXPECTED_FAILURES
@@ -23,7 +23,7 @@ from aegis_replication.cli.node_signals import NodeSignals
 from aegis_replication.cli.options import examples
 from aegis_replication.config import NodeConfig
 from aegis_replication.config.paths import path_warnings
-from aegis_replication.config.remembered import load_node_config, remember_address
+from aegis_replication.config.remembered import load_node_config
 from aegis_replication.errors import ConfigError
 from aegis_replication.storage.base import StoreKind
 from aegis_replication.transport.kinds import TransportKind
@@ -239,76 +239,55 @@ def start(
 
 
 async def _serve(settings: NodeConfig, lines: LineWriter) -> int:
-    loop = asyncio.get_running_loop()
+    """Run the node until a signal stops it or it fails, and return the exit code."""
     signals = NodeSignals()
     tell = _make_reporter(settings, lines)
     for note in settings.notes() + path_warnings(settings):
         tell("", note, level=logging.WARNING)
-    token_file = settings.node.join_token_file
-    join_token = token_file and read_token(token_file, "node.join_token_file")
+    preflight(settings)
+    member = EmbeddedNode(settings, NodeParts())
+    signals.credentials = member.parts.credentials
     stopped = asyncio.ensure_future(signals.stop.wait())
-    making = asyncio.ensure_future(make_node(settings))
-    if not await _is_done_before(stopped, making):
-        tell(settings.node_id, "stopped before it was ready")
-        return exit_codes.OK
-    node = making.result()
-    http, credentials = None, credentials_of(node)
-    signals.credentials = credentials
-    if settings.node.http:
-        http = make_http_port(
-            node, settings.node.http, setting="node.http", credentials=credentials, kind=settings.transport.kind
-        )
     gc.collect()  # before there is a large state, which takes long to visit
-    starting = asyncio.ensure_future(_start(node, http))
+    starting = asyncio.ensure_future(member.start(joins_later=True))
     if not await _is_done_before(stopped, starting):
-        if http is not None:
-            await http.stop()
-        tell(node.id, "stopped before it was ready")
+        tell(member.id, "stopped before it was ready")
         return exit_codes.OK
-    starting.result()  # raises
-    remember_address(settings)
+    node = starting.result()
     gc.freeze()  # what was imported and recovered stays: never visit it again
-    ports = open_ports(node) + (f", http {http.address}" if http else "")
-    ports += f", tls {credentials.tls.mode}" if credentials else ""
-    tell(
-        node.id,
-        f"of cluster {node.options.cluster} is ready: {ports}, "
-        f"data {settings.node.data}, loop {type(loop).__module__.partition('.')[0]}",
-    )
-    joining = asyncio.ensure_future(_join(node, settings, join_token))
+    tell(node.id, f"of cluster {node.options.cluster} is ready: {_describe(member)}")
+
+    joining = asyncio.ensure_future(_join(node, settings))
     failed = asyncio.ensure_future(node.wait_failed())
-    await asyncio.wait({failed, stopped, joining}, return_when=asyncio.FIRST_COMPLETED)
-    stopped.cancel()
-    if joining.done():
-        failed.cancel()
-        await node.stop()
-        if http is not None:
-            await http.stop()
-        joining.result()  # raises
-    joining.cancel()
+    done, pending = await asyncio.wait({failed, stopped, joining}, return_when=asyncio.FIRST_COMPLETED)
+    for each in pending:
+        each.cancel()
     signals.ignore()
-    if failed.done():
-        reason = failed.result()
+    if joining in done:
+        await member.stop()
+        joining.result()  # raises
+    if (reason := node.failure) is not None:
         if settings.transport.kind != "tcp":  # gRPC logs a traceback for each call that the loop's end cancels
             await asyncio.wait([asyncio.ensure_future(node.stop())], timeout=_FAILED_STOP_SECONDS)
         what = "" if isinstance(reason, EXPECTED_FAILURES) else "internal error, "
         tell(node.id, f"stopped after a failure ({what}{type(reason).__name__}): {reason}", level=logging.ERROR)
         return exit_codes.ERROR
-    failed.cancel()
-    if not await node.drain() and node.has_successors:
+    await member.stop()
+    if member.has_kept_leadership:
         tell(node.id, "could not transfer leadership: the others will elect a leader after it stops")
-    await node.stop()
-    if http is not None:
-        await http.stop()
     tell(node.id, "stopped; everything acknowledged is on disk")
     return exit_codes.OK
 
 
-async def _start(node: Node, http: AdminPort | None) -> None:
-    """Start a node; its port for probes first, so that they are answered while it loads its state."""
-    if http is not None:
-        await http.start()
-    await node.start()
+def _describe(member: EmbeddedNode) -> str:
+    """Return a running node's ports, TLS mode, data directory and event loop, for display."""
+    http, credentials = member.http_port, member.parts.credentials
+    return (
+        open_ports(member.node)
+        + (f", http {http.address}" if http else "")
+        + (f", tls {credentials.tls.mode}" if credentials else "")
+        + f", data {member.config.node.data}, loop {type(asyncio.get_running_loop()).__module__.partition('.')[0]}"
+    )
 
 
 async def _is_done_before(stopped: "asyncio.Future[Any]", work: "asyncio.Future[Any]") -> bool:
@@ -321,17 +300,10 @@ async def _is_done_before(stopped: "asyncio.Future[Any]", work: "asyncio.Future[
     return False
 
 
-async def _join(node: Node, settings: NodeConfig, token: str) -> None:
-    """Join the cluster if `--join` is given. Raises only errors that a retry can't fix."""
+async def _join(node: Node, settings: NodeConfig) -> None:
+    """Join the cluster if `--join` is given. Never returns, and raises only errors that a retry can't fix."""
     if settings.cluster.join:
-        await join_cluster(
-            node,
-            settings.cluster.join,
-            as_voter=not settings.node.learner,
-            tls=settings.tls(),
-            kind=settings.transport.kind,
-            login=Login(token, settings.tls(), insecure=settings.node.insecure),
-        )
+        await join_cluster(node, settings)
     await asyncio.Event().wait()
 
 

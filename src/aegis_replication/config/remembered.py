@@ -54,6 +54,11 @@ def with_stored_names(config: NodeConfig) -> NodeConfig:
     return config
 
 
+def directory_of(storage: object) -> str:
+    """Return the data directory that a `path` or `storage` argument names; "" for other storage."""
+    return os.fspath(storage) if isinstance(storage, str | os.PathLike) and storage != "memory" else ""
+
+
 def stored_identity(directory: str) -> Identity | None:
     """Return the identity of a data directory without locking it; None for a new one. Raises StorageError."""
     with storage_errors(directory):

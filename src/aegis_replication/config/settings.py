@@ -1,6 +1,7 @@
 """All settings of a node, with their defaults, units and bounds, and the configuration made of them."""
 
 from collections.abc import Iterator
+from operator import attrgetter
 from typing import Annotated, Any, Final, Literal, NamedTuple
 
 import msgspec
@@ -28,6 +29,8 @@ CLIENT_PORT: Final = 7480
 PEER_PORT: Final = 7481
 VALUE_BYTES_MAX: Final = 8 * 1024 * 1024
 DEFAULT: Final = "default"
+ARGUMENT: Final = "argument"
+"""The origin of a setting that a program passed to `open`, `RaftNode` or `LocalCluster`."""
 
 # --- the settings, one line each ------------------------------------------------------------------------------------
 
@@ -45,7 +48,7 @@ class _Section(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Peer(msgspec.Struct, frozen=True, gc=False):
-    """The id and the peer address of an initial voter."""
+    """The id and the peer address of an initial voter. A node without a peer port has the address ""."""
 
     id: NodeId
     address: str
@@ -297,7 +300,7 @@ ALIASES: Final = {
     "sharding.replace_after_ms": "sharding.replace_after",
 }
 
-_SHARDING_FIELDS: Final = {
+SHARDING_FIELDS: Final = {
     "sharding.strategy": "strategy",
     "sharding.shard_count": "shard_count",
     "sharding.auto_rebalance": "auto_rebalance",
@@ -358,34 +361,40 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def peer_listen(self) -> str:
-        """The listen address for peers: the explicit setting, or else this node's entry in `peers`."""
-        if self.origin("node.peer_listen") == DEFAULT:
-            for peer in self.cluster.peers:
-                if peer.id == self.node_id:
-                    return peer.address
-        return self.node.peer_listen
+        """The listen address for peers: the explicit setting, or else this node's entry in `peers`; "" for none."""
+        own = self._own_entry
+        return self.node.peer_listen if own is None or self.is_set("node.peer_listen") else own
 
     @property
     def peer_advertise(self) -> str:
-        """The address advertised to peers; "" if it can't be determined.
+        """The address advertised to peers; "" if it can't be determined, or the node has no peer port.
 
         It defaults to this node's entry in `peers`, and then to the listen address.
         """
-        own = [peer.address for peer in self.cluster.peers if peer.id == self.node_id]
-        return advertised_address(self.node.peer_advertise or (own[0] if own else self.peer_listen), "")
+        listen = self.peer_listen
+        return listen and advertised_address(self.node.peer_advertise or self._own_entry or listen, "")
 
     @property
     def advertise(self) -> str:
-        """The address advertised to clients; "" if it can't be determined.
+        """The address advertised to clients; "" if it can't be determined, or the node has no client port.
 
         It defaults to the listen address, with a wildcard host replaced by the host of `peer_advertise`.
         """
-        return advertised_address(self.node.advertise or self.node.listen, self.peer_advertise)
+        listen = self.node.listen
+        return listen and advertised_address(self.node.advertise or listen, self.peer_advertise)
+
+    @property
+    def _own_entry(self) -> str | None:
+        """This node's address in `cluster.peers`; None if it isn't listed."""
+        return next((peer.address for peer in self.cluster.peers if peer.id == self.node_id), None)
 
     def listening_at(self, *, clients: int, peers: int) -> "NodeConfig":
         """Return a copy in which port 0 in each listen address is replaced by the bound port."""
+        listen, peer_listen = self.node.listen, self.node.peer_listen
         node = msgspec.structs.replace(
-            self.node, listen=with_port(self.node.listen, clients), peer_listen=with_port(self.node.peer_listen, peers)
+            self.node,
+            listen=listen and with_port(listen, clients),
+            peer_listen=peer_listen and with_port(peer_listen, peers),
         )
         return msgspec.structs.replace(self, node=node)
 
@@ -406,9 +415,9 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     def shard_settings(self) -> ShardSettings:
         """Return this node's shard settings. Only a key of [sharding] enables sharding."""
-        rows = [row for row in self.rows() if row.key in _SHARDING_FIELDS and row.origin != DEFAULT]
-        is_asked = any(row.key.startswith("sharding.") for row in rows)
-        given = {_SHARDING_FIELDS[row.key]: row.value for row in rows} if is_asked else {}
+        keys = [key for key in SHARDING_FIELDS if self.origin(key) != DEFAULT]
+        is_sharded = any(key.startswith("sharding.") for key in keys)
+        given = {SHARDING_FIELDS[key]: attrgetter(key)(self) for key in keys} if is_sharded else {}
         return ShardSettings(given, site_of(self.node.host, self.node.zone))
 
     def tls(self) -> Tls | None:
@@ -455,37 +464,43 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     def notes(self) -> list[str]:
         """Return one-line warnings about this configuration, for the log and the status report."""
-        lines = []
-        if not self.shard_settings().given and "replication.replication_factor" in self.origins:
-            lines.append("no effect: replication.replication_factor applies only to a new cluster with [sharding]")
-        if self.node.rescue_token_file:
-            lines.append(
-                "node.rescue_token_file: this token has full access; remove the setting once an admin has a token"
+        return setting_warnings(self) + _exposure_warnings(self)
+
+
+def setting_warnings(config: NodeConfig) -> list[str]:
+    """Return a warning for each setting that has no effect or weakens authentication."""
+    lines = []
+    if not config.shard_settings().given and "replication.replication_factor" in config.origins:
+        lines.append("no effect: replication.replication_factor applies only to a new cluster with [sharding]")
+    if config.node.rescue_token_file:
+        lines.append("node.rescue_token_file: this token has full access; remove the setting once an admin has a token")
+    if (tls := config.tls()) and tls.mode == "prefer":
+        lines.append(
+            "node.tls = prefer: plaintext connections are also accepted; set it to require once all nodes and "
+            "clients use TLS"
+        )
+    elif tls and tls.client_cert == "optional":
+        lines.append("node.tls_client_cert = optional: until a user is defined, anyone can read and write all data")
+    return lines
+
+
+def _exposure_warnings(config: NodeConfig) -> list[str]:
+    """Return the warnings about ports that other machines can use without TLS."""
+    lines = []
+    if ("node.http", config.node.http) in exposed(config):
+        lines.append(
+            f"insecure: node.http = {config.node.http}: anyone who can connect can see the status of this node and "
+            "its cluster, but no keys or values; responses are not encrypted"
+        )
+    if listed := ", ".join(f"{key} = {address}" for key, address in exposed(config) if key != "node.http"):
+        line = f"insecure: {listed}: anyone who can connect can read and write all data; traffic is not encrypted"
+        if not config.listening_at(clients=CLIENT_PORT, peers=PEER_PORT).advertise:
+            line += (
+                ". No client address is advertised, so other nodes can't redirect clients to this node: set "
+                "--advertise (node.advertise) before another node joins"
             )
-        if (tls := self.tls()) and tls.mode == "prefer":
-            lines.append(
-                "node.tls = prefer: plaintext connections are also accepted; set it to require once all nodes and "
-                "clients use TLS"
-            )
-        elif tls and tls.client_cert == "optional":
-            lines.append("node.tls_client_cert = optional: until a user is defined, anyone can read and write all data")
-        open_to_others = [(key, address) for key, address in exposed(self) if key != "node.http"]
-        if ("node.http", self.node.http) in exposed(self):
-            lines.append(
-                f"insecure: node.http = {self.node.http}: anyone who can connect can see the status of this node and "
-                "its cluster, but no keys or values; responses are not encrypted"
-            )
-        if open_to_others:
-            listed = ", ".join(f"{key} = {address}" for key, address in open_to_others)
-            line = f"insecure: {listed}: anyone who can connect can read and write all data; traffic is not "
-            line += "encrypted"
-            if not self.listening_at(clients=CLIENT_PORT, peers=PEER_PORT).advertise:
-                line += (
-                    ". No client address is advertised, so other nodes can't redirect clients to this node: set "
-                    "--advertise (node.advertise) before another node joins"
-                )
-            lines.append(line)
-        return lines
+        lines.append(line)
+    return lines
 
 
 def exposed(config: NodeConfig) -> list[tuple[str, str]]:

@@ -100,17 +100,15 @@ def site_of(host: str, zone: str) -> Site:
     return Site(host or socket.gethostname(), zone)
 
 
-def shard_arguments(shards: int | Sharding | None, host: str, zone: str) -> ShardSettings:
-    """Return the settings for these arguments of `open` or `LocalCluster`. Raises ConfigError for bad ones."""
-    given: dict[str, Any] = {}
+def sharding_fields(shards: int | Sharding) -> dict[str, Any]:
+    """Return the fields of Sharding that the argument `shards` sets. Raises ConfigError for an invalid value."""
     if isinstance(shards, Sharding):
         given = msgspec.structs.asdict(shards)
         if shards.strategy == "range" and shards.shard_count == Sharding().shard_count:
             del given["shard_count"]  # the default deserves no warning
     elif (count := whole_number(shards)) is not None:
         given = {"shard_count": count}
-    elif shards is not None:
+    else:
         raise ConfigError(f"shards = {shards!r}: give a number such as 16, or aegis.Sharding(...), or omit it")
-    settings = ShardSettings(given, site_of(host, zone))
-    settings.check_values()
-    return settings
+    ShardSettings(given).check_values()
+    return given

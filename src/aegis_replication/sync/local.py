@@ -17,7 +17,7 @@ from aegis_replication._server.assembly import MachineLike
 from aegis_replication._server.node import Node
 from aegis_replication._server.node.event_streams import BUFFER, EventStream
 from aegis_replication._server.offline.restoring import Restored
-from aegis_replication._server.opening import ConfigLike
+from aegis_replication.config.arguments import ConfigLike
 from aegis_replication.config.options import RaftOptions
 from aegis_replication.errors import NodeFailed
 from aegis_replication.shard.catalog import Sharding
@@ -83,6 +83,8 @@ class Database(Client):
 
     def close(self) -> None:
         """Close the client and stop the node. Leaving the `with` block calls this method.
+
+        A node that leads first transfers leadership to another voter, for at most three election timeouts.
 
         All acknowledged writes are on the node's disk.
         """
@@ -215,7 +217,7 @@ class LocalCluster:
         return self._thread.call(self._inner.start(node))
 
     def stop(self, node: NodeId) -> None:
-        """Stop a node gracefully. If it leads, the others elect another leader after an election timeout."""
+        """Stop a node gracefully. If it leads, it first transfers leadership to another voter."""
         self._thread.call(self._inner.stop(node))
 
     def kill(self, node: NodeId) -> None:
@@ -286,7 +288,7 @@ def open(
     * `listen`: the "host:port" for remote clients. Required if `peers` have addresses.
     * `cluster`: the cluster's name. Nodes and clients of other clusters are rejected. The default is the name in the
       directory or that of the cluster at `join`, and "aegis" for a new cluster.
-    * `join`: instead of `peers`, client addresses of a running cluster. The start waits until this node is a member.
+    * `join`: instead of `peers`, client addresses of a running cluster. The start waits until this node has joined.
     * `joins=True`: do not bootstrap a cluster, and wait until a running one adds this node (`add_node`,
       `replace_node`). `peers` needs only this node's own address then.
     * `transport`: "grpc" for peers and clients over HTTP/2; with "both", TCP clients are also accepted.

@@ -433,8 +433,8 @@ class Leader(Role):
 
     # --- leadership transfer (thesis §3.10) ---
 
-    def transfer(self, target: NodeId | None) -> None:
-        """Start a leadership transfer to `target`, or to the best candidate.
+    def transfer(self, target: NodeId | None, without: Collection[NodeId] = ()) -> None:
+        """Start a leadership transfer to `target`, or to the best candidate that isn't in `without`.
 
         Does nothing if `target` is this node or the target of the transfer in progress.
         """
@@ -448,7 +448,7 @@ class Leader(Role):
                 f"leadership is already being transferred to {self.leadership_transfer.target}: try again shortly"
             )
         if target is None:
-            target = best_target(state, self.replication.progress)
+            target = best_target(state, self.replication.progress, without=without)
             if target is None:
                 raise ChangeRefused(
                     f"no other voter with a priority above 0 is responding: {state.node} remains the leader"

@@ -4,7 +4,7 @@ The host calls `tick`, `step`, `propose` and `read`, and then takes one `Output`
 appear in a later output, after the host has called `on_persisted`.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from random import Random
 
 from aegis_replication._base.ids import GroupId, LogIndex, NodeId, Term
@@ -199,13 +199,13 @@ class Raft(ReplicaView):
         """Replace the access rules with the result of `change`. Raises NotLeader, ChangePending or ChangeRefused."""
         self._leader_role().change_access(change)
 
-    def transfer(self, target: NodeId | None = None) -> None:
-        """Start a leadership transfer to `target`, or to the best candidate.
+    def transfer(self, target: NodeId | None = None, *, without: Collection[NodeId] = ()) -> None:
+        """Start a leadership transfer to `target`, or to the best candidate that isn't in `without`.
 
         The transfer is complete when this replica no longer leads, and is aborted after an election timeout. Proposals
         are refused meanwhile. Raises NotLeader or ChangeRefused.
         """
-        self._leader_role().transfer(target)
+        self._leader_role().transfer(target, without)
 
     def read(self, *, by_lease: bool = True, here: bool = False) -> int:
         """Start a linearizable read and return its ticket; `Output.reads` says when to serve it. Raises NotLeader.

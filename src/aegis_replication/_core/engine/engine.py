@@ -448,7 +448,7 @@ class ReplicationEngine:
     def _on_leaving_soon(self, event: LeavingSoon) -> None:
         """Transfer leadership of all groups that this node leads."""
         for replica in self._all_replicas():
-            replica.hand_over()
+            replica.hand_over(event.unreachable)
 
     def _on_disk_space_changed(self, event: DiskSpaceChanged) -> None:
         """Tell all replicas whether the disk is full, and divide the remaining space among them."""

@@ -72,6 +72,8 @@ class PeerConnected(_NodeWide, frozen=True, gc=False):
 class LeavingSoon(_NodeWide, frozen=True, gc=False):
     """The node is about to stop, and transfers leadership of the groups that it leads."""
 
+    unreachable: frozenset[NodeId] = frozenset()  # voters without a connection, which can't take over
+
 
 class DiskSpaceChanged(_NodeWide, frozen=True, gc=False):
     """The disk is full, or has free space again."""

@@ -319,11 +319,11 @@ class Replica:
             raft = self.raft
             effects.changes.append(RoleChanged(self.group, raft.term, raft.role, raft.leader, why, is_alarming=True))
 
-    def hand_over(self) -> None:
+    def hand_over(self, unreachable: frozenset[NodeId] = frozenset()) -> None:
         """Start a leadership transfer if this replica leads and another one is eligible."""
         if self.raft.is_leader:
             try:
-                self.raft.transfer()
+                self.raft.transfer(without=unreachable)
             except (ChangePending, ChangeRefused):
                 pass  # no other can lead now; the others elect a leader when this node is gone
 

@@ -123,7 +123,7 @@ class Node:
         self._followed: Configuration | None = None  # the configuration whose settings and access rules are enforced
         self._loaded: asyncio.Future[None] | None = None  # set while `start` waits for the machines' states
         self._stopping: asyncio.Task[None] | None = None
-        self._drain = Drain(lambda: self.engine.replicas.values(), self._queue_event)
+        self._drain = Drain(lambda: self.engine.replicas.values(), peers, self._queue_event)
         self._readiness = Readiness()
         self._activity = NodeActivity()
         self._catalog_notifications: CatalogNotifications | None = None  # on a node of a sharded cluster
@@ -244,6 +244,7 @@ class Node:
     async def _stop(self) -> None:
         """Close all components, each before those that it depends on."""
         self._timer.cancel()
+        self._drain.end()
         for client_port in self.client_ports:
             await client_port.stop()
         await self.peer_transport.stop()

@@ -1,0 +1,110 @@
+"""An embedded node behaves like the node of `aegis node start`."""
+
+import asyncio
+import socket
+
+import pytest
+
+import aegis_replication as aegis
+from aegis_replication._core.protocol import wire
+from aegis_replication.config.remembered import load_node_config
+from aegis_replication.errors import ConfigError, Refused
+from aegis_replication.transport.client_connection import connect_tcp
+from tests.support.free_ports import addresses
+
+pytestmark = pytest.mark.usefixtures("small_segments")
+
+
+async def test_client_port_tells_a_misdirected_peer_the_peer_address():
+    listen, peer = addresses(2)
+    hello = wire.Hello("peer", wire.PROTOCOL_LOWEST, wire.PROTOCOL_HIGHEST, cluster="aegis", node="n2")
+
+    async with aegis.open(listen=listen, peer_listen=peer):
+        with pytest.raises(Refused, match=f"peers connect to {peer}"):
+            await connect_tcp(listen, hello, timeout=60, on_replies=print, on_lost=print)
+
+
+@pytest.mark.parametrize("argument", ["listen", "peer_listen"])
+async def test_port_in_use_leaves_no_new_directory(argument, tmp_path):
+    with socket.create_server(("127.0.0.1", 0)) as taken, pytest.raises(ConfigError, match="cannot listen there"):
+        await aegis.open(tmp_path / "new", **{argument: f"127.0.0.1:{taken.getsockname()[1]}"}).start()
+
+    assert not (tmp_path / "new").exists()
+
+
+async def test_join_returns_as_a_voter_with_ports_that_the_system_chose():
+    listen, peer = addresses(2)
+    ports = {"listen": "127.0.0.1:0", "peer_listen": "127.0.0.1:0"}
+
+    async with aegis.open(listen=listen, peer_listen=peer), aegis.open(node_id="n2", join=listen, **ports) as joined:
+        configuration = joined.node.replica().raft.configuration
+
+        assert "n2" in configuration.voters
+        assert configuration.addresses["n2"] == joined.node.peer_transport.address
+
+
+async def test_join_waits_for_the_promotion(monkeypatch, caplog):
+    caplog.set_level("INFO")
+    listen, peer = addresses(2)
+    monkeypatch.setattr("aegis_replication._core.consensus.membership.Membership.next_step", lambda self: None)
+    joining = aegis.open(node_id="n2", join=listen, listen="127.0.0.1:0", peer_listen="127.0.0.1:0")
+
+    async with aegis.open(listen=listen, peer_listen=peer, timeout=60) as first:
+        starting = asyncio.create_task(joining.start())
+        while "node=n2: joined" not in caplog.text:  # noqa: ASYNC110
+            await asyncio.sleep(0.005)
+        await first.members()
+        assert not starting.done()
+        monkeypatch.undo()
+
+        await (await starting).close()
+
+
+async def test_probes_are_answered_while_waiting_for_the_cluster(caplog):
+    pytest.importorskip("h11", reason="the extra http is not installed")
+    absent, http = addresses(2)
+    db = aegis.open(node_id="n2", join=absent, http=http, listen="127.0.0.1:0", peer_listen="127.0.0.1:0")
+    starting = asyncio.create_task(db.start())
+    while "waiting for the cluster" not in caplog.text:  # noqa: ASYNC110
+        await asyncio.sleep(0.005)
+
+    reader, writer = await asyncio.open_connection(*http.split(":"))
+    writer.write(b"GET /readyz HTTP/1.0\r\n\r\n")
+    answer = await reader.read()
+    writer.close()
+    starting.cancel()
+    await asyncio.wait([starting])
+
+    assert b"is waiting to join its cluster" in answer
+
+
+async def test_peer_address_is_stored_for_the_command_but_never_overrides_peers(tmp_path):
+    first, second = addresses(2)
+    config = aegis.load_config(environment={})
+
+    for address in (first, second):
+        async with aegis.open(tmp_path, config=config, peers={"n1": address}) as db:
+            assert db.node.peer_transport.address == address
+
+    assert load_node_config(None, {"node.data": str(tmp_path)}).peer_listen == second
+
+
+async def test_warnings_about_the_configuration_are_logged(caplog):
+    config = aegis.load_config(flags={"replication.replication_factor": 1}, environment={})
+
+    async with aegis.open("memory", config=config):
+        assert "no effect: replication.replication_factor" in caplog.text
+
+
+def test_tls_without_a_certificate_is_refused():
+    with pytest.raises(ConfigError, match="TLS cert is missing: a node needs one"):
+        aegis.open(tls=aegis.Tls(ca="ca.crt"))
+
+
+async def test_sharding_argument_replaces_the_shard_settings_of_the_file():
+    config = aegis.load_config(flags={"sharding.shard_count": 5, "sharding.split_bytes": 4096}, environment={})
+
+    async with aegis.open("memory", config=config, shards=2) as db:
+        assert db.node.options.shards.given == {"shard_count": 2, "split_bytes": 4096}
+    async with aegis.open("memory", config=config, shards=aegis.Sharding("range", replication_factor=1)) as db:
+        assert db.node.options.shards.sharding == aegis.Sharding("range", replication_factor=1)
