@@ -11,6 +11,7 @@ PACKAGES = (
     "_core/engine",
     "_core/sharding",
     "_server/node",
+    "_server/runtime",
     "log",
     "state_machine",
     "storage",

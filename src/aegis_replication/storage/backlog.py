@@ -9,7 +9,7 @@ from aegis_replication.storage.base import Storage
 
 
 class Backlog:
-    """The write queue between a host and its storage, used by both real and simulated nodes.
+    """The write queue between a host and its storage.
 
     The host passes a function `write(writes)`, which writes to the storage. It returns whether nothing is left to do
     for these writes, such as a flush, and raises DiskFull if there is no space.

@@ -16,7 +16,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
-from typing import Final, TypeAlias
+from typing import Final, Protocol, TypeAlias
 
 from aegis_replication._base.forks import hold_socket
 from aegis_replication.errors import DiskFailed
@@ -57,6 +57,24 @@ def find_python() -> str:
         if _PYTHON.fullmatch(os.path.basename(path)) and os.access(path, os.X_OK):
             return path
     return ""
+
+
+class Helper(Protocol):
+    """The interface of `HelperProcess`, which the simulator implements too."""
+
+    has_answered: bool
+
+    def fileno(self) -> int:
+        """Return the descriptor that becomes readable when `finished` has something to report."""
+
+    def request(self, descriptors: Sequence[int]) -> int:
+        """Start a flush of these files, and return the request's number."""
+
+    def finished(self) -> list[tuple[int, int]]:
+        """Return (request number, errno or 0) for each flush that has ended since the last call."""
+
+    def close(self) -> None:
+        """End the helper."""
 
 
 class HelperProcess:
@@ -154,6 +172,12 @@ class HelperProcess:
             self._process.wait()
 
 
+def spawn_helper() -> Helper | None:
+    """Start a helper process. Returns None if there is no Python to run it, and raises OSError if it can't start."""
+    python = find_python()
+    return HelperProcess(python) if python else None
+
+
 class Flusher:
     """Decides for a node whether the next flush is done inline, and does background flushes."""
 
@@ -162,23 +186,33 @@ class Flusher:
         "_first_answer",
         "_helper",
         "_loop",
+        "_now",
         "_pause_seconds",
         "_policy",
         "_position",
+        "_spawn",
         "_started",
         "_storage",
         "_try_at",
     )
 
-    def __init__(self, storage: Storage, loop: asyncio.AbstractEventLoop, *, stall_ms: float) -> None:
-        self._storage, self._loop = storage, loop
+    def __init__(
+        self,
+        storage: Storage,
+        loop: asyncio.AbstractEventLoop,
+        *,
+        stall_ms: float,
+        spawn: Callable[[], Helper | None] = spawn_helper,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._storage, self._loop, self._spawn, self._now = storage, loop, spawn, clock
         self._policy = storage.flushes
         self._policy.stall_ms = stall_ms
         self._policy.can_change = self._policy.can_change and can_flush_in_background()
-        self._helper: HelperProcess | None = None
+        self._helper: Helper | None = None
         # The timer for a new helper's first answer.
         self._first_answer: asyncio.TimerHandle | None = None
-        # When the next helper may start (time.monotonic), and the backoff after the next failure.
+        # When the next helper may start (on `clock`), and the backoff after the next failure.
         self._try_at, self._pause_seconds = 0.0, _PAUSE_SECONDS
         # Of the flush in progress: what to call at its end, the position up to which it counts, and when it began.
         self._done: Done | None = None
@@ -193,13 +227,13 @@ class Flusher:
     @property
     def waiting_seconds(self) -> float:
         """The elapsed time of the running background flush, or 0 if there is none."""
-        return 0.0 if self._done is None else time.monotonic() - self._started
+        return 0.0 if self._done is None else self._now() - self._started
 
     def count_inline_flush(self, elapsed_ms: float) -> None:
         """Record the duration of an inline flush. Start a helper if the policy switches to background flushes."""
         if (change := self._policy.record(elapsed_ms)) is not None:
             self._log_change(change)
-        if self._policy.mode == "aside" and self._helper is None and time.monotonic() >= self._try_at:
+        if self._policy.mode == "aside" and self._helper is None and self._now() >= self._try_at:
             self._start_helper()
 
     def _log_change(self, change: str) -> None:
@@ -210,7 +244,7 @@ class Flusher:
         """Start a background flush of all writes so far; only one may run. The loop calls `done` at its end."""
         assert self._done is None, "a flush is under way already"
         descriptors, self._position = self._storage.begin_flush()
-        self._done, self._started = done, time.monotonic()
+        self._done, self._started = done, self._now()
         if not descriptors:  # a mark or maintenance has flushed everything meanwhile
             self._loop.call_soon(self._end, None)
             return
@@ -240,7 +274,7 @@ class Flusher:
         if done is None:
             return
         if error is None:
-            if (change := self._policy.record((time.monotonic() - self._started) * 1000.0)) is not None:
+            if (change := self._policy.record((self._now() - self._started) * 1000.0)) is not None:
                 self._log_change(change)
             self._storage.end_flush(self._position)
         done(error)
@@ -249,18 +283,17 @@ class Flusher:
 
     def _start_helper(self) -> None:
         """Start a helper. It isn't used before its first answer."""
-        python = find_python()
-        if not python:
+        try:
+            self._helper = self._spawn()
+        except OSError as error:
+            self._give_up_helper(f"can't be started ({error})")
+            return
+        if self._helper is None:
             self._try_at = float("inf")
             node = self._storage.identity.node
             log.warning(
                 "node=%s: flushing stays inline: no Python interpreter is available to start a flush helper", node
             )
-            return
-        try:
-            self._helper = HelperProcess(python)
-        except OSError as error:
-            self._give_up_helper(f"can't be started ({error})")
             return
         self._loop.add_reader(self._helper.fileno(), self._on_readable)
         self._first_answer = self._loop.call_later(_ANSWER_SECONDS, self._on_no_answer)
@@ -301,7 +334,7 @@ class Flusher:
             problem,
             self._pause_seconds,
         )
-        self._try_at = time.monotonic() + self._pause_seconds
+        self._try_at = self._now() + self._pause_seconds
         self._pause_seconds = min(2 * self._pause_seconds, _PAUSE_SECONDS_MAX)
         self._forget_helper()
 

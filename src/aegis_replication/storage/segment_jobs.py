@@ -4,18 +4,38 @@ Each of these operations flushes a file or the directory, and any flush may take
 """
 
 from collections.abc import Callable
+from functools import partial
 from threading import Thread
+from typing import Protocol
+
+
+class Joinable(Protocol):
+    """A real or simulated thread that has been started."""
+
+    def is_alive(self) -> bool:
+        """Return whether the thread still runs."""
+
+    def join(self) -> None:
+        """Block until the thread has ended."""
+
+
+def _start_thread(job: Callable[[], None]) -> Joinable:
+    """Run `job` in a new thread. Raises RuntimeError if the process may start no more threads."""
+    thread = Thread(target=job, name="aegis-segments", daemon=True)
+    thread.start()
+    return thread
 
 
 class SegmentJobs:
     """Runs operations on the segment files, one at a time. Call `is_running` or `wait` before changing those files."""
 
-    __slots__ = ("_error", "_thread", "start_flush")
+    __slots__ = ("_error", "_thread", "start_flush", "start_thread")
 
     def __init__(self) -> None:
         # A function that starts a background flush of the log. If None, jobs and flushes run in the calling thread.
         self.start_flush: Callable[[], None] | None = None
-        self._thread: Thread | None = None
+        self.start_thread: Callable[[Callable[[], None]], Joinable] = _start_thread
+        self._thread: Joinable | None = None
         self._error: Exception | None = None
 
     @property
@@ -29,13 +49,10 @@ class SegmentJobs:
         if not self.is_in_background:
             job()
             return
-        thread = Thread(target=self._keep_error, args=(job,), name="aegis-segments", daemon=True)
         try:
-            thread.start()
+            self._thread = self.start_thread(partial(self._keep_error, job))
         except RuntimeError:  # the process may start no more threads
             job()
-        else:
-            self._thread = thread
 
     def _keep_error(self, job: Callable[[], None]) -> None:
         """Run `job`, and keep its error for `wait`."""

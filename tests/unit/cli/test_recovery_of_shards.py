@@ -10,8 +10,8 @@ import pytest
 from aegis_replication import LocalCluster, Sharding
 from aegis_replication._client.transactions.resolution import TransactionResolver
 from aegis_replication._core.replica.replica import Replica
-from aegis_replication._server.node.snapshot_work import SnapshotWork
 from aegis_replication._server.offline import recovering_shards
+from aegis_replication._server.runtime.snapshot_work import SnapshotWork
 from aegis_replication.cli import exit_codes
 from aegis_replication.cluster import Cluster
 from aegis_replication.crdt import PNCounter

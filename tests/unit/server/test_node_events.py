@@ -113,7 +113,7 @@ async def test_disk_full_and_disk_freed_events_are_emitted_once_each() -> None:
         stream = db.events()
 
         for free_bytes in (1000, 500, None, None):
-            db.node._queue_event(DiskSpaceChanged(free_bytes, "the disk is full"))
+            db.node._driver.queue_event(DiskSpaceChanged(free_bytes, "the disk is full"))
             await db.put("k", "v") if free_bytes is None else await db.get("k")
         await db.close()
 

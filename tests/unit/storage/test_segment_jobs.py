@@ -47,8 +47,8 @@ class SlowNode:
         node, self.job, self.flush, self.last = self, None, None, 0
 
         class DeferredThread:
-            def __init__(self, target, args, **options):
-                self.start = lambda: setattr(node, "job", lambda: target(*args))
+            def __init__(self, target, **options):
+                self.start = lambda: setattr(node, "job", target)
                 self.is_alive, self.join = lambda: node.job is not None, node.finish_job
 
         monkeypatch.setattr(segment_jobs, "Thread", DeferredThread)

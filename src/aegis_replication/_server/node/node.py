@@ -14,7 +14,6 @@ from aegis_replication._base.clock import now_ms, now_seconds
 from aegis_replication._base.ids import GroupId, NodeId
 from aegis_replication._base.renamed import Renamed
 from aegis_replication._core.consensus.configuration import Configuration
-from aegis_replication._core.consensus.messages import AppendReply
 from aegis_replication._core.engine.engine import ReplicationEngine
 from aegis_replication._core.engine.turn import Turn
 from aegis_replication._core.protocol import wire
@@ -24,7 +23,6 @@ from aegis_replication._core.replica.events import (
     PeerConnected,
     PeerDisconnected,
     PeerRefused,
-    Persisted,
     Received,
     Requested,
     SnapshotsDropped,
@@ -32,17 +30,14 @@ from aegis_replication._core.replica.events import (
 )
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding.engine import ShardedEngine
-from aegis_replication._server.node.backup_work import BackupWork
 from aegis_replication._server.node.catalog_notifications import STAYS_UNSHARDED, CatalogNotifications
 from aegis_replication._server.node.client_ports import PortHandler, reply_all
 from aegis_replication._server.node.drain import Drain
 from aegis_replication._server.node.event_streams import BUFFER, EventStream
 from aegis_replication._server.node.guard import Guard
-from aegis_replication._server.node.log_work import LogWork
 from aegis_replication._server.node.notifications import Notifications
 from aegis_replication._server.node.probes import NOT_RUNNING, Checks, Phase, Readiness, liveness_checks, node_status
 from aegis_replication._server.node.settings import NodeSettings
-from aegis_replication._server.node.snapshot_work import SnapshotWork
 from aegis_replication._server.node.startup import (
     NodeOptions,
     close_machines,
@@ -52,20 +47,21 @@ from aegis_replication._server.node.startup import (
     open_store,
 )
 from aegis_replication._server.node.turn_host import TurnHost
-from aegis_replication._server.node.turn_scheduler import TurnScheduler
-from aegis_replication._server.node.turn_timer import TOLERANCE_SECONDS, TurnTimer
 from aegis_replication._server.observability.activity import NodeActivity
+from aegis_replication._server.runtime.backup_work import BackupWork
+from aegis_replication._server.runtime.snapshot_work import SnapshotWork
+from aegis_replication._server.runtime.store_work import StoreDelays
+from aegis_replication._server.runtime.turn_driver import TurnDriver
 from aegis_replication.errors import CorruptRecord, DiskFailed, IncompatibleVersion, ProtocolError
 from aegis_replication.events import Drained
-from aegis_replication.log import LogWrite
 from aegis_replication.state_machine.base import Machine
 from aegis_replication.storage.base import Storage
+from aegis_replication.storage.flush import Flusher
 from aegis_replication.transport.base import ClientPort, PeerTransport
 
 log = logging.getLogger("aegis.node")
 
 _LONG_TURN_MS: Final = 2.0
-_CLIENTS_MS_MAX: Final = 5.0  # of client work in one turn, so that peers and heartbeats never wait long
 _ABOUT_ACCESS: Final = frozenset((wire.LOGIN, wire.ACCESS))  # the guard sees these also while there are no users
 _PROGRESS_SECONDS: Final = 2.0  # between two log lines about a state that is being loaded
 _WARNING_SECONDS: Final = 60.0  # minimum interval between warnings of a stalled event loop
@@ -110,11 +106,8 @@ class Node:
         self.guard: Guard
         self._settings: NodeSettings
         self._loop: asyncio.AbstractEventLoop
-        self._turn: Turn
         self._host: TurnHost
-        self._scheduler: TurnScheduler
-        self._timer: TurnTimer
-        self._log_work: LogWork
+        self._driver: TurnDriver
         self._snapshot_work: SnapshotWork
         self._backup_work: BackupWork
         self._started_at = 0.0  # on the node's clock, in seconds
@@ -123,7 +116,7 @@ class Node:
         self._followed: Configuration | None = None  # the configuration whose settings and access rules are enforced
         self._loaded: asyncio.Future[None] | None = None  # set while `start` waits for the machines' states
         self._stopping: asyncio.Task[None] | None = None
-        self._drain = Drain(lambda: self.engine.replicas.values(), peers, self._queue_event)
+        self._drain = Drain(lambda: self.engine.replicas.values(), peers, lambda event: self._driver.queue_event(event))
         self._readiness = Readiness()
         self._activity = NodeActivity()
         self._catalog_notifications: CatalogNotifications | None = None  # on a node of a sharded cluster
@@ -142,21 +135,18 @@ class Node:
         """
         self._loop = asyncio.get_running_loop()
         self._failed = self._loop.create_future()
-        self._scheduler = TurnScheduler(
-            self._loop, self._take_turn, self._fail, may_run_at_once=not self.options.transport_iterations
-        )
-        self._timer = TurnTimer(self._loop, self._on_timer)
-        self._log_work = LogWork(
+        self._driver = TurnDriver(
             self.storage,
             self._loop,
+            Flusher(self.storage, self._loop, stall_ms=self.options.config.election_timeout_min_ms),
             quiet_ms=self.options.config.heartbeat_interval_ms,
-            stall_ms=self.options.config.election_timeout_min_ms,
-            on_flushed=self._on_flushed,
+            take_turn=self._take_turn,
             on_failed=self._fail,
-            on_capacity=self._queue_event,
+            on_timer=self._record_loop_lag,
+            may_run_at_once=not self.options.transport_iterations,
         )
         self._snapshot_work = SnapshotWork(
-            self.id, self.storage, self._loop, answer=self._on_snapshot_answer, notifications=self.notifications
+            self.id, self.storage, self._loop, answer=self._on_snapshot_answer, observer=self.notifications
         )
         self._backup_work = BackupWork(self.storage, self._loop, self._snapshot_work.sendable)
         self._phase = Phase.READING
@@ -181,17 +171,17 @@ class Node:
             client_ports=self.client_ports,
             audit=self.guard.audit,
             notifications=self.notifications,
-            log_work=self._log_work,
+            log_work=self._driver.log_work,
             snapshot_work=self._snapshot_work,
         )
-        self._turn = Turn(self.engine, self._host)
+        self._driver.open(Turn(self.engine, self._host))
         if self.options.checks_peers and (difference := differing_peers(self.options.config, [self.engine.home])):
             log.warning("node=%s: %s", self.id, difference)
         self._started_at = now_seconds()
         self.sample_activity()  # the baseline
-        self._phase, self._scheduler.is_open = Phase.RUNNING, True
+        self._phase = Phase.RUNNING
         if state is not None:
-            self._snapshot_work.use_store(state, self._on_store_changed, self._fail)
+            self._snapshot_work.use_store(state, self._on_store_changed, self._fail, StoreDelays())
         try:
             self._host.set_peers(
                 self.engine.peer_addresses
@@ -199,7 +189,7 @@ class Node:
             await self.peer_transport.start(self)
             for position, client_port in enumerate(self.client_ports):
                 await client_port.start(PortHandler(self, position, len(self.client_ports)))
-            self._scheduler.schedule()
+            self._driver.scheduler.schedule()
             await self._wait_for_states()
         except BaseException:  # mostly an address that is in use: close what is open already
             await self.stop()
@@ -236,20 +226,20 @@ class Node:
         Several callers may wait at once, and one that is cancelled doesn't keep the node from stopping.
         """
         if self._phase is Phase.RUNNING:
-            self._phase, self._scheduler.is_open = Phase.STOPPED, False
+            self._phase, self._driver.scheduler.is_open = Phase.STOPPED, False
             self._stopping = self._loop.create_task(self._stop())
         if self._stopping is not None:
             await asyncio.shield(self._stopping)
 
     async def _stop(self) -> None:
         """Close all components, each before those that it depends on."""
-        self._timer.cancel()
+        self._driver.timer.cancel()
         self._drain.end()
         for client_port in self.client_ports:
             await client_port.stop()
         await self.peer_transport.stop()
         await self._snapshot_work.stop()  # may wait for a disk that hangs
-        self._log_work.close()
+        self._driver.log_work.close()
         self._backup_work.stop()
         self.storage.close()
         close_machines(self._machines.values())
@@ -297,7 +287,7 @@ class Node:
         """Stop because of `error`, and write it to the log. Nothing more is written, sent or acknowledged."""
         if self._failed.done():
             return
-        self._scheduler.is_open = False
+        self._driver.scheduler.is_open = False
         if self._loaded is not None and not self._loaded.done():
             self._failed.set_result(error)
             self._loaded.set_exception(error)  # `start` raises it, and stops
@@ -314,25 +304,19 @@ class Node:
     def on_peer_packet(self, source: NodeId, kind: int, body: bytes) -> None:
         """Take a packet from the peer `source`, whose identity the transport has checked."""
         try:
-            self._turn.from_peers.append(Received(source, *wire.decode_message(kind, body)))
+            self._driver.queue_peer_event(Received(source, *wire.decode_message(kind, body)))
         except ProtocolError as error:
             self._count_protocol_error(source, error)
-        self._scheduler.schedule()
 
     def on_peer_read(self, source: NodeId, packets: Sequence[bytes]) -> None:
         """Take all packets, each with its kind first, that one read from the peer `source` brought."""
-        needs_turn = False
+        events = []
         for packet in packets:
             try:
-                group, message = wire.decode_message(packet[0], packet[1:])
+                events.append(Received(source, *wire.decode_message(packet[0], packet[1:])))
             except ProtocolError as error:
                 self._count_protocol_error(source, error)
-                continue
-            event = Received(source, group, message)
-            self._turn.from_peers.append(event)
-            needs_turn = needs_turn or type(message) is not AppendReply or not self.engine.can_wait(event)
-        if needs_turn:
-            self._scheduler.on_input()
+        self._driver.on_peer_events(events)
 
     def _count_protocol_error(self, source: NodeId, error: ProtocolError) -> None:
         """Count a packet that couldn't be decoded, and log the first ones."""
@@ -353,13 +337,11 @@ class Node:
         self._refusals[hello.node] = hello.refusal[:_REFUSAL_CHARACTERS_MAX]
         # "Another process runs as this node" says nothing about this node's directory, and passes by itself.
         if not wire.is_refused_as_second(hello):
-            self._turn.from_peers.append(PeerRefused(hello.node, wire.read_peer_info(hello)))
-        self._scheduler.schedule()
+            self._driver.queue_peer_event(PeerRefused(hello.node, wire.read_peer_info(hello)))
 
     def on_peer_called(self, hello: wire.Hello) -> None:
         """Note that the sender of `hello` has connected to this node."""
-        self._turn.from_peers.append(PeerConnected(hello.node, wire.read_peer_info(hello)))
-        self._scheduler.schedule()
+        self._driver.queue_peer_event(PeerConnected(hello.node, wire.read_peer_info(hello)))
 
     def on_peer_up(self, hello: wire.Hello) -> None:
         """Note that this node has connected to the sender of `hello`."""
@@ -368,8 +350,7 @@ class Node:
 
     def on_peer_down(self, peer: NodeId) -> None:
         """Note that the connection with `peer` ended."""
-        self._turn.from_peers.append(PeerDisconnected(peer))
-        self._scheduler.schedule()
+        self._driver.queue_peer_event(PeerDisconnected(peer))
 
     def on_requests(self, connection: int, requests: Sequence[wire.Request], *, may_run_turn: bool = False) -> None:
         """Take all requests that one read from a client's connection brought.
@@ -391,11 +372,11 @@ class Node:
                 chunk = self._backup_work.answer(group, number, body, self.guard.guarded_index(group))
                 reply_all(self.client_ports, [(connection, chunk)])
             else:
-                self._turn.from_clients.append(Requested(connection, number, kind, group, body))
+                self._driver.turn.from_clients.append(Requested(connection, number, kind, group, body))
         if may_run_turn:
-            self._scheduler.on_client_input()
+            self._driver.scheduler.on_client_input()
         else:
-            self._scheduler.schedule()
+            self._driver.scheduler.schedule()
 
     def on_client_gone(self, connection: int) -> None:
         """Forget a client's connection."""
@@ -405,49 +386,33 @@ class Node:
 
     # They too are handled in the next turn: after the engine was told the time, and where an error ends the node.
 
-    def _on_flushed(self, writes: Sequence[LogWrite]) -> None:
-        """Report that `writes` are on the disk, in a turn that may run within this call."""
-        self._turn.from_disk.extend([Persisted(write.group, write.number) for write in writes])
-        self._scheduler.on_input()
-
     def _on_snapshot_answer(self, event: Event) -> None:
         """Handle `event` in the next turn. If it says that a shard is freed, forget what was noted of that shard."""
         if isinstance(event, SnapshotsDropped):
             self.notifications.on_freed(event.group)
             self._readiness.forget(event.group)
-        self._queue_event(event)
+        self._driver.queue_event(event)
 
     def _on_store_changed(self) -> None:
         """Wake the replicas, and have the log report whether the store's disk is full."""
-        self._log_work.schedule_maintenance()
-        self._queue_event(StoreChanged())
-
-    def _queue_event(self, event: Event) -> None:
-        """Handle `event` in the next turn."""
-        self._turn.from_disk.append(event)
-        self._scheduler.schedule()
+        self._driver.log_work.schedule_maintenance()
+        self._driver.queue_event(StoreChanged())
 
     # --- turns ---
 
     def _take_turn(self) -> None:
         """Handle time, disk and peer events, then client requests for a limited time, and execute the effects."""
-        turn, configurations = self._turn, self.engine.home.raft.configurations
+        driver, turn, configurations = self._driver, self._driver.turn, self.engine.home.raft.configurations
         self.turns += 1
         started_ms = now_seconds() * 1000.0
         turn.take_events(started_ms, time.time_ns() // 1_000_000)
         if configurations.current is not self._followed:  # a follower's changes with events, a leader's with requests
             self._follow_rules()
         if turn.from_clients:
-            self._scheduler.count_requests(len(turn.from_clients))
-            turn.take_requests(started_ms + _CLIENTS_MS_MAX)
+            driver.take_requests(started_ms)
             if configurations.current is not self._followed:
                 self._follow_rules()
-        turn.carry_out()
-        if turn.has_more:
-            self._scheduler.schedule()
-        # Armed a little after the mark is due: the event loop may call a little early, and would find nothing to mark.
-        due, mark_due = self.engine.deadline_ms / 1000.0, self._log_work.mark_due + TOLERANCE_SECONDS
-        self._timer.arm(due if due < mark_due else mark_due)
+        driver.finish_turn()
         if self._drain.has_begun:
             self._drain.end_if_transferred()
         if self._catalog_notifications is not None:
@@ -455,7 +420,7 @@ class Node:
         if self._loaded is not None and not self._loaded.done() and not self._is_loading:
             self._loaded.set_result(None)
         if self.options.transport_iterations and now_ms() - started_ms > _LONG_TURN_MS:
-            self._scheduler.iterations_to_skip = self.options.transport_iterations
+            self._driver.scheduler.iterations_to_skip = self.options.transport_iterations
 
     def _follow_rules(self) -> None:
         """Enforce the newest settings and access rules. Reads that wait for this node must pass the new rules, too."""
@@ -463,25 +428,14 @@ class Node:
         if self._settings.replicated is not self._followed.settings:
             self._settings.apply()
         if self.guard.follow_rules():
-            self._turn.send_back("the access rules have changed: try again")
+            self._driver.turn.send_back("the access rules have changed: try again")
 
-    def _on_timer(self, late_ms: float) -> None:
-        """Run the turn that is due, and write a mark to the log if one is due."""
-        if not self._scheduler.is_open:
-            return
+    def _record_loop_lag(self, late_ms: float) -> None:
+        """Record how late the node's timer fired."""
         self.notifications.loop_lag.observe(max(late_ms, 0.0) / 1000.0)
         if late_ms > self.options.config.heartbeat_interval_ms / 2:
             self.slow_turns += 1
             self._warn_of_election(late_ms)
-        try:
-            self._log_work.mark_when_quiet()
-        except Exception as error:
-            self._fail(error)
-            return
-        # If a turn is scheduled, it serves. A second one would schedule another, and long work, which always has more
-        # to do, would take two turns in each iteration of the event loop from then on.
-        if not self._scheduler.is_scheduled:
-            self._scheduler.run()
 
     def _warn_of_election(self, late_ms: float) -> None:
         """Warn that the event loop stalled for so long that the other voters may elect a new leader."""
@@ -542,8 +496,8 @@ class Node:
             return {}
         return liveness_checks(
             failure=self.failure,
-            overdue_seconds=self._timer.overdue_seconds,
-            flush_seconds=self._log_work.flush_seconds,
+            overdue_seconds=self._driver.timer.overdue_seconds,
+            flush_seconds=self._driver.log_work.flush_seconds,
         )
 
     def readiness(self) -> Checks:

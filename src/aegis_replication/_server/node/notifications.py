@@ -7,10 +7,10 @@ from typing import Any
 
 from aegis_replication._base.histogram import LONG_SECONDS, Histogram
 from aegis_replication._base.ids import CATALOG_GROUP, FIRST_SHARD, GroupId, NodeId
-from aegis_replication._core.replica.effects import ConfigurationChanged, Effects, RoleChanged
+from aegis_replication._core.replica.effects import ConfigurationChanged, Effects, RoleChanged, SaveSnapshot, StoreChunk
 from aegis_replication._server.node.event_streams import EventStreams
 from aegis_replication.events import ClockLeapt, MembersChanged
-from aegis_replication.log import SnapshotMeta
+from aegis_replication.log import EntryId, SnapshotMeta
 
 log = logging.getLogger("aegis.node")
 
@@ -19,6 +19,7 @@ class Notifications:
     """Reports each change once, to the log, to observers and to event streams. Nothing here is called per command."""
 
     __slots__ = (
+        "_last_unsaved",
         "_leaders",
         "_members",
         "_node",
@@ -59,6 +60,7 @@ class Notifications:
         # How many seconds it took to save each snapshot of this node's own state, and how many couldn't be saved.
         self.snapshot_durations = Histogram(LONG_SECONDS)
         self.snapshot_failures = 0
+        self._last_unsaved: tuple[GroupId, EntryId] | None = None  # the snapshot whose failure was logged last
 
     def tell(self, effects: Effects) -> None:
         """Report what changed in one turn."""
@@ -130,7 +132,25 @@ class Notifications:
             "current membership" if members.members else self._without_members,
         )
 
-    def log_snapshot(self, what: str, group: GroupId, meta: SnapshotMeta, size_bytes: int) -> None:
+    def on_snapshot_saved(self, request: SaveSnapshot, size_bytes: int, seconds: float) -> None:
+        """Count and log a snapshot of this node's own state."""
+        self.snapshot_durations.observe(seconds)
+        if request.kind != "checkpoint":  # under load, there is one every few seconds
+            self._log_snapshot("saved a snapshot", request.group, request.meta, size_bytes)
+
+    def on_snapshot_failed(self, request: SaveSnapshot, error: Exception) -> None:
+        """Count a snapshot that couldn't be saved, and log its first failure."""
+        self.snapshot_failures += 1
+        if self._last_unsaved != (request.group, request.meta.id):  # the catalog is tried again every second
+            self._last_unsaved = (request.group, request.meta.id)
+            log.error("group=%d node=%s: no snapshot at %s: %s", request.group, self._node, request.meta.id, error)
+
+    def on_snapshot_received(self, request: StoreChunk) -> None:
+        """Log that a leader's snapshot is complete."""
+        what = f"received the complete snapshot from {request.source}"
+        self._log_snapshot(what, request.group, request.meta, request.total_bytes)
+
+    def _log_snapshot(self, what: str, group: GroupId, meta: SnapshotMeta, size_bytes: int) -> None:
         """Log that a snapshot is on the disk. `what` says how it came there."""
         log.log(
             logging.DEBUG if group == CATALOG_GROUP else logging.INFO,  # the catalog is saved at each revision

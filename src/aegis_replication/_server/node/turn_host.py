@@ -10,9 +10,9 @@ from aegis_replication._core.protocol import wire
 from aegis_replication._core.replica.effects import Effects, SnapshotRequest
 from aegis_replication._server.node.audit import Audit
 from aegis_replication._server.node.client_ports import reply_all
-from aegis_replication._server.node.log_work import LogWork
 from aegis_replication._server.node.notifications import Notifications
-from aegis_replication._server.node.snapshot_work import SnapshotWork
+from aegis_replication._server.runtime.log_work import LogWork
+from aegis_replication._server.runtime.snapshot_work import SnapshotWork
 from aegis_replication.log import LogWrite
 from aegis_replication.transport.base import ClientPort, PeerTransport, ReportsOrigin
 

@@ -290,7 +290,7 @@ async def test_crdt_update_retried_during_rule_change_applies_once(
 
         def follow_rules() -> bool:
             node._followed = None  # as if each turn brought a new configuration
-            is_back = any(request.kind == wire.OBJECT_UPDATE for request in node._turn.from_clients)
+            is_back = any(request.kind == wire.OBJECT_UPDATE for request in node._driver.turn.from_clients)
             return bool(is_back and changes and changes.pop())
 
         monkeypatch.setattr(node.guard, "follow_rules", follow_rules)

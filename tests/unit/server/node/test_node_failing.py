@@ -46,11 +46,11 @@ async def test_failed_node_processes_no_further_events(monkeypatch: pytest.Monke
     monkeypatch.setattr(Turn, "carry_out", broken)
     turns: list[int] = []
     take_turn = node._take_turn
-    monkeypatch.setattr(node._scheduler, "_take_turn", lambda: (turns.append(1), take_turn()))
+    monkeypatch.setattr(node._driver.scheduler, "_take_turn", lambda: (turns.append(1), take_turn()))
 
-    node._scheduler.schedule()
-    node._scheduler.run()
-    node._scheduler.run()
+    node._driver.scheduler.schedule()
+    node._driver.scheduler.run()
+    node._driver.scheduler.run()
     error = await node.wait_failed()
 
     assert str(error) == "an invariant of ours"
@@ -60,8 +60,8 @@ async def test_failed_node_processes_no_further_events(monkeypatch: pytest.Monke
 @pytest.mark.parametrize(
     "answer",
     [
-        lambda node: node._on_flushed([LogWrite(DATA_GROUP, 1)]),
-        lambda node: node._queue_event(object()),
+        lambda node: node._driver.on_flushed([LogWrite(DATA_GROUP, 1)]),
+        lambda node: node._driver.queue_event(object()),
     ],
     ids=["a flush aside", "a snapshot"],
 )
@@ -82,9 +82,9 @@ async def test_broken_invariant_in_a_disk_callback_fails_the_node(
 async def test_error_while_writing_a_wal_mark_fails_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
     """If the loop's exception handler got it, the node's timer would end, and a lone leader would lead for ever."""
     node, _ = await started_node()
-    monkeypatch.setattr(node._log_work, "mark_when_quiet", broken)
+    monkeypatch.setattr(node._driver.log_work, "mark_when_quiet", broken)
 
-    node._on_timer(0.0)
+    node._driver._on_timer(0.0)
     error = await node.wait_failed()
 
     assert str(error) == "an invariant of ours"
@@ -136,10 +136,10 @@ async def test_timers_during_long_work_do_not_multiply_scheduled_turns(monkeypat
     """Otherwise a node that loads many keys takes ever more turns per loop iteration, and stops answering probes."""
     node, _ = await started_node()
     monkeypatch.setattr(Turn, "has_more", property(lambda _: True))
-    node._scheduler.schedule()
+    node._driver.scheduler.schedule()
 
     for _ in range(5):
-        node._on_timer(0.0)
+        node._driver._on_timer(0.0)
         await asyncio.sleep(0)
     before = node.turns
     for _ in range(10):

@@ -23,7 +23,7 @@ async def test_only_refusals_of_the_data_directory_reach_the_engine(code: int, t
     async with aegis.open() as db:
         node = db.node
         told: list[object] = []
-        node._turn.from_peers = told  # type: ignore[assignment]
+        node._driver.turn.from_peers = told  # type: ignore[assignment]
 
         node.on_peer_refused(wire.Hello("peer", 1, 1, node="n2", refusal=text, refusal_code=code))
 

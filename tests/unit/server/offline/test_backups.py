@@ -9,9 +9,9 @@ import pytest
 from aegis_replication._core.consensus.configuration import decode_configuration
 from aegis_replication._server.local import LocalCluster
 from aegis_replication._server.local import open as open_database
-from aegis_replication._server.node import backup_work
 from aegis_replication._server.offline import recovering
 from aegis_replication._server.offline.restoring import restore
+from aegis_replication._server.runtime import backup_work
 from aegis_replication.errors import CorruptRecord, DirectoryInUse, IncompatibleVersion, StorageError, WrongIdentity
 from aegis_replication.log import FORMAT_HIGHEST
 from aegis_replication.storage.backup_file import BackupReader, BackupWriter

@@ -5,8 +5,7 @@ from typing import Any
 
 import pytest
 
-from aegis_replication._server.node import turn_timer
-from aegis_replication._server.node.turn_timer import TurnTimer
+from aegis_replication._server.runtime.turn_timer import TurnTimer
 
 
 class Loop:
@@ -25,14 +24,12 @@ class Loop:
 
 
 @pytest.fixture
-def loop(monkeypatch: pytest.MonkeyPatch) -> Loop:
-    made = Loop()
-    monkeypatch.setattr(turn_timer, "now_seconds", lambda: made.now)
-    return made
+def loop() -> Loop:
+    return Loop()
 
 
 def make_timer(loop: Any, late: list[float]) -> TurnTimer:
-    return TurnTimer(loop, late.append)
+    return TurnTimer(loop, late.append, lambda: loop.now)
 
 
 def test_only_an_earlier_deadline_rearms_the_timer(loop: Loop) -> None:

@@ -4,19 +4,19 @@ import asyncio
 
 import pytest
 
-from aegis_replication._server.node import turn_scheduler
-from aegis_replication._server.node.turn_scheduler import CALM_TURNS, TurnScheduler
+from aegis_replication._server.runtime.turn_scheduler import CALM_TURNS, TurnScheduler
 
 
 class Turns:
     """A scheduler with a manual clock, and the number of requests that each turn took."""
 
-    def __init__(self, monkeypatch, may_run_at_once=True):
+    def __init__(self, may_run_at_once=True):
         self.seconds, self.waiting, self.taken = 1.0, 0, []
         self.during = lambda: None
-        monkeypatch.setattr(turn_scheduler, "now_seconds", lambda: self.seconds)
         loop = asyncio.get_running_loop()
-        self.scheduler = TurnScheduler(loop, self.take, pytest.fail, may_run_at_once=may_run_at_once)
+        self.scheduler = TurnScheduler(
+            loop, self.take, pytest.fail, may_run_at_once=may_run_at_once, clock=lambda: self.seconds
+        )
         self.scheduler.is_open = True
 
     def take(self):
@@ -38,8 +38,8 @@ class Turns:
         return at_once
 
 
-async def test_single_requests_run_immediately_and_concurrent_ones_are_batched(monkeypatch):
-    turns = Turns(monkeypatch)
+async def test_single_requests_run_immediately_and_concurrent_ones_are_batched():
+    turns = Turns()
 
     light = [await turns.iteration(1) for _ in range(2)]
     heavy = [await turns.iteration(64) for _ in range(3)]
@@ -49,8 +49,8 @@ async def test_single_requests_run_immediately_and_concurrent_ones_are_batched(m
     assert turns.taken[:6] == [1, 1, 1, 63, 64, 64]
 
 
-async def test_input_during_a_turn_waits_for_the_next_iteration(monkeypatch):
-    turns = Turns(monkeypatch)
+async def test_input_during_a_turn_waits_for_the_next_iteration():
+    turns = Turns()
     turns.during = turns.scheduler.on_input
 
     turns.scheduler.on_input()
@@ -60,8 +60,8 @@ async def test_input_during_a_turn_waits_for_the_next_iteration(monkeypatch):
     assert (at_once, len(turns.taken)) == (1, 2)
 
 
-async def test_turns_are_always_deferred_if_the_transport_needs_iterations(monkeypatch):
-    turns = Turns(monkeypatch, may_run_at_once=False)
+async def test_turns_are_always_deferred_if_the_transport_needs_iterations():
+    turns = Turns(may_run_at_once=False)
 
     assert await turns.iteration(1) == 0
     assert turns.taken == [1]

@@ -4,9 +4,8 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from math import inf
-from typing import Final
+from typing import Final, NamedTuple
 
-from aegis_replication._base.clock import now_seconds
 from aegis_replication._base.ids import GroupId, NodeId
 from aegis_replication._core.replica.effects import SaveSnapshot
 from aegis_replication.storage._disk_store.node_state import DiskState
@@ -16,18 +15,29 @@ log = logging.getLogger("aegis.node")
 
 _IDLE_SECONDS: Final = 0.05  # between two rounds of maintenance
 _BUSY_SECONDS: Final = 0.01  # the same while there is more to do, which so takes about a third of the time
-_ABSORB_SECONDS: Final = 0.5  # from a split until its rows are copied, so that the new shard starts first
-_FLUSH_SECONDS: Final = 1.0  # between two flushes, so that the checkpoints of many shards share one
-_EXPORT_SECONDS: Final = 60.0  # without a reader, until an exported snapshot is deleted
+
+
+class StoreDelays(NamedTuple):
+    """The delays of a disk store's background work, in seconds."""
+
+    absorb: float = 0.5  # from a split until its rows are copied, so that the new shard starts first
+    flush: float = 1.0  # between two flushes, so that the checkpoints of many shards share one
+    export: float = 60.0  # without a reader, until an exported snapshot is deleted
 
 
 class StoreWork:
     """Drives a DiskState. `in_thread` runs blocking calls, and `wake` makes the replicas look at their stores."""
 
     def __init__(
-        self, node: NodeId, state: DiskState, in_thread: Callable[..., Awaitable[object]], wake: Callable[[], None]
+        self,
+        node: NodeId,
+        state: DiskState,
+        in_thread: Callable[..., Awaitable[object]],
+        wake: Callable[[], None],
+        delays: StoreDelays,
+        clock: Callable[[], float],
     ) -> None:
-        self.state = state
+        self.state, self._delays, self._now = state, delays, clock
         self._node, self._in_thread, self._wake = node, in_thread, wake
         self._flushing = asyncio.Lock()
         # How many flushes have begun, the number of the last one that succeeded, and when the last one began.
@@ -53,17 +63,17 @@ class StoreWork:
         """Return when all that the engine was given before this call is durable. Raises StorageError."""
         needed = self._begun + 1
         if not is_urgent:
-            await asyncio.sleep(max(self._begun_at + _FLUSH_SECONDS - now_seconds(), 0.0))
+            await asyncio.sleep(max(self._begun_at + self._delays.flush - self._now(), 0.0))
         async with self._flushing:
             if self._succeeded < needed:
-                self._begun, self._begun_at = self._begun + 1, now_seconds()
+                self._begun, self._begun_at = self._begun + 1, self._now()
                 await self._in_thread(self.state.flush)
                 self._succeeded = self._begun
 
     def keep_export(self, group: GroupId) -> None:
         """Postpone the deletion of a group's exported snapshot."""
         if self.state.exports.newest(group) is not None:
-            self._export_expires_at[group] = now_seconds() + _EXPORT_SECONDS
+            self._export_expires_at[group] = self._now() + self._delays.export
 
     async def run(self, on_failed: Callable[[Exception], None]) -> None:
         """Maintain the state until cancelled, or until an error that is passed to `on_failed`."""
@@ -73,9 +83,9 @@ class StoreWork:
                 if state.needs_attention:
                     self._wake()
                 if not state.has_layers:
-                    absorb_at = now_seconds() + _ABSORB_SECONDS
+                    absorb_at = self._now() + self._delays.absorb
                 if state.engine.damage is None:
-                    has_more = state.maintain(may_absorb=now_seconds() >= absorb_at)
+                    has_more = state.maintain(may_absorb=self._now() >= absorb_at)
                 else:
                     has_more = await self._replace_engine()
                 await self._delete_expired_export()
@@ -85,7 +95,7 @@ class StoreWork:
 
     async def _delete_expired_export(self) -> None:
         """Delete one exported snapshot that nobody has read lately. A backup in progress keeps its file open."""
-        group = next((group for group, at in self._export_expires_at.items() if at <= now_seconds()), None)
+        group = next((group for group, at in self._export_expires_at.items() if at <= self._now()), None)
         if group is not None:
             del self._export_expires_at[group]
             await self._in_thread(self.state.exports.remove, self.state.exports.retire(group))

@@ -13,7 +13,7 @@ from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP
 from aegis_replication._core.replica.effects import DropSnapshots, SaveSnapshot, StoreChunk
 from aegis_replication._core.replica.events import ChunkStored, Event, SnapshotFailed, SnapshotSaved, SnapshotsDropped
 from aegis_replication._server.node.notifications import Notifications
-from aegis_replication._server.node.snapshot_work import SnapshotWork
+from aegis_replication._server.runtime.snapshot_work import SnapshotWork
 from aegis_replication.errors import DiskFailed
 from aegis_replication.log import SnapshotMeta
 from aegis_replication.storage.base import Identity
@@ -26,7 +26,7 @@ async def save(pieces: Iterator[bytes]) -> tuple[Notifications, Event]:
     """Save a snapshot of `pieces`, and return the notifications and the resulting event."""
     notifications, answered = Notifications("n1"), asyncio.get_running_loop().create_future()
     storage = MemoryStorage(Identity("tests", "n1", 1))
-    work = SnapshotWork("n1", storage, asyncio.get_running_loop(), answer=answered.set_result, news=notifications)
+    work = SnapshotWork("n1", storage, asyncio.get_running_loop(), answer=answered.set_result, observer=notifications)
 
     work.begin(SaveSnapshot(DATA_GROUP, META, pieces))
     async with asyncio.timeout(60):
@@ -105,7 +105,7 @@ async def test_only_the_event_loop_thread_changes_snapshot_tables() -> None:
     tables["_parts"] = snapshots.receiver._parts = WatchedTable(snapshots.receiver._parts)
     answers: asyncio.Queue[Any] = asyncio.Queue()
     work = SnapshotWork(
-        "n2", storage, asyncio.get_running_loop(), answer=answers.put_nowait, notifications=Notifications("n2")
+        "n2", storage, asyncio.get_running_loop(), answer=answers.put_nowait, observer=Notifications("n2")
     )
 
     async with asyncio.timeout(60):
@@ -137,7 +137,7 @@ async def test_read_error_on_a_received_snapshot_raises_disk_failed(
     data, _ = leader.snapshots.read(DATA_GROUP, META.id, 0, size)
     answered: asyncio.Future[Event] = asyncio.get_running_loop().create_future()
     work = SnapshotWork(
-        "n2", storage, asyncio.get_running_loop(), answer=answered.set_result, notifications=Notifications("n2")
+        "n2", storage, asyncio.get_running_loop(), answer=answered.set_result, observer=Notifications("n2")
     )
 
     work.begin(StoreChunk(DATA_GROUP, "n1", META, 0, size, data))
@@ -158,11 +158,7 @@ def started_work() -> tuple[SnapshotWork, MemoryStorage, asyncio.Queue[Any]]:
     """Return a SnapshotWork on a new storage, the storage, and the queue of resulting events."""
     storage, answers = MemoryStorage(Identity("tests", "n1", 1)), asyncio.Queue[Any]()
     loop = asyncio.get_running_loop()
-    return (
-        SnapshotWork("n1", storage, loop, answer=answers.put_nowait, notifications=Notifications("n1")),
-        storage,
-        answers,
-    )
+    return SnapshotWork("n1", storage, loop, answer=answers.put_nowait, observer=Notifications("n1")), storage, answers
 
 
 @pytest.mark.parametrize("urgent", [CATALOG_GROUP, 5])

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from aegis_replication._server.node import log_work as log_work_module
-from aegis_replication._server.node.log_work import LogWork
+from aegis_replication._server.runtime import log_work as log_work_module
+from aegis_replication._server.runtime.log_work import LogWork
 from aegis_replication.errors import DiskFailed
 from aegis_replication.log import LogWrite
 from aegis_replication.storage.backlog import Backlog
@@ -38,18 +38,19 @@ class FullOnce(Backlog):
 
 
 def log_work(
-    flushed: list[Sequence[LogWrite]], failed: list[BaseException], storage: MemoryStorage | None = None
+    flushed: list[Sequence[LogWrite]], failed: list[BaseException], storage: MemoryStorage | None = None, **options: Any
 ) -> LogWork:
     storage = storage or MemoryStorage(Identity("tests", "n1", 1))
     loop = asyncio.get_running_loop()
     return LogWork(
         storage,
         loop,
+        Flusher(storage, loop, stall_ms=150.0),
         quiet_ms=0.0,
-        stall_ms=150.0,
         on_flushed=flushed.append,
         on_failed=failed.append,
         on_capacity=lambda event: None,
+        **options,
     )
 
 
@@ -124,13 +125,12 @@ async def test_wait_for_disk_space_does_not_count_as_flush_latency(
 ) -> None:
     """Otherwise a long wait for space would cause background flushes and a warning about a busy event loop."""
     times = iter([100.0, 104.0, 104.001])
-    monkeypatch.setattr(log_work_module, "now_seconds", lambda: next(times))
     storage = MemoryStorage(Identity("tests", "n1", 1))
     monkeypatch.setattr(log_work_module, "Backlog", FullOnce)
     measured = list[float]()
     monkeypatch.setattr(Flusher, "is_inline", property(lambda flusher: True))
     monkeypatch.setattr(Flusher, "count_inline_flush", lambda flusher, elapsed_ms: measured.append(elapsed_ms))
-    work = log_work([], [], storage)
+    work = log_work([], [], storage, clock=lambda: next(times))
 
     work.write([LogWrite(1, 1)])
     work._maintain()

@@ -41,19 +41,19 @@ class LogWork:
         self,
         storage: Storage,
         loop: asyncio.AbstractEventLoop,
+        flusher: Flusher,
         *,
         quiet_ms: float,
-        stall_ms: float,
         on_flushed: Callable[[Sequence[LogWrite]], None],
         on_failed: Callable[[BaseException], None],
         on_capacity: Callable[[DiskSpaceChanged], None],
+        clock: Callable[[], float] = now_seconds,
     ) -> None:
-        self._storage, self._loop = storage, loop
-        self._flusher = Flusher(storage, loop, stall_ms=stall_ms)
+        self._storage, self._loop, self._flusher, self._now = storage, loop, flusher, clock
         self._quiet_seconds = quiet_ms / 1000.0
         self._on_flushed, self._on_failed, self._on_capacity = on_flushed, on_failed, on_capacity
         self._backlog = Backlog(storage, self._write)
-        self._last_write_at = now_seconds()
+        self._last_write_at = self._now()
         # Whether the last record is a mark. A recovered log may end without one.
         self._is_marked = False
         self._is_maintenance_scheduled = False
@@ -79,10 +79,10 @@ class LogWork:
 
     def _write(self, writes: Sequence[LogWrite]) -> bool:
         """Write to the storage on behalf of the backlog. Return whether everything is flushed."""
-        self._last_write_at = now_seconds()  # not the time of `write`: the writes may have waited for space since
+        self._last_write_at = self._now()  # not the time of `write`: the writes may have waited for space since
         if self._flusher.is_inline and self._flushing is None:
             self._storage.write(writes, durable=True)
-            self._flusher.count_inline_flush((now_seconds() - self._last_write_at) * 1000.0)
+            self._flusher.count_inline_flush((self._now() - self._last_write_at) * 1000.0)
             return True
         self._storage.write(writes, durable=False)
         self._unflushed.extend(writes)
@@ -151,7 +151,7 @@ class LogWork:
 
         It shows a later process that the last batch was flushed.
         """
-        if self._flushing is None and now_seconds() >= self.mark_due:
+        if self._flushing is None and self._now() >= self.mark_due:
             self._is_marked = True
             if not self._backlog.mark(durable=self._flusher.is_inline):  # no space: a mark follows the next write
                 self.schedule_maintenance()

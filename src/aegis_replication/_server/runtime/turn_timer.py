@@ -13,10 +13,12 @@ TOLERANCE_SECONDS: Final = 0.001
 class TurnTimer:
     """Calls `on_due` once at the time for which it was armed, with the milliseconds by which the call is late."""
 
-    __slots__ = ("_due_seconds", "_handle", "_loop", "_on_due")
+    __slots__ = ("_due_seconds", "_handle", "_loop", "_now", "_on_due")
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, on_due: Callable[[float], None]) -> None:
-        self._loop, self._on_due = loop, on_due
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, on_due: Callable[[float], None], clock: Callable[[], float] = now_seconds
+    ) -> None:
+        self._loop, self._on_due, self._now = loop, on_due, clock
         self._handle: asyncio.TimerHandle | None = None  # None while the timer isn't armed
         self._due_seconds = 0.0  # on the node's clock
 
@@ -26,7 +28,7 @@ class TurnTimer:
             if self._due_seconds <= due_seconds + TOLERANCE_SECONDS:
                 return
             self._handle.cancel()
-        now = now_seconds()
+        now = self._now()
         # A time that passed while the node waited for a flush doesn't make the call late: that wasn't the event loop.
         self._due_seconds = max(due_seconds, now)
         self._handle = self._loop.call_later(self._due_seconds - now, self._call)
@@ -34,7 +36,7 @@ class TurnTimer:
     @property
     def overdue_seconds(self) -> float:
         """For how long the call has been due. Negative while there is time left, and 0 if the timer isn't armed."""
-        return 0.0 if self._handle is None else now_seconds() - self._due_seconds
+        return 0.0 if self._handle is None else self._now() - self._due_seconds
 
     def cancel(self) -> None:
         """Stop the timer."""
@@ -44,4 +46,4 @@ class TurnTimer:
     def _call(self) -> None:
         """Report the end of the armed time to `on_due`."""
         self._handle = None
-        self._on_due((now_seconds() - self._due_seconds) * 1000.0)
+        self._on_due((self._now() - self._due_seconds) * 1000.0)

@@ -8,7 +8,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, ClassVar, Final, TypeVar
+from typing import Any, ClassVar, Final, Protocol, TypeVar
 
 from aegis_replication._base.clock import now_seconds
 from aegis_replication._base.ids import CATALOG_GROUP, GroupId, NodeId
@@ -29,10 +29,8 @@ from aegis_replication._core.replica.events import (
     SnapshotSaved,
     SnapshotsDropped,
 )
-from aegis_replication._server.node.notifications import Notifications
-from aegis_replication._server.node.store_work import StoreWork
+from aegis_replication._server.runtime.store_work import StoreDelays, StoreWork
 from aegis_replication.errors import CorruptRecord, DiskFailed, DiskFull, StorageError
-from aegis_replication.log import EntryId
 from aegis_replication.storage._disk_store.node_state import DiskState
 from aegis_replication.storage.base import SnapshotStore, SnapshotWriter, Storage
 
@@ -46,6 +44,19 @@ _DISK_THREADS: Final = 6  # for a shard that is saved, two that are split off, t
 _DROP_PAUSE_SECONDS: Final = 10.0  # until files that couldn't be deleted are tried again
 
 
+class SnapshotObserver(Protocol):
+    """Is told the outcome of snapshot work, before the engine is."""
+
+    def on_snapshot_saved(self, request: SaveSnapshot, size_bytes: int, seconds: float) -> None:
+        """Note that a snapshot of the node's own state is durable."""
+
+    def on_snapshot_failed(self, request: SaveSnapshot, error: Exception) -> None:
+        """Note that a snapshot of the node's own state couldn't be saved."""
+
+    def on_snapshot_received(self, request: StoreChunk) -> None:
+        """Note that a leader's snapshot is durable. `request` has its last chunk."""
+
+
 class SnapshotWork:
     """Executes the engine's requests about snapshots. `answer` is called with the event that answers a request."""
 
@@ -56,15 +67,12 @@ class SnapshotWork:
         loop: asyncio.AbstractEventLoop,
         *,
         answer: Callable[[Event], None],
-        notifications: Notifications,
+        observer: SnapshotObserver,
+        unflushed_bytes_max: int = _UNFLUSHED_BYTES_MAX,
+        clock: Callable[[], float] = now_seconds,
     ) -> None:
-        self._node, self._storage, self._loop, self._answer, self._notifications = (
-            node,
-            storage,
-            loop,
-            answer,
-            notifications,
-        )
+        self._node, self._storage, self._loop, self._answer, self._observer = node, storage, loop, answer, observer
+        self._unflushed_bytes_max, self._now = unflushed_bytes_max, clock
         self._tasks: dict[asyncio.Task[None], GroupId | None] = {}
         # Held while a state is saved. Many at once would block the event loop, each with a piece between two turns.
         self._saving = asyncio.Lock()
@@ -72,13 +80,14 @@ class SnapshotWork:
         # here, a task stores its chunks.
         self._arrived: dict[GroupId, deque[StoreChunk]] = {}
         self._last_complaint = ""  # why chunks can't be stored, as last logged
-        self._last_unsaved: tuple[GroupId, EntryId] | None = None  # the snapshot whose failure was logged last
         self._disk_threads = ThreadPoolExecutor(_DISK_THREADS, "aegis-snapshot")
         self._store_work: StoreWork | None = None
 
-    def use_store(self, state: DiskState, wake: Callable[[], None], on_failed: Callable[[Exception], None]) -> None:
+    def use_store(
+        self, state: DiskState, wake: Callable[[], None], on_failed: Callable[[Exception], None], delays: StoreDelays
+    ) -> None:
         """Save checkpoints and exports of a disk store from now on, and maintain it until `stop`."""
-        work = self._store_work = StoreWork(self._node, state, self._in_thread, wake)
+        work = self._store_work = StoreWork(self._node, state, self._in_thread, wake, delays, self._now)
         self._start(None, work.run(on_failed))
 
     def begin(self, request: SnapshotRequest) -> None:
@@ -116,7 +125,7 @@ class SnapshotWork:
     async def _save(self, request: SaveSnapshot) -> None:
         """Write the pieces of the machine's state between turns, and flush them a few at a time."""
         writer: SnapshotWriter | None = None
-        unflushed, began_at = 0, now_seconds()
+        unflushed, began_at = 0, self._now()
         store_work, is_export = self._store_work if request.kind != "full" else None, request.kind == "export"
         try:
             if store_work is None:
@@ -126,7 +135,7 @@ class SnapshotWork:
             for piece in request.pieces:
                 writer.write(piece)
                 unflushed += len(piece)
-                if unflushed < _UNFLUSHED_BYTES_MAX:
+                if unflushed < self._unflushed_bytes_max:
                     await asyncio.sleep(0)
                 else:
                     unflushed = 0
@@ -140,17 +149,12 @@ class SnapshotWork:
                 writer.abort()
             raise
         except Exception as error:  # a full disk must not end the node: its log is still whole
-            if self._last_unsaved != (request.group, request.meta.id):  # the catalog is tried again every second
-                self._last_unsaved = (request.group, request.meta.id)
-                log.error("group=%d node=%s: no snapshot at %s: %s", request.group, self._node, request.meta.id, error)
-            self._notifications.snapshot_failures += 1
+            self._observer.on_snapshot_failed(request, error)
             if writer is not None:
                 writer.abort()
             self._answer(SnapshotFailed(request.group, is_export))
         else:
-            self._notifications.snapshot_durations.observe(now_seconds() - began_at)
-            if request.kind != "checkpoint":  # under load, there is one every few seconds
-                self._notifications.log_snapshot("saved a snapshot", request.group, request.meta, size_bytes)
+            self._observer.on_snapshot_saved(request, size_bytes, self._now() - began_at)
             self._answer(SnapshotSaved(request.group, request.meta, size_bytes, is_export))
 
     def _begin_to_free(self, request: FreeMemory) -> None:
@@ -221,10 +225,8 @@ class SnapshotWork:
         if complete:
             await self._in_thread(receiver.publish, group)
             await self._in_thread(snapshots.remove, receiver.enter(group))
-            self._notifications.log_snapshot(
-                f"received the complete snapshot from {request.source}", group, request.meta, request.total_bytes
-            )
-        elif receiver.unflushed_bytes(group) >= _UNFLUSHED_BYTES_MAX:
+            self._observer.on_snapshot_received(request)
+        elif receiver.unflushed_bytes(group) >= self._unflushed_bytes_max:
             await self._in_thread(receiver.flush, group)
         self._answer(
             ChunkStored(

@@ -26,6 +26,7 @@ class TurnScheduler:
         "_is_running",
         "_loop",
         "_may_run_at_once",
+        "_now",
         "_on_failed",
         "_take_turn",
         "is_open",
@@ -40,9 +41,10 @@ class TurnScheduler:
         on_failed: Callable[[BaseException], None],
         *,
         may_run_at_once: bool,
+        clock: Callable[[], float] = now_seconds,
     ) -> None:
         self._loop, self._take_turn, self._on_failed = loop, take_turn, on_failed
-        self._may_run_at_once = may_run_at_once
+        self._may_run_at_once, self._now = may_run_at_once, clock
         # False after a failure, even before the node has stopped. The turn that failed may have lost a write on its way
         # to the disk. The next turn would write a later one, and its `Persisted` would cover both.
         self.is_open = False
@@ -67,11 +69,11 @@ class TurnScheduler:
 
     def on_client_input(self) -> None:
         """Run a turn for requests as `on_input` does, but defer it if several connections are ready together."""
-        if self.is_scheduled or now_seconds() < self._defer_until:
+        if self.is_scheduled or self._now() < self._defer_until:
             self.schedule()
         else:
             self.on_input()
-            self._defer_until = now_seconds() + SAME_ITERATION_SECONDS
+            self._defer_until = self._now() + SAME_ITERATION_SECONDS
 
     def count_requests(self, count: int) -> None:
         """Record that a turn takes `count` requests, at least one."""

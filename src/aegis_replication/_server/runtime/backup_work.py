@@ -41,7 +41,11 @@ class BackupWork:
         storage: Storage,
         loop: asyncio.AbstractEventLoop,
         sendable: Callable[[GroupId], SnapshotStore] | None = None,
+        *,
+        chunk_bytes: int | None = None,
+        clock: Callable[[], float] = now_seconds,
     ) -> None:
+        self._chunk_bytes, self._now = chunk_bytes or CHUNK_BYTES, clock
         self._sendable, self._loop = sendable or (lambda group: storage.snapshots), loop
         self._origin = (storage.identity.cluster, storage.identity.node)  # told with each chunk
         self._held: dict[tuple[GroupId, EntryId], _Held] = {}  # in the order of their last use
@@ -56,7 +60,7 @@ class BackupWork:
         try:
             snapshot, offset = wire.decode_backup_read(body)
             file = self._keep(group, snapshot) if snapshot.index <= index_max else None
-            found = (0, b"") if file is None else (file.size, file.read(offset, CHUNK_BYTES))
+            found = (0, b"") if file is None else (file.size, file.read(offset, self._chunk_bytes))
         except ProtocolError as error:
             return wire.encode_reply(request, wire.INVALID, _encode(str(error)))
         except (DiskFailed, OSError) as error:
@@ -73,7 +77,7 @@ class BackupWork:
             held = _Held(file, 0.0)
             if len(self._held) >= HOLDS_MAX:
                 self._release(next(iter(self._held)))
-        held.used_at = now_seconds()
+        held.used_at = self._now()
         self._held[group, snapshot] = held
         if self._timer is None:
             self._timer = self._loop.call_later(IDLE_SECONDS, self._release_idle)
@@ -82,7 +86,7 @@ class BackupWork:
     def _release_idle(self) -> None:
         """Release the snapshots that nobody has asked for lately."""
         self._timer = None
-        idle_since = now_seconds() - IDLE_SECONDS
+        idle_since = self._now() - IDLE_SECONDS
         for key in [key for key, held in self._held.items() if held.used_at <= idle_since]:
             self._release(key)
         if self._held:
