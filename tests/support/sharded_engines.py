@@ -29,10 +29,10 @@ from aegis_replication._core.sharding.specs import ShardOptions
 from aegis_replication._server.node.startup import NodeOptions, group_spec
 from aegis_replication.shard import ShardMap, Site
 from aegis_replication.shard.catalog import Sharding
-from aegis_replication.simulation.snapshot_chunks import read_chunk, store_chunk
 from aegis_replication.state_machine import commands
 from aegis_replication.storage.base import Identity
 from aegis_replication.storage.memory import MemoryStorage
+from tests.support.snapshot_chunks import read_chunk, store_chunk
 
 STEP_MS = 25
 SHARD = 2  # the first one: it begins on n1, n2 and n3, and n1 should lead it

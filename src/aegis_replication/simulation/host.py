@@ -1,19 +1,14 @@
-"""One simulated node: the production engine, turns and storage in a process that can be started, paused and killed.
+"""One simulated node: a machine with a disk, on which processes are started, paused and killed."""
 
-`_core.engine.turn.Turn` runs its turns, as on a real machine. Only the clock, the network and the files are simulated.
-"""
-
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from random import Random
 from typing import Any, NamedTuple
 
 from aegis_replication._base.ids import GroupId, NodeId
 from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.engine.engine import ReplicationEngine
-from aegis_replication._core.engine.turn import Turn
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.replica.events import (
-    Event,
     PeerConnected,
     PeerDisconnected,
     PeerRefused,
@@ -23,18 +18,15 @@ from aegis_replication._core.replica.events import (
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.replica.spec import GroupSpec
 from aegis_replication.errors import DiskFailed, IncompatibleVersion, InvariantBroken, StorageError
-from aegis_replication.log import FORMAT_HIGHEST, LogWrite, RecoveredGroup
+from aegis_replication.log import FORMAT_HIGHEST, RecoveredGroup
 from aegis_replication.simulation.clock import Clock, drawn_clock
 from aegis_replication.simulation.disk import Losing, PowerCut, SimulatedDisk
-from aegis_replication.simulation.host_settings import WALL_EPOCH_MS, HostSettings, HostState, Watcher, empty_group
-from aegis_replication.simulation.log_work import LogWork
-from aegis_replication.simulation.snapshot_chunks import HeldSnapshots, read_backup_chunk
-from aegis_replication.simulation.snapshot_saving import SnapshotSaving
-from aegis_replication.simulation.store_work import open_state
+from aegis_replication.simulation.host_settings import HostSettings, HostState, Watcher, empty_group
+from aegis_replication.simulation.process import Process
+from aegis_replication.simulation.store_opening import open_state
 from aegis_replication.simulation.trace import Trace
-from aegis_replication.simulation.turn_host import TurnHost
 from aegis_replication.storage._disk_store.node_state import DiskState
-from aegis_replication.storage.base import SnapshotStore, Storage
+from aegis_replication.storage.base import Storage
 
 
 class ProcessId(NamedTuple):
@@ -51,22 +43,14 @@ class Host:
     """The machine of one node. Its disk stays while its processes come and go."""
 
     __slots__ = (
-        "_busy_until_ms",
         "_had_log",
-        "_held_snapshots",
-        "_log_work",
         "_random",
-        "_snapshot_saving",
-        "_turn",
-        "_turn_at_ms",
-        "_turn_host",
         "clock",
         "connections",
         "damage",
         "disk",
         "disk_state",
         "engine",
-        "flushes",
         "incarnation",
         "is_initial_voter",
         "is_retired",
@@ -75,6 +59,7 @@ class Host:
         "node",
         "own_clock",
         "peers",
+        "process",
         "send",
         "settings",
         "stall_ms",
@@ -127,19 +112,12 @@ class Host:
         self.engine: ReplicationEngine
         self.storage: Storage
         self.disk_state: DiskState | None = None
-        self.flushes = 0
+        self.process: Process
         self.connections: dict[NodeId, ProcessId] = {}  # by peer: the process that it is connected with
         self.peers: dict[NodeId, str] = {}  # the nodes that its engine wants connections with
         self.announced_peer_info = PeerInfo()  # what its engine wants handshakes to say
         self._had_log = False  # what handshakes say of the log while the node is down
         self._random: Random = clock.random(f"node {node}")
-        self._turn: Turn
-        self._turn_host: TurnHost
-        self._turn_at_ms = 0.0  # when the next turn is due; 0 if none is
-        self._busy_until_ms = 0.0  # until then the process is blocked, mostly by a flush
-        self._held_snapshots: HeldSnapshots = {}  # that clients are copying for backups
-        self._log_work: LogWork
-        self._snapshot_saving = SnapshotSaving(self, self._random, guard=self._guard, is_busy=self._is_busy)
 
     @property
     def is_up(self) -> bool:
@@ -150,10 +128,6 @@ class Host:
         """Return the node's replica of `group`."""
         return self.engine.replicas[group]
 
-    def sendable(self, group: GroupId) -> SnapshotStore:
-        """Return where the snapshots of `group` are that followers and backups can be sent."""
-        return self.storage.snapshots if self.disk_state is None else self.disk_state.sendable(group)
-
     def take_touched(self) -> Mapping[GroupId, Replica]:
         """Return the replicas that may have changed since the last call."""
         return self.engine.replicas
@@ -161,9 +135,7 @@ class Host:
     @property
     def writes_in_flight(self) -> int:
         """How many writes of this process wait for a flush."""
-        if self.state != "up":
-            return 0
-        return self._log_work.writes_in_flight + self.disk.is_awaited
+        return self.process.writes_in_flight if self.is_up else 0
 
     def upgrade(self) -> None:
         """Run the newest program from the next start on."""
@@ -192,21 +164,15 @@ class Host:
             f"group {group} {each.base} + {len(each.entries)}" for group, each in sorted(recovered.items())
         )
         self.trace.note(self.node, "starts from", found or "an empty disk")
-        self.disk_state = open_state(self, self._when_free)
+        self.disk_state = open_state(self)
         self.engine = self._make_engine(recovered)
         for replica in self.engine.replicas.values():
             if replica.raft.repair.lacks_state and not self.disk.is_damaged:
                 raise InvariantBroken("starts after every crash", f"{self.node}: {replica.raft.repair.describe()}")
         self.state, self.damage = "up", None
-        self._log_work = LogWork(self, block=self._block, when_free=self._when_free)
-        self._turn_host = TurnHost(self, self._log_work, self._snapshot_saving)
-        self._turn = Turn(self.engine, self._turn_host)
-        self._held_snapshots = {}
-        self._busy_until_ms = self._turn_at_ms = 0.0
         self.disk.spent_ms = 0.0
         self.peers, self.connections, self.announced_peer_info = {}, {}, self.engine.peer_info
-        self.flushes = 0
-        self._schedule_turn(self.clock.now_ms)
+        self.process = Process(self, self._random, self._guard)
 
     def _make_engine(self, recovered: Mapping[GroupId, RecoveredGroup]) -> ReplicationEngine:
         """Return the engine of a process that has found `recovered` on its disk."""
@@ -298,6 +264,8 @@ class Host:
     def _end_process(self, losing: Losing) -> None:
         """End the process. `losing` says which unflushed writes the disk loses."""
         self._had_log = self.engine.has_log
+        if self.state in ("up", "paused"):
+            self.process.loop.close()
         self.state = "down"
         self.life += 1
         if losing == "nothing":
@@ -316,14 +284,14 @@ class Host:
         if self.state == "up":
             self.state = "paused"
             self.trace.note(self.node, "pauses")
+            self.process.loop.pause()
 
     def resume(self) -> None:
         """Let a paused process go on."""
         if self.state == "paused":
             self.state = "up"
             self.trace.note(self.node, "goes on")
-            self._turn_at_ms = 0.0
-            self._schedule_turn(max(self.clock.now_ms, self._busy_until_ms))
+            self.process.loop.resume()
 
     # --- events from peers and clients ---
 
@@ -331,53 +299,23 @@ class Host:
         """Take a packet from the peer `source`."""
         if self.state in ("up", "paused"):
             group, message = wire.decode_message(packet[4], packet[5:])
-            self._turn.from_peers.append(Received(source, group, message))
+            self.process.receive(Received(source, group, message))
             self.trace.note(self.node, f"<- {source}", ("group", group, message), mark=packet)
-            self._schedule_turn(self.clock.now_ms)
 
     def request(self, connection: int, packet: bytes) -> None:
         """Take a packet from a client."""
         if self.state in ("up", "paused"):
             kind, group, request = wire.REQUEST_HEAD.unpack_from(packet, 4)
             body = packet[4 + wire.REQUEST_HEAD.size :]
-            if kind == wire.BACKUP and body:
-                self._guard(self._send_backup_chunk, connection, group, request, body)
-                return
-            self._turn.from_clients.append(Requested(connection, request, kind, group, body))
+            self.process.request(Requested(connection, request, kind, group, body))
             self.trace.note(self.node, f"asked by {connection}", request, mark=packet)
-            self._schedule_turn(self.clock.now_ms)
-
-    def _send_backup_chunk(self, connection: int, group: GroupId, request: int, body: bytes) -> None:
-        """Send a chunk of a snapshot for a backup. A busy process sends nothing: the client asks again."""
-        if self.is_up and not self._is_busy():
-            chunk = read_backup_chunk(self.storage, self.sendable(group), self._held_snapshots, group, body)
-            self.send(self.node, f"#{connection}", wire.encode_reply(request, wire.OK, chunk))
 
     def queue_peer_event(self, event: PeerRefused | PeerDisconnected | PeerConnected) -> None:
         """Take an event of a connection with a peer, for the next turn."""
         if self.state in ("up", "paused"):
-            self._turn.from_peers.append(event)
-            self._schedule_turn(self.clock.now_ms)
+            self.process.receive(event)
 
-    # --- turns ---
-
-    def _schedule_turn(self, when_ms: float) -> None:
-        """Have a turn begin at `when_ms` at the latest, or as soon as the process is free after that."""
-        when_ms = max(when_ms, self._busy_until_ms)
-        if self._turn_at_ms and self._turn_at_ms <= when_ms:
-            return
-        self._turn_at_ms = when_ms
-        self.clock.at(when_ms, self._run_turn, self.life, when_ms)
-
-    def _run_turn(self, life: int, due_ms: float) -> None:
-        """Take the turn that was due at `due_ms` for process `life`, unless it is obsolete."""
-        if life != self.life or self.state != "up" or due_ms != self._turn_at_ms:
-            return  # another process, a paused one, or an earlier turn has taken its place
-        self._turn_at_ms = 0.0
-        if self.clock.now_ms < self._busy_until_ms:
-            self._schedule_turn(self._busy_until_ms)
-            return
-        self._guard(self._take_turn)
+    # --- errors ---
 
     def _guard(self, work: Callable[..., None], *arguments: Any) -> None:
         """Do `work` in this process. A power cut, a failed disk or damage on the disk ends the process.
@@ -408,63 +346,3 @@ class Host:
             raise InvariantBroken("the node's own assertions", f"{self.node}: {said}") from error
         except Exception as error:
             raise InvariantBroken("no crash of our own making", f"{self.node}: {error!r}") from error
-
-    def _take_turn(self) -> None:
-        """Begin a turn: handle time, disk and peers, then clients, at once or after a stall of the process."""
-        wall_ms = WALL_EPOCH_MS + int(self.clock.now_ms + self.settings.wall_skew_ms)
-        self._turn.take_events(self.own_clock.now_ms, wall_ms)
-        if self.stall_ms:
-            stall_ms, self.stall_ms = self.stall_ms, 0.0
-            self._block(stall_ms, self._take_requests)
-        else:
-            self._take_requests()
-
-    def _take_requests(self) -> None:
-        """Handle clients and end the turn. After a stall, the engine still has the time at which the turn began.
-
-        That holds for requests which have come during the stall, too.
-        """
-        self._turn.take_requests(float("inf"))
-        self._log_work.mark_when_quiet()
-        self.carry_out()
-
-    def carry_out(self) -> None:
-        """Carry out the effects and schedule the next turn. While a flush blocks the process, both wait for its end."""
-        self._turn_host.is_checked = False
-        self._turn.carry_out()
-        if not self._turn_host.is_checked or self.engine.has_more:  # the last pass may append without any effect
-            self.watcher.on_turn(self)
-        if self._is_busy():
-            return
-        self._log_work.maintain()
-        self._schedule_turn(self.clock.now_ms if self._turn.has_more else self.own_clock.at(self.engine.deadline_ms))
-
-    def continue_turn(self, writes: Sequence[LogWrite]) -> None:
-        """Go on with the turn that the flush of `writes` has blocked until now."""
-        self._turn.on_persisted(writes)
-        self.carry_out()
-
-    def queue_answer(self, event: Event) -> None:
-        """Take an event from the disk, for the next turn."""
-        self._turn.from_disk.append(event)
-        self._schedule_turn(self.clock.now_ms)
-
-    # --- while the process is blocked ---
-
-    def _block(self, duration_ms: float, then: Callable[..., None], *arguments: Any) -> None:
-        """Block the process for `duration_ms`, then call `then`."""
-        self._busy_until_ms = self.clock.now_ms + duration_ms
-        self.clock.at(self._busy_until_ms, self._when_free, self.life, then, *arguments)
-
-    def _when_free(self, life: int, then: Callable[..., None], *arguments: Any) -> None:
-        """Call `then` as soon as process `life` is free. Do nothing if it has ended."""
-        if life != self.life:
-            return
-        if self.state == "paused" or self.clock.now_ms < self._busy_until_ms:
-            self.clock.after(1.0, self._when_free, life, then, *arguments)
-            return
-        self._guard(then, *arguments)
-
-    def _is_busy(self) -> bool:
-        """Return whether the process is paused or blocked."""
-        return self.state == "paused" or self.clock.now_ms < self._busy_until_ms

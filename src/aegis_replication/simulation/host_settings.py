@@ -63,7 +63,6 @@ class HostSettings:
         "lease_ms",
         "limits",
         "make_machine",
-        "mark_ms",
         "open_storage",
         "wall_skew_ms",
     )
@@ -82,9 +81,8 @@ class HostSettings:
         self.groups = groups
         self.make_machine = make_machine
         self.open_storage = open_storage
-        self.aside = aside  # whether the node handles other events while a flush is under way
+        self.aside = aside  # whether each process starts with background flushes
         self.limits = msgspec.structs.replace(limits or ReplicaLimits(), chunk_bytes=CHUNK_BYTES, restore_pieces=1)
-        self.mark_ms = config.heartbeat_interval_ms  # without writes, until the log gets a mark record
         self.wall_skew_ms = 0.0  # by which the host's wall clock is wrong
         self.clock_error = 0.0  # by which share the host's clock may run too fast or too slow
         self.lease_ms = 0  # the lease time in the first configuration of each group

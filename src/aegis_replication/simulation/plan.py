@@ -64,6 +64,8 @@ COUNTED: Final = (
     "unsynced_lost",
     "flush_slow",
     "flush_failed",
+    "flush_mode_switched",
+    "flush_helper_killed",
     "disk_full",
     "disk_regained",
     "bit_flip",

@@ -5,19 +5,18 @@ from typing import Any
 
 from aegis_replication._base.ids import NodeId
 from aegis_replication._core.protocol import wire
-from aegis_replication._core.replica.effects import Effects, SnapshotRequest
+from aegis_replication._core.replica.effects import Effects, SaveSnapshot, SnapshotRequest, StoreChunk
+from aegis_replication.errors import StorageError
 from aegis_replication.log import LogWrite
-from aegis_replication.simulation.log_work import LogWork
-from aegis_replication.simulation.snapshot_saving import SnapshotSaving
 
 
 class TurnHost:
-    """Carries out the effects of one process of a host. Keeps the contract `_core.engine.turn.Host`."""
+    """Executes the effects of one process. Implements `_core.engine.turn.Host` and `SnapshotObserver`."""
 
-    __slots__ = ("_host", "_log_work", "_snapshot_saving", "is_checked")
+    __slots__ = ("_host", "_process", "is_checked")
 
-    def __init__(self, host: Any, log_work: LogWork, snapshot_saving: SnapshotSaving) -> None:
-        self._host, self._log_work, self._snapshot_saving = host, log_work, snapshot_saving
+    def __init__(self, host: Any, process: Any) -> None:
+        self._host, self._process = host, process
         self.is_checked = False  # whether the checkers have seen the engine in this turn
 
     def now_ms(self) -> float:
@@ -58,9 +57,40 @@ class TurnHost:
 
     def begin_snapshot_work(self, request: SnapshotRequest) -> None:
         """Begin to save a snapshot, or read or store a chunk of one."""
-        self._snapshot_saving.begin(request)
+        self._process.snapshot_work.begin(request)
 
     def write(self, writes: Sequence[LogWrite]) -> bool:
-        """Write to the log. Returns False: a flush takes virtual time, so its end always comes later."""
-        self._log_work.write(writes)
+        """Write to the log, and return False.
+
+        An inline flush takes virtual time, in which the power may fail. So the turn is suspended until it has passed.
+        """
+        host, process = self._host, self._process
+        for write in writes:
+            host.trace.note(host.node, "writes", write)
+        process.writes_in_flight += len(writes)
+        host.disk.is_awaited = True
+        if process.log_work.write(writes):
+            process.loop.suspend(process.end_inline_flush, writes)
+        else:
+            host.disk.end_wait()
         return False
+
+    def on_snapshot_saved(self, request: SaveSnapshot, size_bytes: int, seconds: float) -> None:
+        """Tell the checkers of a snapshot of the node's own state."""
+        host = self._host
+        host.trace.note(host.node, "has saved snapshot", request.meta.id)
+        if request.kind != "export":
+            host.watcher.on_snapshot(host, request.group, request.meta)
+
+    def on_snapshot_failed(self, request: SaveSnapshot, error: Exception) -> None:
+        """Note an error of the disk in the trace. Any other error is a bug, and is raised."""
+        if not isinstance(error, StorageError):
+            raise error
+        self._host.trace.note(self._host.node, "has no snapshot:", str(error))
+
+    def on_snapshot_received(self, request: StoreChunk) -> None:
+        """Tell the checkers of a leader's snapshot."""
+        host = self._host
+        host.trace.note(host.node, "has received snapshot", request.meta.id)
+        host.watcher.on_snapshot(host, request.group, request.meta)
+        host.disk.faults["state_repaired"] += host.replica(request.group).raft.repair.lacks_state

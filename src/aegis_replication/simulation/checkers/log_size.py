@@ -26,7 +26,7 @@ class LogSizeChecker:
         self._flushed_to = self._wal.flushed_to
 
     def check(self) -> None:
-        """Raise InvariantBroken if the log has grown too large. Call this after each step of maintenance."""
+        """Raise InvariantBroken if the log has grown too large. Call this after each turn."""
         wal = self._wal
         size, needed = wal.segments.segment_bytes, wal.live.total_bytes
         if wal.flushed_to != self._flushed_to:

@@ -78,6 +78,9 @@ class Nemesis:
         self._later(self.random.expovariate(1.0) * self.plan.gap_ms, self._inject)
         self._later(50.0, self._revive)
         self.transfers.begin()
+        random = self.cluster.clock.random("flush modes")
+        if gap_ms := random.choice((0.0, 30.0, 200.0)):
+            self._disturb_flushes(random, gap_ms)
 
     def dismiss(self) -> None:
         """Stop injecting faults. Existing failures remain until the cluster recovers."""
@@ -202,7 +205,7 @@ class Nemesis:
     def _cut_after(self, host: Host, life: int, flushes: int, polls_left: int) -> None:
         if host.life != life or not host.is_up:
             return
-        if polls_left and (host.flushes < flushes or host.writes_in_flight):
+        if polls_left and (host.process.flushes < flushes or host.writes_in_flight):
             self._later(self.random.random(), self._cut_after, host, life, flushes, polls_left - 1)
             return
         self._count("crash_loop")
@@ -248,6 +251,17 @@ class Nemesis:
             self._later(3.0 * self.random.random(), self._send_as_stranger, host, group, which, left - 1)
 
     # --- disks ---
+
+    def _disturb_flushes(self, random: Random, gap_ms: float) -> None:
+        """Switch a node's flush mode or, rarely, kill its flush helper. Repeats beside the other faults."""
+        host = random.choice([*self.cluster.hosts.values()])
+        if host.is_up and host.process.helper is not None and random.random() < 0.05:
+            self._count("flush_helper_killed")
+            host.process.helper.close()
+        elif host.is_up:
+            self._count("flush_mode_switched")
+            host.process.switch_flush_mode()
+        self._later(random.expovariate(1.0) * gap_ms, self._disturb_flushes, random, gap_ms)
 
     def _slow_disk(self) -> None:
         if host := self._victim():

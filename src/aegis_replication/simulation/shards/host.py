@@ -89,4 +89,5 @@ class ShardedHost(Host):
 
     def stall_snapshots(self, duration_ms: float) -> None:
         """Write no snapshot for `duration_ms`, as behind a large one. The node acts on an old catalog meanwhile."""
-        self._snapshot_saving.stalled_until_ms = self.clock.now_ms + duration_ms
+        if self.state in ("up", "paused"):
+            self.process.loop.tasks_stalled_until_ms = self.clock.now_ms + duration_ms

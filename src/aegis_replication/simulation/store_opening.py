@@ -1,21 +1,18 @@
-"""How a simulated process opens and maintains its disk store."""
+"""How a simulated process opens its disk store."""
 
-from collections.abc import Callable
 from itertools import chain
 from typing import Any, Final
 
-from aegis_replication._core.replica.events import StoreChanged
 from aegis_replication.storage._disk_store.node_state import DiskState
 from aegis_replication.storage._disk_store.opening import EXPORTS_NAME, expand_checkpoints
 from aegis_replication.storage.directory import storage_errors
 from aegis_replication.storage.snapshots import FileSnapshots
 
 _BATCH_BYTES: Final = 300  # two or three writes, so that batches end within entries
-_PAUSE_MS: Final = 25.0
 
 
-def open_state(host: Any, when_free: Callable[..., None]) -> DiskState | None:
-    """Return the disk state of a starting process, and schedule its maintenance. None for the memory store."""
+def open_state(host: Any) -> DiskState | None:
+    """Return the disk state of a starting process. None for the memory store."""
     disk, storage = host.disk, host.storage
     if disk.store is None:
         return None
@@ -29,12 +26,4 @@ def open_state(host: Any, when_free: Callable[..., None]) -> DiskState | None:
         expand_checkpoints(snapshots, lambda *which: chain(*map(state.space.expand, snapshots.pieces(*which))))
         disk.store = None
         return None
-
-    def maintain() -> None:
-        if state.needs_attention:
-            host.queue_answer(StoreChanged())
-        state.maintain()
-        host.clock.after(_PAUSE_MS, when_free, host.life, maintain)
-
-    host.clock.after(_PAUSE_MS, when_free, host.life, maintain)
     return state

@@ -1,40 +1,14 @@
-"""How a simulated node reads and stores the chunks of snapshots, for followers, from leaders and for backups."""
+"""Reading and storing snapshot chunks synchronously, for tests that drive engines without an event loop."""
 
-from typing import Final, TypeAlias
+from typing import Final
 
-import msgspec
-
-from aegis_replication._base.ids import GroupId
-from aegis_replication._core.protocol import wire
 from aegis_replication._core.replica.effects import ReadChunk, StoreChunk
 from aegis_replication._core.replica.events import ChunkRead, ChunkStored
 from aegis_replication.errors import CorruptRecord, DiskFull
-from aegis_replication.log import EntryId
-from aegis_replication.storage.base import SnapshotHold, SnapshotStore, Storage
+from aegis_replication.storage.base import SnapshotStore
 
 UNFLUSHED_BYTES_MAX: Final = 600
-"""How much of a leader's snapshot may wait for a flush. It is little, because simulated states are small."""
-
-BACKUP_CHUNK_BYTES: Final = 500
-"""How many bytes of a snapshot each answer to a backup holds."""
-
-HeldSnapshots: TypeAlias = dict[tuple[GroupId, EntryId], SnapshotHold]
-"""Snapshots that clients are copying. Their files stay when newer snapshots replace them."""
-
-
-def read_backup_chunk(
-    storage: Storage, snapshots: SnapshotStore, held: HeldSnapshots, group: GroupId, body: bytes
-) -> bytes:
-    """Return the result of a request for a chunk of a snapshot, encoded, and hold the snapshot for further requests.
-
-    Size and chunk are empty if the snapshot is gone.
-    """
-    snapshot, offset = wire.decode_backup_read(body)
-    file = held.get((group, snapshot)) or snapshots.hold(group, snapshot)
-    found = (0, b"") if file is None else (file.size, file.read(offset, BACKUP_CHUNK_BYTES))
-    if file is not None:
-        held[group, snapshot] = file
-    return msgspec.msgpack.encode((*found, storage.identity.cluster, storage.identity.node))
+"""How much of a leader's snapshot may wait for a flush. It is little, because the tests' states are small."""
 
 
 def read_chunk(snapshots: SnapshotStore, request: ReadChunk) -> ChunkRead:

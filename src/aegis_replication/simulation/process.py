@@ -1,0 +1,187 @@
+"""One process of a simulated node: the production runtime on a simulated event loop, watched by the checkers."""
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from random import Random
+from typing import Any, Final
+
+from aegis_replication._core.engine.turn import Turn
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.replica.events import (
+    ChunkRead,
+    DiskSpaceChanged,
+    Event,
+    Requested,
+    SnapshotsDropped,
+    StoreChanged,
+)
+from aegis_replication._server.runtime.backup_work import BackupWork
+from aegis_replication._server.runtime.snapshot_work import SnapshotWork
+from aegis_replication._server.runtime.store_work import StoreDelays
+from aegis_replication._server.runtime.turn_driver import TurnDriver
+from aegis_replication.log import LogWrite
+from aegis_replication.simulation.checkers.log_size import LogSizeChecker
+from aegis_replication.simulation.checkers.turns import TurnChecker
+from aegis_replication.simulation.event_loop import EventLoop, Thread
+from aegis_replication.simulation.flush_helper import SimulatedHelper
+from aegis_replication.simulation.host_settings import WALL_EPOCH_MS
+from aegis_replication.simulation.turn_host import TurnHost
+from aegis_replication.storage.flush import Flusher
+
+# Simulated states are small and runs are short, so these are far below the defaults.
+_UNFLUSHED_BYTES_MAX: Final = 600
+_BACKUP_CHUNK_BYTES: Final = 500
+_STORE_DELAYS: Final = StoreDelays(absorb=0.05, flush=0.05, export=2.0)
+
+
+class Process(TurnDriver):
+    """Runs the engine and storage that `host` has just recovered. `guard` runs each callback of the event loop."""
+
+    def __init__(self, host: Any, random: Random, guard: Callable[..., None]) -> None:
+        storage, config = host.storage, host.settings.config
+        self._host, self._turn_checker = host, TurnChecker(host.node, self)
+        self._size_checker = LogSizeChecker(storage, host.disk)
+        self._unread: list[Event] = []  # in the sockets from peers
+        self.helper: SimulatedHelper | None = None
+        self.flushes = 0  # of writes, so far
+        self.writes_in_flight = 0  # that wait for a flush, or for space
+        self.loop = EventLoop(
+            host.clock, host.own_clock, host.disk, random, guard=guard, on_idle=self._turn_checker.on_idle
+        )
+        loop, clock = self.loop.as_asyncio, self.loop.time
+        super().__init__(
+            storage,
+            loop,
+            Flusher(storage, loop, stall_ms=config.election_timeout_min_ms, spawn=self._spawn_helper, clock=clock),
+            quiet_ms=config.heartbeat_interval_ms,
+            take_turn=self._take_turn,
+            on_failed=_raise,
+            clock=clock,
+        )
+        storage._wal.room.jobs.start_thread = partial(Thread, self.loop)
+        storage.flushes.can_change = True  # also on a system that has no real helper
+        if host.settings.aside:
+            self.switch_flush_mode()
+        self._turn_host = TurnHost(host, self)
+        self.snapshot_work = SnapshotWork(
+            host.node,
+            storage,
+            loop,
+            answer=self.queue_event,
+            observer=self._turn_host,
+            unflushed_bytes_max=_UNFLUSHED_BYTES_MAX,
+            clock=clock,
+        )
+        self._backup_work = BackupWork(
+            storage, loop, self.snapshot_work.sendable, chunk_bytes=_BACKUP_CHUNK_BYTES, clock=clock
+        )
+        self.open(Turn(host.engine, self._turn_host))
+        if host.disk_state is not None:
+            loop.call_soon(self.snapshot_work.use_store, host.disk_state, self._on_store_changed, _raise, _STORE_DELAYS)
+        self.scheduler.schedule()
+
+    def switch_flush_mode(self) -> None:
+        """Change between inline and background flushes, as the flush policy does when the disk's latency changes."""
+        policy = self._host.storage.flushes
+        policy._change("aside" if policy.mode == "inline" else "inline", "simulated")
+
+    def _spawn_helper(self) -> SimulatedHelper:
+        self.helper = SimulatedHelper(self.loop, self._host.disk)
+        return self.helper
+
+    # --- input ---
+
+    def receive(self, event: Event) -> None:
+        """Take an event from a peer. All that arrive while the process is blocked are read together."""
+        if not self._unread:
+            self.loop.call_soon(self._read_from_peers)
+        self._unread.append(event)
+
+    def _read_from_peers(self) -> None:
+        events, self._unread = self._unread, []
+        self.on_peer_events(events)
+
+    def request(self, request: Requested) -> None:
+        """Take a client's request. A turn that is stalled now still gets it, with the time at which that turn began."""
+        if request.kind == wire.BACKUP and request.body:
+            self.loop.call_soon(self._send_backup_chunk, request)
+        else:
+            self.turn.from_clients.append(request)
+            self.loop.call_soon(self._read_from_clients)
+
+    def _read_from_clients(self) -> None:
+        if self.turn.from_clients:
+            self.scheduler.on_client_input()
+
+    def _send_backup_chunk(self, request: Requested) -> None:
+        chunk = self._backup_work.answer(request.group, request.number, request.body)
+        self._turn_host.send_replies([(request.connection, chunk)])
+
+    def _on_store_changed(self) -> None:
+        self.queue_event(StoreChanged())
+
+    def on_flushed(self, writes: Sequence[LogWrite]) -> None:
+        """Tell the checkers, and then the engine, that `writes` are durable."""
+        self._note_durable(writes)
+        super().on_flushed(writes)
+
+    def _note_durable(self, writes: Sequence[LogWrite]) -> None:
+        host = self._host
+        self.flushes += 1
+        self.writes_in_flight -= len(writes)
+        for write in writes:
+            host.watcher.on_durable(host, write)
+        host.trace.note(host.node, "has flushed", [write.number for write in writes])
+
+    def queue_event(self, event: Event) -> None:
+        """Record an event from the disk, and queue it for the next turn."""
+        host = self._host
+        if isinstance(event, DiskSpaceChanged):
+            host.trace.note(host.node, "has room for", event.room_bytes)
+            host.disk.faults["disk_regained"] += event.room_bytes is None
+        elif isinstance(event, ChunkRead):
+            host.disk.faults["rot_sent_snapshot"] += event.is_damaged
+        elif isinstance(event, SnapshotsDropped):
+            host.trace.note(host.node, "has freed group", event.group)
+            host.watcher.on_dropped(host, event.group)
+        super().queue_event(event)
+
+    # --- turns ---
+
+    def _take_turn(self) -> None:
+        """Handle time, disk and peers, then clients: at once, or after a stall of the process."""
+        host = self._host
+        wall_ms = WALL_EPOCH_MS + int(host.clock.now_ms + host.settings.wall_skew_ms)
+        self._turn_checker.before_events()
+        self.turn.take_events(host.own_clock.now_ms, wall_ms)
+        self._turn_checker.after_events()
+        if host.stall_ms:
+            self.loop.suspend(self._serve_clients, duration_ms=host.stall_ms)
+            host.stall_ms = 0.0
+        else:
+            self._serve_clients()
+
+    def _serve_clients(self) -> None:
+        if self.turn.from_clients:
+            self.take_requests(self.turn.engine.now_ms)
+        self.finish_turn()
+
+    def finish_turn(self) -> None:
+        """Execute the effects, schedule the next turn, and run the checkers."""
+        self._turn_host.is_checked = False
+        super().finish_turn()
+        if not self._turn_host.is_checked or self.turn.engine.has_more:  # the last pass may append without any effect
+            self._host.watcher.on_turn(self._host)
+        self._size_checker.check()
+
+    def end_inline_flush(self, writes: Sequence[LogWrite]) -> None:
+        """Continue the turn that the flush of `writes` has blocked until now."""
+        self._host.disk.end_wait()
+        self._note_durable(writes)
+        self.turn.on_persisted(writes)
+        self.finish_turn()
+
+
+def _raise(error: BaseException) -> None:
+    """Pass a fatal error on to the guard, which ends the process."""
+    raise error
