@@ -11,7 +11,8 @@ from aegis_replication._core.consensus.progress import SNAPSHOT
 from aegis_replication._core.protocol.admin import Transfer
 from aegis_replication.log import EntryId
 from aegis_replication.simulation import Cluster
-from aegis_replication.simulation.cluster import GROUP
+from aegis_replication.simulation.cluster import CALM_CONFIG, GROUP
+from aegis_replication.simulation.store_engine import SimulatedEngine
 from tests.support.raft_replicas import CONFIGURATION, elected, entry, only, replica, settle, snapshot_meta, time_out
 
 
@@ -64,3 +65,26 @@ def test_previously_refused_voter_campaigns_while_its_removal_is_uncommitted() -
     time_out(raft)
 
     assert only(settle(raft), RequestVote)
+
+
+def test_leader_sends_an_exported_snapshot_as_soon_as_it_is_saved() -> None:
+    """If it waited for the transfer to time out, the export could expire first, again and again."""
+    cluster = Cluster(3, seed=1, config=CALM_CONFIG.replace(snapshot_threshold=10, trailing_entries=0))
+    for node, host in cluster.hosts.items():
+        cluster.crash(node, losing="nothing")
+        host.disk.store = SimulatedEngine()
+        cluster.start(node)
+    leader = cluster.hosts[cluster.leader()]
+    follower = next(host for host in cluster.hosts.values() if host is not leader)
+    cluster.stop(follower.node)
+    cluster.run(1_000)
+    for number in range(60):
+        cluster.put("key", str(number))
+    cluster.run(200)
+    base = leader.replica(GROUP).raft.log.base.index
+    assert base > follower.replica(GROUP).raft.log.last_index
+
+    cluster.start(follower.node)
+    cluster.run(1_000)
+
+    assert follower.replica(GROUP).applied >= base

@@ -356,7 +356,7 @@ class Replica:
 
     def on_snapshot_saved(self, event: SnapshotSaved, effects: Effects) -> None:
         """Use this node's own snapshot, which is on disk now."""
-        self.snapshot_flow.on_saved(event, effects)
+        self.snapshot_flow.on_saved(event, self.now_ms, effects)
 
     def on_snapshot_failed(self, effects: Effects, *, is_export: bool = False) -> None:
         """Refuse the requests for a backup, as the host could not write a snapshot. The log stays as it is."""

@@ -3,6 +3,7 @@
 from aegis_replication._core.consensus.leader import Leader
 from aegis_replication._core.consensus.messages import InstallSnapshot
 from aegis_replication._core.consensus.output import Output
+from aegis_replication._core.consensus.progress import SNAPSHOT
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.consensus.replication import STALL_TIMEOUTS
 from aegis_replication._core.replica.commands import Commands
@@ -104,10 +105,15 @@ class SnapshotFlow:
                 snapshots.planned = self._raft.snapshot_meta()
             self.save(effects)
 
-    def on_saved(self, event: SnapshotSaved, effects: Effects) -> None:
-        """Use this node's own snapshot, which is on disk now."""
+    def on_saved(self, event: SnapshotSaved, now_ms: float, effects: Effects) -> None:
+        """Use this node's own snapshot, which is on disk now, and send it to the followers that wait for one."""
         if self.snapshots.on_saved(event):
             effects.events.append(SnapshotMade(self._raft.group, event.meta.term, event.meta.index, event.size_bytes))
+        role, newest = self._raft.current_role, self.snapshots.for_followers
+        if isinstance(role, Leader) and newest is not None and newest == event.meta:
+            for target, progress in role.replication.progress.items():
+                if progress.mode is SNAPSHOT and target not in self.sending.transfers:
+                    self.sending.start(target, newest, now_ms)
 
     # --- sending them to followers ---
 

@@ -64,7 +64,7 @@ class LogWork:
         # What was written since that flush began. The next one covers it.
         self._unflushed: list[LogWrite] = []
         if isinstance(storage, DirectoryStorage):
-            storage.start_flush = self._flush_in_background
+            storage.start_flush = self._flush_for_maintenance
 
     def write(self, writes: Sequence[LogWrite]) -> bool:
         """Write to the log. Returns whether all is flushed; if not, `on_flushed` says so later. Raises DiskFailed."""
@@ -112,6 +112,11 @@ class LogWork:
         if self._flushing is None:
             self._flushing, self._unflushed = self._unflushed, []
             self._flusher.start(self._on_flush_ended)
+
+    def _flush_for_maintenance(self) -> None:
+        """Start the flush that a step of maintenance waits for. Such a step isn't idle: the next follows that flush."""
+        self._gather_seconds = _GATHER_SECONDS
+        self._flush_in_background()
 
     def _on_flush_ended(self, error: DiskFailed | None) -> None:
         """Start the next background flush if one is needed, then report the writes that are now durable."""

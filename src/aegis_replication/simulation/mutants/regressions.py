@@ -6,6 +6,8 @@ from aegis_replication._base.ids import LogIndex, NodeId
 from aegis_replication._core.consensus.configuration import ConfigurationStack
 from aegis_replication._core.consensus.progress import SNAPSHOT, Progress
 from aegis_replication._core.replica.comparison import Comparison
+from aegis_replication._core.replica.snapshot_flow import SnapshotFlow
+from aegis_replication._server.runtime.log_work import LogWork
 from aegis_replication.simulation.mutants.mutant import Mutant, around, instead
 
 
@@ -19,6 +21,12 @@ def _keep_next_index(acknowledge: Any, progress: Progress, matched: LogIndex, no
 
 def _know_only_current_members(knows: Any, stack: ConfigurationStack, node: NodeId, incarnation: int) -> bool:
     return node in stack.current.members and knows(stack, node, incarnation)
+
+
+def _start_no_transfer(on_saved: Any, flow: SnapshotFlow, *arguments: Any) -> None:
+    running = set(flow.sending.transfers)
+    on_saved(flow, *arguments)
+    flow.sending.forget(flow.sending.transfers.keys() - running)
 
 
 REGRESSIONS = (
@@ -36,5 +44,16 @@ REGRESSIONS = (
         "leaving_voter_unknown",
         "a voter treats its data directory as unknown while its removal is uncommitted",
         (around(ConfigurationStack, "knows", _know_only_current_members),),
+    ),
+    Mutant(
+        "saved_snapshot_not_sent",
+        "a snapshot that was saved for a follower isn't sent until the transfer times out",
+        (around(SnapshotFlow, "on_saved", _start_no_transfer),),
+        scenario="disk-store",
+    ),
+    Mutant(
+        "waiting_maintenance_delayed",
+        "maintenance that waits for a background flush is delayed as if it were idle",
+        (instead(LogWork, "_flush_for_maintenance", lambda work: work._flush_in_background()),),
     ),
 )

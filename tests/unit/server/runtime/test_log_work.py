@@ -155,3 +155,19 @@ async def test_slow_disk_flushes_the_wal_mark_in_the_background(monkeypatch: pyt
     disk.end_flush()
     disk.end_flush()
     assert flushed == [[LogWrite(1, 1)], [LogWrite(1, 2)]]
+
+
+async def test_maintenance_that_waits_for_a_flush_continues_right_after_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Freeing a segment takes two flushes. With the delay of idle maintenance after each, the log exceeds its bound."""
+    disk, lab, steps = SlowDisk(monkeypatch), Lab(), list[None]()
+    lab.start()
+    work = log_work([], [], lab.storage)
+    for _ in range(10):  # until the steps find nothing to do, and their delay is at its maximum
+        work._maintain()
+    monkeypatch.setattr(type(lab.storage), "maintain", lambda storage: steps.append(storage.start_flush()))
+    work._maintain()
+
+    disk.end_flush()
+    await asyncio.sleep(0)
+
+    assert len(steps) == 2
