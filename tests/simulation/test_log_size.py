@@ -7,10 +7,10 @@ from aegis_replication.simulation.disk import DiskSpeed
 
 def test_log_stays_bounded_under_continuous_slow_flushes() -> None:
     config = CALM_CONFIG.replace(snapshot_threshold=10, trailing_entries=5)
-    cluster = Cluster(3, seed=1, config=config, speed=DiskSpeed(10.0), flush_aside=True, segment_bytes=16 * 1024)
+    cluster = Cluster(3, seed=1, config=config, speed=DiskSpeed(4.0), flush_aside=True, segment_bytes=16 * 1024)
     leader = cluster.leader()
 
-    for _ in range(400):
+    for _ in range(600):
         cluster.send("key", bytes(1000), at=leader)
         cluster.run(2.0)
 

@@ -361,6 +361,15 @@ class SimulatedDisk:
         inodes = [inode for name, inode in self._names.items() if inode.unsynced and name.startswith(directory)]
         return sum(len(old) for inode in inodes for _, old, _ in inode.unsynced if not isinstance(old, int))
 
+    def has_unsynced(self, suffix: str, calls: range) -> bool:
+        """Return whether one of `calls` wrote bytes that aren't durable yet, to a file whose name ends in `suffix`."""
+        return any(
+            call in calls and not isinstance(old, int)
+            for name, inode in self._names.items()
+            if inode.unsynced and name.endswith(suffix)
+            for _, old, call in inode.unsynced
+        )
+
     def old_places(self, directory: str) -> Sequence["DurableWrite"]:
         """Return the writes under `directory` that were durable before a later durable write began.
 

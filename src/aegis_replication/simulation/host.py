@@ -135,7 +135,7 @@ class Host:
     @property
     def writes_in_flight(self) -> int:
         """How many writes of this process wait for a flush."""
-        return self.process.writes_in_flight if self.is_up else 0
+        return len(self.process.writes_in_flight) if self.is_up else 0
 
     def upgrade(self) -> None:
         """Run the newest program from the next start on."""

@@ -39,7 +39,10 @@ KINDS: Final = (
 )
 """The faults that the nemesis injects. Reports count their effects, such as the packets that a partition dropped."""
 
-HEAVY: Final = frozenset(("lonely_leader", "crash_while_flushing", "rot"))
+FREEING: Final = "crash_while_freeing"
+"""A fault that only plans with much recycling have: the power fails right after a log segment was freed."""
+
+HEAVY: Final = frozenset(("lonely_leader", "crash_while_flushing", "rot", FREEING))
 """The faults that exercise the most rules, and are injected more often."""
 
 COUNTED: Final = (
@@ -121,6 +124,7 @@ class Plan(msgspec.Struct, frozen=True):
     torn_writes: TornWrites = TornWrites()
     may_upgrade: bool = True  # whether the run may include a rolling upgrade
     compare_every_ms: float | None = None  # between comparisons of the replicas' states; None: drawn from the seed
+    flush_switch_ms: float | None = None  # mean, between changes of a flush mode; None: drawn from the seed
 
     def config(self) -> RaftConfig:
         """The replicas' settings."""

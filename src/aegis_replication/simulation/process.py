@@ -1,5 +1,6 @@
 """One process of a simulated node: the production runtime on a simulated event loop, watched by the checkers."""
 
+from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 from random import Random
@@ -19,6 +20,7 @@ from aegis_replication._server.runtime.backup_work import BackupWork
 from aegis_replication._server.runtime.snapshot_work import SnapshotWork
 from aegis_replication._server.runtime.store_work import StoreDelays
 from aegis_replication._server.runtime.turn_driver import TurnDriver
+from aegis_replication.errors import InvariantBroken
 from aegis_replication.log import LogWrite
 from aegis_replication.simulation.checkers.log_size import LogSizeChecker
 from aegis_replication.simulation.checkers.turns import TurnChecker
@@ -44,7 +46,8 @@ class Process(TurnDriver):
         self._unread: list[Event] = []  # in the sockets from peers
         self.helper: SimulatedHelper | None = None
         self.flushes = 0  # of writes, so far
-        self.writes_in_flight = 0  # that wait for a flush, or for space
+        # For each write that isn't reported as durable yet, the disk calls that wrote it. Empty on a full disk.
+        self.writes_in_flight: deque[range] = deque()
         self.loop = EventLoop(
             host.clock, host.own_clock, host.disk, random, guard=guard, on_idle=self._turn_checker.on_idle
         )
@@ -58,7 +61,7 @@ class Process(TurnDriver):
             on_failed=_raise,
             clock=clock,
         )
-        storage._wal.room.jobs.start_thread = partial(Thread, self.loop)
+        storage._wal.preallocation.jobs.start_thread = partial(Thread, self.loop)
         storage.flushes.can_change = True  # also on a system that has no real helper
         if host.settings.aside:
             self.switch_flush_mode()
@@ -128,8 +131,9 @@ class Process(TurnDriver):
     def _note_durable(self, writes: Sequence[LogWrite]) -> None:
         host = self._host
         self.flushes += 1
-        self.writes_in_flight -= len(writes)
         for write in writes:
+            if host.disk.has_unsynced(".wal", self.writes_in_flight.popleft()):
+                raise InvariantBroken("reported writes are durable", f"{host.node} hasn't flushed {write}")
             host.watcher.on_durable(host, write)
         host.trace.note(host.node, "has flushed", [write.number for write in writes])
 
@@ -137,8 +141,8 @@ class Process(TurnDriver):
         """Record an event from the disk, and queue it for the next turn."""
         host = self._host
         if isinstance(event, DiskSpaceChanged):
-            host.trace.note(host.node, "has room for", event.room_bytes)
-            host.disk.faults["disk_regained"] += event.room_bytes is None
+            host.trace.note(host.node, "has space for", event.free_bytes)
+            host.disk.faults["disk_regained"] += event.free_bytes is None
         elif isinstance(event, ChunkRead):
             host.disk.faults["rot_sent_snapshot"] += event.is_damaged
         elif isinstance(event, SnapshotsDropped):
@@ -172,7 +176,7 @@ class Process(TurnDriver):
         super().finish_turn()
         if not self._turn_host.is_checked or self.turn.engine.has_more:  # the last pass may append without any effect
             self._host.watcher.on_turn(self._host)
-        self._size_checker.check()
+        self._size_checker.check(self.loop.time())
 
     def end_inline_flush(self, writes: Sequence[LogWrite]) -> None:
         """Continue the turn that the flush of `writes` has blocked until now."""

@@ -67,9 +67,12 @@ class TurnHost:
         host, process = self._host, self._process
         for write in writes:
             host.trace.note(host.node, "writes", write)
-        process.writes_in_flight += len(writes)
         host.disk.is_awaited = True
-        if process.log_work.write(writes):
+        first_call = host.disk.calls + 1
+        is_flushed = process.log_work.write(writes)
+        calls = range(0) if process.log_work._backlog else range(first_call, host.disk.calls + 1)
+        process.writes_in_flight.extend([calls] * len(writes))
+        if is_flushed:
             process.loop.suspend(process.end_inline_flush, writes)
         else:
             host.disk.end_wait()

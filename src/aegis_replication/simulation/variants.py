@@ -15,7 +15,7 @@ from aegis_replication.simulation.faults.older_copies import OLDER_COPY
 from aegis_replication.simulation.faults.stale_acks import ECHO
 from aegis_replication.simulation.faults.state_corruption import AlteredState
 from aegis_replication.simulation.network import CALM, Weather
-from aegis_replication.simulation.plan import Plan, TornWrites
+from aegis_replication.simulation.plan import FREEING, Plan, TornWrites
 
 _COMPARE_EVERY_MS: Final = 100.0
 
@@ -62,6 +62,28 @@ def _torn_writes(plan: Plan, _: Random) -> Plan:
         torn_writes=TornWrites(
             pause_min=0.1, pause_spread=0.3, burst=True, sectors=(2, 3), losing="beginning", flushes=(1,)
         ),
+    )
+
+
+def _flush_modes(plan: Plan, random: Random) -> Plan:
+    """Return a plan in which the log recycles many segments, the flush mode changes often, and only disks fail."""
+    kinds = ("crash", "crash_in_call", "crash_all", "kill", "slow_disk", "failing_disk", "full_disk")
+    return replace(
+        plan,
+        nodes=random.choice((1, 3, 3)),
+        groups=2,
+        kinds=(FREEING, *(kind for kind in kinds if random.random() < 0.5)),
+        duration_ms=2500.0,
+        gap_ms=300.0,
+        clients=6,
+        client_depth=3,
+        pause_ms=random.choice((2.0, 2.0, 300.0)),  # long pauses let the log become quiet, and get marks
+        flush_aside=True,
+        flush_ms=random.choice((1.0, 4.0, 10.0)),
+        flush_switch_ms=random.choice((10.0, 100.0)),
+        is_uniform=False,
+        segment_bytes=16 * 1024,
+        weather=CALM,
     )
 
 
@@ -160,4 +182,5 @@ VARIANTS: Final = (
         script=_alter_state,
         accepts_machine=False,
     ),
+    Variant("flush-modes", "the flush mode changes while segments are recycled", "flushes", 0.15, _flush_modes),
 )

@@ -9,29 +9,33 @@ from aegis_replication.storage.files import Files
 
 _SPARE_SEGMENTS: Final = 4
 _LAG_FLUSHES: Final = 10
+_LAG_SECONDS: Final = 0.08  # before those flushes, in which idle maintenance may not have noticed the writes
 
 
 class LogSizeChecker:
     """Watches the log directory of one process, which must not grow beyond the bound and the permitted lag."""
 
-    __slots__ = ("_count", "_files", "_flushed_segments", "_flushed_to", "_needed_bytes", "_node", "_wal")
+    __slots__ = ("_count", "_files", "_flushes", "_flushed_to", "_needed_bytes", "_node", "_wal")
 
     def __init__(self, storage: DirectoryStorage, files: Files) -> None:
         self._node, self._wal, self._files = storage.identity.node, storage._wal, files
         self._count = self._wal.segment_count
         # The most that was needed since the log was last within the bound. A snapshot lowers the need at once.
         self._needed_bytes = 0
-        # The segment that was being written at the end of each recent flush, and the position of the last flush.
-        self._flushed_segments = deque([self._wal.current.id], maxlen=_LAG_FLUSHES + 1)
+        # The time of each recent flush, with the segment being written then, and the position of the last flush.
+        self._flushes = deque([(0.0, self._wal.current.id)])
         self._flushed_to = self._wal.flushed_to
 
-    def check(self) -> None:
+    def check(self, now_seconds: float) -> None:
         """Raise InvariantBroken if the log has grown too large. Call this after each turn."""
         wal = self._wal
         size, needed = wal.segments.segment_bytes, wal.live.total_bytes
         if wal.flushed_to != self._flushed_to:
             self._flushed_to = wal.flushed_to
-            self._flushed_segments.append(wal.current.id)
+            flushes = self._flushes
+            flushes.append((now_seconds, wal.current.id))
+            while len(flushes) > _LAG_FLUSHES + 1 and flushes[1][0] < flushes[-_LAG_FLUSHES][0] - _LAG_SECONDS:
+                flushes.popleft()
         before, self._count = self._count, wal.segment_count
         is_within = (self._count - _SPARE_SEGMENTS) * size <= 2 * needed
         self._needed_bytes = needed if is_within else max(needed, self._needed_bytes)
@@ -39,7 +43,7 @@ class LogSizeChecker:
             self._needed_bytes = max(self._needed_bytes, wal.allocated_bytes // 2)  # nothing may be freed now
         if self._count <= before:
             return
-        recent = wal.current.id - self._flushed_segments[0] + 1
+        recent = wal.current.id - self._flushes[0][1] + 1
         limit = 2 * self._needed_bytes + self._needed_bytes // 8 + (_SPARE_SEGMENTS + recent) * size
         found = len(self._files.list(wal.segments.path)) * size
         if found > limit:

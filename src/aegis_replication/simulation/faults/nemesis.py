@@ -23,7 +23,7 @@ from aegis_replication.simulation.faults.snapshot_transfers import TransferFault
 from aegis_replication.simulation.faults.stale_acks import ECHO, StaleAcks
 from aegis_replication.simulation.faults.timing import ClockFaults, ClockPlan
 from aegis_replication.simulation.host import Host
-from aegis_replication.simulation.plan import HEAVY, KINDS, Plan
+from aegis_replication.simulation.plan import FREEING, HEAVY, KINDS, Plan
 from aegis_replication.simulation.sectors import SECTOR_BYTES
 from aegis_replication.simulation.workload import Client
 
@@ -79,7 +79,7 @@ class Nemesis:
         self._later(50.0, self._revive)
         self.transfers.begin()
         random = self.cluster.clock.random("flush modes")
-        if gap_ms := random.choice((0.0, 30.0, 200.0)):
+        if gap_ms := self.plan.flush_switch_ms or random.choice((0.0, 30.0, 200.0)):
             self._disturb_flushes(random, gap_ms)
 
     def dismiss(self) -> None:
@@ -172,6 +172,23 @@ class Nemesis:
         self._count("crash")
         self.cluster.crash(host.node, losing=self.random.choice(("some", "some", "some", "unsynced")))
 
+    def _crash_while_freeing(self) -> None:
+        if host := self._victim():
+            self._cut_when_freed(host, host.life, self._oldest_segment(host), 600)
+
+    def _cut_when_freed(self, host: Host, life: int, segment: str, polls_left: int) -> None:
+        """Cut the power as soon as `segment` is no longer the oldest one of the log."""
+        if host.life != life or not polls_left:
+            return
+        if self._oldest_segment(host) == segment:
+            self._later(0.5, self._cut_when_freed, host, life, segment, polls_left - 1)
+            return
+        self._count("crash")
+        self.cluster.crash(host.node, losing="unsynced")
+
+    def _oldest_segment(self, host: Host) -> str:
+        return next(name for name in host.disk.list(LOG) if name.endswith(".wal"))
+
     def _kill(self) -> None:
         if host := self._victim():
             self._count("kill")
@@ -255,7 +272,7 @@ class Nemesis:
     def _disturb_flushes(self, random: Random, gap_ms: float) -> None:
         """Switch a node's flush mode or, rarely, kill its flush helper. Repeats beside the other faults."""
         host = random.choice([*self.cluster.hosts.values()])
-        if host.is_up and host.process.helper is not None and random.random() < 0.05:
+        if host.is_up and host.process.helper is not None and host.writes_in_flight and random.random() < 0.1:
             self._count("flush_helper_killed")
             host.process.helper.close()
         elif host.is_up:
@@ -354,6 +371,7 @@ class Nemesis:
 
 _INJECTORS: Final[Mapping[str, Callable[[Nemesis], None]]] = {
     "crash": Nemesis._crash,
+    FREEING: Nemesis._crash_while_freeing,
     "kill": Nemesis._kill,
     "crash_all": Nemesis._crash_all,
     "crash_in_call": Nemesis._crash_in_call,
@@ -372,6 +390,6 @@ _INJECTORS: Final[Mapping[str, Callable[[Nemesis], None]]] = {
     "client_crash": Nemesis._client_crash,
 }
 
-assert {*_INJECTORS, *links.INJECTORS} == {*KINDS}, (
+assert {*_INJECTORS, *links.INJECTORS} == {*KINDS, FREEING}, (
     f"plans draw from {KINDS}, the nemesis knows {[*_INJECTORS, *links.INJECTORS]}"
 )

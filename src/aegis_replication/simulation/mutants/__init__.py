@@ -16,6 +16,7 @@ from aegis_replication.simulation.mutants.own_state import OWN_STATE
 from aegis_replication.simulation.mutants.ranges import RANGES
 from aegis_replication.simulation.mutants.reads import READS
 from aegis_replication.simulation.mutants.regressions import REGRESSIONS
+from aegis_replication.simulation.mutants.runtime import RUNTIME
 from aegis_replication.simulation.mutants.shards import SHARDS
 from aegis_replication.simulation.mutants.splits import SPLITS
 from aegis_replication.simulation.mutants.stamps import STAMPS
@@ -31,6 +32,7 @@ MUTANTS: tuple[Mutant, ...] = (
     *MACHINE,
     *READS,
     *STORAGE,
+    *RUNTIME,
     *PRESSURE,
     *OWN_STATE,
     *DISK_STORE,

@@ -48,6 +48,7 @@ def test_log_replay_reproduces_same_deltas(snapshot_log_bytes):
     lab, id = Lab(1, snapshot_log_bytes=snapshot_log_bytes), ("rounds", "ResettableCounter")
     for _ in range(10):
         lab.do("a", id, "increment")
+    lab.run(100)  # a crash between a snapshot's rename and its log record would lose the history before it
     before = lab.objects("a").store
 
     lab.restart("a")
