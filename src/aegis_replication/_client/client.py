@@ -43,7 +43,7 @@ from aegis_replication._client.guards import Guards, LeaseLike, ttl_ms_of
 from aegis_replication._client.instances import InstancesClient
 from aegis_replication._client.objects.signatures import Kind
 from aegis_replication._client.rpc.address_book import AddressBook
-from aegis_replication._client.rpc.calls import Refusal, describe
+from aegis_replication._client.rpc.calls import describe
 from aegis_replication._client.rpc.endpoints import parse_endpoints
 from aegis_replication._client.rpc.exchange import ASK_SECONDS, Exchange
 from aegis_replication._client.rpc.groups import Group
@@ -225,10 +225,8 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
     def _assemble(self, addresses: AddressBook) -> None:
         """Create the parts that belong to one process: connections, sessions and routes."""
         self._exchange = Exchange(self._connector, addresses)
-        self._replicas = Replicas(self._connector, self._random)
-        self._replicas.links.on_settings = self._exchange.note_settings
-        self._all_links = [self._exchange.links, self._replicas.links]
-        self._polls = Polls(self._exchange, self._connector, self._random, self._all_links)
+        self._replicas = Replicas(self._exchange, self._random)
+        self._polls = Polls(self._exchange, self._random)
         self._renewals = Renewals()
         self._contended_locks = deque(maxlen=64)
         self._routes = RouteTable(self._exchange, self._random)
@@ -247,14 +245,15 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         keep_inherited(vars(self).copy())
         self._random = Random()
         self._assemble(inherited.addresses)
-        self._exchange.is_closed = inherited.is_closed
+        if inherited.is_closed:
+            self._exchange.close()
         self._exchange.consistency_level = inherited.consistency_level
         if "_object_calls" in vars(self):  # existing handles refer to it
             self._object_calls.attach(self._exchange)
         try:
             check_kind(dialer.kind, "transport")
         except ConfigError as error:  # gRPC doesn't survive a fork
-            self._refuse(partial(ConfigError, str(error)))
+            self._exchange.refuse(partial(ConfigError, str(error)))
 
     # --- one key ---
 
@@ -851,8 +850,6 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
                 closing = asyncio.run_coroutine_threadsafe(self._close_on_own_loop(), exchange.loop)
                 await asyncio.shield(asyncio.wrap_future(closing))
             else:
-                self._replicas.close()
-                self._polls.close()
                 exchange.close()
         finally:
             if self._on_close is not None:
@@ -865,12 +862,8 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
             if self._shards is not None:
                 await self._shards.close()
         finally:
-            self._replicas.close()
-            self._polls.close()
             self._exchange.close()
         await self._exchange.wait_closed()
-        for links in self._all_links[1:]:
-            await links.wait_closed()
 
     def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
         """Have the event loop close a client that was dropped while open. This never waits, on any thread."""
@@ -879,7 +872,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         exchange = self._exchange
         if exchange.is_closed or not exchange.has_loop:
             return
-        is_connected = any(links.all() for links in self._all_links)
+        is_connected = bool(exchange.all_links())
         with suppress(RuntimeError):  # the loop has ended, and its sockets are collected with this client
             exchange.loop.call_soon_threadsafe(lambda: asyncio.create_task(self.close()))
         if is_connected:
@@ -895,12 +888,6 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         await self.close()
 
     # --- internals ---
-
-    def _refuse(self, refusal: Refusal | None) -> None:
-        """Fail all pending and future calls with the error from `refusal`. None accepts calls again."""
-        self._exchange.refuse(refusal)
-        self._replicas.refuse(refusal)
-        self._polls.refuse(refusal)
 
     async def _route(self, asked: Any, timeout: float | None) -> float:
         """Fetch the shard map if it isn't known yet, and return the seconds left for the call `asked`."""

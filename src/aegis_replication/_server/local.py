@@ -221,7 +221,7 @@ class Database(Client):
         endpoints = [member.id] if config.peer_listen else [member.id, *config.peers]
         login = Login(token, insecure=True)  # the node itself refuses to leave this machine unencrypted
         super().__init__(LocalDialer(member.local_ports, dialer), endpoints, login=login, timeout=timeout)
-        self._refuse(_not_started)
+        self._exchange.refuse(_not_started)
         self._member = member
         self._member.on_failed = self._on_node_failed
         self._thread = LoopThread(f"aegis-{member.id}") if own_thread else None
@@ -278,7 +278,7 @@ class Database(Client):
                 self._loop, self._ended = loop, loop.create_future()
             await self._start_node()
             await self._expire_overdue()
-            self._refuse(None)
+            self._exchange.refuse(None)
             if (failure := self._member.failure) is not None:  # it failed before `_on_node_failed` could fail calls
                 self._fail(failure)
         return self
@@ -322,7 +322,7 @@ class Database(Client):
 
     def _fail(self, error: NodeFailed) -> None:
         """Fail all calls with a copy of `error`, and wake `wait_failed`."""
-        self._refuse(partial(_copy, error))
+        self._exchange.refuse(partial(_copy, error))
         if not self._ended.done():
             self._ended.set_result(error)
 

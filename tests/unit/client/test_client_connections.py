@@ -89,7 +89,7 @@ def test_another_event_loop_can_close_a_client(first_loop: str) -> None:
     async def use() -> list[Any]:
         await db.put("k", "v")
         await db.get("k", replica="any")
-        return [link.connection for links in db._all_links for link in links.all()]
+        return [link.connection for link in db._exchange.all_links()]
 
     with sync.open(listen=listen), asyncio.Runner() as runner:
         connections = {"closed": asyncio.run, "stopped": runner.run, "running": background().call}[first_loop](use())

@@ -8,7 +8,7 @@ import msgspec
 from aegis_replication._client.admin.members import MembersClient
 from aegis_replication._client.arguments import Text
 from aegis_replication._client.rpc.calls import LIST_USERS
-from aegis_replication._client.rpc.links import Links
+from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.rpc.tokens import Login, new_token
 from aegis_replication._core.auth import rules
 from aegis_replication._core.auth.rules import Level, Role, User
@@ -31,7 +31,7 @@ class UsersClient(MembersClient):
     """
 
     _login: Login
-    _all_links: list[Links]
+    _exchange: Exchange
 
     async def users(self, *, timeout: float | None = None) -> tuple[User, ...]:
         """Return all users with their roles and the ids of their tokens, ordered by name."""
@@ -100,7 +100,7 @@ class UsersClient(MembersClient):
 
     def _log_in(self, token: str) -> None:
         """Authenticate with `token` on all current and future connections."""
-        self._login.change(token, [link for links in self._all_links for link in links.all()])
+        self._login.change(token, self._exchange.all_links())
 
     async def _ask_access(self, change: rules.AccessChange | None, deadline: float) -> tuple[User, ...]:
         """Have the leader make `change`, if there is one, and return the users."""

@@ -12,8 +12,9 @@ from aegis_replication._client.rpc.address_book import known_addresses
 from aegis_replication._client.rpc.calls import Declined
 from aegis_replication._client.rpc.exchange import ASK_SECONDS, CALLS_MAX, Exchange
 from aegis_replication._client.rpc.interruptions import unknown_if_interrupted
-from aegis_replication._client.rpc.links import Link, ignore_error
+from aegis_replication._client.rpc.links import Link
 from aegis_replication._client.rpc.session import Session
+from aegis_replication._client.rpc.timeouts import failover_seconds
 from aegis_replication._core.objects.requests import WINDOW, Answer, Changing, Open, Reading, Update, Wait
 from aegis_replication._core.objects.version_vectors import Versions, advance
 from aegis_replication._core.protocol import wire
@@ -37,7 +38,6 @@ from aegis_replication.errors import (
 ANSWER_SECONDS: Final = 3.0  # within which a node has to answer before other calls go elsewhere
 RECONNECT_TRIES: Final = 8  # to reach the node again that owes the answer to an update
 _REPLY_SECONDS: Final = 0.1  # left for the answer that names the missing members
-_PAUSE_SECONDS: Final = 0.02  # linear backoff step; the delay is capped at 8 steps
 
 _ERRORS: Final = {wire.BEHIND: NodeBehind, wire.DISK_FULL: DiskFull, wire.OVERLOADED: Overloaded}
 _REMEMBERED: Final = (wire.BEHIND, wire.DISK_FULL, wire.DROPPED)  # refusals that hold for all copies of an update
@@ -235,19 +235,15 @@ class ObjectCalls:
             waited = _left(deadline, 2 * request.wait_ms / 1000.0) / 2
             request = msgspec.structs.replace(request, wait_ms=int(1000.0 * waited))
             seconds = _left(deadline, waited + attempt_seconds)
-        call = exchange.new_call(None, kind, what, msgspec.msgpack.encode(request), seconds, is_internal=True)
+        body, sent_at = msgspec.msgpack.encode(request), exchange.check_usable().time()
         try:
-            exchange.send(call, link, OWN_GROUP)
-            return _ANSWER.decode(await call.future)
+            return _ANSWER.decode(await exchange.ask(link, kind, OWN_GROUP, body, what, seconds))
         except UNDECODABLE as error:
             raise ProtocolError(f"{what}: malformed reply from {link.address}: {error}") from None
         except DeadlineExceeded:
-            if seconds >= ANSWER_SECONDS and link.heard_at <= call.begun_at:
+            if seconds >= ANSWER_SECONDS and link.heard_at <= sent_at:
                 exchange.links.drop(link, f"{link.address} didn't respond for {seconds:.1f} s")
             raise
-        finally:
-            exchange.end(call)
-            ignore_error(call.future)
 
     async def _update_at(self, what: str, make: Callable[..., Update], deadline: float, link: Link) -> Answer:
         """Assign an update a sequence number in the node's session, and send it."""
@@ -314,7 +310,7 @@ def _left(deadline: float, seconds_max: float) -> float:
 
 async def _pause(failures: int, deadline: float) -> bool:
     """Wait before the next attempt; return False at once if there is no time for one."""
-    seconds = _PAUSE_SECONDS * min(failures, 8)
+    seconds = failover_seconds(failures)
     if _left(deadline, 2 * seconds) < 2 * seconds:
         return False
     await asyncio.sleep(seconds)

@@ -277,8 +277,8 @@ def unanswered(call: Call, why: str) -> AegisError:
         return DeadlineExceeded(f"{call.what}: {call.link.address} didn't respond: {why}")
     if call.backpressure is not None:
         return type(call.backpressure)(f"{call.what}: {why}; {call.backpressure}")
-    last_error = "no connection to it has been established yet" if call.sender is None else call.sender.last_error
-    return Unavailable(f"{call.what}: {why}; {last_error}")
+    assert call.sender is not None, f"{call.what} has neither a link nor a sender"
+    return Unavailable(f"{call.what}: {why}; {call.sender.last_error}")
 
 
 UNLOGGED: Final = (wire.INVALID, wire.LIMIT_EXCEEDED, wire.UNAUTHENTICATED, wire.DENIED)

@@ -14,6 +14,7 @@ import msgspec
 
 from aegis_replication._base.forks import belongs_to_parent, in_children
 from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP, GroupId
+from aegis_replication._client.arguments import seconds_until
 from aegis_replication._client.rpc.address_book import AddressBook
 from aegis_replication._client.rpc.calls import (
     OPEN_SESSION,
@@ -57,7 +58,8 @@ _KEEPALIVE: Final = 0  # the request number of keepalives
 class Exchange:
     """Sends the calls of one client, matches answers to them, and ends each exactly once.
 
-    Belongs to the event loop of its first call.
+    An exchange belongs to the event loop of its first call, and has one connection to each node in use. Calls that must
+    not queue behind others on that connection go through a child exchange.
     """
 
     def __init__(self, connector: Connector, addresses: AddressBook) -> None:
@@ -73,6 +75,8 @@ class Exchange:
         self.is_closed = False
         self.loop: asyncio.AbstractEventLoop
         self.has_loop = False  # whether a call of this process has set `loop`
+        self._connector = connector
+        self._children: list[Exchange] = []
         self._tasks: set[asyncio.Task[Any]] = set()
         self._next_number = 1
         self._refusal: Refusal | None = None  # makes the error of every call, while the client can't be used
@@ -85,6 +89,18 @@ class Exchange:
         """Refuse all calls in a forked child: the connections belong to its parent."""
         self._refusal = partial(belongs_to_parent, os.getppid())
         self.has_loop = False
+
+    def new_child(self) -> "Exchange":
+        """Return an exchange with its own connections, which is refused and closed together with this one."""
+        child = Exchange(self._connector, self.addresses)
+        child.links.on_settings = self.note_settings
+        child._refusal, child.is_closed = self._refusal, self.is_closed
+        self._children.append(child)
+        return child
+
+    def all_links(self) -> list[Link]:
+        """Return the open links of this exchange and its children."""
+        return [link for exchange in (self, *self._children) for link in exchange.links.all()]
 
     def spawn(self, work: Coroutine[Any, Any, T]) -> "asyncio.Task[T]":
         """Run `work` in a background task that `close` cancels. A caller's task must not await the result."""
@@ -154,6 +170,21 @@ class Exchange:
         except LimitExceeded as error:
             call.link = None
             self.fail(call, refused(call, error))
+
+    async def ask(
+        self, link: Link, kind: int, group: GroupId, body: bytes, what: str, timeout: float, *, is_internal: bool = True
+    ) -> bytes:
+        """Send one request over `link`, without retries, and return the reply body. `what` names it in errors.
+
+        Raises Declined if a retry may succeed, Unavailable if the link is lost, DeadlineExceeded, or the node's error.
+        """
+        call = self.new_call(None, kind, what, body, timeout, is_internal=is_internal)
+        try:
+            self.send(call, link, group)
+            return await call.future
+        finally:
+            self.end(call)
+            ignore_error(call.future)
 
     def end(self, call: Call) -> None:
         """Forget a call whose caller doesn't wait any more."""
@@ -282,14 +313,9 @@ class Exchange:
         Raises Unavailable, also in the form Declined; DeadlineExceeded, Refused or ProtocolError.
         """
         timeout = self.ask_seconds(address) if timeout is None else timeout
-        call = self.new_call(None, kind, f"{what} of {address}", body, timeout, is_internal=True)
-        try:
-            link = await self.links.get(address, timeout, allow_unverified=allow_unverified)
-            self.send(call, link, group)
-            return link, await call.future
-        finally:
-            self.end(call)
-            ignore_error(call.future)
+        deadline = self.check_usable().time() + timeout
+        link = await self.links.get(address, timeout, allow_unverified=allow_unverified)
+        return link, await self.ask(link, kind, group, body, f"{what} of {address}", seconds_until(deadline))
 
     async def ask_status(
         self, address: str, timeout: float | None = None, *, allow_unverified: bool = False
@@ -386,6 +412,8 @@ class Exchange:
     def refuse(self, refusal: Refusal | None) -> None:
         """Fail all pending and future calls with the error from `refusal`. None accepts calls again."""
         self._refusal = refusal
+        for child in self._children:
+            child.refuse(refusal)
         if refusal is None:
             return
         for sender in self.senders:
@@ -396,6 +424,8 @@ class Exchange:
     def close(self) -> None:
         """End all calls, tasks and connections. In-flight writes have an unknown outcome; unsent ones no effect."""
         was_open, self.is_closed = not self.is_closed, True
+        for child in self._children:
+            child.close()
         if not (was_open and self.has_loop):
             return
         if not self.loop.is_closed():
@@ -414,3 +444,5 @@ class Exchange:
         if self._tasks:
             await asyncio.wait(self._tasks)
         await self.links.wait_closed()
+        for child in self._children:
+            await child.wait_closed()

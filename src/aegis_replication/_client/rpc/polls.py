@@ -7,10 +7,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from aegis_replication._client.rpc.calls import Refusal, ShardSplit
+from aegis_replication._client.rpc.calls import ShardSplit
 from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.rpc.groups import Group
-from aegis_replication._client.rpc.links import Connector, Links
 from aegis_replication._client.rpc.replicas import CONNECT_SECONDS, Replicas
 from aegis_replication._core.coordination.client.feed import POLL_AGE_MS
 from aegis_replication.errors import AegisError, Compacted, DeadlineExceeded, Overloaded, Unavailable
@@ -49,13 +48,13 @@ class _Pending:
 
 
 class Polls:
-    """A client's pool of connections for long polls. New connections are added to `all_links`.
+    """A client's pool of connections for long polls.
 
     Polls wait at the leader, which applies changes first, and move as soon as the client finds another leader.
     """
 
-    def __init__(self, exchange: Exchange, connector: Connector, random: Random, all_links: list[Links]) -> None:
-        self._exchange, self._connector, self._random, self._all_links = exchange, connector, random, all_links
+    def __init__(self, exchange: Exchange, random: Random) -> None:
+        self._exchange, self._random = exchange, random
         self._open: dict[Replicas, int] = {}  # the number of polls that nodes may still hold
         self._pending: dict[Group, _Pending] = {}
 
@@ -173,21 +172,10 @@ class Polls:
         if replicas is None:
             if len(self._open) >= CONNECTIONS_MAX:
                 raise Overloaded("this client has too many watches: watch a common prefix instead")
-            replicas = Replicas(self._connector, self._random)
-            self._all_links.append(replicas.links)
+            replicas = Replicas(self._exchange, self._random)
         self._open[replicas] = self._open.get(replicas, 0) + 1
         return replicas
 
     def _release(self, replicas: Replicas) -> None:
         """Stop counting one poll."""
         self._open[replicas] -= 1
-
-    def refuse(self, refusal: Refusal | None) -> None:
-        """Fail all polls with the error from `refusal`. None accepts polls again."""
-        for replicas in self._open:
-            replicas.refuse(refusal)
-
-    def close(self) -> None:
-        """Close all connections."""
-        for replicas in self._open:
-            replicas.close()

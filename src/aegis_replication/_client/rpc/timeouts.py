@@ -16,6 +16,11 @@ def backoff_seconds(failures: int, random: Random) -> float:
     return longest * random.uniform(0.5, 1.0)
 
 
+def failover_seconds(failures: int) -> float:
+    """Return the linear backoff delay before a request goes to the next node, after `failures` failures."""
+    return PAUSE_FIRST_SECONDS * min(failures, 8)
+
+
 class LeaderTimeout:
     """An adaptive timeout based on the response time of one group's leader, sampled one call at a time.
 

@@ -245,7 +245,7 @@ async def test_cancelled_watch_and_mirror_stop_polling(cluster: LocalCluster, db
         await asyncio.wait([task])
     await asyncio.sleep(0.2)
 
-    with patch.object(Replicas, "_ask") as ask:
+    with patch.object(Replicas, "read") as ask:
         await asyncio.sleep(12)
     assert (ask.call_count, db._polls._pending, sum(db._polls._open.values())) == (0, {}, 0)
 

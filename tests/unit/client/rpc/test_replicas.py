@@ -4,12 +4,25 @@ import asyncio
 from random import Random
 
 import pytest
+from msgspec.structs import replace
 
+from aegis_replication._base.options import ReadReplica
 from aegis_replication._client.client import Client
+from aegis_replication._client.rpc import exchange
 from aegis_replication._client.rpc.replicas import ANSWER_SECONDS
+from aegis_replication._core.consensus.cluster_settings import ClusterSettings
 from aegis_replication._core.protocol import wire
-from aegis_replication.errors import DeadlineExceeded, InvalidArgument, InvalidCommand, Unavailable
-from tests.support.fake_nodes import FakeCluster
+from aegis_replication.errors import (
+    DeadlineExceeded,
+    InvalidArgument,
+    InvalidCommand,
+    LimitExceeded,
+    Overloaded,
+    Refused,
+    Unavailable,
+)
+from aegis_replication.state_machine.coordination import Changes
+from tests.support.fake_nodes import Connection, FakeCluster
 from tests.support.virtual_time import run
 
 
@@ -180,6 +193,84 @@ def test_close_fails_pending_reads() -> None:
 
         with pytest.raises(Unavailable, match="closed"):
             await waiting
+
+    run(story())
+
+
+@pytest.mark.parametrize("replica", ["leader", "any"])
+def test_oversized_read_raises_limit_exceeded(replica: ReadReplica) -> None:
+    async def story() -> None:
+        key = bytes(wire.Hello("client", 1, 1).limits.request_bytes)
+
+        with pytest.raises(LimitExceeded):
+            await client_of(FakeCluster()).get(key, replica=replica)
+
+    run(story())
+
+
+@pytest.mark.parametrize("replica", ["leader", "any"])
+def test_query_unknown_to_an_old_node_advises_an_upgrade(replica: ReadReplica) -> None:
+    async def story() -> None:
+        cluster = FakeCluster()
+        cluster.before = lambda connection, request: (wire.INVALID, "key-value machine: Invalid value 19")
+
+        with pytest.raises(InvalidCommand, match="upgrade all nodes"):
+            await client_of(cluster).list(reverse=True, replica=replica)
+
+    run(story())
+
+
+def test_refusing_the_client_fails_pending_replica_reads() -> None:
+    """The route table refuses the client in this way when it finds the shards of another cluster."""
+
+    async def story() -> None:
+        cluster = FakeCluster()
+        cluster.before = lambda connection, request: None
+        db = client_of(cluster)
+        waiting = asyncio.create_task(db.get("k", replica="any"))
+        await asyncio.sleep(0.1)
+
+        db._exchange.refuse(lambda: Refused("another cluster"))
+
+        with pytest.raises(Refused, match="another cluster"):
+            await waiting
+        assert len(reads(cluster)) == 1
+
+    run(story())
+
+
+def test_replica_read_beyond_the_call_limit_raises_overloaded(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def story() -> None:
+        cluster = FakeCluster()
+        cluster.before = lambda connection, request: None
+        db = client_of(cluster)
+        waiting = asyncio.create_task(db.get("k", replica="any"))
+        await asyncio.sleep(0.1)
+        monkeypatch.setattr(exchange, "CALLS_MAX", 1)
+
+        with pytest.raises(Overloaded):
+            await db.get("k", replica="any")
+        waiting.cancel()
+
+    run(story())
+
+
+def test_settings_notice_on_a_poll_connection_changes_the_default_level() -> None:
+    async def story() -> None:
+        cluster = FakeCluster()
+        db = client_of(cluster)
+        await db.put("k", "v")
+
+        def notify(connection: Connection, request: wire.Request) -> tuple[int, None]:
+            if request.kind == wire.READ:
+                hello = replace(connection.hello, settings=ClusterSettings("all", version=2))
+                connection._deliver(wire.encode_reply(wire.SETTINGS_NOTICE, wire.OK, wire.encode_hello(hello)[5:])[4:])
+            return wire.OK, None
+
+        cluster.before = notify
+        await db._polls.poll(db._home, Changes(b"", None, 1), 1.0)
+
+        assert db._exchange.consistency_level == "all"
 
     run(story())
 
