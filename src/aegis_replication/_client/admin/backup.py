@@ -14,10 +14,10 @@ from aegis_replication._client.admin.file_work import in_thread
 from aegis_replication._client.admin.object_backup import ObjectBackup, fetch_objects
 from aegis_replication._client.arguments import seconds_of
 from aegis_replication._client.rpc.exchange import Exchange
+from aegis_replication._client.rpc.groups import Group
 from aegis_replication._client.rpc.router import Router
 from aegis_replication._client.rpc.routes import RouteTable
 from aegis_replication._core.protocol import wire
-from aegis_replication._core.protocol.admin import Members, encode_admin
 from aegis_replication.errors import UNDECODABLE, DeadlineExceeded, ProtocolError, StorageError
 from aegis_replication.log import EntryId
 from aegis_replication.storage.backup_file import BackupHead, BackupWriter, CorruptBackup
@@ -39,6 +39,7 @@ class BackupClient:
 
     timeout: float
     _exchange: Exchange
+    _home: Group
     _router: Router
     _routes: RouteTable
 
@@ -81,9 +82,7 @@ class BackupClient:
             left = await self._routes.fetch("make a backup", min(self.timeout, seconds))
             if self._routes.map is not None:
                 return await self._back_up_shards(file, deadline, on_progress)
-            found = self._router.new_call(wire.ADMIN, "make a backup", encode_admin(Members()), left)
-            self._router.send(found)
-            await found.future
+            await self._home.members(left, "make a backup")  # fails early if there is no leader
             objects = await self._fetch_objects(deadline)
             while True:
                 snapshot = _decode_made(await self._ask_leader("make a backup", b"", deadline))

@@ -253,7 +253,7 @@ class MembersClient:
         """Return the members after the change `done`. Raises no Retryable error, which would mean "no effect"."""
         try:
             return decode_members(await self._administer(Members(), deadline))
-        except Retryable as error:
+        except (Retryable, DeadlineExceeded) as error:
             raise DeadlineExceeded(f"{done}, but no leader has answered since ({error}): see `aegis status`") from None
 
     async def _wait_for_role(

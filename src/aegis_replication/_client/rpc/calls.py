@@ -11,7 +11,7 @@ from aegis_replication._client.rpc.links import Link
 from aegis_replication._client.rpc.session import Session
 from aegis_replication._client.rpc.timeouts import LeaderTimeout
 from aegis_replication._core.protocol import wire
-from aegis_replication._core.protocol.admin import refusal
+from aegis_replication._core.protocol.admin import Members, refusal
 from aegis_replication._core.protocol.management import Describe
 from aegis_replication.errors import (
     UNDECODABLE,
@@ -135,12 +135,12 @@ class Call:
             self.body = encode_command(self.session.id, self.sequence, self.session.floor, self.asked)
 
     @property
-    def is_changing(self) -> bool:
-        """Whether the call may have had an effect although no answer came."""
-        if self.kind == wire.ACCESS:
-            return self.asked is not LIST_USERS
+    def is_mutating(self) -> bool:
+        """Whether the request can change state, so that its outcome is unknown without a reply."""
+        if self.asked is LIST_USERS or isinstance(self.asked, Members | Describe):
+            return False
         if self.kind == wire.MANAGE:
-            return not (isinstance(self.asked, Describe) or getattr(self.asked, "is_dry_run", False))
+            return not getattr(self.asked, "is_dry_run", False)
         return wire.REQUESTS[self.kind].mutates and self.sender is not None
 
     @property
@@ -271,7 +271,7 @@ def backpressure_error(status: int, body: bytes) -> AegisError | None:
 
 def unanswered(call: Call, why: str) -> AegisError:
     """Return the error that ends a call without an answer: OutcomeUnknown unless it surely had no effect."""
-    if call.is_changing and (call.is_unsure or call.link is not None):
+    if call.is_mutating and (call.is_unsure or call.link is not None):
         return OutcomeUnknown(call.what, why)
     if call.link is not None:
         return DeadlineExceeded(f"{call.what}: {call.link.address} didn't respond: {why}")
@@ -287,7 +287,7 @@ UNLOGGED: Final = (wire.INVALID, wire.LIMIT_EXCEEDED, wire.UNAUTHENTICATED, wire
 
 def refused(call: Call, error: AegisError) -> AegisError:
     """Return the error for a refused call: `error`, or OutcomeUnknown if an earlier attempt may be applied."""
-    if call.is_changing and (call.is_unsure or call.link is not None):
+    if call.is_mutating and (call.is_unsure or call.link is not None):
         return OutcomeUnknown(call.what, str(error))
     return error
 

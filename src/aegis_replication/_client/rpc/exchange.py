@@ -227,7 +227,7 @@ class Exchange:
         recalled = [call for call in self.calls.values() if call.link is link and call.sender is sender]
         for call in recalled:
             call.link = None
-            if call.is_changing:
+            if call.is_mutating:
                 call.is_unsure = True
         return recalled
 

@@ -6,6 +6,7 @@ from functools import cached_property, partial
 from random import Random
 from typing import Any, Final
 
+from aegis_replication._base.ids import NodeId
 from aegis_replication._client.arguments import deadline_in, seconds_until
 from aegis_replication._client.rpc.calls import ShardSplit, describe
 from aegis_replication._client.rpc.exchange import Exchange
@@ -44,8 +45,8 @@ class Group:
         self.writer = Writer(exchange, locator, random)
         self._make_writer = partial(Writer, exchange, locator, random, self.writer.router)
         self.router = self.writer.router
-        self._read_replica = partial(replicas.read, locator)
-        self._voters = Voters(self._members, self._read_replica)
+        self._replicas = replicas
+        self._voters = Voters(self.members, self._read_at)
         # Of a shard: takes the place of `wait_shown` once the shard has split.
         self.wait_shown_in_parts: Callable[[str, float], Awaitable[None]]
 
@@ -102,7 +103,8 @@ class Group:
             reading = READINGS[level]
         if reading.staleness_ms is not None:
             self._exchange.check_usable()
-            return await self._read_replica(name or describe(query), encode_query(query), reading.staleness_ms, seconds)
+            what = name or describe(query)
+            return await self._replicas.read(self.locator, what, encode_query(query), reading.staleness_ms, seconds)
         call = self.router.new_call(wire.QUERY, name or query, encode_query(query), seconds)
         self.router.send(call)
         answer = await call.future
@@ -127,11 +129,16 @@ class Group:
             found += decode_result(GetMany, await self.ask(query, reading, seconds_until(deadline), name))
         return key_values(keys, found)
 
-    async def _members(self, *, timeout: float) -> MemberList:
+    async def members(self, seconds: float, name: str = "") -> MemberList:
         """Return the group's members as its leader sees them."""
-        call = self.router.new_call(wire.ADMIN, Members(), encode_admin(Members()), timeout)
+        call = self.router.new_call(wire.ADMIN, Members(), encode_admin(Members()), seconds)
+        call.name = name
         self.router.send(call)
         return decode_members(await call.future)
+
+    async def _read_at(self, node: NodeId, address: str, what: str, query: bytes, seconds: float) -> bytes:
+        """Run a linearizable query on the replica of `node`, and return the reply body."""
+        return await self._replicas.read(self.locator, what, query, 0, seconds, at=(node, address))
 
 
 def key_values(keys: Sequence[bytes], items: Sequence[Item | None]) -> list[KeyValue | None]:

@@ -75,10 +75,14 @@ def check_writing(consistency: str | None) -> None:
 class Voters:
     """Waits until every voter has applied the committed entries: the last step of the level "all"."""
 
-    __slots__ = ("_members", "_read")
+    __slots__ = ("_members", "_read_at")
 
-    def __init__(self, members: Callable[..., Awaitable[MemberList]], read: Callable[..., Awaitable[bytes]]) -> None:
-        self._members, self._read = members, read  # of one group; `read` as `Replicas.read`
+    def __init__(
+        self,
+        members: Callable[[float], Awaitable[MemberList]],
+        read_at: Callable[[NodeId, str, str, bytes, float], Awaitable[bytes]],
+    ) -> None:
+        self._members, self._read_at = members, read_at  # the methods of one Group
 
     async def wait_shown(self, what: str, query: bytes, deadline: float, *, is_read: bool) -> None:
         """Return when every voter has applied all that was acknowledged before this call.
@@ -91,7 +95,7 @@ class Voters:
         except AegisError as error:
             raise NotEverywhere(what, (), str(error), is_read=is_read) from None
         reads = {
-            node: asyncio.ensure_future(self._read(what, query, 0, seconds_until(deadline), at=(node, address)))
+            node: asyncio.ensure_future(self._read_at(node, address, what, query, seconds_until(deadline)))
             for node, address in voters.items()
         }
         try:
@@ -110,7 +114,7 @@ class Voters:
 
     async def _voters(self, timeout: float) -> dict[NodeId, str]:
         """Return where clients connect to each voter, as the leader says."""
-        members = await self._members(timeout=timeout)
+        members = await self._members(timeout)
         return {row.node: row.client_address for row in members.members if row.role in _VOTING_ROLES}
 
 

@@ -115,8 +115,8 @@ class Replicas:
     def __init__(self) -> None:
         self.asked: list[str] = []
 
-    async def read(self, what: str, query: bytes, staleness_ms: int, timeout: float, *, at: tuple[str, str]) -> bytes:
-        self.asked.append(at[1])
+    async def read(self, node: str, address: str, what: str, query: bytes, seconds: float) -> bytes:
+        self.asked.append(address)
         return b""
 
 
@@ -127,7 +127,7 @@ def member(node: str, role: str) -> MemberRow:
 async def test_level_all_asks_each_voter_once_and_no_learner() -> None:
     rows = (member("n1", "voter"), member("n2", "leaving"), member("n3", "learner"), member("n4", "joining"))
 
-    async def members(*, timeout: float) -> MemberList:
+    async def members(seconds: float) -> MemberList:
         return MemberList(1, "n1", 1, 5, True, "", rows)
 
     replicas = Replicas()

@@ -6,7 +6,7 @@ import pytest
 
 from aegis_replication._base.loop_thread import LoopThread
 from aegis_replication._core.protocol import wire
-from aegis_replication.errors import OutcomeUnknown
+from aegis_replication.errors import DeadlineExceeded, OutcomeUnknown
 from aegis_replication.state_machine.commands import BatchResult, KeyValue, Swap
 from tests.support.fake_nodes import FakeCluster
 from tests.support.virtual_time import run
@@ -102,5 +102,36 @@ def test_delayed_open_request_does_not_revive_an_expired_session():
         cluster.apply(cluster.requests[0][1])
 
         assert cluster.apply(cluster.requests[-1][1])[0] == wire.SESSION_EXPIRED
+
+    run(main())
+
+
+@pytest.mark.parametrize(
+    ("call", "error", "text"),
+    [
+        (lambda db, path: db.members(), DeadlineExceeded, "members"),
+        (lambda db, path: db.cluster_settings(), DeadlineExceeded, "members"),
+        (lambda db, path: db.backup(path), DeadlineExceeded, "make a backup"),
+        (lambda db, path: db.set_lease(True), OutcomeUnknown, "set lease"),
+    ],
+)
+def test_unanswered_admin_request_has_unknown_outcome_only_if_it_mutates(call, error, text, tmp_path):
+    async def main():
+        cluster = FakeCluster()
+        cluster.before = lambda connection, request: None
+
+        with pytest.raises(error, match=text):
+            await call(cluster.client(), tmp_path / "backup")
+
+    run(main())
+
+
+def test_timeout_after_a_leadership_transfer_reports_the_transfer():
+    async def main():
+        cluster, replies = FakeCluster(), iter([(wire.OK, None)])
+        cluster.before = lambda connection, request: next(replies, None)
+
+        with pytest.raises(DeadlineExceeded, match="leadership was transferred"):
+            await cluster.client().transfer_leader()
 
     run(main())
