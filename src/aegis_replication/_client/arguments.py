@@ -11,6 +11,7 @@ from aegis_replication._client.lazy_results import lazy_parts
 from aegis_replication._core.transactions.atomic_commit import TransactionState
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX, encoded_text, prefix_end, text_key
+from aegis_replication.state_machine.message import Message
 
 TIMEOUT_SECONDS: Final = 10.0
 LEADER: Final = "leader"
@@ -74,6 +75,13 @@ def deadline_in(seconds: float) -> float:
 def seconds_until(deadline: float) -> float:
     """Return the seconds until `deadline`, at least 1 ms so that a late request fails with its usual error."""
     return max(deadline - asyncio.get_running_loop().time(), 0.001)
+
+
+class Write(Protocol):
+    """A client's method for executing commands, as transactions and snapshots receive it."""
+
+    async def __call__(self, command: Message, consistency: str | None, timeout: float | None, *, name: str) -> Any:
+        """Execute a command, and return its result. `name` is used in errors."""
 
 
 class Attempt(Protocol):

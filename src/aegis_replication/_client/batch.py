@@ -1,7 +1,7 @@
 """Atomic write batches."""
 
 from collections.abc import Awaitable, Callable
-from typing import Self
+from typing import Protocol, Self, TypeAlias
 
 from aegis_replication._base.options import WriteLevel
 from aegis_replication._client.arguments import TIMEOUT_SECONDS, value_bytes, whole
@@ -19,6 +19,22 @@ from aegis_replication.state_machine.commands import (
     text_key,
 )
 
+_ApplyCounters: TypeAlias = Callable[[Batch, dict[int, int], WriteLevel | None, float | None], Awaitable[BatchResult]]
+
+
+class _ApplyBatch(Protocol):
+    """The signature of `Client.write_batch`."""
+
+    async def __call__(
+        self,
+        operations: list[Operation],
+        conditions: list[Condition],
+        *,
+        consistency: WriteLevel | None,
+        timeout: float | None,
+    ) -> BatchResult:
+        """Apply `operations` atomically if all `conditions` hold."""
+
 
 class WriteBatch:
     """A sequence of writes that is applied atomically and in order. Create one with `db.batch()`.
@@ -34,8 +50,8 @@ class WriteBatch:
 
     def __init__(
         self,
-        write: Callable[..., Awaitable[BatchResult]],
-        write_counters: Callable[..., Awaitable[BatchResult]] | None = None,
+        write: _ApplyBatch,
+        write_counters: _ApplyCounters | None = None,
         timeout: float = TIMEOUT_SECONDS,
     ) -> None:
         self._write, self._write_counters, self._timeout = write, write_counters, timeout

@@ -3,8 +3,7 @@
 import asyncio
 import sys
 import warnings
-from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import cached_property, partial
 from random import Random
@@ -15,8 +14,7 @@ import msgspec
 
 from aegis_replication._base.arguments import several
 from aegis_replication._base.forks import in_children, keep_inherited
-from aegis_replication._base.ids import DATA_GROUP, GroupId, NodeId
-from aegis_replication._base.loop_thread import page_items
+from aegis_replication._base.ids import GroupId, NodeId
 from aegis_replication._base.options import ObjectLevel, ReadLevel, ReadReplica, WriteLevel
 from aegis_replication._client.admin.backup import BackupClient
 from aegis_replication._client.admin.users import UsersClient
@@ -37,35 +35,25 @@ from aegis_replication._client.collections.codecs import Codec, T
 from aegis_replication._client.collections.collection import Collection
 from aegis_replication._client.collections.schema import Schema
 from aegis_replication._client.coordination.calls import CoordinationClient
-from aegis_replication._client.coordination.renewal import Renewals
 from aegis_replication._client.counters import write_counters
 from aegis_replication._client.guards import Guards, LeaseLike, ttl_ms_of
 from aegis_replication._client.instances import InstancesClient
 from aegis_replication._client.objects.signatures import Kind
-from aegis_replication._client.rpc.address_book import AddressBook
 from aegis_replication._client.rpc.calls import describe
 from aegis_replication._client.rpc.endpoints import parse_endpoints
-from aegis_replication._client.rpc.exchange import ASK_SECONDS, Exchange
-from aegis_replication._client.rpc.groups import Group
-from aegis_replication._client.rpc.identity import ClusterIdentity
-from aegis_replication._client.rpc.levels import QUORUM, READINGS, Reading, check_writing, reading_of
-from aegis_replication._client.rpc.links import Connector, Dialer
+from aegis_replication._client.rpc.exchange import ASK_SECONDS
+from aegis_replication._client.rpc.levels import QUORUM, READINGS, Reading, reading_of
+from aegis_replication._client.rpc.links import Dialer
 from aegis_replication._client.rpc.local_ports import CLIENT_HELLO
-from aegis_replication._client.rpc.locators import HomeLocator, ShardLocator
-from aegis_replication._client.rpc.polls import Polls
-from aegis_replication._client.rpc.replicas import Replicas
-from aegis_replication._client.rpc.routes import RouteTable
 from aegis_replication._client.rpc.statuses import NodeStatus as NodeStatus
 from aegis_replication._client.rpc.statuses import ask_statuses
 from aegis_replication._client.rpc.tokens import Login
+from aegis_replication._client.sharding.key_router import scan_range
 from aegis_replication._client.sharding.keyspace import ClusterKeyspace
-from aegis_replication._client.sharding.layouts import Layout
-from aegis_replication._client.sharding.shards import Shards
 from aegis_replication._client.sharding.snapshot import Snapshot
-from aegis_replication._client.sharding.topology import Topology
-from aegis_replication._client.spans import range_query, scan_pages
+from aegis_replication._client.spans import range_query
 from aegis_replication._client.transactions.decisions import Keys
-from aegis_replication._client.transactions.own_writes import RUNNING, note_write, running
+from aegis_replication._client.transactions.own_writes import running
 from aegis_replication._client.transactions.recovery import Recovery, RecoveryReport
 from aegis_replication._client.transactions.resources import Resource
 from aegis_replication._client.transactions.transaction import Found, Transaction
@@ -80,7 +68,7 @@ from aegis_replication._core.protocol.management import (
 )
 from aegis_replication._core.transactions.commands import parse_id
 from aegis_replication.errors import ConfigError, InvalidArgument
-from aegis_replication.shard.map import Shard, ShardMap
+from aegis_replication.shard.map import ShardMap
 from aegis_replication.state_machine.commands import (
     Batch,
     BatchResult,
@@ -98,10 +86,8 @@ from aegis_replication.state_machine.commands import (
     Operation,
     Page,
     Put,
-    Range,
     Swap,
     Take,
-    decode_result,
     text_key,
 )
 from aegis_replication.transport.client_connection import ClientConnection, OnLost, OnReplies, connect_tcp
@@ -113,8 +99,6 @@ if TYPE_CHECKING:
     from aegis_replication._client.objects.handle import ObjectHandle
 
 NamesAndTypes: TypeAlias = list[tuple[str, str]]
-
-_ONE_SHARD = ShardMap("range", [Shard(DATA_GROUP)])
 
 
 def connect(
@@ -215,25 +199,8 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         random: Random | None = None,
         on_close: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
-        self._random = random or Random()
-        self._login = login or Login()
-        self._connector = Connector(dialer, ClusterIdentity(), self._login.log_in)
+        super().__init__(dialer, endpoints, timeout, login or Login(), random or Random())
         self._on_close = on_close
-        self._assemble(AddressBook(endpoints))
-        super().__init__(self._router, timeout=timeout)
-
-    def _assemble(self, addresses: AddressBook) -> None:
-        """Create the parts that belong to one process: connections, sessions and routes."""
-        self._exchange = Exchange(self._connector, addresses)
-        self._replicas = Replicas(self._exchange, self._random)
-        self._polls = Polls(self._exchange, self._random)
-        self._renewals = Renewals()
-        self._contended_locks = deque(maxlen=64)
-        self._routes = RouteTable(self._exchange, self._random)
-        self._home = Group(self._exchange, self._replicas, HomeLocator(self._exchange), self._random)
-        self._router = self._home.router
-        self._is_routed = False  # whether a node has said which shards there are
-        self._shards: Shards | None = None  # None: the home group holds all keys
         in_children(self, Client._on_forked)
 
     def _on_forked(self) -> None:
@@ -328,17 +295,14 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         """
         names = [text_key(key) for key in several("keys", keys)]
         where = reading_of(consistency, replica, max_staleness)
-        if not names:
-            return []
-        seconds = await self._route("get many", timeout)
-        return await (self._shards or self._home).get_many(names, where, seconds)
+        return await self._get_many(names, where, timeout) if names else []
 
-    async def _get_named(
-        self, names: list[bytes], reading: Reading | None, timeout: float | None, *, name: str
+    async def _get_many(
+        self, names: list[bytes], reading: Reading | None, timeout: float | None, *, name: str = "get many"
     ) -> Found:
-        """Return what the keys `names` hold, for a transaction. `name` is used in errors."""
-        seconds = await self._route(name, timeout)
-        return await (self._shards or self._home).get_many(names, reading, seconds, name)
+        """Return the items of the keys `names`, in their order. `name` is used in errors."""
+        router, seconds = await self._route(name, timeout)
+        return await router.get_many(names, reading, seconds, name)
 
     async def delete(self, key: Text, *, consistency: WriteLevel | None = None, timeout: float | None = None) -> int:
         """Remove `key`, and return the version that it had; 0 if it was absent."""
@@ -427,10 +391,10 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         name = describe(command)
         return await write_counters(
             lambda batch, seconds: self._write(batch, consistency, seconds, name=name),
-            lambda keys, seconds: self._get_named(keys, READINGS[QUORUM], seconds, name=name),
+            lambda keys, seconds: self._get_many(keys, READINGS[QUORUM], seconds, name=name),
             command,
             ttls_ms,
-            self.timeout if timeout is None else seconds_of(timeout),
+            self._seconds(timeout),
         )
 
     # --- ranges ---
@@ -488,15 +452,9 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         """
         query = range_query(key_range(prefix, start, end), limit, reverse)
         where = reading_of(consistency, replica, max_staleness)
-        await self._route(query, timeout)
-        if self._shards is not None:
-            seconds = self.timeout if timeout is None else seconds_of(timeout)
-            async for items in self._shards.scan(query, where, seconds):
-                for item in page_items(items):
-                    yield item
-        else:
-            async for item in scan_pages(query, lambda each: self._read(each, where, timeout)):
-                yield item
+        router, _ = await self._route(query, timeout)
+        async for item in scan_range(router, query, where, self._seconds(timeout)):
+            yield item
 
     async def count(
         self,
@@ -555,8 +513,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         The view covers a range, given as in `list`, or by default all keys. Writers of that range wait for one commit
         while the view opens. `timeout` applies to opening and to each read.
         """
-        seconds = self.timeout if timeout is None else seconds_of(timeout)
-        return Snapshot(self._on_layout, self._write, key_range(prefix, start, end), seconds)
+        return Snapshot(self._on_layout, self._write, key_range(prefix, start, end), self._seconds(timeout))
 
     # --- typed values ---
 
@@ -623,7 +580,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         """
         seconds = None if timeout is None else seconds_of(timeout)
         return Transaction(
-            self._get_named,
+            self._get_many,
             self._write,
             timeout=seconds,
             random=self._random,
@@ -673,8 +630,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
 
     def _log_keys(self, timeout: float | None = None) -> Keys:
         """Return this client's access to the decision log of external resources."""
-        seconds = self.timeout if timeout is None else seconds_of(timeout)
-        return Keys(self._read, self._write, self._connector.identity, seconds)
+        return Keys(self._read, self._write, self._connector.identity, self._seconds(timeout))
 
     # --- objects ---
 
@@ -725,8 +681,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         """
         from aegis_replication._client.objects.transfers import export_objects
 
-        seconds = self.timeout if timeout is None else seconds_of(timeout)
-        return await export_objects(self._object_calls, consistency, node, seconds)
+        return await export_objects(self._object_calls, consistency, node, self._seconds(timeout))
 
     async def import_crdts(
         self,
@@ -743,8 +698,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         """
         from aegis_replication._client.objects.transfers import import_objects
 
-        seconds = self.timeout if timeout is None else seconds_of(timeout)
-        return await import_objects(self._object_calls, export, consistency, node, seconds)
+        return await import_objects(self._object_calls, export, consistency, node, self._seconds(timeout))
 
     async def _hand_over_objects(self, node: NodeId, deadline: float) -> None:
         """If `node` is a member that answers and has objects, wait until another one has all its changes."""
@@ -773,14 +727,14 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
 
         Any node answers, from its copy of the catalog, which may be slightly stale. No leader is needed.
         """
-        await self._routes.fetch("shard map", self.timeout if timeout is None else seconds_of(timeout))
+        await self._routes.fetch("shard map", self._seconds(timeout))
         return self._routes.map
 
     async def shard_of(self, key: Text, *, timeout: float | None = None) -> GroupId:
         """Return the id of the shard that holds `key` by this client's last map; 1 if the cluster isn't sharded."""
         name = text_key(key)
-        await self._route("shard map", timeout)
-        return DATA_GROUP if self._shards is None else self._shards.id_of(name)
+        router, _ = await self._route("shard map", timeout)
+        return router.layout.id_of(name)
 
     async def manage(self, request: ManagementRequest, *, timeout: float | None = None) -> ShardOverview:
         """Send the catalog's leader a request, such as `cluster.MoveReplica`, and return the shards and nodes.
@@ -808,8 +762,8 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         Each shard reports its oldest 1,000 of each kind. The result also lists the shards that timed out.
         """
         transaction = None if only is None else parse_id(only)
-        seconds = await self._route("list transactions", timeout)
-        return UnsettledTransactions() if self._shards is None else await self._shards.unsettled(transaction, seconds)
+        router, seconds = await self._route("list transactions", timeout)
+        return await router.unsettled(transaction, seconds)
 
     async def resolve_transaction(self, id: str, *, timeout: float | None = None) -> bool | None:
         """Resolve a transaction now, as leaders do after a second: complete it if committed, else abort it.
@@ -817,8 +771,8 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         Returns whether it committed, or None if it was already resolved. Its primary shard must have a leader.
         """
         transaction = parse_id(id)
-        seconds = await self._route("resolve transaction", timeout)
-        return None if self._shards is None else await self._shards.resolve(transaction, seconds)
+        router, seconds = await self._route("resolve transaction", timeout)
+        return await router.resolve(transaction, seconds)
 
     # --- the cluster ---
 
@@ -859,8 +813,8 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
     async def _close_on_own_loop(self) -> None:
         """Release the locks of the last transactions, close everything, and wait for the background tasks to end."""
         try:
-            if self._shards is not None:
-                await self._shards.close()
+            if self._key_router is not None:
+                await self._key_router.close()
         finally:
             self._exchange.close()
         await self._exchange.wait_closed()
@@ -886,62 +840,3 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         await self.close()
-
-    # --- internals ---
-
-    async def _route(self, asked: Any, timeout: float | None) -> float:
-        """Fetch the shard map if it isn't known yet, and return the seconds left for the call `asked`."""
-        seconds = self.timeout if timeout is None else seconds_of(timeout)
-        if not self._is_routed:
-            seconds = await self._routes.fetch(asked, seconds)
-            if self._shards is None and self._routes.map is not None:
-                self._shards = Shards(self._routes, self._make_group)
-            self._is_routed = True
-        return seconds
-
-    async def _topology(self, name: str, timeout: float | None = None) -> Topology:
-        """Return the access to each shard for the operation `name`."""
-        await self._route(name, timeout)
-        groups = self._home if self._shards is None else self._shards.layouts
-        return Topology(self._exchange, self._polls, groups, name, self.timeout if timeout is None else float(timeout))
-
-    async def _on_layout(
-        self, attempt: Callable[[Layout, float], Awaitable[Result]], timeout: float | None, name: str
-    ) -> Result:
-        """Return `attempt(layout, seconds)`, repeating it after a split. Without shards, the layout has one group."""
-        seconds = await self._route(name, timeout)
-        if self._shards is not None:
-            return await self._shards._retry_on_split(attempt, seconds)
-        return await attempt(Layout(_ONE_SHARD, {DATA_GROUP: self._home}), seconds)
-
-    def _make_group(self, shard: Shard) -> Group:
-        """Return the Group through which this client uses `shard`."""
-        return Group(self._exchange, self._replicas, ShardLocator(self._exchange, self._routes, shard), self._random)
-
-    def _write(
-        self, command: Command, consistency: str | None, timeout: float | None, *, name: str = ""
-    ) -> Coroutine[Any, Any, Any]:
-        """Return the coroutine that executes a command. `name` overrides its description in errors.
-
-        This is a plain function to save one coroutine on every write.
-        """
-        check_writing(consistency)
-        if not self._is_routed:
-            return self._write_first(command, consistency, timeout, name)
-        seconds = self.timeout if timeout is None else seconds_of(timeout)
-        if attempts := RUNNING.get():
-            seconds = note_write(attempts, self._write, command, seconds)
-        return (self._shards or self._home).write(command, consistency, seconds, name)
-
-    async def _write_first(self, command: Command, consistency: str | None, timeout: float | None, name: str) -> Any:
-        """Fetch the shard map, execute a command, and return its result."""
-        return await self._write(command, consistency, await self._route(name or command, timeout), name=name)
-
-    async def _read(self, query: Get | Range | Count, reading: Reading | None, timeout: float | None) -> Any:
-        """Run a key-value query, and return its result."""
-        seconds = self.timeout if timeout is None else seconds_of(timeout)
-        if not self._is_routed:
-            seconds = await self._route(query, seconds)
-        if self._shards is not None:
-            return await self._shards.read(query, reading, seconds)
-        return decode_result(type(query), await self._home.ask(query, reading, seconds))

@@ -1,17 +1,16 @@
 """The methods of Client that call replicated classes and their instances."""
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from typing import Any, Final, cast
 
 from aegis_replication._base.options import ReadLevel, ReadReplica, WriteLevel
-from aegis_replication._client.arguments import LEADER, Text, key_range, page_limit, seconds_of, seconds_until
+from aegis_replication._client.arguments import LEADER, Text, key_range, page_limit, seconds_until
+from aegis_replication._client.base import ClientBase
 from aegis_replication._client.machines import InstanceProxy, M, MachineProxy, class_name_of, class_of, marked
-from aegis_replication._client.rpc.exchange import Exchange
-from aegis_replication._client.rpc.groups import Group
 from aegis_replication._client.rpc.interruptions import unknown_if_interrupted
 from aegis_replication._client.rpc.levels import Reading, reading_of
-from aegis_replication._client.sharding.shards import Shards
+from aegis_replication._client.sharding.key_router import scan_range
 from aegis_replication.errors import InvalidCommand
 from aegis_replication.state_machine._instances.messages import (
     CallInstance,
@@ -21,20 +20,14 @@ from aegis_replication.state_machine._instances.messages import (
 )
 from aegis_replication.state_machine._user.api import COMMAND_KIND, QUERY_KIND, Method, StateMachine, call
 from aegis_replication.state_machine._user.signatures import AsyncProxy, MethodCall, R
-from aegis_replication.state_machine.commands import Page, Range, encode_query, text_key
+from aegis_replication.state_machine.commands import Range, encode_query, text_key
 
 _NO_KEY: Final = b""
 """The key of the instance that `machine`, `call` and `query` address in a cluster with `machines`."""
 
 
-class InstancesClient:
+class InstancesClient(ClientBase):
     """The methods of Client for replicated StateMachine classes."""
-
-    timeout: float
-    _deadline: Callable[[float | None], float]
-    _exchange: Exchange
-    _home: Group
-    _shards: Shards | None
 
     def instance(
         self,
@@ -81,19 +74,15 @@ class InstancesClient:
         """Iterate over the keys of the instances of `cls`, in bytewise order. The options are those of `scan`."""
         name, keys = class_name_of(cls), Range(*key_range(prefix, start, end), page_limit(limit))
         where = reading_of(consistency, replica, max_staleness)
-        await self._route(ListInstances(name), timeout)
-        if self._shards is not None:
-            seconds = self.timeout if timeout is None else seconds_of(timeout)
-            async for items in self._shards.scan(keys, where, seconds, partial(ListInstances, name)):
-                for item in items:
-                    yield item.key
-            return
-        cursor: bytes | None = keys.start
-        while cursor is not None:
-            page: Page = await self._read(ListInstances(name, cursor, keys.end, keys.limit), where, timeout)
-            for item in page.items:
-                yield item.key
-            cursor = page.cursor
+        router, _ = await self._route(ListInstances(name), timeout)
+        async for item in scan_range(
+            router,
+            keys,
+            where,
+            self._seconds(timeout),
+            lambda page: ListInstances(name, page.start, page.end, page.limit),
+        ):
+            yield item.key
 
     async def delete_instance(
         self, cls: type[StateMachine], key: Text, *, consistency: WriteLevel | None = None, timeout: float | None = None
@@ -150,12 +139,15 @@ class InstancesClient:
         found, arguments = marked(method, kind=kind), dict(kwargs)
         where = _pop_reading(arguments) if kind == QUERY_KIND else None
         asked = call(method, *args, **arguments)
-        deadline = self._deadline(await self._route(asked, timeout))
+        deadline = self._deadline(timeout)
+        await self._route(asked, timeout)
         links, home = self._exchange.links, self._home
         if not links.has_instances:
             try:
                 if kind == QUERY_KIND:
-                    return await _send(found, asked, deadline, lambda each, left: home.ask(each, where, left))
+                    return await _send(
+                        found, asked, deadline, lambda each, left: home.read(each, where, left, is_raw=True)
+                    )
                 with unknown_if_interrupted(found.name):
                     return await _send(found, asked, deadline, lambda each, left: home.writer.write(each, left).future)
             except InvalidCommand:
@@ -190,22 +182,6 @@ class InstancesClient:
             self._deadline(timeout),
             lambda each, left: self._read(QueryInstance(name, key, encode_query(each)), where, left),
         )
-
-    # --- implemented by Client ---
-
-    async def _route(self, asked: Any, timeout: float | None) -> float:
-        """Fetch the shard map if it isn't known yet, and return the seconds left for the call `asked`."""
-        raise NotImplementedError
-
-    def _write(
-        self, command: Any, consistency: str | None, timeout: float | None, *, name: str = ""
-    ) -> Coroutine[Any, Any, Any]:
-        """Return the coroutine that executes a command."""
-        raise NotImplementedError
-
-    async def _read(self, query: Any, reading: Reading | None, timeout: float | None) -> Any:
-        """Run a query, and return its result."""
-        raise NotImplementedError
 
 
 async def _send(method: Method, asked: Any, deadline: float, send: Callable[[Any, float], Awaitable[bytes]]) -> Any:

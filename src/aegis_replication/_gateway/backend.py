@@ -84,12 +84,12 @@ class Backend:
 
     async def read(self, query: Message, *, is_serializable: bool = False) -> Any:
         """Return the result of a linearizable query. A serializable query falls back to any replica."""
-        ask, decode, seconds = self.client._home.ask, type(query).decode_result, self.client.timeout
+        read, seconds = self.client._home.read, self.client.timeout
         if not is_serializable:
-            return decode(await ask(query, READINGS[QUORUM], seconds))
+            return await read(query, READINGS[QUORUM], seconds)
         with suppress(Unavailable, DeadlineExceeded):
-            return decode(await ask(query, READINGS[QUORUM], _LEADER_SECONDS))
-        return decode(await ask(query, READINGS[ONE], seconds))
+            return await read(query, READINGS[QUORUM], _LEADER_SECONDS)
+        return await read(query, READINGS[ONE], seconds)
 
     async def poll(self, query: Changes) -> ChangePage:
         """Return the next changes from a replica that is in contact with the leader."""

@@ -13,10 +13,7 @@ from aegis_replication._base.ids import DATA_GROUP
 from aegis_replication._client.admin.file_work import in_thread
 from aegis_replication._client.admin.object_backup import ObjectBackup, fetch_objects
 from aegis_replication._client.arguments import seconds_of
-from aegis_replication._client.rpc.exchange import Exchange
-from aegis_replication._client.rpc.groups import Group
-from aegis_replication._client.rpc.router import Router
-from aegis_replication._client.rpc.routes import RouteTable
+from aegis_replication._client.base import ClientBase
 from aegis_replication._core.protocol import wire
 from aegis_replication.errors import UNDECODABLE, DeadlineExceeded, ProtocolError, StorageError
 from aegis_replication.log import EntryId
@@ -34,14 +31,8 @@ _MADE: "msgspec.msgpack.Decoder[tuple[int, int]]" = msgspec.msgpack.Decoder(tupl
 _CHUNK: "msgspec.msgpack.Decoder[tuple[int, bytes, str, str]]" = msgspec.msgpack.Decoder(tuple[int, bytes, str, str])
 
 
-class BackupClient:
+class BackupClient(ClientBase):
     """The backup method of Client."""
-
-    timeout: float
-    _exchange: Exchange
-    _home: Group
-    _router: Router
-    _routes: RouteTable
 
     async def backup(
         self,
@@ -152,8 +143,8 @@ class BackupClient:
         left = deadline - asyncio.get_running_loop().time()
         if left <= 0:
             raise DeadlineExceeded(_TIMED_OUT)
-        call = self._router.new_call(wire.BACKUP, what, body, left)
-        self._router.send(call)
+        call = self._home.router.new_call(wire.BACKUP, what, body, left)
+        self._home.router.send(call)
         return await call.future
 
 

@@ -6,8 +6,8 @@ from collections.abc import Callable
 from typing import Final, TypeAlias
 
 from aegis_replication._base.ids import NodeId, node_id
-from aegis_replication._client.arguments import TIMEOUT_SECONDS, deadline_in, seconds_of, seconds_until
-from aegis_replication._client.rpc.router import Router
+from aegis_replication._client.arguments import seconds_until
+from aegis_replication._client.base import ClientBase
 from aegis_replication._core.consensus.changes import (
     AddLearner,
     Demote,
@@ -57,7 +57,7 @@ _UNKNOWN_REQUEST: Final = re.compile(r"not a request about \w+: Invalid value ('
 """The reply of a node whose release predates an ADMIN or MANAGE request."""
 
 
-class MembersClient:
+class MembersClient(ClientBase):
     """The membership methods of Client: list, add, remove and replace nodes.
 
     In a sharded cluster the members, their roles and the leader are those of the catalog's group.
@@ -70,12 +70,6 @@ class MembersClient:
     * `OutcomeUnknown`, `DeadlineExceeded`: the change has started and may still complete.
     * `Refused`: the node was added, but the leader rejects its connection. The message says why.
     """
-
-    timeout: float
-    _router: Router
-
-    def __init__(self, router: Router, *, timeout: float = TIMEOUT_SECONDS) -> None:
-        self._router, self.timeout = router, seconds_of(timeout)
 
     async def members(self, *, timeout: float | None = None) -> MemberList:
         """Return the members as the leader sees them: their roles, addresses and replication progress.
@@ -216,10 +210,6 @@ class MembersClient:
 
     # --- internals ---
 
-    def _deadline(self, timeout: float | None) -> float:
-        """Return the deadline, in event loop time, of a call that starts now."""
-        return deadline_in(self.timeout if timeout is None else seconds_of(timeout))
-
     async def _hand_over_objects(self, node: NodeId, deadline: float) -> None:
         """Preserve the CRDT updates of a node before its removal. `Client` overrides this hook."""
 
@@ -236,8 +226,8 @@ class MembersClient:
         """Send the leader a request and return the reply body. Retries while another change is pending."""
         loop = asyncio.get_running_loop()
         while True:
-            call = self._router.new_call(kind, request, body, seconds_until(deadline))
-            self._router.send(call)
+            call = self._home.router.new_call(kind, request, body, seconds_until(deadline))
+            self._home.router.send(call)
             try:
                 return await call.future
             except InvalidArgument as error:

@@ -8,8 +8,7 @@ import msgspec
 from aegis_replication._client.admin.members import MembersClient
 from aegis_replication._client.arguments import Text
 from aegis_replication._client.rpc.calls import LIST_USERS
-from aegis_replication._client.rpc.exchange import Exchange
-from aegis_replication._client.rpc.tokens import Login, new_token
+from aegis_replication._client.rpc.tokens import new_token
 from aegis_replication._core.auth import rules
 from aegis_replication._core.auth.rules import Level, Role, User
 from aegis_replication._core.protocol import wire
@@ -29,9 +28,6 @@ class UsersClient(MembersClient):
     * `PermissionDenied`: this client's user is no admin.
     * `ChangePending`, `OutcomeUnknown`: as for changes of members.
     """
-
-    _login: Login
-    _exchange: Exchange
 
     async def users(self, *, timeout: float | None = None) -> tuple[User, ...]:
         """Return all users with their roles and the ids of their tokens, ordered by name."""

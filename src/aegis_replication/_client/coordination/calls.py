@@ -1,12 +1,12 @@
 """The client's calls for watches, expiry, leases, locks and elections."""
 
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from aegis_replication._base.options import WriteLevel
 from aegis_replication._client.arguments import Text, key_range, seconds_of, whole
+from aegis_replication._client.base import ClientBase
 from aegis_replication._client.coordination.election import Election
 from aegis_replication._client.coordination.lease import Lease
 from aegis_replication._client.coordination.lease_requests import time_to_live
@@ -15,8 +15,8 @@ from aegis_replication._client.coordination.mirror import Mirror
 from aegis_replication._client.coordination.renewal import Renewals
 from aegis_replication._client.coordination.watch import Watch
 from aegis_replication._client.guards import ttl_ms_of
+from aegis_replication._client.rpc.address_book import AddressBook
 from aegis_replication._client.rpc.levels import QUORUM, READINGS
-from aegis_replication._client.sharding.topology import Topology
 from aegis_replication._core.coordination.client.cursors import decode_cursor
 from aegis_replication._core.coordination.client.recipes import Recipe
 from aegis_replication.errors import InvalidArgument
@@ -27,15 +27,14 @@ TTL_SECONDS: Final = 10.0
 ROOT: Final = "locks"
 
 
-class CoordinationClient:
+class CoordinationClient(ClientBase):
     """The part of Client that watches keys, lets them expire, and holds locks."""
 
-    _renewals: Renewals
-    _contended_locks: deque[bytes]
-    _deadline: Callable[[float | None], float]
-    _topology: Callable[..., Awaitable[Topology]]
-    _read: Callable[..., Awaitable[Any]]
-    _write: Callable[..., Coroutine[Any, Any, Any]]
+    def _assemble(self, addresses: AddressBook) -> None:
+        """Also create the lease renewals and the record of contended locks, which belong to one process."""
+        super()._assemble(addresses)
+        self._renewals = Renewals()
+        self._contended_locks = deque[bytes](maxlen=64)
 
     def watch(
         self,

@@ -1,7 +1,7 @@
 """ObjectHandle, the client's proxy for a replicated CRDT object."""
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
 from copy import copy
 from functools import partial
 from typing import Any, Literal, Protocol, TypeVar, cast, overload
@@ -145,7 +145,7 @@ class ObjectHandle(ObjectMethods[K_co]):
                 if (value := unpack(shown.result)) != unpack(before.result):
                     yield value
 
-    def _method(self, method: str) -> Callable[..., Coroutine[Any, Any, Any]]:
+    def _method(self, method: str) -> Callable[..., Awaitable[Any]]:
         """Return the call of a method of the object's type. Raises AttributeError if the type has no such method."""
         if methods.is_query(self._kind, method):
             return partial(self._query, method)

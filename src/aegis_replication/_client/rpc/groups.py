@@ -20,15 +20,14 @@ from aegis_replication._core.protocol.admin import MemberList, Members, decode_m
 from aegis_replication.state_machine.commands import (
     KEYS_PER_REPLY_MAX,
     BatchResult,
-    Command,
     GetMany,
     Item,
     KeyValue,
     Stats,
     Swap,
-    decode_result,
     encode_query,
 )
+from aegis_replication.state_machine.message import Message
 
 _CONDITIONAL: Final = (Swap, BatchResult)  # results that are false if nothing was written
 _STATS: Final = encode_query(Stats())  # the shortest query about keys and values
@@ -76,25 +75,28 @@ class Group:
         except ShardSplit:
             await self.wait_shown_in_parts(name, deadline)
 
-    async def write(self, command: Command, consistency: str | None, seconds: float, name: str = "") -> Any:
+    async def write(self, command: Message, consistency: str | None, seconds: float, name: str = "") -> Any:
         """Send a command and return its result. At the level "all", wait until every voter has applied it.
 
         A write whose condition has failed doesn't wait, because NotEverywhere would report it as committed.
         """
         call = self.writer.write(command, seconds, name)
         try:
-            result = decode_result(type(command), await call.future)
-            if (consistency or self._exchange.consistency_level) == ALL and (
-                result or type(result) not in _CONDITIONAL
-            ):
+            result = type(command).decode_result(await call.future)
+            if self.is_level_all(consistency) and (result or type(result) not in _CONDITIONAL):
                 await self.wait_shown(call.what, call.deadline)
         except asyncio.CancelledError:
             report_interrupted(partial(self.writer.abandon, call))
             raise
         return result
 
-    async def ask(self, query: Any, reading: Reading | None, seconds: float, name: str = "") -> bytes:
-        """Run a query with the options `reading` (None: the cluster's default), and return the reply body."""
+    async def read(
+        self, query: Any, reading: Reading | None, seconds: float, name: str = "", *, is_raw: bool = False
+    ) -> Any:
+        """Run a query with the options `reading` (None: the cluster's default), and return its result.
+
+        With `is_raw`, the result is the undecoded reply body, and the query need not be a Message.
+        """
         if reading is None:
             if not (level := self._exchange.consistency_level):
                 deadline = deadline_in(seconds)
@@ -104,13 +106,14 @@ class Group:
         if reading.staleness_ms is not None:
             self._exchange.check_usable()
             what = name or describe(query)
-            return await self._replicas.read(self.locator, what, encode_query(query), reading.staleness_ms, seconds)
-        call = self.router.new_call(wire.QUERY, name or query, encode_query(query), seconds)
-        self.router.send(call)
-        answer = await call.future
-        if reading.is_everywhere:
-            await self._voters.wait_shown(call.what, call.body, call.deadline, is_read=True)
-        return answer
+            body = await self._replicas.read(self.locator, what, encode_query(query), reading.staleness_ms, seconds)
+        else:
+            call = self.router.new_call(wire.QUERY, name or query, encode_query(query), seconds)
+            self.router.send(call)
+            body = await call.future
+            if reading.is_everywhere:
+                await self._voters.wait_shown(call.what, call.body, call.deadline, is_read=True)
+        return body if is_raw else query.decode_result(body)
 
     def send_query(self, query: Any, seconds: float, name: str = "") -> "asyncio.Future[bytes]":
         """Send a linearizable query to the leader, and return the future of the reply body."""
@@ -126,7 +129,7 @@ class Group:
         deadline = deadline_in(seconds)
         while len(found) < len(keys):
             query = GetMany(tuple(keys[len(found) : len(found) + KEYS_PER_REPLY_MAX]))
-            found += decode_result(GetMany, await self.ask(query, reading, seconds_until(deadline), name))
+            found += await self.read(query, reading, seconds_until(deadline), name)
         return key_values(keys, found)
 
     async def members(self, seconds: float, name: str = "") -> MemberList:

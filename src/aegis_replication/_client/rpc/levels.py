@@ -64,9 +64,9 @@ def reading_of(consistency: str | None, replica: str, max_staleness: float | Non
     return Reading(int(seconds * 1000.0))
 
 
-def check_writing(consistency: str | None) -> None:
-    """Raise LevelNotSupported unless writes can have this level; None stands for the cluster's default."""
-    if consistency not in (None, QUORUM, LINEARIZABLE, ALL):
+def check_write_level(consistency: str) -> None:
+    """Raise LevelNotSupported unless writes can have this level."""
+    if consistency not in (QUORUM, LINEARIZABLE, ALL):
         raise LevelNotSupported(
             f"consistency = {consistency!r}: writes have the levels 'quorum' and 'all'; every write needs a majority"
         )

@@ -2,35 +2,29 @@
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from functools import partial
 from typing import Any, Final
 
 from msgspec.structs import astuple
 
 from aegis_replication._base.ids import GroupId
-from aegis_replication._client.arguments import seconds_until
+from aegis_replication._client.arguments import Result, seconds_until
 from aegis_replication._client.rpc.calls import describe
 from aegis_replication._client.rpc.groups import Group
+from aegis_replication._client.rpc.levels import QUORUM, READINGS, Reading
+from aegis_replication._client.rpc.links import ignore_error
 from aegis_replication._client.rpc.routes import RouteTable
 from aegis_replication._client.sharding.merging import Merge
-from aegis_replication.errors import (
-    AegisError,
-    Conflict,
-    InvalidCommand,
-    NotEverywhere,
-    Unavailable,
-)
+from aegis_replication.errors import AegisError, Conflict, InvalidCommand, NotEverywhere, Unavailable
 from aegis_replication.partition.slots import hash_tag
 from aegis_replication.shard.map import Shard, ShardMap
 from aegis_replication.state_machine.commands import (
     Condition,
     DeleteRange,
     Guard,
-    Increment,
     Operation,
     Priority,
-    Put,
     Range,
     ReverseRange,
     prefix_end,
@@ -74,8 +68,6 @@ class Layout:
 
     def ids_of_piece(self, piece: Condition | Operation) -> list[GroupId]:
         """Return the shards that a condition or operation of a batch is about. Raises InvalidCommand."""
-        if type(piece) is Condition or type(piece) is Put or type(piece) is Increment:
-            return [self.map.shard_for_key(piece.key).id]
         if isinstance(piece, Guard) and piece.shard:  # without a shard, a guard is routed by its keys
             return [self._id_of_guard(piece)]
         if not isinstance(piece, _PIECES):
@@ -127,6 +119,25 @@ class Layout:
         shards, is_ordered = self.ids_of_range(query.start, query.end), self.map.strategy == "range"
         return Merge(shards, query.start, query.end, is_ordered=is_ordered, reverse=type(query) is ReverseRange)
 
+    async def read_each(
+        self, queries: Mapping[GroupId, Message], reading: Reading | None, deadline: float, name: str = ""
+    ) -> dict[GroupId, Any]:
+        """Send each shard its query concurrently, and return the results by shard."""
+        groups, seconds = self.groups, seconds_until(deadline)
+        if reading != READINGS[QUORUM]:
+            reads = {shard: groups[shard].read(query, reading, seconds, name) for shard, query in queries.items()}
+            return await gather_by_shard(reads)
+        replies: dict[GroupId, asyncio.Future[bytes]] = {}  # each read is a single request, which needs no task
+        try:
+            for shard, query in queries.items():
+                replies[shard] = groups[shard].send_query(query, seconds, name)
+            return {shard: type(queries[shard]).decode_result(await reply) for shard, reply in replies.items()}
+        except BaseException:
+            for reply in replies.values():
+                reply.cancel()
+                ignore_error(reply)
+            raise
+
 
 class Layouts:
     """Tracks a client's newest Layout. A call either completes with its initial layout or restarts."""
@@ -151,13 +162,13 @@ class Layouts:
             layout = self._layout = Layout(shards, dict(self.groups))
         return layout
 
-    async def after_split(self, shard: GroupId, generation: int, name: str, deadline: float) -> Layout:
-        """Return a layout in which `shard` is past `generation`. Raises Unavailable, for the call `name`, if late."""
+    async def after_split(self, shard: Shard, name: str, deadline: float) -> Layout:
+        """Return a layout in which `shard` has split. Raises Unavailable, naming the call `name`, at `deadline`."""
         pause = 0.0
-        while (layout := self.newest()).map[shard].generation <= generation:
+        while (layout := self.newest()).map[shard.id].generation <= shard.generation:
             if seconds_until(deadline) <= max(pause, _PAUSE_SECONDS):
                 raise Unavailable(
-                    f"{name}: timed out; shard {shard} has split, and the catalog hasn't recorded the split yet"
+                    f"{name}: timed out; shard {shard.id} has split, and the catalog hasn't recorded the split yet"
                 )
             await asyncio.sleep(pause)
             await self._routes.fetch(name, seconds_until(deadline))
@@ -167,11 +178,21 @@ class Layouts:
     async def _wait_shown_in_parts(self, shard: Shard, name: str, deadline: float) -> None:
         """Do what `Group.wait_shown` does in each of the shards into which `shard` has split."""
         try:
-            layout = await self.after_split(shard.id, shard.generation, name, deadline)
+            layout = await self.after_split(shard, name, deadline)
         except AegisError as error:
             raise NotEverywhere(name, (), str(error)) from None
         for part in layout.map.shards_within(shard):
             await layout.groups[part.id].wait_shown(name, deadline)
+
+
+async def gather_by_shard(calls: Mapping[GroupId, Coroutine[Any, Any, Result]]) -> dict[GroupId, Result]:
+    """Run a call for each shard at once, and return their results. The first error cancels the other calls."""
+    tasks = [asyncio.create_task(call) for call in calls.values()]
+    try:
+        return dict(zip(calls, await asyncio.gather(*tasks), strict=True))
+    finally:
+        for task in tasks:
+            task.cancel()
 
 
 def _is_one_key(start: object, end: object) -> bool:

@@ -1,8 +1,8 @@
-"""Route calls to the shards of a cluster, and combine their results."""
+"""The KeyRouter of a sharded cluster, which routes calls to shards and combines their results."""
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import nullcontext
 from functools import partial
 from typing import Any, Final
@@ -10,35 +10,28 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from aegis_replication._base.ids import GroupId
-from aegis_replication._client.arguments import Result, deadline_in, seconds_until
+from aegis_replication._client.arguments import deadline_in, seconds_until
 from aegis_replication._client.rpc.calls import ShardSplit
 from aegis_replication._client.rpc.groups import Group, key_values
 from aegis_replication._client.rpc.interruptions import unknown_if_interrupted
 from aegis_replication._client.rpc.levels import QUORUM, READINGS, Reading
-from aegis_replication._client.rpc.links import ignore_error
 from aegis_replication._client.rpc.routes import RouteTable
 from aegis_replication._client.rpc.timeouts import PAUSE_MAX_SECONDS
-from aegis_replication._client.sharding.layouts import Layout, Layouts
-from aegis_replication._client.spans import cursor_after, resumed
+from aegis_replication._client.sharding.key_router import KeyQuery, retry_on_split
+from aegis_replication._client.sharding.layouts import Layout, Layouts, gather_by_shard
 from aegis_replication._client.transactions.commits import Commits, KeyReserved
 from aegis_replication._client.transactions.tickets import Ticket
 from aegis_replication._client.transactions.transaction import COMMIT
 from aegis_replication._client.transactions.unresolved import UnsettledTransactions, find_unsettled
 from aegis_replication._core.transactions.commands import TransactionId, primary_of
 from aegis_replication._core.transactions.coordinator import Part, divide
-from aegis_replication.errors import (
-    AegisError,
-    NotEverywhere,
-    OutcomeUnknown,
-    Unavailable,
-)
+from aegis_replication.errors import AegisError, NotEverywhere, OutcomeUnknown, Unavailable
 from aegis_replication.shard.map import Shard
 from aegis_replication.state_machine._instances.messages import QueryInstance
 from aegis_replication.state_machine.commands import (
     KEYS_PER_REPLY_MAX,
     Batch,
     BatchResult,
-    Command,
     Count,
     DeleteRange,
     Get,
@@ -47,19 +40,14 @@ from aegis_replication.state_machine.commands import (
     Keys,
     KeyValue,
     Page,
-    Query,
-    Range,
-    decode_result,
 )
+from aegis_replication.state_machine.message import Message
 
 _ALL_TOKENS: Final = Shard(0)
 
 
-class Shards:
-    """A client's access to the shards. A result from several shards is not a consistent snapshot.
-
-    An attempt that raises ShardSplit had no effect, and is made again with a newer layout.
-    """
+class ShardedRouter:
+    """The KeyRouter of a sharded cluster. A result from several shards is not a consistent snapshot."""
 
     __slots__ = ("_commits", "_layouts")
 
@@ -68,85 +56,45 @@ class Shards:
         self._commits = Commits(self._layouts.groups)
 
     @property
-    def layouts(self) -> Layouts:
-        """The client's view of the shard map."""
-        return self._layouts
+    def layout(self) -> Layout:
+        """The newest known layout."""
+        return self._layouts.newest()
 
-    def id_of(self, key: bytes) -> GroupId:
-        """Return the id of the shard that holds `key`."""
-        return self._layouts.newest().id_of(key)
-
-    async def _retry_on_split(self, attempt: Callable[[Layout, float], Awaitable[Result]], seconds: float) -> Result:
-        """Return the result of the first attempt that meets no split. Each gets a layout and the seconds left."""
-        layout, deadline = self._layouts.newest(), deadline_in(seconds)
-        while True:
-            try:
-                return await attempt(layout, seconds)
-            except ShardSplit as split:
-                layout = await self._after(split, layout, deadline)
-            seconds = seconds_until(deadline)
-
-    async def _after(self, split: ShardSplit, layout: Layout, deadline: float) -> Layout:
-        """Return a layout with the split that a call by `layout` has met."""
-        return await self._layouts.after_split(split.shard, layout.map[split.shard].generation, split.what, deadline)
+    async def after_split(self, shard: Shard, name: str, deadline: float) -> Layout:
+        """Return a layout in which `shard` has split. Raises Unavailable at `deadline`."""
+        return await self._layouts.after_split(shard, name, deadline)
 
     # --- reads ---
+
+    async def read(self, query: KeyQuery, reading: Reading | None, seconds: float) -> Any:
+        """Run a query in the shards of its keys, and return the merged result."""
+        return await retry_on_split(self, partial(_read, query, reading), seconds)
 
     async def get_many(
         self, keys: list[bytes], reading: Reading | None, seconds: float, name: str = ""
     ) -> list[KeyValue | None]:
-        """Return what `keys` hold, in their order."""
-        return await self._retry_on_split(partial(read_keys, keys, reading, name), seconds)
-
-    def read(self, query: Get | Range | Count, reading: Reading | None, seconds: float) -> Coroutine[Any, Any, Any]:
-        """Return the coroutine that reads a key, the first page of a range, or the number of its keys."""
-        return self._retry_on_split(partial(_read, query, reading), seconds)
-
-    async def scan(
-        self, query: Range, reading: Reading | None, seconds: float, make_query: Callable[..., Any] | None = None
-    ) -> AsyncIterator[list[KeyValue]]:
-        """Yield a whole range in parts of about `query.limit` items, each within `seconds`.
-
-        `make_query(start, end, limit)` returns the query to send instead of each Range. Its result must be a Page.
-        """
-        layout = self._layouts.newest()
-        merge = layout.merge_for(query)
-        while not merge.is_done:
-            deadline = deadline_in(seconds)
-            queries = merge.requests(query.limit)
-            if make_query is not None:
-                queries = {shard: make_query(each.start, each.end, each.limit) for shard, each in queries.items()}
-            try:
-                items = merge.add(await _ask_each(layout, queries, reading, deadline))
-            except ShardSplit as split:
-                layout = await self._after(split, layout, deadline)
-                merge = layout.merge_for(query)
-            else:
-                query = resumed(query, cursor_after(query, items[-1].key)) if items else query
-                yield items
+        """Return the items of `keys`, in their order."""
+        return await retry_on_split(self, partial(read_keys, keys, reading, name), seconds)
 
     # --- writes ---
 
-    def write(self, command: Command, consistency: str | None, seconds: float, name: str) -> Coroutine[Any, Any, Any]:
-        """Return the coroutine that executes `command`."""
-        if isinstance(command, DeleteRange):
-            return self._retry_on_split(partial(self._delete_range, command, _ALL_TOKENS, consistency), seconds)
-        if isinstance(command, Batch):
-            return self._retry_on_split(partial(self._write_batch, command, consistency, name), seconds)
-        return self._retry_on_split(
-            lambda layout, left: layout.groups[layout.owner_of(command)].write(command, consistency, left, name),
-            seconds,
-        )
+    async def write(self, command: Message, consistency: str | None, seconds: float, name: str = "") -> Any:
+        """Execute a command in the shards of its keys, and return its result."""
+        return await retry_on_split(self, partial(self._write, command, consistency, name), seconds)
 
-    def _write_batch(
-        self, batch: Batch, consistency: str | None, name: str, layout: Layout, seconds: float
-    ) -> Coroutine[Any, Any, Any]:
-        """Return the coroutine that executes a batch: as one command in one shard, else by two-phase commit."""
-        batch.check_length()
-        parts = divide(batch, layout.ids_of_piece)
-        if len(parts) > 1:
-            return self._commit(batch, parts, consistency, name or "batch", layout, deadline_in(seconds))
-        return layout.groups[next(iter(parts or layout.groups))].write(batch, consistency, seconds, name)
+    async def _write(self, command: Message, consistency: str | None, name: str, layout: Layout, seconds: float) -> Any:
+        """Execute a command in the shards of `layout`. A batch that spans shards needs two-phase commit."""
+        if isinstance(command, DeleteRange):
+            return await self._delete_range(command, _ALL_TOKENS, consistency, layout, seconds)
+        if isinstance(command, Batch):
+            command.check_length()
+            parts = divide(command, layout.ids_of_piece)
+            if len(parts) > 1:
+                return await self._commit(command, parts, consistency, name or "batch", layout, deadline_in(seconds))
+            shard = next(iter(parts or layout.groups))
+        else:
+            shard = layout.owner_of(command)
+        return await layout.groups[shard].write(command, consistency, seconds, name)
 
     async def _commit(
         self,
@@ -205,9 +153,9 @@ class Shards:
         try:
             return int(await layout.groups[shard].write(command, consistency, seconds_until(deadline)))
         except ShardSplit as split:
-            await self._after(split, layout, deadline)
+            await self.after_split(layout.map[shard], split.what, deadline)
         again = partial(self._delete_range, command, layout.map[shard], consistency)
-        return await self._retry_on_split(again, seconds_until(deadline))
+        return await retry_on_split(self, again, seconds_until(deadline))
 
     async def _delete(
         self, layout: Layout, parts: Mapping[GroupId, DeleteRange], consistency: str | None, deadline: float
@@ -227,7 +175,7 @@ class Shards:
                 return 0
 
         with unknown_if_interrupted("delete range") if len(parts) > 1 else nullcontext():
-            removed = sum((await _gather({shard: delete(shard) for shard in parts})).values())
+            removed = sum((await gather_by_shard({shard: delete(shard) for shard in parts})).values())
         if not errors:
             return removed
         failed = [error for error in errors if not isinstance(error, NotEverywhere)]
@@ -242,7 +190,7 @@ class Shards:
 
     async def unsettled(self, only: TransactionId | None, seconds: float) -> UnsettledTransactions:
         """Return the unsettled transactions of all shards, or `only` one."""
-        return await self._retry_on_split(lambda layout, left: find_unsettled(layout.groups, only, left), seconds)
+        return await retry_on_split(self, lambda layout, left: find_unsettled(layout.groups, only, left), seconds)
 
     async def resolve(self, transaction: TransactionId, seconds: float) -> bool | None:
         """Resolve a transaction now, and return whether it committed; None if it was already resolved."""
@@ -276,52 +224,32 @@ async def read_keys(
     found: dict[GroupId, list[KeyValue | None]] = {}
     unread: dict[GroupId, list[bytes]] = {}
     deadline = deadline_in(seconds)
-    for shard, items in (await _ask_each(layout, queries, reading, deadline, name)).items():
+    for shard, items in (await layout.read_each(queries, reading, deadline, name)).items():
         found[shard] = key_values(parts[shard], items)
         if len(items) < len(parts[shard]):
             unread[shard] = parts[shard][len(items) :]
     if unread:
         seconds = seconds_until(deadline)
-        rests = await _gather({id_: groups[id_].get_many(unread[id_], reading, seconds, name) for id_ in unread})
+        rests = await gather_by_shard(
+            {id_: groups[id_].get_many(unread[id_], reading, seconds, name) for id_ in unread}
+        )
         for shard, rest in rests.items():
             found[shard] += rest
     iterators = {shard: iter(part) for shard, part in found.items()}
     return [next(iterators[shard]) for shard in owners]
 
 
-async def _read(
-    query: Get | QueryInstance | Range | Count, reading: Reading | None, layout: Layout, seconds: float
-) -> Any:
+async def _read(query: KeyQuery, reading: Reading | None, layout: Layout, seconds: float) -> Any:
     """Return the result of a query from the shards of `layout`."""
     if isinstance(query, (Get, QueryInstance)):
-        return decode_result(type(query), await layout.group_of(query.key).ask(query, reading, seconds))
+        return await layout.group_of(query.key).read(query, reading, seconds)
     shards, deadline = layout.ids_of_range(query.start, query.end), deadline_in(seconds)
     if isinstance(query, Count):
-        return sum((await _ask_each(layout, dict.fromkeys(shards, query), reading, deadline)).values())
+        return sum((await layout.read_each(dict.fromkeys(shards, query), reading, deadline)).values())
     merge, items = layout.merge_for(query), list[KeyValue]()
     while (page := merge.page(items, query.limit)) is None:
-        items += merge.add(await _ask_each(layout, merge.requests(query.limit - len(items)), reading, deadline))
+        items += merge.add(await layout.read_each(merge.requests(query.limit - len(items)), reading, deadline))
     return page
-
-
-async def _ask_each(
-    layout: Layout, queries: Mapping[GroupId, Query], reading: Reading | None, deadline: float, name: str = ""
-) -> dict[GroupId, Any]:
-    """Ask each shard its query, all at once, and return their results."""
-    seconds = seconds_until(deadline)
-    if reading != READINGS[QUORUM]:
-        bodies = await _gather({id_: layout.groups[id_].ask(queries[id_], reading, seconds, name) for id_ in queries})
-        return {shard: decode_result(type(queries[shard]), body) for shard, body in bodies.items()}
-    answers: dict[GroupId, asyncio.Future[bytes]] = {}  # each read is a single request, which needs no task
-    try:
-        for shard, query in queries.items():
-            answers[shard] = layout.groups[shard].send_query(query, seconds, name)
-        return {shard: decode_result(type(queries[shard]), await answer) for shard, answer in answers.items()}
-    except BaseException:
-        for answer in answers.values():
-            answer.cancel()
-            ignore_error(answer)
-        raise
 
 
 async def _divide_limit(
@@ -332,7 +260,7 @@ async def _divide_limit(
     while not merge.is_done and (left := command.limit - counts.total()):
         ranges = merge.requests(min(left, KEYS_PER_REPLY_MAX))
         queries = {shard: Keys(each.start, each.end, each.limit) for shard, each in ranges.items()}
-        found = await _ask_each(layout, queries, READINGS[QUORUM], deadline, "delete range")
+        found = await layout.read_each(queries, READINGS[QUORUM], deadline, "delete range")
         pages = {
             shard: Page(tuple(KeyValue(key, b"", 0) for key in page.keys), page.cursor) for shard, page in found.items()
         }
@@ -340,13 +268,3 @@ async def _divide_limit(
             last = item.key
             counts[layout.id_of(last)] += 1
     return {shard: DeleteRange(command.start, last + b"\0", count) for shard, count in counts.items()}
-
-
-async def _gather(calls: Mapping[GroupId, Coroutine[Any, Any, Result]]) -> dict[GroupId, Result]:
-    """Run a call for each shard at once, and return their results. The first error cancels the other calls."""
-    tasks = [asyncio.create_task(call) for call in calls.values()]
-    try:
-        return dict(zip(calls, await asyncio.gather(*tasks), strict=True))
-    finally:
-        for task in tasks:
-            task.cancel()

@@ -10,14 +10,14 @@ from typing import Any, Final, Self, TypeAlias
 import msgspec
 
 from aegis_replication._base.arguments import several
-from aegis_replication._client.arguments import Result, Text, deadline_in, key_range, seconds_until
+from aegis_replication._client.arguments import Result, Text, Write, deadline_in, key_range, seconds_until
 from aegis_replication._client.rpc.groups import Group
 from aegis_replication._client.rpc.levels import QUORUM, READINGS, Reading
 from aegis_replication._client.sharding.keyspace import OnLayout, count_keys, read_page
 from aegis_replication._client.sharding.layouts import Layout
 from aegis_replication._client.sharding.shards import read_keys
 from aegis_replication._client.spans import contains, intersection, range_query, scan_pages
-from aegis_replication._client.transactions.transaction import Found, Write
+from aegis_replication._client.transactions.transaction import Found
 from aegis_replication.errors import Compacted, Conflict, DeadlineExceeded, InvalidArgument, OutcomeUnknown
 from aegis_replication.shard.map import Shard
 from aegis_replication.state_machine.commands import Batch, KeyValue, MarkRevision, Page, Range, text_key
@@ -158,19 +158,22 @@ class _PastReply(msgspec.Struct, array_like=True):
 
 
 class _PastGroup(Group):
-    """A group that answers queries as of one revision. It supports only `ask`, `send_query` and `get_many`."""
+    """A group that answers queries as of one revision. It supports only `read`, `send_query` and `get_many`."""
 
     def __init__(self, group: Group, history_id: int, revision: int) -> None:
         self._group, self._as_of = group, partial(AsOf, history_id, revision)
 
-    async def ask(self, query: Any, reading: Reading | None, seconds: float, name: str = "") -> bytes:
-        """Return the reply body that `query` had at the revision."""
-        body = await self._group.ask(self._as_of(query), reading, seconds, name)
-        return bytes(msgspec.msgpack.decode(body, type=_PastReply).result)
+    async def read(
+        self, query: Any, reading: Reading | None, seconds: float, name: str = "", *, is_raw: bool = False
+    ) -> Any:
+        """Return the result that `query` had at the revision."""
+        reply = await self._group.read(self._as_of(query), reading, seconds, name, is_raw=True)
+        body = bytes(msgspec.msgpack.decode(reply, type=_PastReply).result)
+        return body if is_raw else query.decode_result(body)
 
     def send_query(self, query: Any, seconds: float, name: str = "") -> "asyncio.Future[bytes]":
         """Return the future of the reply body that `query` had at the revision."""
-        return asyncio.ensure_future(self.ask(query, READINGS[QUORUM], seconds, name))
+        return asyncio.ensure_future(self.read(query, READINGS[QUORUM], seconds, name, is_raw=True))
 
 
 def _past(layout: Layout, marks: _Marks) -> Layout:

@@ -4,29 +4,27 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Final
 
-from aegis_replication._base.ids import DATA_GROUP
-from aegis_replication._client.arguments import Result, seconds_until
+from aegis_replication._client.arguments import Result, deadline_in, seconds_until
 from aegis_replication._client.rpc.calls import ForeignSession, ShardSplit
 from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.rpc.groups import Group
 from aegis_replication._client.rpc.levels import QUORUM, READINGS
 from aegis_replication._client.rpc.polls import Polls
-from aegis_replication._client.sharding.layouts import Layout, Layouts
+from aegis_replication._client.sharding.key_router import KeyRouter
+from aegis_replication._client.sharding.layouts import Layout
 from aegis_replication._core.coordination.client.cursors import Span
-from aegis_replication.shard.map import Shard, ShardMap
+from aegis_replication.shard.map import Shard
 from aegis_replication.state_machine.coordination import ANY_OWNER
 from aegis_replication.state_machine.message import Message
 
 ALL_KEYS: Final[Span] = (b"", None)
 
-_UNSHARDED: Final = ShardMap("range", [Shard(DATA_GROUP)])
-
 
 class Topology:
     """A client's groups, for one operation. `name` is used in errors, and each request may take `seconds`."""
 
-    def __init__(self, exchange: Exchange, polls: Polls, groups: Group | Layouts, name: str, seconds: float) -> None:
-        self.exchange, self.polls, self._groups = exchange, polls, groups
+    def __init__(self, exchange: Exchange, polls: Polls, router: KeyRouter, name: str, seconds: float) -> None:
+        self.exchange, self.polls, self._router = exchange, polls, router
         self.name, self.seconds = name, seconds
         self.deadline: float | None = None  # if set, all requests share it instead of taking `seconds` each
 
@@ -37,8 +35,7 @@ class Topology:
     @property
     def layout(self) -> Layout:
         """The newest known layout."""
-        groups = self._groups
-        return groups.newest() if isinstance(groups, Layouts) else Layout(_UNSHARDED, {DATA_GROUP: groups})
+        return self._router.layout
 
     def shards(self, span: Span = ALL_KEYS) -> list[Shard]:
         """Return the shards that may hold keys of `span`."""
@@ -55,9 +52,7 @@ class Topology:
 
     async def parts(self, shard: Shard, span: Span = ALL_KEYS) -> list[Shard]:
         """Return the shards into which `shard` has split, if they may hold keys of `span`."""
-        assert isinstance(self._groups, Layouts), "a cluster without shards has split"
-        deadline = self.exchange.loop.time() + self._timeout()
-        layout = await self._groups.after_split(shard.id, shard.generation, self.name, deadline)
+        layout = await self._router.after_split(shard, self.name, deadline_in(self._timeout()))
         wanted = set(layout.ids_of_range(*span))
         return [part for part in layout.map.shards_within(shard) if part.id in wanted]
 
@@ -85,8 +80,7 @@ class Topology:
 
     async def ask(self, shard: Shard, query: Message) -> Any:
         """Return the result of a linearizable query."""
-        body = await self.group(shard).ask(query, READINGS[QUORUM], self._timeout(), self.name)
-        return type(query).decode_result(body)
+        return await self.group(shard).read(query, READINGS[QUORUM], self._timeout(), self.name)
 
     async def write(self, shard: Shard, command: Message) -> Any:
         """Return the result of a command without keys."""

@@ -10,8 +10,9 @@ from typing import Any, Final, NamedTuple, Self
 
 import xxhash
 
+from aegis_replication._client.arguments import Write
 from aegis_replication._client.rpc.identity import ClusterIdentity
-from aegis_replication._client.rpc.levels import QUORUM, READINGS
+from aegis_replication._client.rpc.levels import QUORUM, READINGS, Reading
 from aegis_replication._client.transactions.resources import Xid
 from aegis_replication.errors import IncompatibleVersion, Unavailable
 from aegis_replication.state_machine.commands import (
@@ -40,8 +41,8 @@ _ABORT: Final = b"abort"
 class Keys(NamedTuple):
     """The parts of a client that the decision log uses. `seconds` is the timeout of each request."""
 
-    send_query: Callable[..., Awaitable[Any]]
-    send_command: Callable[..., Awaitable[Any]]
+    send_query: Callable[[Get | Range, Reading, float], Awaitable[Any]]
+    send_command: Write
     identity: ClusterIdentity
     seconds: float
 

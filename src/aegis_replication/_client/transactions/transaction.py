@@ -12,7 +12,7 @@ from typing import Any, Final, Protocol, Self, TypeAlias
 from msgspec.structs import astuple, replace
 
 from aegis_replication._base.arguments import several
-from aegis_replication._client.arguments import Text, key_range, value_bytes, whole
+from aegis_replication._client.arguments import Text, Write, key_range, value_bytes, whole
 from aegis_replication._client.guards import Fence, Guards, LeaseLike, ttl_ms_of
 from aegis_replication._client.rpc.levels import QUORUM, READINGS, Reading
 from aegis_replication._client.spans import contains, intersection, range_query, scan_pages
@@ -77,13 +77,6 @@ class GetMany(Protocol):
         self, names: list[bytes], reading: Reading | None, timeout: float | None, *, name: str
     ) -> list[KeyValue | None]:
         """Return what each key holds, in their order; None for absent ones. `name` is used in errors."""
-
-
-class Write(Protocol):
-    """The request by which a transaction commits."""
-
-    async def __call__(self, command: Batch, consistency: str | None, timeout: float | None, *, name: str) -> Any:
-        """Execute the command, and return its BatchResult. `name` is used in errors."""
 
 
 class Transaction:

@@ -47,13 +47,13 @@ async def find_unsettled(
     async def ask(shard: GroupId) -> None:
         """Record one shard's report or error."""
         try:
-            body = await groups[shard].ask(Unsettled(only), READINGS[QUORUM], seconds, "list transactions")
+            parts = await groups[shard].read(Unsettled(only), READINGS[QUORUM], seconds, "list transactions")
         except (ShardSplit, PermissionDenied, Unauthenticated):
             raise
         except AegisError as error:
             silent[shard] = str(error)
             return
-        for part in msgspec.msgpack.decode(body, type=list[UnsettledPart]):
+        for part in parts:
             found.setdefault(part.transaction, {})[shard] = part
 
     await asyncio.gather(*map(ask, groups))

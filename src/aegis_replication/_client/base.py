@@ -1,0 +1,105 @@
+"""The base class of `Client` and its feature classes: connections, the default timeout, and the routing of keys."""
+
+from collections.abc import Awaitable, Callable, Iterable
+from random import Random
+from typing import Any
+
+from aegis_replication._client.arguments import Result, deadline_in, seconds_of
+from aegis_replication._client.rpc.address_book import AddressBook
+from aegis_replication._client.rpc.exchange import Exchange
+from aegis_replication._client.rpc.groups import Group
+from aegis_replication._client.rpc.identity import ClusterIdentity
+from aegis_replication._client.rpc.levels import Reading, check_write_level
+from aegis_replication._client.rpc.links import Connector, Dialer
+from aegis_replication._client.rpc.locators import HomeLocator, ShardLocator
+from aegis_replication._client.rpc.polls import Polls
+from aegis_replication._client.rpc.replicas import Replicas
+from aegis_replication._client.rpc.routes import RouteTable
+from aegis_replication._client.rpc.tokens import Login
+from aegis_replication._client.sharding.key_router import KeyQuery, KeyRouter, SingleGroupRouter, retry_on_split
+from aegis_replication._client.sharding.layouts import Layout
+from aegis_replication._client.sharding.shards import ShardedRouter
+from aegis_replication._client.sharding.topology import Topology
+from aegis_replication._client.transactions.own_writes import RUNNING, note_write
+from aegis_replication.shard.map import Shard
+from aegis_replication.state_machine.message import Message
+
+
+class ClientBase:
+    """The state and the internal requests that all features of a client share."""
+
+    def __init__(self, dialer: Dialer, endpoints: Iterable[str], timeout: float, login: Login, random: Random) -> None:
+        self.timeout = seconds_of(timeout)
+        self._login, self._random = login, random
+        self._connector = Connector(dialer, ClusterIdentity(), login.log_in)
+        self._assemble(AddressBook(endpoints))
+
+    def _assemble(self, addresses: AddressBook) -> None:
+        """Create the parts that belong to one process: connections, sessions and routes."""
+        self._exchange = Exchange(self._connector, addresses)
+        self._replicas = Replicas(self._exchange, self._random)
+        self._polls = Polls(self._exchange, self._random)
+        self._routes = RouteTable(self._exchange, self._random)
+        self._home = Group(self._exchange, self._replicas, HomeLocator(self._exchange), self._random)
+        self._key_router: KeyRouter | None = None  # None: no node has reported yet whether there are shards
+
+    def _seconds(self, timeout: float | None) -> float:
+        """Return the validated `timeout` of a call, or the client's default for None."""
+        return self.timeout if timeout is None else seconds_of(timeout)
+
+    def _deadline(self, timeout: float | None) -> float:
+        """Return the deadline, in event loop time, of a call that starts now."""
+        return deadline_in(self._seconds(timeout))
+
+    # --- routing ---
+
+    async def _route(self, asked: object, timeout: float | None) -> tuple[KeyRouter, float]:
+        """Return the router, and the seconds left for the call `asked`. The first call fetches the shard map."""
+        seconds = self._seconds(timeout)
+        if self._key_router is None:
+            seconds = await self._routes.fetch(asked, seconds)
+        if self._key_router is None:  # a concurrent call may have created it meanwhile
+            self._key_router = self._new_router()
+        return self._key_router, seconds
+
+    def _new_router(self) -> KeyRouter:
+        """Return the router that suits the cluster's fetched routes."""
+        if self._routes.map is None:
+            return SingleGroupRouter(self._home)
+        return ShardedRouter(self._routes, self._new_group)
+
+    def _new_group(self, shard: Shard) -> Group:
+        """Return a Group for one generation of `shard`."""
+        return Group(self._exchange, self._replicas, ShardLocator(self._exchange, self._routes, shard), self._random)
+
+    # --- requests ---
+
+    async def _write(self, command: Message, consistency: str | None, timeout: float | None, *, name: str = "") -> Any:
+        """Execute a command, and return its result. `name` overrides its description in errors."""
+        if consistency is not None:
+            check_write_level(consistency)
+        router, seconds = self._key_router, self._seconds(timeout)
+        if router is None:
+            router, seconds = await self._route(name or command, seconds)
+        if attempts := RUNNING.get():
+            seconds = note_write(attempts, self._write, command, seconds)
+        return await router.write(command, consistency, seconds, name)
+
+    async def _read(self, query: KeyQuery, reading: Reading | None, timeout: float | None) -> Any:
+        """Run a query, and return its result."""
+        router, seconds = self._key_router, self._seconds(timeout)
+        if router is None:
+            router, seconds = await self._route(query, seconds)
+        return await router.read(query, reading, seconds)
+
+    async def _on_layout(
+        self, attempt: Callable[[Layout, float], Awaitable[Result]], timeout: float | None, name: str
+    ) -> Result:
+        """Return `attempt(layout, seconds)`, repeating it after a split. `name` is used in errors."""
+        router, seconds = await self._route(name, timeout)
+        return await retry_on_split(router, attempt, seconds)
+
+    async def _topology(self, name: str, timeout: float | None = None) -> Topology:
+        """Return a Topology, through which the operation `name` addresses individual shards."""
+        router, _ = await self._route(name, timeout)
+        return Topology(self._exchange, self._polls, router, name, self._seconds(timeout))
