@@ -206,7 +206,7 @@ class RaftNode:
                         return self.leader
                     await self._changed.wait()
         except TimeoutError:
-            why = why_leaderless(self.node.status())
+            why = why_leaderless(self.node.status_report())
             raise Unavailable(f"after {timeout:g} s node {self.id} {why}") from None
         raise self._why_not_running()
 

@@ -19,6 +19,7 @@ from aegis_replication._core.auth.rights import Rights
 from aegis_replication._core.consensus.configuration import Configuration, decode_configuration
 from aegis_replication._core.consensus.messages import AppendEntries, EntryFound, InstallSnapshot
 from aegis_replication._core.protocol import admin, management, wire
+from aegis_replication._core.protocol.status import GroupStatus, StatusReport, decode_status
 from aegis_replication._core.sharding.catalog_machine import catalog_machine, shard_machine
 from aegis_replication._core.sharding.shard_machine import Split
 from aegis_replication._core.transactions import commands as two_phase
@@ -283,6 +284,7 @@ DECODERS = {
         (admin.decode_members, samples_of(admin.MemberList)),
         (management.decode_routes, samples_of(management.Routes)),
         (management.decode_overview, samples_of(management.ShardOverview)),
+        (decode_status, [msgspec.msgpack.encode(StatusReport("n1", groups={"1": GroupStatus(voters=["n1"])}))]),
     ),
     "frame": one_of(VERSIONED, (decode_entry, [ENTRY.frame]), (_sealed_frame, [ENTRY.frame])),
     "log-record": one_of(

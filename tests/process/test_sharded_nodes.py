@@ -131,7 +131,7 @@ async def test_status_and_metrics_report_under_replicated_shards() -> None:
             return None
 
         leader = await until(leader_that_has_noticed)
-        page = own_summary(leader.status(), leader.shard_overview())
+        page = own_summary(leader.status_report(), leader.shard_overview())
         figures = {(each.name, *each.labels): each.value for each in node_metrics(leader)}
 
     assert "shards with fewer than 3 replicas: 2, 3" in page["troubles"]

@@ -6,11 +6,11 @@ from typing import Final
 import xxhash
 from grpc import StatusCode
 
+from aegis_replication._core.protocol.status import parse_status
 from aegis_replication._gateway import statuses
 from aegis_replication._gateway.backend import Backend
 from aegis_replication._gateway.schema import Proto, pb
 from aegis_replication._gateway.statuses import EtcdError, Status
-from aegis_replication._server.observability.rows import home_of
 
 VERSION: Final = "3.6.0"
 """The version of etcd that the gateway reports. Clients choose paths and features by it."""
@@ -37,19 +37,19 @@ async def list_members(urls: Sequence[str], backend: Backend, request: Proto) ->
 async def report_status(urls: Sequence[str], backend: Backend, request: Proto) -> Proto:
     """Serve Status from the most advanced node. While the cluster has a leader, the first member stands for it."""
     header = await backend.header(is_serializable=True)
-    nodes = await backend.client.status()
-    node = max(nodes, key=lambda each: (each.role == "leader", home_of(each.report).get("applied_index", -1)))
-    group, disk = home_of(node.report), node.report.get("disk", {})
+    reports = [parse_status(node.report) for node in await backend.client.status()]
+    report = max(reports, key=lambda each: (each.home.is_leader, bool(each.groups), each.home.applied_index))
+    group, disk = report.home, report.disk
     response = backend.stamp(pb.StatusResponse(version=VERSION, storageVersion=VERSION, downgradeInfo={}), header)
     response.raftTerm = response.header.raft_term
-    response.raftIndex, response.raftAppliedIndex = group.get("committed_index", 0), group.get("applied_index", 0)
-    response.dbSize = disk.get("allocated_bytes") or 1  # etcdctl divides by it
-    response.dbSizeInUse, response.dbSizeQuota = disk.get("live_bytes") or 0, disk.get("size_bytes") or 0
-    if group.get("leader"):
+    response.raftIndex, response.raftAppliedIndex = group.committed_index, group.applied_index
+    response.dbSize = disk.allocated_bytes or 1  # etcdctl divides by it
+    response.dbSizeInUse, response.dbSizeQuota = disk.live_bytes, disk.size_bytes
+    if group.leader:
         response.leader = min(map(member_id, urls))
     else:
         response.errors.append(statuses.NO_LEADER.text)
-    if disk.get("full"):
+    if disk.full:
         response.errors.append(statuses.NO_SPACE.text)
     return response
 

@@ -547,7 +547,9 @@ class LocalCluster:
                         return leader
                     await self._changed.wait()
         except TimeoutError:
-            said = [f"{name} {why_leaderless(node.status())}" for name, node in self.nodes.items() if not node.leader]
+            said = [
+                f"{name} {why_leaderless(node.status_report())}" for name, node in self.nodes.items() if not node.leader
+            ]
             nodes = ", ".join(self.nodes) or "no running node"
             raise Unavailable(f"no leader among {nodes}" + "".join(f"; {each}" for each in said)) from None
 

@@ -7,6 +7,7 @@ from cyclopts import App
 
 from aegis_replication._base.ids import NodeId
 from aegis_replication._core.consensus.cluster_settings import SETTING_NAMES, DefaultLevel, checked_settings
+from aegis_replication._core.protocol.status import parse_status
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.options import FORMAT, Format, examples
 from aegis_replication.cli.output import print_record, report, say
@@ -110,7 +111,7 @@ def settings(
             with report("the settings were changed") if changes else nullcontext():
                 print_record({name: getattr(current, name) for name in SETTING_NAMES}, format.output)
             for status in await database.status():
-                for name, value in status.report.get("explicit_settings", {}).items():
+                for name, value in parse_status(status.report).explicit_settings.items():
                     if value != getattr(current, name, value):
                         say(
                             f"aegis: {status.node} overrides the setting with {name} = {value}: restart the node "

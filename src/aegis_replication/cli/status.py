@@ -2,16 +2,16 @@
 
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import Any
 
 from cyclopts import App
 
 from aegis_replication._client.rpc.blocking import ask_overview, ask_status
 from aegis_replication._client.rpc.tokens import Login
 from aegis_replication._core.protocol.management import ShardOverview
+from aegis_replication._core.protocol.status import StatusReport, parse_status
 from aegis_replication._server.observability.diagnosis import catalog_address, diagnose
 from aegis_replication._server.observability.rows import summary
-from aegis_replication._server.observability.survey import Survey
+from aegis_replication._server.observability.survey import Survey, SurveyedNode
 from aegis_replication.cli import exit_codes
 from aegis_replication.cli.options import FORMAT, Format, examples
 from aegis_replication.cli.output import print_bytes, print_json, print_rows, say
@@ -67,9 +67,9 @@ def status(*, target: Target = TARGET, format: Format = FORMAT) -> int:
         login=target.login(),
         kind=kind_of(target.endpoints),
     )
-    refusals = [node["error"] for node in nodes if node.get("is_stranger")]
-    if refusals and all("error" in node for node in nodes):
-        raise Unauthenticated(refusals[0])
+    refusals = [node.error for node in nodes if isinstance(node.error, Unauthenticated)]
+    if refusals and all(node.error for node in nodes):
+        raise refusals[0]
     found = diagnose(nodes, _ask_overview(nodes, target))
     problems, overview = [problem.text for problem in found.problems], found.overview
     if format.output == "json":
@@ -87,7 +87,7 @@ def status(*, target: Target = TARGET, format: Format = FORMAT) -> int:
     return exit_codes.UNHEALTHY if problems else exit_codes.OK
 
 
-def _ask_overview(nodes: list[dict[str, Any]], target: Target) -> ShardOverview | Exception | None:
+def _ask_overview(nodes: list[SurveyedNode], target: Target) -> ShardOverview | Exception | None:
     """Return the overview from the catalog's leader, or the error of the request; None if there is no such leader."""
     if (address := catalog_address(nodes)) is None:
         return None
@@ -107,11 +107,8 @@ def ask_all(
     tls: Tls | None = None,
     kind: TransportKind = "tcp",
     login: Login | None = None,
-) -> list[dict[str, Any]]:
-    """Return the status of the nodes at `addresses` and of all nodes discovered through them.
-
-    A node that doesn't answer is {"node": name or "?", "address": ..., "error": why}.
-    """
+) -> list[SurveyedNode]:
+    """Return the status of the nodes at `addresses` and of all nodes discovered through them."""
     survey = Survey(addresses, cluster)
     with ThreadPoolExecutor(8) as pool:
         while survey.waiting:
@@ -120,8 +117,8 @@ def ask_all(
     return survey.nodes()
 
 
-def _ask(address: str, timeout: float, cluster: str, tls: Tls | None, login: Login | None) -> dict[str, Any]:
+def _ask(address: str, timeout: float, cluster: str, tls: Tls | None, login: Login | None) -> StatusReport | Exception:
     try:
-        return ask_status(address, timeout=timeout, cluster=cluster, tls=tls, login=login)
+        return parse_status(ask_status(address, timeout=timeout, cluster=cluster, tls=tls, login=login))
     except (AegisError, OSError, ValueError) as error:
-        return {"error": str(error), "is_stranger": isinstance(error, Unauthenticated)}
+        return error

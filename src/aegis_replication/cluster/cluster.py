@@ -1,7 +1,7 @@
 """`Cluster`: member health, change notifications and membership changes."""
 
 import asyncio
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator
 from typing import Any
 
 from msgspec.structs import replace
@@ -10,7 +10,8 @@ from aegis_replication._base.ids import CATALOG_GROUP, NodeId
 from aegis_replication._client.client import Client
 from aegis_replication._core.protocol.admin import MemberList, MemberRow
 from aegis_replication._core.protocol.management import ShardOverview
-from aegis_replication._server.observability.rows import home_of, node_row
+from aegis_replication._core.protocol.status import StatusReport, parse_status
+from aegis_replication._server.observability.rows import describe_repairs
 from aegis_replication.cluster.shard_changes import ShardChange, shard_changes
 from aegis_replication.cluster.shards import ClusterShards, OnOverview, state_of
 from aegis_replication.cluster.values import (
@@ -54,7 +55,7 @@ class Cluster(ClusterShards):
         reports, members = await asyncio.gather(self._reports(), self._members())
         if members is not None:
             return tuple(self._by_leader(row, reports.get(row.node)) for row in members.members)
-        names = {name for report in reports.values() for name in _members_of(report)}
+        names = {name for report in reports.values() for name in report.home.members}
         return tuple(_without_leader(name, reports.get(name)) for name in sorted(names))
 
     async def node(self, name: NodeId) -> NodeInfo:
@@ -123,10 +124,10 @@ class Cluster(ClusterShards):
         except AegisError:
             return None
 
-    async def _reports(self) -> dict[NodeId, dict[str, Any]]:
+    async def _reports(self) -> dict[NodeId, StatusReport]:
         """Return the status report of each reachable node."""
         statuses = await self.client.status(timeout=self.config.request_timeout)
-        return {status.node: status.report for status in statuses if status.node}
+        return {status.node: parse_status(status.report) for status in statuses if status.node}
 
     async def _members(self) -> MemberList | None:
         """Return the members as their leader knows them; None if nobody leads."""
@@ -135,7 +136,7 @@ class Cluster(ClusterShards):
         except AegisError:
             return None
 
-    def _by_leader(self, row: MemberRow, report: Mapping[str, Any] | None) -> NodeInfo:
+    def _by_leader(self, row: MemberRow, report: StatusReport | None) -> NodeInfo:
         """Build a NodeInfo from the leader's `row` and the member's own `report`."""
         silent = None if row.silent_ms is None else row.silent_ms / 1000.0
         lacks = _problems(report)
@@ -160,7 +161,7 @@ class Cluster(ClusterShards):
             health=NodeHealth(tuple(lacks), row.lag_entries, silent),
             address=row.address,
             client_address=row.client_address,
-            version=(report or {}).get("version", ""),
+            version=(report and report.version) or "",
         )
 
     # --- membership changes ---
@@ -238,32 +239,26 @@ def _with_states(nodes: tuple[NodeInfo, ...], overview: ShardOverview | None) ->
     return tuple(replace(node, state=state_of(overview, node.id) or "up") for node in nodes)
 
 
-def _without_leader(name: NodeId, report: Mapping[str, Any] | None) -> NodeInfo:
+def _without_leader(name: NodeId, report: StatusReport | None) -> NodeInfo:
     """Build a NodeInfo from the member's own report, for use while there is no leader."""
-    group = home_of(report or {})
+    own = report or StatusReport()
     lacks = [*_problems(report), "a leader: no majority of the voters is connected"]
     return NodeInfo(
         id=name,
-        role=group.get("membership", "voter"),
+        role=own.home.membership,
         is_leader=False,
         status=NodeStatus.DOWN if report is None else NodeStatus.SUSPECT,
         health=NodeHealth(tuple(lacks)),
-        client_address=(report or {}).get("client_address", ""),
-        version=(report or {}).get("version", ""),
+        client_address=own.client_address,
+        version=own.version or "",
     )
 
 
-def _problems(report: Mapping[str, Any] | None) -> list[str]:
+def _problems(report: StatusReport | None) -> list[str]:
     """Return a description of each problem in a node's status report."""
     if report is None:
         return ["it does not respond: check that it is running, and see its log"]
-    row = node_row({"address": "", **report})
-    return [row[name] for name in ("founding", "repair", "disk_full") if row[name]]
-
-
-def _members_of(report: Mapping[str, Any]) -> set[NodeId]:
-    group = home_of(report)
-    return {name for kind in ("voters", "learners", "leaving") for name in group.get(kind, ())}
+    return [text for text in (report.founding, describe_repairs(report), report.disk.full) if text]
 
 
 def _watched_fields(node: NodeInfo | None) -> tuple[Any, ...]:

@@ -6,6 +6,7 @@ from typing import Literal, Protocol, TypeAlias
 import msgspec
 
 from aegis_replication._base.ids import GroupId, NodeId
+from aegis_replication._core.protocol.status import StorageStats as StorageStats
 from aegis_replication.errors import DiskFailed
 from aegis_replication.log import EntryId, LogWrite, RecoveredGroup, SnapshotMeta
 from aegis_replication.storage.flush_policy import FlushPolicy
@@ -66,24 +67,6 @@ class Identity(msgspec.Struct, frozen=True, array_like=True):
             joins=False,
             first_incarnation=self.log_incarnation,
         )
-
-
-class StorageStats(msgspec.Struct, frozen=True):
-    """The disk statistics in a node's status."""
-
-    flushes: int
-    flush_p50_ms: float
-    flush_p99_ms: float
-    flush_mode: str  # "inline", "aside" (helper process) or "memory"
-    live_bytes: int  # of snapshots, and of records that the log still needs
-    allocated_bytes: int  # what the directory takes on the disk
-    segments: int
-    filesystem: str
-    full: str = ""  # why the disk counts as full and writes are refused; "" if it is not full
-    reserve_bytes: int = 0  # space reserved for votes, and for writes that free space
-    free_bytes: int = 0  # of the file system, for this process; 0 with `size_bytes` if the system doesn't say
-    size_bytes: int = 0  # of the file system
-    store: str = "memory"  # where the keys and values are kept: "memory" or "disk"
 
 
 class SnapshotWriter(Protocol):

@@ -3,9 +3,11 @@
 from msgspec.structs import replace
 
 from aegis_replication._core.protocol.management import MoveRow, NodeRow, ShardOverview, ShardRow
+from aegis_replication._core.protocol.status import parse_status
 from aegis_replication._server.observability.rows import node_row
 from aegis_replication._server.observability.shard_map import steps_of
 from aegis_replication._server.observability.shard_status import shard_metrics, shard_problems
+from aegis_replication._server.observability.survey import SurveyedNode
 from aegis_replication.cli.shard_output import print_map
 from aegis_replication.shard.catalog import Sharding
 from aegis_replication.shard.planning import Move
@@ -16,11 +18,11 @@ NODES = tuple(NodeRow(f"n{number}", "up", True, 0.0, "", "", 1, 0, 0, 0) for num
 WELL = ShardOverview(1, Sharding(), (SHARD,), NODES[:5], (), (), (), 0.0, 0, 0, ())
 
 
-def status(node: str, leader: str | None, **others: object) -> dict:
+def status(node: str, leader: str | None, **others: object) -> SurveyedNode:
     """Return the status of a node that holds shard 2."""
     role = "leader" if node == leader else "follower"
     replica = {"role": role, "term": 1, "leader": leader, "voters": VOTERS, "last_index": 9, "applied_index": 9}
-    return {"node": node, "address": "", "groups": {"2": replica | others}}
+    return SurveyedNode(node, "", parse_status({"node": node, "groups": {"2": replica | others}}))
 
 
 def test_map_shows_a_move_and_a_missing_copy(capsys):

@@ -85,7 +85,7 @@ async def test_per_node_settings_that_differ_from_the_cluster_are_reported():
         await nodes[0].transfer_leader("n1")
         await asyncio.sleep(0.5)
 
-        found = "\n".join(setting_differences([each.node.status() for each in nodes], "n1"))
+        found = "\n".join(setting_differences([each.node.status_report() for each in nodes], "n1"))
 
     assert (
         found.count("consistency_level")
@@ -111,7 +111,7 @@ async def test_settings_change_requires_valid_values_admin_role_and_new_format()
         with pytest.raises(ChangeRefused, match="upgrade"):
             await db.cluster_settings(consistency_level="one")
         assert (await db.members()).settings is None
-        assert not [*setting_differences([cluster.nodes["n1"].status()], "n1")]
+        assert not [*setting_differences([cluster.nodes["n1"].status_report()], "n1")]
 
 
 @virtual

@@ -108,7 +108,7 @@ class ShardBackup:
         check_coverage(part for _, part in parts)
         address, catalog = parts[0]
         _, status = await self._exchange.ask_status(address, self._seconds)
-        whose = (status["cluster"], status["node"], CATALOG_GROUP)
+        whose = (status.cluster, status.node, CATALOG_GROUP)
         return BackupHead(*whose, *catalog.meta.id, now_ms, 0, __version__, shards=len(parts) - 1)
 
     def _in_order(self) -> list[tuple[str, Part]]:

@@ -1,10 +1,10 @@
 """The addresses that a client knows: those that it was given, and those that nodes advertise."""
 
 from collections.abc import Container, Iterable, Mapping
-from typing import Any
 
 from aegis_replication._base.ids import GroupId, NodeId
 from aegis_replication._client.rpc.endpoints import ENDPOINTS_MAX
+from aegis_replication._core.protocol.status import StatusReport
 from aegis_replication.transport.addresses import is_unreachable
 
 
@@ -28,19 +28,18 @@ class AddressBook:
         self.owners |= {address: node for node, address in addresses.items()}
         self._keep([*dict.fromkeys([*self.endpoints, *addresses.values()])][-ENDPOINTS_MAX:])
 
-    def note_status(self, report: Mapping[str, Any], home: GroupId, connected: Container[str]) -> None:
+    def note_status(self, report: StatusReport, home: GroupId, connected: Container[str]) -> None:
         """Note the addresses in a node's status. If the node leads `home`, forget former ones unless `connected`."""
         addresses = known_addresses(report)
         self.add(addresses)
-        if own := report.get("client_address"):
-            addresses[report["node"]] = own
+        if own := report.client_address:
+            addresses[report.node] = own
             if own in self.endpoints:
-                self.owners[own] = report["node"]
-        group = report.get("groups", {}).get(str(home), {})
-        members = {node for role in ("voters", "learners", "leaving") for node in group.get(role, ())}
-        if group.get("role") != "leader" or not members or group["term"] < self._term:
+                self.owners[own] = report.node
+        group = report.group(home)
+        if group is None or not group.is_leader or not (members := group.members) or group.term < self._term:
             return
-        self._term = group["term"]
+        self._term = group.term
         self.former = {at for at, node in self.owners.items() if node not in members or addresses.get(node, at) != at}
         kept = [at for at in self.endpoints if at not in self.former or at in self._given or at in connected]
         self._keep(kept or self.endpoints)
@@ -51,7 +50,6 @@ class AddressBook:
         self.owners = {address: self.owners[address] for address in endpoints if address in self.owners}
 
 
-def known_addresses(report: Mapping[str, Any]) -> dict[NodeId, str]:
+def known_addresses(report: StatusReport) -> dict[NodeId, str]:
     """Return where clients can connect to the other nodes, by a node's status."""
-    addresses: dict[NodeId, str] = report.get("addresses", {})
-    return {node: address for node, address in addresses.items() if not is_unreachable(address)}
+    return {node: address for node, address in report.addresses.items() if not is_unreachable(address)}

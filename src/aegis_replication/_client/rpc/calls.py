@@ -13,6 +13,7 @@ from aegis_replication._client.rpc.timeouts import LeaderTimeout
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.admin import Members, refusal
 from aegis_replication._core.protocol.management import Describe
+from aegis_replication._core.protocol.status import StatusReport
 from aegis_replication.errors import (
     UNDECODABLE,
     AegisError,
@@ -292,9 +293,9 @@ def refused(call: Call, error: AegisError) -> AegisError:
     return error
 
 
-def why_leaderless(status: Mapping[str, Any]) -> str:
+def why_leaderless(report: StatusReport) -> str:
     """Return "knows no leader" with the reason that a node's status gives, if it gives one."""
-    reasons = [status.get("founding"), *status.get("refused_by", {}).values()]
+    reasons = [report.founding, *report.refused_by.values()]
     return "knows no leader" + next((f": {reason}" for reason in reasons if reason), "")
 
 

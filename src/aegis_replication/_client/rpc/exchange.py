@@ -8,9 +8,7 @@ import asyncio
 import os
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
-from typing import Any, Final, TypeVar
-
-import msgspec
+from typing import Any, Final, TypeVar, cast
 
 from aegis_replication._base.forks import belongs_to_parent, in_children
 from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP, GroupId
@@ -31,6 +29,7 @@ from aegis_replication._client.rpc.calls import (
 from aegis_replication._client.rpc.links import Connector, Link, Links, ignore_error
 from aegis_replication._core.consensus.cluster_settings import ClusterSettings
 from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.status import StatusReport, decode_status
 from aegis_replication.errors import (
     AegisError,
     ChangeRefused,
@@ -317,24 +316,21 @@ class Exchange:
         link = await self.links.get(address, timeout, allow_unverified=allow_unverified)
         return link, await self.ask(link, kind, group, body, f"{what} of {address}", seconds_until(deadline))
 
-    async def ask_status(
-        self, address: str, timeout: float | None = None, *, allow_unverified: bool = False
-    ) -> tuple[Link, dict[str, Any]]:
-        """Return the connection to the node at `address`, and the node's status. Raises what `ask_node` raises.
+    async def ask_status(self, address: str, timeout: float | None = None) -> tuple[Link, StatusReport]:
+        """Return the connection to the node at `address`, and the node's status. Raises what `ask_node` raises."""
+        link, body = await self.ask_node(address, wire.STATUS, DATA_GROUP, b"", "status", timeout)
+        return link, self.note_status(link, body)
 
-        The cluster's default level and the addresses of its nodes are noted.
-        """
-        link, body = await self.ask_node(
-            address, wire.STATUS, DATA_GROUP, b"", "status", timeout, allow_unverified=allow_unverified
-        )
-        report: dict[str, Any] = msgspec.msgpack.decode(body)
+    def note_status(self, link: Link, body: bytes) -> StatusReport:
+        """Decode a node's status, and note the cluster's default level and the addresses of its nodes."""
+        report = decode_status(body)
         if self.links.has(link) and not link.is_unverified:
             self.note_settings(
-                link.connection.hello.settings or ClusterSettings(report.get("consistency_level")), False
+                link.connection.hello.settings or ClusterSettings(cast("Any", report.consistency_level)), False
             )
             home = CATALOG_GROUP if self.links.is_sharded else DATA_GROUP
             self.addresses.note_status(report, home, self.links.addresses().values())
-        return link, report
+        return report
 
     def note_settings(self, settings: ClusterSettings, has_changed: bool) -> None:
         """Take a node's default level, unless the node lags. A change always counts: it may be a rollback."""

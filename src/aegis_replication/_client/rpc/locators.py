@@ -11,6 +11,7 @@ from aegis_replication._client.rpc.links import Link
 from aegis_replication._client.rpc.routes import RouteTable
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.admin import Members, decode_members, encode_admin
+from aegis_replication._core.protocol.status import GroupStatus
 from aegis_replication.errors import AegisError
 from aegis_replication.shard.map import Shard
 
@@ -68,11 +69,10 @@ class HomeLocator:
         link, report = await self._exchange.ask_status(address)
         if self._exchange.links.is_sharded:
             self.group = CATALOG_GROUP
-        group = report.get("groups", {}).get(str(self.group), {})
-        leader = group.get("leader")
+        group = report.group(self.group) or GroupStatus()
+        leader = group.leader
         text = why_leaderless(report) if leader is None else f"reports {leader} as the leader"
-        term = int(group.get("term", 0))
-        return link, Claim(group.get("role") == "leader", term, known_addresses(report).get(leader), text)
+        return link, Claim(group.is_leader, group.term, known_addresses(report).get(leader or ""), text)
 
     def on_missed(self) -> None:
         """Do nothing: each status has named the other nodes already."""

@@ -135,13 +135,13 @@ class RouteTable:
 
     async def _ask_routes(self, address: str) -> None:
         """Take the routes of the node at `address`. Raises Unavailable while that node knows no shards."""
-        report: dict[str, Any] = {}
+        report = None
         if self._is_status_due:
             _, report = await self._exchange.ask_status(address)
         try:
             _, body = await self._exchange.ask_node(address, wire.ROUTES, CATALOG_GROUP, b"", "routes")
         except Declined:
-            if report and not report.get("groups", {}).get(str(CATALOG_GROUP), {}).get("leader"):
+            if report and not report.home.leader:
                 raise Unavailable(f"{address} has no shards yet, and {why_leaderless(report)}") from None
             raise
         self._is_status_due = False

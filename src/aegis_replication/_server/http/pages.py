@@ -1,10 +1,11 @@
 """A node's pages for probes and people. Programs decide by the status code, and the body says why."""
 
 from collections.abc import Mapping
-from typing import Any, Protocol
+from typing import Protocol
 
 from aegis_replication._base.ids import NodeId
 from aegis_replication._core.protocol.management import ShardOverview
+from aegis_replication._core.protocol.status import StatusReport
 from aegis_replication._server.http.answer import TEXT, Answer, Page, Request, as_json, error
 from aegis_replication._server.observability.rows import own_summary
 from aegis_replication._server.observability.versions import versions
@@ -25,7 +26,7 @@ class Observed(Protocol):
     def readiness(self) -> Mapping[str, str]:
         """Return the failure of each readiness check, or "" if it passes."""
 
-    def status(self) -> dict[str, Any]:
+    def status_report(self) -> StatusReport:
         """Return the node's status. The node must have started."""
 
     def shard_overview(self) -> ShardOverview | None:
@@ -58,7 +59,7 @@ def _status(node: Observed) -> Answer:
     """Return the node's status, or 503 before the node has started."""
     if not node.has_started:
         return error(503, f"{node.id} has not started yet: try again shortly")
-    return as_json(own_summary(node.status(), node.shard_overview()))
+    return as_json(own_summary(node.status_report(), node.shard_overview()))
 
 
 def _verdict(request: Request, node: NodeId, what: str, checks: Mapping[str, str]) -> Answer:

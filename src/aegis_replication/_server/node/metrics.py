@@ -45,8 +45,8 @@ def node_metrics(node: Node) -> Iterator[MetricSample]:
                 yield from _transaction_metrics(replica.key_services.waits, labels)
     if node.engine.objects is not None:
         status = node.engine.objects.status()
-        yield MetricSample("aegis_objects", status["count"])
-        yield MetricSample("aegis_object_changes", status["changes"])
+        yield MetricSample("aegis_objects", status.count)
+        yield MetricSample("aegis_object_changes", status.changes)
     if overview := node.shard_overview():
         yield from _shard_metrics(overview)
 

@@ -18,6 +18,7 @@ from aegis_replication._core.engine.engine import ReplicationEngine
 from aegis_replication._core.engine.turn import Turn
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.management import ShardOverview
+from aegis_replication._core.protocol.status import StatusReport
 from aegis_replication._core.replica.events import (
     Event,
     PeerConnected,
@@ -366,7 +367,7 @@ class Node:
                 if kind == wire.LOGIN:
                     continue
             if kind == wire.STATUS:
-                status = _encode(self.status(with_activity=body == wire.WITH_ACTIVITY))
+                status = _encode(self.status_report(with_activity=body == wire.WITH_ACTIVITY))
                 reply_all(self.client_ports, [(connection, wire.encode_reply(number, wire.OK, status))])
             elif kind == wire.BACKUP and body:
                 chunk = self._backup_work.answer(group, number, body, self.guard.guarded_index(group))
@@ -512,8 +513,13 @@ class Node:
         self._activity.sample(time.time(), self.notifications.requests, proposals)
 
     def status(self, *, with_activity: bool = False) -> dict[str, Any]:
-        """Return the status of a started node as plain values, and optionally the samples of `sample_activity`."""
-        status = node_status(
+        """Return `status_report` as plain values."""
+        values: dict[str, Any] = msgspec.to_builtins(self.status_report(with_activity=with_activity))
+        return values
+
+    def status_report(self, *, with_activity: bool = False) -> StatusReport:
+        """Return the status of a started node, and optionally the samples of `sample_activity`."""
+        report = node_status(
             self.options,
             self.engine,
             self.storage,
@@ -521,17 +527,16 @@ class Node:
             loop=self._loop,
             uptime_seconds=now_seconds() - self._started_at,
             refused_by=self._refusals,
-            counts={
-                "turns": self.turns,
-                "slow_turns": self.slow_turns,
-                "protocol_errors": self.protocol_errors,
-                "elections": self.notifications.all_elections,
-            },
         )
-        if with_activity:
-            age_seconds = None if self.engine.bootstrap_guard is None else status["uptime_s"]
-            status["activity"] = msgspec.to_builtins(self._activity.report(time.time(), age_seconds))
-        return status | self._settings.status()
+        age_seconds = None if self.engine.bootstrap_guard is None else report.uptime_s
+        return msgspec.structs.replace(
+            self._settings.add_to(report),
+            turns=self.turns,
+            slow_turns=self.slow_turns,
+            protocol_errors=self.protocol_errors,
+            elections=self.notifications.all_elections,
+            activity=self._activity.report(time.time(), age_seconds) if with_activity else msgspec.UNSET,
+        )
 
     # Names of earlier releases.
     doors = Renamed("client_ports")

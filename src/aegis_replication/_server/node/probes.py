@@ -7,15 +7,17 @@ import asyncio
 import platform
 from collections.abc import Mapping, Sequence
 from enum import Enum, auto
-from typing import Any, Final, TypeAlias
+from typing import Final, TypeAlias
 
 import msgspec
+from msgspec.structs import asdict
 
 from aegis_replication import __version__
 from aegis_replication._base.ids import GroupId, LogIndex, NodeId
 from aegis_replication._core.consensus.configuration import Configuration
 from aegis_replication._core.consensus.follower import Follower
 from aegis_replication._core.engine.engine import ReplicationEngine
+from aegis_replication._core.protocol.status import GroupStatus, InterventionStatus, StatusReport, TransactionStatus
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding.engine import ShardedEngine
 from aegis_replication._core.transactions.commands import format_id, primary_of
@@ -162,84 +164,79 @@ def node_status(
     loop: asyncio.AbstractEventLoop,
     uptime_seconds: float,
     refused_by: Mapping[NodeId, str],
-    counts: Mapping[str, int],
-) -> dict[str, Any]:
-    """Return the status of a node as plain values.
-
-    `refused_by` holds the reasons of the peers that refuse this node, and `counts` what it counts since its start.
-    """
-    return {
-        "node": engine.node,
-        "version": __version__,
-        "python": platform.python_version(),
-        "incarnation": f"{storage.identity.incarnation:016x}",
-        "founding": engine.bootstrap_guard.refusal if engine.bootstrap_guard is not None else "",
-        "connected_peers": sorted(peers.connected()),
-        "addresses": dict(sorted(engine.addresses.items())),
-        "groups": {str(group): _replica_status(replica) for group, replica in engine.replicas.items()},
-        "disk": msgspec.to_builtins(storage.stats()),
-        "cluster": options.cluster,
-        "uptime_s": round(uptime_seconds, 3),
-        "loop": type(loop).__module__.partition(".")[0],
-        "client_address": options.peer_info.client_address,
-        "peer_address": options.peer_info.peer_address,
-        "refused_by": dict(refused_by),
-        **({} if engine.objects is None else {"objects": engine.objects.status()}),
-        **counts,
-    }
+) -> StatusReport:
+    """Return a node's status without counters and settings. `refused_by` has the reasons of peers that refuse it."""
+    return StatusReport(
+        node=engine.node,
+        version=__version__,
+        python=platform.python_version(),
+        incarnation=f"{storage.identity.incarnation:016x}",
+        founding=engine.bootstrap_guard.refusal if engine.bootstrap_guard is not None else "",
+        connected_peers=sorted(peers.connected()),
+        addresses=dict(sorted(engine.addresses.items())),
+        groups={str(group): _replica_status(replica) for group, replica in engine.replicas.items()},
+        disk=storage.stats(),
+        cluster=options.cluster,
+        uptime_s=round(uptime_seconds, 3),
+        loop=type(loop).__module__.partition(".")[0],
+        client_address=options.peer_info.client_address,
+        peer_address=options.peer_info.peer_address,
+        refused_by=dict(refused_by),
+        objects=msgspec.UNSET if engine.objects is None else engine.objects.status(),
+    )
 
 
-def _replica_status(replica: Replica) -> dict[str, Any]:
-    """Return the status of one replica as plain values."""
+def _replica_status(replica: Replica) -> GroupStatus:
+    """Return the status of one replica."""
     raft = replica.raft
-    return {
-        "machine": replica.programs.kind,
-        "role": raft.role,
-        "term": raft.term,
-        "leader": raft.leader,
-        "voters": list(raft.configuration.voters),
-        "learners": list(raft.configuration.learners),
-        "leaving": list(raft.configuration.outgoing),
-        "configuration_index": raft.configuration_index,
-        "membership": _membership(raft.node, raft.configuration),
-        "lease_ms": raft.configuration.lease_ms,
-        "interventions": [msgspec.structs.asdict(each) for each in raft.configuration.interventions],
-        "format": raft.configuration.format,
-        "format_highest": raft.config.format_highest,
-        "last_index": raft.log.last_index,
-        "durable_index": raft.log.durable,
-        "committed_index": raft.log.committed,
-        "applied_index": replica.applied,
-        "damaged_entries": raft.repair.damaged,
-        "repaired_entries": raft.repair.repaired,
-        "repair": raft.repair.describe() or replica.halted,
-        "states_differ": replica.comparison.describe(),
-        "compared_index": replica.comparison.compared,
-        "snapshot_index": replica.snapshots.newest.index if replica.snapshots.newest else 0,
-        "log_bytes_in_memory": raft.log.held_bytes,
-        "log_entries_in_memory": len(raft.log),
-        "uncommitted_bytes": raft.log.uncommitted_bytes + replica.intake.size_bytes,
-        "unapplied_bytes": raft.log.bytes_between(replica.applied, raft.log.committed),
-        "commands_refused": replica.intake.refused,  # for lack of space, since this process began
+    return GroupStatus(
+        machine=replica.programs.kind,
+        role=raft.role,
+        term=raft.term,
+        leader=raft.leader,
+        voters=list(raft.configuration.voters),
+        learners=list(raft.configuration.learners),
+        leaving=list(raft.configuration.outgoing),
+        configuration_index=raft.configuration_index,
+        membership=_membership(raft.node, raft.configuration),
+        lease_ms=raft.configuration.lease_ms,
+        interventions=[InterventionStatus(**asdict(each)) for each in raft.configuration.interventions],
+        format=raft.configuration.format,
+        format_highest=raft.config.format_highest,
+        last_index=raft.log.last_index,
+        durable_index=raft.log.durable,
+        committed_index=raft.log.committed,
+        applied_index=replica.applied,
+        damaged_entries=raft.repair.damaged,
+        repaired_entries=raft.repair.repaired,
+        repair=raft.repair.describe() or replica.halted,
+        states_differ=replica.comparison.describe(),
+        compared_index=replica.comparison.compared,
+        snapshot_index=replica.snapshots.newest.index if replica.snapshots.newest else 0,
+        log_bytes_in_memory=raft.log.held_bytes,
+        log_entries_in_memory=len(raft.log),
+        uncommitted_bytes=raft.log.uncommitted_bytes + replica.intake.size_bytes,
+        unapplied_bytes=raft.log.bytes_between(replica.applied, raft.log.committed),
+        commands_refused=replica.intake.refused,
         **(
             {"transactions": lock_status(replica.key_services.waits)}
             if replica.key_services and replica.key_services.waits
             else {}
         ),
-    }
+    )
 
 
-def lock_status(waits: LockWaits) -> dict[str, Any]:
+def lock_status(waits: LockWaits) -> TransactionStatus:
     """Return what a shard's replica holds of transactions, and which shard its oldest lock waits for."""
     oldest, age_ms = waits.oldest_lock()
-    return {
-        "prepared": len(waits.intents.prepared),
-        "records": len(waits.intents.records),
-        "waiting_requests": len(waits.waiters),
-        "oldest_lock": None if oldest is None else format_id(oldest),
-        "oldest_lock_ms": round(age_ms),
-        "waits_for_shard": None if oldest is None else primary_of(oldest),
-    }
+    return TransactionStatus(
+        prepared=len(waits.intents.prepared),
+        records=len(waits.intents.records),
+        waiting_requests=len(waits.waiters),
+        oldest_lock=None if oldest is None else format_id(oldest),
+        oldest_lock_ms=round(age_ms),
+        waits_for_shard=None if oldest is None else primary_of(oldest),
+    )
 
 
 def _membership(node: NodeId, configuration: Configuration) -> str:

@@ -2,10 +2,12 @@
 
 import logging
 from collections.abc import Sequence
-from typing import Any
+
+from msgspec.structs import replace
 
 from aegis_replication._core.consensus.cluster_settings import DEFAULT_SETTINGS, SETTING_NAMES, ClusterSettings, merged
 from aegis_replication._core.engine.engine import ReplicationEngine
+from aegis_replication._core.protocol.status import StatusReport
 from aegis_replication._server.node.startup import NodeOptions
 from aegis_replication.transport.base import ClientPort, ReportsSettings
 
@@ -43,17 +45,18 @@ class NodeSettings:
             now.value_bytes,
         )
 
-    def status(self) -> dict[str, Any]:
-        """Return the fields of the node's status that describe its settings and the cluster's."""
+    def add_to(self, report: StatusReport) -> StatusReport:
+        """Return `report` with the node's settings and the cluster's."""
         config, cluster = self._options.config, merged(self.replicated, DEFAULT_SETTINGS)
-        return {
-            "consistency_level": self._effective.consistency_level,
-            "cluster_settings": {name: getattr(cluster, name) for name in SETTING_NAMES},
-            "explicit_settings": {name: value for name in SETTING_NAMES if (value := getattr(self._explicit, name))},
-            "settings": {
+        return replace(
+            report,
+            consistency_level=self._effective.consistency_level,
+            cluster_settings={name: getattr(cluster, name) for name in SETTING_NAMES},
+            explicit_settings={name: value for name in SETTING_NAMES if (value := getattr(self._explicit, name))},
+            settings={
                 **{name: getattr(self._effective, name) for name in SETTING_NAMES},
                 "election_timeout_min": config.election_timeout_min_ms,
                 "election_timeout_max": config.election_timeout_max_ms,
                 "heartbeat_interval": config.heartbeat_interval_ms,
             },
-        }
+        )

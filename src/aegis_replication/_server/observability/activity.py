@@ -100,7 +100,7 @@ class ClusterActivity:
         self._first_slots: dict[NodeId, int] = {}
 
     def add(self, node: NodeId, report: Any, wall_seconds: float) -> None:
-        """Merge the decoded Report of a node, which has just arrived."""
+        """Merge the Report of a node, or its plain values, which has just arrived."""
         parsed = msgspec.convert(report, Report)
         skew = slot_of(wall_seconds) - parsed.slot
         shift = skew if abs(skew) > _SKEW_SLOTS else 0

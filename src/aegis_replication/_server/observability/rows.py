@@ -1,12 +1,14 @@
 """Node statuses as table rows, for `aegis status` and the status page."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import msgspec
 
-from aegis_replication._base.ids import FIRST_SHARD
+from aegis_replication._base.ids import FIRST_SHARD, LogIndex
 from aegis_replication._core.protocol.management import ShardOverview
+from aegis_replication._core.protocol.status import GroupStatus, StatusReport
+from aegis_replication._server.observability.survey import SurveyedNode
 
 
 def summary(leader: str | None, problems: Sequence[str], rows: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
@@ -14,31 +16,31 @@ def summary(leader: str | None, problems: Sequence[str], rows: Sequence[Mapping[
     return {"leader": leader, "healthy": not problems, "troubles": problems, "nodes": rows}
 
 
-def own_summary(status: Mapping[str, Any], overview: ShardOverview | None = None) -> dict[str, Any]:
+def own_summary(report: StatusReport, overview: ShardOverview | None = None) -> dict[str, Any]:
     """Return the status of the cluster as one node knows it, with a row for that node alone.
 
     A node of a sharded cluster adds "shards": the `overview`, which only the catalog's leader has.
     """
-    leader = home_of(status).get("leader")
-    problems = [f"{status['node']}: {status['founding']}"] if status.get("founding") else []
-    if full := status.get("disk", {}).get("full"):
-        problems.append(f"{status['node']}: {full}")
-    problems += _complaints(status, "states_differ")
-    if not leader:
-        refusals = status.get("refused_by", {}).items()
-        problems += [f"{status['node']} knows no leader", *(f"{by} refuses it: {why}" for by, why in refusals)]
-    rows = [node_row({"address": "", **status})]
-    if "0" not in status["groups"]:
-        return summary(leader, problems, rows)
-    problems += _shard_problems(status, overview)
-    return {**summary(leader, problems, rows), "shards": msgspec.to_builtins(overview)}
+    row = node_row(SurveyedNode(report.node, "", report))
+    shards = {"shards": msgspec.to_builtins(overview)} if report.is_sharded else {}
+    return summary(report.home.leader, own_problems(report, overview), [row]) | shards
 
 
-def _shard_problems(status: Mapping[str, Any], overview: ShardOverview | None) -> list[str]:
+def own_problems(report: StatusReport, overview: ShardOverview | None) -> list[str]:
+    """Return the problems that one node knows of."""
+    problems = [f"{report.node}: {text}" for text in (report.founding, report.disk.full) if text]
+    problems += _replica_texts(report, lambda group: group.states_differ)
+    if not report.home.leader:
+        refusals = report.refused_by.items()
+        problems += [f"{report.node} knows no leader", *(f"{by} refuses it: {why}" for by, why in refusals)]
+    return problems + _shard_problems(report, overview) if report.is_sharded else problems
+
+
+def _shard_problems(report: StatusReport, overview: ShardOverview | None) -> list[str]:
     """Return the problems of all shards or, without an `overview`, of those in which the node votes."""
     if overview is None:
-        own = {int(group): each for group, each in status["groups"].items() if each["membership"] == "voter"}
-        found = {"no leader": sorted(group for group, each in own.items() if group and not each["leader"])}
+        own = {group: each for group, each in report.replicas.items() if each.membership == "voter"}
+        found = {"no leader": sorted(group for group, each in own.items() if group and not each.leader)}
     else:
         found = {
             "no leader": [shard.id for shard in overview.shards if shard.leader is None],
@@ -47,71 +49,80 @@ def _shard_problems(status: Mapping[str, Any], overview: ShardOverview | None) -
     return [f"shards with {what}: {', '.join(map(str, shards))}" for what, shards in found.items() if shards]
 
 
-def node_row(node: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the table row for a node's status."""
-    group, disk = home_of(node), node.get("disk", {})
-    committed, applied = group.get("committed_index"), group.get("applied_index")
+def node_row(node: SurveyedNode, leader_last_index: LogIndex | None = None) -> dict[str, Any]:
+    """Return the table row of a node. Its lag is measured against the leader's log if given, or else its own."""
+    report = node.report
+    group, disk = (report.home, report.disk) if report.groups else (None, None)
+    last_index = report.home.last_index if leader_last_index is None else leader_last_index
     return {
-        "node": node["node"],
-        "role": _role_of(group),
-        "membership": group.get("membership", ""),
-        "term": group.get("term"),
-        "leader": group.get("leader"),
-        "committed_index": committed,
-        "applied_index": applied,
-        "last_index": group.get("last_index"),
-        "lease_ms": group.get("lease_ms"),
-        "format": group.get("format"),
-        "format_highest": group.get("format_highest"),
-        "lag_entries": None if committed is None or applied is None else group["last_index"] - applied,
-        "flush_p50_ms": disk.get("flush_p50_ms"),
-        "flush_p99_ms": disk.get("flush_p99_ms"),
-        "flush_mode": disk.get("flush_mode"),
-        "flushes": disk.get("flushes"),
-        "live_bytes": disk.get("live_bytes"),
-        "allocated_bytes": disk.get("allocated_bytes"),
-        "disk_full": disk.get("full", ""),
-        "filesystem": disk.get("filesystem"),
-        "loop": node.get("loop"),
-        "settings": node.get("settings", {}),
-        "uptime_s": node.get("uptime_s"),
-        "version": node.get("version"),
-        "python": node.get("python"),
-        "machine": group.get("machine"),
-        "address": node.get("client_address") or node["address"],
-        "error": node.get("error"),
-        "founding": node.get("founding", ""),
-        "refused_by": node.get("refused_by", {}),
-        "repair": "; ".join(_complaints(node, "repair")),
-        "states_differ": "; ".join(_complaints(node, "states_differ")),
-        "damaged_entries": group.get("damaged_entries"),
-        "repaired_entries": group.get("repaired_entries"),
-        "interventions": [
-            f"{each['what']} on {each['node']} after entry {each['index']} of term {each['term']}, {each['detail']}"
-            for each in group.get("interventions", ())
-        ],
+        "node": node.name,
+        "role": _role_of(group) if group else "unreachable",
+        "membership": group.membership if group else "",
+        "term": group and group.term,
+        "leader": group and group.leader,
+        "committed_index": group and group.committed_index,
+        "applied_index": group and group.applied_index,
+        "last_index": group and group.last_index,
+        "lease_ms": group and group.lease_ms,
+        "format": group and group.format,
+        "format_highest": group and group.format_highest,
+        "lag_entries": group and max(0, last_index - group.applied_index),
+        "flush_p50_ms": disk and disk.flush_p50_ms,
+        "flush_p99_ms": disk and disk.flush_p99_ms,
+        "flush_mode": disk and disk.flush_mode,
+        "flushes": disk and disk.flushes,
+        "live_bytes": disk and disk.live_bytes,
+        "allocated_bytes": disk and disk.allocated_bytes,
+        "disk_full": report.disk.full,
+        "filesystem": disk and disk.filesystem,
+        "loop": report.loop,
+        "settings": report.settings,
+        "uptime_s": report.uptime_s,
+        "version": report.version,
+        "python": report.python,
+        "machine": group and group.machine,
+        "address": report.client_address or node.address,
+        "error": node.error and str(node.error),
+        "founding": report.founding,
+        "refused_by": report.refused_by,
+        "repair": describe_repairs(report),
+        "states_differ": describe_divergence(report),
+        "damaged_entries": group and group.damaged_entries,
+        "repaired_entries": group and group.repaired_entries,
+        "interventions": describe_interventions(report),
     }
 
 
-def _complaints(node: Mapping[str, Any], field: str) -> list[str]:
-    """Return the texts that a node's replicas have in `field`. That of a shard begins with the shard's number."""
-    texts = {int(group): each[field] for group, each in node.get("groups", {}).items() if each.get(field)}
+def describe_repairs(report: StatusReport) -> str:
+    """Return what is damaged in a node's replicas, or why they have halted; "" if nothing is."""
+    return "; ".join(_replica_texts(report, lambda group: group.repair))
+
+
+def describe_divergence(report: StatusReport) -> str:
+    """Return which replicas a node knows to have diverged; "" if none have."""
+    return "; ".join(_replica_texts(report, lambda group: group.states_differ))
+
+
+def describe_interventions(report: StatusReport) -> list[str]:
+    """Return a sentence for each recovery or restore of a node's home group."""
+    return [
+        f"{each.what} on {each.node} after entry {each.index} of term {each.term}, {each.detail}"
+        for each in report.home.interventions
+    ]
+
+
+def _replica_texts(report: StatusReport, text_of: Callable[[GroupStatus], str]) -> list[str]:
+    """Return the nonempty texts of a node's replicas. That of a shard begins with the shard's number."""
+    texts = {group: text for group, each in report.replicas.items() if (text := text_of(each))}
     return [f"shard {group}: {text}" if group >= FIRST_SHARD else text for group, text in texts.items()]
 
 
-def _role_of(group: Mapping[str, Any]) -> str:
+def _role_of(group: GroupStatus) -> str:
     """Return a replica's role; for a learner, or a node that is no member, return that instead."""
-    role: str = group.get("role", "unreachable")
-    membership = group.get("membership", "voter")
-    return role if role == "leader" or membership == "voter" else membership
+    return group.role if group.is_leader or group.membership == "voter" else group.membership
 
 
 def home_of(node: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the status of a node's home group (the catalog or the only group); empty if the node did not answer."""
+    """Return the home group in a status of plain values, such as `NodeStatus.report`; empty if there is none."""
     groups: Mapping[str, dict[str, Any]] = node.get("groups", {})
     return groups.get("0") or groups.get("1", {})
-
-
-def members_of(group: Mapping[str, Any]) -> set[str]:
-    """Return the voters, learners and leaving voters in a replica's status."""
-    return {member for kind in ("voters", "learners", "leaving") for member in group.get(kind, ())}

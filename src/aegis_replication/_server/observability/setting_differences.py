@@ -4,18 +4,18 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from aegis_replication._core.consensus.cluster_settings import SETTING_NAMES
-from aegis_replication._server.observability.rows import home_of
+from aegis_replication._core.protocol.status import StatusReport
 from aegis_replication.log import FORMAT_COORDINATION
 
 _TIMEOUTS = ("election_timeout_min", "election_timeout_max", "heartbeat_interval")
 _HEARTBEATS_PER_TIMEOUT = 3
 
 
-def setting_differences(nodes: Sequence[Mapping[str, Any]], leader: str | None) -> Iterator[str]:
+def setting_differences(reports: Sequence[StatusReport], leader: str | None) -> Iterator[str]:
     """Yield a message for each node setting that differs from the cluster's, and for timeouts that differ."""
-    reporting = {node["node"]: node for node in nodes if "settings" in node}
-    settings = {name: node["settings"] for name, node in reporting.items()}
-    if any(home_of(node)["format"] >= FORMAT_COORDINATION for node in reporting.values()):
+    reporting = {report.node: report for report in reports if report.settings}
+    settings = {name: report.settings for name, report in reporting.items()}
+    if any(report.home.format >= FORMAT_COORDINATION for report in reporting.values()):
         yield from _cluster_differences(reporting, leader)
     else:  # the cluster has no settings yet, and the nodes must keep theirs
         yield from _mutual_differences(settings, SETTING_NAMES, "{}")
@@ -23,13 +23,13 @@ def setting_differences(nodes: Sequence[Mapping[str, Any]], leader: str | None) 
     yield from _heartbeat_warnings(settings)
 
 
-def _cluster_differences(reporting: Mapping[str, Mapping[str, Any]], leader: str | None) -> Iterator[str]:
+def _cluster_differences(reporting: Mapping[str, StatusReport], leader: str | None) -> Iterator[str]:
     """Yield a message for each node setting that differs from the leader's copy of the cluster settings."""
-    for name, node in reporting.items():
-        for key, value in reporting.get(leader or name, node)["cluster_settings"].items():
-            if (own := node["settings"].get(key, value)) != value:
+    for name, report in reporting.items():
+        for key, value in reporting.get(leader or name, report).cluster_settings.items():
+            if (own := report.settings.get(key, value)) != value:
                 advice = "remove the setting from the node, or see aegis cluster settings"
-                if own == node["cluster_settings"][key]:
+                if own == report.cluster_settings[key]:
                     advice = "the node has not received the change yet"
                 yield f"{name} uses {key} = {own}, but the cluster uses {value}: {advice}"
 

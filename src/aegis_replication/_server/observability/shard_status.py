@@ -1,32 +1,32 @@
 """The diagnosis of a sharded cluster: each node's replicas, and the problems of shards."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from aegis_replication._base.ids import FIRST_SHARD, GroupId
 from aegis_replication._core.protocol.management import NodeRow, ShardOverview
+from aegis_replication._core.protocol.status import GroupStatus
 from aegis_replication._server.observability.problems import SHOW_SHARDS, START_NODES, Problem, restart_or_remove
 from aegis_replication._server.observability.shard_map import named_shards
+from aegis_replication._server.observability.survey import SurveyedNode
 
-Status = Mapping[str, Any]
 
-
-def shard_metrics(nodes: Sequence[Status], overview: ShardOverview | None) -> Iterator[dict[str, Any]]:
+def shard_metrics(nodes: Sequence[SurveyedNode], overview: ShardOverview | None) -> Iterator[dict[str, Any]]:
     """Yield for each node its state, how many shards it holds and leads, and how many entries they lag in all."""
     leaders = _leaders(nodes)
     states = {row.node: _state(row) for row in overview.nodes} if overview else {}
     for node in nodes:
         replicas = _replicas(node)
-        lags = (leaders.get(shard, each)["last_index"] - each["applied_index"] for shard, each in replicas.items())
+        lags = (leaders.get(shard, each).last_index - each.applied_index for shard, each in replicas.items())
         metrics = {
             "replicas": len(replicas),
-            "leads": sum(each["role"] == "leader" for each in replicas.values()),
+            "leads": sum(each.is_leader for each in replicas.values()),
             "shard_lag_entries": sum(max(lag, 0) for lag in lags),
         }
-        yield {"state": states.get(node["node"]), **(dict.fromkeys(metrics) if "error" in node else metrics)}
+        yield {"state": states.get(node.name), **(dict.fromkeys(metrics) if node.error else metrics)}
 
 
-def shard_problems(nodes: Sequence[Status], overview: ShardOverview | None) -> Iterator[Problem]:
+def shard_problems(nodes: Sequence[SurveyedNode], overview: ShardOverview | None) -> Iterator[Problem]:
     """Yield each kind of shard problem. Without `overview`, only the nodes' reports are used."""
     leaders, rows = _leaders(nodes), overview.shards if overview else ()
     known = {row.id for row in rows}.union(*map(_replicas, nodes))
@@ -52,10 +52,10 @@ def shard_problems(nodes: Sequence[Status], overview: ShardOverview | None) -> I
         apart = [
             shard
             for shard, replica in _replicas(node).items()
-            if replica["leader"] is None and node["node"] in leaders.get(shard, {}).get("voters", ())
+            if replica.leader is None and shard in leaders and node.name in leaders[shard].voters
         ]
         if apart:
-            text = f"{node['node']} follows no leader in {named_shards(apart)}: check its log for unreachable peers"
+            text = f"{node.name} follows no leader in {named_shards(apart)}: check its log for unreachable peers"
             yield Problem(text)
 
 
@@ -64,12 +64,12 @@ def _state(row: NodeRow) -> str:
     return "silent" if row.state == "up" and not row.is_answering else row.state
 
 
-def _replicas(node: Status) -> dict[GroupId, Status]:
+def _replicas(node: SurveyedNode) -> dict[GroupId, GroupStatus]:
     """Return a node's status for each of its shards."""
-    return {int(group): replica for group, replica in node.get("groups", {}).items() if int(group) >= FIRST_SHARD}
+    return {group: replica for group, replica in node.report.replicas.items() if group >= FIRST_SHARD}
 
 
-def _leaders(nodes: Sequence[Status]) -> dict[GroupId, Status]:
+def _leaders(nodes: Sequence[SurveyedNode]) -> dict[GroupId, GroupStatus]:
     """Return each shard's status as reported by its leader with the highest term."""
-    claims = [(shard, each) for node in nodes for shard, each in _replicas(node).items() if each["role"] == "leader"]
-    return dict(sorted(claims, key=lambda claim: claim[1]["term"]))
+    claims = [(shard, each) for node in nodes for shard, each in _replicas(node).items() if each.is_leader]
+    return dict(sorted(claims, key=lambda claim: claim[1].term))

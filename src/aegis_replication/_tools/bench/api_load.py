@@ -31,7 +31,7 @@ class ApiLoad:
     async def run(self) -> LoadResult:
         """Warm up, measure, drain, read back."""
         plan, result = self.plan, LoadResult()
-        entries_before = plan.leaders.total("committed_index")
+        entries_before = plan.leaders.total(lambda group: group.committed_index)
         tasks = [asyncio.create_task(self._work(number)) for number in range(plan.clients)]
         await asyncio.sleep(plan.warmup_seconds)
         self.latencies = array("d")
@@ -46,7 +46,9 @@ class ApiLoad:
         self.stopping = True
         calls = sum(await asyncio.gather(*tasks))
         if not plan.reads:
-            result.commands_per_entry = calls / max(plan.leaders.total("committed_index") - entries_before, 1)
+            result.commands_per_entry = calls / max(
+                plan.leaders.total(lambda group: group.committed_index) - entries_before, 1
+            )
         await self._read_back(result)
         return result
 

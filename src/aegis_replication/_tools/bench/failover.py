@@ -16,7 +16,7 @@ import msgspec
 
 from aegis_replication._base.ids import NodeId
 from aegis_replication._client.client import Client, connect
-from aegis_replication._server.observability.rows import home_of
+from aegis_replication._core.protocol.status import GroupStatus
 from aegis_replication._tools.harness.link_proxy import LinkProxy
 from aegis_replication._tools.harness.polling import wait_until
 from aegis_replication._tools.harness.processes import LocalProcesses, local_sharding
@@ -254,7 +254,7 @@ class _Rounds:
 
         async def leaders() -> list[tuple[int, NodeId]]:
             groups = await self._groups(besides)
-            return [(group["term"], name) for name, group in groups.items() if group["role"] == "leader"]
+            return [(group.term, name) for name, group in groups.items() if group.is_leader]
 
         if found := await wait_until(leaders, seconds=CATCH_UP_SECONDS, interval=_POLL_SECONDS):
             term, name = max(found)
@@ -264,32 +264,32 @@ class _Rounds:
     async def _wait_caught_up(self) -> tuple[NodeId, int]:
         """Wait until all nodes follow one leader and have applied what was committed at the beginning."""
         target = -1
-        groups: dict[NodeId, dict[str, Any]] = {}
+        groups: dict[NodeId, GroupStatus] = {}
 
         async def agreed_leader() -> tuple[NodeId, int] | None:
             nonlocal target, groups
             groups = await self._groups()
-            target = target if target >= 0 else max((each["committed_index"] for each in groups.values()), default=-1)
-            leaders = {each["leader"] for each in groups.values()}
-            terms = {each["term"] for each in groups.values()}
+            target = target if target >= 0 else max((each.committed_index for each in groups.values()), default=-1)
+            leaders = {each.leader for each in groups.values()}
+            terms = {each.term for each in groups.values()}
             if (
                 len(groups) == self._bench.local
                 and len(leaders) == len(terms) == 1
-                and None not in leaders
-                and all(each["applied_index"] >= target for each in groups.values())
+                and (leader := leaders.pop()) is not None
+                and all(each.applied_index >= target for each in groups.values())
             ):
-                return leaders.pop(), terms.pop()
+                return leader, terms.pop()
             return None
 
         if found := await wait_until(agreed_leader, seconds=CATCH_UP_SECONDS, interval=_POLL_SECONDS):
             return found
         raise Unavailable(f"the nodes have not caught up after {CATCH_UP_SECONDS:.0f} s: {groups}")
 
-    async def _groups(self, besides: NodeId = "") -> dict[NodeId, dict[str, Any]]:
+    async def _groups(self, besides: NodeId = "") -> dict[NodeId, GroupStatus]:
         """Return the home group's status on each reachable node except `besides`, which may be paused."""
         asked = [name for name in self._cluster.nodes if name != besides]
-        answers = await asyncio.to_thread(self._cluster.status, asked)
-        return {name: home_of(answer) for name, answer in answers.items() if answer}
+        reports = await asyncio.to_thread(self._cluster.reports, asked)
+        return {name: report.home for name, report in reports.items()}
 
     def metrics(self) -> dict[str, Any]:
         """Return the report. Its keys are a stable interface for scripts."""

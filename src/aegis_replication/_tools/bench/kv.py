@@ -15,6 +15,7 @@ from aegis_replication._client.rpc.blocking import Connection, ask_status
 from aegis_replication._client.rpc.tokens import Login
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.admin import SetLease, encode_admin
+from aegis_replication._core.protocol.status import StatusReport, parse_status
 from aegis_replication._tools.bench.crowd import crowd
 from aegis_replication._tools.bench.leaders import find_leaders
 from aegis_replication._tools.bench.load import LoadPlan, LoadResult
@@ -147,8 +148,9 @@ def measure(
     endpoints = cluster.endpoints.split(",") if cluster else bench.endpoints
     leaders = find_leaders([with_scheme(bench.transport, each) for each in endpoints], tls, bench.login)
     address, shards = leaders.first_address, len(leaders.shards) if leaders.is_sharded else 0
-    before, terms_before = ask_status(address, tls=tls, login=bench.login), leaders.total("term")
-    filesystem = before["disk"]["filesystem"]
+    before = parse_status(ask_status(address, tls=tls, login=bench.login))
+    terms_before = leaders.total(lambda group: group.term)
+    filesystem = before.disk.filesystem
     if filesystem in _MEMORY_FILESYSTEMS and not bench.allow_memory:
         raise ConfigError(
             f"the data directory is on {filesystem}, which is not durable: give a directory on a disk with --data"
@@ -167,10 +169,10 @@ def measure(
     with crowd(address, tls, idle=bench.idle_connections, slow=bench.slow_connections):
         load, cpu = _run_generator(plan, cluster, "api_load" if bench.api else "load")
         resident = {name: node.resident_bytes() for name, node in cluster.nodes.items()} if cluster else {}
-    after = ask_status(address, tls=tls, login=bench.login)
+    after = parse_status(ask_status(address, tls=tls, login=bench.login))
     if load.keys_wrong:
         raise AegisError(f"{load.keys_wrong} of {load.keys_read_back} keys don't hold their last acknowledged value")
-    elections = leaders.total("term") - terms_before
+    elections = leaders.total(lambda group: group.term) - terms_before
     return {
         **_metrics(bench, load, cpu, before, after),
         "elections": elections,
@@ -212,7 +214,7 @@ def _run_generator(plan: LoadPlan, cluster: LocalProcesses | None, module: str) 
 
 
 def _metrics(
-    bench: KvBench, load: LoadResult, cpu: dict[str, float], before: dict[str, Any], after: dict[str, Any]
+    bench: KvBench, load: LoadResult, cpu: dict[str, float], before: StatusReport, after: StatusReport
 ) -> dict[str, Any]:
     thousands = load.operations / 1000.0 or 1.0
     what, cpu_seconds = "reads" if bench.reads else "writes", sum(cpu.values())
@@ -240,15 +242,15 @@ def _metrics(
         "generator_bound": load.generator_cpu > _GENERATOR_BOUND,
         "errors": load.errors,
         "first_error": load.first_error,
-        "leader": after["node"],
+        "leader": after.node,
         "nodes": bench.local,
         "keys_read_back": load.keys_read_back,
-        "flushes": after["disk"]["flushes"] - before["disk"]["flushes"],
-        "flush_p50_ms": after["disk"]["flush_p50_ms"],
-        "flush_p99_ms": after["disk"]["flush_p99_ms"],
-        "flush_mode": after["disk"]["flush_mode"],
-        "store": after["disk"].get("store", "memory"),
-        "filesystem": after["disk"]["filesystem"],
-        "loop": after["loop"],
-        "turns": after["turns"] - before["turns"],
+        "flushes": after.disk.flushes - before.disk.flushes,
+        "flush_p50_ms": after.disk.flush_p50_ms,
+        "flush_p99_ms": after.disk.flush_p99_ms,
+        "flush_mode": after.disk.flush_mode,
+        "store": after.disk.store,
+        "filesystem": after.disk.filesystem,
+        "loop": after.loop,
+        "turns": after.turns - before.turns,
     }

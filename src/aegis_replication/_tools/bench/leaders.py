@@ -1,8 +1,7 @@
 """Leader discovery and key routing for the load generators."""
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import Any
 
 import msgspec
 
@@ -11,6 +10,7 @@ from aegis_replication._client.rpc.blocking import Connection, ask_status
 from aegis_replication._client.rpc.tokens import Login
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.management import Routes
+from aegis_replication._core.protocol.status import GroupStatus, parse_status
 from aegis_replication.errors import ConfigError, ProtocolError, Unavailable
 from aegis_replication.shard.map import Shard, ShardMap, Strategy
 from aegis_replication.transport.tls import Tls
@@ -54,27 +54,27 @@ class Leaders(msgspec.Struct, frozen=True):
         """Return the prefix of each command and query body sent to `shard`."""
         return wire.GENERATION.pack(shard.generation) if self.is_sharded else b""
 
-    def total(self, field: str) -> int:
+    def total(self, value_of: Callable[[GroupStatus], int]) -> int:
         """Return the sum of one status field over the leaders of all groups."""
-        groups = {
-            address: ask_status(address, timeout=30.0, tls=self.tls, login=self.login)["groups"]
+        reports = {
+            address: parse_status(ask_status(address, timeout=30.0, tls=self.tls, login=self.login))
             for address in set(self.addresses.values())
         }
-        return sum(groups[address].get(str(group), {}).get(field, 0) for group, address in self.addresses.items())
+        return sum(value_of(reports[at].group(group) or GroupStatus()) for group, at in self.addresses.items())
 
 
 def find_leaders(endpoints: Iterable[str], tls: Tls | None = None, login: Login | None = None) -> Leaders:
     """Return who leads each group. Raises ConfigError if one of the leaders isn't among `endpoints`."""
     login = login or Login()
-    groups: dict[str, dict[str, Any]] = {endpoint: {} for endpoint in endpoints}
+    groups: dict[str, dict[GroupId, GroupStatus]] = {endpoint: {} for endpoint in endpoints}
     for endpoint in groups:
         with suppress(Unavailable, ProtocolError):
-            groups[endpoint] = ask_status(endpoint, tls=tls, login=login)["groups"]
+            groups[endpoint] = parse_status(ask_status(endpoint, tls=tls, login=login)).replicas
     claims = sorted(
-        (replica["term"], int(group), endpoint)
+        (replica.term, group, endpoint)
         for endpoint, replicas in groups.items()
         for group, replica in replicas.items()
-        if replica["role"] == "leader"
+        if replica.is_leader
     )
     addresses = {group: endpoint for _, group, endpoint in claims}  # the highest term counts
     files = (str(tls.cert), str(tls.key), str(tls.ca)) if tls else None

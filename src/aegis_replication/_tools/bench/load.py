@@ -156,7 +156,7 @@ class Load:
             self._fill()
         else:
             self._open_sessions()
-        entries_before = plan.leaders.total("committed_index")
+        entries_before = plan.leaders.total(lambda group: group.committed_index)
         for link in self.links.values():
             link.socket.setblocking(False)
             self.poll.register(link.socket, select.EPOLLIN)
@@ -175,7 +175,7 @@ class Load:
         summarise(result, self.latencies)
         self._drain()
         if not plan.reads:
-            entries = plan.leaders.total("committed_index") - entries_before
+            entries = plan.leaders.total(lambda group: group.committed_index) - entries_before
             written = sum(client.oldest - 1 for client in self.clients) - result.errors
             result.commands_per_entry = written / max(entries, 1)
             self._read_back()

@@ -39,14 +39,14 @@ def _leave_idle(
 ) -> tuple[dict[str, float], dict[str, Any]]:
     """Leave the nodes idle. Return each node's CPU use in cores, and further metrics."""
     leaders = find_leaders(cluster.endpoints.split(","), cluster.tls)
-    terms = leaders.total("term")
+    terms = leaders.total(lambda group: group.term)
     say(f"leaving {bench.shards} shards idle for {bench.seconds:g} s")
     time.sleep(bench.warmup_seconds)
     began, before = time.monotonic(), {name: node.cpu_seconds() for name, node in cluster.nodes.items()}
     time.sleep(bench.seconds)
     seconds = time.monotonic() - began
     cores = {name: (node.cpu_seconds() - before[name]) / seconds for name, node in cluster.nodes.items()}
-    return cores, {"seconds": round(seconds, 3), "elections": leaders.total("term") - terms}
+    return cores, {"seconds": round(seconds, 3), "elections": leaders.total(lambda group: group.term) - terms}
 
 
 def _load(

@@ -234,17 +234,17 @@ class _Load:
 
     async def _committed(self) -> dict[str, LogIndex]:
         """Return what each group has committed by now, as far as the nodes that answer know."""
-        answers = filter(None, (await asyncio.to_thread(self._cluster.status)).values())
-        known = [(group, each["committed_index"]) for answer in answers for group, each in answer["groups"].items()]
+        answers = (await asyncio.to_thread(self._cluster.reports)).values()
+        known = [(group, each.committed_index) for answer in answers for group, each in answer.groups.items()]
         return dict(sorted(known))
 
     async def _wait_reached(self, node: NodeId, indexes: Mapping[str, LogIndex]) -> None:
         """Wait until each replica of `node` has applied its entry in `indexes`; the load goes on meanwhile."""
 
         async def has_caught_up() -> bool:
-            answer = (await asyncio.to_thread(self._cluster.status))[node]
+            answer = (await asyncio.to_thread(self._cluster.reports)).get(node)
             return answer is not None and all(
-                each["applied_index"] >= indexes.get(group, 0) for group, each in answer["groups"].items()
+                each.applied_index >= indexes.get(group, 0) for group, each in answer.groups.items()
             )
 
         if not await wait_until(has_caught_up, seconds=_CATCH_UP_TIMEOUT_S):
@@ -288,11 +288,11 @@ def _collect_metrics(proof: Proof, watch: LeaderMonitor, nodes: Collection[NodeI
     proof.elections = len(watch.leaders)
     proof.flushes = watch.flushes
     newest = {node: status for (node, _), status in watch.statuses.items() if node in nodes}
-    proof.live_bytes = sum(status["disk"]["live_bytes"] for status in newest.values())
-    proof.allocated_bytes = sum(status["disk"]["allocated_bytes"] for status in newest.values())
+    proof.live_bytes = sum(status.disk.live_bytes for status in newest.values())
+    proof.allocated_bytes = sum(status.disk.allocated_bytes for status in newest.values())
     some = next(iter(newest.values()), None)
     if some is not None:
-        proof.filesystem, proof.loop = some["disk"]["filesystem"], some["loop"]
+        proof.filesystem, proof.loop = some.disk.filesystem, some.loop or ""
 
 
 def _difference(copies: Copies) -> str:

@@ -3,12 +3,11 @@
 import threading
 import time
 from collections.abc import Callable
-from typing import Any
 
 import msgspec
 
 from aegis_replication._base.ids import NodeId
-from aegis_replication._server.observability.rows import home_of
+from aegis_replication._core.protocol.status import StatusReport
 from aegis_replication._tools.harness.processes import LocalProcesses
 
 POLL_SECONDS = 0.04
@@ -43,7 +42,7 @@ class LeaderMonitor:
         # Each new (term, node), in the order seen.
         self.leaders: list[Leadership] = []
         # The last status of each process that ever ran, by (node, process id).
-        self.statuses: dict[tuple[NodeId, int], dict[str, Any]] = {}
+        self.statuses: dict[tuple[NodeId, int], StatusReport] = {}
 
     def start(self) -> None:
         """Start polling."""
@@ -64,7 +63,7 @@ class LeaderMonitor:
     @property
     def flushes(self) -> int:
         """The total number of flushes, as of the last status of each process."""
-        return sum(status["disk"]["flushes"] for status in self.statuses.values())
+        return sum(status.disk.flushes for status in self.statuses.values())
 
     def _watch(self) -> None:
         while not self._ended.is_set():
@@ -74,16 +73,16 @@ class LeaderMonitor:
     def look(self) -> bool:
         """Ask every node once, and return whether one leads."""
         processes = {name: node.process for name, node in self._cluster.nodes.items()}
-        answers = self._cluster.status()
+        answers = self._cluster.reports()
         leading: list[tuple[int, NodeId]] = []
         for name, answer in answers.items():
             process = processes.get(name)  # a node may have been added meanwhile
-            if answer is None or process is None:
+            if process is None:
                 continue
             self.statuses[name, process.pid] = answer
-            group = home_of(answer)
-            if group["role"] == "leader":
-                leading.append((group["term"], name))
+            group = answer.home
+            if group.is_leader:
+                leading.append((group.term, name))
         if leading:
             with self._noting:
                 self._saw(*max(leading))

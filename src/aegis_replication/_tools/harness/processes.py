@@ -20,8 +20,8 @@ from aegis_replication._client.rpc.blocking import Connection as Connection
 from aegis_replication._client.rpc.blocking import ask_overview as ask_overview
 from aegis_replication._client.rpc.blocking import ask_status as ask_status
 from aegis_replication._core.protocol.management import ShardOverview
+from aegis_replication._core.protocol.status import StatusReport, parse_status
 from aegis_replication._server.node.startup import check_store
-from aegis_replication._server.observability.rows import home_of
 from aegis_replication.errors import AegisError, InvalidArgument, Unavailable
 from aegis_replication.shard.catalog import SHARDS_MAX, Sharding
 from aegis_replication.storage.base import StoreKind
@@ -319,19 +319,19 @@ class LocalProcesses:
                 answers[name] = None
         return answers
 
+    def reports(self, asked: Iterable[NodeId] | None = None, *, timeout: float = 2.0) -> dict[NodeId, StatusReport]:
+        """Return `status` as structs, without the nodes that give no answer."""
+        return {name: parse_status(answer) for name, answer in self.status(asked, timeout=timeout).items() if answer}
+
     def leader(self, *, timeout: float = 2.0) -> NodeId | None:
         """Return the node that says it leads in the highest term; None if none does. Each has `timeout` to answer."""
-        best: tuple[int, NodeId] | None = None
-        for name, answer in self.status(timeout=timeout).items():
-            group = home_of(answer) if answer else None
-            if group and group["role"] == "leader" and (best is None or group["term"] > best[0]):
-                best = (group["term"], name)
-        return best[1] if best else None
+        homes = {name: report.home for name, report in self.reports(timeout=timeout).items()}
+        return max((name for name in homes if homes[name].is_leader), key=lambda name: homes[name].term, default=None)
 
     def terms(self, asked: Iterable[NodeId] | None = None) -> dict[int, int]:
         """Return the highest term of each group on all nodes that answer, or on those `asked`."""
-        replicas = [each for answer in self.status(asked).values() if answer for each in answer["groups"].items()]
-        return dict(sorted((int(group), replica["term"]) for group, replica in replicas))
+        reports = self.reports(asked).values()
+        return dict(sorted((group, each.term) for report in reports for group, each in report.replicas.items()))
 
     def wait_leader(self, *, timeout: float = 30.0) -> NodeId:
         """Wait until a node leads, and return its name. Raises Unavailable, with the end of all logs, if none does."""
@@ -354,10 +354,10 @@ class LocalProcesses:
         for _ in _until(timeout):
             if not node.is_running:
                 raise self.with_log_tails(Unavailable(f"{name} has exited"), name)
-            answer = self.status([name])[name]
-            if answer is None:
+            report = self.reports([name]).get(name)
+            if report is None:
                 continue
-            leader: NodeId | None = home_of(answer)["leader"]
+            leader = report.home.leader
             running = sum(each.is_running for each in self.nodes.values())
             if leader is not None or 2 * running <= len(self.nodes):
                 return leader
@@ -369,7 +369,8 @@ class LocalProcesses:
         positions: list[str] = []
         for _ in _until(timeout):
             nodes = self.nodes
-            answers = {name: answer for name, answer in self.status(nodes).items() if nodes[name].is_running}
+            reports = self.reports(nodes)
+            answers = {name: reports.get(name) for name in nodes if nodes[name].is_running}
             positions = list(_lagging(answers))
             if answers and not positions:
                 return
@@ -429,15 +430,15 @@ class LocalProcesses:
         self.kill_all()
 
 
-def _lagging(answers: Mapping[NodeId, Mapping[str, Any] | None]) -> Iterator[str]:
+def _lagging(answers: Mapping[NodeId, StatusReport | None]) -> Iterator[str]:
     """Yield each node that gave no status, and the position of each replica that isn't at the end of a leader's log."""
     yield from (f"{name} doesn't respond" for name, answer in answers.items() if answer is None)
-    groups = {name: answer["groups"] for name, answer in answers.items() if answer}
+    groups = {name: answer.groups for name, answer in answers.items() if answer}
     replicas = [(name, group, replica) for name in groups for group, replica in groups[name].items()]
-    ends = dict(sorted((group, replica["last_index"]) for _, group, replica in replicas if replica["role"] == "leader"))
+    ends = dict(sorted((group, replica.last_index) for _, group, replica in replicas if replica.is_leader))
     for name, group, replica in replicas:
-        if not replica["applied_index"] == ends.get(group) == replica["last_index"]:
-            yield f"{name} {replica['applied_index']}/{replica['last_index']} of group {group}"
+        if not replica.applied_index == ends.get(group) == replica.last_index:
+            yield f"{name} {replica.applied_index}/{replica.last_index} of group {group}"
 
 
 def _until(timeout: float, pause: float = 0.02) -> Iterator[None]:

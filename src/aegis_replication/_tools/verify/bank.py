@@ -6,6 +6,7 @@ from random import Random
 from typing import Final
 
 from aegis_replication._client.client import Client
+from aegis_replication._core.protocol.status import TransactionStatus, parse_status
 from aegis_replication._tools.verify.register import PAUSE_SECONDS_MAX
 from aegis_replication.errors import Conflict, DeadlineExceeded, OutcomeUnknown, Retryable, SessionExpired
 from aegis_replication.state_machine.commands import KeyValue
@@ -72,9 +73,9 @@ class Bank:
         """Note the age of the oldest lock that any shard's leader reports, until cancelled."""
         while True:
             for node in await database.status():
-                for group in node.report.get("groups", {}).values():
-                    if group["role"] == "leader" and "transactions" in group:
-                        self.lock_age_ms_max = max(self.lock_age_ms_max, group["transactions"]["oldest_lock_ms"])
+                for group in parse_status(node.report).groups.values():
+                    if group.is_leader and isinstance(group.transactions, TransactionStatus):
+                        self.lock_age_ms_max = max(self.lock_age_ms_max, group.transactions.oldest_lock_ms)
             await asyncio.sleep(SAMPLE_SECONDS)
 
 

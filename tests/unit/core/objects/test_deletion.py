@@ -143,11 +143,11 @@ def test_garbage_collection_waits_for_unreachable_member_and_reports_it():
     lab.do("a", MAP, "remove", "key", 3)
 
     lab.run(5_000)
-    assert [lab.objects(node).status()["collection_waits_for"] for node in "ab"] == [["c"]] * 2
+    assert [lab.objects(node).status().collection_waits_for for node in "ab"] == [["c"]] * 2
     settle(lab)
 
     assert [each.replica.size().entry_count for each in copies(lab, MAP)] == [0] * 3
-    assert lab.objects("a").status()["collection_waits_for"] == []
+    assert lab.objects("a").status().collection_waits_for == []
 
 
 def test_garbage_collection_waits_for_reachable_member_that_lacks_changes():
@@ -159,7 +159,7 @@ def test_garbage_collection_waits_for_reachable_member_that_lacks_changes():
     lab.run(5_000)
 
     status = lab.objects("a").status()
-    assert (status["count"], status["tombstones"], status["collection_waits_for"]) == (0, 1, ["c"])
+    assert (status.count, status.tombstones, status.collection_waits_for) == (0, 1, ["c"])
 
 
 def test_garbage_collection_waits_while_a_peer_knows_a_joining_node():
@@ -170,7 +170,7 @@ def test_garbage_collection_waits_while_a_peer_knows_a_joining_node():
     lab.do("a", SET, DELETE)
     settle(lab)
 
-    assert lab.objects("a").status()["tombstones"] == 1
+    assert lab.objects("a").status().tombstones == 1
 
 
 @pytest.mark.parametrize("history_bytes", [1, 100_000])

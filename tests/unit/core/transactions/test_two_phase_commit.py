@@ -364,8 +364,8 @@ async def test_lock_status_names_blocking_transaction_and_shard(cluster, db):
         await db.put(cluster.a, "1", timeout=2.5)
     status, found = lock_status(cluster.replica(2).key_services.waits), await db.unsettled_transactions(timeout=0.2)
 
-    assert (status["waits_for_shard"], status["oldest_lock"]) == (4, found.transactions[0].id)
-    assert status["oldest_lock_ms"] > 2000
+    assert (status.waits_for_shard, status.oldest_lock) == (4, found.transactions[0].id)
+    assert status.oldest_lock_ms > 2000
     assert (found.transactions[0].state, list(found.silent_shards)) == ("unknown", [4])
     cluster.heal()
     assert await db.increment(cluster.a) == 1

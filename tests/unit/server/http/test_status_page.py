@@ -11,6 +11,7 @@ from aegis_replication._core.auth.rules import digest_of
 from aegis_replication._core.consensus.peer_info import CHECKS_ACCESS
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.management import NodeRow, ShardOverview, ShardRow
+from aegis_replication._core.protocol.status import parse_status
 from aegis_replication._server.http.answer import Request, as_json
 from aegis_replication._server.http.port import HttpPort
 from aegis_replication._server.http.status_page.document import document
@@ -34,7 +35,10 @@ class FakeCluster:
         self.dead, self.hung, self.open = set(), set(), set()
         self.dials, self.requests = [], []
 
-    def status(self, node="n1", *, with_activity=False):
+    def status_report(self, *, with_activity=False):
+        return parse_status(self.status("n1"))
+
+    def status(self, node):
         group = {"role": "leader" if node == "n2" else "follower", "term": 1, "leader": "n2", "voters": NODES}
         return {
             "node": node,
@@ -147,7 +151,7 @@ def test_truncated_shard_list_keeps_the_unhealthy_shards():
     nodes = (NodeRow("n1", "up", True, 0.0, "", "", 1000, 999, 0, 0),)
     overview = ShardOverview(1, Sharding(), shards, nodes, (950,), (), (), 0.0, 0, 0, ())
 
-    shown = page_state(FakeCluster().status(), Diagnosis("n1", [], True, overview, [], [], []), [])["shards"]
+    shown = page_state(FakeCluster().status_report(), Diagnosis("n1", [], True, overview, [], [], []), [])["shards"]
 
     assert (shown["count"], len(shown["rows"])) == (1000, SHARDS_MAX)
     assert [row["id"] for row in shown["rows"][-2:]] == [900, 950]

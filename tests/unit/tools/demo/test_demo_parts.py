@@ -13,6 +13,7 @@ from unittest.mock import AsyncMock, Mock
 import msgspec
 import pytest
 
+from aegis_replication._core.protocol.status import parse_status
 from aegis_replication._server.local import LocalCluster
 from aegis_replication._tools.demo import playground
 from aegis_replication._tools.demo.check import Proof, _count_lost
@@ -108,8 +109,8 @@ class FakeCluster:
         self.nodes = {"n1": FakeNode(1), "n2": FakeNode(2)}
         self.answers = {}
 
-    def status(self):
-        return self.answers
+    def reports(self):
+        return {name: parse_status(answer) for name, answer in self.answers.items() if answer}
 
 
 def answer(role: str, term: int, flushes: int = 0) -> dict[str, object]:

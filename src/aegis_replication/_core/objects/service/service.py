@@ -5,7 +5,7 @@ from collections import deque
 from collections.abc import Callable
 from math import inf
 from random import Random
-from typing import Any, Final
+from typing import Final
 
 from aegis_replication._base.ids import NodeId
 from aegis_replication._core.objects.records import Work
@@ -17,6 +17,7 @@ from aegis_replication._core.objects.service.waits import Waits
 from aegis_replication._core.objects.store import ObjectLimits, ObjectStore
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import reply_with
+from aegis_replication._core.protocol.status import ObjectStatus
 from aegis_replication._core.replica.effects import Effects, RoleChanged
 from aegis_replication._core.replica.events import Event, Persisted, Received, Requested, SnapshotFailed, SnapshotSaved
 from aegis_replication._core.replica.replica import Replica
@@ -190,17 +191,17 @@ class ObjectService:
             self._warn_ms = home.now_ms + _WARNING_PAUSE_MS
             self._warnings.append(RoleChanged(home.group, raft.term, raft.role, raft.leader, self.warning, True))
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> ObjectStatus:
         """Return the status of the node's objects for operators."""
         store = self.store
-        return {
-            "count": len(store.objects) - len(store.deleted),
-            "tombstones": len(store.deleted),
-            "collection_waits_for": self.collector.waiting_for(),
-            "changes": sum(store.seen.values()),
-            "actors": len(store.seen),
-            "history_bytes": store.history.size_bytes,
-            "copies": self.gossip.copies,
-            "sent_bytes": self.log.sent_bytes,
-            "warning": self.warning,
-        }
+        return ObjectStatus(
+            count=len(store.objects) - len(store.deleted),
+            tombstones=len(store.deleted),
+            collection_waits_for=self.collector.waiting_for(),
+            changes=sum(store.seen.values()),
+            actors=len(store.seen),
+            history_bytes=store.history.size_bytes,
+            copies=self.gossip.copies,
+            sent_bytes=self.log.sent_bytes,
+            warning=self.warning,
+        )

@@ -11,6 +11,7 @@ import msgspec
 from aegis_replication._client.rpc.links import Dialer
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.management import Describe, ShardOverview, encode_management
+from aegis_replication._core.protocol.status import StatusReport, parse_status
 from aegis_replication._server.http.answer import Answer, Request, error
 from aegis_replication._server.http.pages import Observed
 from aegis_replication._server.http.status_page.links import NodeLinks
@@ -33,7 +34,7 @@ class Monitored(Observed, Protocol):
     def sample_activity(self) -> None:
         """Record the throughput and latency since the last call."""
 
-    def status(self, *, with_activity: bool = False) -> dict[str, Any]:
+    def status_report(self, *, with_activity: bool = False) -> StatusReport:
         """Return the node's status, and optionally its samples."""
 
 
@@ -83,18 +84,18 @@ class ClusterMonitor:
 
     async def _collect(self, token: bytes) -> dict[str, Any]:
         """Return the current state of the cluster."""
-        own = self._keep_activity(self._node.status(with_activity=True))
-        unlisted = [peer for peer, address in own["addresses"].items() if ":" not in address]
+        own = self._keep_activity(self._node.status_report(with_activity=True))
+        unlisted = [peer for peer, address in own.addresses.items() if ":" not in address]
         if unlisted:  # nodes inside programs need no client port
-            note = f"only {own['node']} is shown: there is no client port at {', '.join(unlisted)}"
+            note = f"only {own.node} is shown: there is no client port at {', '.join(unlisted)}"
             diagnosis = diagnose_alone(own, self._node.shard_overview(), note)
         else:
             diagnosis = await self._diagnose(own, token)
         return page_state(own, diagnosis, self._activity.points([row["node"] for row in diagnosis.rows], time.time()))
 
-    async def _diagnose(self, own: dict[str, Any], token: bytes) -> Diagnosis:
+    async def _diagnose(self, own: StatusReport, token: bytes) -> Diagnosis:
         """Ask the other nodes, and return the diagnosis."""
-        survey = Survey([own["client_address"]])
+        survey = Survey([own.client_address])
         survey.add([own])
         while survey.waiting:
             survey.add(await asyncio.gather(*(self._ask_status(address, token) for address in survey.waiting)))
@@ -102,7 +103,7 @@ class ClusterMonitor:
         address = catalog_address(nodes)
         if address is None:
             return diagnose(nodes, None)
-        if address == own["client_address"]:
+        if address == own.client_address:
             return diagnose(nodes, self._node.shard_overview() or Unavailable("the catalog's leader is new"))
         try:
             reply = await self._links.ask(address, wire.MANAGE, encode_management(Describe()), token)
@@ -110,15 +111,16 @@ class ClusterMonitor:
             return diagnose(nodes, failure)
         return diagnose(nodes, msgspec.convert(reply, ShardOverview))
 
-    async def _ask_status(self, address: str, token: bytes) -> dict[str, Any]:
-        """Return the status of the node at `address`, or {"error": why}."""
+    async def _ask_status(self, address: str, token: bytes) -> StatusReport | AegisError:
+        """Return the status of the node at `address`, or the error of the request."""
         try:
-            return self._keep_activity(await self._links.ask(address, wire.STATUS, wire.WITH_ACTIVITY, token))
+            reply = await self._links.ask(address, wire.STATUS, wire.WITH_ACTIVITY, token)
+            return self._keep_activity(parse_status(reply))
         except AegisError as failure:
-            return {"error": str(failure)}
+            return failure
 
-    def _keep_activity(self, status: dict[str, Any]) -> dict[str, Any]:
-        """Move the samples out of a node's status, and return the status. Earlier releases send no samples."""
-        if report := status.pop("activity", None):
-            self._activity.add(status["node"], report, time.time())
-        return status
+    def _keep_activity(self, report: StatusReport) -> StatusReport:
+        """Record the samples in a node's status, and return the status. Earlier releases send no samples."""
+        if report.activity is not msgspec.UNSET:
+            self._activity.add(report.node, report.activity, time.time())
+        return report

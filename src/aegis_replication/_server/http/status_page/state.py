@@ -1,9 +1,10 @@
 """The JSON that the status page draws. Its layout is private to the page, and may change in any release."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any, Final
 
 from aegis_replication._core.protocol.management import ShardOverview
+from aegis_replication._core.protocol.status import StatusReport
 from aegis_replication._server.observability.activity import SLOT_SECONDS, Point
 from aegis_replication._server.observability.diagnosis import Diagnosis
 from aegis_replication._server.observability.shard_map import replica_mark, steps_of
@@ -13,11 +14,11 @@ STEPS_MAX: Final = 12
 _KEY_BYTES_MAX: Final = 80
 
 
-def page_state(own: Mapping[str, Any], diagnosis: Diagnosis, points: Sequence[Point | None]) -> dict[str, Any]:
+def page_state(own: StatusReport, diagnosis: Diagnosis, points: Sequence[Point | None]) -> dict[str, Any]:
     """Return the state of the cluster for the page of the node whose status is `own`."""
     return {
-        "cluster": own["cluster"],
-        "node": own["node"],
+        "cluster": own.cluster,
+        "node": own.node,
         "leader": diagnosis.leader,
         "problems": diagnosis.problems,
         "notes": diagnosis.notes,
