@@ -24,7 +24,7 @@ from aegis_replication._server.joining import join
 from aegis_replication._server.node import Node
 from aegis_replication.config.arguments import start_warnings
 from aegis_replication.config.remembered import directory_of, remember_address
-from aegis_replication.config.settings import NodeConfig
+from aegis_replication.config.settings import ARGUMENT, NodeConfig
 from aegis_replication.errors import ConfigError, NodeFailed
 from aegis_replication.storage.memory import MemoryStorage
 from aegis_replication.transport.memory import MemoryNetwork, default_network
@@ -141,8 +141,8 @@ class EmbeddedNode:
                 f"peers: the data directory of {self.id} also lists {', '.join(sorted(others))} as members, and their "
                 "addresses are unknown: give the peers, or the listen and peer_listen, of its last start"
             )
-        if directory_of(parts.storage) and config.peer_listen and parts.transport is None:
-            remember_address(config)
+        if directory_of(parts.storage) and config.origin("cluster.peers") != ARGUMENT:
+            remember_address(config)  # arguments are repeated at each start, but a configuration may omit the address
         if config.cluster.join and not joins_later:
             await join(node, config)
             if node.failure is not None:

@@ -104,7 +104,11 @@ def _load(source: ConfigLike, arguments: Arguments, *, uses_stored_address: bool
     if path is not None and not directory_of(path):
         return config
     config = with_stored_names(config)
-    return with_stored_address(config) if uses_stored_address and not arguments.get("node.peer_listen") else config
+    if uses_stored_address:
+        config = with_stored_address(config)
+    if arguments.get("node.peer_listen") and config.origin("node.peer_advertise").startswith("directory"):
+        config = _with_values(config, {"node.peer_advertise": ""})  # the stored address is outdated
+    return config
 
 
 def _with_arguments(config: NodeConfig, arguments: Arguments, *, is_loaded: bool) -> NodeConfig:

@@ -78,15 +78,20 @@ async def test_probes_are_answered_while_waiting_for_the_cluster(caplog):
     assert b"is waiting to join its cluster" in answer
 
 
-async def test_peer_address_is_stored_for_the_command_but_never_overrides_peers(tmp_path):
-    first, second = addresses(2)
+async def test_peers_argument_overrides_the_stored_peer_address(tmp_path):
+    listen, stored, given = addresses(3)
+    flags = {"cluster.node_id": "n1", "cluster.peers": f"n1={stored}", "node.listen": listen}
+    async with aegis.open(tmp_path, config=aegis.load_config(flags=flags, environment={})):
+        assert load_node_config(None, {"node.data": str(tmp_path)}).peer_listen == stored
+
+    async with aegis.open(tmp_path, config=aegis.load_config(environment={}), peers={"n1": given}) as db:
+        assert db.node.peer_transport.address == given
+
+
+async def test_peer_address_from_an_argument_is_not_stored(tmp_path):
     config = aegis.load_config(environment={})
-
-    for address in (first, second):
-        async with aegis.open(tmp_path, config=config, peers={"n1": address}) as db:
-            assert db.node.peer_transport.address == address
-
-    assert load_node_config(None, {"node.data": str(tmp_path)}).peer_listen == second
+    async with aegis.open(tmp_path, config=config, peer_listen="127.0.0.1:0"):
+        assert not (tmp_path / "peer-address").exists()
 
 
 async def test_warnings_about_the_configuration_are_logged(caplog):
