@@ -172,6 +172,16 @@ def test_key_value_command_unknown_to_a_member_is_rejected() -> None:
     assert leader.complete(asked) == asked
 
 
+def test_refusal_names_the_first_member_by_name_that_lacks_the_command():
+    leader, without_put = MemberPrograms(machine_for()), machine_for()
+    del without_put.inner.handlers[Put]
+    for node in ("n3", "n2"):
+        leader.note_program(node, describe_commands(without_put))
+
+    with pytest.raises(InvalidCommand, match="n2 runs a version"):
+        leader.complete(encode_command(NO_SESSION, 0, 0, Put(b"k", b"v")))
+
+
 @pytest.mark.parametrize("description", [b"x", b"\x78\x9c", describe_commands(machine_for())[:-9]])
 def test_malformed_program_description_is_ignored(description: bytes) -> None:
     leader = MemberPrograms(machine_for())

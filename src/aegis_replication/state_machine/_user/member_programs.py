@@ -320,7 +320,7 @@ class MemberPrograms:
                 continue
             known = program.commands.get(asked.tag)
             count = max(len(given), min(count, len(known.parameters) if known is not None else 0))
-        for node, program in self._differing.items():
+        for node, program in sorted(self._differing.items()):
             if program and (why := program.find_obstacle(asked, arguments[:count], self._is_same(asked))):
                 raise InvalidCommand(
                     f"{node} runs a version whose {why}: start {node} with the caller's version first, or remove it "
