@@ -14,7 +14,6 @@ from aegis_replication._core.replica.events import (
     Event,
     Requested,
     SnapshotsDropped,
-    StoreChanged,
 )
 from aegis_replication._server.runtime.backup_work import BackupWork
 from aegis_replication._server.runtime.snapshot_work import SnapshotWork
@@ -80,7 +79,7 @@ class Process(TurnDriver):
         )
         self.open(Turn(host.engine, self._turn_host))
         if host.disk_state is not None:
-            loop.call_soon(self.snapshot_work.use_store, host.disk_state, self._on_store_changed, _raise, _STORE_DELAYS)
+            loop.call_soon(self.snapshot_work.use_store, host.disk_state, self.on_store_changed, _raise, _STORE_DELAYS)
         self.scheduler.schedule()
 
     def switch_flush_mode(self) -> None:
@@ -119,9 +118,6 @@ class Process(TurnDriver):
     def _send_backup_chunk(self, request: Requested) -> None:
         chunk = self._backup_work.answer(request.group, request.number, request.body)
         self._turn_host.send_replies([(request.connection, chunk)])
-
-    def _on_store_changed(self) -> None:
-        self.queue_event(StoreChanged())
 
     def on_flushed(self, writes: Sequence[LogWrite]) -> None:
         """Tell the checkers, and then the engine, that `writes` are durable."""

@@ -200,7 +200,9 @@ class ReplicationRun(Run):
         """
         try:
             self.cluster.recover(within_ms=RECOVERY_MS)
-        except InvariantBroken:
+        except InvariantBroken as broken:
+            if broken.invariant != "liveness":
+                raise
             transfer_ms = snapshot_transfers.paced_transfer_ms(self.cluster)
             if self.plan.config().append_bytes_max <= SMALL_APPEND_BYTES:
                 for client in self.cluster.clients.values():

@@ -127,6 +127,7 @@ class KeyServices:
         ticker, watches, reads = self.ticker, self.watches, self._replica.reads
         if ticker.pending:
             ticker.discard_replies(effects.replies)
+        # Nothing is due in the middle of an entry. If a store stalls there, a past deadline would make the node spin.
         if self._replica.commands.unfinished_entry is None:
             ticker.advance()
             if watches.early and (queries := watches.take_tracked()):
@@ -134,13 +135,13 @@ class KeyServices:
             if watches.polls.parked and (queries := watches.take_polls()):
                 reads.serve_next(queries, effects)
                 self._overtaken = len(effects.replies)
-        self.due_ms = min(self.due_ms, ticker.due_ms, watches.polls.deadline_ms)
+            self.due_ms = min(self.due_ms, ticker.due_ms, watches.polls.deadline_ms)
 
     def after_reads(self, replies: list[Reply]) -> None:
         """Move the replies to woken polls to the front, and include the polls that were just parked in `due_ms`."""
         if count := self._overtaken:  # the next holder of a lock may be waiting for one of these events
             replies[:], self._overtaken = replies[count:] + replies[:count], 0
-        if self.watches.polls.parked:
+        if self.watches.polls.parked and self._replica.commands.unfinished_entry is None:
             self.due_ms = min(self.due_ms, self.watches.polls.deadline_ms)
 
     def fail_pending(self, replies: list[Reply]) -> Sequence[Caller]:

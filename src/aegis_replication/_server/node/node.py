@@ -27,7 +27,6 @@ from aegis_replication._core.replica.events import (
     Received,
     Requested,
     SnapshotsDropped,
-    StoreChanged,
 )
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding.engine import ShardedEngine
@@ -182,7 +181,7 @@ class Node:
         self.sample_activity()  # the baseline
         self._phase = Phase.RUNNING
         if state is not None:
-            self._snapshot_work.use_store(state, self._on_store_changed, self._fail, StoreDelays())
+            self._snapshot_work.use_store(state, self._driver.on_store_changed, self._fail, StoreDelays())
         try:
             self._host.set_peers(
                 self.engine.peer_addresses
@@ -393,11 +392,6 @@ class Node:
             self.notifications.on_freed(event.group)
             self._readiness.forget(event.group)
         self._driver.queue_event(event)
-
-    def _on_store_changed(self) -> None:
-        """Wake the replicas, and have the log report whether the store's disk is full."""
-        self._driver.log_work.schedule_maintenance()
-        self._driver.queue_event(StoreChanged())
 
     # --- turns ---
 

@@ -7,7 +7,7 @@ from typing import Final
 from aegis_replication._base.clock import now_seconds
 from aegis_replication._core.consensus.messages import AppendReply
 from aegis_replication._core.engine.turn import Turn
-from aegis_replication._core.replica.events import Event, Persisted, Received
+from aegis_replication._core.replica.events import Event, Persisted, Received, StoreChanged
 from aegis_replication._server.runtime.log_work import LogWork
 from aegis_replication._server.runtime.turn_scheduler import TurnScheduler
 from aegis_replication._server.runtime.turn_timer import TOLERANCE_SECONDS, TurnTimer
@@ -87,6 +87,11 @@ class TurnDriver:
         """Handle an event from the disk, or from the node itself, in the next iteration of the event loop."""
         self.turn.from_disk.append(event)
         self.scheduler.schedule()
+
+    def on_store_changed(self) -> None:
+        """Wake the replicas, and have the log report whether the store's disk is full."""
+        self.log_work.schedule_maintenance()
+        self.queue_event(StoreChanged())
 
     # --- turns ---
 

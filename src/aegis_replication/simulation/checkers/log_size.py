@@ -21,7 +21,8 @@ class LogSizeChecker:
         self._node, self._wal, self._files = storage.identity.node, storage._wal, files
         self._count = self._wal.segment_count
         # The most that was needed since the log was last within the bound. A snapshot lowers the need at once.
-        self._needed_bytes = 0
+        # An earlier process may have ended before it could free its segments.
+        self._needed_bytes = self._wal.allocated_bytes // 2
         # The time of each recent flush, with the segment being written then, and the position of the last flush.
         self._flushes = deque([(0.0, self._wal.current.id)])
         self._flushed_to = self._wal.flushed_to

@@ -1,19 +1,24 @@
-"""Checks that a node starts a turn for all input that needs one."""
+"""Checks that a node starts a turn for all input that needs one, and doesn't spin."""
+
+from typing import Final
 
 from aegis_replication._base.ids import GroupId, LogIndex, NodeId
 from aegis_replication._server.runtime.turn_driver import TurnDriver
 from aegis_replication.errors import InvariantBroken
 
+_TURNS_PER_MS_MAX: Final = 20_000
+
 
 class TurnChecker:
     """Watches the turns of one process. Only acknowledgements that commit nothing may wait for the timer."""
 
-    __slots__ = ("_committed", "_deferred", "_driver", "_node")
+    __slots__ = ("_committed", "_deferred", "_driver", "_millisecond", "_node", "_turns")
 
     def __init__(self, node: NodeId, driver: TurnDriver) -> None:
         self._node, self._driver = node, driver
         self._deferred = 0  # the number of events from peers that waited when the event loop was last idle
         self._committed: dict[GroupId, LogIndex] = {}  # before a turn that has only such events
+        self._millisecond = self._turns = 0  # the engine's time in the last turn, and the number of turns at that time
 
     def on_idle(self) -> None:
         """Check that no work is left when the event loop has nothing to run."""
@@ -30,7 +35,11 @@ class TurnChecker:
             self._committed = {group: replica.raft.log.committed for group, replica in turn.engine.replicas.items()}
 
     def after_events(self) -> None:
-        """Check that the deferred events have committed nothing."""
+        """Check that the deferred events have committed nothing, and that time passes between turns."""
+        millisecond = int(self._driver.turn.engine.now_ms)
+        self._millisecond, self._turns = millisecond, self._turns + 1 if millisecond == self._millisecond else 1
+        if self._turns > _TURNS_PER_MS_MAX:
+            raise InvariantBroken("a waiting node sleeps", f"{self._node} takes {self._turns} turns in one millisecond")
         while self._committed:
             group, before = self._committed.popitem()
             replica = self._driver.turn.engine.replicas.get(group)

@@ -6,6 +6,7 @@ from aegis_replication._base.ids import LogIndex, NodeId
 from aegis_replication._core.consensus.configuration import ConfigurationStack
 from aegis_replication._core.consensus.progress import SNAPSHOT, Progress
 from aegis_replication._core.replica.comparison import Comparison
+from aegis_replication._core.replica.key_services import KeyServices
 from aegis_replication._core.replica.snapshot_flow import SnapshotFlow
 from aegis_replication._server.runtime.log_work import LogWork
 from aegis_replication.simulation.mutants.mutant import Mutant, around, instead
@@ -27,6 +28,11 @@ def _start_no_transfer(on_saved: Any, flow: SnapshotFlow, *arguments: Any) -> No
     running = set(flow.sending.transfers)
     on_saved(flow, *arguments)
     flow.sending.forget(flow.sending.transfers.keys() - running)
+
+
+def _keep_past_deadline(advance_tracking: Any, services: KeyServices, effects: Any) -> None:
+    advance_tracking(services, effects)
+    services.due_ms = min(services.due_ms, services.ticker.due_ms)
 
 
 REGRESSIONS = (
@@ -55,5 +61,11 @@ REGRESSIONS = (
         "waiting_maintenance_delayed",
         "maintenance that waits for a background flush is delayed as if it were idle",
         (instead(LogWork, "_flush_for_maintenance", lambda work: work._flush_in_background()),),
+    ),
+    Mutant(
+        "stalled_replica_spins",
+        "the deadline for a lease tick stays in the past while a store stalls in the middle of an entry",
+        (around(KeyServices, "_advance_tracking", _keep_past_deadline),),
+        scenario="disk-store-coordination",
     ),
 )

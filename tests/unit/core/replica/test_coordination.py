@@ -349,3 +349,15 @@ def test_a_parked_poll_sets_the_deadline_of_its_replica(cluster):
     cluster.poll(cluster.follower, wait_ms=7)
 
     assert follower.deadline_ms == follower.now_ms + 7
+
+
+def test_no_deadline_is_overdue_while_an_entry_is_partly_applied(leased):
+    """An overloaded disk store can stall in the middle of an entry. The node's timer must not fire in a loop then."""
+    leased.poll(leased.leader, start=b"x", end=b"y", wait_ms=100)
+    replica = leased.replica(leased.leader)
+    assert replica.key_services.watches.polls.parked
+    replica.commands.unfinished_entry = iter(())
+
+    leased.pass_time(200)
+
+    assert replica.deadline_ms > replica.now_ms
