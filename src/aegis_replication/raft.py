@@ -12,7 +12,7 @@ import msgspec
 from aegis_replication._base.forks import belongs_to_parent, in_children
 from aegis_replication._base.ids import DATA_GROUP, NodeId, Term
 from aegis_replication._client.arguments import TIMEOUT_SECONDS, seconds_of
-from aegis_replication._client.machines import marked
+from aegis_replication._client.machines import marked_method
 from aegis_replication._client.rpc.calls import describe, final_error, why_leaderless
 from aegis_replication._client.rpc.local_ports import CLIENT_HELLO
 from aegis_replication._core.consensus.changes import MemberChange
@@ -315,7 +315,7 @@ def _asked(asked: Any, args: Sequence[Any], kwargs: dict[str, Any], kind: str) -
             f"{shortened(asked)} is not a {kind}: give one of aegis_replication.state_machine.commands, such as "
             f"{example}, or a @{kind} method of the replicated class"
         )
-    method = marked(asked, kind=kind)
+    method = marked_method(asked, kind=kind)
     return call(asked, *args, **kwargs), method.decode_result
 
 

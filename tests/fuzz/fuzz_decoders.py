@@ -11,7 +11,7 @@ from zlib import compress, crc32, decompress
 
 import msgspec
 
-from aegis_replication._client.rpc.calls import final_error, named_leader, reply_text
+from aegis_replication._client.rpc.calls import decode_leader_hint, final_error, reply_text
 from aegis_replication._client.rpc.endpoints import parse_endpoints
 from aegis_replication._core.auth import rules
 from aegis_replication._core.auth.permissions import Permissions
@@ -127,7 +127,7 @@ def _packets(data: bytes) -> None:
 def _refusal(data: bytes) -> None:
     _, status, body = wire.decode_reply(data)
     if final_error(status, body) is None:
-        named_leader(body)
+        decode_leader_hint(body)
         reply_text(body)
 
 

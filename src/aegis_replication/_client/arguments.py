@@ -25,7 +25,7 @@ Result = TypeVar("Result")
 
 
 def key_range(prefix: Text | None, start: Text | None, end: Text | None) -> tuple[bytes, bytes | None]:
-    """Return the first key of a range and the key at which it ends; None: it goes to the last key."""
+    """Return the inclusive start and the exclusive end of a range. An end of None means no upper bound."""
     if prefix is not None:
         if start is not None or end is not None:
             raise InvalidArgument("prefix= can't be combined with start= or end=: give one or the other")
@@ -134,5 +134,5 @@ def _refuse_lazy(work: Callable[..., Any], result: object, tx: Attempt) -> None:
 
 
 def name_of(work: Callable[..., Any]) -> str:
-    """Return the name of a function, for messages; of any other callable its text, shortened."""
+    """Return a function's name, or the shortened repr of any other callable, for errors."""
     return str(getattr(work, "__name__", shortened(work)))

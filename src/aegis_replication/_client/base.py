@@ -9,7 +9,7 @@ from aegis_replication._client.rpc.address_book import AddressBook
 from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.rpc.groups import Group
 from aegis_replication._client.rpc.identity import ClusterIdentity
-from aegis_replication._client.rpc.levels import Reading, check_write_level
+from aegis_replication._client.rpc.levels import ReadOptions, check_write_level
 from aegis_replication._client.rpc.links import Connector, Dialer
 from aegis_replication._client.rpc.locators import HomeLocator, ShardLocator
 from aegis_replication._client.rpc.polls import Polls
@@ -53,11 +53,11 @@ class ClientBase:
 
     # --- routing ---
 
-    async def _route(self, asked: object, timeout: float | None) -> tuple[KeyRouter, float]:
-        """Return the router, and the seconds left for the call `asked`. The first call fetches the shard map."""
+    async def _route(self, request: object, timeout: float | None) -> tuple[KeyRouter, float]:
+        """Return the router, and the seconds left for the call `request`. The first call fetches the shard map."""
         seconds = self._seconds(timeout)
         if self._key_router is None:
-            seconds = await self._routes.fetch(asked, seconds)
+            seconds = await self._routes.fetch(request, seconds)
         if self._key_router is None:  # a concurrent call may have created it meanwhile
             self._key_router = self._new_router()
         return self._key_router, seconds
@@ -85,12 +85,12 @@ class ClientBase:
             seconds = note_write(attempts, self._write, command, seconds)
         return await router.write(command, consistency, seconds, name)
 
-    async def _read(self, query: KeyQuery, reading: Reading | None, timeout: float | None) -> Any:
+    async def _read(self, query: KeyQuery, options: ReadOptions | None, timeout: float | None) -> Any:
         """Run a query, and return its result."""
         router, seconds = self._key_router, self._seconds(timeout)
         if router is None:
             router, seconds = await self._route(query, seconds)
-        return await router.read(query, reading, seconds)
+        return await router.read(query, options, seconds)
 
     async def _on_layout(
         self, attempt: Callable[[Layout, float], Awaitable[Result]], timeout: float | None, name: str

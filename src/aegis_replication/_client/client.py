@@ -42,7 +42,7 @@ from aegis_replication._client.objects.signatures import Kind
 from aegis_replication._client.rpc.calls import describe
 from aegis_replication._client.rpc.endpoints import parse_endpoints
 from aegis_replication._client.rpc.exchange import ASK_SECONDS
-from aegis_replication._client.rpc.levels import QUORUM, READINGS, Reading, reading_of
+from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS, ReadOptions, read_options
 from aegis_replication._client.rpc.links import Dialer
 from aegis_replication._client.rpc.local_ports import CLIENT_HELLO
 from aegis_replication._client.rpc.statuses import NodeStatus as NodeStatus
@@ -52,7 +52,7 @@ from aegis_replication._client.sharding.key_router import scan_range
 from aegis_replication._client.sharding.keyspace import ClusterKeyspace
 from aegis_replication._client.sharding.snapshot import Snapshot
 from aegis_replication._client.spans import range_query
-from aegis_replication._client.transactions.decisions import Keys
+from aegis_replication._client.transactions.decisions import LogKeys
 from aegis_replication._client.transactions.own_writes import running
 from aegis_replication._client.transactions.recovery import Recovery, RecoveryReport
 from aegis_replication._client.transactions.resources import Resource
@@ -276,7 +276,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
           this many seconds ago.
         """
         name = text_key(key)
-        item: Item | None = await self._read(Get(name), reading_of(consistency, replica, max_staleness), timeout)
+        item: Item | None = await self._read(Get(name), read_options(consistency, replica, max_staleness), timeout)
         return None if item is None else KeyValue(name, item.value, item.version)
 
     async def get_many(
@@ -294,15 +294,15 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         Otherwise the consistency level applies to each key separately. The options are those of `get`.
         """
         names = [text_key(key) for key in several("keys", keys)]
-        where = reading_of(consistency, replica, max_staleness)
-        return await self._get_many(names, where, timeout) if names else []
+        options = read_options(consistency, replica, max_staleness)
+        return await self._get_many(names, options, timeout) if names else []
 
     async def _get_many(
-        self, names: list[bytes], reading: Reading | None, timeout: float | None, *, name: str = "get many"
+        self, names: list[bytes], options: ReadOptions | None, timeout: float | None, *, name: str = "get many"
     ) -> Found:
         """Return the items of the keys `names`, in their order. `name` is used in errors."""
         router, seconds = await self._route(name, timeout)
-        return await router.get_many(names, reading, seconds, name)
+        return await router.get_many(names, options, seconds, name)
 
     async def delete(self, key: Text, *, consistency: WriteLevel | None = None, timeout: float | None = None) -> int:
         """Remove `key`, and return the version that it had; 0 if it was absent."""
@@ -391,7 +391,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         name = describe(command)
         return await write_counters(
             lambda batch, seconds: self._write(batch, consistency, seconds, name=name),
-            lambda keys, seconds: self._get_many(keys, READINGS[QUORUM], seconds, name=name),
+            lambda keys, seconds: self._get_many(keys, READ_OPTIONS[QUORUM], seconds, name=name),
             command,
             ttls_ms,
             self._seconds(timeout),
@@ -425,8 +425,8 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         No `cursor` can widen the range: one before it gives the first page, and one after it gives an empty page.
         """
         query = range_query(key_range(prefix, start, end), limit, reverse, cursor)
-        where = reading_of(consistency, replica, max_staleness)
-        page: Page = await self._read(query, where, timeout)
+        options = read_options(consistency, replica, max_staleness)
+        page: Page = await self._read(query, options, timeout)
         return page
 
     async def scan(
@@ -451,9 +451,9 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         each page. A key that is written meanwhile appears if its page was not fetched yet.
         """
         query = range_query(key_range(prefix, start, end), limit, reverse)
-        where = reading_of(consistency, replica, max_staleness)
+        options = read_options(consistency, replica, max_staleness)
         router, _ = await self._route(query, timeout)
-        async for item in scan_range(router, query, where, self._seconds(timeout)):
+        async for item in scan_range(router, query, options, self._seconds(timeout)):
             yield item
 
     async def count(
@@ -468,8 +468,8 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         timeout: float | None = None,
     ) -> int:
         """Return the number of keys in a range, given as in `list`. The other options are those of `get`."""
-        where = reading_of(consistency, replica, max_staleness)
-        total: int = await self._read(Count(*key_range(prefix, start, end)), where, timeout)
+        options = read_options(consistency, replica, max_staleness)
+        total: int = await self._read(Count(*key_range(prefix, start, end)), options, timeout)
         return total
 
     async def delete_range(
@@ -628,9 +628,9 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         """
         return await Recovery(self._log_keys(timeout), resources, grace).run()
 
-    def _log_keys(self, timeout: float | None = None) -> Keys:
+    def _log_keys(self, timeout: float | None = None) -> LogKeys:
         """Return this client's access to the decision log of external resources."""
-        return Keys(self._read, self._write, self._connector.identity, self._seconds(timeout))
+        return LogKeys(self._read, self._write, self._connector.identity, self._seconds(timeout))
 
     # --- objects ---
 
@@ -820,7 +820,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         await self._exchange.wait_closed()
 
     def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
-        """Have the event loop close a client that was dropped while open. This never waits, on any thread."""
+        """Schedule the closing of a client that is collected while open. This never waits, on any thread."""
         if not self._closes_when_collected or is_finalizing():
             return
         exchange = self._exchange

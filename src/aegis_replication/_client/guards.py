@@ -18,7 +18,7 @@ class Attachable(Protocol):
     def id(self) -> int:
         """The id of the lease."""
 
-    async def _cover(self, key: bytes) -> None:
+    async def _grant_for_key(self, key: bytes) -> None:
         """Grant the lease in the shard of `key`, unless it is there. Raises LeaseLost."""
 
 
@@ -64,7 +64,7 @@ class Guards:
             return 0, 0 if ttl is None else ttl_ms_of(ttl)
         if ttl is not None:
             raise InvalidArgument("a key can't have both a ttl and a lease: give one of them")
-        if not isinstance(lease, int) and hasattr(lease, "_cover"):
+        if not isinstance(lease, int) and hasattr(lease, "_grant_for_key"):
             self._leased.append((lease, key))
             return lease.id, 0
         number = whole_number(lease)
@@ -88,7 +88,7 @@ class Guards:
         try:
             async with asyncio.timeout_at(deadline):
                 for lease, key in self._leased:
-                    await lease._cover(key)
+                    await lease._grant_for_key(key)
         except TimeoutError:
             raise Unavailable("the lease of a write was not granted in time; nothing was written: try again") from None
         return None if deadline is None else seconds_until(deadline)

@@ -7,9 +7,9 @@ from typing import Any, Final, cast
 from aegis_replication._base.options import ReadLevel, ReadReplica, WriteLevel
 from aegis_replication._client.arguments import LEADER, Text, key_range, page_limit, seconds_until
 from aegis_replication._client.base import ClientBase
-from aegis_replication._client.machines import InstanceProxy, M, MachineProxy, class_name_of, class_of, marked
+from aegis_replication._client.machines import InstanceProxy, M, MachineProxy, class_name_of, class_of, marked_method
 from aegis_replication._client.rpc.interruptions import unknown_if_interrupted
-from aegis_replication._client.rpc.levels import Reading, reading_of
+from aegis_replication._client.rpc.levels import ReadOptions, read_options
 from aegis_replication._client.sharding.key_router import scan_range
 from aegis_replication.errors import InvalidCommand
 from aegis_replication.state_machine._instances.messages import (
@@ -73,12 +73,12 @@ class InstancesClient(ClientBase):
     ) -> AsyncIterator[bytes]:
         """Iterate over the keys of the instances of `cls`, in bytewise order. The options are those of `scan`."""
         name, keys = class_name_of(cls), Range(*key_range(prefix, start, end), page_limit(limit))
-        where = reading_of(consistency, replica, max_staleness)
+        options = read_options(consistency, replica, max_staleness)
         router, _ = await self._route(ListInstances(name), timeout)
         async for item in scan_range(
             router,
             keys,
-            where,
+            options,
             self._seconds(timeout),
             lambda page: ListInstances(name, page.start, page.end, page.limit),
         ):
@@ -136,8 +136,8 @@ class InstancesClient(ClientBase):
         self, cls: type | None, kind: str, method: Any, /, *args: Any, timeout: float | None = None, **kwargs: Any
     ) -> Any:
         """Run a method on the cluster's `state_machine`, or on the instance without a key if it has `machines`."""
-        found, arguments = marked(method, kind=kind), dict(kwargs)
-        where = _pop_reading(arguments) if kind == QUERY_KIND else None
+        found, arguments = marked_method(method, kind=kind), dict(kwargs)
+        options = _pop_read_options(arguments) if kind == QUERY_KIND else None
         asked = call(method, *args, **arguments)
         deadline = self._deadline(timeout)
         await self._route(asked, timeout)
@@ -146,7 +146,7 @@ class InstancesClient(ClientBase):
             try:
                 if kind == QUERY_KIND:
                     return await _send(
-                        found, asked, deadline, lambda each, left: home.read(each, where, left, is_raw=True)
+                        found, asked, deadline, lambda each, left: home.read(each, options, left, is_raw=True)
                     )
                 with unknown_if_interrupted(found.name):
                     return await _send(found, asked, deadline, lambda each, left: home.writer.write(each, left).future)
@@ -161,7 +161,7 @@ class InstancesClient(ClientBase):
         self, name: str, key: bytes, method: Any, /, *args: Any, timeout: float | None, **kwargs: Any
     ) -> Any:
         """Run a @command on an instance of the class `name`, and return its result."""
-        found = marked(method, kind=COMMAND_KIND)
+        found = marked_method(method, kind=COMMAND_KIND)
         asked, what = call(method, *args, **kwargs), f"{name}.{found.name} on {key[:60]!r}"
         return await _send(
             found,
@@ -174,13 +174,13 @@ class InstancesClient(ClientBase):
         self, name: str, key: bytes, method: Any, /, *args: Any, timeout: float | None, **kwargs: Any
     ) -> Any:
         """Run a @query on an instance of the class `name`, and return its result."""
-        found, where = marked(method, kind=QUERY_KIND), _pop_reading(kwargs)
+        found, options = marked_method(method, kind=QUERY_KIND), _pop_read_options(kwargs)
         asked = call(method, *args, **kwargs)
         return await _send(
             found,
             asked,
             self._deadline(timeout),
-            lambda each, left: self._read(QueryInstance(name, key, encode_query(each)), where, left),
+            lambda each, left: self._read(QueryInstance(name, key, encode_query(each)), options, left),
         )
 
 
@@ -195,7 +195,7 @@ async def _send(method: Method, asked: Any, deadline: float, send: Callable[[Any
     return method.decode_result(body)
 
 
-def _pop_reading(arguments: dict[str, Any]) -> Reading | None:
-    """Remove the read options from the keyword arguments of a query, and return them as a Reading."""
+def _pop_read_options(arguments: dict[str, Any]) -> ReadOptions | None:
+    """Remove the read options from the keyword arguments of a query, and return them."""
     pop = arguments.pop
-    return reading_of(pop("consistency", None), pop("replica", LEADER), pop("max_staleness", None))
+    return read_options(pop("consistency", None), pop("replica", LEADER), pop("max_staleness", None))

@@ -11,7 +11,7 @@ Ask = Callable[..., Awaitable[Any]]
 M = TypeVar("M", bound=StateMachine)
 
 
-def marked(function: Any, *, kind: str) -> Method:
+def marked_method(function: Any, *, kind: str) -> Method:
     """Return the metadata of the method `function`, such as `Inventory.reserve`.
 
     Raises InvalidArgument unless it is marked as `kind`, "command" or "query".

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from aegis_replication._client.client import Client
 from aegis_replication._client.rpc.calls import ForeignSession
-from aegis_replication._client.rpc.levels import ONE, QUORUM, READINGS
+from aegis_replication._client.rpc.levels import ONE, QUORUM, READ_OPTIONS
 from aegis_replication._core.protocol import wire
 from aegis_replication._gateway.feeds import RETRY_SECONDS, Feeds
 from aegis_replication._gateway.schema import Proto
@@ -86,10 +86,10 @@ class Backend:
         """Return the result of a linearizable query. A serializable query falls back to any replica."""
         read, seconds = self.client._home.read, self.client.timeout
         if not is_serializable:
-            return await read(query, READINGS[QUORUM], seconds)
+            return await read(query, READ_OPTIONS[QUORUM], seconds)
         with suppress(Unavailable, DeadlineExceeded):
-            return await read(query, READINGS[QUORUM], _LEADER_SECONDS)
-        return await read(query, READINGS[ONE], seconds)
+            return await read(query, READ_OPTIONS[QUORUM], _LEADER_SECONDS)
+        return await read(query, READ_OPTIONS[ONE], seconds)
 
     async def poll(self, query: Changes) -> ChangePage:
         """Return the next changes from a replica that is in contact with the leader."""

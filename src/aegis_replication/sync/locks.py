@@ -47,9 +47,9 @@ class Lease(Twin[lease.Lease]):
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         self._close(self._inner.__aexit__(kind, error, traceback))
 
-    async def _cover(self, key: bytes) -> None:
+    async def _grant_for_key(self, key: bytes) -> None:
         """Grant the lease in the shard of `key`. A write calls this on the event loop."""
-        await self._inner._cover(key)
+        await self._inner._grant_for_key(key)
 
 
 class Held:

@@ -26,7 +26,7 @@ OnBackup: TypeAlias = Callable[[int, int], None]
 """A callback that receives the bytes copied and the total. The count resets if the backup restarts."""
 
 _TIMED_OUT: Final = "the backup timed out: give a longer timeout"
-_MADE: "msgspec.msgpack.Decoder[tuple[int, int]]" = msgspec.msgpack.Decoder(tuple[int, int])
+_SNAPSHOT_ID: "msgspec.msgpack.Decoder[tuple[int, int]]" = msgspec.msgpack.Decoder(tuple[int, int])
 # Bytes in all, the bytes of this chunk, and the cluster and node that they come from.
 _CHUNK: "msgspec.msgpack.Decoder[tuple[int, bytes, str, str]]" = msgspec.msgpack.Decoder(tuple[int, bytes, str, str])
 
@@ -76,7 +76,7 @@ class BackupClient(ClientBase):
             await self._home.members(left, "make a backup")  # fails early if there is no leader
             objects = await self._fetch_objects(deadline)
             while True:
-                snapshot = _decode_made(await self._ask_leader("make a backup", b"", deadline))
+                snapshot = _decode_snapshot_id(await self._ask_leader("make a backup", b"", deadline))
                 head = await self._copy(snapshot, objects, file, deadline, on_progress)
                 if head is None:
                     continue
@@ -148,10 +148,10 @@ class BackupClient(ClientBase):
         return await call.future
 
 
-def _decode_made(body: bytes) -> EntryId:
+def _decode_snapshot_id(body: bytes) -> EntryId:
     """Decode the id of the last entry included in the leader's snapshot."""
     try:
-        return EntryId(*_MADE.decode(body))
+        return EntryId(*_SNAPSHOT_ID.decode(body))
     except UNDECODABLE as error:
         raise ProtocolError(f"malformed reply to a backup request: {error}") from None
 

@@ -8,6 +8,7 @@ from typing import Final, TypeAlias
 from aegis_replication._base.ids import NodeId, node_id
 from aegis_replication._client.arguments import seconds_until
 from aegis_replication._client.base import ClientBase
+from aegis_replication._client.rpc.timeouts import RETRY_SECONDS
 from aegis_replication._core.consensus.changes import (
     AddLearner,
     Demote,
@@ -47,8 +48,6 @@ from aegis_replication.errors import (
     UnknownMember,
 )
 from aegis_replication.transport.addresses import parse_address
-
-PAUSE_SECONDS: Final = 0.1  # polling interval while a change is pending
 
 OnProgress: TypeAlias = Callable[[MemberList], None]
 """A callback that receives the current members about every 0.1 s during a change."""
@@ -214,7 +213,7 @@ class MembersClient(ClientBase):
         """Preserve the CRDT updates of a node before its removal. `Client` overrides this hook."""
 
     async def _change(self, change: MemberChange, joint: bool, timeout: float | None) -> MemberList:
-        """Have the leader make a change of members, and return the members afterwards."""
+        """Request a membership change, and return the resulting members."""
         request: AdminRequest = Jointly(change) if joint else change
         return decode_members(await self._administer(request, self._deadline(timeout)))
 
@@ -235,9 +234,9 @@ class MembersClient(ClientBase):
                     raise ChangeRefused(f"the leader doesn't support {unknown[1]} requests: upgrade it first") from None
                 raise
             except ChangePending:
-                if loop.time() + PAUSE_SECONDS >= deadline:
+                if loop.time() + RETRY_SECONDS >= deadline:
                     raise
-            await asyncio.sleep(PAUSE_SECONDS)
+            await asyncio.sleep(RETRY_SECONDS)
 
     async def _members_after(self, done: str, deadline: float) -> MemberList:
         """Return the members after the change `done`. Raises no Retryable error, which would mean "no effect"."""
@@ -264,7 +263,7 @@ class MembersClient(ClientBase):
                 raise Refused(f"{what}, but {members.leader} refuses its connections: {row.refused}")
             if is_over:
                 return members
-            if loop.time() + PAUSE_SECONDS >= deadline:
+            if loop.time() + RETRY_SECONDS >= deadline:
                 if row.silent_ms is None:
                     raise DeadlineExceeded(
                         f"{begun}, but {members.leader} has never reached it at {row.address or 'any address'}. Start "
@@ -275,11 +274,11 @@ class MembersClient(ClientBase):
                     f"{row.lag_entries:,}. Replication continues: repeat the call to wait for it, or see `aegis "
                     "status`"
                 )
-            await asyncio.sleep(PAUSE_SECONDS)
+            await asyncio.sleep(RETRY_SECONDS)
             try:
                 members = decode_members(await self._administer(Members(), deadline))
             except AegisError:
-                if loop.time() + PAUSE_SECONDS < deadline:  # else the last answer says how far the node is
+                if loop.time() + RETRY_SECONDS < deadline:  # else the last answer says how far the node is
                     raise
 
 

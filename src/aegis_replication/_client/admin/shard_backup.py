@@ -36,8 +36,8 @@ from aegis_replication.shard.backups import (
 from aegis_replication.storage.backup_file import BackupHead, BackupWriter
 from aegis_replication.storage.snapshot_format import PIECE_BYTES_MAX
 
-_REMIND_SECONDS: Final = KEPT_MS / 1000 / 6  # between two reminders to the nodes whose turn hasn't come
-_RETRY_SECONDS: Final = 0.2  # in which writes go on between two attempts
+_KEEPALIVE_SECONDS: Final = KEPT_MS / 1000 / 6  # interval of keepalives to the nodes whose parts aren't copied yet
+_RETRY_SECONDS: Final = 0.2  # between attempts, so that writes can proceed
 _TRANSIENT_ERRORS: Final = (Unavailable, DeadlineExceeded)
 
 
@@ -60,7 +60,7 @@ class ShardBackup:
         self._parts: dict[str, list[Part]] = {}
         self._shards: set[GroupId] = set()  # that any node has named
         self._pause_ms = PAUSE_MS
-        self._remind_at = 0.0
+        self._keepalive_at = 0.0
 
     async def take(self, objects: ObjectBackup) -> BackupHead:
         """Write the file, and return its head. Raises Unavailable if the leaders can't be paused together."""
@@ -88,7 +88,7 @@ class ShardBackup:
         return head
 
     async def _freeze(self) -> BackupHead:
-        """Have all groups frozen as of one moment, and return the head of the file."""
+        """Freeze all groups at one point in time, and return the backup's header."""
         self._number, self._parts = SystemRandom().getrandbits(63), {}
         found = await self._ask_all(self._routes.all_addresses(), Find(self._number), Leading)
         self._shards.update(*(each.shards for each in found.values()))
@@ -103,7 +103,7 @@ class ShardBackup:
         finally:
             if self._loop.time() - began >= pause_ms / 1000:
                 self._pause_ms = min(2 * pause_ms, PAUSE_MS_MAX)
-        self._remind_at = self._loop.time() + _REMIND_SECONDS
+        self._keepalive_at = self._loop.time() + _KEEPALIVE_SECONDS
         parts = self._in_order()
         check_coverage(part for _, part in parts)
         address, catalog = parts[0]
@@ -135,8 +135,8 @@ class ShardBackup:
         """Return the piece of a part that begins at `offset`; b"" after the last piece."""
         piece = bytearray()
         while len(piece) <= PIECE_BYTES_MAX:
-            if self._loop.time() >= self._remind_at:
-                self._remind_at = self._loop.time() + _REMIND_SECONDS
+            if self._loop.time() >= self._keepalive_at:
+                self._keepalive_at = self._loop.time() + _KEEPALIVE_SECONDS
                 await self._ask_all(self._parts, Find(self._number), Leading)
             chunk: Chunk = await self._ask(address, Read(self._number, part.group, offset + len(piece)), Chunk)
             piece += chunk.data
@@ -157,12 +157,12 @@ class ShardBackup:
             raise ProtocolError(f"malformed reply from {address} to a backup request: {error}") from None
 
     async def _ask_all(self, addresses: Iterable[str], request: Find | Release, result: Any) -> dict[str, Any]:
-        """Send nodes a request at once, and return the answers that come. Raises a refusal if there are none."""
+        """Send a request to all `addresses`, and return the replies. Raises the first refusal if no node replies."""
         answers: dict[str, Any] = {}
         refusals: list[AegisError] = []
 
         async def ask(address: str) -> None:
-            """Note one node's answer, or its refusal."""
+            """Record one node's reply or refusal."""
             try:
                 answers[address] = await self._ask(address, request, result)
             except _TRANSIENT_ERRORS:

@@ -99,7 +99,7 @@ class UsersClient(MembersClient):
         self._login.change(token, self._exchange.all_links())
 
     async def _ask_access(self, change: rules.AccessChange | None, deadline: float) -> tuple[User, ...]:
-        """Have the leader make `change`, if there is one, and return the users."""
+        """Send `change`, if any, to the leader, and return the users."""
         what = LIST_USERS
         if change is not None:
             rules.check_change(change)

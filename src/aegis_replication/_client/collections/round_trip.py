@@ -81,7 +81,7 @@ class RoundTrip:
         """Return the corresponding parts of two values, with their names. Raises ValueChanged if there are none."""
         given: Any = type(written)
         found: Any = type(read)
-        if (names := _compared_fields(found)) is not None and self._stands_for(given, found):
+        if (names := _compared_fields(found)) is not None and self._is_compatible_class(given, found):
             before, after = _values(written, names), _values(read, names)
             if given is found and (extras := (before.keys() ^ after.keys()) - {*names}):
                 raise ValueChanged(min(extras), _CHANGED)
@@ -117,7 +117,7 @@ class RoundTrip:
         is_simple = isinstance(written, str | int | float | Enum) or bool(_equal(written, ()))  # no part can be lost
         return is_simple and type(written) is not type(read) and not is_declared
 
-    def _stands_for(self, written: type, read: type) -> bool:
+    def _is_compatible_class(self, written: type, read: type) -> bool:
         """Return whether `written` is the class `read`, or a subclass that no union declares as its alternative."""
         if written is read:
             return True

@@ -16,7 +16,7 @@ from aegis_replication._client.coordination.renewal import Renewals
 from aegis_replication._client.coordination.watch import Watch
 from aegis_replication._client.guards import ttl_ms_of
 from aegis_replication._client.rpc.address_book import AddressBook
-from aegis_replication._client.rpc.levels import QUORUM, READINGS
+from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS
 from aegis_replication._core.coordination.client.cursors import decode_cursor
 from aegis_replication._core.coordination.client.recipes import Recipe
 from aegis_replication.errors import InvalidArgument
@@ -155,7 +155,7 @@ class CoordinationClient(ClientBase):
         key = recipe.holder_key(0)
         return Election(
             lambda value, own, timeout: self._lock(recipe, name, value, ttl if own is None else own, timeout),
-            partial(self._read, Get(key), READINGS[QUORUM]),
+            partial(self._read, Get(key), READ_OPTIONS[QUORUM]),
             partial(self.watch, key, initial=True),
         )
 

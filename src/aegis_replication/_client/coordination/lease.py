@@ -18,8 +18,8 @@ from aegis_replication.errors import InvalidArgument, LeaseLost, OutcomeUnknown,
 from aegis_replication.shard.map import Shard
 
 _CHECK_SECONDS_MAX: Final = 1.0  # the event loop's clock stands still while the machine is suspended
-_HURRIED_SECONDS: Final = 0.25  # the wait for the revocation after an error, a timeout or a cancellation
-_REVOKING_SECONDS: Final = 600.0  # how long the revocation is retried in the background
+_REVOKE_AFTER_ERROR_SECONDS: Final = 0.25  # the wait for the revocation after an error, a timeout or a cancellation
+_REVOKE_RETRY_SECONDS: Final = 600.0  # how long the revocation is retried in the background
 _LATE: Final = "no renewal was acknowledged in time; the cluster was unreachable, or the event loop was blocked"
 
 
@@ -79,7 +79,7 @@ class Lease:
         self._interrupted.is_over = True
         if not self.is_valid:
             self._lose(_LATE)
-        await self._end(self.ttl if error is None else _HURRIED_SECONDS)
+        await self._end(self.ttl if error is None else _REVOKE_AFTER_ERROR_SECONDS)
         if cancellation is not None:
             if cancellation is not error:
                 raise cancellation
@@ -95,7 +95,7 @@ class Lease:
         self._topology = await self._connect()
         if not is_lazy and len(self._topology.layout.map) == 1:
             try:
-                await self._cover(b"")
+                await self._grant_for_key(b"")
             except BaseException:
                 await self._end()
                 raise
@@ -108,7 +108,7 @@ class Lease:
         self._body = task, task.cancelling()
         self._interrupted.begin()
 
-    async def _cover(self, key: bytes) -> None:
+    async def _grant_for_key(self, key: bytes) -> None:
         """Grant the lease in the shard of `key`, unless it is there. Raises LeaseLost if the lease has ended."""
         if (topology := self._topology) is None:
             raise InvalidArgument("this lease has not started: enter its block first")
@@ -144,7 +144,7 @@ class Lease:
         raise Unavailable(f"{self._name}: the cluster replies too slowly for ttl = {self.ttl:g}: give a longer ttl")
 
     def _check(self) -> None:
-        """Report the loss of the lease if its time is up; otherwise schedule the next check."""
+        """Report the loss of the lease if it has expired; otherwise schedule the next check."""
         if self._timer is not None:
             self._timer.cancel()
         if seconds := self.remaining:
@@ -162,7 +162,7 @@ class Lease:
             if self._body is not None:
                 self._body[0].cancel()
 
-    async def _end(self, seconds: float = _HURRIED_SECONDS) -> None:
+    async def _end(self, seconds: float = _REVOKE_AFTER_ERROR_SECONDS) -> None:
         """Stop renewing, and revoke the lease. Wait for that at most `seconds`, and only while the lease is valid."""
         seconds = min(seconds, self.remaining) if self._timer else 0.0
         self._why_ended, self._validity.is_ended = self._why_ended or "its `with` block has ended", True
@@ -172,7 +172,7 @@ class Lease:
             if self._last_write is not None:
                 topology.exchange.spawn(self._last_write()).add_done_callback(ignore_error)
             patient = copy(topology)
-            patient.seconds = _REVOKING_SECONDS  # an outage stops the lease's clock, so it would outlast the outage
+            patient.seconds = _REVOKE_RETRY_SECONDS  # an outage stops the lease's clock, so it would outlast the outage
             self._revoking = topology.exchange.spawn(revoke(patient, self.id, self._asked))
             self._revoking.add_done_callback(ignore_error)
             await asyncio.wait([self._revoking], timeout=min(seconds, topology.seconds))

@@ -14,6 +14,7 @@ from aegis_replication._client.coordination.lease import Lease
 from aegis_replication._client.coordination.statements import Statement, tracked
 from aegis_replication._client.coordination.watch import Watch
 from aegis_replication._client.rpc.links import ignore_error
+from aegis_replication._client.rpc.timeouts import RETRY_SECONDS
 from aegis_replication._client.sharding.topology import Topology
 from aegis_replication._core.coordination.client.cursors import Position, Span
 from aegis_replication._core.coordination.client.feed import Change
@@ -33,7 +34,6 @@ from aegis_replication.shard.map import Shard
 from aegis_replication.state_machine.commands import Batch, Condition, Store
 
 _REQUESTS_SECONDS_MIN: Final = 0.5  # a shorter timeout limits only the wait, so that it can acquire a free lock
-_RETRY_SECONDS: Final = 0.1
 _OWN_LOCK: Final = "call db.lock() or db.semaphore() for each request"
 
 
@@ -172,7 +172,7 @@ class Lock:
         return acquired if lease.is_valid else None
 
     def _timeout_error(self, lease: Lease, entry: Entry) -> NotAcquired:
-        """Return the error of an acquisition whose time is up."""
+        """Return the error of an acquisition that has timed out."""
         if entry.has_waited or self._seconds == 0:
             return NotAcquired(
                 f"{lease._name} is held by others (waited {self._seconds:g} s): try again, or wait longer"
@@ -239,7 +239,7 @@ class Lock:
         if key is None:
             return await self._write(batch)
         # Both tasks start in one iteration of the event loop, so their requests leave together and in this order.
-        granting, writing = map(topology.exchange.loop.create_task, (lease._cover(key), self._write(batch)))
+        granting, writing = map(topology.exchange.loop.create_task, (lease._grant_for_key(key), self._write(batch)))
         try:
             await granting
             with suppress(LeaseLost):  # the batch may have overtaken the grant, and had no effect then
@@ -256,4 +256,4 @@ async def pause_after(error: AegisError, topology: Topology | None) -> None:
     if topology is None:  # more likely a wrong address than an outage
         raise error
     topology.exchange.check_usable()
-    await asyncio.sleep(_RETRY_SECONDS)
+    await asyncio.sleep(RETRY_SECONDS)

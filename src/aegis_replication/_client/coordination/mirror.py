@@ -7,8 +7,9 @@ from copy import copy
 from typing import Any, Self
 
 from aegis_replication._client.arguments import Text, seconds_of
-from aegis_replication._client.coordination.watch import RETRY_SECONDS, Watch, starting
+from aegis_replication._client.coordination.watch import Watch, starting
 from aegis_replication._client.rpc.exchange import Exchange
+from aegis_replication._client.rpc.timeouts import RETRY_SECONDS
 from aegis_replication._core.coordination.client.feed import Change
 from aegis_replication.errors import Compacted, InvalidArgument, Retryable, Unavailable
 from aegis_replication.state_machine.commands import text_key

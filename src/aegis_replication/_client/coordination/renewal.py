@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from aegis_replication._base import clock
 from aegis_replication._client.coordination.lease_requests import renew
 from aegis_replication._client.rpc.calls import ShardSplit
-from aegis_replication._client.rpc.levels import QUORUM, READINGS
+from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS
 from aegis_replication._client.rpc.links import ignore_error
 from aegis_replication._client.sharding.topology import Topology
 from aegis_replication._core.coordination.client.validity import Validity
@@ -87,7 +87,9 @@ async def _check_fences(topology: Topology, shard: Shard, leases: list[Kept]) ->
     """Report the loss of each lock whose key in `shard` has changed. After an error, the next renewal tries again."""
     find = topology.layout.map.shard_for_key
     held = [(each, fence) for each in leases if (fence := each.validity.fence) and find(fence.key).id == shard.id]
-    items = await topology.group(shard).get_many([fence.key for _, fence in held], READINGS[QUORUM], topology.seconds)
+    items = await topology.group(shard).get_many(
+        [fence.key for _, fence in held], READ_OPTIONS[QUORUM], topology.seconds
+    )
     for (lease, fence), item in zip(held, items, strict=True):
         if item is None or item.version != fence.expect_version:
             lease.lose(f"its key {fence.key!r} was deleted or overwritten")

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from aegis_replication._client.rpc.calls import ShardSplit
 from aegis_replication._client.rpc.links import ignore_error
+from aegis_replication._client.rpc.timeouts import RETRY_SECONDS
 from aegis_replication._client.sharding.topology import Connect, Topology
 from aegis_replication._core.coordination.client.cursors import (
     Position,
@@ -22,8 +23,6 @@ from aegis_replication._core.coordination.client.feed import Change, Feed
 from aegis_replication.errors import DeadlineExceeded, InvalidArgument, Unavailable
 from aegis_replication.shard.map import Shard
 from aegis_replication.state_machine.coordination import WAIT_MS_MAX, Changes, Select
-
-RETRY_SECONDS: Final = 0.1
 
 _FAILOVER_SECONDS: Final = 2.0  # after a failed poll, until a watch without a timeout counts a shard as unreachable
 _GRACE_SECONDS: Final = 0.05  # lets a request that times out together with its call report the cause
@@ -140,7 +139,7 @@ class Watch:
             await self.__aenter__()
         exchange, fetches, is_synced = self._topology.exchange, self._fetches, self.is_synced
         exchange.check_usable()
-        if self._needs_no_page():
+        if self._is_ready():
             return
         for shard, feed in self._feeds.items():
             if shard not in fetches and (feed.position.listing is not None or is_synced):
@@ -150,7 +149,7 @@ class Watch:
             self._has_fetched.clear()
             await self._has_fetched.wait()
             oldest = self._oldest_fetched()
-        if oldest is None or self._needs_no_page() or (fetch := fetches.pop(oldest)).cancelled():
+        if oldest is None or self._is_ready() or (fetch := fetches.pop(oldest)).cancelled():
             return
         try:
             self._accept(oldest, fetch.result())
@@ -159,7 +158,7 @@ class Watch:
                 raise Unavailable(str(error)) from None
             self._unreachable.add(oldest)
 
-    def _needs_no_page(self) -> bool:
+    def _is_ready(self) -> bool:
         """Return whether changes are buffered, or the watch is closed."""
         return bool(self._ready) or self._is_closed
 

@@ -35,23 +35,27 @@ from aegis_replication.errors import (
     Unavailable,
 )
 
-ANSWER_SECONDS: Final = 3.0  # within which a node has to answer before other calls go elsewhere
-RECONNECT_TRIES: Final = 8  # to reach the node again that owes the answer to an update
-_REPLY_SECONDS: Final = 0.1  # left for the answer that names the missing members
+ANSWER_SECONDS: Final = 3.0  # timeout of one node, before calls fail over
+RECONNECT_TRIES: Final = 8  # attempts to reconnect to a node that hasn't answered an update
+_REPLY_SECONDS: Final = 0.1  # reserved for the reply that names the missing members
 
 _ERRORS: Final = {wire.BEHIND: NodeBehind, wire.DISK_FULL: DiskFull, wire.OVERLOADED: Overloaded}
-_REMEMBERED: Final = (wire.BEHIND, wire.DISK_FULL, wire.DROPPED)  # refusals that hold for all copies of an update
+_DEDUPLICATED_REFUSALS: Final = (
+    wire.BEHIND,
+    wire.DISK_FULL,
+    wire.DROPPED,
+)  # refusals that hold for all copies of an update
 _ANSWER: Final = msgspec.msgpack.Decoder(Answer)
 
 
-class _Lane:
+class _NodeSession:
     """The session state for a client's updates at one node."""
 
-    __slots__ = ("answered", "entrance", "session")
+    __slots__ = ("answered", "admission", "session")
 
     def __init__(self) -> None:
         self.session = Session(b"")
-        self.entrance = asyncio.Lock()  # held by the update that opens the session or waits for capacity
+        self.admission = asyncio.Lock()  # held by the update that opens the session or waits for capacity
         self.answered = asyncio.Event()
 
 
@@ -69,8 +73,8 @@ class ObjectCalls:
     def attach(self, exchange: Exchange) -> None:
         """Send calls through `exchange` from now on, in new sessions."""
         self._exchange = exchange
-        self._lanes: dict[NodeId, _Lane] = {}
-        self._count = 0  # of calls that haven't ended
+        self._node_sessions: dict[NodeId, _NodeSession] = {}
+        self._count = 0  # pending calls
 
     def ask_seconds(self, address: str) -> float:
         """Return the timeout for a lightweight request to `address`."""
@@ -103,12 +107,12 @@ class ObjectCalls:
                 attempt_seconds *= 2
                 raise
 
-        return await self._at_some_node(what, node, deadline, attempt)
+        return await self._run_with_failover(what, node, deadline, attempt)
 
     async def update(self, what: str, make: Callable[..., Update], node: str | None, deadline: float) -> Answer:
         """Apply `make(session, sequence, floor)` at most once. Raises OutcomeUnknown if its node fails."""
         with unknown_if_interrupted(what):
-            return await self._at_some_node(what, node, deadline, partial(self._update_at, what, make, deadline))
+            return await self._run_with_failover(what, node, deadline, partial(self._update_at, what, make, deadline))
 
     async def reach(self, what: str, wait: Wait, node: str | None, deadline: float) -> None:
         """Repeat `wait` until its level is reached. Raises NotEverywhere."""
@@ -130,7 +134,7 @@ class ObjectCalls:
 
     # --- choosing a node ---
 
-    async def _at_some_node(
+    async def _run_with_failover(
         self, what: str, node: str | None, deadline: float, attempt: Callable[[Link], Awaitable[Answer]]
     ) -> Answer:
         """Repeat `attempt` until a node serves it. At `deadline` a node's refusal is raised, else the last error."""
@@ -140,7 +144,7 @@ class ObjectCalls:
         refusal: AegisError | None = None
         last_error: AegisError
         failures = 0
-        unfit: set[str] = set()
+        unusable: set[str] = set()
         self._count += 1
         try:
             while True:
@@ -153,28 +157,28 @@ class ObjectCalls:
                     return answer
                 except Declined as error:
                     last_error = refusal = _ERRORS.get(error.status, Unavailable)(f"{what}: {error}")
-                    stays = error.status in (wire.SESSION_EXPIRED, wire.OVERLOADED)
+                    keeps_node = error.status in (wire.SESSION_EXPIRED, wire.OVERLOADED)
                 except (Unavailable, DeadlineExceeded) as error:
-                    last_error, stays = type(error)(f"{what}: {str(error).removeprefix(f'{what}: ')}"), False
+                    last_error, keeps_node = type(error)(f"{what}: {str(error).removeprefix(f'{what}: ')}"), False
                     self._addresses.pop(node or "", None)
                 except (IncompatibleVersion, Refused, ProtocolError) as error:
-                    unfit.add(address)
+                    unusable.add(address)
                     self._addresses.pop(node or "", None)
-                    if node is not None or unfit.issuperset(exchange.endpoints):
+                    if node is not None or unusable.issuperset(exchange.endpoints):
                         raise
-                    last_error, stays = error, False
-                if node is None and not stays:
-                    self._leave(address)
+                    last_error, keeps_node = error, False
+                if node is None and not keeps_node:
+                    self._fail_over(address)
                 failures += 1
                 if not await _pause(failures, deadline):
-                    if unfit and (why := exchange.links.replacement):
+                    if unusable and (why := exchange.links.cluster_mismatch):
                         raise Refused(f"{what}: {why}")
                     raise refusal or last_error
         finally:
             self._count -= 1
 
-    def _leave(self, address: str) -> None:
-        """Use the next node from now on, if the one at `address` is in use."""
+    def _fail_over(self, address: str) -> None:
+        """Switch to the next node, if `address` is still the current one."""
         known = self._exchange.endpoints
         if address == self.address:
             self._address = known[(known.index(address) + 1) % len(known) if address in known else 0]
@@ -197,7 +201,7 @@ class ObjectCalls:
         endpoints, refusals = [*exchange.endpoints], []
         for address in endpoints:
             try:
-                _, report = await exchange.ask_status(address, _left(deadline, exchange.ask_seconds(address)))
+                _, report = await exchange.ask_status(address, _seconds_left(deadline, exchange.ask_seconds(address)))
             except (Refused, ProtocolError) as error:
                 refusals.append(error)
             except (Unavailable, DeadlineExceeded):
@@ -212,7 +216,7 @@ class ObjectCalls:
 
     async def _link(self, address: str, deadline: float) -> Link:
         """Return the connection to a node. Raises IncompatibleVersion if its program has no objects."""
-        link = await self._exchange.links.get(address, _left(deadline, ASK_SECONDS))
+        link = await self._exchange.links.get(address, _seconds_left(deadline, ASK_SECONDS))
         if not link.connection.hello.features & wire.SERVES_OBJECTS:
             raise IncompatibleVersion(f"the node at {address} runs a version without CRDT objects: upgrade it")
         return link
@@ -230,49 +234,49 @@ class ObjectCalls:
         """Send a request once, and return its answer. Raises Declined, Unavailable, or the node's error."""
         exchange = self._exchange
         kind = wire.OBJECT_UPDATE if isinstance(request, Changing) else wire.OBJECT_QUERY
-        seconds = _left(deadline, attempt_seconds)
+        seconds = _seconds_left(deadline, attempt_seconds)
         if isinstance(request, Wait):  # the node has to answer well before the deadline
-            waited = _left(deadline, 2 * request.wait_ms / 1000.0) / 2
+            waited = _seconds_left(deadline, 2 * request.wait_ms / 1000.0) / 2
             request = msgspec.structs.replace(request, wait_ms=int(1000.0 * waited))
-            seconds = _left(deadline, waited + attempt_seconds)
+            seconds = _seconds_left(deadline, waited + attempt_seconds)
         body, sent_at = msgspec.msgpack.encode(request), exchange.check_usable().time()
         try:
             return _ANSWER.decode(await exchange.ask(link, kind, OWN_GROUP, body, what, seconds))
         except UNDECODABLE as error:
             raise ProtocolError(f"{what}: malformed reply from {link.address}: {error}") from None
         except DeadlineExceeded:
-            if seconds >= ANSWER_SECONDS and link.heard_at <= sent_at:
+            if seconds >= ANSWER_SECONDS and link.received_at <= sent_at:
                 exchange.links.drop(link, f"{link.address} didn't respond for {seconds:.1f} s")
             raise
 
     async def _update_at(self, what: str, make: Callable[..., Update], deadline: float, link: Link) -> Answer:
         """Assign an update a sequence number in the node's session, and send it."""
-        lane = self._lanes.get(link.node) or self._lanes.setdefault(link.node, _Lane())
-        if lane.entrance.locked() or not (lane.session.is_open and lane.session.has_capacity):
+        state = self._node_sessions.get(link.node) or self._node_sessions.setdefault(link.node, _NodeSession())
+        if state.admission.locked() or not (state.session.is_open and state.session.has_capacity):
             try:
-                async with asyncio.timeout_at(deadline), lane.entrance:
-                    await self._wait_for_session(what, make(b"", 0, 0).name, lane, deadline, link)
+                async with asyncio.timeout_at(deadline), state.admission:
+                    await self._wait_for_session(what, make(b"", 0, 0).name, state, deadline, link)
             except TimeoutError:
                 raise Unavailable(f"{link.address} didn't respond in time; nothing was changed") from None
-        session = lane.session
+        session = state.session
         sequence = session.take_sequence()
         try:
             return await self._deliver(what, make(session.id, sequence, session.floor), session, deadline, link)
         finally:
             session.on_answered(sequence)
-            lane.answered.set()
+            state.answered.set()
 
-    async def _wait_for_session(self, what: str, name: str, lane: _Lane, deadline: float, link: Link) -> None:
-        """Wait until the lane's session is open and has capacity. Raises Unavailable if the connection is lost."""
+    async def _wait_for_session(self, what: str, name: str, state: _NodeSession, deadline: float, link: Link) -> None:
+        """Wait until the node's session is open and has capacity. Raises Unavailable if the connection is lost."""
         while self._exchange.links.has(link):
-            if not lane.session.is_open:
-                lane.session = Session((await self._ask(what, Open(name), deadline, link)).result)
-                lane.session.open(WINDOW)
-            elif lane.session.has_capacity:
+            if not state.session.is_open:
+                state.session = Session((await self._ask(what, Open(name), deadline, link)).result)
+                state.session.open(WINDOW)
+            elif state.session.has_capacity:
                 return
             else:
-                lane.answered.clear()
-                await lane.answered.wait()
+                state.answered.clear()
+                await state.answered.wait()
         raise Unavailable(f"the connection to {link.address} was closed")
 
     async def _deliver(self, what: str, update: Update, session: Session, deadline: float, link: Link) -> Answer:
@@ -288,7 +292,7 @@ class ObjectCalls:
             except Declined as error:
                 if error.status == wire.SESSION_EXPIRED:
                     session.expire()
-                if not failures or error.status in _REMEMBERED:
+                if not failures or error.status in _DEDUPLICATED_REFUSALS:
                     raise
                 why = str(error)
             except (Unavailable, DeadlineExceeded, NodeFailed, ProtocolError) as error:
@@ -299,11 +303,11 @@ class ObjectCalls:
                 why = str(error)
             if not session.is_open or self._exchange.is_closed or not await _pause(failures + 1, deadline):
                 break
-        self._leave(link.address)
+        self._fail_over(link.address)
         raise OutcomeUnknown(what, why)
 
 
-def _left(deadline: float, seconds_max: float) -> float:
+def _seconds_left(deadline: float, seconds_max: float) -> float:
     """Return the seconds until `deadline`, but no more than `seconds_max`."""
     return max(0.001, min(deadline - asyncio.get_running_loop().time(), seconds_max))
 
@@ -311,7 +315,7 @@ def _left(deadline: float, seconds_max: float) -> float:
 async def _pause(failures: int, deadline: float) -> bool:
     """Wait before the next attempt; return False at once if there is no time for one."""
     seconds = failover_seconds(failures)
-    if _left(deadline, 2 * seconds) < 2 * seconds:
+    if _seconds_left(deadline, 2 * seconds) < 2 * seconds:
         return False
     await asyncio.sleep(seconds)
     return True

@@ -146,7 +146,7 @@ class ObjectHandle(ObjectMethods[K_co]):
                     yield value
 
     def _method(self, method: str) -> Callable[..., Awaitable[Any]]:
-        """Return the call of a method of the object's type. Raises AttributeError if the type has no such method."""
+        """Return a function that calls `method` on the object. Raises AttributeError if the type has no such method."""
         if methods.is_query(self._kind, method):
             return partial(self._query, method)
         if not hasattr(methods.type_of(self._kind), method):
@@ -169,13 +169,13 @@ class ObjectHandle(ObjectMethods[K_co]):
     async def _query(
         self, method: str, /, *args: Any, consistency: str | None = None, timeout: float | None = None, **kwargs: Any
     ) -> Any:
-        """Return the result of a method that reads."""
+        """Run a read-only method, and return its result."""
         return unpack((await self._ask(method, args, kwargs, consistency, timeout)).result)
 
     async def _ask(
         self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any], consistency: str | None, timeout: float | None
     ) -> Answer:
-        """Return a node's answer to a method that reads."""
+        """Run a read-only method, and return the node's whole Answer."""
         level, deadline, what = self._begin(method, consistency, timeout)
         call = methods.encode_call(methods.Call(self._path, method, args, kwargs))
         if level != "one":
@@ -188,7 +188,7 @@ class ObjectHandle(ObjectMethods[K_co]):
     async def _reach(
         self, what: str, goal: Literal["spread", "gathered"], level: Level, marks: Versions, deadline: float
     ) -> None:
-        """Wait until a node has reached `goal` with as many members as `level` says. Raises NotEverywhere."""
+        """Wait until as many members as `level` requires have reached `goal`. Raises NotEverywhere."""
         await self._calls.reach(
             what, Wait(self.name, self._root, goal, level, marks, WAIT_MS_MAX), self._node, deadline
         )

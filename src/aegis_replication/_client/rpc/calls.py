@@ -82,13 +82,13 @@ class Call:
     """A pending request. It has one future, and no task or timer of its own."""
 
     __slots__ = (
-        "asked",
+        "request",
         "backpressure",
-        "begun_at",
+        "started_at",
         "body",
         "deadline",
         "future",
-        "is_unsure",
+        "may_have_applied",
         "kind",
         "link",
         "name",
@@ -104,19 +104,19 @@ class Call:
         number: int,
         sender: Sender | None,
         kind: int,
-        asked: Any,
+        request: Any,
         body: bytes,
-        begun_at: float,
+        started_at: float,
         deadline: float,
         future: "asyncio.Future[bytes]",
     ) -> None:
-        self.number = number  # names the request in its reply
+        self.number = number  # matches the reply to this request
         self.sender = sender  # None: a request to one node, which is never retried
         self.kind = kind
-        self.asked = asked  # the command or query as a value: for its encoding and for messages
-        self.name = ""  # overrides the description of `asked` in messages
+        self.request = request  # the command, query or description; used for encoding and in errors
+        self.name = ""  # overrides the description of `request` in messages
         self.body = body
-        self.begun_at = begun_at
+        self.started_at = started_at
         self.deadline = deadline
         self.future = future
         self.session: Session | None = None  # None: not a write, or no sequence number assigned yet
@@ -124,30 +124,30 @@ class Call:
         # The connection on which the call is in flight, if any.
         self.link: Link | None = None
         # Whether an earlier attempt may have been applied, or may still be.
-        self.is_unsure = False
+        self.may_have_applied = False
         # The error of the last refusal, if that was DISK_FULL or OVERLOADED.
         self.backpressure: AegisError | None = None
-        # Of a write: called just before it ends with an unknown outcome, while it still has its sequence.
+        # Called just before a write fails with OutcomeUnknown, while it still holds its sequence number.
         self.on_unknown: Callable[[Call, OutcomeUnknown], None] | None = None
 
     def encode_again(self) -> None:
         """Re-encode a write with the session's current floor before it is resent."""
         if self.session is not None:
-            self.body = encode_command(self.session.id, self.sequence, self.session.floor, self.asked)
+            self.body = encode_command(self.session.id, self.sequence, self.session.floor, self.request)
 
     @property
     def is_mutating(self) -> bool:
         """Whether the request can change state, so that its outcome is unknown without a reply."""
-        if self.asked is LIST_USERS or isinstance(self.asked, Members | Describe):
+        if self.request is LIST_USERS or isinstance(self.request, Members | Describe):
             return False
         if self.kind == wire.MANAGE:
-            return not getattr(self.asked, "is_dry_run", False)
+            return not getattr(self.request, "is_dry_run", False)
         return wire.REQUESTS[self.kind].mutates and self.sender is not None
 
     @property
     def what(self) -> str:
-        """The call in a few words, for messages."""
-        return self.name or describe(self.asked)
+        """A short description of the call, for errors."""
+        return self.name or describe(self.request)
 
 
 class Declined(Unavailable):
@@ -177,13 +177,13 @@ class ShardSplit(Unavailable):
 _DESCRIBED_BY_KEY: Final = frozenset(get_args(DeleteInstance | QueryInstance | Operation | Get)) - {DeleteRange}
 
 
-def describe(asked: Any) -> str:
+def describe(request: Any) -> str:
     """Return a command or query in a few words, such as "put b'greeting'"."""
-    if isinstance(asked, str):
-        return asked
-    name = type(asked).__name__
+    if isinstance(request, str):
+        return request
+    name = type(request).__name__
     words = "".join(f" {letter.lower()}" if letter.isupper() else letter for letter in name).strip()
-    keys = keys_of(asked) if type(asked) in _DESCRIBED_BY_KEY else ()
+    keys = keys_of(request) if type(request) in _DESCRIBED_BY_KEY else ()
     if keys and isinstance(keys[0], bytes):
         return f"{words} {keys[0][:60]!r}"
     return words
@@ -270,9 +270,9 @@ def backpressure_error(status: int, body: bytes) -> AegisError | None:
     return make(reply_text(body)) if make is not None else None
 
 
-def unanswered(call: Call, why: str) -> AegisError:
-    """Return the error that ends a call without an answer: OutcomeUnknown unless it surely had no effect."""
-    if call.is_mutating and (call.is_unsure or call.link is not None):
+def no_reply_error(call: Call, why: str) -> AegisError:
+    """Return the error of a call that got no reply: OutcomeUnknown if it may have been applied."""
+    if call.is_mutating and (call.may_have_applied or call.link is not None):
         return OutcomeUnknown(call.what, why)
     if call.link is not None:
         return DeadlineExceeded(f"{call.what}: {call.link.address} didn't respond: {why}")
@@ -282,13 +282,13 @@ def unanswered(call: Call, why: str) -> AegisError:
     return Unavailable(f"{call.what}: {why}; {call.sender.last_error}")
 
 
-UNLOGGED: Final = (wire.INVALID, wire.LIMIT_EXCEEDED, wire.UNAUTHENTICATED, wire.DENIED)
+REFUSED_BEFORE_LOGGING: Final = (wire.INVALID, wire.LIMIT_EXCEEDED, wire.UNAUTHENTICATED, wire.DENIED)
 """Refusals of a command before it was logged: they don't tell whether an earlier attempt was applied elsewhere."""
 
 
-def refused(call: Call, error: AegisError) -> AegisError:
+def refusal_error(call: Call, error: AegisError) -> AegisError:
     """Return the error for a refused call: `error`, or OutcomeUnknown if an earlier attempt may be applied."""
-    if call.is_mutating and (call.is_unsure or call.link is not None):
+    if call.is_mutating and (call.may_have_applied or call.link is not None):
         return OutcomeUnknown(call.what, str(error))
     return error
 
@@ -299,7 +299,7 @@ def why_leaderless(report: StatusReport) -> str:
     return "knows no leader" + next((f": {reason}" for reason in reasons if reason), "")
 
 
-def named_leader(body: bytes) -> tuple[NodeId | None, str | None]:
+def decode_leader_hint(body: bytes) -> tuple[NodeId | None, str | None]:
     """Return the leader that a NOT_LEADER reply names, and its address if a client can connect to that."""
     try:
         leader, address = msgspec.msgpack.decode(body, type=tuple[str | None, str | None])

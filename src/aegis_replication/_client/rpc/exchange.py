@@ -16,15 +16,15 @@ from aegis_replication._client.arguments import seconds_until
 from aegis_replication._client.rpc.address_book import AddressBook
 from aegis_replication._client.rpc.calls import (
     OPEN_SESSION,
-    UNLOGGED,
+    REFUSED_BEFORE_LOGGING,
     Call,
     Declined,
     Refusal,
     Sender,
     explain_old_node,
     final_error,
-    refused,
-    unanswered,
+    no_reply_error,
+    refusal_error,
 )
 from aegis_replication._client.rpc.links import Connector, Link, Links, ignore_error
 from aegis_replication._core.consensus.cluster_settings import ClusterSettings
@@ -55,7 +55,7 @@ _KEEPALIVE: Final = 0  # the request number of keepalives
 
 
 class Exchange:
-    """Sends the calls of one client, matches answers to them, and ends each exactly once.
+    """Multiplexes a client's calls over its connections: sends them, matches replies, and ends each call exactly once.
 
     An exchange belongs to the event loop of its first call, and has one connection to each node in use. Calls that must
     not queue behind others on that connection go through a child exchange.
@@ -64,13 +64,13 @@ class Exchange:
     def __init__(self, connector: Connector, addresses: AddressBook) -> None:
         self.addresses = addresses
         self.endpoints = addresses.endpoints
-        self.senders: list[Sender] = []  # told when a connection is lost
-        self.calls: dict[int, Call] = {}  # all that have not ended, by number, the oldest first
+        self.senders: list[Sender] = []  # notified when a connection is lost
+        self.calls: dict[int, Call] = {}  # pending calls by request number, oldest first
         self.links = Links(connector, self.calls, self._on_replies, self._on_lost)
         self.consistency_level = ""  # the cluster's default level; "" until a node reports it
-        self._settings_version = 0  # of the cluster settings that `consistency_level` is from
+        self._settings_version = 0  # the version of the settings that set `consistency_level`
         self.links.on_settings = self.note_settings
-        self.session_prefix = b""  # with which the sessions of this client's user begin, once a node has said it
+        self.session_prefix = b""  # the required prefix of this user's session ids, once a node has reported it
         self.is_closed = False
         self.loop: asyncio.AbstractEventLoop
         self.has_loop = False  # whether a call of this process has set `loop`
@@ -78,7 +78,7 @@ class Exchange:
         self._children: list[Exchange] = []
         self._tasks: set[asyncio.Task[Any]] = set()
         self._next_number = 1
-        self._refusal: Refusal | None = None  # makes the error of every call, while the client can't be used
+        self._refusal: Refusal | None = None  # creates the error of every call while the client is unusable
         self._after_ended: dict[Callable[[], None], None] = {}  # each is called once, after the next calls have ended
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due = 0.0
@@ -125,7 +125,7 @@ class Exchange:
         return running
 
     def new_call(
-        self, sender: Sender | None, kind: int, asked: Any, body: bytes, timeout: float, *, is_internal: bool = False
+        self, sender: Sender | None, kind: int, request: Any, body: bytes, timeout: float, *, is_internal: bool = False
     ) -> Call:
         """Return a call that ends within `timeout` seconds, whether it is sent or not.
 
@@ -138,7 +138,9 @@ class Exchange:
         now = running.time()
         number = self._next_number
         self._next_number = number + 1
-        self.calls[number] = call = Call(number, sender, kind, asked, body, now, now + timeout, running.create_future())
+        self.calls[number] = call = Call(
+            number, sender, kind, request, body, now, now + timeout, running.create_future()
+        )
         if self._timer is None or call.deadline < self._timer_due:
             self._set_timer(min(call.deadline, now + CHECK_SECONDS))
         return call
@@ -151,8 +153,8 @@ class Exchange:
         if call.future.done():
             self.end(call)
             return
-        if call.is_unsure and call.asked is OPEN_SESSION:
-            self.fail(call, unanswered(call, "its reply was lost"))
+        if call.may_have_applied and call.request is OPEN_SESSION:
+            self.fail(call, no_reply_error(call, "its reply was lost"))
             return
         kind = wire.REQUESTS[call.kind]
         if kind.feature and not (hello := link.connection.hello).features & kind.feature.bit:
@@ -168,7 +170,7 @@ class Exchange:
             link.connection.send(wire.encode_request(call.kind, group, call.number, body))
         except LimitExceeded as error:
             call.link = None
-            self.fail(call, refused(call, error))
+            self.fail(call, refusal_error(call, error))
 
     async def ask(
         self, link: Link, kind: int, group: GroupId, body: bytes, what: str, timeout: float, *, is_internal: bool = True
@@ -186,7 +188,7 @@ class Exchange:
             ignore_error(call.future)
 
     def end(self, call: Call) -> None:
-        """Forget a call whose caller doesn't wait any more."""
+        """Remove a call from the pending calls, and release its sequence number."""
         if self.calls.pop(call.number, None) is not None and call.session is not None:
             call.session.on_answered(call.sequence)
 
@@ -215,7 +217,7 @@ class Exchange:
         return next((call for call in self.calls.values() if call.link is link and call.sender is sender), None)
 
     def has_calls(self, sender: Sender) -> bool:
-        """Whether any call of `sender` has not ended."""
+        """Whether `sender` has a pending call."""
         return any(call.sender is sender for call in self.calls.values())
 
     def recall(self, link: Link, sender: Sender) -> list[Call]:
@@ -227,16 +229,16 @@ class Exchange:
         for call in recalled:
             call.link = None
             if call.is_mutating:
-                call.is_unsure = True
+                call.may_have_applied = True
         return recalled
 
     # --- answers ---
 
     def _on_replies(self, link: Link, packets: Sequence[bytes]) -> None:
-        """Match the replies that one read brought to their calls."""
+        """Complete the calls whose replies arrived in one read from the socket."""
         calls = self.calls
-        link.heard_at = now = self.loop.time()
-        link.asked_at = None
+        link.received_at = now = self.loop.time()
+        link.keepalive_sent_at = None
         answered: Sender | None = None
         for packet in packets:
             number, status, body = wire.decode_reply(packet)
@@ -275,7 +277,7 @@ class Exchange:
             error = explain_old_node(error, link.connection.hello)
         call.link = None
         if error is not None:
-            self.fail(call, refused(call, error) if status in UNLOGGED else error)
+            self.fail(call, refusal_error(call, error) if status in REFUSED_BEFORE_LOGGING else error)
         elif call.sender is not None:
             call.sender.on_refused(call, link, status, body)
         else:
@@ -294,7 +296,7 @@ class Exchange:
 
     def ask_seconds(self, address: str) -> float:
         """Return the timeout for a lightweight request to `address`."""
-        return ASK_SECONDS + self.links.travel_seconds(address)
+        return ASK_SECONDS + self.links.latency_seconds(address)
 
     async def ask_node(
         self,
@@ -307,9 +309,9 @@ class Exchange:
         *,
         allow_unverified: bool = False,
     ) -> tuple[Link, bytes]:
-        """Ask the node at `address` once for `what`; return the connection to it, and the body of its answer.
+        """Connect to `address` and send one request, as `ask` does. Return the link and the reply body.
 
-        Raises Unavailable, also in the form Declined; DeadlineExceeded, Refused or ProtocolError.
+        Raises Unavailable (including Declined), DeadlineExceeded, Refused or ProtocolError.
         """
         timeout = self.ask_seconds(address) if timeout is None else timeout
         deadline = self.check_usable().time() + timeout
@@ -333,7 +335,7 @@ class Exchange:
         return report
 
     def note_settings(self, settings: ClusterSettings, has_changed: bool) -> None:
-        """Take a node's default level, unless the node lags. A change always counts: it may be a rollback."""
+        """Adopt a node's default level, unless it is older. A change notice always counts: it may be a rollback."""
         if has_changed or settings.version >= self._settings_version:
             self.consistency_level, self._settings_version = settings.consistency_level or "quorum", settings.version
 
@@ -387,21 +389,21 @@ class Exchange:
             self._set_timer(min(now + CHECK_SECONDS, *(call.deadline for call in self.calls.values())))
 
     def _timeout_error(self, call: Call) -> AegisError:
-        """Return the error of a call whose time is up. If another cluster has replaced the client's, it is Refused."""
-        error = unanswered(call, "timed out")
-        is_callers = call.sender is not None and call.asked is not OPEN_SESSION
-        if is_callers and isinstance(error, Unavailable) and (why := self.links.replacement):
+        """Return the error of a call that has timed out: Refused if only nodes of another cluster respond."""
+        error = no_reply_error(call, "timed out")
+        is_callers = call.sender is not None and call.request is not OPEN_SESSION
+        if is_callers and isinstance(error, Unavailable) and (why := self.links.cluster_mismatch):
             return Refused(f"{call.what}: {why}")
         return error
 
     def _check_alive(self, link: Link, now: float) -> None:
         """Send a keepalive to a silent node, or drop its link: a suspended process keeps its sockets open."""
-        if link.asked_at is None:
-            if now - link.heard_at >= SILENT_SECONDS:
-                link.asked_at = now
+        if link.keepalive_sent_at is None:
+            if now - link.received_at >= SILENT_SECONDS:
+                link.keepalive_sent_at = now
                 link.connection.send(wire.encode_request(wire.STATUS, DATA_GROUP, _KEEPALIVE, b""))
-        elif now - link.asked_at >= LOST_SECONDS:
-            self.links.drop(link, f"{link.address} has been unresponsive for {now - link.heard_at:.1f} s")
+        elif now - link.keepalive_sent_at >= LOST_SECONDS:
+            self.links.drop(link, f"{link.address} has been unresponsive for {now - link.received_at:.1f} s")
 
     # --- shutdown ---
 
@@ -415,7 +417,7 @@ class Exchange:
         for sender in self.senders:
             sender.stop()
         for call in [*self.calls.values()]:
-            self.fail(call, refused(call, refusal()))
+            self.fail(call, refusal_error(call, refusal()))
 
     def close(self) -> None:
         """End all calls, tasks and connections. In-flight writes have an unknown outcome; unsent ones no effect."""
@@ -432,7 +434,7 @@ class Exchange:
             for task in self._tasks:
                 task.cancel()
             for call in [*self.calls.values()]:
-                self.fail(call, unanswered(call, "the client was closed"))
+                self.fail(call, no_reply_error(call, "the client was closed"))
         self.links.close()
 
     async def wait_closed(self) -> None:

@@ -11,7 +11,7 @@ from aegis_replication._client.arguments import deadline_in, seconds_until
 from aegis_replication._client.rpc.calls import ShardSplit, describe
 from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.rpc.interruptions import report_interrupted
-from aegis_replication._client.rpc.levels import ALL, READINGS, Reading, Voters
+from aegis_replication._client.rpc.levels import ALL, READ_OPTIONS, ReadOptions, Voters
 from aegis_replication._client.rpc.locators import Locator
 from aegis_replication._client.rpc.replicas import Replicas
 from aegis_replication._client.rpc.writer import Writer
@@ -46,8 +46,8 @@ class Group:
         self.router = self.writer.router
         self._replicas = replicas
         self._voters = Voters(self.members, self._read_at)
-        # Of a shard: takes the place of `wait_shown` once the shard has split.
-        self.wait_shown_in_parts: Callable[[str, float], Awaitable[None]]
+        # Set for a shard: waits in the resulting shards once this one has split.
+        self.wait_applied_after_split: Callable[[str, float], Awaitable[None]]
 
     @cached_property
     def prepare_writer(self) -> Writer:
@@ -68,12 +68,12 @@ class Group:
         """Whether a write at this level must wait for every voter. None means the cluster's default level."""
         return (consistency or self._exchange.consistency_level) == ALL
 
-    async def wait_shown(self, name: str, deadline: float) -> None:
+    async def wait_applied(self, name: str, deadline: float) -> None:
         """Wait until every voter has applied all acknowledged writes. Raises NotEverywhere at `deadline`."""
         try:
-            await self._voters.wait_shown(name, _STATS, deadline, is_read=False)
+            await self._voters.wait_applied(name, _STATS, deadline, is_read=False)
         except ShardSplit:
-            await self.wait_shown_in_parts(name, deadline)
+            await self.wait_applied_after_split(name, deadline)
 
     async def write(self, command: Message, consistency: str | None, seconds: float, name: str = "") -> Any:
         """Send a command and return its result. At the level "all", wait until every voter has applied it.
@@ -84,35 +84,35 @@ class Group:
         try:
             result = type(command).decode_result(await call.future)
             if self.is_level_all(consistency) and (result or type(result) not in _CONDITIONAL):
-                await self.wait_shown(call.what, call.deadline)
+                await self.wait_applied(call.what, call.deadline)
         except asyncio.CancelledError:
             report_interrupted(partial(self.writer.abandon, call))
             raise
         return result
 
     async def read(
-        self, query: Any, reading: Reading | None, seconds: float, name: str = "", *, is_raw: bool = False
+        self, query: Any, options: ReadOptions | None, seconds: float, name: str = "", *, is_raw: bool = False
     ) -> Any:
-        """Run a query with the options `reading` (None: the cluster's default), and return its result.
+        """Run a query with the options `options` (None: the cluster's default), and return its result.
 
         With `is_raw`, the result is the undecoded reply body, and the query need not be a Message.
         """
-        if reading is None:
+        if options is None:
             if not (level := self._exchange.consistency_level):
                 deadline = deadline_in(seconds)
                 level = await self._exchange.learn_consistency_level(seconds)
                 seconds = seconds_until(deadline)
-            reading = READINGS[level]
-        if reading.staleness_ms is not None:
+            options = READ_OPTIONS[level]
+        if options.staleness_ms is not None:
             self._exchange.check_usable()
             what = name or describe(query)
-            body = await self._replicas.read(self.locator, what, encode_query(query), reading.staleness_ms, seconds)
+            body = await self._replicas.read(self.locator, what, encode_query(query), options.staleness_ms, seconds)
         else:
             call = self.router.new_call(wire.QUERY, name or query, encode_query(query), seconds)
             self.router.send(call)
             body = await call.future
-            if reading.is_everywhere:
-                await self._voters.wait_shown(call.what, call.body, call.deadline, is_read=True)
+            if options.waits_for_all_voters:
+                await self._voters.wait_applied(call.what, call.body, call.deadline, is_read=True)
         return body if is_raw else query.decode_result(body)
 
     def send_query(self, query: Any, seconds: float, name: str = "") -> "asyncio.Future[bytes]":
@@ -122,14 +122,14 @@ class Group:
         return call.future
 
     async def get_many(
-        self, keys: list[bytes], reading: Reading | None, seconds: float, name: str = ""
+        self, keys: list[bytes], options: ReadOptions | None, seconds: float, name: str = ""
     ) -> list[KeyValue | None]:
-        """Return what `keys` hold, in their order. Large answers take several requests, which share `seconds`."""
+        """Return the items of `keys`, in their order. Large results take several requests, which share `seconds`."""
         found: list[Item | None] = []
         deadline = deadline_in(seconds)
         while len(found) < len(keys):
             query = GetMany(tuple(keys[len(found) : len(found) + KEYS_PER_REPLY_MAX]))
-            found += await self.read(query, reading, seconds_until(deadline), name)
+            found += await self.read(query, options, seconds_until(deadline), name)
         return key_values(keys, found)
 
     async def members(self, seconds: float, name: str = "") -> MemberList:

@@ -38,7 +38,7 @@ class InterruptedWrites:
 
 
 def report_interrupted(describe: Callable[[], OutcomeUnknown | None]) -> None:
-    """Tell the blocks that have lost their lease about a cancelled write. `describe` gives None if it had no effect."""
+    """Report a cancelled write to the blocks that have lost their lease. `describe` gives None if it had no effect."""
     blocks = [each for each in BLOCKS.get() if each.is_lost and not each.is_over]
     if blocks and (error := describe()) is not None:
         for block in blocks:

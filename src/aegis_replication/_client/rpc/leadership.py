@@ -14,15 +14,15 @@ from math import inf
 from random import Random
 from typing import Final
 
-from aegis_replication._client.rpc.calls import Sender, named_leader
+from aegis_replication._client.rpc.calls import Sender, decode_leader_hint
 from aegis_replication._client.rpc.exchange import ASK_SECONDS, Exchange
 from aegis_replication._client.rpc.links import Link, ignore_error
-from aegis_replication._client.rpc.locators import LEARN_SECONDS, Locator
+from aegis_replication._client.rpc.locators import ADDRESS_REFRESH_SECONDS, Locator
 from aegis_replication._client.rpc.timeouts import LEADER_TIMEOUT_MIN_SECONDS, LeaderTimeout
 from aegis_replication.errors import AegisError, DeadlineExceeded, ProtocolError, Refused, Unavailable
 
 HINTS_MAX: Final = 3  # followed one after another before all nodes are asked
-ANSWER_FIRST_SECONDS: Final = 0.05  # for the other nodes to answer once one has said that it knows no leader
+ANSWER_FIRST_SECONDS: Final = 0.05  # initial wait for the other nodes, once one has reported no leader
 
 SUCCESSOR_FIRST_SECONDS: Final = 0.02  # initial interval between probes for a new leader
 SUCCESSOR_GROWTH: Final = 1.15  # growth factor of that interval
@@ -35,7 +35,7 @@ class Leadership:
     __slots__ = (
         "_exchange",
         "_hint",
-        "_learn_due",
+        "_refresh_due",
         "_locator",
         "_on_successor",
         "_random",
@@ -44,7 +44,7 @@ class Leadership:
         "_term",
         "_timer",
         "hints_followed",
-        "is_watching",
+        "is_monitoring",
         "leader",
         "leader_timeout",
         "on_found",
@@ -66,15 +66,15 @@ class Leadership:
         self._on_successor = on_successor  # called with the old and the new leader
         self.leader: Link | None = None  # None: to be found
         self.on_found: Callable[[], None] | None = None  # called when `leader` has been set to a link
-        self._term = 0  # of the leader, as it says; 0: it wasn't asked
+        self._term = 0  # as reported by the leader; 0: unknown
         self.leader_timeout = LeaderTimeout()
         self.last_error = "no node has answered yet"  # included in timeout errors
-        self._hint: str | None = None  # address of the leader, as another node says
-        self.hints_followed = 0  # since a call was last carried out
-        self.is_watching = False  # whether `_check` is going to be called
+        self._hint: str | None = None  # the leader's address, according to another node
+        self.hints_followed = 0  # since the last successful call
+        self.is_monitoring = False  # whether `_check` is going to be called
         self._timer: asyncio.TimerHandle | None = None
         self._successor_search: asyncio.Task[None] | None = None
-        self._learn_due = inf  # set at the first call: whoever found the leader has just been told
+        self._refresh_due = inf  # set at the first call, because leader discovery also fetches the addresses
 
     # --- without a leader ---
 
@@ -85,7 +85,7 @@ class Leadership:
 
     def on_not_leader(self, link: Link, body: bytes) -> None:
         """Record the leader hint in `body`, a NOT_LEADER reply."""
-        leader, address = named_leader(body)
+        leader, address = decode_leader_hint(body)
         self.last_error = f"{link.address} is not the leader" + (
             f", {leader} does" if leader else ", and knows no leader"
         )
@@ -108,7 +108,7 @@ class Leadership:
         else:
             link, term = await self._ask_all(failures)
         if link is None or not self._exchange.links.has(link):
-            self._locator.on_missed()
+            self._locator.on_not_found()
             return False
         self.leader, self._term = link, term
         self.leader_timeout.timed_call = 0
@@ -171,17 +171,17 @@ class Leadership:
 
     # --- while the leader is silent ---
 
-    def watch(self) -> None:
-        """Look for a successor whenever the leader is silent for too long, as long as calls wait."""
+    def monitor(self) -> None:
+        """Monitor the leader while calls are pending, and look for a successor if it is unresponsive."""
         now = self._exchange.loop.time()
-        self._learn_due = min(self._learn_due, now + LEARN_SECONDS)
+        self._refresh_due = min(self._refresh_due, now + ADDRESS_REFRESH_SECONDS)
         if self.leader is not None:
-            self._learn_addresses(self.leader, now)
+            self._refresh_addresses_if_due(self.leader, now)
         self._check_at(now + self.leader_timeout.seconds)
 
     def _check_at(self, due: float) -> None:
         """Schedule `_check` at `due`."""
-        self.is_watching = True
+        self.is_monitoring = True
         self._timer = self._exchange.loop.call_at(due, self._check)
 
     def _check(self) -> None:
@@ -190,17 +190,19 @@ class Leadership:
         if leader_timeout.timed_call not in exchange.calls:
             leader_timeout.timed_call = 0  # the call has ended without an answer
         now = exchange.loop.time()
-        if exchange.calls and leader is not None and now < leader.heard_at + leader_timeout.seconds:
-            self._learn_addresses(leader, now)
-            self._check_at(leader.heard_at + leader_timeout.seconds)  # spares each busy shard a walk through all calls
+        if exchange.calls and leader is not None and now < leader.received_at + leader_timeout.seconds:
+            self._refresh_addresses_if_due(leader, now)
+            self._check_at(
+                leader.received_at + leader_timeout.seconds
+            )  # spares each busy shard a walk through all calls
             return
         if not exchange.has_calls(self._sender):
-            self.is_watching = False
+            self.is_monitoring = False
             return
         due = now + LEADER_TIMEOUT_MIN_SECONDS
         if leader is not None and (oldest := exchange.oldest_call(leader, self._sender)) is not None:
-            self._learn_addresses(leader, now)
-            due = max(leader.heard_at, oldest.begun_at) + leader_timeout.seconds
+            self._refresh_addresses_if_due(leader, now)
+            due = max(leader.received_at, oldest.started_at) + leader_timeout.seconds
             if due <= now:
                 due = now + leader_timeout.seconds
                 if self._successor_search is None or self._successor_search.done():
@@ -208,9 +210,9 @@ class Leadership:
         self._check_at(due)
 
     async def _find_successor(self, leader: Link) -> None:
-        """Ask the other nodes in turn, not waiting for silent ones, until one leads or `leader` answers."""
-        exchange, heard_at = self._exchange, leader.heard_at
-        self._locator.on_missed()
+        """Probe the other nodes in turn, until a new leader is found or `leader` responds."""
+        exchange, received_at = self._exchange, leader.received_at
+        self._locator.on_not_found()
         others = [address for address in self._locator.candidates(0) if address != leader.address]
         self._random.shuffle(others)
         pause = SUCCESSOR_FIRST_SECONDS
@@ -222,7 +224,7 @@ class Leadership:
                 asking.add(task)
                 task.add_done_callback(asking.discard)
                 await asyncio.wait({found}, timeout=pause)
-                if leader.heard_at != heard_at or exchange.oldest_call(leader, self._sender) is None:
+                if leader.received_at != received_at or exchange.oldest_call(leader, self._sender) is None:
                     return
                 if found.done():
                     self._follow(leader, *found.result())
@@ -257,11 +259,11 @@ class Leadership:
 
     # --- other nodes ---
 
-    def _learn_addresses(self, leader: Link, now: float) -> None:
+    def _refresh_addresses_if_due(self, leader: Link, now: float) -> None:
         """Periodically refresh the known node addresses while a leader is in use."""
-        if now >= self._learn_due:
-            self._learn_due = now + LEARN_SECONDS
-            self._exchange.spawn(self._locator.learn_nodes(leader))
+        if now >= self._refresh_due:
+            self._refresh_due = now + ADDRESS_REFRESH_SECONDS
+            self._exchange.spawn(self._locator.refresh_addresses(leader))
 
     def close(self) -> None:
         """Cancel the timer."""

@@ -19,49 +19,49 @@ QUORUM: Final = "quorum"
 ALL: Final = "all"
 LINEARIZABLE: Final = "linearizable"  # another name of QUORUM
 
-RECHECK_SECONDS: Final = 0.25  # until the leader is asked whether the nodes that don't answer are still voters
+RECHECK_SECONDS: Final = 0.25  # interval of checks that the lagging nodes are still voters
 
 _VOTING_ROLES: Final = ("voter", "leaving")  # both halves of a joint configuration
 
 
-class Reading(NamedTuple):
+class ReadOptions(NamedTuple):
     """The options of a read: the node that serves it, and its allowed staleness."""
 
-    staleness_ms: int | None = None  # of any replica's answer, 0: as current as the leader's; None: the leader answers
-    is_everywhere: bool = False  # every voter must show it before it is returned
+    staleness_ms: int | None = None  # any replica may serve the read; 0: linearizable; None: the leader serves it
+    waits_for_all_voters: bool = False  # return only when every voter has applied the state that was read
 
 
-READINGS: Final = {
-    ONE: Reading(wire.ANY_AGE_MS),
-    QUORUM: Reading(),
-    LINEARIZABLE: Reading(),
-    ALL: Reading(is_everywhere=True),
+READ_OPTIONS: Final = {
+    ONE: ReadOptions(wire.ANY_AGE_MS),
+    QUORUM: ReadOptions(),
+    LINEARIZABLE: ReadOptions(),
+    ALL: ReadOptions(waits_for_all_voters=True),
 }
 
 
-def reading_of(consistency: str | None, replica: str, max_staleness: float | None) -> Reading | None:
-    """Convert read options to a Reading. Returns None, for the cluster's default, if none was given.
+def read_options(consistency: str | None, replica: str, max_staleness: float | None) -> ReadOptions | None:
+    """Validate the arguments of a read, and return its options, or None for the cluster's default.
 
     Raises LevelNotSupported or InvalidArgument for unknown or conflicting options.
     """
-    if consistency is not None and consistency not in READINGS:
+    if consistency is not None and consistency not in READ_OPTIONS:
         raise LevelNotSupported(f"consistency = {consistency!r}: reads have the levels 'one', 'quorum' and 'all'")
     if replica not in (LEADER, ANY):
         raise InvalidArgument(f"replica={replica!r}: give {LEADER!r} or {ANY!r}")
     if replica == LEADER and max_staleness is None:
-        return None if consistency is None else READINGS[consistency]
+        return None if consistency is None else READ_OPTIONS[consistency]
     if consistency in (ONE, ALL):
         raise InvalidArgument(
             f"consistency = {consistency!r} determines which node serves the read: omit replica= and max_staleness="
         )
     if max_staleness is None:
-        return Reading(0)
+        return ReadOptions(0)
     seconds = real_number(max_staleness)
     if seconds is None or not 0.001 <= seconds <= STALENESS_SECONDS_MAX:
         raise InvalidArgument(
             f"max_staleness = {max_staleness!r}: give seconds, 0.001 to {STALENESS_SECONDS_MAX:,.0f}, such as 1.0"
         )
-    return Reading(int(seconds * 1000.0))
+    return ReadOptions(int(seconds * 1000.0))
 
 
 def check_write_level(consistency: str) -> None:
@@ -84,11 +84,11 @@ class Voters:
     ) -> None:
         self._members, self._read_at = members, read_at  # the methods of one Group
 
-    async def wait_shown(self, what: str, query: bytes, deadline: float, *, is_read: bool) -> None:
+    async def wait_applied(self, what: str, query: bytes, deadline: float, *, is_read: bool) -> None:
         """Return when every voter has applied all that was acknowledged before this call.
 
-        Each is asked `query` as a linearizable read, which it answers only then. Raises NotEverywhere, naming those
-        that did not answer by `deadline`; `is_read` says whether `what` was a read.
+        Sends each voter `query` as a linearizable read, which it answers only once it has caught up. Raises
+        NotEverywhere, naming the voters that haven't answered by `deadline`. `is_read` says whether `what` was a read.
         """
         try:
             voters = await self._voters(seconds_until(deadline))
@@ -113,13 +113,13 @@ class Voters:
             raise NotEverywhere(what, missing, "no answer in time", is_read=is_read)
 
     async def _voters(self, timeout: float) -> dict[NodeId, str]:
-        """Return where clients connect to each voter, as the leader says."""
+        """Return the client address of each voter, according to the leader."""
         members = await self._members(timeout)
         return {row.node: row.client_address for row in members.members if row.role in _VOTING_ROLES}
 
 
 def _has_failed(read: "asyncio.Future[bytes]") -> bool:
-    """Whether a read has ended with an AegisError. ShardSplit and any other error of it are raised."""
+    """Whether a finished read failed with an AegisError. Re-raises ShardSplit and all other exceptions."""
     try:
         read.result()
     except ShardSplit:

@@ -43,9 +43,9 @@ class Link:
 
     __slots__ = (
         "address",
-        "asked_at",
+        "keepalive_sent_at",
         "connection",
-        "heard_at",
+        "received_at",
         "is_unverified",
         "notice",
         "cluster_id",
@@ -55,8 +55,8 @@ class Link:
     def __init__(self, address: str, now: float) -> None:
         self.address = address
         self.connection: ClientConnection
-        self.heard_at = now  # when the last packet came
-        self.asked_at: float | None = None  # when a keepalive was sent; None: not since `heard_at`
+        self.received_at = now  # when the last packet came
+        self.keepalive_sent_at: float | None = None  # when a keepalive was sent; None: not since `received_at`
         self.cluster_id = 0  # 0: not reported
         self.notice: wire.Hello | None = None  # the handshake in the latest settings notice
         self.is_unverified = False  # the client knows its cluster id, but the node has none yet
@@ -96,7 +96,7 @@ class Links:
         self._links: dict[str, Link] = {}
         self._attempts: dict[str, dict[asyncio.Task[None], float]] = {}  # by address, each with its start time
         self._at_loop_end: AtLoopEnd | None = None
-        self._mismatch = ""  # why a node was last taken for another cluster's, if none was accepted since
+        self._mismatch = ""  # the last cluster mismatch; cleared when a node is accepted
         self._is_closed = False
 
     @property
@@ -110,7 +110,7 @@ class Links:
         return self._identity.has_instances
 
     @property
-    def replacement(self) -> str:
+    def cluster_mismatch(self) -> str:
         """If only nodes of another cluster answer, the reason for refusing them; otherwise ""."""
         return "" if self.addresses() else self._mismatch
 
@@ -168,15 +168,15 @@ class Links:
         except BaseException:
             link.connection.close()
             raise
-        link.heard_at = now()
-        link.setup_seconds = min(link.heard_at - began, SETUP_SECONDS_MAX)
+        link.received_at = now()
+        link.setup_seconds = min(link.received_at - began, SETUP_SECONDS_MAX)
         self._links[address] = link
         self._report_settings(link)
         for other in attempts.keys() - {attempt}:
             other.cancel()
 
     def _on_attempt_ended(self, address: str, attempt: "asyncio.Task[None]") -> None:
-        """Forget an attempt to connect."""
+        """Remove a finished connection attempt."""
         ignore_error(attempt)
         del self._attempts[address][attempt]
         if not self._attempts[address]:
@@ -223,7 +223,7 @@ class Links:
         if (settings := link.connection.hello.settings) and not link.is_unverified:
             self.on_settings(settings, link.notice is not None)
 
-    def travel_seconds(self, address: str) -> float:
+    def latency_seconds(self, address: str) -> float:
         """Return the network latency to allow for `address`: a round trip, plus handshakes if not connected."""
         if link := self._links.get(address):
             return link.setup_seconds / 2

@@ -37,10 +37,10 @@ class LocalDialer:
             return await self._beyond.dial(address, timeout=timeout, on_replies=on_replies, on_lost=on_lost)
         if found.loop is asyncio.get_running_loop():
             return await found.port.connect(CLIENT_HELLO, on_replies=on_replies, on_lost=on_lost)
-        return await _CrossingConnection(found, on_replies, on_lost).open(timeout)
+        return await _CrossLoopConnection(found, on_replies, on_lost).open(timeout)
 
 
-class _CrossingConnection:
+class _CrossLoopConnection:
     """A connection to a node on another event loop.
 
     Packets cross in one batch per loop iteration. "Near" is the client's loop, and "far" is the node's.
@@ -67,10 +67,10 @@ class _CrossingConnection:
         self._waiting: list[bytes] = []  # packets that go to the node's loop at the end of this turn
         self._is_closed = False
 
-    async def open(self, timeout: float) -> "_CrossingConnection":
+    async def open(self, timeout: float) -> "_CrossLoopConnection":
         """Connect on the node's loop. Raises Unavailable or Refused."""
         connecting: Coroutine[Any, Any, ClientConnection] = self._found.port.connect(
-            CLIENT_HELLO, on_replies=self._on_far_replies, on_lost=self._on_far_lost
+            CLIENT_HELLO, on_replies=self._forward_replies, on_lost=self._forward_loss
         )
         try:
             crossing = asyncio.run_coroutine_threadsafe(connecting, self._far_loop)
@@ -101,9 +101,9 @@ class _CrossingConnection:
         """Pass the packets of this turn to the node's loop."""
         packets, self._waiting = self._waiting, []
         if packets and not self._is_closed:
-            self._call_far(self._send_far, packets)
+            self._call_on_node_loop(self._send_on_node_loop, packets)
 
-    def _call_far(self, what: object, *arguments: object) -> None:
+    def _call_on_node_loop(self, what: object, *arguments: object) -> None:
         """Call a function on the node's loop; if that loop has ended, the connection is lost."""
         try:
             self._far_loop.call_soon_threadsafe(what, *arguments)  # type: ignore[arg-type]
@@ -115,10 +115,10 @@ class _CrossingConnection:
         if not self._is_closed:
             self._flush()
             self._is_closed = True
-            self._call_far(self._close_far)
+            self._call_on_node_loop(self._close_on_node_loop)
 
-    def _on_near_replies(self, packets: list[bytes]) -> None:
-        """Hand replies to the client, on its own loop."""
+    def _deliver_replies(self, packets: list[bytes]) -> None:
+        """Deliver replies to the client, on its own loop."""
         if not self._is_closed:
             self._on_replies(packets)
 
@@ -130,24 +130,24 @@ class _CrossingConnection:
 
     # --- on the node's loop ---
 
-    def _send_far(self, packets: Sequence[bytes]) -> None:
+    def _send_on_node_loop(self, packets: Sequence[bytes]) -> None:
         """Send packets on the node's loop."""
         for packet in packets:
             self._far.send(packet)
 
-    def _close_far(self) -> None:
+    def _close_on_node_loop(self) -> None:
         """Close the connection on the node's loop."""
         self._far.close()
 
-    def _on_far_replies(self, packets: list[bytes]) -> None:
+    def _forward_replies(self, packets: list[bytes]) -> None:
         """Pass replies to the client's loop."""
-        self._call_near(self._on_near_replies, packets)
+        self._call_on_client_loop(self._deliver_replies, packets)
 
-    def _on_far_lost(self, reason: str) -> None:
+    def _forward_loss(self, reason: str) -> None:
         """Tell the client's loop that the node has ended the connection."""
-        self._call_near(self._lose, reason)
+        self._call_on_client_loop(self._lose, reason)
 
-    def _call_near(self, what: object, *arguments: object) -> None:
+    def _call_on_client_loop(self, what: object, *arguments: object) -> None:
         """Call a function on the client's loop."""
         try:
             self._near_loop.call_soon_threadsafe(what, *arguments)  # type: ignore[arg-type]

@@ -5,7 +5,7 @@ from typing import Final, NamedTuple, Protocol
 
 from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP, GroupId
 from aegis_replication._client.rpc.address_book import known_addresses
-from aegis_replication._client.rpc.calls import Declined, named_leader, why_leaderless
+from aegis_replication._client.rpc.calls import Declined, decode_leader_hint, why_leaderless
 from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.rpc.links import Link
 from aegis_replication._client.rpc.routes import RouteTable
@@ -15,24 +15,24 @@ from aegis_replication._core.protocol.status import GroupStatus
 from aegis_replication.errors import AegisError
 from aegis_replication.shard.map import Shard
 
-LEARN_SECONDS: Final = 5.0  # until a client in use asks again who the nodes are: they may be replaced meanwhile
-MISSED_SECONDS: Final = 0.5  # between two requests for routes while shards aren't found
+ADDRESS_REFRESH_SECONDS: Final = 5.0  # while the client is in use, because nodes may be replaced
+ROUTE_REFRESH_SECONDS: Final = 0.5  # minimum interval while shards aren't found
 WIDE_SEARCH_EVERY: Final = 4  # every nth search queries all nodes, because the map omits a move's source
 
 _MEMBERS: Final = encode_admin(Members())
 
 
-class Claim(NamedTuple):
+class LeaderClaim(NamedTuple):
     """A node's report about the leader of a group."""
 
     is_leader: bool  # the node itself
-    term: int = 0  # 0: not told
+    term: int = 0  # 0: not reported
     leader_address: str | None = None  # where clients connect to another node that leads, if it is known
     text: str = ""  # for errors, such as "says that n2 leads"
 
 
 class Locator(Protocol):
-    """Knows which nodes may hold one group, and how requests name it."""
+    """Provides the candidate nodes of one group, and the group's id and generation for requests."""
 
     group: GroupId
     generation: bytes  # prefix of commands, queries and reads; empty unless the group is a shard
@@ -41,14 +41,14 @@ class Locator(Protocol):
     def candidates(self, failures: int) -> list[str]:
         """Return the addresses at which to look for the group after `failures` failed searches."""
 
-    async def ask(self, address: str) -> tuple[Link, Claim]:
+    async def ask(self, address: str) -> tuple[Link, LeaderClaim]:
         """Return the link to `address` and that node's leader claim. Raises as `Exchange.ask_node` does."""
 
-    def on_missed(self) -> None:
-        """Note that the group, or its leader, wasn't where it was looked for."""
+    def on_not_found(self) -> None:
+        """Record that the group or its leader was not found at the expected address."""
 
-    async def learn_nodes(self, leader: Link) -> None:
-        """Find out which nodes the cluster has now."""
+    async def refresh_addresses(self, leader: Link) -> None:
+        """Refresh the addresses of the cluster's nodes."""
 
 
 class HomeLocator:
@@ -64,7 +64,7 @@ class HomeLocator:
         """Return the addresses of all known nodes."""
         return self._exchange.endpoints
 
-    async def ask(self, address: str) -> tuple[Link, Claim]:
+    async def ask(self, address: str) -> tuple[Link, LeaderClaim]:
         """Return the link to `address` and the leader claim in that node's status."""
         link, report = await self._exchange.ask_status(address)
         if self._exchange.links.is_sharded:
@@ -72,12 +72,12 @@ class HomeLocator:
         group = report.group(self.group) or GroupStatus()
         leader = group.leader
         text = why_leaderless(report) if leader is None else f"reports {leader} as the leader"
-        return link, Claim(group.is_leader, group.term, known_addresses(report).get(leader or ""), text)
+        return link, LeaderClaim(group.is_leader, group.term, known_addresses(report).get(leader or ""), text)
 
-    def on_missed(self) -> None:
+    def on_not_found(self) -> None:
         """Do nothing: each status has named the other nodes already."""
 
-    async def learn_nodes(self, leader: Link) -> None:
+    async def refresh_addresses(self, leader: Link) -> None:
         """Ask the leader for its status: it names the other nodes, which `Exchange` remembers."""
         with suppress(AegisError):  # other checks look after a leader that doesn't answer
             await self._exchange.ask_status(leader.address)
@@ -93,31 +93,31 @@ class ShardLocator:
         self.label = f"shard {shard.id}: "
 
     def candidates(self, failures: int) -> list[str]:
-        """Return the addresses of the shard's wanted voters; after failures, now and then those of all nodes."""
+        """Return the addresses of the shard's assigned voters, and periodically after failures those of all nodes."""
         voters = self._routes.voter_addresses(self.group)
         if voters and failures % WIDE_SEARCH_EVERY != 1:
             return voters
         return [*dict.fromkeys([*voters, *self._exchange.endpoints])]
 
-    async def ask(self, address: str) -> tuple[Link, Claim]:
+    async def ask(self, address: str) -> tuple[Link, LeaderClaim]:
         """Return the link to `address` and that node's leader claim. Only a leader returns the members."""
         try:
             link, body = await self._exchange.ask_node(address, wire.ADMIN, self.group, _MEMBERS, "members")
         except Declined as declined:
             if declined.status == wire.MOVED:
-                self.on_missed()
-                return declined.link, Claim(False, text="has no replica")
+                self.on_not_found()
+                return declined.link, LeaderClaim(False, text="has no replica")
             if declined.status != wire.NOT_LEADER:
                 raise
-            leader, leader_address = named_leader(declined.body)
+            leader, leader_address = decode_leader_hint(declined.body)
             text = f"reports {leader} as the leader" if leader else "knows no leader"
-            return declined.link, Claim(False, 0, leader_address, text)
-        return link, Claim(True, decode_members(body).term)
+            return declined.link, LeaderClaim(False, 0, leader_address, text)
+        return link, LeaderClaim(True, decode_members(body).term)
 
-    def on_missed(self) -> None:
-        """Refresh the routes, at most once every MISSED_SECONDS."""
-        self._routes.refresh(MISSED_SECONDS)
+    def on_not_found(self) -> None:
+        """Refresh the routes, at most once every ROUTE_REFRESH_SECONDS."""
+        self._routes.refresh(ROUTE_REFRESH_SECONDS)
 
-    async def learn_nodes(self, leader: Link) -> None:
-        """Refresh the routes, at most once every LEARN_SECONDS across all shards."""
-        self._routes.refresh(LEARN_SECONDS)
+    async def refresh_addresses(self, leader: Link) -> None:
+        """Refresh the routes, at most once every ADDRESS_REFRESH_SECONDS across all shards."""
+        self._routes.refresh(ADDRESS_REFRESH_SECONDS)

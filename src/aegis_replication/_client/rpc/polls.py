@@ -27,7 +27,7 @@ _LEADERLESS_SECONDS: Final = 0.05  # between polls while replicas have no leader
 _PAUSE_SECONDS: Final = 0.02  # between two rounds of a monitor; doubles with each failure
 
 
-class _Pending:
+class _GroupPolls:
     """The pending polls of one group, and the task that monitors its leader."""
 
     __slots__ = ("_group", "attempts", "leader", "linger", "monitor")
@@ -39,7 +39,7 @@ class _Pending:
         self.monitor: asyncio.Task[None]
         self.linger: asyncio.TimerHandle | None = None
 
-    def move(self) -> None:
+    def follow_leader(self) -> None:
         """Interrupt the attempts at other nodes than the leader that the client has just found."""
         self.leader = self._group.router.leader_address
         for attempt, address in self.attempts.items():
@@ -56,7 +56,7 @@ class Polls:
     def __init__(self, exchange: Exchange, random: Random) -> None:
         self._exchange, self._random = exchange, random
         self._open: dict[Replicas, int] = {}  # the number of polls that nodes may still hold
-        self._pending: dict[Group, _Pending] = {}
+        self._pending: dict[Group, _GroupPolls] = {}
 
     async def poll(self, group: Group, query: Changes, timeout: float, wait_min: float = 0.0) -> bytes:
         """Return a fresh replica's reply. If the poll fails, try all replicas.
@@ -65,7 +65,7 @@ class Polls:
         Raises DeadlineExceeded or Unavailable about `timeout` seconds after the last sign of life of a replica.
         """
         now = self._exchange.check_usable().time
-        pending, deadline, address, pause = self._join(group), None, None, 0.0
+        pending, deadline, address, pause = self._polls_of(group), None, None, 0.0
         wait = max(query.wait_ms / 1000, wait_min)
         while True:
             if address is None:
@@ -94,7 +94,7 @@ class Polls:
                 address = None
             finally:
                 del pending.attempts[attempt]
-                self._linger(group, pending)
+                self._schedule_monitor_stop(group, pending)
             if deadline is None:
                 silence = now() - began if now() - began > wait else 0.0
                 query, wait, deadline = replace(query, wait_ms=0), 0.0, now() + max(timeout - silence, timeout / 2)
@@ -118,15 +118,15 @@ class Polls:
 
     # --- the leader ---
 
-    def _join(self, group: Group) -> _Pending:
+    def _polls_of(self, group: Group) -> _GroupPolls:
         """Return the pending polls of `group`. The first one starts the monitor."""
         if (pending := self._pending.get(group)) is None:
-            pending = self._pending[group] = _Pending(group)
+            pending = self._pending[group] = _GroupPolls(group)
             pending.monitor = self._exchange.spawn(self._monitor(group, pending))
-            group.router.report_leaders(pending.move)
+            group.router.report_leaders(pending.follow_leader)
         return pending
 
-    def _linger(self, group: Group, pending: _Pending) -> None:
+    def _schedule_monitor_stop(self, group: Group, pending: _GroupPolls) -> None:
         """Stop the monitor of `group` unless another poll comes soon."""
 
         def stop() -> None:
@@ -141,7 +141,7 @@ class Polls:
                 pending.linger.cancel()
             pending.linger = self._exchange.loop.call_later(LINGER_SECONDS, stop)
 
-    async def _monitor(self, group: Group, pending: _Pending) -> None:
+    async def _monitor(self, group: Group, pending: _GroupPolls) -> None:
         """Look for the leader whenever a follower has lost it. A frozen leader can't report that itself.
 
         The follower holds a poll of an empty range, which every user may read, and answers it when an election begins.
@@ -157,7 +157,7 @@ class Polls:
                 except (DeadlineExceeded, Unavailable):
                     pause = _PAUSE_SECONDS  # an outage must not delay the next search
                     raise
-                pending.move()
+                pending.follow_leader()
                 if followers := [each for each in group.locator.candidates(0) if each != pending.leader]:
                     waiting = replace(probe, wait_ms=WAIT_MS_MAX)
                     await self._read(group, waiting, longest, longest + CONNECT_SECONDS, self._random.choice(followers))

@@ -13,7 +13,7 @@ from aegis_replication._core.protocol import wire
 from aegis_replication.errors import DeadlineExceeded, ProtocolError, Refused, Unavailable
 
 CONNECT_SECONDS: Final = 1.0
-ANSWER_SECONDS: Final = 0.5  # within which a replica has to answer before another one is asked
+ANSWER_SECONDS: Final = 0.5  # timeout of one replica, before the read fails over
 
 _REFUSALS: Final = {wire.NOT_LEADER: "knows no leader", wire.MOVED: "has no replica"}
 
@@ -37,7 +37,7 @@ class Replicas:
         once_at: str = "",
         wait: float = 0.0,
     ) -> bytes:
-        """Return the answer to `query` in the group of `locator`, by any replica or the node and address `at`.
+        """Run `query` on any replica of the locator's group, or on the (node, address) `at`, and return the reply body.
 
         Raises DeadlineExceeded or Unavailable if no replica replies in time, Overloaded if too many reads are pending,
         or the state machine's error. `what` describes the read in errors. A replica may hold it for `wait` seconds.
@@ -58,7 +58,7 @@ class Replicas:
                 if at is not None:
                     link.check_node(at[0])
                 was_sent = True
-                seconds = min(deadline - now(), wait + ANSWER_SECONDS + links.travel_seconds(address))
+                seconds = min(deadline - now(), wait + ANSWER_SECONDS + links.latency_seconds(address))
                 return await exchange.ask(link, wire.READ, locator.group, body, what, seconds, is_internal=False)
             except (Refused, ProtocolError) as error:
                 refusing.add(address)
@@ -77,7 +77,7 @@ class Replicas:
             failures += 1
             pause = failover_seconds(failures) * self._random.uniform(0.5, 1.0)
             await asyncio.sleep(min(pause, max(deadline - now(), 0.0)))
-        if refusing and (why := links.replacement):
+        if refusing and (why := links.cluster_mismatch):
             raise Refused(f"{what}: {why}")
         text = f"{what}: no replica could answer within {round(timeout, 2):g} s; {locator.label}{last_error}"
         raise DeadlineExceeded(text) if was_sent else Unavailable(text)
@@ -90,7 +90,7 @@ class Replicas:
 
     def _fail_over(self, locator: Locator, address: str, failures: int) -> None:
         """Switch the group's reads from `address` to another replica, if one is known."""
-        locator.on_missed()
+        locator.on_not_found()
         if self._chosen.get(locator.group) == address:
             others = [each for each in locator.candidates(failures) if each != address]
             self._chosen[locator.group] = self._random.choice(others) if others else address

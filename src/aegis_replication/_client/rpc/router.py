@@ -5,7 +5,7 @@ from collections.abc import Callable
 from random import Random
 from typing import Any, Final
 
-from aegis_replication._client.rpc.calls import Call, ShardSplit, backpressure_error, refused, reply_text
+from aegis_replication._client.rpc.calls import Call, ShardSplit, backpressure_error, refusal_error, reply_text
 from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.rpc.leadership import Leadership
 from aegis_replication._client.rpc.links import Link
@@ -43,7 +43,7 @@ class Router:
         self._on_session_expired = on_session_expired  # called with a write whose session has expired
         self._leadership = Leadership(exchange, self, locator, random, self._on_successor)
         self.leader_timeout = self._leadership.leader_timeout
-        self._waiting: list[Call] = []  # to be sent as soon as there is a leader, and no pause
+        self._waiting: list[Call] = []  # calls that wait for a leader or for the end of a backoff
         self._search: asyncio.Task[None] | None = None  # for a leader
         self._pause: asyncio.TimerHandle | None = None
         self._failures = 0  # backoffs since the last reply, or since backpressure began
@@ -58,7 +58,7 @@ class Router:
 
     @property
     def leader_address(self) -> str | None:
-        """The address of the node that is taken for the leader, if any."""
+        """The address of the presumed leader, if any."""
         leader = self._leadership.leader
         return None if leader is None else leader.address
 
@@ -66,11 +66,11 @@ class Router:
         """Call `on_found` whenever a leader has been found. None ends the reports."""
         self._leadership.on_found = on_found
 
-    def new_call(self, kind: int, asked: Any, body: bytes, timeout: float, *, is_internal: bool = False) -> Call:
+    def new_call(self, kind: int, request: Any, body: bytes, timeout: float, *, is_internal: bool = False) -> Call:
         """Return a call that ends within `timeout` seconds; `send` it. Raises what `Exchange.new_call` raises."""
-        call = self._exchange.new_call(self, kind, asked, body, timeout, is_internal=is_internal)
-        if not self._leadership.is_watching:
-            self._leadership.watch()
+        call = self._exchange.new_call(self, kind, request, body, timeout, is_internal=is_internal)
+        if not self._leadership.is_monitoring:
+            self._leadership.monitor()
         return call
 
     def send(self, call: Call) -> None:
@@ -104,25 +104,25 @@ class Router:
         elif status == wire.NOT_LEADER:
             self._waiting.append(call)
             self._leadership.on_not_leader(link, body)
-            self._leave(link)
+            self._abandon_leader(link)
         elif status == wire.MOVED:  # the session has moved with the shard, so the call keeps its place in it
             self._waiting.append(call)
             self._leadership.last_error = f"{link.address} reports that it has moved"
-            self._locator.on_missed()
+            self._locator.on_not_found()
             self._start_pause()
-            self._leave(link)
+            self._abandon_leader(link)
         elif status == wire.OUTDATED:
             self._exchange.fail(call, ShardSplit(call.what, self._locator.group))
         elif status == wire.UNKNOWN:
-            call.is_unsure = True
+            call.may_have_applied = True
             self._waiting.append(call)
             self._leadership.last_error = f"{link.address}: {reply_text(body)}"
-            self._leave(link)
+            self._abandon_leader(link)
         else:  # OVERLOADED, DROPPED, REFUSED, DISK_FULL: it had no effect, and may have one a moment later
             self._leadership.last_error = f"{link.address}: {reply_text(body)}"
             call.backpressure = backpressure_error(status, body)
             if call.backpressure is not None:
-                self._backpressure_until = link.heard_at + BACKPRESSURE_SECONDS
+                self._backpressure_until = link.received_at + BACKPRESSURE_SECONDS
                 self._is_probing = True
             call.encode_again()
             self._waiting.append(call)
@@ -132,14 +132,14 @@ class Router:
         """Resend the calls that were in flight on a lost connection."""
         self._leadership.last_error = reason
         self._waiting += self._exchange.recall(link, self)
-        self._leave(link)
+        self._abandon_leader(link)
 
     def _on_successor(self, leader: Link, successor: Link) -> None:
         """Resend to `successor` the calls that `leader` has not answered."""
         self._waiting += self._exchange.recall(leader, self)
         self._send_all()
 
-    def _leave(self, link: Link) -> None:
+    def _abandon_leader(self, link: Link) -> None:
         """Stop using `link` as the leader, and start leader discovery if calls are queued."""
         self._leadership.forget(link)
         if self._waiting:
@@ -180,7 +180,7 @@ class Router:
                 is_found = False
                 waiting, self._waiting = self._waiting, []
                 for call in waiting:
-                    self._exchange.fail(call, refused(call, error) if call.session is not None else error)
+                    self._exchange.fail(call, refusal_error(call, error) if call.session is not None else error)
             if is_found:
                 self._send_all()
                 return

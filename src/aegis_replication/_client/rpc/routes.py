@@ -19,7 +19,7 @@ from aegis_replication.errors import AegisError, ProtocolError, Refused, Unavail
 from aegis_replication.shard.map import ShardMap
 from aegis_replication.transport.addresses import is_unreachable
 
-NEXT_NODE_SECONDS: Final = 0.1  # for a node to answer with its routes before the next one is asked, too
+NEXT_NODE_SECONDS: Final = 0.1  # delay before the request for routes also goes to the next node
 
 
 class RouteTable:
@@ -41,12 +41,12 @@ class RouteTable:
         self.leader_timeout = LeaderTimeout()
         exchange.senders.append(self)
 
-    async def fetch(self, asked: Any, timeout: float) -> float:
+    async def fetch(self, request: Any, timeout: float) -> float:
         """Fetch the shard map, and return the seconds that remain of `timeout`.
 
-        Raises Unavailable, naming the call `asked`, on timeout; Refused or ProtocolError if all nodes refuse.
+        Raises Unavailable, naming the call `request`, on timeout; Refused or ProtocolError if all nodes refuse.
         """
-        call = self._exchange.new_call(self, wire.ROUTES, asked, b"", timeout)
+        call = self._exchange.new_call(self, wire.ROUTES, request, b"", timeout)
         self._waiting.append(call)
         self.refresh(0.0)
         await call.future
@@ -66,13 +66,13 @@ class RouteTable:
         return [addresses[node] for node in self.map[shard].voters if node in addresses]
 
     def all_addresses(self) -> list[str]:
-        """Return all known addresses of nodes, also if they are more than the client keeps as endpoints."""
+        """Return all known node addresses, including those beyond the limit of endpoints."""
         return [*dict.fromkeys([*self._addresses.values(), *self._exchange.endpoints])]
 
     # --- fetching ---
 
     async def _fetch_for_all(self) -> None:
-        """Ask the nodes once, and again after pauses as long as calls wait; then end those calls."""
+        """Fetch the routes, retrying with backoff while calls wait, and then complete those calls."""
         exchange, failures = self._exchange, 0
         while errors := await self._fetch_once():
             if all(isinstance(error, Refused | ProtocolError) for error in errors):
@@ -90,7 +90,7 @@ class RouteTable:
                 call.future.set_result(b"")
 
     async def _fetch_once(self) -> list[AegisError]:
-        """Learn from a handshake whether there are shards, and then their map. Returns the errors if no node told."""
+        """Find out whether the cluster is sharded, and fetch its map if so. Return the errors if no node answered."""
         exchange, links = self._exchange, self._exchange.links
         self._fetched_at = exchange.loop.time()
         errors = []
@@ -134,7 +134,7 @@ class RouteTable:
         return errors
 
     async def _ask_routes(self, address: str) -> None:
-        """Take the routes of the node at `address`. Raises Unavailable while that node knows no shards."""
+        """Fetch the routes from the node at `address`. Raises Unavailable while that node knows no shards."""
         report = None
         if self._is_status_due:
             _, report = await self._exchange.ask_status(address)
@@ -148,9 +148,9 @@ class RouteTable:
         self._adopt(decode_routes(body), address)
 
     def _adopt(self, routes: Routes, address: str) -> None:
-        """Note the addresses in `routes`, and their map unless a newer one is known."""
+        """Record the addresses in `routes`, and adopt their shard map unless a newer one is known."""
         found = ShardMap(routes.strategy, routes.shards)
-        if self.map is not None and not _are_of_one_cluster(found, self.map):
+        if self.map is not None and not _are_versions_of_one_map(found, self.map):
             why = (
                 f"{address} has different shards than the cluster had at this client's first call: create a new client"
             )
@@ -174,19 +174,19 @@ class RouteTable:
         """Do nothing: no call of this sender goes to a node."""
 
     def on_lost(self, link: Link, reason: str) -> None:
-        """Ask for a status with the next routes: the node may start again with other settings."""
+        """Fetch a status with the next routes, because the node may restart with other settings."""
         self._is_status_due = True
 
     def stop(self) -> None:
-        """Forget the calls that wait: they are about to end."""
+        """Forget the waiting calls, which are about to fail."""
         self._waiting.clear()
 
     def close(self) -> None:
         """Do nothing: this sender has no timers."""
 
 
-def _are_of_one_cluster(one: ShardMap, other: ShardMap) -> bool:
-    """Whether moves and splits can have made one of two maps out of the other."""
+def _are_versions_of_one_map(one: ShardMap, other: ShardMap) -> bool:
+    """Whether one map can have resulted from the other by moves and splits."""
     earlier, later = sorted((one, other), key=len)
     return one.strategy == other.strategy and all(
         (new := later.get(old.id)) is not None

@@ -27,12 +27,12 @@ class Session:
         self._window = 0  # how many sequence numbers, starting at the floor, may be in use
 
     def open(self, window: int) -> None:
-        """Note that the cluster knows the session now, and remembers `window` results."""
+        """Mark the session as open. The cluster retains `window` results."""
         assert window > 0, f"a session with a window of {window}"
         self.is_open, self._window = True, window
 
     def expire(self) -> None:
-        """Note that the cluster has forgotten the session."""
+        """Mark the session as expired."""
         self.is_open = False
 
     @property
@@ -48,7 +48,7 @@ class Session:
         return sequence
 
     def on_answered(self, sequence: int) -> None:
-        """Note that the write of `sequence` has ended, and raise the floor if it was the lowest."""
+        """Record that the write of `sequence` has ended, and raise the floor if it was the lowest."""
         if sequence != self.floor:
             self._answered.add(sequence)
             return

@@ -6,6 +6,7 @@ from typing import Final
 LEADER_TIMEOUT_MIN_SECONDS: Final = 0.1  # just under a typical election; probing sooner finds nothing
 LEADER_TIMEOUT_MAX_SECONDS: Final = 1.0
 
+RETRY_SECONDS: Final = 0.1  # between attempts of a long wait, such as a watch, a lock or a membership change
 PAUSE_FIRST_SECONDS: Final = 0.02
 PAUSE_MAX_SECONDS: Final = 0.25
 

@@ -45,15 +45,15 @@ def read_token(path: str, setting: str) -> str:
 class Login:
     """The token of a client; "": none. It leaves this machine only if `tls` is required, or with `insecure`."""
 
-    __slots__ = ("may_leave", "token")
+    __slots__ = ("allows_remote_hosts", "token")
 
     def __init__(self, token: str = "", tls: Tls | None = None, *, insecure: bool = False) -> None:
         self.token = "" if token == "" else token_bytes(token).decode()
-        self.may_leave = insecure or (tls is not None and tls.mode == "require")
+        self.allows_remote_hosts = insecure or (tls is not None and tls.mode == "require")
 
     def check_address(self, address: str) -> None:
         """Raise Refused if the token could reach `address` over an unencrypted network connection."""
-        if self.token and not self.may_leave and not is_loopback(parse_address(address, what="address")):
+        if self.token and not self.allows_remote_hosts and not is_loopback(parse_address(address, what="address")):
             raise Refused(
                 f"{address}: the token would cross the network unencrypted: use TLS, or pass --insecure "
                 "(insecure=True) on a trusted network"
@@ -63,16 +63,16 @@ class Login:
         """Authenticate a new link with the token, if any. Raises as `check_address` does."""
         if self.token:
             self.check_address(link.address)
-            self.show(link.connection)
+            self.send_token(link.connection)
 
     def change(self, token: str, links: Sequence[Link]) -> None:
         """Switch to another token, including on the open `links`. Raises as `check_address` does."""
         self.token = token and token_bytes(token).decode()
         for link in links:
             self.check_address(link.address)
-            self.show(link.connection)
+            self.send_token(link.connection)
 
-    def show(self, connection: ClientConnection) -> None:
+    def send_token(self, connection: ClientConnection) -> None:
         """Send the token if the node supports tokens. The reply is ignored: a bad token fails later requests."""
         if packet := self.packet_for(connection.hello):
             connection.send(packet)

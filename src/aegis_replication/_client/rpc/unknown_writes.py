@@ -38,15 +38,15 @@ _EMPTY_RANGE: Final = DeleteRange(b"", b""), msgspec.msgpack.encode(0)
 class UnknownWrite:
     """A write that got no answer, and the call that closes its sequence."""
 
-    __slots__ = ("_asked", "_closed", "_unapplied", "_what")
+    __slots__ = ("_command", "_closed", "_unapplied", "_what")
 
     def __init__(self, write: Call, router: Router) -> None:
         """Take over the sequence of `write`, and begin to close it. Raises what `Router.new_call` raises."""
-        self._asked, self._what = write.asked, write.what
-        filler, self._unapplied = _EMPTY_RANGE if type(write.asked) is Batch else _EMPTY_BATCH
+        self._command, self._what = write.request, write.what
+        filler, self._unapplied = _EMPTY_RANGE if type(write.request) is Batch else _EMPTY_BATCH
         call = router.new_call(wire.COMMAND, filler, b"", CLOSING_SECONDS, is_internal=True)
         call.session, call.sequence, write.session = write.session, write.sequence, None
-        call.name, call.is_unsure = self._what, True
+        call.name, call.may_have_applied = self._what, True
         call.encode_again()
         self._closed = call.future
         self._closed.add_done_callback(ignore_error)
@@ -63,7 +63,7 @@ class UnknownWrite:
             return Settled(False)
         except AegisError as error:
             raise OutcomeUnknown(self._what, error.why if isinstance(error, OutcomeUnknown) else str(error)) from None
-        return Settled(False) if body == self._unapplied else outcome_of(self._asked, body)
+        return Settled(False) if body == self._unapplied else outcome_of(self._command, body)
 
 
 def outcome_of(command: Any, body: bytes) -> Settled:

@@ -34,7 +34,7 @@ class Writer:
     __slots__ = ("_exchange", "_on_unknown", "_opening", "_queue", "_session", "router")
 
     def __init__(self, exchange: Exchange, locator: Locator, random: Random, router: Router | None = None) -> None:
-        self.router = router or Router(exchange, locator, random, on_session_expired=_tell_writer)
+        self.router = router or Router(exchange, locator, random, on_session_expired=_notify_session_expired)
         self._exchange = exchange
         self._on_unknown = self._close_sequence  # bound once, since every write carries it
         self._session = Session(b"")
@@ -60,14 +60,14 @@ class Writer:
     def _send(self, call: Call) -> None:
         """Give a write the next sequence of the session, and send it. A Reservation only takes the sequence."""
         session = self._session
-        if type(call.asked) is Reservation:
-            call.asked.place = session, session.take_sequence()
+        if type(call.request) is Reservation:
+            call.request.place = session, session.take_sequence()
             self._exchange.end(call)
             call.future.set_result(b"")
             return
         sequence = session.next_sequence
         try:
-            call.body = encode_command(session.id, sequence, session.floor, call.asked)
+            call.body = encode_command(session.id, sequence, session.floor, call.request)
         except (TypeError, ValueError, OverflowError) as error:
             self._exchange.fail(call, InvalidArgument(f"{call.what}: {error}"))
             return
@@ -94,9 +94,9 @@ class Writer:
         """End a write whose caller was cancelled. Return the error that settles it, or None if it had no effect."""
         if not call.future.cancelled():
             if (failure := call.future.exception()) is None:
-                return known_outcome(call.what, outcome_of(call.asked, call.future.result()))
+                return known_outcome(call.what, outcome_of(call.request, call.future.result()))
             return failure if isinstance(failure, OutcomeUnknown) else None
-        if not call.is_unsure and call.link is None:
+        if not call.may_have_applied and call.link is None:
             return None
         error = OutcomeUnknown(call.what, WHY)
         if call.number in self._exchange.calls:
@@ -106,14 +106,14 @@ class Writer:
 
     def _close_sequence(self, call: Call, error: OutcomeUnknown) -> None:
         """Start resolving the outcome of a key-value write, for `error.settle`."""
-        if call.session is not None and call.session.is_open and isinstance(call.asked, Command | Commit | Txn):
+        if call.session is not None and call.session.is_open and isinstance(call.request, Command | Commit | Txn):
             with suppress(AegisError):  # the client is closed
                 error.settler = UnknownWrite(call, self.router).settle
 
     # --- the session ---
 
     def _open_session(self) -> None:
-        """Make a new session known to the cluster, by a command like any other; queued writes wait for it."""
+        """Send the command that opens a new session. Queued writes wait for its reply."""
         if self._opening is not None:
             return
         prefix = self._exchange.session_prefix
@@ -143,15 +143,15 @@ class Writer:
         self._send_queued()
 
     def _on_session_expired(self, call: Call) -> None:
-        """Queue a write for a new session if it was surely not applied; else its outcome is unknown."""
+        """Requeue a write for a new session, or fail it with OutcomeUnknown if it may have been applied."""
         session = call.session
         assert session is not None, f"call {call.number} has no session that could expire"
         session.expire()
-        if call.is_unsure:
+        if call.may_have_applied:
             why = "this client's session has expired, and an earlier attempt may have been applied"
             self._exchange.fail(call, OutcomeUnknown(call.what, why))
             return
-        if type(call.asked) is Commit:  # under another sequence it could commit what has been settled as abandoned
+        if type(call.request) is Commit:  # under another sequence it could commit what has been settled as abandoned
             self._exchange.fail(call, ReservationLost(f"{call.what}: this client's session has expired"))
             return
         session.on_answered(call.sequence)
@@ -160,8 +160,8 @@ class Writer:
         self._exchange.call_after_ended(self._send_queued)
 
 
-def _tell_writer(call: Call) -> None:
-    """Hand a write whose session has expired to the writer of that session."""
+def _notify_session_expired(call: Call) -> None:
+    """Pass a write whose session has expired to the writer that owns the session."""
     assert call.session is not None, f"call {call.number} has no session that could expire"
     call.session.on_expired(call)
 

@@ -8,7 +8,7 @@ from aegis_replication._base.loop_thread import page_items
 from aegis_replication._client.arguments import Result, deadline_in, seconds_until
 from aegis_replication._client.rpc.calls import ShardSplit
 from aegis_replication._client.rpc.groups import Group
-from aegis_replication._client.rpc.levels import Reading
+from aegis_replication._client.rpc.levels import ReadOptions
 from aegis_replication._client.sharding.layouts import Layout
 from aegis_replication._client.spans import cursor_after, resumed
 from aegis_replication._client.transactions.unresolved import UnsettledTransactions
@@ -33,11 +33,11 @@ class KeyRouter(Protocol):
     async def after_split(self, shard: Shard, name: str, deadline: float) -> Layout:
         """Return a layout in which `shard` has split. Raises Unavailable at `deadline`."""
 
-    async def read(self, query: KeyQuery, reading: Reading | None, seconds: float) -> Any:
+    async def read(self, query: KeyQuery, options: ReadOptions | None, seconds: float) -> Any:
         """Run a query, and return its result."""
 
     async def get_many(
-        self, keys: list[bytes], reading: Reading | None, seconds: float, name: str = ""
+        self, keys: list[bytes], options: ReadOptions | None, seconds: float, name: str = ""
     ) -> list[KeyValue | None]:
         """Return the items of `keys`, in their order."""
 
@@ -93,7 +93,7 @@ async def retry_on_split(
 async def scan_range(
     router: KeyRouter,
     query: Range,
-    reading: Reading | None,
+    options: ReadOptions | None,
     seconds: float,
     make_query: Callable[[Range], Message] = lambda page: page,
 ) -> AsyncIterator[KeyValue]:
@@ -107,7 +107,7 @@ async def scan_range(
         deadline = deadline_in(seconds)
         queries = {shard: make_query(page) for shard, page in merge.requests(query.limit).items()}
         try:
-            items = merge.add(await layout.read_each(queries, reading, deadline))
+            items = merge.add(await layout.read_each(queries, options, deadline))
         except ShardSplit as split:
             layout = await router.after_split(layout.map[split.shard], split.what, deadline)
             merge = layout.merge_for(query)

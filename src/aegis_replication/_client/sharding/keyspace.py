@@ -6,7 +6,7 @@ from typing import Protocol
 
 from aegis_replication._base.ids import GroupId
 from aegis_replication._client.arguments import Result, deadline_in
-from aegis_replication._client.rpc.levels import QUORUM, READINGS
+from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS
 from aegis_replication._client.sharding.layouts import Layout
 from aegis_replication._client.spans import contains, covered, intersection
 from aegis_replication._client.transactions.tickets import Ticket
@@ -57,7 +57,7 @@ async def read_page(query: Range, name: str, layout: Layout, seconds: float) -> 
     replies: list[tuple[GroupId, Range, Page]] = []
     while (page := merge.page(items, query.limit)) is None:
         requests = merge.requests(query.limit - len(items))
-        pages = await layout.read_each(requests, READINGS[QUORUM], deadline, name)
+        pages = await layout.read_each(requests, READ_OPTIONS[QUORUM], deadline, name)
         replies += [(shard, requests[shard], pages[shard]) for shard in pages]
         items += merge.add(pages)
     shown = covered(query, page.cursor)
@@ -81,7 +81,7 @@ async def count_keys(span: Span, name: str, layout: Layout, seconds: float) -> l
     requests, deadline = dict.fromkeys(layout.ids_of_range(*span), Summarize(*span)), deadline_in(seconds)
     checks = []
     while requests:
-        for shard, part in (await layout.read_each(requests, READINGS[QUORUM], deadline, name)).items():
+        for shard, part in (await layout.read_each(requests, READ_OPTIONS[QUORUM], deadline, name)).items():
             start, end = requests.pop(shard).start, span[1] if part.cursor is None else part.cursor
             checks.append(CheckRange(shard, layout.map[shard].generation, start, end, part.count, part.newest))
             if part.cursor is not None:

@@ -12,7 +12,7 @@ from aegis_replication._base.ids import GroupId
 from aegis_replication._client.arguments import Result, seconds_until
 from aegis_replication._client.rpc.calls import describe
 from aegis_replication._client.rpc.groups import Group
-from aegis_replication._client.rpc.levels import QUORUM, READINGS, Reading
+from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS, ReadOptions
 from aegis_replication._client.rpc.links import ignore_error
 from aegis_replication._client.rpc.routes import RouteTable
 from aegis_replication._client.sharding.merging import Merge
@@ -34,11 +34,11 @@ from aegis_replication.state_machine.message import Footprint, Message
 _PAUSE_SECONDS: Final = 0.01  # between two requests for the routes after a split; it grows up to the next bound
 _PAUSE_SECONDS_MAX: Final = 0.2
 _PAUSE_GROWTH: Final = 1.25
-_PIECES: Final = Condition | Operation
+_BATCH_ITEMS: Final = Condition | Operation
 
 
 class Layout:
-    """The ranges of all shards, each with the Group whose requests name its generation. Never changes."""
+    """An immutable shard map, with a Group for the current generation of each shard."""
 
     __slots__ = ("groups", "map")
 
@@ -50,7 +50,7 @@ class Layout:
         return self.map.shard_for_key(key).id
 
     def group_of(self, key: bytes) -> Group:
-        """Return the shard that holds `key`."""
+        """Return the Group of the shard that holds `key`."""
         return self.groups[self.map.shard_for_key(key).id]
 
     def owner_of(self, asked: Message | Condition) -> GroupId:
@@ -66,11 +66,11 @@ class Layout:
             )
         return shards.pop()
 
-    def ids_of_piece(self, piece: Condition | Operation) -> list[GroupId]:
-        """Return the shards that a condition or operation of a batch is about. Raises InvalidCommand."""
+    def ids_of_batch_item(self, piece: Condition | Operation) -> list[GroupId]:
+        """Return the shards that a condition or operation of a batch accesses. Raises InvalidCommand."""
         if isinstance(piece, Guard) and piece.shard:  # without a shard, a guard is routed by its keys
             return [self._id_of_guard(piece)]
-        if not isinstance(piece, _PIECES):
+        if not isinstance(piece, _BATCH_ITEMS):
             raise InvalidCommand(
                 f"batch: {piece!r:.80} is not a condition or an operation: give a command such as Put or Delete"
             )
@@ -111,21 +111,21 @@ class Layout:
         return [shard.id for shard in shards] or [self.id_of(start)]
 
     def merge(self, shards: list[GroupId], start: bytes, end: bytes | None) -> Merge:
-        """Return a walk through a range of keys in `shards`, which are in the order of their tokens."""
+        """Return a Merge of a range of keys over `shards`, which must be in token order."""
         return Merge(shards, start, end, is_ordered=self.map.strategy == "range")
 
     def merge_for(self, query: Range) -> Merge:
-        """Return a walk through the range of `query` in its direction, over all shards concerned."""
+        """Return a Merge of the range of `query`, in its direction, over the shards that may hold its keys."""
         shards, is_ordered = self.ids_of_range(query.start, query.end), self.map.strategy == "range"
         return Merge(shards, query.start, query.end, is_ordered=is_ordered, reverse=type(query) is ReverseRange)
 
     async def read_each(
-        self, queries: Mapping[GroupId, Message], reading: Reading | None, deadline: float, name: str = ""
+        self, queries: Mapping[GroupId, Message], options: ReadOptions | None, deadline: float, name: str = ""
     ) -> dict[GroupId, Any]:
         """Send each shard its query concurrently, and return the results by shard."""
         groups, seconds = self.groups, seconds_until(deadline)
-        if reading != READINGS[QUORUM]:
-            reads = {shard: groups[shard].read(query, reading, seconds, name) for shard, query in queries.items()}
+        if options != READ_OPTIONS[QUORUM]:
+            reads = {shard: groups[shard].read(query, options, seconds, name) for shard, query in queries.items()}
             return await gather_by_shard(reads)
         replies: dict[GroupId, asyncio.Future[bytes]] = {}  # each read is a single request, which needs no task
         try:
@@ -158,7 +158,7 @@ class Layouts:
                 known = layout.map.get(shard.id) if layout else None
                 if known is None or known.generation != shard.generation:
                     group = self.groups[shard.id] = self._make_group(shard)
-                    group.wait_shown_in_parts = partial(self._wait_shown_in_parts, shard)
+                    group.wait_applied_after_split = partial(self._wait_applied_after_split, shard)
             layout = self._layout = Layout(shards, dict(self.groups))
         return layout
 
@@ -175,14 +175,14 @@ class Layouts:
             pause = min(max(_PAUSE_GROWTH * pause, _PAUSE_SECONDS), _PAUSE_SECONDS_MAX)
         return layout
 
-    async def _wait_shown_in_parts(self, shard: Shard, name: str, deadline: float) -> None:
-        """Do what `Group.wait_shown` does in each of the shards into which `shard` has split."""
+    async def _wait_applied_after_split(self, shard: Shard, name: str, deadline: float) -> None:
+        """Do what `Group.wait_applied` does in each of the shards into which `shard` has split."""
         try:
             layout = await self.after_split(shard, name, deadline)
         except AegisError as error:
             raise NotEverywhere(name, (), str(error)) from None
         for part in layout.map.shards_within(shard):
-            await layout.groups[part.id].wait_shown(name, deadline)
+            await layout.groups[part.id].wait_applied(name, deadline)
 
 
 async def gather_by_shard(calls: Mapping[GroupId, Coroutine[Any, Any, Result]]) -> dict[GroupId, Result]:
@@ -201,7 +201,7 @@ def _is_one_key(start: object, end: object) -> bool:
 
 
 def _has_one_tag(start: object, end: object) -> bool:
-    """Whether all keys from `start` up to `end` begin alike up to the end of a hash tag."""
+    """Whether all keys from `start` up to `end` share a prefix that includes a hash tag."""
     if not isinstance(start, bytes) or not isinstance(end, bytes) or hash_tag(start) == start:
         return False
     after = prefix_end(start[: start.index(b"}", start.index(b"{")) + 1])

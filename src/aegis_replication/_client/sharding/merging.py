@@ -20,7 +20,7 @@ _KEY: Final = attrgetter("key")
 
 
 class Merge:
-    """A walk through one range of keys over several shards: fetch `requests`, `add` the answers, and repeat.
+    """A k-way merge of one range of keys over several shards: fetch `requests`, `add` the answers, and repeat.
 
     An item is released only when every shard has been read up to its key, so a truncated page skips no items. At most
     one and a half pages per shard are buffered.
@@ -51,7 +51,7 @@ class Merge:
         return not self._remaining
 
     def requests(self, wanted: int) -> dict[GroupId, Range]:
-        """Return what to ask the shards that run low, for about `wanted` more items."""
+        """Return the next query for each shard whose buffer is low, to get about `wanted` more items."""
         low = [shard for shard in self._remaining if len(self._held[shard]) <= self._refill_at[shard]]
         low = low[:1] if self._is_ordered else low
         share = wanted / len(low)
@@ -59,7 +59,7 @@ class Merge:
         return {shard: replace(self._remaining[shard], limit=limit) for shard in low}
 
     def add(self, pages: Mapping[GroupId, Page]) -> list[KeyValue]:
-        """Take the answers to `requests`, and return the items that are released by them, in order."""
+        """Buffer the replies to `requests`, and return the items that can now be released, in order."""
         for shard, page in pages.items():
             self._held[shard] += page.items
             self._refill_at[shard] = len(page.items) // 2
@@ -67,7 +67,7 @@ class Merge:
                 del self._remaining[shard]
             else:
                 self._remaining[shard] = resumed(self._query, page.cursor)
-        is_unread = self._unread_test()
+        is_unread = self._unread_predicate()
         released: list[KeyValue] = []
         for held in self._held.values():
             count = bisect_left(held, True, key=is_unread)
@@ -75,7 +75,7 @@ class Merge:
             del held[:count]
         return sorted(released, key=_KEY, reverse=self._reverse)
 
-    def _unread_test(self) -> Callable[[KeyValue], bool]:
+    def _unread_predicate(self) -> Callable[[KeyValue], bool]:
         """Return a test of whether some shard has yet to be read up to an item."""
         if self._is_ordered or self.is_done:
             return lambda item: False
@@ -85,7 +85,7 @@ class Merge:
         return lambda item: contains(unread, item.key)
 
     def page(self, released: list[KeyValue], limit: int) -> Page | None:
-        """Return the page that all items `released` so far make; None if more should be fetched for it.
+        """Return a Page of the items `released` so far, or None if more should be fetched first.
 
         Buffered items are refetched for the next page, so a page ends by size only once it is at least as large as the
         buffers.

@@ -14,7 +14,7 @@ from aegis_replication._client.arguments import deadline_in, seconds_until
 from aegis_replication._client.rpc.calls import ShardSplit
 from aegis_replication._client.rpc.groups import Group, key_values
 from aegis_replication._client.rpc.interruptions import unknown_if_interrupted
-from aegis_replication._client.rpc.levels import QUORUM, READINGS, Reading
+from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS, ReadOptions
 from aegis_replication._client.rpc.routes import RouteTable
 from aegis_replication._client.rpc.timeouts import PAUSE_MAX_SECONDS
 from aegis_replication._client.sharding.key_router import KeyQuery, retry_on_split
@@ -66,15 +66,15 @@ class ShardedRouter:
 
     # --- reads ---
 
-    async def read(self, query: KeyQuery, reading: Reading | None, seconds: float) -> Any:
+    async def read(self, query: KeyQuery, options: ReadOptions | None, seconds: float) -> Any:
         """Run a query in the shards of its keys, and return the merged result."""
-        return await retry_on_split(self, partial(_read, query, reading), seconds)
+        return await retry_on_split(self, partial(_read, query, options), seconds)
 
     async def get_many(
-        self, keys: list[bytes], reading: Reading | None, seconds: float, name: str = ""
+        self, keys: list[bytes], options: ReadOptions | None, seconds: float, name: str = ""
     ) -> list[KeyValue | None]:
         """Return the items of `keys`, in their order."""
-        return await retry_on_split(self, partial(read_keys, keys, reading, name), seconds)
+        return await retry_on_split(self, partial(read_keys, keys, options, name), seconds)
 
     # --- writes ---
 
@@ -88,7 +88,7 @@ class ShardedRouter:
             return await self._delete_range(command, _ALL_TOKENS, consistency, layout, seconds)
         if isinstance(command, Batch):
             command.check_length()
-            parts = divide(command, layout.ids_of_piece)
+            parts = divide(command, layout.ids_of_batch_item)
             if len(parts) > 1:
                 return await self._commit(command, parts, consistency, name or "batch", layout, deadline_in(seconds))
             shard = next(iter(parts or layout.groups))
@@ -126,7 +126,7 @@ class ShardedRouter:
                             raise Unavailable(f"{name}: timed out, and wrote nothing; {conflict}") from None
                         await asyncio.sleep(PAUSE_MAX_SECONDS)
                     parts = divide(
-                        Batch((*batch.operations, *ticket.priorities()), batch.conditions), layout.ids_of_piece
+                        Batch((*batch.operations, *ticket.priorities()), batch.conditions), layout.ids_of_batch_item
                     )
         finally:
             if ticket is not None:
@@ -135,7 +135,7 @@ class ShardedRouter:
     async def _delete_range(
         self, command: DeleteRange, within: Shard, consistency: str | None, layout: Layout, seconds: float
     ) -> int:
-        """Remove the keys of a range that have the tokens of `within`, shard by shard; return how many they were."""
+        """Delete a range in the shards that lie `within` a token range, and return the number of deleted keys."""
         wanted, deadline = set(layout.ids_of_range(command.start, command.end)), deadline_in(seconds)
         shards = [shard.id for shard in layout.map.shards_within(within) if shard.id in wanted]
         if command.limit <= 0 or len(shards) == 1:
@@ -149,7 +149,7 @@ class ShardedRouter:
     async def _delete_in_shard(
         self, layout: Layout, shard: GroupId, command: DeleteRange, consistency: str | None, deadline: float
     ) -> int:
-        """Remove the keys of a range in one shard, or in those into which it has split; return how many they were."""
+        """Delete a range in one shard, or in its parts after a split, and return the number of deleted keys."""
         try:
             return int(await layout.groups[shard].write(command, consistency, seconds_until(deadline)))
         except ShardSplit as split:
@@ -211,7 +211,7 @@ class ShardedRouter:
 
 
 async def read_keys(
-    keys: list[bytes], reading: Reading | None, name: str, layout: Layout, seconds: float
+    keys: list[bytes], options: ReadOptions | None, name: str, layout: Layout, seconds: float
 ) -> list[KeyValue | None]:
     """Ask each shard of `layout` for its part of `keys`, and return the items in the order of `keys`."""
     owners, groups = [layout.id_of(key) for key in keys], layout.groups
@@ -219,19 +219,19 @@ async def read_keys(
     for key, shard in zip(keys, owners, strict=True):
         parts.setdefault(shard, []).append(key)
     if len(parts) == 1:
-        return await groups[owners[0]].get_many(keys, reading, seconds, name)
+        return await groups[owners[0]].get_many(keys, options, seconds, name)
     queries = {shard: GetMany(tuple(part[:KEYS_PER_REPLY_MAX])) for shard, part in parts.items()}
     found: dict[GroupId, list[KeyValue | None]] = {}
     unread: dict[GroupId, list[bytes]] = {}
     deadline = deadline_in(seconds)
-    for shard, items in (await layout.read_each(queries, reading, deadline, name)).items():
+    for shard, items in (await layout.read_each(queries, options, deadline, name)).items():
         found[shard] = key_values(parts[shard], items)
         if len(items) < len(parts[shard]):
             unread[shard] = parts[shard][len(items) :]
     if unread:
         seconds = seconds_until(deadline)
         rests = await gather_by_shard(
-            {id_: groups[id_].get_many(unread[id_], reading, seconds, name) for id_ in unread}
+            {id_: groups[id_].get_many(unread[id_], options, seconds, name) for id_ in unread}
         )
         for shard, rest in rests.items():
             found[shard] += rest
@@ -239,16 +239,16 @@ async def read_keys(
     return [next(iterators[shard]) for shard in owners]
 
 
-async def _read(query: KeyQuery, reading: Reading | None, layout: Layout, seconds: float) -> Any:
+async def _read(query: KeyQuery, options: ReadOptions | None, layout: Layout, seconds: float) -> Any:
     """Return the result of a query from the shards of `layout`."""
     if isinstance(query, (Get, QueryInstance)):
-        return await layout.group_of(query.key).read(query, reading, seconds)
+        return await layout.group_of(query.key).read(query, options, seconds)
     shards, deadline = layout.ids_of_range(query.start, query.end), deadline_in(seconds)
     if isinstance(query, Count):
-        return sum((await layout.read_each(dict.fromkeys(shards, query), reading, deadline)).values())
+        return sum((await layout.read_each(dict.fromkeys(shards, query), options, deadline)).values())
     merge, items = layout.merge_for(query), list[KeyValue]()
     while (page := merge.page(items, query.limit)) is None:
-        items += merge.add(await layout.read_each(merge.requests(query.limit - len(items)), reading, deadline))
+        items += merge.add(await layout.read_each(merge.requests(query.limit - len(items)), options, deadline))
     return page
 
 
@@ -260,7 +260,7 @@ async def _divide_limit(
     while not merge.is_done and (left := command.limit - counts.total()):
         ranges = merge.requests(min(left, KEYS_PER_REPLY_MAX))
         queries = {shard: Keys(each.start, each.end, each.limit) for shard, each in ranges.items()}
-        found = await layout.read_each(queries, READINGS[QUORUM], deadline, "delete range")
+        found = await layout.read_each(queries, READ_OPTIONS[QUORUM], deadline, "delete range")
         pages = {
             shard: Page(tuple(KeyValue(key, b"", 0) for key in page.keys), page.cursor) for shard, page in found.items()
         }

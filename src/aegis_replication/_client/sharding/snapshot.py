@@ -12,7 +12,7 @@ import msgspec
 from aegis_replication._base.arguments import several
 from aegis_replication._client.arguments import Result, Text, Write, deadline_in, key_range, seconds_until
 from aegis_replication._client.rpc.groups import Group
-from aegis_replication._client.rpc.levels import QUORUM, READINGS, Reading
+from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS, ReadOptions
 from aegis_replication._client.sharding.keyspace import OnLayout, count_keys, read_page
 from aegis_replication._client.sharding.layouts import Layout
 from aegis_replication._client.sharding.shards import read_keys
@@ -58,7 +58,7 @@ class Snapshot:
         for name in names:
             if not contains(self._span, name):
                 raise _outside(f"key {name[:60]!r}")
-        return await self._read(partial(read_keys, names, READINGS[QUORUM], _READ))
+        return await self._read(partial(read_keys, names, READ_OPTIONS[QUORUM], _READ))
 
     async def list(
         self,
@@ -164,16 +164,16 @@ class _PastGroup(Group):
         self._group, self._as_of = group, partial(AsOf, history_id, revision)
 
     async def read(
-        self, query: Any, reading: Reading | None, seconds: float, name: str = "", *, is_raw: bool = False
+        self, query: Any, options: ReadOptions | None, seconds: float, name: str = "", *, is_raw: bool = False
     ) -> Any:
         """Return the result that `query` had at the revision."""
-        reply = await self._group.read(self._as_of(query), reading, seconds, name, is_raw=True)
+        reply = await self._group.read(self._as_of(query), options, seconds, name, is_raw=True)
         body = bytes(msgspec.msgpack.decode(reply, type=_PastReply).result)
         return body if is_raw else query.decode_result(body)
 
     def send_query(self, query: Any, seconds: float, name: str = "") -> "asyncio.Future[bytes]":
         """Return the future of the reply body that `query` had at the revision."""
-        return asyncio.ensure_future(self.read(query, READINGS[QUORUM], seconds, name, is_raw=True))
+        return asyncio.ensure_future(self.read(query, READ_OPTIONS[QUORUM], seconds, name, is_raw=True))
 
 
 def _past(layout: Layout, marks: _Marks) -> Layout:

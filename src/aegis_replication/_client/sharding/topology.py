@@ -8,7 +8,7 @@ from aegis_replication._client.arguments import Result, deadline_in, seconds_unt
 from aegis_replication._client.rpc.calls import ForeignSession, ShardSplit
 from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.rpc.groups import Group
-from aegis_replication._client.rpc.levels import QUORUM, READINGS
+from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS
 from aegis_replication._client.rpc.polls import Polls
 from aegis_replication._client.sharding.key_router import KeyRouter
 from aegis_replication._client.sharding.layouts import Layout
@@ -80,7 +80,7 @@ class Topology:
 
     async def ask(self, shard: Shard, query: Message) -> Any:
         """Return the result of a linearizable query."""
-        return await self.group(shard).read(query, READINGS[QUORUM], self._timeout(), self.name)
+        return await self.group(shard).read(query, READ_OPTIONS[QUORUM], self._timeout(), self.name)
 
     async def write(self, shard: Shard, command: Message) -> Any:
         """Return the result of a command without keys."""

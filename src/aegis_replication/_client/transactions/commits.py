@@ -76,20 +76,20 @@ class Commits:
             self._slots.release()
         if result and groups[coordinator.anchor].is_level_all(consistency):
             try:
-                await self._wait_shown([groups[shard] for shard in parts], coordinator, deadline, name)
+                await self._wait_applied([groups[shard] for shard in parts], coordinator, deadline, name)
             except asyncio.CancelledError:
                 report_interrupted(partial(known_outcome, name, Settled(True, result)))
                 raise
         return result
 
-    async def _wait_shown(self, groups: list[Group], coordinator: Coordinator, deadline: float, name: str) -> None:
+    async def _wait_applied(self, groups: list[Group], coordinator: Coordinator, deadline: float, name: str) -> None:
         """Wait until every voter of `groups` has applied a commit. Raises NotEverywhere at `deadline`."""
         try:
             await self.resolver.complete(coordinator.end(), deadline)
         except AegisError as error:
             raise NotEverywhere(name, (), "a shard has not confirmed the commit") from error
         for group in groups:
-            await group.wait_shown(name, deadline)
+            await group.wait_applied(name, deadline)
 
     async def _acquire_slot(self, deadline: float, name: str) -> None:
         """Acquire a commit slot. Raises Overloaded if none is free by `deadline`."""
@@ -127,7 +127,7 @@ class Commits:
             except ReservationLost:
                 return None
             except OutcomeUnknown as error:
-                raise _of_whole_batch(error, coordinator) from None
+                raise _batch_outcome_unknown(error, coordinator) from None
             finally:
                 self.resolver.add(coordinator.end())
         return coordinator.result()
@@ -159,11 +159,11 @@ class Commits:
 def _abandon(writer: Writer, call: Call, coordinator: Coordinator) -> OutcomeUnknown | None:
     """End the Commit of a cancelled batch, and return the batch's error; None if it had no effect."""
     error = writer.abandon(call)
-    return error and _of_whole_batch(error, coordinator)
+    return error and _batch_outcome_unknown(error, coordinator)
 
 
-def _of_whole_batch(error: OutcomeUnknown, coordinator: Coordinator) -> OutcomeUnknown:
-    """Return the error of an unanswered Commit, such that its `settle` tells the result of the whole batch."""
+def _batch_outcome_unknown(error: OutcomeUnknown, coordinator: Coordinator) -> OutcomeUnknown:
+    """Wrap the error of an unanswered Commit, so that its `settle` returns the result of the whole batch."""
     return OutcomeUnknown(error.what, error.why, partial(_settle, error, coordinator))
 
 
@@ -172,7 +172,7 @@ async def _settle(error: OutcomeUnknown, coordinator: Coordinator, timeout: floa
     try:
         vote = (await error.settle(timeout=timeout)).result
     except OutcomeUnknown as again:
-        raise _of_whole_batch(again, coordinator) from None
+        raise _batch_outcome_unknown(again, coordinator) from None
     if vote is not None:
         coordinator.on_vote(coordinator.anchor, vote)
     return Settled(coordinator.is_committed, coordinator.result())

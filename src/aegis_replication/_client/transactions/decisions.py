@@ -12,7 +12,7 @@ import xxhash
 
 from aegis_replication._client.arguments import Write
 from aegis_replication._client.rpc.identity import ClusterIdentity
-from aegis_replication._client.rpc.levels import QUORUM, READINGS, Reading
+from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS, ReadOptions
 from aegis_replication._client.transactions.resources import Xid
 from aegis_replication.errors import IncompatibleVersion, Unavailable
 from aegis_replication.state_machine.commands import (
@@ -38,17 +38,17 @@ ABORT_RECORDS_MAX: Final = 100
 _ABORT: Final = b"abort"
 
 
-class Keys(NamedTuple):
+class LogKeys(NamedTuple):
     """The parts of a client that the decision log uses. `seconds` is the timeout of each request."""
 
-    send_query: Callable[[Get | Range, Reading, float], Awaitable[Any]]
+    send_query: Callable[[Get | Range, ReadOptions, float], Awaitable[Any]]
     send_command: Write
     identity: ClusterIdentity
     seconds: float
 
     async def read(self, query: Get | Range) -> Any:
         """Run a linearizable query, whatever the cluster's default consistency level is."""
-        return await self.send_query(query, READINGS[QUORUM], self.seconds)
+        return await self.send_query(query, READ_OPTIONS[QUORUM], self.seconds)
 
     async def write(self, command: Batch | CompareAndSet | Delete) -> Any:
         """Execute a command, and return its result."""
@@ -64,7 +64,7 @@ class DecisionLog:
 
     __slots__ = ("_cluster", "_epoch", "_fence", "_keys", "_records", "_same_epoch")
 
-    def __init__(self, keys: Keys, cluster: str, epoch: Item, fence: Item | None) -> None:
+    def __init__(self, keys: LogKeys, cluster: str, epoch: Item, fence: Item | None) -> None:
         self._keys, self._cluster = keys, cluster
         self._epoch = xxhash.xxh3_64_hexdigest(b"%d %b" % (epoch.version, epoch.value))[:12]
         self._same_epoch = Condition(_key(cluster, "epoch"), expect_version=epoch.version)
@@ -72,7 +72,7 @@ class DecisionLog:
         self._records = _key(cluster, f"tx/{self._epoch}/")
 
     @classmethod
-    async def open(cls, keys: Keys) -> Self:
+    async def open(cls, keys: LogKeys) -> Self:
         """Return the current epoch of the log, which is created on first use."""
         cluster = await cls._cluster_id(keys)
         key = _key(cluster, "epoch")
@@ -81,7 +81,7 @@ class DecisionLog:
         return cls(keys, cluster, epoch, await keys.read(Get(_key(cluster, "fence"))))
 
     @staticmethod
-    async def _cluster_id(keys: Keys) -> str:
+    async def _cluster_id(keys: LogKeys) -> str:
         """Return the cluster id, which a restore changes. Raises IncompatibleVersion if the nodes report none."""
         for _ in range(3):  # a new cluster may report its id just after its first reply
             if keys.identity.cluster_id:

@@ -77,7 +77,7 @@ class Session:
         """Close the connection, ignoring errors. After a cancelled blocking call, only queue the close."""
         with suppress(Exception):
             is_queued = self._is_busy and not iscoroutinefunction(self.connection.close)
-            for function in (*(self._discarding() if self._is_spoiled else ()), self.connection.close):
+            for function in (*(self._invalidation_calls() if self._is_spoiled else ()), self.connection.close):
                 if is_queued:
                     self._worker.start(function).add_done_callback(ignore_error)
                 else:
@@ -95,8 +95,8 @@ class Session:
         is_xid = len(_columns(entry)) in (1, 3)  # and not a row of XA RECOVER
         await self._call(getattr(self.connection, f"tpc_{action}"), entry if is_xid else self._encode(xid))
 
-    def _discarding(self) -> list[Callable[[], object]]:
-        """Return the calls that keep a pool, such as SQLAlchemy's, from reusing the connection."""
+    def _invalidation_calls(self) -> list[Callable[[], object]]:
+        """Return the calls that stop a pool, such as SQLAlchemy's, from reusing the connection."""
         return [self.connection.invalidate] if hasattr(self.connection, "invalidate") else []
 
     def _encode(self, xid: str) -> Any:
@@ -220,10 +220,10 @@ class _Psycopg(_Postgres):
 
     __slots__ = ()
 
-    def _discarding(self) -> list[Callable[[], object]]:
+    def _invalidation_calls(self) -> list[Callable[[], object]]:
         if pool := getattr(self._driver, "_pool", None):  # close() doesn't return a broken connection to psycopg_pool
-            return [self._driver.pgconn.finish, partial(pool.putconn, self._driver), *super()._discarding()]
-        return super()._discarding()
+            return [self._driver.pgconn.finish, partial(pool.putconn, self._driver), *super()._invalidation_calls()]
+        return super()._invalidation_calls()
 
     def _cursor(self) -> Any:
         return self.connection.cursor(row_factory=lambda _: tuple)

@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from aegis_replication._client.rpc.interruptions import known_outcome, report_interrupted
-from aegis_replication._client.transactions.decisions import DECISIONS_PREFIX, DecisionLog, Keys
+from aegis_replication._client.transactions.decisions import DECISIONS_PREFIX, DecisionLog, LogKeys
 from aegis_replication._client.transactions.resources import Receipt, Resource, ResourceCalls, Xid
 from aegis_replication.errors import (
     AegisError,
@@ -43,7 +43,7 @@ class Enlistment:
 
     __slots__ = ("_branches", "_id", "_is_open", "_keys", "_lock", "_log", "_time_left")
 
-    def __init__(self, keys: Keys, time_left: Callable[[], float | None]) -> None:
+    def __init__(self, keys: LogKeys, time_left: Callable[[], float | None]) -> None:
         self._keys, self._time_left = keys, time_left
         self._id = os.urandom(12).hex()  # a seeded client would repeat its ids after a restart
         self._log: DecisionLog | None = None
@@ -68,7 +68,7 @@ class Enlistment:
             if not self._is_open:
                 raise TransactionEnded("during enlist")
         except BaseException:
-            await self._tell("rollback", [Branch(calls, xid)])
+            await self._call_branches("rollback", [Branch(calls, xid)])
             raise
         branch = self._branches[calls.name] = Branch(calls, xid, handle)
         return branch
@@ -113,7 +113,7 @@ class Enlistment:
     async def rollback(self) -> None:
         """Roll back all branches of a transaction that can no longer commit."""
         self._is_open = False
-        await self._tell("rollback", self._branches.values())
+        await self._call_branches("rollback", self._branches.values())
 
     async def _prepare(self) -> dict[str, str]:
         """Prepare the branches in order, and return their receipts by name. If one fails, roll back all of them."""
@@ -138,18 +138,18 @@ class Enlistment:
             is_committed = await log.decide(self._id)
         except (Exception, asyncio.CancelledError):
             logger.warning("transaction %s stays prepared until recover_resources() runs", self._id)
-            await self._tell("release", self._branches.values())
+            await self._call_branches("release", self._branches.values())
             raise
         await (self._complete(log) if is_committed else self.rollback())
 
     async def _complete(self, log: DecisionLog) -> None:
         """Commit all branches, and then remove the commit record. Raises CommitIncomplete if a resource fails."""
-        if errors := await self._tell("commit", self._branches.values()):
+        if errors := await self._call_branches("commit", self._branches.values()):
             raise CommitIncomplete(tuple(errors)) from next(iter(errors.values()))
         with suppress(AegisError):  # recovery removes a record that stays
             await log.forget(self._id)
 
-    async def _tell(self, method: str, branches: Iterable[Branch]) -> dict[str, Exception]:
+    async def _call_branches(self, method: str, branches: Iterable[Branch]) -> dict[str, Exception]:
         """Call `method` on all branches concurrently, and return the errors by resource name.
 
         The calls outlast a cancellation and the transaction's timeout, since an unfinished branch holds locks.

@@ -34,7 +34,7 @@ def running(work: Callable[..., Any], tx: Any) -> Iterator[None]:
 
 
 def note_write(attempts: list[Transaction], write: object, command: object, seconds: float) -> float:
-    """Tell the attempts of the client with the method `write` about `command`, and return the command's timeout."""
+    """Report `command` to the attempts of the client whose method is `write`, and return the command's timeout."""
     if isinstance(command, Command):  # the keys of instances are in another namespace
         for attempt in [each for each in attempts if each._write_batch == write]:
             seconds = attempt._note_own_write(command.footprint(), seconds)

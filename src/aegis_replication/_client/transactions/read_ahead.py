@@ -15,7 +15,9 @@ class ReadAhead:
     __slots__ = ("_items", "was_used")
 
     def __init__(self, granted: Mapping[bytes, KeyValue | None], earlier: Mapping[bytes, KeyValue | None]) -> None:
-        self._items = {key: item for key, item in granted.items() if key in earlier and _follows(item, earlier[key])}
+        self._items = {
+            key: item for key, item in granted.items() if key in earlier and _is_at_least_as_new(item, earlier[key])
+        }
         self.was_used = False  # whether `take` has returned any values
 
     def take(self, keys: Sequence[bytes]) -> list[KeyValue | None] | None:
@@ -28,7 +30,7 @@ class ReadAhead:
         return found
 
 
-def _follows(item: KeyValue | None, earlier: KeyValue | None) -> bool:
+def _is_at_least_as_new(item: KeyValue | None, earlier: KeyValue | None) -> bool:
     """Return whether `item` is known to be no older than `earlier`. An absent key has no version to compare."""
     if item is None or earlier is None:
         return item is earlier

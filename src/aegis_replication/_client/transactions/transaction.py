@@ -14,9 +14,9 @@ from msgspec.structs import astuple, replace
 from aegis_replication._base.arguments import several
 from aegis_replication._client.arguments import Text, Write, key_range, value_bytes, whole
 from aegis_replication._client.guards import Fence, Guards, LeaseLike, ttl_ms_of
-from aegis_replication._client.rpc.levels import QUORUM, READINGS, Reading
+from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS, ReadOptions
 from aegis_replication._client.spans import contains, intersection, range_query, scan_pages
-from aegis_replication._client.transactions.decisions import Keys
+from aegis_replication._client.transactions.decisions import LogKeys
 from aegis_replication._client.transactions.enlistment import Enlistment
 from aegis_replication._client.transactions.ranges import Keyspace, Ranges
 from aegis_replication._client.transactions.read_ahead import ReadAhead
@@ -74,9 +74,9 @@ class GetMany(Protocol):
     """The request by which a transaction reads."""
 
     async def __call__(
-        self, names: list[bytes], reading: Reading | None, timeout: float | None, *, name: str
+        self, names: list[bytes], options: ReadOptions | None, timeout: float | None, *, name: str
     ) -> list[KeyValue | None]:
-        """Return what each key holds, in their order; None for absent ones. `name` is used in errors."""
+        """Return the item of each key, in their order; None for absent ones. `name` is used in errors."""
 
 
 class Transaction:
@@ -131,7 +131,7 @@ class Transaction:
         *,
         timeout: float | None,
         random: Random,
-        log_keys: Callable[[], Keys] | None = None,
+        log_keys: Callable[[], LogKeys] | None = None,
         keyspace: Keyspace | None = None,
     ) -> None:
         self._log_keys = log_keys
@@ -181,7 +181,7 @@ class Transaction:
         name = text_key(key)
         if name not in self._read and name not in self._written and not self._ranges.is_cleared(name):
             await self._fetch([name])
-        return self._shown(name)
+        return self._visible_item(name)
 
     async def get_many(self, keys: Iterable[Text]) -> Found:
         """Return a list with the value and version of each of `keys`, in their order; None for absent ones.
@@ -194,7 +194,7 @@ class Transaction:
         if self._ranges.cleared:
             missing = [name for name in missing if not self._ranges.is_cleared(name)]
         await self._fetch(missing)
-        return [self._shown(name) for name in names]
+        return [self._visible_item(name) for name in names]
 
     async def _fetch(self, missing: Sequence[bytes]) -> None:
         """Read keys from the cluster, and record them for validation."""
@@ -205,15 +205,15 @@ class Transaction:
         found = None if self._ahead is None else self._ahead.take(missing)
         if found is None:
             try:
-                found = await self._get_many([*missing], READINGS[QUORUM], seconds, name=READ)
+                found = await self._get_many([*missing], READ_OPTIONS[QUORUM], seconds, name=READ)
             except LimitExceeded as error:
                 raise _too_large(error, READ) from None
             self._require_attempt(attempt)
         for name, item in zip(missing, found, strict=True):
             self._read.setdefault(name, item)  # another task of this transaction may have read it meanwhile
 
-    def _shown(self, name: bytes) -> KeyValue | None:
-        """Return what this transaction sees at a key that it has read or written."""
+    def _visible_item(self, name: bytes) -> KeyValue | None:
+        """Return the item that this transaction sees for a key that it has read or written."""
         if name not in self._written:
             return None if self._ranges.cleared and self._ranges.is_cleared(name) else self._read[name]
         value = self._written[name]
@@ -368,7 +368,7 @@ class Transaction:
     def _write(
         self, name: bytes, value: bytes | None, ttl: float | None = None, lease: LeaseLike | None = None
     ) -> None:
-        """Keep a write until the commit; None removes the key."""
+        """Buffer a write until the commit; None removes the key."""
         self._require_open()
         if name not in self._written:
             self._require_capacity(1)
@@ -610,7 +610,7 @@ class Transaction:
         self._require_open()
 
     def _open_keyspace(self) -> Keyspace:
-        """Return the access to ranges. Raises TransactionEnded after the commit or a rollback."""
+        """Return the Keyspace for reading ranges. Raises TransactionEnded after the commit or a rollback."""
         self._require_open()
         if self._keyspace is None:
             raise InvalidArgument("this transaction has no client: create it with db.transaction()")

@@ -10,7 +10,7 @@ import msgspec
 from aegis_replication._base.ids import GroupId
 from aegis_replication._client.rpc.calls import ShardSplit
 from aegis_replication._client.rpc.groups import Group
-from aegis_replication._client.rpc.levels import QUORUM, READINGS
+from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS
 from aegis_replication._core.transactions.commands import TransactionId, Unsettled, UnsettledPart, format_id, primary_of
 from aegis_replication.errors import AegisError, PermissionDenied, Unauthenticated
 
@@ -47,7 +47,7 @@ async def find_unsettled(
     async def ask(shard: GroupId) -> None:
         """Record one shard's report or error."""
         try:
-            parts = await groups[shard].read(Unsettled(only), READINGS[QUORUM], seconds, "list transactions")
+            parts = await groups[shard].read(Unsettled(only), READ_OPTIONS[QUORUM], seconds, "list transactions")
         except (ShardSplit, PermissionDenied, Unauthenticated):
             raise
         except AegisError as error:
@@ -57,14 +57,14 @@ async def find_unsettled(
             found.setdefault(part.transaction, {})[shard] = part
 
     await asyncio.gather(*map(ask, groups))
-    rows = [_put_together(transaction, parts, silent) for transaction, parts in found.items()]
+    rows = [_merge_reports(transaction, parts, silent) for transaction, parts in found.items()]
     return UnsettledTransactions(tuple(sorted(rows, key=lambda row: -row.age_ms)), dict(sorted(silent.items())))
 
 
-def _put_together(
+def _merge_reports(
     transaction: TransactionId, parts: Mapping[GroupId, UnsettledPart], silent: Mapping[GroupId, str]
 ) -> UnsettledTransaction:
-    """Return one transaction from what each shard holds of it."""
+    """Merge the shards' reports about one transaction."""
     anchor = primary_of(transaction)
     return UnsettledTransaction(
         id=format_id(transaction),

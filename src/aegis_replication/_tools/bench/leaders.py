@@ -80,7 +80,7 @@ def find_leaders(endpoints: Iterable[str], tls: Tls | None = None, login: Login 
     files = (str(tls.cert), str(tls.key), str(tls.ca)) if tls else None
     if DATA_GROUP in addresses:
         return Leaders(
-            {DATA_GROUP: addresses[DATA_GROUP]}, tls_files=files, token=login.token, insecure=login.may_leave
+            {DATA_GROUP: addresses[DATA_GROUP]}, tls_files=files, token=login.token, insecure=login.allows_remote_hosts
         )
     routes = _ask_routes(addresses[min(addresses)], tls, login) if addresses else None
     if routes is None or any(shard.id not in addresses for shard in routes.shards):
@@ -92,7 +92,7 @@ def find_leaders(endpoints: Iterable[str], tls: Tls | None = None, login: Login 
         tuple(routes.shards),
         files,
         login.token,
-        login.may_leave,
+        login.allows_remote_hosts,
     )
 
 

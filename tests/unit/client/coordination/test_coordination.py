@@ -149,13 +149,13 @@ async def test_lock_is_fifo_and_abandoned_waiters_leave_no_keys(cluster: LocalCl
 
 @story()
 async def test_lock_is_acquired_if_its_write_precedes_the_lease_grant(cluster: LocalCluster, db: Client) -> None:
-    cover = aegis.Lease._cover
+    cover = aegis.Lease._grant_for_key
 
     async def late(lease: aegis.Lease, key: bytes) -> None:
         await asyncio.sleep(0.1)
         await cover(lease, key)
 
-    with patch.object(aegis.Lease, "_cover", late):
+    with patch.object(aegis.Lease, "_grant_for_key", late):
         async with db.lock("job") as held:
             assert await db.batch().fence(held).put("k", "1").commit()
 

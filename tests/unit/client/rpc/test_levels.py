@@ -131,7 +131,7 @@ async def test_level_all_asks_each_voter_once_and_no_learner() -> None:
         return MemberList(1, "n1", 1, 5, True, "", rows)
 
     replicas = Replicas()
-    await Voters(members, replicas.read).wait_shown(
+    await Voters(members, replicas.read).wait_applied(
         "put b'k'", b"", asyncio.get_running_loop().time() + 1.0, is_read=False
     )
 
