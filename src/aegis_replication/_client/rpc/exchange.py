@@ -341,28 +341,50 @@ class Exchange:
 
     async def learn_consistency_level(self, timeout: float) -> str:
         """Return the default consistency level from the first node that replies; "quorum" if none does."""
-        await self._until_one_succeeds(lambda at: self.ask_status(at, min(timeout, self.ask_seconds(at))))
+        self.check_usable()
+        await self.ask_any(lambda at: self.ask_status(at, min(timeout, self.ask_seconds(at))), self.endpoints)
         return self.consistency_level or "quorum"
 
     async def wait_connected(self, timeout: float) -> None:
         """Wait until some node is connected, every attempt has failed, or `timeout` seconds have passed."""
         if not self.links.all():
-            await self._until_one_succeeds(partial(self.links.get, timeout=timeout))
+            self.check_usable()
+            await self.ask_any(partial(self.links.get, timeout=timeout), self.endpoints)
 
-    async def _until_one_succeeds(self, ask: Callable[[str], Coroutine[Any, Any, Any]]) -> None:
-        """Run `ask` for all endpoints at once, until one has succeeded or all have failed."""
-        self.check_usable()
-        asking = {self.spawn(ask(address)) for address in self.endpoints}
-        for task in asking:
-            task.add_done_callback(ignore_error)
+    async def ask_any(
+        self,
+        ask: Callable[[str], Coroutine[Any, Any, object]],
+        addresses: Sequence[str],
+        stagger_seconds: float = 0.0,
+        on_error: Callable[[list[AegisError]], None] = lambda errors: None,
+    ) -> list[AegisError]:
+        """Run `ask` for `addresses` until it succeeds for one. Return [] then, and otherwise all its errors.
+
+        The next address is tried after a failure, or after `stagger_seconds` without a reply; with 0, all are tried at
+        once. After each failure, `on_error` receives the errors so far.
+        """
+        left, asking, errors = [*addresses], set[asyncio.Task[object]](), list[AegisError]()
         try:
-            while asking:
-                done, asking = await asyncio.wait(asking, return_when=asyncio.FIRST_COMPLETED)
-                if any(not task.cancelled() and task.exception() is None for task in done):
-                    return
+            while (left or asking) and not self.is_closed:
+                if left:
+                    asking.add(task := self.spawn(ask(left.pop(0))))
+                    task.add_done_callback(ignore_error)
+                if left and not stagger_seconds:
+                    continue
+                timeout = stagger_seconds if left else None
+                done, asking = await asyncio.wait(asking, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
+                for task in [each for each in done if not each.cancelled()]:  # `close` cancels them
+                    try:
+                        task.result()
+                    except AegisError as error:
+                        errors.append(error)
+                        on_error(errors)
+                    else:
+                        return []
         finally:
             for task in asking:
                 task.cancel()
+        return errors
 
     # --- time ---
 

@@ -1,7 +1,6 @@
 """A client's routing table: the shard map, if the cluster has one, and the node addresses."""
 
 import asyncio
-from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from math import inf
 from random import Random
@@ -11,7 +10,7 @@ from aegis_replication._base.ids import CATALOG_GROUP, GroupId, NodeId
 from aegis_replication._client.arguments import seconds_until
 from aegis_replication._client.rpc.calls import Call, Declined, why_leaderless
 from aegis_replication._client.rpc.exchange import ASK_SECONDS, Exchange
-from aegis_replication._client.rpc.links import Link, ignore_error
+from aegis_replication._client.rpc.links import Link
 from aegis_replication._client.rpc.timeouts import LeaderTimeout, backoff_seconds
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.management import Routes, decode_routes
@@ -95,43 +94,17 @@ class RouteTable:
         self._fetched_at = exchange.loop.time()
         errors = []
         if links.is_sharded is None:
-            errors = await self._ask_any(partial(links.get, timeout=ASK_SECONDS), exchange.endpoints, 0.0)
+            connect = partial(links.get, timeout=ASK_SECONDS)
+            errors = await exchange.ask_any(connect, exchange.endpoints, on_error=self._record_errors)
         if not links.is_sharded:
             return errors
         connected = set(links.addresses().values())
         addresses = sorted(exchange.endpoints, key=lambda address: (address not in connected, self._random.random()))
-        return await self._ask_any(self._ask_routes, addresses, NEXT_NODE_SECONDS)
+        return await exchange.ask_any(self._ask_routes, addresses, NEXT_NODE_SECONDS, self._record_errors)
 
-    async def _ask_any(
-        self, ask: Callable[[str], Coroutine[Any, Any, Any]], addresses: Sequence[str], next_seconds: float
-    ) -> list[AegisError]:
-        """Run `ask` for one address after another until it succeeds; return all its errors if it never does.
-
-        The next node is asked when one has failed, or has been silent for `next_seconds`; with 0, all are at once.
-        """
-        left, asking, errors = [*addresses], set[asyncio.Task[Any]](), list[AegisError]()
-        try:
-            while left or asking:
-                if left:
-                    task = self._exchange.spawn(ask(left.pop(0)))
-                    task.add_done_callback(ignore_error)
-                    asking.add(task)
-                if left and not next_seconds:
-                    continue
-                timeout = next_seconds if left else None
-                done, asking = await asyncio.wait(asking, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
-                for task in done:
-                    try:
-                        task.result()
-                    except AegisError as error:
-                        errors.append(error)
-                        self.last_error = "; ".join(map(str, errors))
-                    else:
-                        return []
-        finally:
-            for task in asking:
-                task.cancel()
-        return errors
+    def _record_errors(self, errors: list[AegisError]) -> None:
+        """Keep the errors of the current fetch for the calls that time out."""
+        self.last_error = "; ".join(map(str, errors))
 
     async def _ask_routes(self, address: str) -> None:
         """Fetch the routes from the node at `address`. Raises Unavailable while that node knows no shards."""

@@ -688,3 +688,14 @@ def test_client_ignores_advertised_wildcard_addresses(nowhere: str) -> None:
         assert [status.address for status in await db.status()] == ["a"]
 
     run(story())
+
+
+def test_scan_raises_protocol_error_if_an_unsharded_cluster_reports_a_split() -> None:
+    async def story() -> None:
+        cluster = FakeCluster()
+        cluster.before = lambda connection, request: (wire.OUTDATED, None)
+
+        with pytest.raises(ProtocolError, match="the cluster has no shards"):
+            await anext(cluster.client().scan())
+
+    run(story())
