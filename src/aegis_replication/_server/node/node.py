@@ -144,11 +144,17 @@ class Node:
             on_failed=self._fail,
             on_timer=self._record_loop_lag,
             may_run_at_once=not self.options.transport_iterations,
+            clock=now_seconds,
         )
         self._snapshot_work = SnapshotWork(
-            self.id, self.storage, self._loop, answer=self._on_snapshot_answer, observer=self.notifications
+            self.id,
+            self.storage,
+            self._loop,
+            answer=self._on_snapshot_answer,
+            observer=self.notifications,
+            clock=now_seconds,
         )
-        self._backup_work = BackupWork(self.storage, self._loop, self._snapshot_work.sendable)
+        self._backup_work = BackupWork(self.storage, self._loop, self._snapshot_work.sendable, clock=now_seconds)
         self._phase = Phase.READING
         with ThreadPoolExecutor(1, "aegis-recovery") as reader:  # nobody else uses the storage until it is done
             recovered = await self._loop.run_in_executor(reader, self.storage.recover)
