@@ -212,6 +212,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         keep_inherited(vars(self).copy())
         self._random = Random()
         self._assemble(inherited.addresses)
+        in_children(self, Client._on_forked)  # a registration lasts for one fork, and this child may fork again
         if inherited.is_closed:
             self._exchange.close()
         self._exchange.consistency_level = inherited.consistency_level
