@@ -228,7 +228,7 @@ async def test_oversized_object_accepts_only_removals(lab, db):
 @story()
 async def test_client_avoids_nodes_with_an_older_release_or_a_full_disk(lab, db):
     lab.downgrade("a")
-    lab.hosts["b"].queue_answer(DiskSpaceChanged(0, "its disk is full"))
+    lab.hosts["b"].process.queue_event(DiskSpaceChanged(0, "its disk is full"))
     for node, error in (("a", errors.IncompatibleVersion), ("b", errors.DiskFull)):
         with pytest.raises(error):
             await db.crdt(*COUNTER, node=node).increment(timeout=0.3)
@@ -236,7 +236,7 @@ async def test_client_avoids_nodes_with_an_older_release_or_a_full_disk(lab, db)
     await db.crdt(*COUNTER).increment()
     await asyncio.sleep(2)
     assert lab.values(COUNTER) == [0, 0, 1]
-    lab.hosts["b"].queue_answer(DiskSpaceChanged(None))
+    lab.hosts["b"].process.queue_event(DiskSpaceChanged(None))
 
     assert await db.crdt(*COUNTER, node="b").value() == 1
 
