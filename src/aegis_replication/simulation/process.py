@@ -29,6 +29,8 @@ from aegis_replication.simulation.host_settings import WALL_EPOCH_MS
 from aegis_replication.simulation.turn_host import TurnHost
 from aegis_replication.storage.flush import Flusher
 
+_MAINTENANCE_DELAY_SECONDS: Final = 0.08  # the documented maximum
+
 # Simulated states are small and runs are short, so these are far below the defaults.
 _UNFLUSHED_BYTES_MAX: Final = 600
 _BACKUP_CHUNK_BYTES: Final = 500
@@ -41,7 +43,7 @@ class Process(TurnDriver):
     def __init__(self, host: Any, random: Random, guard: Callable[..., None]) -> None:
         storage, config = host.storage, host.settings.config
         self._host, self._turn_checker = host, TurnChecker(host.node, self)
-        self._size_checker = LogSizeChecker(storage, host.disk)
+        self._size_checker = LogSizeChecker(storage, host.disk, _MAINTENANCE_DELAY_SECONDS)
         self._unread: list[Event] = []  # in the sockets from peers
         self.helper: SimulatedHelper | None = None
         self.flushes = 0  # of writes, so far

@@ -9,15 +9,16 @@ from aegis_replication.storage.files import Files
 
 _SPARE_SEGMENTS: Final = 4
 _LAG_FLUSHES: Final = 10
-_LAG_SECONDS: Final = 0.08  # before those flushes, in which idle maintenance may not have noticed the writes
 
 
 class LogSizeChecker:
     """Watches the log directory of one process, which must not grow beyond the bound and the permitted lag."""
 
-    __slots__ = ("_count", "_files", "_flushes", "_flushed_to", "_needed_bytes", "_node", "_wal")
+    __slots__ = ("_count", "_delay_seconds", "_files", "_flushes", "_flushed_to", "_needed_bytes", "_node", "_wal")
 
-    def __init__(self, storage: DirectoryStorage, files: Files) -> None:
+    def __init__(self, storage: DirectoryStorage, files: Files, delay_seconds: float = 0.0) -> None:
+        """`delay_seconds` is how long maintenance may take to notice new writes."""
+        self._delay_seconds = delay_seconds
         self._node, self._wal, self._files = storage.identity.node, storage._wal, files
         self._count = self._wal.segment_count
         # The most that was needed since the log was last within the bound. A snapshot lowers the need at once.
@@ -27,7 +28,7 @@ class LogSizeChecker:
         self._flushes = deque([(0.0, self._wal.current.id)])
         self._flushed_to = self._wal.flushed_to
 
-    def check(self, now_seconds: float) -> None:
+    def check(self, now_seconds: float = 0.0) -> None:
         """Raise InvariantBroken if the log has grown too large. Call this after each turn."""
         wal = self._wal
         size, needed = wal.segments.segment_bytes, wal.live.total_bytes
@@ -35,7 +36,7 @@ class LogSizeChecker:
             self._flushed_to = wal.flushed_to
             flushes = self._flushes
             flushes.append((now_seconds, wal.current.id))
-            while len(flushes) > _LAG_FLUSHES + 1 and flushes[1][0] < flushes[-_LAG_FLUSHES][0] - _LAG_SECONDS:
+            while len(flushes) > _LAG_FLUSHES + 1 and flushes[1][0] <= flushes[-_LAG_FLUSHES][0] - self._delay_seconds:
                 flushes.popleft()
         before, self._count = self._count, wal.segment_count
         is_within = (self._count - _SPARE_SEGMENTS) * size <= 2 * needed

@@ -88,8 +88,10 @@ def test_only_concurrent_increments_survive_a_delete(kind):
 def test_delete_is_applied_after_the_updates_it_observed():
     lab = Lab()
     lab.cut("a", "c")
+    lab.drops = lambda source, target, packet: target == "c"
     lab.do("a", SET, "add", "tea")
     lab.run(20)
+    lab.drops = lambda source, target, packet: False
 
     lab.do("b", SET, DELETE)
     lab.converge()
