@@ -32,7 +32,7 @@ _KEY_QUERY: Final = msgspec.msgpack.Decoder(AnyQuery)
 
 
 class _ObjectRequest(msgspec.Struct, array_like=True):
-    """The beginning of every request about objects. The name in a listing is a prefix."""
+    """The fields that every object request starts with. In a listing, the name is a prefix."""
 
     tag: str
     name: str
@@ -50,7 +50,7 @@ class Denial(NamedTuple):
 
 
 def is_description(kind: int, body: bytes) -> bool:
-    """Return whether a request only asks about nodes, members or shards, as every client must to find leaders."""
+    """Return whether a request only reads the topology (nodes, members or shards), which every client needs."""
     try:
         if kind == wire.ADMIN:
             return isinstance(decode_admin(body), Members)
@@ -62,7 +62,7 @@ def is_description(kind: int, body: bytes) -> bool:
 
 
 class Permissions:
-    """Checks the requests to one cluster. Without `has_keys` it replicates a user's own machine."""
+    """The authorization checks of one cluster. `has_keys` is false if the cluster replicates a user's own machine."""
 
     __slots__ = ("_has_keys", "_head_bytes")
 
@@ -204,5 +204,5 @@ def _denied(rights: Rights, role: str) -> Denial:
 
 
 def _shown(key: bytes) -> str:
-    """Return the start of a key in quotation marks, escaped."""
+    """Return an escaped and quoted prefix of a key, for error messages."""
     return repr(key[:_SHOWN_BYTES])[1:]

@@ -1,6 +1,6 @@
-"""The engine: all replicas of a node as one value, which takes events and returns effects.
+"""The engine, which contains all replicas of a node, takes events and returns effects.
 
-It finds the replica that an event is for, and knows what all groups of the node have in common.
+It dispatches each event to its replica, and holds the state that the node's groups share.
 """
 
 from collections.abc import Callable, Mapping
@@ -174,14 +174,14 @@ class ReplicationEngine:
 
     @property
     def deadline_ms(self) -> float:
-        """When the host must send the next Ticked at the latest."""
+        """The latest time at which the host must send the next Ticked."""
         due_ms = self.home.deadline_ms
         if self._others_due_ms < due_ms:
             due_ms = self._others_due_ms
         return due_ms if self.objects is None else min(due_ms, self.objects.deadline_ms)
 
     def open_objects(self) -> "ObjectService":
-        """Return the part that serves objects. The first call imports and makes it."""
+        """Return the service for CRDT objects, which the first call imports and creates."""
         if self.objects is None:
             from aegis_replication._core.objects.service.service import ObjectService
 
@@ -202,7 +202,7 @@ class ReplicationEngine:
         return ""
 
     def handle(self, event: Event) -> None:
-        """Take one event. `take_effects` returns what follows from it."""
+        """Process one event. Its effects are returned by `take_effects`."""
         if self.recorder.limit:
             self.recorder.record(self.now_ms, event)
         if event.group == OWN_GROUP:
@@ -211,7 +211,7 @@ class ReplicationEngine:
             self._handlers[type(event)](event)
 
     def can_wait(self, event: Received) -> bool:
-        """Whether a message has no consequences yet, so that it needs no turn before the next one that is due."""
+        """Return whether a message can wait for the next scheduled turn, because it has no immediate effect."""
         message, replicas = event.message, self.replicas
         return (
             type(message) is AppendReply
@@ -220,7 +220,7 @@ class ReplicationEngine:
         )
 
     def take_effects(self) -> Effects:
-        """Return all that the host is to do now; empty if there is nothing."""
+        """Return and clear the pending effects."""
         effects = self._effects
         self._effects = Effects()
         dirty = self._dirty
@@ -259,8 +259,8 @@ class ReplicationEngine:
     def release_leased(self, effects: Effects, now_ms: float) -> None:
         """Move the leased replies of `effects` to `effects.replies` if their lease still holds at `now_ms`.
 
-        `now_ms` must be read from the clock after these effects were taken. A lease that holds then held at each of its
-        reads, however long the process stood still between them. The other reads are confirmed by a majority instead.
+        The host must read `now_ms` after it has taken these effects. If the lease holds at that time, it held during
+        each read, even if the process was paused in between. The other reads are confirmed by a majority instead.
         """
         for leased in effects.leased:
             if now_ms < leased.until_ms:
@@ -278,7 +278,7 @@ class ReplicationEngine:
             self.bootstrap_guard.is_over = True
 
     def _tell_peers(self, effects: Effects) -> None:
-        """Tell the host who the peers are if they, or what this node says to them, have changed."""
+        """Send the host the peer addresses if they, or this node's peer info, have changed."""
         self.home.has_new_members = False
         peers, peer_info = self.peer_addresses, self.peer_info
         # The peer info includes the newest configuration, so that peers that were offline learn of it.
@@ -289,18 +289,18 @@ class ReplicationEngine:
 
     @property
     def peer_addresses(self) -> dict[NodeId, str]:
-        """The nodes that this one speaks with, and their addresses; "" where that isn't known."""
+        """The addresses of this node's peers; "" for an unknown address."""
         return self.home.raft.peer_addresses
 
     @property
     def has_more(self) -> bool:
-        """Whether there is work for another turn at once, although no event comes."""
+        """Whether another turn has work to do without a new event."""
         return bool(self._dirty) or (self.objects is not None and self.objects.has_more)
 
     def peer_refusal(self, node: NodeId, introduction: PeerInfo) -> PeerRefusal | None:
-        """Return why this node refuses `node`, by its data or by the members of its home group; None if it doesn't.
+        """Return why this node refuses a connection from `node`, or None if it accepts it.
 
-        Asked at every handshake, before anything else is taken from `node`.
+        The host calls this at every handshake, before it accepts any message from `node`.
         """
         if refusal := self._sharding_refusal(node, introduction):
             return refusal
@@ -315,7 +315,7 @@ class ReplicationEngine:
         return self.home.raft.configurations.member_refusal(node, introduction)
 
     def _sharding_refusal(self, node: NodeId, peer_info: PeerInfo) -> PeerRefusal | None:
-        """Return how `node` and this one disagree about shards; None if they don't. Later the catalog decides."""
+        """Return a refusal if `node` has other shard settings. After the bootstrap, the catalog decides."""
         own = self._own_peer_info
         is_bootstrapping = own.sharding and peer_info.sharding and not (self.has_log and peer_info.has_log)
         if own.is_sharded == peer_info.is_sharded and not (is_bootstrapping and own.sharding != peer_info.sharding):
@@ -328,7 +328,7 @@ class ReplicationEngine:
         )
 
     def note_refusal(self, node: NodeId, refusal: PeerRefusal | None) -> None:
-        """Remember for operators what `peer_refusal` has answered about `node`."""
+        """Record the result of `peer_refusal` for `node`, for the status."""
         self.home.administration.note_refusal(node, refusal.reason if refusal else "")
 
     @property
@@ -344,7 +344,7 @@ class ReplicationEngine:
     # --- one method for each kind of event ---
 
     def _replica(self, group: GroupId) -> Replica | None:
-        """Return the replica that an event is for, and have `take_effects` look at it; None if there is none."""
+        """Return the replica that an event is for, or None, and schedule it for `take_effects`."""
         if group not in self.replicas:
             return None
         replica = self.replicas[group]
@@ -355,11 +355,11 @@ class ReplicationEngine:
         return replica
 
     def _all_replicas(self) -> list[Replica]:
-        """Return all replicas for an event that concerns each of them, and have `take_effects` look at them."""
+        """Return all replicas, and schedule them for `take_effects`."""
         return [replica for group in self.replicas if (replica := self._replica(group))]
 
     def _on_ticked(self, event: Ticked) -> None:
-        """Tell the time to the home replica, and to the others that are due or have more to do."""
+        """Advance the clock of the home replica, and of the others that are due or have pending work."""
         self.now_ms = event.now_ms
         if self.objects is not None:
             self.objects.begin_turn()
@@ -377,7 +377,7 @@ class ReplicationEngine:
                     replica.tick(now_ms, self._wall_clock.ms)
 
     def _find_due(self, now_ms: float) -> None:
-        """Have `take_effects` look at the replicas beside home that are due, and note when the next one is."""
+        """Schedule the replicas other than home whose deadline has passed, and record the next deadline."""
         self._others_due_ms = inf
         for group, replica in self.replicas.items():
             if replica is not self.home:
@@ -417,7 +417,7 @@ class ReplicationEngine:
             replica.raft.on_peer_disconnected(event.peer)
 
     def _on_peer_refused(self, event: PeerRefused) -> None:
-        """Note who refuses this node, and whether this node refuses that peer too."""
+        """Record a peer's refusal of this node, and whether the refusal is mutual."""
         refusal = self.peer_refusal(event.peer, event.peer_info)
         if self.bootstrap_guard is not None:
             self.bootstrap_guard.note_log(event.peer, event.peer_info.has_log)
@@ -470,12 +470,12 @@ class ReplicationEngine:
             replica.on_snapshot_failed(self._effects, is_export=event.is_export)
 
     def _on_store_changed(self, event: StoreChanged) -> None:
-        """Have all replicas look at their disk stores."""
+        """Notify all replicas that the state of the disk store has changed."""
         for replica in self._all_replicas():
             replica.on_store_changed(self._effects)
 
     def _on_chunk_read(self, event: ChunkRead) -> None:
-        """Give a replica the part of its snapshot that it wants to send."""
+        """Pass a snapshot chunk that the host has read to the replica that sends it."""
         if replica := self._replica(event.group):
             replica.snapshot_flow.on_chunk_read(event, replica.now_ms, self._effects)
 

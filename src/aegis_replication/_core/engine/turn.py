@@ -26,10 +26,10 @@ class Host(Protocol):
         """Read the node's clock."""
 
     def send_messages(self, effects: Effects) -> None:
-        """Send the messages to peers. None of them promises anything that isn't on disk yet."""
+        """Send messages to peers. None of them depends on unflushed data."""
 
     def set_peers(self, peers: Mapping[NodeId, str]) -> None:
-        """Speak with these nodes from now on. Those that leave were sent their last messages before."""
+        """Set the nodes to stay connected to. The last messages to removed nodes have already been sent."""
 
     def tell(self, effects: Effects) -> None:
         """Report role changes, configuration changes and other notifications to observers and the log."""
@@ -41,15 +41,15 @@ class Host(Protocol):
         """Begin to save a snapshot, or to read or store a chunk of one. The answer is an event of a later turn."""
 
     def write(self, writes: Sequence[LogWrite]) -> bool:
-        """Write to the log, and flush once for all groups.
+        """Append to the log, with one flush for all groups.
 
-        Returns True when all is on disk. Returns False when the host will say so later, with `Turn.on_persisted` or
-        with events of a later turn.
+        Return True if the writes are durable. Otherwise the host reports that later, through `Turn.on_persisted` or as
+        events of a later turn.
         """
 
 
 class Turn:
-    """Runs the turns of one node. A host adds what has come to the three lists, and then calls the methods in order."""
+    """The turns of one node. The host appends its input to the three lists, and then calls the methods in order."""
 
     __slots__ = ("_host", "engine", "from_clients", "from_disk", "from_peers")
 
@@ -60,7 +60,7 @@ class Turn:
         self.from_clients: list[Requested] = []
 
     def take_events(self, now_ms: float, wall_ms: int) -> None:
-        """Tell the engine what time it is, and then what came from the disk and from peers."""
+        """Pass the time to the engine, followed by the disk completions and the peers' messages."""
         handle = self.engine.handle
         handle(Ticked(now_ms, wall_ms))
         if self.from_disk:
@@ -73,9 +73,9 @@ class Turn:
                 handle(event)
 
     def take_requests(self, until_ms: float) -> None:
-        """Give the engine the requests of clients, until the clock shows `until_ms`. The others wait for the next turn.
+        """Pass client requests to the engine until the clock reaches `until_ms`. The rest wait for the next turn.
 
-        So peers and time never wait for long behind clients.
+        The limit keeps clients from delaying timers and peers.
         """
         if not self.from_clients:
             return
@@ -89,7 +89,7 @@ class Turn:
                 return
 
     def send_back(self, why: str) -> None:
-        """Tell clients to send again all reads that wait, and all requests that the engine hasn't taken yet."""
+        """Ask clients to resend all pending reads, and all requests that the engine hasn't received yet."""
         replies = []
         for request in self.from_clients:
             # To an update of an object, DROPPED would say that no earlier copy of it has counted either.
@@ -101,9 +101,9 @@ class Turn:
         self._host.send_replies(replies)
 
     def carry_out(self) -> None:
-        """Carry out the effects: messages first, then one flush for all groups, then what the flush allows.
+        """Execute the effects: send messages, flush once for all groups, then release what waited for the flush.
 
-        Messages are on their way while the disk works (thesis §10.2.1).
+        The messages travel while the disk works (thesis §10.2.1).
         """
         engine, host = self.engine, self._host
         for _ in range(_PASSES):
@@ -137,5 +137,5 @@ class Turn:
 
     @property
     def has_more(self) -> bool:
-        """Whether another turn has work to do although nothing new comes."""
+        """Whether another turn has work to do without new input."""
         return bool(self.from_clients or self.from_peers or self.from_disk or self.engine.has_more)

@@ -41,7 +41,7 @@ class Transfer(msgspec.Struct, frozen=True, gc=False, array_like=True, tag="tran
 
 
 class Jointly(msgspec.Struct, frozen=True, array_like=True, tag="jointly"):
-    """Make a change through a joint configuration, also where one step would do."""
+    """Perform a change through a joint configuration, even if a single step would suffice."""
 
     change: AddLearner | Promote | Demote | Remove | Replace | SetAddress
 
@@ -112,7 +112,7 @@ def encode_admin(request: AdminRequest) -> bytes:
 
 
 def decode_admin(body: bytes) -> AdminRequest:
-    """Return the request in the body of an ADMIN request. Raises InvalidArgument if there is none."""
+    """Decode the body of an ADMIN request. Raises InvalidArgument if it is malformed."""
     try:
         request: AdminRequest = _REQUESTS.decode(body)
     except UNDECODABLE as error:
@@ -126,7 +126,7 @@ def encode_members(members: MemberList) -> bytes:
 
 
 def decode_members(body: bytes) -> MemberList:
-    """Return the members in the body of a reply. Raises ProtocolError if there are none."""
+    """Decode the member list in a reply. Raises ProtocolError if it is malformed."""
     try:
         return _LISTS.decode(body)
     except UNDECODABLE as error:
@@ -140,5 +140,5 @@ _REFUSALS: Final[dict[str, type[AegisError]]] = {
 
 
 def refusal(name: str, text: str) -> AegisError:
-    """Return the error with which a leader refused a change, from its class's name and its text."""
+    """Rebuild the error with which a leader refused a change, from its class name and message."""
     return _REFUSALS.get(name, ChangeRefused)(text)

@@ -159,7 +159,7 @@ def encode_management(request: ManagementRequest) -> bytes:
 
 
 def decode_management(body: bytes) -> ManagementRequest:
-    """Return the request in the body of a MANAGE request. Raises InvalidArgument if there is none."""
+    """Decode the body of a MANAGE request. Raises InvalidArgument if it is malformed."""
     try:
         request: ManagementRequest = _REQUESTS.decode(body)
     except UNDECODABLE as error:
@@ -168,7 +168,7 @@ def decode_management(body: bytes) -> ManagementRequest:
 
 
 def decode_overview(body: bytes) -> ShardOverview:
-    """Return the overview in the reply to a MANAGE request. Raises ProtocolError if there is none."""
+    """Decode the reply to a MANAGE request. Raises ProtocolError if it is malformed."""
     try:
         return msgspec.msgpack.decode(body, type=ShardOverview)
     except UNDECODABLE as error:
@@ -176,7 +176,7 @@ def decode_overview(body: bytes) -> ShardOverview:
 
 
 def decode_routes(body: bytes) -> Routes:
-    """Return the routes in the reply to a ROUTES request. Raises ProtocolError if there are none."""
+    """Decode the reply to a ROUTES request. Raises ProtocolError if it is malformed."""
     try:
         return msgspec.msgpack.decode(body, type=Routes)
     except UNDECODABLE as error:

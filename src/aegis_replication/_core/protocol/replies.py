@@ -1,4 +1,4 @@
-"""Replies to clients as packets: one for each caller, with the result or with the reason why there is none."""
+"""The encoding of results and errors as reply packets for clients."""
 
 from collections.abc import Sequence
 from typing import Any, TypeAlias

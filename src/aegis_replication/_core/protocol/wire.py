@@ -1,4 +1,4 @@
-"""Messages as bytes: the handshake, and the packets of peers and clients, with their limits. No sockets here.
+"""The encoding and size limits of the handshake and of peer and client packets.
 
 A packet is `u32 length | u8 kind | body`, little endian; `length` counts kind and body.
 docs/internals/wire.md describes the format.
@@ -193,10 +193,10 @@ def limits_for(value_bytes: int | None) -> Limits:
 
 
 class Hello(msgspec.Struct, frozen=True):
-    """The handshake: the first packet of each side. Nothing else is parsed before it.
+    """The handshake, which is the first packet of each side. Nothing else is parsed before it.
 
-    It carries a node's `PeerInfo`, in fields of the same names, and what only the connection needs. Their order is
-    that of the bytes, so a new field comes last.
+    It carries the fields of a node's `PeerInfo` under the same names, and those that only the connection needs. Fields
+    are encoded in order, so a new one must come last.
     """
 
     role: str  # "peer" or "client"
@@ -247,14 +247,14 @@ def decode_hello(kind: int, body: bytes) -> Hello:
 
 
 def is_refused_as_second(hello: Hello) -> bool:
-    """Return whether `hello` refuses this node only because another process runs under its name."""
+    """Return whether `hello` refuses this node only because another process uses its node id."""
     if hello.refusal_code == REFUSED_UNTOLD:
         return SECOND_PROCESS in hello.refusal
     return hello.refusal_code == REFUSED_AS_SECOND
 
 
 def own_hello(cluster: str, node: NodeId, peer_info: PeerInfo, limits: Limits) -> Hello:
-    """Return a node's handshake, which carries the peer info `peer_info`."""
+    """Return a node's handshake, which carries `peer_info`."""
     return Hello(
         "peer",
         PROTOCOL_SHARDED if peer_info.is_sharded else PROTOCOL_LOWEST,
@@ -361,7 +361,7 @@ def _encode_install(group: GroupId, message: InstallSnapshot) -> bytes:
 
 
 def _encode_found(group: GroupId, message: EntryFound) -> bytes:
-    """Return the packet of an entry that another node's disk has lost."""
+    """Return the packet of an EntryFound, which repairs another node's log."""
     frame = message.entry.frame
     return _FOUND.pack(_FOUND.size - LENGTH.size + len(frame), ENTRY_FOUND, group) + frame
 
@@ -388,7 +388,7 @@ _ENCODERS: dict[type, Callable[[GroupId, Any], bytes]] = {
 
 
 def encode_message(group: GroupId, message: PeerMessage) -> bytes:
-    """Return a peer's message as a whole packet, its length first."""
+    """Encode a peer message as a packet with its length prefix."""
     return _ENCODERS[type(message)](group, message)
 
 
@@ -400,7 +400,7 @@ def is_bulk(message: PeerMessage) -> bool:
 
 
 def _decode_append(body: bytes) -> tuple[GroupId, Message]:
-    """Return the append in a packet, whose entries must follow one another."""
+    """Decode an AppendEntries packet. Its entries must be consecutive."""
     group, term, previous_term, previous_index, commit, round_, count = _APPEND.unpack_from(body)
     entries: list[Entry] = []
     offset, end = _APPEND.size, len(body)
@@ -479,9 +479,9 @@ MESSAGE_KINDS: Final = frozenset(_DECODERS)
 
 
 def decode_message(kind: int, body: bytes) -> tuple[GroupId, PeerMessage]:
-    """Return the group and the message of a peer's packet, given without length and kind.
+    """Decode the body of a peer's packet into its group and message.
 
-    Raises ProtocolError for whatever isn't one, and no other error.
+    Raises only ProtocolError, for any malformed input.
     """
     if kind not in _DECODERS:
         raise ProtocolError(f"packet kind {kind} is not valid between peers")
@@ -529,7 +529,7 @@ ANY_AGE_MS: Final = 2**32 - 1  # the bound of a read that takes any committed st
 
 
 class Request(NamedTuple):
-    """A client's packet, taken apart. What `body` means depends on the kind."""
+    """A decoded client packet. The meaning of `body` depends on the kind."""
 
     kind: int
     group: GroupId
@@ -543,17 +543,17 @@ class Request(NamedTuple):
 
 
 def encode_request(kind: int, group: GroupId, number: int, body: bytes) -> bytes:
-    """Return a client's request as a whole packet, its length first."""
+    """Encode a client's request as a packet with its length prefix."""
     return b"".join((LENGTH.pack(REQUEST_HEAD.size + len(body)), REQUEST_HEAD.pack(kind, group, number), body))
 
 
 def encode_read(max_staleness_ms: int, query: bytes) -> bytes:
-    """Return the body of a READ: a query for any replica, and how old its answer may be. 0 means linearizable."""
+    """Return the body of a READ: a query for any replica, and its maximum staleness. 0 means linearizable."""
     return _STALENESS.pack(max_staleness_ms) + query
 
 
 def decode_read(body: bytes) -> tuple[int, bytes]:
-    """Return how old the answer to a READ may be, in ms, and its query. Raises ProtocolError without them."""
+    """Return the maximum staleness in ms and the query of a READ. Raises ProtocolError if it is malformed."""
     if len(body) < _STALENESS.size:
         raise ProtocolError(f"a read of {len(body)} bytes is too short to contain a staleness bound")
     return _STALENESS.unpack_from(body)[0], body[_STALENESS.size :]
@@ -579,7 +579,7 @@ _BACKUP_DECODER: "msgspec.msgpack.Decoder[tuple[int, int, int]]" = msgspec.msgpa
 
 
 def encode_reply(number: int, status: int, body: bytes) -> bytes:
-    """Return the reply to a client's request `number` as a whole packet, its length first. `body` is msgpack."""
+    """Encode the reply to request `number` as a packet with its length prefix. `body` is msgpack."""
     return REPLY_HEAD.pack(10 + len(body), REPLY, number, status) + body
 
 
@@ -591,9 +591,9 @@ def decode_reply(packet: bytes) -> tuple[int, int, bytes]:
 
 
 def split_packets(buffer: bytes | bytearray, limit: int) -> tuple[list[bytes], int]:
-    """Return the whole packets at the buffer's start, without their lengths, and how many bytes they took.
+    """Return the complete packets at the start of the buffer, without length prefixes, and the bytes consumed.
 
-    Raises LimitExceeded for a length of 0 or above `limit`, before anything is stored for the packet.
+    Raises LimitExceeded for a length of 0 or above `limit`, before any memory is allocated for the packet.
     """
     packets: list[bytes] = []
     position, end = 0, len(buffer)

@@ -46,14 +46,14 @@ class Administration:
         self._refused: dict[NodeId, tuple[LogIndex, str]] = {}
 
     def note_refusal(self, node: NodeId, reason: str) -> None:
-        """Remember why `node` is refused, "" if it isn't, so that operators see why a member doesn't catch up."""
+        """Record why `node` is refused ("" if it isn't), so that operators can see why a member doesn't catch up."""
         if reason and node in self._raft.configuration.members:
             self._refused[node] = (self._raft.configuration_index, reason)
         else:
             self._refused.pop(node, None)
 
     def on_request(self, body: bytes, caller: Caller, now_ms: float, replies: Replies) -> None:
-        """Take an operator's request. It is answered at once if it is refused or needs no change."""
+        """Handle an operator's request. It is answered immediately if it is refused or changes nothing."""
         try:
             request = decode_admin(body)
             if len(self._changes) + len(self._transfers) >= WAITING_MAX:
@@ -168,7 +168,7 @@ class Administration:
 
 
 def _silent_ms(role: Leader, node: NodeId) -> float | None:
-    """Return for how long a follower hasn't answered; None if it never answered this leader."""
+    """Return the time since a follower's last reply, or None if it never replied to this leader."""
     progress = role.replication.progress.get(node)
     if progress is None or not (progress.match or progress.round):
         return None

@@ -118,7 +118,7 @@ class Checkpoints(Snapshots):
         return store.needs_checkpoint or (is_worthwhile and self.applied_bytes >= least_bytes)
 
     def save(self, machine: Machine, applied: LogIndex, effects: Effects) -> None:
-        """Have the host write the requested export, or else a checkpoint, of the state after entry `applied`."""
+        """Ask the host to write the requested export, or else a checkpoint, of the state after entry `applied`."""
         meta = self._take_meta(applied)
         if self._is_export_wanted:
             effects.snapshot_requests.append(SaveSnapshot(self._group, meta, machine.freeze(), kind="export"))
@@ -136,7 +136,7 @@ class Checkpoints(Snapshots):
         effects.snapshot_requests.append(SaveSnapshot(self._group, meta, saved, is_urgent=True, kind="checkpoint"))
 
     def on_saved(self, event: SnapshotSaved) -> bool:
-        """Use what the host has written. Returns whether it is a checkpoint that has shortened the log."""
+        """Record a saved checkpoint or export. Return whether it is a checkpoint that has truncated the log."""
         if event.is_export:
             self._exporting, self._exported = None, event.meta
             return False
@@ -156,7 +156,7 @@ class Checkpoints(Snapshots):
             super().on_failed()
 
     def on_stored(self, meta: SnapshotMeta, size_bytes: int) -> None:
-        """Note a leader's snapshot that the state doesn't need, and have a checkpoint replace its file."""
+        """Record a leader's snapshot that wasn't loaded, and request a checkpoint to replace its file."""
         super().on_stored(meta, size_bytes)
         self.request_checkpoint()
 

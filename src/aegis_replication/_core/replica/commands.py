@@ -1,4 +1,4 @@
-"""Commands on one replica: a leader puts them into entries, each replica applies them, and the leader answers."""
+"""The command pipeline of one replica: batching commands into entries, applying them, and replying to callers."""
 
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -32,7 +32,7 @@ _SMOOTHING: Final = 0.1
 
 
 class _Waiting(msgspec.Struct, frozen=True):
-    """The callers whose commands are in one entry that this replica proposed and hasn't applied yet."""
+    """The callers of the commands in one proposed entry that isn't applied yet."""
 
     term: Term
     callers: list[Caller]  # in the order of the entry's commands
@@ -135,7 +135,7 @@ class Commands:
             self.proposals.proposed += len(commands)
 
     def propose_alone(self, command: bytes, now_ms: float, wall_ms: int) -> None:
-        """Append a command of this leader's own. No other is proposed until it is applied."""
+        """Append a leader-only command. No other command is proposed until it is applied."""
         payload, stamp = self._machine.join([command]), self._stamp(now_ms, wall_ms)
         self.held_until = self._raft.propose(Kind.COMMANDS, payload, count=1, stamp=stamp).index
         self.proposals.proposed += 1
@@ -149,13 +149,13 @@ class Commands:
         return self._stamp_clock.advance(now_ms, max(wall_ms, self._raft.log.last_stamp >> 16))
 
     def refuse_waiting(self, reply: Callable[[Caller], Reply], effects: Effects) -> None:
-        """Answer the commands that are in no entry yet with `reply`, and forget them."""
+        """Drop the commands that are not yet proposed, and answer their callers with `reply`."""
         callers = self.intake.drop_all()
         self.proposals.refused += len(callers)
         effects.replies.extend(map(reply, callers))
 
     def abandon_entries(self, effects: Effects) -> None:
-        """Answer all callers that wait for an entry: this replica no longer leads, so the outcome is unknown here."""
+        """Tell the callers of all proposed entries that the outcome is unknown, after a loss of leadership."""
         why = "the leader stepped down before the request completed"
         for waiting in self._waiting.values():
             self.proposals.failed += len(waiting.callers)
@@ -166,7 +166,7 @@ class Commands:
     # --- on every replica: out of the log ---
 
     def apply(self, now_ms: float, effects: Effects) -> None:
-        """Apply committed entries in order, a bounded number of commands a turn, and answer who waits for them."""
+        """Apply committed entries in order, a bounded number of commands per turn, and reply to their callers."""
         unapplied, budget = self.unapplied, self._limits.apply_commands
         while unapplied and budget > 0:
             entry = unapplied[0]
@@ -203,9 +203,9 @@ class Commands:
                 break
 
     def _finish_waiting(self, waiting: _Waiting, entry: Entry, now_ms: float, effects: Effects) -> None:
-        """Count the commands that waited for the index of `entry`, which was just applied.
+        """Finish the commands that were proposed at the index of `entry`, which was just applied.
 
-        If a later leader's entry stands there, they were never applied, and their callers are told so.
+        If a later leader has overwritten their entry, their callers are told that they were not applied.
         """
         self.intake.taken -= len(waiting.callers)
         if waiting.term == entry.term:
@@ -230,7 +230,7 @@ class Commands:
     # --- when a snapshot takes the place of entries ---
 
     def drop_unapplied(self) -> None:
-        """Forget the committed entries that a snapshot replaces, the one being applied among them."""
+        """Drop the committed entries that a snapshot replaces, including a partly applied one."""
         self.unapplied.clear()
         if self.unfinished_entry is not None and isinstance(self._machine, DurableMachine):
             finish(self.unfinished_entry)  # else its transaction would stay open

@@ -74,7 +74,7 @@ class DigestPace:
 
 
 class StateComparison:
-    """One replica's part in the comparisons: it digests its state, and as leader it also asks and compares."""
+    """One replica's part in state comparisons. It computes digests and, as leader, requests and compares them."""
 
     __slots__ = (
         "_applied",
@@ -139,7 +139,7 @@ class StateComparison:
         return self.resume_ms == inf and (self._pieces is not None or 0 < self.wanted <= applied)
 
     def on_message(self, source: NodeId, message: ComparisonMessage, effects: Effects) -> None:
-        """Take a peer's message: the leader's request for a digest, or a digest for this leader."""
+        """Handle the leader's request for a digest, or a follower's digest."""
         self.advance_ms = -inf
         if isinstance(message, StateWanted):
             if source == self._raft.leader:
@@ -163,7 +163,7 @@ class StateComparison:
         return "".join(f"{name}{others[name]}" for name in names).encode()
 
     def _set_wanted(self, index: LogIndex, asker: NodeId) -> None:
-        """Have the state after entry `index` digested for `asker`, and stop any digest under way."""
+        """Schedule a digest of the state after entry `index` for `asker`, and cancel any digest in progress."""
         self.wanted, self._asker, self._pieces = index, asker, None
         self.resume_ms = inf
 
@@ -172,9 +172,9 @@ class StateComparison:
         self._set_wanted(0, self._asker)
 
     def advance(self, applied: LogIndex, now_ms: float, effects: Effects, *, is_whole: bool) -> None:
-        """Do a bounded part of the work that the comparison needs now.
+        """Do a bounded amount of the pending work.
 
-        `is_whole` says whether the machine shows exactly the state after entry `applied`.
+        `is_whole` means that the machine's state is exactly the state after entry `applied`.
         """
         if applied != self._applied:
             self._applied, self._applied_ms = applied, now_ms
@@ -208,7 +208,7 @@ class StateComparison:
             self._set_differing({node: index for node, index in self.differing.items() if node in members}, effects)
 
     def _digest_some(self, now_ms: float, effects: Effects) -> None:
-        """Digest the next pieces of the copy, as many as one turn may; after the last one, answer with the digest."""
+        """Hash the next pieces of the frozen state, up to one turn's limit. After the last piece, send the digest."""
         assert self._pieces is not None, "no state is being digested"
         if self.resume_ms == inf:
             self.resume_ms = self._pace.reserve(now_ms)
@@ -240,12 +240,12 @@ class StateComparison:
             self._log(text, effects)
 
     def _log(self, text: str, effects: Effects, *, is_alarming: bool = True) -> None:
-        """Have the host log one line about this replica."""
+        """Ask the host to log one line about this replica."""
         raft = self._raft
         effects.changes.append(RoleChanged(raft.group, raft.term, raft.role, raft.leader, text, is_alarming))
 
     def _answer(self, digest: bytes, now_ms: float, effects: Effects) -> None:
-        """Give the leader the digest that it asked for; b"" if this replica can't give one."""
+        """Send the requested digest to the leader; b"" if this replica can't compute it."""
         index, asker = self.wanted, self._asker
         self.wanted, self._pieces, self.resume_ms = 0, None, inf
         if asker != self._raft.node:
@@ -260,7 +260,7 @@ class StateComparison:
     # --- the leader's part ---
 
     def _run_comparisons(self, now_ms: float, effects: Effects) -> None:
-        """End the comparison under way if its time has come, or else start the next one."""
+        """Finish the current comparison if it is complete or has timed out, or start the next one if it is due."""
         if self._due_ms == inf:
             # Soon, because the former leader's last comparison may have been cut off.
             self._due_ms = max(now_ms + self._every_ms / 5, self._rested_ms)
@@ -282,7 +282,7 @@ class StateComparison:
                 self._start_comparison(asked, effects)
 
     def _start_comparison(self, asked: set[NodeId], effects: Effects) -> None:
-        """Ask all for a digest after the last entry of the log: nobody can have applied a later one."""
+        """Request a digest at the last log entry from all replicas. None of them can have applied a later entry."""
         index = self._raft.log.last_index
         self._current = Comparison(index, frozenset(asked))
         self._set_wanted(index, self._raft.node)
@@ -296,7 +296,7 @@ class StateComparison:
     # --- what is known ---
 
     def _set_differing(self, differing: dict[NodeId, LogIndex], effects: Effects) -> None:
-        """Note which replicas differ. If they are others than before, tell operators and observers of this node."""
+        """Record which replicas differ, and notify operators and observers if that has changed."""
         before, self.differing = self.differing, differing
         if differing.keys() == before.keys():
             return
@@ -309,7 +309,7 @@ class StateComparison:
             effects.events.append(StatesAgree(group))
 
     def describe(self) -> str:
-        """Say for operators which replicas differ and what to do; "" if none is known to differ."""
+        """Describe which replicas differ and how to repair them; "" if none is known to differ."""
         if not self.differing:
             return ""
         named, index = ", ".join(sorted(self.differing)), max(self.differing.values())
@@ -327,7 +327,7 @@ class StateComparison:
 
 
 class Comparison:
-    """One comparison, as its leader sees it: the states after entry `index` of this node and those `asked`."""
+    """The leader's record of one comparison: the digests after entry `index` of this node and of the nodes `asked`."""
 
     __slots__ = ("answers", "asked", "index", "pause_ms", "until_ms")
 
@@ -340,22 +340,22 @@ class Comparison:
         self.pause_ms = 0.0
 
     def forget_removed(self, members: frozenset[NodeId]) -> None:
-        """Drop the digests of nodes that are no members any more: one that is added again has another state."""
+        """Drop the digests of removed members. A node that is added again has a different state."""
         for node in self.asked - members:
             self.answers.pop(node, None)
         self.asked &= members
 
     def is_over(self, connected: Container[NodeId], now_ms: float) -> bool:
-        """Whether all nodes that are still connected have answered, or the time for it is over."""
+        """Return whether all connected nodes have answered, or the comparison has timed out."""
         waiting = [node for node in self.asked if node in connected and node not in self.answers]
         return self.until_ms != inf and (not waiting or now_ms >= self.until_ms)
 
     def find_differing(self, members: frozenset[NodeId], before: dict[NodeId, LogIndex]) -> dict[NodeId, LogIndex]:
-        """Return the members that differ, each with the entry at which that was seen.
+        """Return the members that differ, each with the entry at which the difference was detected.
 
-        The state that most members hold is taken for right. If no state has a majority, all members that gave digests
-        are named, unless only those differ that are known to. For members that gave no digest, `before` says what was
-        known.
+        The state of the majority is assumed to be correct. Without a majority, all members that sent a digest are
+        returned, unless only members that are already known to differ disagree. Members that sent no digest keep their
+        status from `before`.
         """
         digests = {node: digest for node, digest in self.answers.items() if digest and node in members}
         if not digests:

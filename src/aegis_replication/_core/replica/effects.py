@@ -84,7 +84,7 @@ class RoleChanged(msgspec.Struct, frozen=True, gc=False):
 
 
 class ConfigurationChanged(msgspec.Struct, frozen=True, gc=False):
-    """Another configuration is in force on a replica. The first one is that which it started with."""
+    """A replica's configuration has changed. Each replica also reports its initial configuration."""
 
     group: GroupId
     index: LogIndex  # of the entry that holds it; 0: the bootstrap configuration, which no entry holds
@@ -92,9 +92,9 @@ class ConfigurationChanged(msgspec.Struct, frozen=True, gc=False):
 
 
 class LeasedReplies(msgspec.Struct, frozen=True):
-    """Replies to reads that rely on the clock: under a lease, or since the state is young enough.
+    """Replies to reads that depend on the clock, because of a lease or a staleness bound.
 
-    They may be sent only if the clock, read after they were computed, doesn't show `until_ms` yet.
+    The host must read the clock after they were computed, and may send them only if that is before `until_ms`.
     """
 
     group: GroupId

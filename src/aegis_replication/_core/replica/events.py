@@ -25,7 +25,7 @@ class Ticked(_NodeWide, frozen=True, gc=False):
 
 
 class Received(msgspec.Struct, frozen=True):
-    """A message came from peer `source`, which is known from the connection."""
+    """A message has arrived from the peer `source`."""
 
     source: NodeId
     group: GroupId
@@ -33,7 +33,7 @@ class Received(msgspec.Struct, frozen=True):
 
 
 class Requested(msgspec.Struct, frozen=True, gc=False):
-    """A client's request came. The reply goes to `connection`, and names `number`."""
+    """A client's request has arrived. The reply goes to `connection`, and carries `number`."""
 
     connection: ConnectionNumber
     number: int  # which the client gave the request
@@ -57,13 +57,13 @@ class PeerRefused(_NodeWide, frozen=True, gc=False):
 
 
 class PeerDisconnected(_NodeWide, frozen=True, gc=False):
-    """The connection to a peer ended, so messages that were on their way may be lost."""
+    """The connection to a peer has closed, so messages in flight may be lost."""
 
     peer: NodeId
 
 
 class PeerConnected(_NodeWide, frozen=True, gc=False):
-    """A connection to or from a peer is established. `peer_info` is the peer info from its handshake."""
+    """A connection to or from a peer is established. `peer_info` comes from its handshake."""
 
     peer: NodeId
     peer_info: PeerInfo = PeerInfo()
@@ -83,7 +83,7 @@ class DiskSpaceChanged(_NodeWide, frozen=True, gc=False):
 
 
 class SnapshotSaved(msgspec.Struct, frozen=True, gc=False):
-    """The host has written a snapshot that SaveSnapshot asked for, and given its file its name."""
+    """The host has completed a SaveSnapshot, and renamed the file to its final name."""
 
     group: GroupId
     meta: SnapshotMeta
@@ -92,14 +92,14 @@ class SnapshotSaved(msgspec.Struct, frozen=True, gc=False):
 
 
 class SnapshotFailed(msgspec.Struct, frozen=True, gc=False):
-    """The host could not write a snapshot, for instance as the disk is full."""
+    """The host could not write a snapshot, for example because the disk is full."""
 
     group: GroupId
     is_export: bool = False
 
 
 class StoreChanged(_NodeWide, frozen=True, gc=False):
-    """The node's disk store may take writes again, need a checkpoint, or be damaged."""
+    """The state of the disk store has changed: it may accept writes again, need a checkpoint, or be damaged."""
 
 
 class SnapshotsDropped(msgspec.Struct, frozen=True, gc=False):
@@ -121,10 +121,10 @@ class ChunkRead(msgspec.Struct, frozen=True):
 
 
 class ChunkStored(msgspec.Struct, frozen=True):
-    """The host has dealt with a chunk of a leader's snapshot, as StoreChunk asked.
+    """The host has completed a StoreChunk.
 
-    `next_offset` is where the next chunk must begin, also after one that was refused for its offset or for damage. If
-    the snapshot is `complete`, all of it is verified and durable, and `pieces` are what a machine's `freeze` made.
+    `next_offset` is where the next chunk must begin, even if this one was rejected for its offset or for damage. If the
+    snapshot is `complete`, it is verified and durable, and `pieces` is the output of a machine's `freeze`.
     """
 
     group: GroupId

@@ -13,11 +13,10 @@ _RESERVED_BYTES: Final = 1024 * 1024
 
 
 class Intake:
-    """The commands of one replica that are in no entry yet, and the bounds on all commands that a leader has taken.
+    """The commands of one replica that are not yet proposed, and the limits on all commands that a leader has accepted.
 
-    All entries in the log count, not only those of this leader's term: entries that an earlier leader left behind take
-    as much memory. A leader's own entries (no-op, configuration) are never refused: without them, the
-    entries before could not be committed.
+    Entries of earlier terms count against the limits too, because they take as much memory. The leader's no-op and
+    configuration entries are never refused, because earlier entries could not be committed without them.
     """
 
     __slots__ = (
@@ -76,7 +75,7 @@ class Intake:
         return ""
 
     def _refuse(self, reason: str) -> str:
-        """Count a refused command; returns what its client is told."""
+        """Count a refused command, and return the message for its client."""
         self.refused += 1
         return f"{reason}: try again later"
 
@@ -97,7 +96,7 @@ class Intake:
         return f"{uncommitted:,} bytes of commands are not yet committed, which is near the limit"
 
     def next_batch(self) -> tuple[list[bytes], list[Caller]]:
-        """Take out the commands of the next entry, at least one, and who waits for each."""
+        """Remove and return the commands of the next entry, at least one, with their callers."""
         limits, count, size = self._limits, len(self.commands), self.size_bytes
         if count > limits.frame_commands or (size > limits.frame_bytes and count > 1):
             count, size = self._measure_frame(limits)
@@ -117,7 +116,7 @@ class Intake:
         return count, size
 
     def drop_all(self) -> list[Caller]:
-        """Forget the commands, which are in no entry yet, and return who waits for them."""
+        """Drop all queued commands, and return their callers."""
         callers = self.callers
         self.taken -= len(callers)
         self.commands, self.callers, self.size_bytes = [], [], 0

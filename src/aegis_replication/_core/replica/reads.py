@@ -91,10 +91,10 @@ class Reads:
     # --- from clients to Raft ---
 
     def add(self, kind: int, body: bytes, caller: Caller, effects: Effects) -> None:
-        """Keep a read until the end of the turn, or refuse it if too many wait.
+        """Queue a read until the end of the turn, or refuse it if the queue is full.
 
-        `kind` is wire.QUERY for one that only the leader may answer, or wire.READ for one that any replica may. Raises
-        InvalidArgument for a malformed one.
+        `kind` is wire.QUERY if only the leader may answer, or wire.READ if any replica may. Raises InvalidArgument for
+        a malformed read.
         """
         limits = self._limits
         if self.count >= limits.waiting_reads or (self._bytes + len(body) > limits.waiting_read_bytes and self.count):
@@ -120,14 +120,14 @@ class Reads:
         self._bytes += len(query)
 
     def confirm_by_round(self, queries: Sequence[Query]) -> None:
-        """Keep reads whose lease ran out before their replies left: a majority must confirm them now."""
+        """Queue reads for confirmation by a majority, because their lease expired before their replies were sent."""
         self._by_round += queries
         self.is_waiting = True
         self.count += len(queries)
         self._bytes += sum(len(query) for _, query in queries)
 
     def confirm_late(self, queries: Sequence[Query]) -> None:
-        """Confirm `queries` by a round, and all parked polls too, which may have been accepted by the same old time."""
+        """Confirm `queries` by a round, along with all parked polls, which may have relied on the same stale clock."""
         self.confirm_by_round([*queries, *(self.watches.polls.take_all() if self.watches else ())])
 
     def serve_next(self, queries: list[Query], effects: Effects) -> None:
@@ -143,7 +143,7 @@ class Reads:
         self._bytes += sum(len(query) for _, query in queries)
 
     def resume(self, waiter: Waiter) -> None:
-        """Serve a read next that has waited for a lock. It was confirmed before, and any later state may answer it."""
+        """Queue a read that has waited for a lock. It is already confirmed, so any later state may answer it."""
         queries = [(waiter.caller, waiter.body)]
         if waiter.lease_ms == inf:
             self.ready.appendleft((0, queries))
@@ -166,7 +166,7 @@ class Reads:
     def ask_raft(self, applied: LogIndex, now_ms: float, effects: Effects) -> list[Caller]:
         """Ask Raft to confirm this turn's reads, and answer those for which the state is fresh enough.
 
-        Returns the callers that this replica can't serve, as it doesn't lead or knows no leader.
+        Return the callers that can't be served, because this replica isn't the leader or knows none.
         """
         raft, confirming = self._raft, self._confirming
         self.is_waiting = False
@@ -191,9 +191,9 @@ class Reads:
         return self._forget(lost)
 
     def _answer_fresh(self, applied: LogIndex, now_ms: float, effects: Effects) -> None:
-        """Answer the reads that accept the age of the state at `applied`.
+        """Answer the reads whose staleness bound the state at `applied` meets.
 
-        The leader is asked for the others. Its answer also proves how old the state is for reads that come next.
+        The others request a read index from the leader, which also proves the state's freshness for later reads.
         """
         bounded, self._bounded = self._bounded, []
         fresh: dict[int, list[Query]] = {}
@@ -213,7 +213,7 @@ class Reads:
     # --- from Raft to the machine ---
 
     def on_output(self, output: Output, effects: Effects) -> None:
-        """Take the reads that Raft has confirmed, and refuse those that it never will."""
+        """Accept the reads that Raft has confirmed, and refuse those that it has dropped."""
         confirming, asked_leader = self._confirming, self._asked_leader
         for ticket, index in output.reads:
             queries = confirming.pop(ticket, None) or asked_leader.pop(ticket, None)

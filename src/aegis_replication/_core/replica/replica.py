@@ -181,7 +181,7 @@ class Replica:
 
     @property
     def applied(self) -> LogIndex:
-        """The last entry whose effect the machine shows."""
+        """The index of the last applied entry."""
         return self.commands.applied
 
     @property
@@ -191,7 +191,7 @@ class Replica:
 
     @property
     def halted(self) -> str:
-        """Why this replica applies nothing more, such as a command of a later program; "" while it does."""
+        """The reason why this replica has stopped applying entries, such as an unknown command; "" if it hasn't."""
         return self.commands.halted
 
     @property
@@ -208,7 +208,7 @@ class Replica:
 
     @property
     def deadline_ms(self) -> float:
-        """When the engine must call `collect` at the latest, although no event came."""
+        """The latest time at which the engine must call `collect`."""
         due_ms = self.raft.current_role.deadline_ms
         if self.key_services is not None and self.key_services.due_ms < due_ms:
             due_ms = self.key_services.due_ms
@@ -219,7 +219,7 @@ class Replica:
     # --- events ---
 
     def tick(self, now_ms: float, wall_ms: int) -> None:
-        """Note the time of this turn, before its other events, and have Raft do what is due."""
+        """Set the time of this turn, and run Raft's timers. This precedes the turn's other events."""
         self.now_ms, self.wall_ms = now_ms, wall_ms
         self.raft.tick(now_ms)
 
@@ -355,11 +355,11 @@ class Replica:
             self.commands.write_in_flight = 0
 
     def on_snapshot_saved(self, event: SnapshotSaved, effects: Effects) -> None:
-        """Use this node's own snapshot, which is on disk now."""
+        """Record that this node's own snapshot is durable."""
         self.snapshot_flow.on_saved(event, self.now_ms, effects)
 
     def on_snapshot_failed(self, effects: Effects, *, is_export: bool = False) -> None:
-        """Refuse the requests for a backup, as the host could not write a snapshot. The log stays as it is."""
+        """Fail the pending backup requests, because the host could not write a snapshot. The log isn't truncated."""
         self.snapshots.on_failed(is_export=is_export)
         self.backups.on_snapshot_failed(effects.replies, self.full)
 
@@ -428,13 +428,13 @@ class Replica:
         return lift_revision(self.raft, self.machine, self.commands, self.now_ms, self.wall_ms, effects)
 
     def _propose_commands(self) -> None:
-        """Put the commands that wait into entries, if it is time for the next one."""
+        """Propose the queued commands, if the next entry is due."""
         self.intake.has_cached_capacity = False  # entries may be committed or applied before the next command
         if self.intake.commands and self.commands.may_propose():
             self.commands.propose(self.now_ms, self.wall_ms)
 
     def _compare_states(self, effects: Effects) -> None:
-        """Go on with the comparison of the replicas' states."""
+        """Advance the comparison of the replicas' states."""
         is_whole = (
             self.snapshot_flow.restoring is None
             and self.commands.unfinished_entry is None
@@ -496,7 +496,7 @@ class Replica:
             self.key_services.after_reads(effects.replies)
 
     def _has_more(self) -> bool:
-        """Whether there is work for another turn at once, although no event comes."""
+        """Whether another turn has work to do without a new event."""
         commands, reads = self.commands, self.reads
         has_entries = (commands.unapplied and not commands.halted) or self.snapshot_flow.restoring is not None
         if (has_entries and not self.snapshots.is_stalled) or reads.unfinished:
@@ -512,7 +512,7 @@ class Replica:
     # --- leadership lost ---
 
     def _note_role_changes(self, output: Output, effects: Effects) -> None:
-        """Tell the host of changes of role, and answer who waits here if this replica leads no longer."""
+        """Report role changes to the host, and fail the pending requests if this replica has stepped down."""
         for change in output.changes:
             changed = RoleChanged(self.group, change.term, change.role, change.leader, change.why, change.is_alarming)
             effects.changes.append(changed)
@@ -536,14 +536,14 @@ class Replica:
         self.sending.stop()
 
     def close(self, effects: Effects) -> None:
-        """Answer all callers that still wait: the group leaves this node."""
+        """Answer all pending requests, because the replica is being removed from this node."""
         self._fail_pending(effects)
         effects.replies.extend(self.not_leader(caller) for caller in self.reads.drop_all())
         if self.key_services is not None:
             self.key_services.close(effects.replies)
 
     def not_leader(self, caller: Caller) -> Reply:
-        """Reply that this replica doesn't lead, and which one does as far as it knows."""
+        """Reply NOT_LEADER, with a hint at the current leader."""
         return reply_with(caller, wire.NOT_LEADER, self.leader_hint())
 
     def leader_hint(self) -> tuple[NodeId | None, str | None]:

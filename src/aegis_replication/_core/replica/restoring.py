@@ -45,11 +45,11 @@ class Restoring:
 
     @property
     def is_start(self) -> bool:
-        """Whether the node loads the snapshot that it starts from, so that it has no earlier state to show."""
+        """Whether this is the initial load at startup, before which the machine has no state to serve."""
         return self.installed is None
 
     def advance(self, pieces: int) -> bool:
-        """Let the machine take in up to `pieces` more pieces; True once it shows the snapshot's state."""
+        """Load up to `pieces` more pieces into the machine, and return whether the load is complete."""
         for _ in range(pieces):
             try:
                 next(self._steps)
@@ -59,7 +59,7 @@ class Restoring:
 
     @property
     def percent(self) -> int:
-        """How much of the snapshot the machine has taken in; at most 99."""
+        """The progress of the load in percent, at most 99."""
         return min(100 * self._taken_bytes // self._total_bytes, 99) if self._total_bytes else 0
 
 
@@ -77,11 +77,11 @@ def restore_machine(
     snapshot_pieces: Iterable[bytes] | None,
     snapshot_bytes: int = 0,
 ) -> MachineStart:
-    """Bring a machine to the last state that it can reach without entries of the log, or begin to.
+    """Start restoring a machine to the latest state that it can reach without replaying the log.
 
-    That is the state of the snapshot on this node's disk, or a later one that the machine keeps on a disk of its own.
-    If its own state is older than the snapshot, the snapshot replaces it: the process ended while the machine took in
-    the snapshot, or its disk is an older copy or a new one. Raises StorageError if its own state doesn't fit the log.
+    That is the local snapshot, or a later state that the machine keeps in its own storage. If that state is older than
+    the snapshot, the snapshot replaces it. This happens after a crash during a load, or if the machine's storage is new
+    or an older copy. Raises StorageError if the machine's own state doesn't match the log.
     """
     snapshot = recovered.snapshot
     own = machine.open() if isinstance(machine, DurableMachine) else NOTHING
@@ -96,7 +96,7 @@ def restore_machine(
 
 
 def load_snapshot(machine: Machine, pieces: Iterable[bytes], meta: SnapshotMeta) -> Iterator[None]:
-    """Give a machine the state of a snapshot, a piece a step. A machine with its own disk takes all in one step."""
+    """Load a snapshot into a machine, one piece per step. A machine with its own storage loads it in one step."""
     if isinstance(machine, DurableMachine):
         machine.restore_at(pieces, meta.id)
     else:
@@ -104,9 +104,9 @@ def load_snapshot(machine: Machine, pieces: Iterable[bytes], meta: SnapshotMeta)
 
 
 def _require_in_log(own: EntryId, group: GroupId, recovered: RecoveredGroup) -> None:
-    """Raise StorageError unless the log holds `own`, the last entry in the machine's own state.
+    """Raise StorageError unless the log contains `own`, the last entry in the machine's own state.
 
-    Without it, entries would be left out or applied twice.
+    Otherwise entries would be skipped or applied twice.
     """
     base, entries = recovered.base, recovered.entries
     what = f"group {group}: the state machine's own storage is at entry {own.term}:{own.index}, and the log"

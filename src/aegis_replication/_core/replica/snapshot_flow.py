@@ -69,9 +69,10 @@ class SnapshotFlow:
     # --- taking snapshots ---
 
     def save(self, effects: Effects) -> None:
-        """Take a snapshot unless that can't be done now; whoever needs one asks again.
+        """Take a snapshot if that is possible now. Otherwise the caller must ask again later.
 
-        The machine must show all that is committed or be at a planned snapshot, and no other may be in progress.
+        The machine must have applied all committed entries or reached a planned snapshot, and no other snapshot may be
+        in progress.
         """
         commands = self._commands
         is_reached = not commands.unapplied or (
@@ -118,7 +119,7 @@ class SnapshotFlow:
     # --- sending them to followers ---
 
     def on_output(self, output: Output, now_ms: float, effects: Effects) -> None:
-        """Begin the transfers that followers need, note which chunks they took, and store a leader's chunks."""
+        """Start the transfers that followers need, process their acknowledgements, and store a leader's chunks."""
         newest = self.snapshots.for_followers
         # Members whose own snapshot is damaged, and the index that the one they are sent must reach at least.
         least = dict(output.state_requests) if self._raft.is_leader else {}
@@ -137,7 +138,7 @@ class SnapshotFlow:
             )
 
     def send(self, now_ms: float, effects: Effects) -> None:
-        """Have the chunks read that may leave now; end transfers to followers that need no snapshot any more."""
+        """Request the chunks that may be sent now, and end the transfers that are no longer needed."""
         role = self._raft.current_role
         progress = role.replication.progress if isinstance(role, Leader) else {}
         targets = self.sending.targets()
@@ -180,7 +181,7 @@ class SnapshotFlow:
         self.restore(effects)
 
     def restore(self, effects: Effects) -> None:
-        """Let the machine take in a few more pieces of the snapshot that it is loading."""
+        """Load the next few pieces of the current snapshot into the machine."""
         restoring = self.restoring
         assert restoring is not None, "nothing is being restored"
         try:
@@ -208,7 +209,7 @@ class SnapshotFlow:
             effects.snapshot_requests.append(FreeMemory(self._raft.group, restoring.cleanup))
 
     def lose_state(self, damage: CorruptRecord) -> None:
-        """Wait for a leader's snapshot, as the state on this disk is damaged. Raises `damage` if none can come."""
+        """Wait for a leader's snapshot to replace the damaged state. Raises `damage` if no node can send one."""
         self.restoring = self._commands.unfinished_entry = None
         self.is_state_lost = True
         self._commands.unapplied.clear()

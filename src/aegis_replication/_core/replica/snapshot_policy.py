@@ -12,12 +12,12 @@ HELD_LOG_FACTOR: Final = 8
 
 
 def is_due(config: RaftConfig, *, commands: int, size_bytes: int, snapshot_bytes: int, is_sending: bool) -> bool:
-    """Whether enough was applied since the last snapshot that it is worth writing the whole state again.
+    """Return whether enough was applied since the last snapshot to justify another one.
 
-    `commands` and `size_bytes` were applied since then; the last snapshot has `snapshot_bytes`. Snapshots must cost
-    less than the log itself: none is taken before the log has grown to twice the size of the last one, or to four times
-    snapshot_log_bytes. While the last one is being sent to a follower, a new one would make that transfer begin again.
-    So it waits until the log has HELD_LOG_FACTOR times snapshot_log_bytes.
+    `commands` and `size_bytes` count what was applied since the last snapshot, whose size is `snapshot_bytes`. To keep
+    snapshots cheaper than the log, none is taken until the log has reached twice that size, or four times
+    snapshot_log_bytes. A new snapshot would restart a transfer in progress, so during a transfer it waits until the log
+    has reached HELD_LOG_FACTOR times snapshot_log_bytes.
     """
     if commands < config.snapshot_threshold and size_bytes < config.snapshot_log_bytes:
         return False
@@ -27,12 +27,11 @@ def is_due(config: RaftConfig, *, commands: int, size_bytes: int, snapshot_bytes
 
 
 def first_to_keep(raft: Raft, index: LogIndex, exported: LogIndex = 0) -> LogIndex:
-    """Return the first entry that is kept in the log after a snapshot at `index`.
+    """Return the first entry to keep in the log after a snapshot at `index`.
 
-    Some entries before `index` are kept for followers that are a little late; their number and bytes are bounded. A
-    leader also keeps what a follower still needs that is further behind and answers. Else that follower would need this
-    snapshot next, and when it had loaded this one, the next one again.
-    A follower that is behind the log continues after the snapshot at `exported`, if there is one.
+    A bounded number of earlier entries is kept for slightly lagging followers. A leader also keeps the entries that a
+    responsive follower needs. Otherwise that follower would need a new snapshot each time it had loaded the previous
+    one. A follower that needs compacted entries continues after the snapshot at `exported`, if there is one.
     """
     log, config = raft.log, raft.config
     first, size = index + 1, 0

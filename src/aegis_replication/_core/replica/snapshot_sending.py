@@ -1,8 +1,8 @@
 """Chunked snapshot transfer to followers: windowed, rate-limited and resumable.
 
-A follower answers each chunk with the offset that it wants next, and so acknowledges all bytes before it. A leader
-relies on nothing else to know where a transfer stands. After a lost connection, or on a new leader, the answer to the
-first chunk says where to go on.
+A follower answers each chunk with the next offset that it needs, which acknowledges all earlier bytes. The leader
+relies only on these offsets. After a reconnection or a leader change, the reply to the first chunk tells it where to
+resume.
 """
 
 from typing import Final
@@ -31,7 +31,7 @@ class Pace:
     __slots__ = ("_bytes_per_ms", "_waiting", "ready_ms")
 
     def __init__(self, bytes_per_second: int) -> None:
-        """`bytes_per_second` is the allowed rate; 0 means no bound."""
+        """Create a limiter for `bytes_per_second`; 0 means unlimited."""
         self._bytes_per_ms = bytes_per_second / 1000.0
         # When the next chunk may leave.
         self.ready_ms = 0.0
@@ -39,13 +39,13 @@ class Pace:
         self._waiting: dict[tuple[GroupId, NodeId], None] = {}
 
     def bound(self, chunk_bytes: int) -> int:
-        """Return `chunk_bytes`, or less at a low rate: no chunk takes longer than 0.1 s, so slow transfers go on."""
+        """Return `chunk_bytes`, reduced at low rates so that a chunk takes at most 0.1 s."""
         if not self._bytes_per_ms:
             return chunk_bytes
         return min(chunk_bytes, max(int(100 * self._bytes_per_ms), _CHUNK_BYTES_MIN))
 
     def may_spend(self, transfer: tuple[GroupId, NodeId], size_bytes: int, now_ms: float) -> bool:
-        """Whether a chunk of `size_bytes` may leave now. If so, it is counted as sent."""
+        """Return whether a chunk of `size_bytes` may be sent now. If so, count it as sent."""
         if not self._bytes_per_ms:
             return True
         self._waiting.setdefault(transfer)
@@ -56,12 +56,12 @@ class Pace:
         return True
 
     def withdraw(self, transfer: tuple[GroupId, NodeId]) -> None:
-        """Let a transfer that has nothing to send now lose its turn."""
+        """Remove a transfer that has nothing to send from the queue."""
         self._waiting.pop(transfer, None)
 
 
 class _Transfer:
-    """One snapshot on its way to one follower."""
+    """The transfer of one snapshot to one follower."""
 
     __slots__ = ("acknowledged", "best", "falls", "fell_to", "is_reading", "meta", "moved_ms", "sent", "total_bytes")
 
@@ -83,7 +83,7 @@ class _Transfer:
         self.moved_ms = now_ms
 
     def fall_back(self, offset: int) -> None:
-        """Send again from `offset` on."""
+        """Resume sending at `offset`."""
         self.acknowledged = self.sent = self.fell_to = offset
         self.is_reading = False  # the chunk that the host may still be reading is ignored, as it has another offset
         self.falls += 1
@@ -100,11 +100,11 @@ class SnapshotSending:
         self.transfers: dict[NodeId, _Transfer] = {}
 
     def start(self, target: NodeId, meta: SnapshotMeta, now_ms: float) -> None:
-        """Start or restart sending snapshot `meta` to `target`. Its first answer says where to go on."""
+        """Start or restart sending snapshot `meta` to `target`, whose first reply tells where to resume."""
         self.transfers[target] = _Transfer(meta, now_ms)
 
     def on_reply(self, target: NodeId, reply: SnapshotReply, newest: SnapshotMeta, now_ms: float) -> None:
-        """Take a follower's answer: it has all bytes before `reply.next_offset`."""
+        """Handle a follower's acknowledgement of all bytes before `reply.next_offset`."""
         transfer = self.transfers.get(target)
         if transfer is None or reply.snapshot != transfer.meta.id or transfer.meta != newest:
             if transfer is None or transfer.meta != newest:
@@ -136,7 +136,7 @@ class SnapshotSending:
         return found
 
     def _may_read(self, transfer: _Transfer) -> bool:
-        """Whether the next chunk of a transfer may be read: there is one, and few enough wait for an answer."""
+        """Return whether a transfer has another chunk, and space for it in its window."""
         if transfer.is_reading or transfer.sent >= transfer.total_bytes > 0:
             return False
         # Until its first answer the follower may have much of it already, or be gone.
@@ -144,7 +144,7 @@ class SnapshotSending:
         return transfer.sent - transfer.acknowledged <= (chunks - 1) * self._chunk_bytes
 
     def on_read(self, event: ChunkRead, now_ms: float) -> bool:
-        """Take a chunk that the host has read; returns whether it is still to be sent."""
+        """Record a chunk that the host has read, and return whether it should still be sent."""
         transfer = self.transfers.get(event.target)
         if transfer is None or not transfer.is_reading or (event.meta, event.offset) != (transfer.meta, transfer.sent):
             return False
@@ -159,13 +159,13 @@ class SnapshotSending:
 
     @property
     def due_ms(self) -> float:
-        """When the next chunk may leave that only the allowed rate holds back; infinite if there is none."""
+        """Return when the rate limit allows the next waiting chunk; infinity if none waits."""
         if any(map(self._may_read, self.transfers.values())):
             return self._pace.ready_ms
         return float("inf")
 
     def sent_bytes(self, target: NodeId) -> int:
-        """Return how many bytes of its snapshot `target` was sent; 0 if it is sent none."""
+        """Return the number of snapshot bytes sent to `target`; 0 if it has no transfer."""
         transfer = self.transfers.get(target)
         return transfer.sent if transfer is not None else 0
 
@@ -181,7 +181,7 @@ class SnapshotSending:
             self._pace.withdraw((self._group, target))
 
     def stop(self) -> None:
-        """End all transfers, as this replica no longer leads."""
+        """End all transfers, because this replica has stepped down."""
         self.forget(set(self.transfers))
 
     def targets(self) -> dict[NodeId, SnapshotMeta]:

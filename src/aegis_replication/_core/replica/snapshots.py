@@ -14,7 +14,7 @@ from aegis_replication.state_machine.base import DurableMachine, Machine
 
 
 class Snapshots:
-    """The snapshots of one group on this node. Only the host says which one is the newest on disk."""
+    """The snapshots of one group on this node. A snapshot counts only after the host has reported it as durable."""
 
     __slots__ = (
         "_group",
@@ -105,7 +105,7 @@ class Snapshots:
         return self.planned is not None and self.planned.index == index
 
     def save(self, machine: Machine, applied: LogIndex, effects: Effects) -> None:
-        """Have the host write the state as it is now, after entry `applied`."""
+        """Ask the host to write a snapshot of the current state, which ends at entry `applied`."""
         self.saving = self._take_meta(applied)
         self.applied_commands = self.applied_bytes = 0
         if isinstance(machine, DurableMachine):
@@ -125,9 +125,9 @@ class Snapshots:
         return meta
 
     def on_saved(self, event: SnapshotSaved) -> bool:
-        """Use the snapshot that the host has written, and forget the log before it except for a tail for followers.
+        """Record a saved snapshot, and compact the log except for a tail for followers.
 
-        Returns False if a later snapshot came from a leader meanwhile. That one stays the newest.
+        Return False if a later snapshot has arrived from a leader in the meantime. That one remains the newest.
         """
         assert self.saving == event.meta, f"snapshot {event.meta.id} saved, {self.saving} was asked for"
         self.saving = None
@@ -142,7 +142,7 @@ class Snapshots:
             self.newest = None
 
     def on_failed(self, *, is_export: bool = False) -> None:
-        """Forget a snapshot that the host could not write. The next is due when as much has been applied again."""
+        """Drop a snapshot that the host could not write. The next one is due after another full interval."""
         self.saving = None
         self.applied_commands = self.applied_bytes = 0
 
@@ -152,16 +152,16 @@ class Snapshots:
         self.applied_commands = self.applied_bytes = 0
 
     def on_stored(self, meta: SnapshotMeta, size_bytes: int) -> None:
-        """Note a leader's snapshot that the state doesn't need, since it got that far by applying entries meanwhile.
+        """Record a leader's snapshot that wasn't loaded, because the replica caught up from the log meanwhile.
 
-        On disk it has replaced this node's own snapshot, so followers of this node must be sent that one.
+        Its file has replaced this node's own snapshot, so it is the one to send to followers.
         """
         is_of_this_log = self._raft.log.term_at(meta.index) == meta.term
         if is_of_this_log and (self.newest is None or self.newest.index < meta.index):
             self._adopt(meta, size_bytes)
 
     def _adopt(self, meta: SnapshotMeta, size_bytes: int) -> None:
-        """Take `meta` for the newest snapshot, and let Raft forget the log before it."""
+        """Make `meta` the newest snapshot, and let Raft compact the log before it."""
         self.newest, self.size_bytes, self.planned = meta, size_bytes, None
         self._raft.on_snapshot_saved(meta, self._first_to_keep(meta.index))
 

@@ -15,7 +15,7 @@ SLOWED: Final = 0.9
 
 
 class SteadyWallClock:
-    """A node's wall clock without its short leaps, such as those after a wrong answer of a time server."""
+    """A node's wall clock, with brief jumps filtered out, such as those caused by a faulty time server."""
 
     __slots__ = ("_leapt_at_ms", "_leapt_offset_ms", "_offset_ms", "_reported_ms", "ms")
 
@@ -31,7 +31,7 @@ class SteadyWallClock:
         self._reported_ms = -LEAP_CONFIRM_MS
 
     def tick(self, now_ms: float, wall_ms: int) -> ClockLeapt | None:
-        """Set `ms` from the time of both clocks. Returns an event for operators if the wall clock leapt."""
+        """Update `ms` from both clocks. Return an event for operators if the wall clock has jumped."""
         offset_ms, steady_offset_ms = wall_ms - now_ms, self._offset_ms
         if steady_offset_ms is None or -LEAP_MS < offset_ms - steady_offset_ms < LEAP_MS:
             self.ms, self._offset_ms, self._leapt_at_ms = wall_ms, offset_ms, None
@@ -50,7 +50,7 @@ class SteadyWallClock:
 
 
 class StampClock:
-    """The time in the stamps of one group's entries. A leader goes on from the stamps of the leaders before it."""
+    """The clock for the timestamps of one group's entries. A new leader continues from its predecessors' timestamps."""
 
     __slots__ = ("_at_ms", "_ms")
 

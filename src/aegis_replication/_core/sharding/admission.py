@@ -14,7 +14,7 @@ _TWO_PHASE: Final = frozenset((Prepare, Commit, Decide, Resolve, Forget))
 
 
 def obstacle(command: SessionCommand[Any], shard: Shard, catalog: Catalog) -> str:
-    """Return why `shard` can't take a decoded command yet; "" if it can. Raises InvalidCommand if it never can."""
+    """Return why `shard` can't accept a command yet, or "". Raises InvalidCommand if it never can."""
     session, sequence, _, body = command
     if type(body) in _TWO_PHASE:
         _check_transaction(body, (shard.id, session, sequence))

@@ -1,6 +1,6 @@
-"""A node's part in backups of all shards: it pauses the groups that it leads, freezes them, and gives their states out.
+"""A node's part in a sharded backup: it pauses the groups that it leads, freezes their states, and serves them.
 
-Nothing of it is durable. After a crash, or a change of leaders during the pause, the client begins anew.
+None of this is durable. After a crash, or a leader change during the pause, the client starts again.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -39,7 +39,7 @@ CHUNK_BYTES: Final = 512 * 1024
 
 
 class ShardBackups:
-    """The backups that one node serves. `touch` returns a group's replica, and has the engine collect from it."""
+    """The backups that one node serves. `touch` returns a group's replica, and schedules it for `collect`."""
 
     __slots__ = ("_replicas", "_saved", "_touch", "due_ms", "running")
 
@@ -97,7 +97,7 @@ class ShardBackups:
             group.begin_round()
 
     def _resume(self, backup: "_Backup", caller: Caller) -> None:
-        """End the pause, and have majorities confirm that no other leader has written. Raises Unavailable."""
+        """End the pause, and confirm with each majority that no other leader has written. Raises Unavailable."""
         self._end_pause(backup)
         for group in backup.groups.values():
             self._check_leader(group)
@@ -112,7 +112,7 @@ class ShardBackups:
             raise Unavailable(f"group {replica.group} has changed its leader")
 
     def _end_pause(self, backup: "_Backup") -> None:
-        """Let the commands that wait go on, unless another backup pauses them."""
+        """Release the waiting commands, unless another backup still pauses them."""
         for group in backup.groups.values():
             self._touch(group.replica.group)
             if backup.paused_until_ms < inf:
@@ -120,7 +120,7 @@ class ShardBackups:
         backup.paused_until_ms = inf
 
     def _drop(self, number: int, why: str, replies: list[Reply]) -> None:
-        """Forget a backup, and tell the caller that waits for it `why`."""
+        """Drop a backup, and send the reason `why` to its waiting caller."""
         if backup := self.running.pop(number, None):
             self._end_pause(backup)
             if backup.caller is not None:
@@ -167,7 +167,7 @@ class _Backup(msgspec.Struct):
 
 
 class FrozenGroup:
-    """One group in one backup. Once it is frozen, it can be read whatever becomes of its replica."""
+    """One group in one backup. Once frozen, it stays readable even if its replica changes or is closed."""
 
     __slots__ = ("_chunks", "_offset", "_proposed", "_round_index", "_term", "part", "replica")
 
@@ -184,7 +184,7 @@ class FrozenGroup:
         return self.replica.raft.term == self._term
 
     def begin_round(self) -> None:
-        """Append an empty entry. Once that is committed, it is certain that this replica led until now."""
+        """Append an empty entry, whose commit proves that this replica was still the leader."""
         self._round_index = self.replica.raft.propose(Kind.NO_OP, b"").index
 
     @property

@@ -22,7 +22,7 @@ _ENOUGH_BYTES: Final = 256 * 1024
 
 
 class Batching:
-    """The commands of one node that their shards' replicas haven't been given yet."""
+    """The commands that one node has delayed and not yet dispatched to their shards."""
 
     __slots__ = ("_enough", "_size_bytes", "_until_ms", "commands", "count", "due_ms")
 
@@ -36,7 +36,7 @@ class Batching:
         self._enough = 0
 
     def add(self, command: Requested) -> None:
-        """Keep a command until `due_ms`."""
+        """Delay a command until `due_ms`."""
         self.commands.append(command)
         self.count += 1
         self._size_bytes += len(command.body)
@@ -49,7 +49,7 @@ class Batching:
         return commands
 
     def begin_pause(self, under_way: Iterable[int], now_ms: float) -> None:
-        """Let the next commands wait if the node is busy. `under_way` has each shard's count of unanswered commands."""
+        """Start delaying commands if the node is busy. `under_way` has each shard's number of unanswered commands."""
         busy = [count for count in under_way if count]
         is_busy = len(busy) > 1 and sum(busy) >= _BUSY_COMMANDS
         self._until_ms = now_ms + min(_PAUSE_MS_PER_COMMAND * sum(busy), _PAUSE_MS_MAX) if is_busy else -inf

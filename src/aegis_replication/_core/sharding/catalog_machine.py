@@ -23,7 +23,7 @@ _SHARD_RESULT_BYTES: Final = 32 * 1024 * 1024
 
 
 class Revise(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Replace the catalog by `changed` if it still has the revision named there. Placements that are left out stay."""
+    """Replace the catalog with `changed` if its revision still matches. Omitted placements stay unchanged."""
 
     changed: Catalog
 
@@ -46,11 +46,11 @@ class CatalogMachine:
         self._index = 0  # of the entry that is being applied
 
     def begin(self, entry: Entry) -> None:
-        """Note the entry of the next command: its index becomes the revision."""
+        """Record the entry of the next command, whose index becomes the revision."""
         self._index = entry.index
 
     def _revise(self, command: Revise) -> bool:
-        """Make the next revision; returns False if the command was computed from an earlier one."""
+        """Apply the next revision. Return False if the command was computed from an outdated one."""
         old, changed = self.catalog, command.changed
         if changed.revision != old.revision:
             return False
@@ -92,7 +92,7 @@ def shard_machine(
     idle_ms: int = IDLE_MS,
     store: OrderedStore | None = None,
 ) -> SessionMachine:
-    """Return a new machine for a shard. It keeps fewer results than that of a single group: a node has many."""
+    """Return a new machine for a shard. It caches fewer results than an unsharded one, because a node has many."""
     machine: SessionMachine = SessionMachine(
         ShardState(limits, lambda session, sequence, vote: machine.close_sequence(session, sequence, vote), store),
         sessions_max=sessions_max,

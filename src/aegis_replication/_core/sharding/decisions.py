@@ -34,7 +34,7 @@ def found(sharding: Sharding, members: Configuration, node_reports: NodeReports)
 
 
 def note_nodes(catalog: Catalog, members: Configuration, node_reports: NodeReports) -> Catalog:
-    """Return the catalog with the nodes that have come or gone, fallen silent, returned, or got a new directory."""
+    """Return the catalog updated for nodes that were added, removed, lost or recovered, or have a new directory."""
     nodes, placements = {}, dict(catalog.placements)
     may_give_up = not is_half_silent(catalog, node_reports)
     for node in sorted(catalog.nodes.keys() - members.members):
@@ -53,7 +53,7 @@ def note_nodes(catalog: Catalog, members: Configuration, node_reports: NodeRepor
 
 
 def is_half_silent(catalog: Catalog, node_reports: NodeReports) -> bool:
-    """Whether half of the nodes in use or more are silent. That looks like a failed network, which is waited for."""
+    """Return whether at least half of the nodes in use are silent. That suggests a partition, so the manager waits."""
     in_use = [node for node, row in catalog.nodes.items() if row.state != "lost"]
     return 2 * sum(node not in node_reports.reports for node in in_use) >= len(in_use)
 
@@ -72,7 +72,7 @@ def note_converged(catalog: Catalog, node_reports: NodeReports) -> Catalog:
 
 
 def note_leaders(catalog: Catalog, node_reports: NodeReports) -> Catalog:
-    """Return the catalog with a shard's elected leader as the wanted one, where that has priority 0 or a full disk."""
+    """Return the catalog with the elected leader preferred, if the preferred one has priority 0 or a full disk."""
     unable = {node for node, report in node_reports.reports.items() if report.is_full or not report.may_lead}
     placements = dict(catalog.placements)
     for shard, placement in catalog.placements.items():
@@ -86,7 +86,7 @@ def note_leaders(catalog: Catalog, node_reports: NodeReports) -> Catalog:
 
 
 def plan_moves(catalog: Catalog, node_reports: NodeReports) -> list[Move]:
-    """Return all moves that the cluster needs. It is balanced only while all nodes in use answer."""
+    """Return all moves that the cluster needs. Balancing is included only while all nodes in use respond."""
     states = _states(catalog, node_reports)
     holding = [node for node, state in states.items() if state in HOLDING]
     is_wanted = catalog.sharding.auto_rebalance or catalog.is_rebalancing
@@ -105,7 +105,7 @@ def plan_moves(catalog: Catalog, node_reports: NodeReports) -> list[Move]:
 
 
 def _states(catalog: Catalog, node_reports: NodeReports) -> dict[NodeId, NodeState]:
-    """Return the state of each member for plans. If no others are left, lost and leaving nodes keep their replicas."""
+    """Return each member's state for planning. Lost and leaving nodes keep their replicas if no others are left."""
     states = {node: row.state for node, row in sorted(catalog.nodes.items()) if not row.is_removed}
     for node, report in node_reports.reports.items():
         if states.get(node) == "up" and (report.is_full or not report.may_lead):
@@ -139,7 +139,7 @@ def begin_moves(catalog: Catalog, node_reports: NodeReports) -> Catalog:
 
 
 def _is_copying(placement: Placement, node_reports: NodeReports) -> bool:
-    """Whether a move is under way that can go on. One that is stuck doesn't hold up the others."""
+    """Return whether a move is in progress and can continue. A stuck move doesn't block the others."""
     if placement.is_settled or 2 * len(node_reports.copies(placement)) <= len(placement.settled_voters):
         return False
     return all(
@@ -171,10 +171,10 @@ def move_obstacle(move: Move, catalog: Catalog, node_reports: NodeReports) -> st
 
 
 def next_member_change(catalog: Catalog, members: Configuration, node_reports: NodeReports) -> MemberChange | None:
-    """Return the next change of the catalog's own members; None if there is none.
+    """Return the next membership change of the catalog's own group, or None.
 
-    A learner takes the vote of a node that is lost, leaves or was removed. A leaving node is removed once it holds
-    nothing. One with a full disk isn't waited for: it may never store the revision that frees its replicas.
+    A learner replaces a voter that is lost, leaving or removed. A leaving node is removed once it holds no replicas. If
+    its disk is full, it is removed without waiting, because it may never store the revision that frees them.
     """
     unfit = [node for node in members.voters if catalog.nodes[node].state not in HOLDING]
     fit = [

@@ -1,4 +1,4 @@
-"""The engine of a sharded cluster's node: it opens and frees replicas as the catalog says, and reports on them."""
+"""The engine of a node in a sharded cluster. It opens and frees replicas according to the catalog."""
 
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -49,9 +49,9 @@ _BATCHED_MAX: Final = 512
 
 
 class ShardedEngine(ReplicationEngine):
-    """An engine whose home group is the catalog, and whose other replicas come and go.
+    """An engine whose home group is the catalog, and whose other replicas are opened and freed at run time.
 
-    Once a period, which is a maximum election timeout, it compares its replicas with the catalog and sends a report.
+    Once per period (the maximum election timeout), it compares its replicas with the catalog and sends a report.
     """
 
     __slots__ = (
@@ -123,7 +123,7 @@ class ShardedEngine(ReplicationEngine):
 
     @property
     def catalog(self) -> Catalog:
-        """The catalog that this node acts on. Its revision only rises, also over restarts."""
+        """The catalog that this node acts on. Its revision never decreases, even across restarts."""
         return self._saved.catalog
 
     def departure(self) -> str:
@@ -133,7 +133,7 @@ class ShardedEngine(ReplicationEngine):
 
     @property
     def deadline_ms(self) -> float:
-        """When the host must send the next Ticked at the latest."""
+        """The latest time at which the host must send the next Ticked."""
         return min(
             super().deadline_ms, self._next_period_ms, self._batching.due_ms, self._resolver.due_ms, self.backups.due_ms
         )
@@ -160,7 +160,7 @@ class ShardedEngine(ReplicationEngine):
     # --- following the catalog ---
 
     def _after_collect(self, collected: Mapping[GroupId, Replica], effects: Effects) -> None:
-        """Go on with the shards whose members have changed, and with all of them in a new period or revision."""
+        """Reconcile the shards whose members have changed, or all shards after a new period or catalog revision."""
         self._resolver.watch(collected.values(), self.now_ms)
         is_report_due = False
         for replica in collected.values():
@@ -190,7 +190,7 @@ class ShardedEngine(ReplicationEngine):
             self._replica(CATALOG_GROUP)
 
     def _announce_commit(self, replica: Replica) -> None:
-        """Have the followers of `replica` apply a step of a split at once, because writes wait for them."""
+        """Send the commit index of a split step to the followers immediately, because writes wait for them."""
         if replica.raft.is_leader:
             replica.raft.announce_commit()
             self._replica(replica.group)
@@ -203,7 +203,7 @@ class ShardedEngine(ReplicationEngine):
                 replica.raft.set_config(config)
 
     def _is_named(self) -> bool:
-        """Whether the catalog means this very data directory. A new one must not take the places of a lost one."""
+        """Return whether the catalog names this data directory. A new one must not inherit the old one's replicas."""
         row = self.catalog.nodes.get(self.node)
         return row is not None and row.incarnation == self._own_peer_info.incarnation
 
@@ -244,7 +244,7 @@ class ShardedEngine(ReplicationEngine):
             replica.on_room_changed(0, self._disk_space.why, effects)
 
     def _free(self, shard: GroupId, effects: Effects) -> None:
-        """Close the replica of a shard that has moved away, and have the disk forget it."""
+        """Close the replica of a shard that has moved away, and start deleting its data."""
         if replica := self.replicas.pop(shard, None):
             replica.close(effects)
         for table in (self._closed, self._dirty, self._transfer_retry_ms):
@@ -261,7 +261,7 @@ class ShardedEngine(ReplicationEngine):
     # --- reports ---
 
     def _send_report(self, effects: Effects) -> None:
-        """Tell the catalog's leader what this node holds."""
+        """Send this node's report on its replicas to the catalog's leader."""
         leader = self.home.raft.leader
         if leader is None:
             return
@@ -284,7 +284,7 @@ class ShardedEngine(ReplicationEngine):
     # --- events ---
 
     def _on_ticked(self, event: Ticked) -> None:
-        """Tell the time, and begin a period if one is due."""
+        """Advance the clock, and begin a period if one is due."""
         super()._on_ticked(event)
         if event.now_ms >= self._next_period_ms:
             self._replica(CATALOG_GROUP)
@@ -304,12 +304,12 @@ class ShardedEngine(ReplicationEngine):
             replica.on_message(source, message, self._effects)
 
     def _declines_to_lead(self, replica: Replica) -> bool:
-        """Whether this node is about to stop, or is drained and offered the catalog, as for its high priority."""
+        """Return whether this node declines leadership: it is stopping, or is drained and offered the catalog."""
         row = self.catalog.nodes.get(self.node)
         return self._is_leaving or (replica is self.home and row is not None and row.wanted != "up")
 
     def _is_other_directory(self, peer: NodeId, replica: Replica) -> bool:
-        """Whether a shard knows `peer` by another data directory, by its log or the catalog, whichever is later."""
+        """Return whether a shard's log or the catalog, whichever is newer, names another directory for `peer`."""
         configuration = replica.raft.configurations.current
         incarnation = self._peer_infos[peer].incarnation if peer in self._peer_infos else 0
         if configuration.incarnations.get(peer, incarnation) == incarnation:
@@ -319,7 +319,7 @@ class ShardedEngine(ReplicationEngine):
         return not (is_log_older and row is not None and row.incarnation == incarnation)
 
     def _on_requested(self, event: Requested) -> None:
-        """Have a client's request checked against the catalog, and answered."""
+        """Check a client's request against the catalog, and dispatch it."""
         if event.kind == wire.COMMAND and event.group != CATALOG_GROUP:
             self._batching.add(event)
             if self._batching.count >= _BATCHED_MAX:
@@ -333,14 +333,14 @@ class ShardedEngine(ReplicationEngine):
             self._requests.on_shard_request(event, self._replica(event.group), self._effects)
 
     def _on_persisted(self, event: Persisted) -> None:
-        """Tell a replica that a write is on disk, or go on freeing a shard."""
+        """Report a durable write to its replica, or continue freeing its shard."""
         if event.group in self.freeing.until_ms:
             self.freeing.on_persisted(event.group, event.number, self._effects)
         else:
             super()._on_persisted(event)
 
     def _on_snapshots_dropped(self, event: SnapshotsDropped) -> None:
-        """Note that the disk holds nothing of a shard any more."""
+        """Record that all data of a freed shard has been deleted."""
         self.freeing.on_dropped(event.group, self.now_ms)
 
     def _on_peer_connected(self, event: PeerConnected) -> None:

@@ -1,4 +1,4 @@
-"""Freeing the replica of a shard that has moved away: its log first, then its snapshots, then a pause."""
+"""The deletion of a replica that has moved away: first its log, then its snapshots, followed by a pause."""
 
 from collections.abc import Iterable
 from math import inf
@@ -12,9 +12,9 @@ _LAST_WRITE = 0
 
 
 class Freeing:
-    """The shards that this node is freeing. None of them is opened again meanwhile.
+    """The shards that this node is deleting. None of them is reopened in the meantime.
 
-    So what the disk still answers for a closed replica reaches no new one, and its last messages have arrived.
+    This keeps late disk completions and messages of a closed replica from reaching a new one.
     """
 
     __slots__ = ("_pause_ms", "_cleanups", "until_ms")
@@ -26,17 +26,17 @@ class Freeing:
         self._cleanups: dict[GroupId, Iterable[None]] = {}
 
     def begin(self, shard: GroupId, effects: Effects, cleanup: Iterable[None] = ()) -> None:
-        """Have the log forget a shard whose replica is closed. `cleanup` frees the replica's memory in steps."""
+        """Drop a closed replica's group from the log. `cleanup` frees the replica's memory in steps."""
         self.until_ms[shard], self._cleanups[shard] = inf, cleanup
         effects.writes.append(LogWrite(shard, _LAST_WRITE, is_gone=True))
 
     def on_persisted(self, shard: GroupId, number: int, effects: Effects) -> None:
-        """Have the snapshots of a shard deleted once the log has durably forgotten it."""
+        """Request the deletion of a shard's snapshots, once its removal from the log is durable."""
         if number == _LAST_WRITE:
             effects.snapshot_requests.append(DropSnapshots(shard, self._cleanups.pop(shard, ())))
 
     def on_dropped(self, shard: GroupId, now_ms: float) -> None:
-        """Begin the pause: the disk holds nothing of the shard any more."""
+        """Begin the pause, now that all data of the shard has been deleted."""
         self.until_ms[shard] = now_ms + self._pause_ms
 
     def end_pauses(self, now_ms: float) -> None:

@@ -1,6 +1,6 @@
-"""The cluster manager: on the catalog's leader, it turns reports and operators' requests into revisions.
+"""The cluster manager. On the catalog's leader, it turns node reports and operators' requests into revisions.
 
-It sends no orders and keeps nothing that must survive: the next leader decides from the catalog and new reports.
+It keeps no durable state and sends no orders. The next leader decides from the catalog and new reports.
 """
 
 from collections import deque
@@ -30,7 +30,7 @@ _DEFAULT_RATE: Final[int] = DEFAULTS["snapshot_bytes_per_second"]
 
 
 class Manager:
-    """Decides while this node leads the catalog: one revision at a time, each from a log that is applied whole."""
+    """The decisions of the catalog's leader. It proposes one revision at a time, each from a fully applied log."""
 
     __slots__ = ("_due_ms", "_initial_sharding", "_home", "_requests", "_node_reports", "_term", "_unanswered")
 
@@ -62,7 +62,7 @@ class Manager:
     # --- input ---
 
     def on_report(self, node: NodeId, report: Report) -> None:
-        """Note a member's report. While shards move or split, the next decision follows soon."""
+        """Record a member's report. During moves and splits, also schedule the next decision soon."""
         home = self._home
         if not self._term or home.raft.configuration.incarnations.get(node, report.incarnation) != report.incarnation:
             return
@@ -84,7 +84,7 @@ class Manager:
             self._requests.append((request, caller))
 
     def check_member_change(self, request: AdminRequest) -> None:
-        """Raise WouldLoseQuorum for a request that removes a node which a shard needs; ChangePending if not known."""
+        """Raise WouldLoseQuorum if a request removes a node that a shard needs; ChangePending if that is unknown."""
         members = self._home.raft.configuration
         if nodes := orders.cut_off_by(request, members):
             if not self._may_decide():
@@ -131,7 +131,7 @@ class Manager:
         return raft.may_propose and self._term == raft.term and is_applied and self._node_reports.is_complete
 
     def _start_over(self, term: int, effects: Effects) -> None:
-        """Forget the reports of an earlier leadership, and send its callers to the next leader."""
+        """Drop the reports of an earlier term, and redirect the waiting callers to the next leader."""
         callers = [*self._unanswered, *(caller for _, caller in self._requests)]
         effects.replies.extend(map(self._home.not_leader, callers))
         self._requests.clear()
@@ -139,7 +139,7 @@ class Manager:
         self._term, self._node_reports = term, NodeReports(self._node_reports.period_ms, self._home.now_ms)
 
     def _bootstrap(self, effects: Effects) -> bool:
-        """Propose the first catalog. A node that was given no settings lets another one lead."""
+        """Propose the first catalog. A node without shard settings transfers leadership instead."""
         raft = self._home.raft
         if self._initial_sharding is not None:
             return self._revise(
@@ -200,13 +200,13 @@ class Manager:
         return False
 
     def _log(self, line: str, is_alarming: bool, effects: Effects) -> None:
-        """Have the host log one line."""
+        """Ask the host to log one line."""
         raft = self._home.raft
         effects.changes.append(RoleChanged(raft.group, raft.term, raft.role, raft.leader, line, is_alarming))
 
 
 def _log_lines(old: Catalog, new: Catalog) -> Iterator[tuple[str, bool]]:
-    """Yield the log lines about a revision, each with whether an operator should look at it."""
+    """Yield the log lines for a revision, each with a flag that marks a warning."""
     if not old.revision:
         yield f"bootstraps a sharded cluster: {new.sharding.describe()}", False
         return

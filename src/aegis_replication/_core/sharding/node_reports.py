@@ -13,7 +13,7 @@ ANSWER_PERIODS: Final = 5
 
 
 class NodeReports:
-    """The reports that came during one leadership. A new leader knows none, and counts all silences from 0."""
+    """The reports received during one leader's term. A new leader starts with none, and with all silences at 0."""
 
     __slots__ = ("_heard_ms", "_now_ms", "age_ms", "last_plan", "reports", "period_ms")
 
@@ -29,7 +29,7 @@ class NodeReports:
         self.last_plan: tuple[object, list[Move]] = (None, [])
 
     def tick(self, now_ms: float, members: Collection[NodeId]) -> None:
-        """Let time pass, and forget the reports of nodes that are silent or no members."""
+        """Advance the clock, and drop the reports of silent nodes and non-members."""
         self.age_ms += min(now_ms - self._now_ms, self.period_ms)
         self._now_ms = now_ms
         self._heard_ms = {node: self._heard_ms.get(node, self.age_ms) for node in members}
@@ -44,7 +44,7 @@ class NodeReports:
 
     @property
     def is_complete(self) -> bool:
-        """Whether all members have reported, or had the time to."""
+        """Return whether all members have reported, or the wait for them has timed out."""
         return self.age_ms >= ANSWER_PERIODS * self.period_ms or self._heard_ms.keys() <= self.reports.keys()
 
     def silent_ms(self, node: NodeId) -> float:
@@ -56,7 +56,7 @@ class NodeReports:
         return node in self.reports and not self.reports[node].is_full
 
     def replica(self, node: NodeId | None, shard: GroupId) -> ReplicaReport | None:
-        """Return what `node` says of its replica of `shard`; None if it has none or doesn't answer."""
+        """Return the report of `node` on its replica of `shard`; None if it has none or is silent."""
         report = self.reports.get(node or "")
         return report.replicas.get(shard) if report else None
 
@@ -66,7 +66,7 @@ class NodeReports:
         return replica.size_bytes if replica else 0
 
     def leader(self, placement: Placement) -> NodeId | None:
-        """Return the node that says that it leads the shard, in the latest term."""
+        """Return the node that reports leading the shard in the latest term."""
         claims = [
             (replica.led_term, node)
             for node in placement.holders
@@ -79,9 +79,9 @@ class NodeReports:
         return tuple(node for node in placement.settled_voters if self.replica(node, placement.shard.id))
 
     def arrival_obstacle(self, node: NodeId, placement: Placement, catalog: Catalog) -> str:
-        """Return why the shard can't be placed on `node` now; "" if it can.
+        """Return why the shard can't be placed on `node` now, or "".
 
-        A node that still has to see that the shard left it would free the replica after it counts again.
+        A node that hasn't yet seen the shard move away would later free the replica that the shard then depends on.
         """
         report, shard = self.reports.get(node), placement.shard.id
         if report is None:

@@ -1,4 +1,4 @@
-"""Operators' requests about shards and nodes, as pure functions: the catalog after each, or why it is refused."""
+"""Operators' requests about shards and nodes, as pure functions from one catalog to the next."""
 
 from typing import Final
 
@@ -46,7 +46,7 @@ def carry_out(request: ManagementRequest, catalog: Catalog, node_reports: NodeRe
 
 
 def _member(node: NodeId, catalog: Catalog) -> CatalogNode:
-    """Return what the catalog holds of `node`. Raises UnknownMember."""
+    """Return the catalog's record of `node`. Raises UnknownMember."""
     members = {name: row for name, row in catalog.nodes.items() if not row.is_removed}
     if node not in members:
         raise UnknownMember(f"{node} is not a node of this cluster: choose one of {', '.join(sorted(members))}")
@@ -63,7 +63,7 @@ def _placement(shard: GroupId, catalog: Catalog) -> Placement:
 
 
 def _set_node_state(request: SetNodeState, catalog: Catalog) -> Catalog:
-    """Drain or decommission a node, or call that off."""
+    """Drain or decommission a node, or cancel either."""
     node, factor = request.node, catalog.sharding.replication_factor
     nodes = catalog.nodes | {node: replace(_member(node, catalog), wanted=request.state)}
     if request.state == "leaving":
@@ -139,7 +139,7 @@ def check_factor(factor: int, catalog: Catalog, node_reports: NodeReports) -> No
 
 
 def cut_off_by(request: AdminRequest, members: Configuration) -> list[NodeId]:
-    """Return the nodes whose replicas a request gives up: it removes them, or gives a learner another directory."""
+    """Return the nodes whose replicas a request abandons, by removing them or changing a learner's directory."""
     change = request.change if isinstance(request, Jointly) else request
     if isinstance(change, Remove):
         return [change.node]
@@ -153,7 +153,7 @@ def cut_off_by(request: AdminRequest, members: Configuration) -> list[NodeId]:
 def check_removal(
     node: NodeId, staying: frozenset[NodeId], catalog: Catalog, node_reports: NodeReports, *, is_down: bool
 ) -> None:
-    """Raise WouldLoseQuorum if a shard has no majority without `node`, which is cut off once it is removed."""
+    """Raise WouldLoseQuorum if removing `node` would leave a shard without a majority."""
     left = staying.intersection(node_reports.reports)
     for shard in catalog.held_by(node):
         placement = catalog.placements[shard]

@@ -85,7 +85,7 @@ def _node_row(node: NodeId, catalog: Catalog, shards: Sequence[ShardRow], node_r
 
 
 def _notes(catalog: Catalog, node_reports: NodeReports) -> Iterator[str]:
-    """Yield what the manager waits for, and what it can't reach with these nodes."""
+    """Yield notes on what the manager is waiting for, and on goals that these nodes can't meet."""
     factor = catalog.sharding.replication_factor
     holding = {node: row for node, row in sorted(catalog.nodes.items()) if row.state in HOLDING}
     silent = [node for node in holding if node not in node_reports.reports]

@@ -1,4 +1,4 @@
-"""The replica of a shard. No request has an effect or an answer in another generation than the one that it names."""
+"""The replica of a shard. A request is executed only in the shard generation that it names."""
 
 from typing import Any, Final
 
@@ -30,7 +30,7 @@ _UNFLUSHED_BYTES_MAX: Final = 512 * 1024  # before a split
 
 
 class ShardReplica(Replica):
-    """A Replica whose keys are a range of tokens. It may split, and may begin with keys that another one split off."""
+    """A Replica that holds a range of tokens. It can split, and can start from the keys of another's split."""
 
     __slots__ = (
         "_generation",
@@ -74,7 +74,7 @@ class ShardReplica(Replica):
         return is_known and self.applied >= self.commands.held_until and self.state.split_off is None
 
     def report(self) -> ReplicaReport:
-        """Return what the catalog's leader is told of this replica."""
+        """Return this replica's report for the catalog's leader."""
         raft, splitter, split_off = self.raft, self._splitter, self.state.split_off
         has_converged = reconciliation.has_converged(raft, self._placement)
         return ReplicaReport(
@@ -92,7 +92,7 @@ class ShardReplica(Replica):
     # --- requests ---
 
     def on_routed(self, event: Requested, effects: Effects) -> None:
-        """Take a request whose body begins with the generation in its client's map. Raises InvalidArgument."""
+        """Handle a request whose body starts with the shard generation in its client's map. Raises InvalidArgument."""
         shard = self._saved.catalog.placements[self.group].shard
         generation = int.from_bytes(event.body[: wire.GENERATION.size], "little")
         body = event.body[wire.GENERATION.size :]
@@ -108,7 +108,7 @@ class ShardReplica(Replica):
             self._take_outdated(body, caller, effects)
 
     def _take_outdated(self, command: bytes, caller: Caller, effects: Effects) -> None:
-        """Have the log answer a command of an earlier generation: an earlier attempt may have been carried out."""
+        """Refuse a command of an earlier generation through the log, since an earlier attempt may be applied."""
         if not self.raft.is_leader:
             effects.replies.append(self.not_leader(caller))
             return
@@ -139,7 +139,7 @@ class ShardReplica(Replica):
     # --- one turn ---
 
     def collect(self, effects: Effects) -> bool:
-        """Do what every replica does in a turn, and then the next step of a split."""
+        """Do the work of `Replica.collect`, and then the next step of a split."""
         if self.state.generation != self._generation or self.state.split_off is not self._split_off:
             self._note_split(effects)
         if self.raft.is_leader or self._splitter is not None:
@@ -158,7 +158,7 @@ class ShardReplica(Replica):
         return self._splitter.advance(self._saved.catalog) or has_more
 
     def _note_leadership(self) -> None:
-        """Let a new leader propose no command before it has applied its log, which may hold a split."""
+        """Keep a new leader from proposing commands until it has applied its log, which may contain a split."""
         if not self.raft.is_leader:
             self._splitter = None
         elif self._splitter is None or self._splitter.term != self.raft.term:
@@ -166,7 +166,7 @@ class ShardReplica(Replica):
             self.commands.held_until = self.raft.log.last_index
 
     def _advance_machine(self, effects: Effects) -> None:
-        """Change the state, and look for a split before any request is served."""
+        """Advance the machine, and check for a split before any request is served."""
         super()._advance_machine(effects)
         if self._trimmed is not None and (tracked := self.state.tracked) is not None:
             (floor, trimmed), self._trimmed = self._trimmed, None
@@ -175,7 +175,7 @@ class ShardReplica(Replica):
         self._note_split(effects)
 
     def _drop_released(self, effects: Effects) -> None:
-        """Take a snapshot, so that the released keys leave the disk; none if the newest one lacks them already."""
+        """Take a snapshot to remove the released keys from the disk, unless the newest one already omits them."""
         snapshots = self.snapshots
         if not snapshots.request_checkpoint():
             if snapshots.is_saving or self.commands.unapplied:
@@ -185,7 +185,7 @@ class ShardReplica(Replica):
         self._released_at = 0
 
     def _note_split(self, effects: Effects) -> None:
-        """After a split, send all waiting requests back. After a release, note its entry."""
+        """After a split, ask all waiting callers to retry. After a release, record its entry."""
         state = self.state
         if state.generation != self._generation:
             self._generation, self._splitter, self.has_split = state.generation, None, True
@@ -206,7 +206,7 @@ class ShardReplica(Replica):
         effects.replies.extend(map(_send_again, self.key_services.fail_pending(effects.replies)))
 
     def _send_back_reads(self, effects: Effects) -> None:
-        """Refuse the reads that wait, and those whose answers still depend on a lease: they could be served again."""
+        """Refuse the pending reads, including those whose replies still depend on a lease and could be served again."""
         leased = [caller for each in effects.leased if each.group == self.group for caller, _ in each.queries]
         effects.leased = [each for each in effects.leased if each.group != self.group]
         effects.replies.extend(map(_send_again, [*leased, *self.reads.drop_all()]))
@@ -214,7 +214,7 @@ class ShardReplica(Replica):
     # --- the beginning of a shard that is split off ---
 
     def inherit(self, parent: "ShardReplica", effects: Effects) -> None:
-        """Have keys that the parent split off saved as the first snapshot, if they are this empty replica's."""
+        """Save the keys that the parent split off as this replica's first snapshot, if it is empty and owns them."""
         split_off, tracked = parent.state.split_off, parent.state.tracked
         is_empty = not self.raft.log.last_index and self.raft.leader is None
         if is_empty and self._inherited is None and split_off and split_off.at == self._placement.shard.start:
@@ -222,12 +222,12 @@ class ShardReplica(Replica):
             self.snapshots.save_first(first_snapshot(self._placement, split_off), split_off.first_snapshot(), effects)
 
     def on_message(self, source: NodeId, message: Message, effects: Effects) -> None:
-        """Pass a peer's message on. No snapshot is taken from a leader while the first one is being written."""
+        """Handle a peer's message. A leader's snapshot is ignored while the first snapshot is being written."""
         if self._inherited is None or not isinstance(message, InstallSnapshot):
             super().on_message(source, message, effects)
 
     def on_snapshot_saved(self, event: SnapshotSaved, effects: Effects) -> None:
-        """Use a snapshot that is on disk now. The first one is loaded as if a leader had sent it."""
+        """Record a durable snapshot. The first snapshot is loaded as if a leader had sent it."""
         if self._inherited is None:
             super().on_snapshot_saved(event, effects)
             return
@@ -245,5 +245,5 @@ class ShardReplica(Replica):
 
 
 def _send_again(caller: Caller) -> Reply:
-    """Reply that a request met a split, and had no effect."""
+    """Reply that a request was interrupted by a split, and had no effect."""
     return reply_with(caller, wire.DROPPED, _SPLITS)

@@ -38,8 +38,8 @@ _RESOLUTION: Final = msgspec.msgpack.Decoder(Resolution)
 class Resolver:
     """Resolves overdue transactions in the shards that one node leads, and forwards the follow-up steps.
 
-    Steps travel between nodes as Settle messages, which are never answered. `touch` returns the node's replica of a
-    shard, if it has one, and has the engine collect from it.
+    Steps travel between nodes as Settle messages, which have no reply. `touch` returns the node's replica of a shard,
+    if it has one, and schedules it for `collect`.
     """
 
     __slots__ = ("_home", "_number", "_random", "_replicas", "_saved", "_touch", "due_ms", "pending")

@@ -12,12 +12,12 @@ from aegis_replication.shard.catalog import Catalog
 
 
 class SavedCatalog:
-    """Has each revision of the catalog saved, and shows it once that is done."""
+    """Saves each revision of the catalog, and exposes it once it is durable."""
 
     __slots__ = ("_damaged_index", "_home", "_retry_ms", "_unsaved", "catalog")
 
     def __init__(self, home: Replica, damaged_index: LogIndex) -> None:
-        """`damaged_index` is where a damaged snapshot ends. The node may have acted on it: nothing older is shown."""
+        """`damaged_index` is the end of a damaged snapshot. The node may have acted on it, so none older is used."""
         self._home, self._damaged_index = home, damaged_index
         home.snapshot_flow.least_index = damaged_index  # a restart would believe an earlier snapshot
         self.catalog = Catalog()
@@ -27,7 +27,7 @@ class SavedCatalog:
         self._retry_ms = 0.0
 
     def advance(self, effects: Effects) -> bool:
-        """Take up the newest saved revision, and have a later one saved. Returns whether `catalog` has changed."""
+        """Adopt the newest saved revision, and request a snapshot of a later one. Return whether `catalog` changed."""
         home, before = self._home, self.catalog
         applied = catalog_of(home.machine)
         if applied.revision <= before.revision or home.applied < self._damaged_index:

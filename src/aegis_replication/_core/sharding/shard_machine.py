@@ -1,7 +1,7 @@
-"""The machine of a shard that can split, and the commands that only a shard's leader makes for that.
+"""The state machine of a shard, and the leader-only commands that split it.
 
-The keys that are split off stay in the replicated state until the new shard has them on a majority of its disks.
-Sessions and the records of commits aren't handed on: the shard that got a write always knows what became of it.
+The keys that are split off stay in the replicated state until they are durable on a majority of the new shard. Sessions
+and commit records stay in the parent, so the shard that received a write always knows its outcome.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -143,7 +143,7 @@ class SplitOff(msgspec.Struct, frozen=True):
 
 
 class ShardState(Participant):
-    """A Participant that counts its splits, and keeps what the last one took out until that is released."""
+    """A Participant that counts its splits, and keeps the keys of the last split until they are released."""
 
     __slots__ = ("_entry_format", "generation", "split_off")
 

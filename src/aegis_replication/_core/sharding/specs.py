@@ -25,7 +25,7 @@ _BUDGETS: Final = ("max_uncommitted_bytes", "max_unapplied_bytes", "snapshot_log
 
 
 class ShardOptions(msgspec.Struct, frozen=True):
-    """What the engine of a sharded cluster is given beside its groups."""
+    """The options of a sharded cluster's engine, in addition to its groups."""
 
     initial_sharding: Sharding | None = (
         None  # the settings of a new cluster; None: this node leaves the bootstrap to others
@@ -35,7 +35,7 @@ class ShardOptions(msgspec.Struct, frozen=True):
 
 
 def shard_spec(spec: GroupSpec, placement: Placement, catalog: Catalog) -> GroupSpec:
-    """Return `spec`, which has the settings of the whole node, as the replica of a shard needs it."""
+    """Return the spec of one shard's replica, derived from the node-wide `spec`."""
     read_bytes = _share(spec.limits.waiting_read_bytes, spec.config.node_id, catalog)
     return replace(
         spec,
@@ -75,12 +75,12 @@ def _share(budget: int, node: NodeId, catalog: Catalog) -> int:
 
 
 def first_configuration(placement: Placement) -> Configuration | None:
-    """Return the first entry's configuration while a shard is new; None afterwards: a leader sends the log then."""
+    """Return the bootstrap configuration of a new shard. Return None later, when a leader sends the log instead."""
     return None if placement.settled_version else Configuration(placement.settled_voters, placement=1)
 
 
 def first_snapshot(placement: Placement, split_off: SplitOff) -> SnapshotMeta:
-    """Return the head of the snapshot that a shard has in the place of a first entry if it was split off."""
+    """Return the metadata of the snapshot from which a split-off shard starts, in place of a bootstrap entry."""
     configuration = first_configuration(placement)
     assert configuration is not None, f"shard {placement.shard.id} isn't new"
     configuration = replace(configuration, format=split_off.entry_format, needs_lift=split_off.needs_lift)

@@ -1,6 +1,6 @@
 """The manager's decisions about splits, as pure functions from one catalog to the next.
 
-An order to split binds nobody. The shard's own log decides, and the catalog notes each split that a replica reports.
+A split order is only a request. The shard's own log decides, and the catalog records each split that a replica reports.
 """
 
 from collections.abc import Iterator
@@ -21,7 +21,7 @@ SPLITS_AT_ONCE: Final = 2
 
 
 def note_splits(catalog: Catalog, node_reports: NodeReports) -> Catalog:
-    """Return the catalog with the splits that have happened, and without the orders that found no middle."""
+    """Return the catalog with the completed splits, and without the orders for which no split point was found."""
     placements = dict(catalog.placements)
     for shard, placement in catalog.placements.items():
         for told in filter(None, [node_reports.replica(node, shard) for node in placement.holders]):
@@ -62,7 +62,7 @@ def oversized(catalog: Catalog, node_reports: NodeReports) -> Iterator[Placement
 
 
 def splitting(catalog: Catalog, node_reports: NodeReports) -> set[GroupId]:
-    """Return the shards that are ordered to split or will be next, and those whose new part isn't settled yet."""
+    """Return the shards that are ordered or about to split, and those whose new shard isn't settled yet."""
     due = [
         each
         for each in oversized(catalog, node_reports)
@@ -107,7 +107,7 @@ def _token_within(key: bytes, placement: Placement, catalog: Catalog) -> bytes:
 
 
 def _has_capacity(catalog: Catalog) -> bool:
-    """Whether the cluster may have one shard more than it has and has ordered."""
+    """Return whether the shard limit allows one more split, counting those that are already ordered."""
     return sum(2 if placement.split else 1 for placement in catalog.placements.values()) < SHARDS_MAX
 
 

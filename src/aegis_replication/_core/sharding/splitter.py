@@ -17,7 +17,7 @@ _REMEASURE_SHARE: Final = 8
 
 
 class Splitter:
-    """The work on splits during one term and generation. The next one begins from the catalog and the state."""
+    """The split work of one term and generation. Its successor starts again from the catalog and the shard's state."""
 
     __slots__ = ("_count", "_counted", "_replica", "_state", "_sizing", "_written_bytes", "is_draining", "term")
 
@@ -37,7 +37,7 @@ class Splitter:
 
     @property
     def failed_order(self) -> int:
-        """The number of the order for which the shard has no middle; 0 if there is none."""
+        """The number of the order for which no split point exists, or 0."""
         sizing = self._sizing
         return sizing.order if sizing is not None and sizing.is_done and sizing.middle is None else 0
 
@@ -119,5 +119,5 @@ class Splitter:
 
 
 def is_handed_over(replica: Replica, catalog: Catalog) -> bool:
-    """Whether each shard that the catalog knows as split off from this one is on a majority of its disks."""
+    """Return whether every shard that was split off from this one is durable on a majority of its replicas."""
     return all(placement.parent != replica.group for placement in catalog.placements.values())

@@ -1,14 +1,15 @@
-"""Two-phase commit without network, clock or disk: the coordinator's and a participant's side as plain objects.
+"""Two-phase commit without I/O: the coordinator and a participant as plain objects.
 
-For resources of a program's own, such as two databases that must change together. Keys of an aegis cluster need none
-of this: `db.transaction()` commits them, also across shards.
+Use these for a program's own resources, such as two databases that must change together. For the keys of an aegis
+cluster, use `db.transaction()`, which also commits across shards.
 
-The program carries the messages, and keeps two rules that make the outcome survive a crash:
+The program delivers the messages. Two rules make the outcome survive a crash:
 
-- A participant stores `pending` and `committed` before it sends an answer, together with what the commit did, and is
-  made again with them.
-- The coordinator stores that it commits before it sends the first CommitRequest. A transaction of which it has stored
-  nothing is aborted, so aborts need not be stored.
+- Before it replies, a participant persists `pending` and `committed` together with the commit's effects.
+- The coordinator persists its decision to commit before it sends the first CommitRequest.
+
+A participant is recreated from its persisted values. A transaction without a persisted decision counts as aborted, so
+aborts need not be stored.
 """
 
 from collections.abc import Callable, Iterable, Mapping

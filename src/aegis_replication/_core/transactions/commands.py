@@ -30,7 +30,7 @@ TransactionId: TypeAlias = Annotated[bytes, msgspec.Meta(min_length=_ID.size, ma
 
 
 class Vote(_Result, frozen=True):
-    """A shard's answer to Prepare or Commit. `results` and `failed` are those of its part's BatchResult."""
+    """A shard's reply to Prepare or Commit. `results` and `failed` come from the BatchResult of its part."""
 
     verdict: Literal["prepared", "committed", "changed", "locked", "abandoned"]
     results: tuple[Any, ...] = ()
@@ -48,9 +48,10 @@ class UnsettledPart(_Result, frozen=True):
 
 
 class Prepare(Message, frozen=True, tag=8):
-    """Lock the keys of `part` if it could be applied now, and write nothing yet. Result: Vote.
+    """Lock the keys of `part` if it could be applied now, without writing them. Result: Vote.
 
-    If it meets a lock, it is refused like a plain write if it `may_wait`; otherwise the vote is "locked".
+    If a key is already locked, the command is refused like a plain write if it `may_wait`. Otherwise the vote is
+    "locked".
     """
 
     transaction: TransactionId

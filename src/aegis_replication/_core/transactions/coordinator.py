@@ -1,7 +1,7 @@
-"""The coordinator of one batch over several shards, as the client and the simulator both drive it.
+"""The coordinator of one cross-shard batch, which both the client and the simulator use.
 
-All shards but the highest prepare. The highest, the primary, validates, writes and decides in one Commit. A command
-waits for a lock only while its transaction holds none in a higher shard, so no transactions wait in a circle.
+All shards except the highest one prepare. The highest one, the primary, validates, writes and decides in one Commit. A
+command waits for a lock only while its transaction holds none in a higher shard, which prevents deadlock.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -48,7 +48,7 @@ def divide(batch: Batch, shards_of: Callable[[Condition | Operation], Sequence[G
 class Coordinator:
     """The attempts to commit one batch.
 
-    An attempt is `begin`, then `next_round` and `on_vote` until no round is left, and `end` however far it came.
+    An attempt calls `begin`, then `next_round` and `on_vote` until no round is left, and always finishes with `end`.
     """
 
     __slots__ = (

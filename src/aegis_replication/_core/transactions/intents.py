@@ -42,7 +42,7 @@ class Intents:
         self.releases = 0
 
     def hold(self, intent: Intent, locks: LockSet) -> None:
-        """Keep a prepared part, and take its locks, which must be free."""
+        """Store a prepared part and acquire its locks, which must be free."""
         transaction = intent.prepare.transaction
         self.prepared[transaction], self.locks[transaction] = intent, locks
         for key in locks.written:

@@ -1,6 +1,6 @@
 """The queue of requests that wait in a replica for the locks of transactions.
 
-Nothing here is needed for safety: the machine refuses whatever meets a lock, and a client sends that again.
+Safety doesn't depend on this queue. The machine refuses any request that conflicts with a lock, and the client retries.
 """
 
 from collections import Counter
@@ -97,7 +97,7 @@ class LockWaits:
     # --- ages ---
 
     def note_ages(self, now_ms: float) -> None:
-        """Note which transactions are unresolved now, and which of their locks are stuck."""
+        """Record which transactions are unresolved, and which of their locks are stuck."""
         intents, known, self._now_ms = self.intents, self._since_ms, now_ms
         self._since_ms = {each: known.get(each, now_ms) for each in (*intents.prepared, *intents.records)}
         self._stuck = {each for each in intents.prepared if self.age_ms(each) >= STUCK_MS}
@@ -107,7 +107,7 @@ class LockWaits:
             self._releases = None
 
     def age_ms(self, transaction: TransactionId) -> float:
-        """Return for how long this replica had seen a transaction unresolved at the last `note_ages`."""
+        """Return how long a transaction had been unresolved on this replica at the last `note_ages`."""
         return self._now_ms - self._since_ms.get(transaction, self._now_ms)
 
     def oldest_lock(self) -> tuple[TransactionId | None, float]:
@@ -118,7 +118,7 @@ class LockWaits:
     # --- queueing ---
 
     def answer(self, entry: Entry, callers: Sequence[Caller], results: Sequence[Any], replies: list[Reply]) -> None:
-        """Reply to the callers of an applied entry, except those whose commands have met a lock and can wait."""
+        """Reply to the callers of an applied entry, except those whose commands were blocked by a lock and can wait."""
         if _NOTABLE.isdisjoint(map(type, results)):
             reply_results(callers, results, replies)
             return

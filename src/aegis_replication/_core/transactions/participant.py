@@ -1,4 +1,4 @@
-"""The machine of a shard: keys and values that take part in two-phase commit, and obey its locks."""
+"""The key-value machine of a shard, which takes part in two-phase commit and respects its locks."""
 
 from collections.abc import Callable, Iterable, Iterator
 from heapq import nsmallest
@@ -257,7 +257,7 @@ class Participant(KeyValueMachine):
 
 
 def is_locked(result: Any) -> bool:
-    """Whether a result is the refusal of a request that met a lock."""
+    """Return whether a result is the refusal of a request that conflicted with a lock."""
     return type(result) is Failure and result.status == REFUSED and result.detail.startswith(_LOCKED)
 
 

@@ -1,7 +1,7 @@
 """Resolution: how the outcome of a transaction reaches the shards that have prepared it.
 
-The order is Decide at the primary shard, Resolve at a shard, Forget at the primary. Each command states a fact
-that stays true, so anybody may begin the chain, repeat it or drop it, and nobody has to remember it.
+The steps are Decide at the primary shard, Resolve at a participant, and Forget at the primary. Each is idempotent and
+never becomes wrong, so any node may start, repeat or abandon the sequence without keeping state.
 """
 
 from collections.abc import Iterable
