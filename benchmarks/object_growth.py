@@ -14,7 +14,7 @@ from aegis_replication._core.objects.records import Work
 from aegis_replication._core.objects.service.service import ObjectService
 from aegis_replication._core.objects.store import ObjectLimits
 from aegis_replication.simulation.objects.cluster import ObjectCluster
-from aegis_replication.simulation.objects.invariants import ObjectWatch
+from aegis_replication.simulation.objects.invariants import ObjectChecker
 
 COLUMNS = 5
 
@@ -34,7 +34,7 @@ PAIRS: dict[str, Callable[[int], tuple[Call, Call]]] = {
 }
 
 
-class Unchecked(ObjectWatch):
+class Unchecked(ObjectChecker):
     """Leaves out the simulator's checks, which keep every change."""
 
     def on_effects(self, *_: Any) -> None:

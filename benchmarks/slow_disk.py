@@ -59,7 +59,10 @@ def highest_term(cluster: LocalProcesses) -> int:
 def measure(directory: Path, flush_ms: float, options: argparse.Namespace) -> str:
     """Run the load on a new cluster, and return its row of the table."""
     fault_file = directory / "faults.json"
-    environment, launcher = {faulty_node.ENVIRONMENT: str(fault_file)}, (sys.executable, "-m", faulty_node.__name__)
+    environment, launcher = (
+        {faulty_node.FAULT_FILE_VARIABLE: str(fault_file)},
+        (sys.executable, "-m", faulty_node.__name__),
+    )
     with LocalProcesses(directory, environment=environment, launcher=launcher, store=options.store) as cluster:
         cluster.start()
         cluster.wait_leader()

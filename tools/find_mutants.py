@@ -19,7 +19,7 @@ from pathlib import Path
 
 from aegis_replication.simulation import MUTANTS, Report
 from aegis_replication.simulation.driver import Options
-from aegis_replication.simulation.replication import COUNTED
+from aegis_replication.simulation.replication import FAULT_COUNTERS
 from aegis_replication.simulation.run import run_seed
 from aegis_replication.simulation.scenarios import select
 
@@ -78,7 +78,7 @@ def find_seed(name: str) -> int | None:
 def smoke_runs() -> Iterator[tuple[int, Report]]:
     """Run the recorded smoke seeds, then other seeds until every kind of fault has happened or SEEDS is reached."""
     recorded = json.loads(SMOKE.read_text(encoding="utf-8"))
-    missing = set(COUNTED)
+    missing = set(FAULT_COUNTERS)
     for seed in dict.fromkeys((*recorded, *range(SEEDS))):
         if missing or seed in recorded:
             report = _passing_run(seed, Options("replication"))
@@ -108,7 +108,7 @@ def _update_smoke_seeds() -> list[str]:
             chosen.append(seed)
             covered.update(_kinds(report))
     SMOKE.write_text(json.dumps(chosen) + "\n", encoding="utf-8")
-    return [kind for kind in COUNTED if not covered[kind]]
+    return [kind for kind in FAULT_COUNTERS if not covered[kind]]
 
 
 def _write_table(table: dict[str, int | str]) -> None:

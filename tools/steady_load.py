@@ -21,7 +21,7 @@ import msgspec
 
 import aegis_replication as aegis
 from aegis_replication._tools.harness.processes import LocalProcesses, NodeProcess, local_sharding
-from aegis_replication._tools.verify.faulty_node import ENVIRONMENT, NodeFaults
+from aegis_replication._tools.verify.faulty_node import FAULT_FILE_VARIABLE, NodeFaults
 from aegis_replication.crdt import LWWRegister
 
 MIB = 1024 * 1024
@@ -93,7 +93,7 @@ def _run_cluster(gib: float, shards: int | None, *, slow_disk: bool) -> list[Res
         with LocalProcesses(
             Path(directory),
             sharding=local_sharding(shards, 3),
-            environment={ENVIRONMENT: str(trouble)},
+            environment={FAULT_FILE_VARIABLE: str(trouble)},
             launcher=(sys.executable, "-m", "aegis_replication._tools.verify.faulty_node"),
         ) as cluster:
             cluster.start()

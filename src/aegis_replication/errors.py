@@ -21,7 +21,7 @@ def readable(text: str) -> str:
     return text.encode("utf-8", "backslashreplace").decode("utf-8")
 
 
-_REMEDIES: Final = {
+_REMEDY_BY_ERRNO: Final = {
     errno.ENOSPC: "free space on that disk",
     getattr(errno, "EDQUOT", errno.ENOSPC): "free space, or raise the quota",
     errno.EROFS: "mount its file system read-write, or use another path",
@@ -30,7 +30,7 @@ _REMEDIES: Final = {
 
 def cure_of(error: OSError) -> str:
     """Return advice for the operator about the file system error `error`."""
-    return _REMEDIES.get(error.errno or 0, "check the path and its permissions")
+    return _REMEDY_BY_ERRNO.get(error.errno or 0, "check the path and its permissions")
 
 
 class AegisError(Exception):

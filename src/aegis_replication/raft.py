@@ -9,7 +9,7 @@ from typing import Any, Final, Self
 
 import msgspec
 
-from aegis_replication._base.forks import belongs_to_parent, in_children
+from aegis_replication._base.forks import call_after_fork, used_after_fork_error
 from aegis_replication._base.ids import DATA_GROUP, NodeId, Term
 from aegis_replication._client.arguments import TIMEOUT_SECONDS, seconds_of
 from aegis_replication._client.machines import marked_method
@@ -31,7 +31,7 @@ from aegis_replication._core.protocol import wire
 from aegis_replication._server.assembly import MachineLike, NodeParts, StorageLike
 from aegis_replication._server.embedded import embed, raise_failure
 from aegis_replication._server.node import Node
-from aegis_replication._server.node.event_streams import BUFFER, EventStream
+from aegis_replication._server.node.event_streams import BUFFERED_EVENTS_DEFAULT, EventStream
 from aegis_replication.config.arguments import config_from_arguments, config_from_raft
 from aegis_replication.config.settings import NodeConfig
 from aegis_replication.errors import (
@@ -125,23 +125,23 @@ class RaftNode:
             self._member = embed(config_from_raft(config, arguments), parts, is_shared=True)
             self.config = config
         self._connection: ClientConnection | None = None
-        self._waiting: dict[int, asyncio.Future[tuple[int, bytes]]] = {}
-        self._next_number = 1
-        self._changed = asyncio.Event()
-        self._parent = 0  # the process that this one was forked from, if it has this node
-        in_children(self, RaftNode._on_forked)
+        self._pending_calls: dict[int, asyncio.Future[tuple[int, bytes]]] = {}
+        self._next_request_number = 1
+        self._state_changed = asyncio.Event()
+        self._parent_pid = 0  # the process that this one was forked from, if it has this node
+        call_after_fork(self, RaftNode._on_forked)
 
     def _on_forked(self) -> None:
         """Refuse all calls in a forked child: the node belongs to its parent."""
-        self._connection, self._parent = None, os.getppid()
+        self._connection, self._parent_pid = None, os.getppid()
 
     # --- lifecycle ---
 
     async def start(self) -> None:
         """Recover from storage and start the node. After a StorageError or ConfigError, nothing is left running."""
-        self._member.on_failed = lambda error: self._changed.set()
+        self._member.on_failed = lambda error: self._state_changed.set()
         node = await self._member.start()
-        node.observe(lambda change: self._changed.set())
+        node.observe(lambda change: self._state_changed.set())
         port = self._member.local_ports[self.id].port
         self._connection = await port.connect(CLIENT_HELLO, on_replies=self._on_replies, on_lost=self._on_lost)
 
@@ -153,7 +153,7 @@ class RaftNode:
         try:
             await self._member.stop()
         finally:
-            self._changed.set()
+            self._state_changed.set()
 
     async def __aenter__(self) -> Self:
         await self.start()
@@ -201,22 +201,22 @@ class RaftNode:
         try:
             async with asyncio.timeout(seconds_of(timeout)):
                 while self._member.is_running:
-                    self._changed.clear()
+                    self._state_changed.clear()
                     if self.leader is not None:
                         return self.leader
-                    await self._changed.wait()
+                    await self._state_changed.wait()
         except TimeoutError:
             why = why_leaderless(self.node.status_report())
             raise Unavailable(f"after {timeout:g} s node {self.id} {why}") from None
-        raise self._why_not_running()
+        raise self._not_running_error()
 
-    def _why_not_running(self) -> AegisError:
+    def _not_running_error(self) -> AegisError:
         """Return the error for a call to a node that isn't running in this process."""
-        if self._parent:
-            return belongs_to_parent(self._parent)
+        if self._parent_pid:
+            return used_after_fork_error(self._parent_pid)
         return self._member.failure or Unavailable(f"node {self.id} isn't running: await start() first")
 
-    def events(self, *, buffer: int = BUFFER) -> EventStream:
+    def events(self, *, buffer: int = BUFFERED_EVENTS_DEFAULT) -> EventStream:
         """Return an async iterator over this node's future events, defined in aegis_replication.events.
 
         Beyond `buffer` events the oldest are dropped, and EventsMissed says how many. Raises ConfigError before the
@@ -236,7 +236,7 @@ class RaftNode:
         """
         if isinstance(command, compat.Command):
             return await self._propose_compat(command, timeout)
-        asked, decode = _asked(command, args, kwargs, COMMAND_KIND)
+        asked, decode = _prepare_request(command, args, kwargs, COMMAND_KIND)
         try:
             body = encode_command(NO_SESSION, 0, 0, asked)
         except (TypeError, ValueError, OverflowError) as error:
@@ -248,7 +248,7 @@ class RaftNode:
 
         `query` is a @query method with its arguments, or a value such as state_machine.commands.Get.
         """
-        asked, decode = _asked(query, args, kwargs, QUERY_KIND)
+        asked, decode = _prepare_request(query, args, kwargs, QUERY_KIND)
         return decode(await self._call(wire.QUERY, encode_query(asked), describe(asked), seconds_of(timeout)))
 
     async def _propose_compat(self, command: compat.Command, timeout: float) -> compat.CommandResult:
@@ -263,13 +263,13 @@ class RaftNode:
         """Send this node one request, and return the body of its OK reply. `what` names it in errors."""
         connection = self._connection
         if connection is None or not self._member.is_running:
-            raise self._why_not_running()
-        if len(self._waiting) >= CALLS_MAX:
+            raise self._not_running_error()
+        if len(self._pending_calls) >= CALLS_MAX:
             raise Overloaded(f"{CALLS_MAX:,} calls are already pending on node {self.id}: try again later")
-        number = self._next_number
-        self._next_number += 1
+        number = self._next_request_number
+        self._next_request_number += 1
         future: asyncio.Future[tuple[int, bytes]] = asyncio.get_running_loop().create_future()
-        self._waiting[number] = future
+        self._pending_calls[number] = future
         try:
             connection.send(wire.encode_request(kind, DATA_GROUP, number, body))
             async with asyncio.timeout(seconds):
@@ -279,16 +279,16 @@ class RaftNode:
                 raise OutcomeUnknown(what, f"no majority had confirmed it after {seconds:g} s") from None
             raise DeadlineExceeded(f"{what}: no majority had confirmed the leader after {seconds:g} s") from None
         finally:
-            self._waiting.pop(number, None)
+            self._pending_calls.pop(number, None)
         if status == wire.OK:
             return answer
-        raise final_error(status, answer) or _retryable(status, answer, what)
+        raise final_error(status, answer) or _retryable_error(status, answer, what)
 
     def _on_replies(self, packets: Sequence[bytes]) -> None:
         """Match replies to the calls that wait."""
         for packet in packets:
             number, status, body = wire.decode_reply(packet)
-            future = self._waiting.get(number)
+            future = self._pending_calls.get(number)
             if future is not None and not future.done():
                 future.set_result((status, body))
 
@@ -296,18 +296,20 @@ class RaftNode:
         """Fail all pending calls with an unknown outcome, because the node has stopped."""
         self._connection = None
         stopped = msgspec.msgpack.encode(str(self._member.failure or reason))
-        for future in self._waiting.values():
+        for future in self._pending_calls.values():
             if not future.done():
                 future.set_result((wire.UNKNOWN, stopped))
 
 
-def _asked(asked: Any, args: Sequence[Any], kwargs: dict[str, Any], kind: str) -> tuple[Any, Callable[[bytes], Any]]:
+def _prepare_request(
+    asked: Any, args: Sequence[Any], kwargs: dict[str, Any], kind: str
+) -> tuple[Any, Callable[[bytes], Any]]:
     """Return the value to send for a command or query, and the function that decodes its result."""
     if isinstance(asked, msgspec.Struct):
         if args or kwargs:
             raise InvalidArgument(f"{describe(asked)} takes no extra arguments: pass them to its constructor")
         if isinstance(asked, Command | Query):
-            return _with_bytes(asked), lambda body: decode_result(type(asked), body)
+            return _encode_text_fields(asked), lambda body: decode_result(type(asked), body)
         return asked, msgspec.msgpack.decode
     if not callable(asked) or isinstance(asked, type):
         example = 'Put("key", "value")' if kind == COMMAND_KIND else 'Get("key")'
@@ -319,18 +321,18 @@ def _asked(asked: Any, args: Sequence[Any], kwargs: dict[str, Any], kind: str) -
     return call(asked, *args, **kwargs), method.decode_result
 
 
-def _with_bytes(value: Any) -> Any:
+def _encode_text_fields(value: Any) -> Any:
     """Return a key-value command or query with all its text encoded as UTF-8, in nested operations too."""
     if isinstance(value, str):
         return encoded_text(value)
     if isinstance(value, tuple | list):
-        return tuple(map(_with_bytes, value))
+        return tuple(map(_encode_text_fields, value))
     if isinstance(value, msgspec.Struct):
-        return type(value)(*map(_with_bytes, msgspec.structs.astuple(value)))
+        return type(value)(*map(_encode_text_fields, msgspec.structs.astuple(value)))
     return value
 
 
-def _retryable(status: int, body: bytes, what: str) -> AegisError:
+def _retryable_error(status: int, body: bytes, what: str) -> AegisError:
     """Return the error for a refusal after which the caller may try again, here or on the node that leads."""
     detail = msgspec.msgpack.decode(body)
     if status == wire.NOT_LEADER:

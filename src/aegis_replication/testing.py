@@ -41,7 +41,7 @@ def check_durable_machine(make: Any, commands: Any) -> None:
     check(make, commands)
 
 
-def _options(request: pytest.FixtureRequest) -> tuple[tuple[Any, ...], dict[str, Any]]:
+def _marker_options(request: pytest.FixtureRequest) -> tuple[tuple[Any, ...], dict[str, Any]]:
     """Return the arguments of LocalCluster that the test's marker gives."""
     mark = request.node.get_closest_marker(MARK)
     args, options = (mark.args, mark.kwargs) if mark is not None else ((), {})
@@ -58,7 +58,7 @@ if find_spec("pytest_asyncio") is not None:
             LocalCluster,  # imported late, since every run of pytest loads this module
         )
 
-        args, options = _options(request)
+        args, options = _marker_options(request)
         async with LocalCluster(*args, **options) as cluster:
             yield cluster
 
@@ -77,6 +77,6 @@ def aegis_cluster_sync(request: pytest.FixtureRequest) -> Iterator[Any]:
     """A LocalCluster of aegis_replication.sync, for synchronous tests. It takes the same marker as `aegis_cluster`."""
     from aegis_replication.sync import LocalCluster
 
-    args, options = _options(request)
+    args, options = _marker_options(request)
     with LocalCluster(*args, **options) as cluster:
         yield cluster

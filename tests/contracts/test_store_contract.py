@@ -10,7 +10,7 @@ import pytest
 from aegis_replication._core.sharding.catalog_machine import shard_machine
 from aegis_replication._core.sharding.shard_machine import Split
 from aegis_replication.errors import CorruptRecord, InvalidArgument, ProtocolError
-from aegis_replication.state_machine._references import Layers, Reference, Totals
+from aegis_replication.state_machine._references import Layers, Reference, RowTotals
 from aegis_replication.state_machine.base import finish
 from aegis_replication.state_machine.commands import Put
 from aegis_replication.state_machine.key_value import KeyValueMachine
@@ -207,7 +207,7 @@ def test_split_off_accepts_the_totals_of_count_moving(store):
     totals = counting and next(filter(None, counting))
     pieces = finish(store.split_off(cut, 100, totals=totals))
 
-    assert totals == (Totals(2, 36) if isinstance(store, DiskStore) else None)
+    assert totals == (RowTotals(2, 36) if isinstance(store, DiskStore) else None)
     assert (list(store.resolve(pieces)), len(store)) == ([msgspec.msgpack.encode(rows(b"b", b"c"))], 1)
 
 

@@ -115,7 +115,7 @@ check_rights = partial(Permissions(has_keys=True, is_sharded=False).check, Right
 
 
 def _handshake(data: bytes) -> None:
-    if hello := PacketBuffer().take_hello(data):
+    if hello := PacketBuffer().parse_hello(data):
         wire.read_peer_info(hello)
 
 
@@ -252,7 +252,7 @@ SETTINGS = [
 
 
 def _settings(data: bytes) -> None:
-    loading._merged([loading._from_toml(io.BytesIO(data), "file")])
+    loading._merge_sources([loading._from_toml(io.BytesIO(data), "file")])
 
 
 ON_DISK = (StorageError, IncompatibleVersion)

@@ -38,7 +38,7 @@ def take_records(data: bytes) -> None:
     for record in decode_records(data):
         if isinstance(record, Run):
             for number, change in enumerate(record.changes, record.first):
-                finish(store.learn(record.actor, number, change))
+                finish(store.merge_change(record.actor, number, change))
         else:
             finish(store.merge_copy(*finish(read_copy([record]))))
 

@@ -31,7 +31,7 @@ from aegis_replication.storage.directory import DirectoryStorage, write_identity
 from aegis_replication.storage.files import RealFiles
 
 IDENTITY = Identity("golden", "n1", 0x0123_4567_89AB_CDEF)
-RENEWED = IDENTITY.renewed(0xFEDC_BA98_7654_3210)
+RENEWED = IDENTITY.with_new_incarnation(0xFEDC_BA98_7654_3210)
 SHARDED = Identity("golden", "n1", IDENTITY.incarnation, FORMAT_SHARDED)
 SEGMENT_BYTES = 64 * 1024
 

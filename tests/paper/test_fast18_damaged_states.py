@@ -159,5 +159,5 @@ def test_single_voter_cannot_repair_damaged_snapshot() -> None:
 
     raft = replica(entries=entries, base=EntryId(2, 3), snapshot=alone, state_damage="4.snap: rotten")
 
-    assert raft.repair.is_hopeless
-    assert not damaged().repair.is_hopeless
+    assert raft.repair.is_unrepairable
+    assert not damaged().repair.is_unrepairable

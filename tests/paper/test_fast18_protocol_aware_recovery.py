@@ -352,7 +352,7 @@ def test_two_damaged_replicas_repair_each_other_without_leader() -> None:
 
 def test_mutant_counting_damaged_entry_as_durable_applies_it(monkeypatch: pytest.MonkeyPatch) -> None:
     def ignore_damage(log: ReplicatedLog) -> None:
-        log.durable = log._written
+        log.durable = log._written_index
 
     monkeypatch.setattr(ReplicatedLog, "_update_durable", ignore_damage)
     raft = replica(log=LOG, damaged=(3,))

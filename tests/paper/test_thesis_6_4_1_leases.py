@@ -4,7 +4,7 @@ import pytest
 
 from aegis_replication._core.consensus.configuration import make_configuration
 from aegis_replication._core.consensus.freshness import Freshness
-from aegis_replication._core.consensus.leader_lease import SAFE_PART
+from aegis_replication._core.consensus.leader_lease import SAFE_LEASE_FRACTION
 from aegis_replication._core.consensus.messages import AppendEntries, AppendReply, RequestVote, VoteReply
 from aegis_replication.errors import ChangePending
 from aegis_replication.log import Entry
@@ -104,13 +104,13 @@ def test_lease_starts_when_heartbeat_was_sent() -> None:
 
     raft.step("b", AppendReply(raft.term, round_, raft.log.last_index))
 
-    assert raft.lease_until_ms == pytest.approx(sent_ms + LEASE_MS * SAFE_PART)
+    assert raft.lease_until_ms == pytest.approx(sent_ms + LEASE_MS * SAFE_LEASE_FRACTION)
 
 
 def test_lease_duration_allows_for_clock_drift() -> None:
     slow, fast = 0.9, 1.1
 
-    assert LEASE_MS * SAFE_PART / slow <= LEASE_MS / fast
+    assert LEASE_MS * SAFE_LEASE_FRACTION / slow <= LEASE_MS / fast
 
 
 def test_lease_expires_without_renewal() -> None:
@@ -132,7 +132,7 @@ def test_reply_to_earlier_round_does_not_extend_lease() -> None:
 
     raft.step("b", AppendReply(raft.term, first, raft.log.last_index))
 
-    assert raft.lease_until_ms == pytest.approx(first_ms + LEASE_MS * SAFE_PART)
+    assert raft.lease_until_ms == pytest.approx(first_ms + LEASE_MS * SAFE_LEASE_FRACTION)
 
 
 def test_leader_has_no_lease_before_commit_in_current_term() -> None:
@@ -373,7 +373,7 @@ def test_no_new_leader_is_elected_before_partitioned_leaders_lease_expires() -> 
 
 def test_freshness_proof_takes_effect_once_its_entry_is_applied() -> None:
     freshness = Freshness(0)
-    freshness.prove(1000.0, 7)
+    freshness.add_proof(1000.0, 7)
 
     before = freshness.until_ms(100, 6)
     after = freshness.until_ms(100, 7)
@@ -384,9 +384,9 @@ def test_freshness_proof_takes_effect_once_its_entry_is_applied() -> None:
 
 def test_weaker_freshness_proof_is_ignored() -> None:
     freshness = Freshness(0)
-    freshness.prove(1000.0, 7)
-    freshness.prove(900.0, 9)
-    freshness.prove(1100.0, 5)
+    freshness.add_proof(1000.0, 7)
+    freshness.add_proof(900.0, 9)
+    freshness.add_proof(1100.0, 5)
 
     assert freshness.until_ms(0, 6) == float("-inf"), "entry 7 is what was asked for at 1000"
     assert freshness.until_ms(0, 7) == 1100.0

@@ -6,7 +6,7 @@ import pytest
 
 from aegis_replication._core.consensus.freshness import Freshness
 from aegis_replication._core.consensus.messages import AppendEntries, AppendReply, ReadIndex, ReadIndexReply
-from aegis_replication._core.consensus.reads import Question, ReadQueue
+from aegis_replication._core.consensus.reads import FollowerRead, ReadQueue
 from aegis_replication.errors import NotLeader
 from aegis_replication.log import EntryId
 from tests.support.raft_cluster import Cluster
@@ -170,13 +170,13 @@ def test_minority_leader_confirms_no_follower_read() -> None:
 def test_duplicate_read_index_request_is_queued_once() -> None:
     queue = ReadQueue()
     for _ in range(3):
-        queue.add(Question("b", 7))
+        queue.add(FollowerRead("b", 7))
     queue.start(1, 5)
-    queue.add(Question("b", 7))
+    queue.add(FollowerRead("b", 7))
 
     assert len(queue) == 1
-    assert queue.confirm(1) == [(Question("b", 7), 5)]
-    queue.add(Question("b", 7))
+    assert queue.confirm(1) == [(FollowerRead("b", 7), 5)]
+    queue.add(FollowerRead("b", 7))
     assert len(queue) == 1, "its answer was lost: it may be asked anew"
 
 
@@ -188,18 +188,18 @@ def test_stale_read_never_shows_older_state_after_restart() -> None:
 
     freshness.on_leader(3, 5)
 
-    assert not freshness.may_show(EntryId(3, 8))
-    assert freshness.may_show(EntryId(3, 9))
+    assert not freshness.may_serve_stale(EntryId(3, 8))
+    assert freshness.may_serve_stale(EntryId(3, 9))
 
 
 def test_new_replica_serves_no_stale_read_before_catching_up() -> None:
     freshness = Freshness(0)
 
-    assert not freshness.may_show(EntryId(0, 0)), "nobody has told it anything"
+    assert not freshness.may_serve_stale(EntryId(0, 0)), "nobody has told it anything"
     freshness.on_leader(4, 100)
 
-    assert not freshness.may_show(EntryId(4, 99))
-    assert freshness.may_show(EntryId(4, 100))
+    assert not freshness.may_serve_stale(EntryId(4, 99))
+    assert freshness.may_serve_stale(EntryId(4, 100))
 
 
 def test_new_replica_serves_no_stale_read_before_new_leaders_first_commit() -> None:
@@ -207,5 +207,5 @@ def test_new_replica_serves_no_stale_read_before_new_leaders_first_commit() -> N
 
     freshness.on_leader(4, 0)
 
-    assert not freshness.may_show(EntryId(2, 50))
-    assert freshness.may_show(EntryId(4, 101)), "the first entry of term 4 follows everything committed before"
+    assert not freshness.may_serve_stale(EntryId(2, 50))
+    assert freshness.may_serve_stale(EntryId(4, 101)), "the first entry of term 4 follows everything committed before"

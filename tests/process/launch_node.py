@@ -127,14 +127,14 @@ def stay_calm() -> None:
 
 def cut_power() -> None:
     directory.RealFiles = PowerCutFiles
-    request = flush.HelperProcess.request
+    request = flush.HelperProcess.request_flush
 
     def release_and_request(helper: flush.HelperProcess, descriptors: Sequence[int]) -> int:
         for descriptor in descriptors:
             PowerCutFiles.current.release(descriptor)
         return request(helper, descriptors)
 
-    flush.HelperProcess.request = release_and_request
+    flush.HelperProcess.request_flush = release_and_request
 
 
 def flush_aside() -> None:

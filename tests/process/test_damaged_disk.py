@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from aegis_replication._client.client import connect
-from aegis_replication._tools.demo.copies import compare_copies
+from aegis_replication._tools.demo.copies import compare_replicas
 from aegis_replication.errors import AegisError
 from aegis_replication.log import FRAME_HEADER_BYTES
 from aegis_replication.storage.inspection import DAMAGE, Inspection
@@ -81,7 +81,7 @@ def wait_repaired(cluster, name: str, count: int) -> None:
 def copies_equal_after_stop(cluster) -> bool:
     cluster.wait_caught_up()
     assert set(cluster.stop().values()) == {0}
-    return compare_copies({name: node.directory for name, node in cluster.nodes.items()}).equal
+    return compare_replicas({name: node.directory for name, node in cluster.nodes.items()}).equal
 
 
 @pytest.mark.parametrize("victim", ["the leader", *long("a follower")])

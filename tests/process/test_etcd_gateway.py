@@ -12,10 +12,10 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication._gateway import grpc_front, port, statuses
-from aegis_replication._gateway.requests import DEPTH_MAX
+from aegis_replication._gateway.requests import TXN_DEPTH_MAX
 from aegis_replication._gateway.schema import pb
 from aegis_replication._gateway.security import read_certificate_tokens
-from aegis_replication._gateway.server import connector, serve_etcd
+from aegis_replication._gateway.server import make_client_factory, serve_etcd
 from aegis_replication.errors import ConfigError
 from tests.support.certificate_sets import Certificates
 from tests.support.etcd_calls import etcd_client
@@ -79,8 +79,8 @@ async def test_bad_requests_are_refused_with_their_reason(etcd):
         inner = inner.success.add().request_txn
 
     for call in (etcd.grpc, etcd.json):
-        assert (await call("Txn", **nested(DEPTH_MAX)))["succeeded"]
-        assert "too many operations" in (await call("Txn", **nested(DEPTH_MAX + 1)))["message"]
+        assert (await call("Txn", **nested(TXN_DEPTH_MAX)))["succeeded"]
+        assert "too many operations" in (await call("Txn", **nested(TXN_DEPTH_MAX + 1)))["message"]
         for size in (2**20 + 1, 1600 * 1024, 2400 * 1024):
             assert "large" in (await call("Put", key=b"k", value=bytes(size)))["message"]
     with pytest.raises(grpc.RpcError, match="nested too deeply"):
@@ -171,7 +171,7 @@ async def test_tls_caller_never_inherits_the_rights_of_the_gateways_certificate(
         (tmp_path / "alice.token").write_text(token)
         options = {"tls": outside.good("node", "g1"), "certificate_tokens": read_certificate_tokens(tmp_path)}
         async with (
-            serve_etcd(connector(address, tls=inside.good("client", "root")), ANY_PORT, **options) as url,
+            serve_etcd(make_client_factory(address, tls=inside.good("client", "root")), ANY_PORT, **options) as url,
             secure_client(url, outside.good("client", "alice", ca=outside.ca)) as alice,
             secure_client(url, outside.good("client", "root", ca=outside.ca)) as unmapped,
             secure_client(url, outside.none()) as stranger,

@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from aegis_replication import connect
-from aegis_replication._tools.demo.copies import compare_copies
+from aegis_replication._tools.demo.copies import compare_replicas
 from tests.support.waiting import start_all
 
 ROUNDS = 12  # `make soak` plays fifty
@@ -48,7 +48,7 @@ def copies_equal_after_stop(cluster) -> bool:
         log = node.log_path.read_text(errors="replace")
         assert "Traceback" not in log, log
         assert "stopped after a failure" not in log, log
-    return compare_copies({name: node.directory for name, node in cluster.nodes.items()}).equal
+    return compare_replicas({name: node.directory for name, node in cluster.nodes.items()}).equal
 
 
 @pytest.mark.long

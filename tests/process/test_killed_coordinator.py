@@ -20,7 +20,7 @@ from aegis_replication import sync
 from aegis_replication._client.transactions import commits
 from aegis_replication._client.rpc import writer
 commits.Coordinator = functools.partial(commits.Coordinator, abort_after_ms=16_000)
-writer.Reservation.write = lambda *_: os.kill(os.getpid(), signal.SIGKILL)
+writer.ReservedSequence.write = lambda *_: os.kill(os.getpid(), signal.SIGKILL)
 sync.connect(sys.argv[1], timeout=60).batch().delete_prefix("account/").commit()
 """
 

@@ -11,13 +11,13 @@ import pytest
 
 from aegis_replication._client.client import connect
 from aegis_replication._server.assembly import open_storage
-from aegis_replication._tools.demo.copies import compare_copies
+from aegis_replication._tools.demo.copies import compare_replicas
 from aegis_replication._tools.harness.processes import LocalProcesses
 from aegis_replication.cli import exit_codes
 from aegis_replication.errors import AegisError, LearnerLags, OutcomeUnknown, Refused, WouldLoseQuorum
 from aegis_replication.log import FORMAT_HIGHEST
 from aegis_replication.simulation.checkers import linearizability
-from aegis_replication.simulation.checkers.linearizability import FOREVER, UNKNOWN, Operation
+from aegis_replication.simulation.checkers.linearizability import NEVER_RETURNED, UNKNOWN, Operation
 from tests.process.copies import ORIGINAL
 from tests.process.launch_node import CALM_MS
 from tests.support.free_ports import NOBODY
@@ -75,7 +75,7 @@ async def judged(cluster: LocalProcesses, seed: int):
                 else:
                     result = await database.delete(key, timeout=HUNG_SECONDS) > 0
             except OutcomeUnknown:
-                history.append(Operation(str(index), key, action, called, FOREVER, UNKNOWN))
+                history.append(Operation(str(index), key, action, called, NEVER_RETURNED, UNKNOWN))
             else:
                 history.append(Operation(str(index), key, action, called, next(moments), result))
             await asyncio.sleep(0.01)
@@ -119,7 +119,7 @@ async def test_five_nodes_are_replaced_one_by_one_under_load_and_kills(cluster_o
     assert await asyncio.to_thread(roles, cluster) == dict.fromkeys(cluster.nodes, "voter")
     await asyncio.to_thread(cluster.wait_caught_up)
     assert set((await asyncio.to_thread(cluster.stop)).values()) == {0}
-    assert compare_copies({name: node.directory for name, node in started_cluster.nodes.items()}).equal
+    assert compare_replicas({name: node.directory for name, node in started_cluster.nodes.items()}).equal
 
 
 async def replaced(operator, old: str, new) -> None:

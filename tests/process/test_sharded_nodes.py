@@ -13,7 +13,7 @@ from aegis_replication._core.protocol.management import SetNodeState
 from aegis_replication._server.assembly import make_node
 from aegis_replication._server.node.metrics import node_metrics
 from aegis_replication._server.observability.metrics import METRICS
-from aegis_replication._server.observability.rows import own_summary
+from aegis_replication._server.observability.rows import single_node_summary
 from aegis_replication.events import LeaderChanged, SnapshotMade
 from tests.support.free_ports import addresses
 
@@ -131,7 +131,7 @@ async def test_status_and_metrics_report_under_replicated_shards() -> None:
             return None
 
         leader = await until(leader_that_has_noticed)
-        page = own_summary(leader.status_report(), leader.shard_overview())
+        page = single_node_summary(leader.status_report(), leader.shard_overview())
         figures = {(each.name, *each.labels): each.value for each in node_metrics(leader)}
 
     assert "shards with fewer than 3 replicas: 2, 3" in page["troubles"]

@@ -18,7 +18,7 @@ import pytest
 from aegis_replication import Cluster, Tls, connect, sync
 from aegis_replication._core.consensus.messages import AppendEntries
 from aegis_replication._core.protocol import wire
-from aegis_replication._tools.bench.crowd import crowd
+from aegis_replication._tools.bench.crowd import hold_connections
 from aegis_replication._tools.harness.processes import Connection, free_ports, local_sharding
 from aegis_replication.cli.main import main
 from aegis_replication.errors import PermissionDenied, Refused, Unauthenticated
@@ -188,7 +188,7 @@ def test_commands_work_despite_slow_connections_and_node_files_are_owner_only(al
     target = ["--endpoints", cluster.endpoints, "--tls-cert", cluster.tls.cert]
     bench = "bench kv --clients 2 --keys 8 --value-bytes 99000 --seconds 0.1 --warmup-seconds 0 --allow-memory"
 
-    with crowd(node.client_address, cluster.tls, idle=4, slow=4):
+    with hold_connections(node.client_address, cluster.tls, idle=4, slow=4):
         codes = [main([*words.split(), *target]) for words in ("kv put a b --timeout 60", "status --timeout 60", bench)]
 
     assert codes == [0, 0, 0]

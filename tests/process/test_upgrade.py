@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import aegis_replication as aegis
-from aegis_replication._tools.demo.copies import compare_copies
+from aegis_replication._tools.demo.copies import compare_replicas
 from aegis_replication._tools.harness.processes import LocalProcesses, NodeProcess, ask_status
 from aegis_replication.errors import Unavailable
 from aegis_replication.log import FORMAT_HIGHEST
@@ -111,7 +111,7 @@ async def test_rolling_upgrade_under_load_succeeds_and_prevents_downgrade(cluste
     assert (shown["format"], shown["configuration_index"]) == (FORMAT_HIGHEST, index), "raised once"
     await asyncio.to_thread(cluster.wait_caught_up)
     assert set((await asyncio.to_thread(cluster.stop)).values()) == {0}
-    assert compare_copies({name: node.directory for name, node in cluster.nodes.items()}).equal
+    assert compare_replicas({name: node.directory for name, node in cluster.nodes.items()}).equal
 
 
 @pytest.fixture

@@ -92,7 +92,7 @@ def test_laws_detect_dot_set_collapsed_to_its_maximum(monkeypatch: pytest.Monkey
 
 
 def test_laws_detect_sync_that_keeps_overwritten_siblings(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(dotted, "_merged", lambda one, other: max(one, other, key=lambda entry: entry[0]))
+    monkeypatch.setattr(dotted, "_merge_entries", lambda one, other: max(one, other, key=lambda entry: entry[0]))
 
     assert breaks(laws.siblings_are_exact, history)
 
@@ -102,7 +102,7 @@ def test_laws_detect_sync_that_drops_concurrent_siblings(monkeypatch: pytest.Mon
         """Treat a lower count as older values, as version vectors keyed by server do."""
         return max(one, other, key=lambda entry: (entry[0], -len(entry[1])))
 
-    monkeypatch.setattr(dotted, "_merged", merged)
+    monkeypatch.setattr(dotted, "_merge_entries", merged)
 
     assert breaks(laws.siblings_are_exact, history)
 
@@ -122,7 +122,7 @@ def test_laws_detect_fork_that_duplicates_identity(monkeypatch: pytest.MonkeyPat
 
 
 def test_laws_detect_event_that_fills_intervals_of_other_owners(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(interval_tree, "_fill", lambda identity, events: interval_tree._highest(events))
+    monkeypatch.setattr(interval_tree, "_fill", lambda identity, events: interval_tree._max_count(events))
 
     assert breaks(laws.tree_order_is_happened_before, history)
 

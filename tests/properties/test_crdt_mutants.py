@@ -95,8 +95,8 @@ def add_once_in_a_map(patch: Patch) -> None:
 
 def ship_the_living_context(patch: Patch) -> None:
     """Share the context with a sent state, so that later updates count as removed."""
-    copied = Replica._copied
-    patch.setattr(Replica, "_copied", lambda self: copied(self)._replace(context=self._context))
+    copied = Replica._copy_state
+    patch.setattr(Replica, "_copy_state", lambda self: copied(self)._replace(context=self._context))
 
 
 def ship_the_whole_context(patch: Patch) -> None:
@@ -146,7 +146,7 @@ def keep_mine_of_equal_stamps(patch: Patch) -> None:
 
 def leave_rounds_open(patch: Patch) -> None:
     """Keep counting under a dot that was already sent, and that another replica may have reset."""
-    patch.setattr(Replica, "_close_rounds", lambda self: None)
+    patch.setattr(Replica, "_close_counter_rounds", lambda self: None)
     patch.setattr(Delta, "store", property(lambda self: self._store))
 
 
@@ -171,12 +171,12 @@ def replace_unseen_writes(patch: Patch) -> None:
             found[dot] = None
         return {dot: payload for dot, payload in found.items() if payload is not None or dot in mine}
 
-    original = kernel._fun_changes
-    patch.setattr(kernel, "_fun_changes", resolve)
+    original = kernel._dot_fun_changes
+    patch.setattr(kernel, "_dot_fun_changes", resolve)
 
 
 def let_adds_win(patch: Patch) -> None:
-    patch.setattr(sets.RWSet, "_is_in", staticmethod(lambda leaf: any(leaf.values())))
+    patch.setattr(sets.RWSet, "_is_present", staticmethod(lambda leaf: any(leaf.values())))
 
 
 def let_removes_win(patch: Patch) -> None:
@@ -187,7 +187,7 @@ def let_removes_win(patch: Patch) -> None:
         self._store.pop(element, None)
         return self._emit({element: {}}, [*gone, *dots])
 
-    patch.setattr(sets.ElementSet, "_drop", drop)
+    patch.setattr(sets.ElementSet, "_remove_element_dots", drop)
 
 
 def level_without_removals(patch: Patch) -> None:
@@ -217,7 +217,7 @@ def spend_without_rights(patch: Patch) -> None:
 
 
 def mint_a_dot_twice(patch: Patch) -> None:
-    minted = Replica._mint
+    minted = Replica._mint_dots
 
     def minting(self: Any, dot_count: int = 1) -> Any:
         dot = minted(self, dot_count)
@@ -226,7 +226,7 @@ def mint_a_dot_twice(patch: Patch) -> None:
             return minted(self, 1) if dot_count == 1 and dot[1] < 5 else (dot[0], dot[1] - 1)
         return dot
 
-    patch.setattr(Replica, "_mint", minting)
+    patch.setattr(Replica, "_mint_dots", minting)
 
 
 def trust_every_actor(patch: Patch) -> None:
@@ -325,8 +325,8 @@ def join_old_names(patch: Patch) -> None:
 
 
 def forget_names_at_once(patch: Patch) -> None:
-    collect = Replica._collect
-    patch.setattr(Replica, "_collect", lambda self, cut, retired: collect(self, cut, ()))
+    collect = Replica._collect_garbage
+    patch.setattr(Replica, "_collect_garbage", lambda self, cut, retired: collect(self, cut, ()))
 
 
 def retire_to_the_same_dots(patch: Patch) -> None:

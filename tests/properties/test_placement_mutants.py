@@ -164,9 +164,9 @@ def test_linear_rendezvous_weights_skew_key_distribution() -> None:
 
 
 class InOrderOfArrival(MaglevHash):
-    def _build(self, snapshot: Any) -> MaglevTable:
+    def _build_view(self, snapshot: Any) -> MaglevTable:
         nodes = list(snapshot.nodes.values())
-        slots = maglev._fill(nodes, [self._digest(node.id.encode()) for node in nodes], self._table_size)
+        slots = maglev._fill_table(nodes, [self._digest(node.id.encode()) for node in nodes], self._table_size)
         return MaglevTable(slots, len(nodes))
 
 
@@ -210,8 +210,8 @@ def test_anchor_hash_encoding_without_removal_order_changes_lookups() -> None:
 class FromScratch(BoundedLoad):
     """Forgets the present assignment at each change."""
 
-    def _reassigned(self, nodes: dict[str, Node], old: Sequence[str], added: set[str]) -> tuple[str, ...]:
-        return super()._reassigned(nodes, (), set())
+    def _reassign_partitions(self, nodes: dict[str, Node], old: Sequence[str], added: set[str]) -> tuple[str, ...]:
+        return super()._reassign_partitions(nodes, (), set())
 
 
 def test_laws_detect_bounded_load_reassigning_from_scratch() -> None:
@@ -222,9 +222,9 @@ def test_laws_detect_bounded_load_reassigning_from_scratch() -> None:
 class Unbounded(BoundedLoad):
     """Reports a capacity but doesn't enforce it."""
 
-    def _reassigned(self, nodes: dict[str, Node], old: Sequence[str], added: set[str]) -> tuple[str, ...]:
+    def _reassign_partitions(self, nodes: dict[str, Node], old: Sequence[str], added: set[str]) -> tuple[str, ...]:
         ring = self._ring_of(nodes)
-        return tuple(next(self._preference(ring, partition)) for partition in range(self.partition_count))
+        return tuple(next(self._preference_order(ring, partition)) for partition in range(self.partition_count))
 
 
 def test_laws_detect_bounded_load_exceeding_capacity() -> None:
@@ -236,22 +236,24 @@ def test_laws_detect_bounded_load_exceeding_capacity() -> None:
 
 
 def test_laws_detect_replica_selection_ignoring_labels(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(spread, "_spread_out", lambda candidates, nodes, n, labels: spread._first(candidates, n))
+    monkeypatch.setattr(
+        spread, "_spread_by_labels", lambda candidates, nodes, n, labels: spread._first_n(candidates, n)
+    )
 
     law = lambda make, nodes, keys: laws.replicas_spread_as_far_as_they_can(make, nodes, keys, 2)  # noqa: E731
     assert breaks(law, nodes_and_keys(MAKERS["ring"]))
 
 
 def test_laws_detect_unreported_spread_violations(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(spread, "_unmet", lambda chosen, nodes, n, labels: ())
+    monkeypatch.setattr(spread, "_unmet_constraints", lambda chosen, nodes, n, labels: ())
 
     law = lambda make, nodes, keys: laws.replicas_spread_as_far_as_they_can(make, nodes, keys, 4)  # noqa: E731
     assert breaks(law, nodes_and_keys(MAKERS["ring"]))
 
 
 def test_laws_detect_migration_plan_missing_last_ring_segment(monkeypatch: pytest.MonkeyPatch) -> None:
-    whole = plan._exact
-    monkeypatch.setattr(plan, "_exact", lambda cuts, bits: iter(list(whole(cuts, bits))[:-1]))
+    whole = plan._exact_regions
+    monkeypatch.setattr(plan, "_exact_regions", lambda cuts, bits: iter(list(whole(cuts, bits))[:-1]))
 
     assert breaks(laws.a_plan_covers_every_move, two_lists(lambda nodes: HashRing(1, nodes=nodes)))
 

@@ -33,7 +33,7 @@ import aegis_replication as aegis
 from aegis_replication._client.collections.codecs import json_codec
 from aegis_replication._client.collections.schema import Schema
 from aegis_replication.state_machine._instances.messages import CallInstance, QueryInstance
-from aegis_replication.state_machine._user.api import call, decode_answer
+from aegis_replication.state_machine._user.api import call, decode_method_result
 from aegis_replication.state_machine.base import Failure
 from aegis_replication.state_machine.commands import encode_query
 from tests.support.instance_lab import Lab
@@ -219,7 +219,7 @@ class Instances:
 def received(method: Any, result: Any) -> Any:
     """Return the contents of a result as a client decodes it."""
     assert not isinstance(result, Failure), result
-    return contents(decode_answer(method, msgspec.msgpack.encode(result)), in_class)
+    return contents(decode_method_result(method, msgspec.msgpack.encode(result)), in_class)
 
 
 @pytest.mark.parametrize("seeds", seed_ranges(200))

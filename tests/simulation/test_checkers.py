@@ -31,10 +31,10 @@ from aegis_replication.log import (
 from aegis_replication.simulation.checkers.agreement import AgreementChecker
 from aegis_replication.simulation.checkers.backpressure import BackpressureChecker
 from aegis_replication.simulation.checkers.durability import DurabilityChecker
-from aegis_replication.simulation.checkers.linearizability import FOREVER, Operation
+from aegis_replication.simulation.checkers.linearizability import NEVER_RETURNED, Operation
 from aegis_replication.simulation.checkers.machines import MachineChecker
 from aegis_replication.simulation.checkers.model import KeyValueModel
-from aegis_replication.simulation.checkers.witness import check_in_order
+from aegis_replication.simulation.checkers.witness import check_in_log_order
 from aegis_replication.state_machine import commands
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine
@@ -51,8 +51,8 @@ def flushed(*writes: LogWrite) -> DurabilityChecker:
     """Return a checker of node "a", whose disk holds `writes`."""
     checker = DurabilityChecker()
     for write in writes:
-        checker.shadow("a", 1).write(write)
-        checker.shadow("a", 1).settle(write.number)
+        checker.model_of("a", 1).write(write)
+        checker.model_of("a", 1).settle(write.number)
     return checker
 
 
@@ -110,7 +110,7 @@ def test_checker_accepts_recovery_with_any_prefix_of_unflushed_writes() -> None:
 
     for hard_state, entries in found:
         checker = flushed(HELD)
-        checker.shadow("a", 1).write(under_way)
+        checker.model_of("a", 1).write(under_way)
         checker.on_recovered("a", 1, RecoveredGroup(hard_state, NOTHING, entries))
 
 
@@ -127,7 +127,7 @@ def test_checker_accepts_recovery_with_any_prefix_of_unflushed_writes() -> None:
 )
 def test_checker_detects_durable_state_lost_in_recovery(hard_state: HardState, entries: list[Entry]) -> None:
     checker = flushed(HELD)
-    checker.shadow("a", 1).write(LogWrite(1, 2, HardState(3, None), (entry(3, 2), entry(3, 3))))
+    checker.model_of("a", 1).write(LogWrite(1, 2, HardState(3, None), (entry(3, 2), entry(3, 3))))
 
     with pytest.raises(InvariantBroken, match="durable state lost"):
         checker.on_recovered("a", 1, RecoveredGroup(hard_state, NOTHING, entries))
@@ -136,8 +136,8 @@ def test_checker_detects_durable_state_lost_in_recovery(hard_state: HardState, e
 def restart_after_snapshot(snapshot: EntryId, found: HardState) -> None:
     """Check a restart in which a received snapshot is durable, and the write of its sender's term 5 is lost."""
     checker, meta = flushed(HELD), snapshot_meta(snapshot.term, snapshot.index)
-    checker.shadow("a", 1).write(LogWrite(1, 2, HardState(5, None)))
-    checker.shadow("a", 1).name_snapshot(snapshot)
+    checker.model_of("a", 1).write(LogWrite(1, 2, HardState(5, None)))
+    checker.model_of("a", 1).publish_snapshot(snapshot)
     checker.on_recovered("a", 1, RecoveredGroup(found, snapshot, [], meta))
 
 
@@ -170,7 +170,7 @@ def test_checker_detects_candidate_with_damaged_disk() -> None:
     checker = agreement()
 
     with pytest.raises(InvariantBroken, match="a damaged disk doesn't lead"):
-        checker.on_change("a", RoleChanged(1, 2, "candidate", None, ""), NoLog(is_damaged=True))  # type: ignore[arg-type]
+        checker.on_role_change("a", RoleChanged(1, 2, "candidate", None, ""), NoLog(is_damaged=True))  # type: ignore[arg-type]
 
 
 def test_checker_detects_entry_altered_before_sending() -> None:
@@ -185,11 +185,11 @@ def test_checker_detects_entry_altered_before_sending() -> None:
 
 def test_checker_detects_two_leaders_in_one_term() -> None:
     checker = agreement()
-    checker.on_change("a", RoleChanged(1, 2, "leader", "a", ""), NoLog())  # type: ignore[arg-type]
-    checker.on_change("b", RoleChanged(1, 3, "leader", "b", ""), NoLog())  # type: ignore[arg-type]
+    checker.on_role_change("a", RoleChanged(1, 2, "leader", "a", ""), NoLog())  # type: ignore[arg-type]
+    checker.on_role_change("b", RoleChanged(1, 3, "leader", "b", ""), NoLog())  # type: ignore[arg-type]
 
     with pytest.raises(InvariantBroken, match="one leader a term"):
-        checker.on_change("c", RoleChanged(1, 2, "leader", "c", ""), NoLog())  # type: ignore[arg-type]
+        checker.on_role_change("c", RoleChanged(1, 2, "leader", "c", ""), NoLog())  # type: ignore[arg-type]
 
 
 def test_checker_detects_two_votes_in_one_term() -> None:
@@ -316,18 +316,18 @@ def test_checker_detects_list_result_mixing_two_states() -> None:
         )
         checker.on_applied("a", each, machine.apply(each), machine)
 
-    checker.on_page({b"x": (b"1", 1), b"y": (b"", 1)}, [b"x", b"y"], since=0, until=2)
-    checker.on_page({b"x": (b"2", 2), b"y": (b"", 2)}, [b"x", b"y"], since=0, until=2)
+    checker.check_multi_key_read({b"x": (b"1", 1), b"y": (b"", 1)}, [b"x", b"y"], since=0, until=2)
+    checker.check_multi_key_read({b"x": (b"2", 2), b"y": (b"", 2)}, [b"x", b"y"], since=0, until=2)
     with pytest.raises(InvariantBroken, match="one state"):
-        checker.on_page({b"x": (b"1", 1), b"y": (b"", 2)}, [b"x", b"y"], since=0, until=2)
+        checker.check_multi_key_read({b"x": (b"1", 1), b"y": (b"", 2)}, [b"x", b"y"], since=0, until=2)
     with pytest.raises(InvariantBroken, match="one state"):
-        checker.on_page({b"x": (b"1", 1), b"y": (b"", 1)}, [b"x", b"y"], since=2, until=2)
+        checker.check_multi_key_read({b"x": (b"1", 1), b"y": (b"", 1)}, [b"x", b"y"], since=2, until=2)
 
 
 # --- the log's order as a witness -----------------------------------------------------------------------------------
 
 
-def put(value: bytes, called: int, returned: int = FOREVER) -> Operation:
+def put(value: bytes, called: int, returned: int = NEVER_RETURNED) -> Operation:
     return Operation("w", "k", ("put", value), called, returned, True)
 
 
@@ -339,7 +339,7 @@ def test_log_order_check_accepts_linearizable_history() -> None:
     placed = [(1, put(b"a", 1, 4)), (2, put(b"b", 2)), (3, put(b"c", 3, 6))]
     reads = [get(None, 1, 2), get(b"a", 2, 3), get(b"b", 3, 5), get(b"c", 4, 7), get(b"c", 8, 9)]
 
-    assert check_in_order(placed, reads) is None
+    assert check_in_log_order(placed, reads) is None
 
 
 @pytest.mark.parametrize(
@@ -357,4 +357,4 @@ def test_log_order_check_accepts_linearizable_history() -> None:
 def test_log_order_check_rejects_non_linearizable_history(
     placed: list[tuple[int, Operation]], reads: list[Operation]
 ) -> None:
-    assert check_in_order(placed, reads) is not None
+    assert check_in_log_order(placed, reads) is not None

@@ -8,18 +8,18 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from aegis_replication.simulation.checkers.linearizability import (
-    FOREVER,
+    NEVER_RETURNED,
     UNKNOWN,
     Operation,
     Undecided,
+    apply_to_register,
     check,
     check_key,
-    step,
 )
 
 
 def operation(
-    client: str, action: tuple[Any, ...], called: int, returned: int = FOREVER, result: Any = UNKNOWN
+    client: str, action: tuple[Any, ...], called: int, returned: int = NEVER_RETURNED, result: Any = UNKNOWN
 ) -> Operation:
     return Operation(client, "k", action, called, returned, result)
 
@@ -191,14 +191,14 @@ def possible_slowly(history: list[Operation]) -> bool:
     for order in permutations(history):
         for kept in range(len(order), -1, -1):
             chosen = order[:kept]
-            if any(op.returned != FOREVER for op in order[kept:]):
+            if any(op.returned != NEVER_RETURNED for op in order[kept:]):
                 break
             if any(late.returned < early.called for at, early in enumerate(chosen) for late in chosen[at + 1 :]):
                 continue
             state: Any = None
             for op in chosen:
-                state, answer = step(state, op.action)
-                if op.returned != FOREVER and answer != op.result:
+                state, answer = apply_to_register(state, op.action)
+                if op.returned != NEVER_RETURNED and answer != op.result:
                     break
             else:
                 return True

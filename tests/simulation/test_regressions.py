@@ -60,7 +60,7 @@ def test_previously_refused_voter_campaigns_while_its_removal_is_uncommitted() -
     raft = replica("a", entries=log, voters="ab")
     raft.peer_infos["a"] = PeerInfo(incarnation=1)
     bootstrap = raft._state.bootstrap_guard = Bootstrap((), 0.0)
-    bootstrap.is_refused = bootstrap.is_over = True
+    bootstrap.is_refused = bootstrap.is_finished = True
 
     time_out(raft)
 

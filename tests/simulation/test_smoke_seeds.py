@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from aegis_replication.simulation import Cluster, Report, run
-from aegis_replication.simulation.replication import COUNTED
+from aegis_replication.simulation.replication import FAULT_COUNTERS
 from aegis_replication.simulation.report import combine
 from tools.find_mutants import smoke_runs
 
@@ -40,7 +40,7 @@ def test_seed_violates_no_invariant_and_recovers(seed: int) -> None:
 def test_smoke_seeds_pass_and_cover_nearly_every_kind_of_fault() -> None:
     smoke = combine(dict(smoke_runs()))
 
-    missing = [kind for kind in COUNTED if not smoke.faults[kind]]
+    missing = [kind for kind in FAULT_COUNTERS if not smoke.faults[kind]]
     assert len(missing) <= MISSING_MAX, f"{missing} happen in no run"
 
 

@@ -6,12 +6,12 @@ import aegis_replication as aegis
 from aegis_replication._core.sharding.catalog_machine import shard_machine
 from aegis_replication.log import Kind, make_entry
 from aegis_replication.state_machine._instances.messages import CallInstance, QueryInstance
-from aegis_replication.state_machine._instances.table import Residency
+from aegis_replication.state_machine._instances.table import ResidencyLimits
 from aegis_replication.state_machine._user.api import call
 from aegis_replication.state_machine._user.instance_classes import with_classes
 from aegis_replication.state_machine.commands import encode_command, encode_query, join_commands
 
-TINY = Residency(small_bytes=45, active_max=2, row_bytes_max=30)
+TINY = ResidencyLimits(small_bytes=45, active_max=2, row_bytes_max=30)
 
 
 class Account(aegis.StateMachine):
@@ -45,7 +45,7 @@ class Notes(aegis.StateMachine):
 class Lab:
     """One replica. Without classes, it acts like an offline tool."""
 
-    def __init__(self, *classes: Any, residency: Residency = TINY, store: Any = None, pieces: Any = None) -> None:
+    def __init__(self, *classes: Any, residency: ResidencyLimits = TINY, store: Any = None, pieces: Any = None) -> None:
         self.machine = shard_machine(store=store)
         if classes:
             with_classes(self.machine, classes)

@@ -55,7 +55,7 @@ class SteppedThreads(LoopThread):
 
     def __init__(self) -> None:
         super().__init__("stepped")
-        self.loop, self._running_in = asyncio.get_running_loop(), os.getpid()
+        self.loop, self._running_pid = asyncio.get_running_loop(), os.getpid()
         self._paused = threading.Semaphore(0)
         self._local = threading.local()
         self._awaited: _Job[Any] | None = None

@@ -10,7 +10,7 @@ import types
 from collections.abc import AsyncIterator, Coroutine, Generator
 from typing import Any
 
-from aegis_replication._base.loop_thread import background
+from aegis_replication._base.loop_thread import background_thread
 
 HUNG_SECONDS = 30.0
 
@@ -53,7 +53,7 @@ def _resources(has_node: bool) -> set[object]:
 
     With `has_node`, threads and files are left out, since a node that keeps running opens them on demand.
     """
-    found: set[object] = {*asyncio.all_tasks(), *asyncio.all_tasks(background().loop)}
+    found: set[object] = {*asyncio.all_tasks(), *asyncio.all_tasks(background_thread().loop)}
     found |= {thread for thread in threading.enumerate() if thread.name.startswith("aegis") and not has_node}
     for descriptor in os.listdir("/dev/fd"):
         with contextlib.suppress(OSError):  # the descriptor of the listing

@@ -26,7 +26,7 @@ class Lab(ObjectCluster):
     def do(self, node, id, method, *args):
         """Return the status of an update by a new client."""
         client = ObjectClient(self, node)
-        client.play(client.update(id, method, *args))
+        client.advance_script(client.update(id, method, *args))
         self.wait_until(lambda: client.results, "answer")
         return client.results[0][0]
 

@@ -40,7 +40,7 @@ async def at_rest(db):
 
 def unnoted_splits():
     """Return a context in which the catalog isn't notified of splits."""
-    return patch.object(splits, "note_splits", lambda catalog, survey: catalog)
+    return patch.object(splits, "record_splits", lambda catalog, survey: catalog)
 
 
 @asynccontextmanager

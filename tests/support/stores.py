@@ -13,7 +13,7 @@ from typing import Any, ClassVar
 import msgspec
 
 from aegis_replication.log import Kind, make_entry
-from aegis_replication.state_machine._user.api import StateMachine, call, command, decode_answer, query
+from aegis_replication.state_machine._user.api import StateMachine, call, command, decode_method_result, query
 from aegis_replication.state_machine._user.machine import UserMachine, machine_for
 from aegis_replication.state_machine.base import Failure
 from aegis_replication.state_machine.commands import NO_SESSION, encode_command, encode_query
@@ -200,7 +200,7 @@ class Node:
 
     def ask(self, function: Callable[..., Any], *args: Any) -> Any:
         result = self.machine.query(encode_query(call(function, *args)))
-        return result if type(result) is Failure else decode_answer(function, msgspec.msgpack.encode(result))
+        return result if type(result) is Failure else decode_method_result(function, msgspec.msgpack.encode(result))
 
     @property
     def user(self) -> Store:

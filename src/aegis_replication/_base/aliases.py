@@ -12,7 +12,7 @@ from importlib.machinery import ModuleSpec
 from types import CodeType, ModuleType
 from typing import Any, Final
 
-_PREFIX: Final = "aegis_replication."
+_PACKAGE_PREFIX: Final = "aegis_replication."
 
 
 class AliasImporter:
@@ -20,7 +20,7 @@ class AliasImporter:
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         """Return a spec if `name` is an old path, else None."""
-        old = name.removeprefix(_PREFIX)
+        old = name.removeprefix(_PACKAGE_PREFIX)
         if old == name or not is_moved(old):
             return None
         return ModuleSpec(name, self, is_package=old in MOVED_PACKAGES)  # type: ignore[arg-type]
@@ -30,22 +30,22 @@ class AliasImporter:
 
     def exec_module(self, module: ModuleType) -> None:
         """Make `module` the stand-in of an old package, or replace it with the moved module."""
-        old = module.__name__.removeprefix(_PREFIX)
+        old = module.__name__.removeprefix(_PACKAGE_PREFIX)
         if old in MOVED_PACKAGES:
             vars(module)["__getattr__"] = partial(_package_attribute, old)
         else:
-            sys.modules[module.__name__] = import_module(_PREFIX + MOVED_MODULES[old])
+            sys.modules[module.__name__] = import_module(_PACKAGE_PREFIX + MOVED_MODULES[old])
 
     def get_code(self, name: str) -> CodeType:
         """Return the code of a moved module, for `python -m`."""
         from importlib.util import find_spec
 
-        spec: Any = find_spec(_PREFIX + MOVED_MODULES[name.removeprefix(_PREFIX)])
+        spec: Any = find_spec(_PACKAGE_PREFIX + MOVED_MODULES[name.removeprefix(_PACKAGE_PREFIX)])
         code: CodeType = spec.loader.get_code(spec.name)
         return code
 
 
-def install() -> None:
+def install_alias_importer() -> None:
     """Put the finder first, so that a leftover `__pycache__` of an old package isn't taken for a namespace package."""
     sys.meta_path.insert(0, AliasImporter())
 
@@ -57,8 +57,8 @@ def is_moved(path: str) -> bool:
 
 def _package_attribute(package: str, name: str) -> Any:
     if is_moved(f"{package}.{name}"):
-        return import_module(f"{_PREFIX}{package}.{name}")
-    return getattr(import_module(_PREFIX + MOVED_PACKAGES[package]), name)
+        return import_module(f"{_PACKAGE_PREFIX}{package}.{name}")
+    return getattr(import_module(_PACKAGE_PREFIX + MOVED_PACKAGES[package]), name)
 
 
 MOVED_PACKAGES: Final = {

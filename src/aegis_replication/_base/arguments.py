@@ -12,7 +12,7 @@ from aegis_replication.errors import AegisError, InvalidArgument
 Value = TypeVar("Value")
 
 
-def whole_number(value: object) -> int | None:
+def as_whole_number(value: object) -> int | None:
     """Return `value` as an int if it is a whole number, also one of numpy. Return None otherwise, also for a bool."""
     if type(value) is int:
         return value
@@ -24,7 +24,7 @@ def whole_number(value: object) -> int | None:
         return None
 
 
-def real_number(value: object) -> float | None:
+def as_real_number(value: object) -> float | None:
     """Return `value` as a float if it is a real number, also one of numpy. Return None otherwise, also for a bool."""
     if type(value) is float:
         return value
@@ -36,7 +36,7 @@ def real_number(value: object) -> float | None:
         return None
 
 
-def plain_value(value: object) -> object:
+def as_builtin_value(value: object) -> object:
     """Return text, bytes and truth values of another library, such as numpy, as Python's own; anything else as it is.
 
     A member of an enum stays as it is, too: it would lose its name.

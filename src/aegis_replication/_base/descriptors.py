@@ -2,7 +2,7 @@
 
 from typing import Final
 
-_UNLIMITED: Final = 1 << 20
+_UNLIMITED_DESCRIPTORS: Final = 1 << 20
 _reserved: dict[int, int] = {}  # by the id of the owner
 
 
@@ -11,9 +11,9 @@ def descriptors_max() -> int:
     try:
         import resource  # not on Windows
     except ImportError:
-        return _UNLIMITED
+        return _UNLIMITED_DESCRIPTORS
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return (soft if soft != resource.RLIM_INFINITY else _UNLIMITED) - sum(_reserved.values())
+    return (soft if soft != resource.RLIM_INFINITY else _UNLIMITED_DESCRIPTORS) - sum(_reserved.values())
 
 
 def reserve_descriptors(owner: object, wanted: int) -> int:

@@ -15,9 +15,9 @@ from aegis_replication.errors import InvalidArgument
 
 T = TypeVar("T")
 
-_files: set[int] = set()
-_actions: "WeakKeyDictionary[Any, Callable[[Any], None]]" = WeakKeyDictionary()
-_inherited: list[object] = []
+_files_to_close: set[int] = set()
+_after_fork_actions: "WeakKeyDictionary[Any, Callable[[Any], None]]" = WeakKeyDictionary()
+_inherited_state: list[object] = []
 _locks: dict[str, threading.Lock] = {}
 
 
@@ -30,32 +30,32 @@ def process_lock(name: str) -> threading.Lock:
     return _locks.get(name) or _locks.setdefault(name, threading.Lock())
 
 
-def hold_file(descriptor: int) -> None:
-    """Close the file `descriptor` in each forked child from now on, until `release_file`."""
-    _files.add(descriptor)
+def close_file_on_fork(descriptor: int) -> None:
+    """Close the file `descriptor` in each forked child from now on, until `cancel_close_on_fork`."""
+    _files_to_close.add(descriptor)
 
 
-def release_file(descriptor: int) -> None:
+def cancel_close_on_fork(descriptor: int) -> None:
     """Leave the file `descriptor` alone in children, since this process is about to close it."""
-    _files.discard(descriptor)
+    _files_to_close.discard(descriptor)
 
 
-def in_children(owner: T, action: Callable[[T], None]) -> None:
+def call_after_fork(owner: T, action: Callable[[T], None]) -> None:
     """Call `action(owner)` in each forked child, as long as `owner` lives."""
-    _actions[owner] = action
+    _after_fork_actions[owner] = action
 
 
 def keep_inherited(state: object) -> None:
     """Keep a parent's `state` alive in this child: its finalizers would act on the parent's event loop."""
-    _inherited.append(state)
+    _inherited_state.append(state)
 
 
-def hold_socket(held: socket.socket) -> None:
+def close_socket_on_fork(held: socket.socket) -> None:
     """Close a socket in each forked child, as long as it is open here."""
-    in_children(held, lambda each: let_go([each.fileno()]))
+    call_after_fork(held, lambda each: redirect_to_devnull([each.fileno()]))
 
 
-def let_go(descriptors: Iterable[int]) -> None:
+def redirect_to_devnull(descriptors: Iterable[int]) -> None:
     """Close this process's copies of open descriptors, and put the null device in their place.
 
     So their numbers stay taken: objects that came along with the fork may still close them.
@@ -67,7 +67,7 @@ def let_go(descriptors: Iterable[int]) -> None:
     os.close(null)
 
 
-def belongs_to_parent(process: int) -> InvalidArgument:
+def used_after_fork_error(process: int) -> InvalidArgument:
     """Return the error of calls in a forked child to a client or node that its parent, `process`, has opened."""
     return InvalidArgument(
         f"this object was opened in process {process}, and this process was forked from it: open or connect again "
@@ -77,11 +77,11 @@ def belongs_to_parent(process: int) -> InvalidArgument:
 
 def _after_fork() -> None:
     """Close, in a child that was just forked, everything that was registered here."""
-    let_go(_files)
-    _files.clear()
+    redirect_to_devnull(_files_to_close)
+    _files_to_close.clear()
     _locks.clear()
-    actions = list(_actions.items())
-    _actions.clear()
+    actions = list(_after_fork_actions.items())
+    _after_fork_actions.clear()
     for owner, action in actions:
         action(owner)
 

@@ -4,7 +4,7 @@ from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-SHORT_SECONDS: Final = (
+SHORT_BUCKETS_SECONDS: Final = (
     0.0001,
     0.00025,
     0.0005,
@@ -23,7 +23,7 @@ SHORT_SECONDS: Final = (
 )
 """Bounds for times of a disk, a commit or an event loop."""
 
-LONG_SECONDS: Final = (0.01, 0.05, 0.1, 0.5, 1.0, 5.0, 10.0, 30.0, 60.0, 300.0, 900.0)
+LONG_BUCKETS_SECONDS: Final = (0.01, 0.05, 0.1, 0.5, 1.0, 5.0, 10.0, 30.0, 60.0, 300.0, 900.0)
 """Bounds for work in the background, such as snapshots."""
 
 
@@ -32,7 +32,7 @@ class Histogram:
 
     __slots__ = ("bounds", "counts", "total")
 
-    def __init__(self, bounds: Sequence[float] = SHORT_SECONDS) -> None:
+    def __init__(self, bounds: Sequence[float] = SHORT_BUCKETS_SECONDS) -> None:
         assert list(bounds) == sorted(set(bounds)), f"bounds must rise: {bounds}"
         self.bounds = tuple(bounds)
         # Observations under each bound and above the one before it; the last count is for those above all bounds.

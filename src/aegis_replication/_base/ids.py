@@ -3,7 +3,7 @@
 import re
 from typing import TypeAlias
 
-from aegis_replication._base.arguments import whole_number
+from aegis_replication._base.arguments import as_whole_number
 from aegis_replication.errors import InvalidArgument
 
 NodeId: TypeAlias = str
@@ -34,21 +34,21 @@ ConnectionNumber: TypeAlias = int
 SessionId: TypeAlias = bytes
 """16 random bytes that name a client's session, or none (b"") for a command that must not be retried."""
 
-_NODE_ID = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,63}")
+_NODE_ID_PATTERN = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,63}")
 
 
-def node_id(value: int | str) -> NodeId:
+def parse_node_id(value: int | str) -> NodeId:
     """Return `value` as a node's name; a whole number becomes its decimal text.
 
     Raises InvalidArgument for anything that isn't 1 to 64 letters, digits, dots, dashes or underscores.
     """
-    named = value if isinstance(value, str) else whole_number(value)
+    named = value if isinstance(value, str) else as_whole_number(value)
     if named is None:
         raise InvalidArgument(
             f"node id {value!r} is a {type(value).__name__}: give a name such as 'n1', or a whole number"
         )
     name = str(named)
-    if not _NODE_ID.fullmatch(name):
+    if not _NODE_ID_PATTERN.fullmatch(name):
         raise InvalidArgument(
             f"node id {name!r} is not a name: use 1 to 64 letters, digits, '.', '-' or '_', such as 'n1'"
         )

@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 
 
-async def uninterrupted(work: Coroutine[Any, Any, T]) -> T:
+async def run_shielded(work: Coroutine[Any, Any, T]) -> T:
     """Run `work` to its end and return its result. If the caller is cancelled meanwhile, raise that afterwards.
 
     With `asyncio.shield`, a cancelled caller would continue while `work` still holds a directory or a port.
@@ -25,7 +25,7 @@ async def uninterrupted(work: Coroutine[Any, Any, T]) -> T:
     return task.result()
 
 
-def in_executor(executor: Executor | None, work: Callable[..., T], *arguments: Any) -> "asyncio.Future[T]":
+def run_in_executor(executor: Executor | None, work: Callable[..., T], *arguments: Any) -> "asyncio.Future[T]":
     """Run `work` as `run_in_executor` does, or at once on the event loop if the program's main thread has ended.
 
     Executors refuse work from then on, although other threads and atexit handlers may still use or close a node.
@@ -66,9 +66,9 @@ class LifecycleLock:
         try:
             await lock.acquire()
         except asyncio.CancelledError:
-            await uninterrupted(self.finish(cleanup))
+            await run_shielded(self.finish(cleanup))
             raise
         try:
-            await uninterrupted(cleanup())
+            await run_shielded(cleanup())
         finally:
             lock.release()

@@ -13,13 +13,13 @@ from contextvars import ContextVar, copy_context
 from functools import partial
 from typing import Any, Final, Generic, TypeVar
 
-from aegis_replication._base.forks import belongs_to_parent, process_lock
+from aegis_replication._base.forks import process_lock, used_after_fork_error
 from aegis_replication._base.greenlets import greenlet_runner, threads_are_greenlets
 from aegis_replication.errors import OutcomeUnknown, Unavailable
 
 T = TypeVar("T")
 
-ITEMS_AT_A_TIME: Final = 256  # fetched by `iterate`, since each crossing between threads costs time
+ITEMS_PER_FETCH: Final = 256  # fetched by `iterate`, since each crossing between threads costs time
 RELAY_SECONDS: Final = 0.02  # the longest that a stalled or interrupted thread can delay the calls of other threads
 
 _is_page_over: Final = ContextVar[bool]("is_page_over")
@@ -31,41 +31,45 @@ class LoopThread:
     def __init__(self, name: str, *, loop_factory: Callable[[], asyncio.AbstractEventLoop] | None = None) -> None:
         self.loop: asyncio.AbstractEventLoop
         self._name = name
-        self._factory = loop_factory
-        self._process = os.getpid()
+        self._loop_factory = loop_factory
+        self._pid = os.getpid()
         self._ready = threading.Event()
         self._stop: asyncio.Event
         self._thread = threading.Thread()  # replaced by each start
-        self._running_in: int | None = None  # the process in which the thread runs
+        self._running_pid: int | None = None  # the process in which the thread runs
         self._jobs: deque[_Job[Any]] = deque()  # not started yet; at most one for each thread
         self._is_notified = False  # whether the loop is about to call `_start_jobs`
-        self._relay = _Relay()
+        self._wake_chain = _WakeChain()
 
     @property
     def is_alive(self) -> bool:
         """Whether the thread runs: not after `stop`, in a forked child, or while the interpreter shuts down."""
         # Not `Thread.is_alive`: before Python 3.13, an exception that interrupts it marks the thread as ended.
-        return self._running_in == os.getpid() and not sys.is_finalizing()
+        return self._running_pid == os.getpid() and not sys.is_finalizing()
 
     def start(self) -> None:
         """Start the thread, and return when its loop runs. It may be started again after `stop`."""
         if sys.is_finalizing():
             raise Unavailable("the interpreter is shutting down: make this call earlier, at the latest with atexit")
         self._ready.clear()
-        self._is_notified, self._relay = False, _Relay()
+        self._is_notified, self._wake_chain = False, _WakeChain()
         self._thread = threading.Thread(target=self._run, name=self._name, daemon=True)
         self._thread.start()
         self._ready.wait()
 
     def _run(self) -> None:
-        self._running_in = os.getpid()
+        self._running_pid = os.getpid()
         try:
-            with greenlet_runner() if threads_are_greenlets() else asyncio.Runner(loop_factory=self._factory) as runner:
-                runner.run(self._live())
+            with (
+                greenlet_runner()
+                if threads_are_greenlets()
+                else asyncio.Runner(loop_factory=self._loop_factory) as runner
+            ):
+                runner.run(self._run_until_stopped())
         finally:
-            self._running_in = None
+            self._running_pid = None
 
-    async def _live(self) -> None:
+    async def _run_until_stopped(self) -> None:
         """Keep the event loop running until `stop`."""
         self.loop = asyncio.get_running_loop()
         self._stop = asyncio.Event()
@@ -82,17 +86,17 @@ class LoopThread:
             raise RuntimeError("this call would deadlock: call it from another thread, or use the async API")
         if not self.is_alive:
             work.close()
-            if os.getpid() != self._process:
-                raise belongs_to_parent(self._process)
+            if os.getpid() != self._pid:
+                raise used_after_fork_error(self._pid)
             raise Unavailable("the background thread has stopped: open or connect again")
         job = _Job(work)
         try:
             self._jobs.append(job)
-            self._notify()
+            self._wake_loop()
             job.wait()
-            if not self._relay.wake_next() and self._jobs:
+            if not self._wake_chain.wake_next() and self._jobs:
                 with suppress(RuntimeError):  # the loop has been closed since
-                    self._notify()
+                    self._wake_loop()
         except BaseException:
             with suppress(RuntimeError):  # the loop is closed
                 self.loop.call_soon_threadsafe(self._on_interrupted, job, cancels)
@@ -104,9 +108,9 @@ class LoopThread:
                 error.settler = lambda timeout: self.call(settler(timeout))
             raise
 
-    def _notify(self) -> None:
+    def _wake_loop(self) -> None:
         """Wake the loop for the queued jobs. During a relay its last thread does that, so the jobs form one batch."""
-        if not self._is_notified and not self._relay.is_running:
+        if not self._is_notified and not self._wake_chain.is_running:
             self._is_notified = True
             self.loop.call_soon_threadsafe(self._start_jobs)
 
@@ -116,19 +120,19 @@ class LoopThread:
         while self._jobs:
             job = self._jobs.popleft()
             job.task = self.loop.create_task(job.work, context=job.context)
-            job.task.add_done_callback(partial(self._on_done, job.blocker), context=job.context)
+            job.task.add_done_callback(partial(self._on_done, job.done_lock), context=job.context)
 
     def _on_done(self, blocker: LockType, _: object) -> None:
         """Add the thread of a finished job to the relay."""
-        if not self._relay.blockers:
-            self.loop.call_later(RELAY_SECONDS, self._replace_relay)
-        self._relay.add(blocker)
+        if not self._wake_chain.done_locks:
+            self.loop.call_later(RELAY_SECONDS, self._replace_wake_chain)
+        self._wake_chain.add(blocker)
 
-    def _replace_relay(self) -> None:
+    def _replace_wake_chain(self) -> None:
         """Do whatever the relay has left undone, in case one of its threads has stalled, and begin a new relay."""
-        relay, self._relay = self._relay, _Relay()
-        for blocker in relay.blockers:
-            _unblock(blocker)
+        relay, self._wake_chain = self._wake_chain, _WakeChain()
+        for blocker in relay.done_locks:
+            _release_if_locked(blocker)
         self._start_jobs()
 
     def _on_interrupted(self, job: "_Job[Any]", cancels: bool) -> None:
@@ -167,7 +171,7 @@ class LoopThread:
         If the iterator is dropped early, the event loop closes the generator, so no finalizer waits for the loop.
         """
         while True:
-            taken, end = self.call(_take_some(items))
+            taken, end = self.call(_fetch_item_batch(items))
             yield from taken
             if isinstance(end, StopAsyncIteration):
                 return
@@ -188,17 +192,17 @@ class LoopThread:
 class _Job(Generic[T]):
     """A coroutine for which a thread waits. A plain lock costs much less than a `concurrent.futures.Future`."""
 
-    __slots__ = ("blocker", "context", "task", "work")
+    __slots__ = ("done_lock", "context", "task", "work")
 
     def __init__(self, work: Coroutine[Any, Any, T]) -> None:
         self.work, self.context = work, copy_context()
         self.task: asyncio.Task[T] | None = None
-        self.blocker = threading.Lock()  # released when the task is done
-        self.blocker.acquire()
+        self.done_lock = threading.Lock()  # released when the task is done
+        self.done_lock.acquire()
 
     def wait(self) -> None:
         """Block until the task is done."""
-        self.blocker.acquire()
+        self.done_lock.acquire()
 
     def result(self) -> T:
         """Return the result of the finished task, or raise its error."""
@@ -208,22 +212,22 @@ class _Job(Generic[T]):
         return self.task.result()
 
 
-class _Relay:
+class _WakeChain:
     """Wakes the threads of finished jobs one at a time: each thread wakes the next.
 
     Threads that are woken together block again on the GIL, which doubles the number of context switches.
     """
 
-    __slots__ = ("_waiting", "blockers", "is_running")
+    __slots__ = ("_waiting", "done_locks", "is_running")
 
     def __init__(self) -> None:
-        self.blockers: list[LockType] = []  # all that were added
+        self.done_locks: list[LockType] = []  # all that were added
         self._waiting: deque[LockType] = deque()
         self.is_running = False  # whether a thread was woken and hasn't called `wake_next` yet
 
     def add(self, blocker: LockType) -> None:
         """Wake the thread that waits for `blocker`, after the threads that were added earlier."""
-        self.blockers.append(blocker)
+        self.done_locks.append(blocker)
         self._waiting.append(blocker)
         if not self.is_running:
             self.wake_next()
@@ -236,11 +240,11 @@ class _Relay:
         except IndexError:
             return False
         self.is_running = True
-        _unblock(blocker)
+        _release_if_locked(blocker)
         return True
 
 
-def _unblock(blocker: LockType) -> None:
+def _release_if_locked(blocker: LockType) -> None:
     """Release `blocker` unless it is released already."""
     try:
         blocker.release()
@@ -256,45 +260,45 @@ def page_items(items: Sequence[T]) -> Iterator[T]:
         yield items[-1]
 
 
-async def _take_some(items: AsyncIterator[T]) -> tuple[list[T], Exception | None]:
+async def _fetch_item_batch(items: AsyncIterator[T]) -> tuple[list[T], Exception | None]:
     """Return the next items of the current page, and the exception that has ended `items` after them, if any."""
     taken: list[T] = []
     _is_page_over.set(False)
     try:
-        while len(taken) < ITEMS_AT_A_TIME and not _is_page_over.get():
+        while len(taken) < ITEMS_PER_FETCH and not _is_page_over.get():
             taken.append(await anext(items))
     except Exception as end:
         return taken, end
     return taken, None
 
 
-_background: LoopThread | None = None
+_background_thread: LoopThread | None = None
 
 
-def background() -> LoopThread:
+def background_thread() -> LoopThread:
     """Return the thread that all blocking callers of this process share. A forked child starts one of its own."""
-    global _background
-    if _background is not None and (_background.is_alive or sys.is_finalizing()):
-        return _background
+    global _background_thread
+    if _background_thread is not None and (_background_thread.is_alive or sys.is_finalizing()):
+        return _background_thread
     with process_lock("background"):
-        if _background is None or not _background.is_alive:
+        if _background_thread is None or not _background_thread.is_alive:
             thread = LoopThread("aegis-sync")
             thread.start()
-            _background = thread
-        return _background
+            _background_thread = thread
+        return _background_thread
 
 
-class CurrentBackground(LoopThread):
-    """Delegates to the `background` thread of the calling process, for clients that also work after a fork."""
+class BackgroundThreadProxy(LoopThread):
+    """Delegates to the `background_thread` thread of the calling process, for clients that also work after a fork."""
 
     def __init__(self) -> None:
         super().__init__("aegis-sync")
-        background()  # started now, since the first call may come from an atexit handler, which can't start threads
+        background_thread()  # start it now: the first call may come from an atexit handler, which can start no thread
 
     def call(self, work: Coroutine[Any, Any, T], cancels: bool = True) -> T:
         """Run `work` on this process's thread, and block until it is done."""
-        return background().call(work, cancels)
+        return background_thread().call(work, cancels)
 
     def call_close(self, work: Coroutine[Any, Any, None]) -> None:
         """Run `work`, which closes something, on this process's thread."""
-        background().call_close(work)
+        background_thread().call_close(work)

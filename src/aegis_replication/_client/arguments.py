@@ -6,7 +6,7 @@ from inspect import isawaitable, iscoroutine
 from reprlib import repr as shortened
 from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
-from aegis_replication._base.arguments import real_number, whole_number
+from aegis_replication._base.arguments import as_real_number, as_whole_number
 from aegis_replication._client.lazy_results import lazy_parts
 from aegis_replication._core.transactions.atomic_commit import TransactionState
 from aegis_replication.errors import InvalidArgument
@@ -53,7 +53,7 @@ def value_bytes(value: Text) -> bytes:
 
 def whole(name: str, value: int) -> int:
     """Return `value` as an int. Raises InvalidArgument for anything else, also for True and 1.0."""
-    number = whole_number(value)
+    number = as_whole_number(value)
     if number is None:
         raise InvalidArgument(f"{name} = {value!r}: give a whole number")
     return number
@@ -61,7 +61,7 @@ def whole(name: str, value: int) -> int:
 
 def seconds_of(timeout: float) -> float:
     """Return `timeout` as a float. Raises InvalidArgument unless it is a number of seconds above 0."""
-    seconds = real_number(timeout)
+    seconds = as_real_number(timeout)
     if seconds is None or not seconds > 0:
         raise InvalidArgument(f"timeout = {timeout!r}: give a number of seconds above 0, such as {TIMEOUT_SECONDS:g}")
     return seconds

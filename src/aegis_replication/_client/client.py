@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Self, TypeAlias, overload  # noqa: TID251
 import msgspec
 
 from aegis_replication._base.arguments import several
-from aegis_replication._base.forks import in_children, keep_inherited
+from aegis_replication._base.forks import call_after_fork, keep_inherited
 from aegis_replication._base.ids import GroupId, NodeId
 from aegis_replication._base.options import ObjectLevel, ReadLevel, ReadReplica, WriteLevel
 from aegis_replication._client.admin.backup import BackupClient
@@ -201,7 +201,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
     ) -> None:
         super().__init__(dialer, endpoints, timeout, login or Login(), random or Random())
         self._on_close = on_close
-        in_children(self, Client._on_forked)
+        call_after_fork(self, Client._on_forked)
 
     def _on_forked(self) -> None:
         """Give a forked child its own connections and sessions, unless the client's node runs in the parent."""
@@ -212,7 +212,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         keep_inherited(vars(self).copy())
         self._random = Random()
         self._assemble(inherited.addresses)
-        in_children(self, Client._on_forked)  # a registration lasts for one fork, and this child may fork again
+        call_after_fork(self, Client._on_forked)  # a registration lasts for one fork, and this child may fork again
         if inherited.is_closed:
             self._exchange.close()
         self._exchange.consistency_level = inherited.consistency_level

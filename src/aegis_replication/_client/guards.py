@@ -4,7 +4,7 @@ import asyncio
 from math import ceil
 from typing import Protocol, TypeAlias
 
-from aegis_replication._base.arguments import real_number, whole_number
+from aegis_replication._base.arguments import as_real_number, as_whole_number
 from aegis_replication._client.arguments import deadline_in, seconds_of, seconds_until
 from aegis_replication.errors import InvalidArgument, LeaseLost, Unavailable
 from aegis_replication.state_machine.commands import Condition, Put, Store
@@ -39,7 +39,7 @@ LeaseLike: TypeAlias = Attachable | int
 
 def ttl_ms_of(ttl: float, least_ms: int = 1) -> int:
     """Return `ttl` in milliseconds. Raises InvalidArgument unless it is a number of seconds within the limits."""
-    seconds = real_number(ttl)
+    seconds = as_real_number(ttl)
     if seconds is None or not least_ms <= seconds * 1000 <= TTL_MS_MAX:
         raise InvalidArgument(f"ttl = {ttl!r}: give seconds, from {least_ms / 1000:g} up to 100 years, such as 60")
     return ceil(seconds * 1000)
@@ -67,7 +67,7 @@ class Guards:
         if not isinstance(lease, int) and hasattr(lease, "_grant_for_key"):
             self._leased.append((lease, key))
             return lease.id, 0
-        number = whole_number(lease)
+        number = as_whole_number(lease)
         if number is None or not 1 <= number <= LEASE_ID_HIGHEST:
             raise InvalidArgument(f"lease = {lease!r:.60}: give a lease from db.lease(), or its id")
         return number, 0

@@ -7,14 +7,14 @@ from typing import Any, Final, NamedTuple
 from grpc import StatusCode
 
 from aegis_replication._gateway import kv, leases, locks, members, statuses, watches
-from aegis_replication._gateway.backend import Backend, Backends
+from aegis_replication._gateway.backend import Backend, BackendPool
 from aegis_replication._gateway.schema import PACKAGE, Proto, pb
 from aegis_replication._gateway.statuses import EtcdError, Status, status_of
 from aegis_replication._gateway.streams import Stream
 from aegis_replication.errors import AegisError
 
 # The first row whose word occurs in an unknown gRPC method or JSON path applies.
-_ALTERNATIVES: Final = {
+_UNIMPLEMENTED_ADVICE: Final = {
     "auth": "use `aegis auth`",
     "member": "use `aegis node`",
     "snapshot": "use `aegis backup`",
@@ -23,7 +23,7 @@ _ALTERNATIVES: Final = {
     "hash": "replicas compare their states automatically; see `aegis status`",
     "": "see `aegis --help`",
 }
-_RECIPE_PACKAGES: Final = {"Lock": "v3lockpb", "Election": "v3electionpb"}
+_CONCURRENCY_PACKAGES: Final = {"Lock": "v3lockpb", "Election": "v3electionpb"}
 
 
 class Method(NamedTuple):
@@ -38,13 +38,13 @@ class Method(NamedTuple):
     @property
     def package(self) -> str:
         """The protobuf package of the method's service."""
-        return _RECIPE_PACKAGES.get(self.name.partition("/")[0], PACKAGE)
+        return _CONCURRENCY_PACKAGES.get(self.name.partition("/")[0], PACKAGE)
 
 
 class Api:
     """Serves the methods for both protocols. `urls` are those of all gateways."""
 
-    def __init__(self, backends: Backends, urls: Sequence[str]) -> None:
+    def __init__(self, backends: BackendPool, urls: Sequence[str]) -> None:
         self._backends, self._urls = backends, urls
         self.methods = (
             Method("KV/Range", "kv/range", pb.RangeRequest, kv.get_range),
@@ -110,9 +110,9 @@ class Api:
         return False
 
 
-def unimplemented(path: str) -> Status:
+def unimplemented_status(path: str) -> Status:
     """Return the status of an unknown method. Its text names the command to use instead."""
-    advice = next(text for word, text in _ALTERNATIVES.items() if word in path.lower())
+    advice = next(text for word, text in _UNIMPLEMENTED_ADVICE.items() if word in path.lower())
     return Status(StatusCode.UNIMPLEMENTED, f"aegis: the etcd gateway doesn't serve {path[:100]!a}: {advice}")
 
 

@@ -30,8 +30,8 @@ from aegis_replication.state_machine.message import Message
 from aegis_replication.state_machine.txn import Txn
 
 CLIENTS_MAX: Final = 128
-_LOGINS_MAX: Final = 16  # tokens that are being verified at a time
-_LEADER_SECONDS: Final = 0.5  # after which a serializable read accepts any replica
+_CONCURRENT_LOGINS_MAX: Final = 16  # tokens that are being verified at a time
+_LEADER_READ_TIMEOUT_SECONDS: Final = 0.5  # after which a serializable read accepts any replica
 
 Result = TypeVar("Result")
 
@@ -46,9 +46,9 @@ class Backend:
         self.is_stopping = False
         self._member_id = member_id
         self._term = 0  # the highest seen
-        self._owner = ANY_OWNER
+        self._lease_owner_id = ANY_OWNER
 
-    async def verify(self) -> None:
+    async def verify_connection(self) -> None:
         """Raise ConfigError if the cluster is sharded, and Unauthenticated if it doesn't admit this client."""
         try:
             if await self.client.shard_map() is None:
@@ -88,7 +88,7 @@ class Backend:
         if not is_serializable:
             return await read(query, READ_OPTIONS[QUORUM], seconds)
         with suppress(Unavailable, DeadlineExceeded):
-            return await read(query, READ_OPTIONS[QUORUM], _LEADER_SECONDS)
+            return await read(query, READ_OPTIONS[QUORUM], _LEADER_READ_TIMEOUT_SECONDS)
         return await read(query, READ_OPTIONS[ONE], seconds)
 
     async def poll(self, query: Changes) -> ChangePage:
@@ -108,14 +108,14 @@ class Backend:
                     raise EtcdError(NO_LEADER) from None
             await asyncio.sleep(RETRY_SECONDS)
 
-    async def as_owner(self, request: LeaseCommand | Leases) -> Any:
+    async def call_as_lease_owner(self, request: LeaseCommand | Leases) -> Any:
         """Send a request about the user's leases. The first refusal tells a user who is no admin its owner id."""
         send = self.read if isinstance(request, Leases) else self.write
         try:
-            return await send(replace(request, owner=self._owner))
+            return await send(replace(request, owner=self._lease_owner_id))
         except ForeignSession as refusal:
-            self._owner = refusal.prefix
-            return await send(replace(request, owner=self._owner))
+            self._lease_owner_id = refusal.prefix
+            return await send(replace(request, owner=self._lease_owner_id))
 
     async def header(self, *, is_serializable: bool = False) -> Header:
         """Return the current revision, floor and term. The first call makes the cluster keep a history."""
@@ -131,13 +131,13 @@ class Backend:
         return response
 
 
-class Backends:
+class BackendPool:
     """The backends by token. `connect` returns a new client for a token; "" stands for an anonymous caller."""
 
     def __init__(self, connect: Callable[[str], Client], member_id: int) -> None:
         self._connect, self._member_id = connect, member_id
         self._pool: dict[str, Backend] = {}  # the least recently used comes first
-        self._logins = asyncio.Semaphore(_LOGINS_MAX)
+        self._login_slots = asyncio.Semaphore(_CONCURRENT_LOGINS_MAX)
 
     @asynccontextmanager
     async def use(self, token: str) -> AsyncIterator[Backend]:
@@ -145,7 +145,7 @@ class Backends:
         backend, is_anonymous = None, not token
         try:
             if token not in self._pool:
-                token = await self._admit(token)
+                token = await self._open_for_token(token)
             backend = self._pool[token] = self._pool.pop(token)
             backend.calls += 1
             if len(self._pool) > CLIENTS_MAX:
@@ -163,7 +163,7 @@ class Backends:
                 if not backend.calls and self._pool.get(token) is not backend:
                     await backend.client.close()
 
-    async def _admit(self, token: str) -> str:
+    async def _open_for_token(self, token: str) -> str:
         """Open a backend, and return its token. A cluster without users ignores a token that can't be sent to it."""
         try:
             await self._open(token)
@@ -179,11 +179,11 @@ class Backends:
 
     async def _open(self, token: str) -> None:
         """Add a backend to the pool after verifying it, so that wrong tokens never displace those of users."""
-        async with self._logins:
+        async with self._login_slots:
             while token not in self._pool:
                 backend = Backend(self._connect(token), self._member_id)
                 try:
-                    await backend.verify()
+                    await backend.verify_connection()
                     self._pool.setdefault(token, backend)
                 finally:
                     if self._pool.get(token) is not backend:

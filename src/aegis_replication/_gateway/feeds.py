@@ -18,7 +18,7 @@ from aegis_replication.errors import AegisError, DeadlineExceeded, PermissionDen
 from aegis_replication.state_machine.commands import REPLY_BYTES_MAX, prefix_end
 from aegis_replication.state_machine.coordination import WAIT_MS_MAX, ChangePage, Changes, Header, KeyChange, Select
 
-HELD_BYTES_MAX: Final = 4 * 1024 * 1024
+BUFFERED_BYTES_MAX: Final = 4 * 1024 * 1024
 """When this much waits for one stream, further changes are left to be read from the history."""
 
 EXACT_FEEDS_MAX: Final = 64
@@ -38,11 +38,11 @@ class Inbox:
         self.ready: dict[Subscription, None] = {}  # those that need the stream's attention, in the order of arrival
         self.held_bytes = 0
         self.has_updates, self.has_outage = asyncio.Event(), asyncio.Event()
-        self._holders: dict[int, int] = {}  # how many subscriptions hold each change, by its id
+        self._change_refcounts: dict[int, int] = {}  # how many subscriptions hold each change, by its id
 
     def count(self, changes: Iterable[KeyChange], step: int) -> None:
         """Count one holder more (1) or less (-1) for each change. Its size counts once, however many hold it."""
-        holders = self._holders
+        holders = self._change_refcounts
         for change in changes:
             before = holders.pop(id(change), 0)
             if after := before + step:
@@ -53,8 +53,8 @@ class Inbox:
 class Subscription:
     """The changes of one range from a revision on.
 
-    Those from `next_revision` to `_held_from` have to be read from the history. The later ones that a feed has offered
-    are in `_held`.
+    Those from `next_revision` to `_buffered_from_revision` have to be read from the history. The later ones that a feed
+    has offered are in `_held`.
     """
 
     def __init__(self, inbox: Inbox, span: Span, revision: int, history_id: int) -> None:
@@ -62,21 +62,21 @@ class Subscription:
         self.prefix = common_prefix(*span)
         self.feed: _Feed | None = None
         self.next_revision = revision  # all earlier changes have been taken
-        self._wanted = revision  # a feed's earlier changes are ignored
+        self._first_wanted_revision = revision  # a feed's earlier changes are ignored
         self._held: deque[KeyChange] = deque()
-        self._held_from = 0
+        self._buffered_from_revision = 0
 
     @property
     def has_backlog(self) -> bool:
         """Whether changes may be waiting."""
-        return bool(self._held) or self.next_revision < self._held_from
+        return bool(self._held) or self.next_revision < self._buffered_from_revision
 
     async def take(self, read: Read, last: int) -> list[KeyChange]:
         """Return the next whole revisions up to `last`. Raises the errors of `read` if it needs the history."""
-        if self.next_revision < self._held_from:
+        if self.next_revision < self._buffered_from_revision:
             query = Changes(*self.span, self.next_revision, history_id=self._history_id)
-            page = await _complete(read, query, await read(query))
-            self.next_revision = min(page.next_revision, self._held_from, last + 1)
+            page = await _complete_first_revision(read, query, await read(query))
+            self.next_revision = min(page.next_revision, self._buffered_from_revision, last + 1)
             return [each for each in page.changes if each.revision < self.next_revision]
         changes: list[KeyChange] = []
         held, size = self._held, 0
@@ -86,17 +86,17 @@ class Subscription:
             changes.append(held.popleft())
             size += change_bytes(changes[-1])
         self.inbox.count(changes, -1)
-        offered = max(self._wanted, self.feed.next_revision if self.feed else 0)
+        offered = max(self._first_wanted_revision, self.feed.next_revision if self.feed else 0)
         self.next_revision = min(held[0].revision if held else offered, last + 1)
         return changes
 
-    def offer(self, changes: list[KeyChange]) -> None:
+    def offer_changes(self, changes: list[KeyChange]) -> None:
         """Hold those of a feed's next changes that are in the range. If the inbox is full, note where they begin."""
-        (start, end), first = self.span, self._wanted
+        (start, end), first = self.span, self._first_wanted_revision
         changes = [c for c in changes if c.revision >= first and start <= c.key and (end is None or c.key < end)]
         if changes:
-            if self.inbox.held_bytes >= HELD_BYTES_MAX:
-                self._miss(changes[0].revision, changes[-1].revision + 1)
+            if self.inbox.held_bytes >= BUFFERED_BYTES_MAX:
+                self._defer_to_history(changes[0].revision, changes[-1].revision + 1)
             else:
                 self._held += changes
                 self.inbox.count(changes, 1)
@@ -106,20 +106,20 @@ class Subscription:
         """Receive the changes of `feed`. Those that it has passed already will be read from the history."""
         self.feed = feed
         feed.add(self)
-        if self._wanted < feed.next_revision:
-            self._miss(self._wanted, feed.next_revision)
+        if self._first_wanted_revision < feed.next_revision:
+            self._defer_to_history(self._first_wanted_revision, feed.next_revision)
             self.wake()
 
     def detach(self) -> None:
         """Leave the feed, if there is one. A feed ends with its last subscription."""
         if feed := self.feed:
-            self.feed, self._wanted = None, max(self._wanted, feed.next_revision)
+            self.feed, self._first_wanted_revision = None, max(self._first_wanted_revision, feed.next_revision)
             feed.remove(self)
 
     def close(self) -> None:
         """Leave the feed and the inbox."""
         self.detach()
-        self._drop_held()
+        self._drop_buffered()
         self.inbox.ready.pop(self, None)
 
     def wake(self) -> None:
@@ -127,14 +127,14 @@ class Subscription:
         self.inbox.ready[self] = None
         self.inbox.has_updates.set()
 
-    def _miss(self, first: int, end: int) -> None:
+    def _defer_to_history(self, first: int, end: int) -> None:
         """Leave the revisions [first, end), and the held ones before them, to the history."""
-        if self.next_revision >= self._held_from:
+        if self.next_revision >= self._buffered_from_revision:
             self.next_revision = self._held[0].revision if self._held else first
-        self._held_from = end
-        self._drop_held()
+        self._buffered_from_revision = end
+        self._drop_buffered()
 
-    def _drop_held(self) -> None:
+    def _drop_buffered(self) -> None:
         """Discard the held changes."""
         self.inbox.count(self._held, -1)
         self._held.clear()
@@ -145,39 +145,41 @@ class Feeds:
 
     def __init__(self, read: Read, poll: Read) -> None:
         self.read, self.poll = read, poll
-        self._exact: dict[Span, _Feed] = {}
+        self._exact_range_feeds: dict[Span, _Feed] = {}
         self._shared: dict[Span, _Feed] = {}
-        self._denied: set[bytes] = set()  # prefixes that the user may not read as a whole
-        self._joining = asyncio.Lock()
+        self._denied_prefixes: set[bytes] = set()  # prefixes that the user may not read as a whole
+        self._join_lock = asyncio.Lock()
 
     async def join(self, subscription: Subscription, header: Header) -> None:
         """Attach a subscription to a feed. A new feed begins after the revision of `header`."""
         span = subscription.span
-        async with self._joining:
-            if not self._exact:
-                self._denied.clear()
-            feed = self._exact.get(span) or next((each for each in self._shared.values() if each.covers(span)), None)
-            subscription.attach(feed or _Feed(self, self._exact, span, header))
-            if feed is None and len(self._exact) > EXACT_FEEDS_MAX:
+        async with self._join_lock:
+            if not self._exact_range_feeds:
+                self._denied_prefixes.clear()
+            feed = self._exact_range_feeds.get(span) or next(
+                (each for each in self._shared.values() if each.covers(span)), None
+            )
+            subscription.attach(feed or _Feed(self, self._exact_range_feeds, span, header))
+            if feed is None and len(self._exact_range_feeds) > EXACT_FEEDS_MAX:
                 with suppress(Retryable, DeadlineExceeded):  # the next new feed tries again
-                    await self._merge()
+                    await self._merge_exact_feeds()
 
-    async def _merge(self) -> None:
+    async def _merge_exact_feeds(self) -> None:
         """Replace the exact feeds under the longest crowded prefix by one feed, if the user may read that prefix."""
-        own = sorted(common_prefix(*span) for span in self._exact)
+        own = sorted(common_prefix(*span) for span in self._exact_range_feeds)
         runs = zip(own, own[EXACT_FEEDS_MAX // 2 :], strict=False)
         crowded = {common_prefix(first, prefix_end(last)) for first, last in runs}
-        prefix = max(sorted(crowded - self._denied), key=len, default=None)
+        prefix = max(sorted(crowded - self._denied_prefixes), key=len, default=None)
         if prefix is None:
             return
         span = prefix, prefix_end(prefix)
         try:
             header = (await self.read(Select(*span, limit=0))).header
         except PermissionDenied:
-            self._denied.add(prefix)
+            self._denied_prefixes.add(prefix)
             return
-        merged = [feed for each, feed in self._exact.items() if common_prefix(*each).startswith(prefix)]
-        await asyncio.gather(*(feed.reach(header.revision) for feed in merged))
+        merged = [feed for each, feed in self._exact_range_feeds.items() if common_prefix(*each).startswith(prefix)]
+        await asyncio.gather(*(feed.advance_to_revision(header.revision) for feed in merged))
         for subscription in [each for feed in merged for each in feed.members()]:
             subscription.detach()
             subscription.attach(self._shared.get(span) or _Feed(self, self._shared, span, header))
@@ -187,10 +189,10 @@ class _Feed:
     """Polls for the changes of one range while it has subscriptions. For that time, it is listed in `table`."""
 
     def __init__(self, feeds: Feeds, table: "dict[Span, _Feed]", span: Span, header: Header) -> None:
-        self._feeds, self._table, self._span, self._history_id = feeds, table, span, header.history_id
+        self._feeds, self._feeds_by_span, self._span, self._history_id = feeds, table, span, header.history_id
         self.next_revision = header.revision + 1  # all earlier changes have been offered
-        self._members: dict[bytes, dict[Subscription, None]] = {}  # by their prefix
-        self._lengths: set[int] = set()  # of those prefixes, and of former ones
+        self._subscriptions_by_prefix: dict[bytes, dict[Subscription, None]] = {}  # by their prefix
+        self._prefix_lengths: set[int] = set()  # of those prefixes, and of former ones
         self._has_polled = asyncio.Event()
         self._task = asyncio.create_task(self._run())
         table[span] = self
@@ -202,32 +204,32 @@ class _Feed:
 
     def members(self) -> list[Subscription]:
         """Return all subscriptions."""
-        return [each for group in self._members.values() for each in group]
+        return [each for group in self._subscriptions_by_prefix.values() for each in group]
 
     def add(self, subscription: Subscription) -> None:
         """Add a subscription."""
-        self._members.setdefault(subscription.prefix, {})[subscription] = None
-        self._lengths.add(len(subscription.prefix))
+        self._subscriptions_by_prefix.setdefault(subscription.prefix, {})[subscription] = None
+        self._prefix_lengths.add(len(subscription.prefix))
 
     def remove(self, subscription: Subscription) -> None:
         """Remove a subscription, and end the feed if it was the last one."""
-        group = self._members[subscription.prefix]
+        group = self._subscriptions_by_prefix[subscription.prefix]
         del group[subscription]
         if not group:
-            del self._members[subscription.prefix]
-        if not self._members:
-            del self._table[self._span]
+            del self._subscriptions_by_prefix[subscription.prefix]
+        if not self._subscriptions_by_prefix:
+            del self._feeds_by_span[self._span]
             self._task.cancel()
             self._has_polled.set()
 
-    async def reach(self, revision: int) -> None:
+    async def advance_to_revision(self, revision: int) -> None:
         """Return when the changes up to the committed `revision` have been offered, or the feed has ended."""
-        while self._members and self.next_revision <= revision:
+        while self._subscriptions_by_prefix and self.next_revision <= revision:
             self._has_polled.clear()
             try:
                 await self._fetch(self._feeds.read, 0)
             except AegisError:  # after a compaction, only the parked poll can show that nothing was missed
-                if self._members:
+                if self._subscriptions_by_prefix:
                     await self._has_polled.wait()
 
     async def _run(self) -> None:
@@ -253,16 +255,18 @@ class _Feed:
     async def _fetch(self, read: Read, wait_ms: int) -> None:
         """Read the next whole revisions, and offer those that no concurrent call has offered meanwhile."""
         query = Changes(*self._span, self.next_revision, 0, wait_ms, self._history_id)
-        page = await _complete(self._feeds.read, query, await read(query))
+        page = await _complete_first_revision(self._feeds.read, query, await read(query))
         by_prefix: defaultdict[bytes, list[KeyChange]] = defaultdict(list)
         for change in page.changes:
             if self.next_revision <= change.revision < page.next_revision:
-                for prefix in self._members.keys() & {change.key[:length] for length in self._lengths}:
+                for prefix in self._subscriptions_by_prefix.keys() & {
+                    change.key[:length] for length in self._prefix_lengths
+                }:
                     by_prefix[prefix].append(change)
         self.next_revision = max(self.next_revision, page.next_revision)
         for prefix, changes in by_prefix.items():
-            for subscription in self._members[prefix]:
-                subscription.offer(changes)
+            for subscription in self._subscriptions_by_prefix[prefix]:
+                subscription.offer_changes(changes)
 
 
 def change_bytes(change: KeyChange) -> int:
@@ -272,7 +276,7 @@ def change_bytes(change: KeyChange) -> int:
     return _CHANGE_OVERHEAD_BYTES + 2 * len(change.key) + values
 
 
-async def _complete(read: Read, query: Changes, page: ChangePage) -> ChangePage:
+async def _complete_first_revision(read: Read, query: Changes, page: ChangePage) -> ChangePage:
     """Return the result `page` of `query`, extended to the end of its first revision."""
     changes = page.changes
     while page.next_position and page.next_revision == query.revision:

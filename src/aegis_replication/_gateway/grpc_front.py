@@ -11,7 +11,7 @@ from typing import Any, Final
 import grpc
 from google.protobuf.message import DecodeError
 
-from aegis_replication._gateway.api import Api, Method, unimplemented
+from aegis_replication._gateway.api import Api, Method, unimplemented_status
 from aegis_replication._gateway.health import GRPC_HANDLERS
 from aegis_replication._gateway.requests import MESSAGE_BYTES_MAX, decompress
 from aegis_replication._gateway.schema import Proto
@@ -30,7 +30,7 @@ _CALLS_MAX: Final = 2 * STREAMS_MAX  # beyond HTTP/2's limit, clients queue thei
 _TOO_MANY_STREAMS: Final = Status(
     grpc.StatusCode.RESOURCE_EXHAUSTED, "aegis: this connection has too many streams: close some, or open another one"
 )
-_OPTIONS: Final = (
+_GRPC_SERVER_OPTIONS: Final = (
     ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
     ("grpc.max_concurrent_streams", _CALLS_MAX),
     # By default gRPC cancels calls if over 1,000 arrive at once, as they do when a client reconnects.
@@ -53,13 +53,13 @@ class GrpcFront(grpc.GenericRpcHandler):
     def __init__(self, api: Api, certificate_tokens: Mapping[str, str]) -> None:
         self._api, self._certificate_tokens = api, certificate_tokens
         self._connections: dict[str, Relay] = {}  # by the address under which gRPC knows the caller
-        self._streams: Counter[str] = Counter()  # by the same address
+        self._stream_counts: Counter[str] = Counter()  # by the same address
         self._tasks: set[asyncio.Task[None]] = set()
         self._handlers: dict[str, Any] = {f"/{each.package}.{each.name}": self._handler(each) for each in api.methods}
         self._handlers |= GRPC_HANDLERS
         start_grpc()
         self._target = new_target()
-        self._server = grpc.aio.server(handlers=[self], options=_OPTIONS)
+        self._server = grpc.aio.server(handlers=[self], options=_GRPC_SERVER_OPTIONS)
         self._server.add_insecure_port(self._target)
 
     async def start(self) -> None:
@@ -71,7 +71,7 @@ class GrpcFront(grpc.GenericRpcHandler):
         await asyncio.gather(*self._tasks)
         await self._server.stop(1.0)
 
-    def adopt(self) -> asyncio.Protocol:
+    def adopt_connection(self) -> asyncio.Protocol:
         """Return the protocol for a connection that speaks HTTP/2."""
         connection = Relay()
         task = asyncio.create_task(self._relay(connection))
@@ -98,44 +98,46 @@ class GrpcFront(grpc.GenericRpcHandler):
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> Any:
         """Return the handler of a call."""
         path = handler_call_details.method
-        return self._handlers.get(path) or grpc.stream_stream_rpc_method_handler(partial(_refuse, path))
+        return self._handlers.get(path) or grpc.stream_stream_rpc_method_handler(partial(_refuse_unknown_method, path))
 
     def _handler(self, method: Method) -> Any:
         """Return the gRPC handler of a method."""
         if method.is_stream:
-            return grpc.stream_stream_rpc_method_handler(partial(self._stream, method))
-        return grpc.unary_unary_rpc_method_handler(partial(self._call, method))
+            return grpc.stream_stream_rpc_method_handler(partial(self._serve_stream, method))
+        return grpc.unary_unary_rpc_method_handler(partial(self._serve_unary, method))
 
-    async def _call(self, method: Method, message: bytes, context: Any) -> Any:
+    async def _serve_unary(self, method: Method, message: bytes, context: Any) -> Any:
         """Serve a unary call."""
         try:
-            return (await self._api.call(method, self._token(context), _parse(method, message))).SerializeToString()
+            return (
+                await self._api.call(method, self._caller_token(context), _parse(method, message))
+            ).SerializeToString()
         except AegisError as error:
             await context.abort(*status_of(error))
 
-    async def _stream(self, method: Method, messages: AsyncIterator[bytes], context: Any) -> None:
+    async def _serve_stream(self, method: Method, messages: AsyncIterator[bytes], context: Any) -> None:
         """Serve a streaming call."""
         stream = Stream(
-            _parse_all(method, messages),
+            _parse_stream(method, messages),
             lambda response: context.write(response.SerializeToString()),
             dict(context.invocation_metadata()).get("hasleader") == "true",
         )
         peer = context.peer()
-        self._streams[peer] += 1
+        self._stream_counts[peer] += 1
         try:
-            if self._streams[peer] > STREAMS_MAX:
+            if self._stream_counts[peer] > STREAMS_MAX:
                 raise EtcdError(_TOO_MANY_STREAMS)
-            await self._api.stream(method, self._token(context), stream)
+            await self._api.stream(method, self._caller_token(context), stream)
         except AegisError as error:
             await context.abort(*status_of(error))
         except ENDED:
             pass
         finally:
-            self._streams[peer] -= 1
-            if not self._streams[peer]:
-                del self._streams[peer]
+            self._stream_counts[peer] -= 1
+            if not self._stream_counts[peer]:
+                del self._stream_counts[peer]
 
-    def _token(self, context: Any) -> str:
+    def _caller_token(self, context: Any) -> str:
         """Return the caller's token. Raises EtcdError for a connection that didn't come through the port."""
         connection = self._connections.get(context.peer())
         if connection is None:
@@ -153,12 +155,12 @@ def _parse(method: Method, message: bytes) -> Proto:
         raise EtcdError(invalid(f"aegis: the {method.request.__name__} is malformed or nested too deeply")) from None
 
 
-async def _parse_all(method: Method, messages: AsyncIterator[bytes]) -> AsyncIterator[Proto]:
+async def _parse_stream(method: Method, messages: AsyncIterator[bytes]) -> AsyncIterator[Proto]:
     """Decode the requests of a stream. Unlike a generator expression, this leaves those of a refused one untouched."""
     async for message in messages:
         yield _parse(method, message)
 
 
-async def _refuse(path: str, messages: AsyncIterator[bytes], context: Any) -> None:
+async def _refuse_unknown_method(path: str, messages: AsyncIterator[bytes], context: Any) -> None:
     """End the call of an unknown method."""
-    await context.abort(*unimplemented(path))
+    await context.abort(*unimplemented_status(path))

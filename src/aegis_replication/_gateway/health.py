@@ -20,7 +20,7 @@ PROBES: Final = _CHECKS | {f"{path}/{check}": (check,) for path, checks in _CHEC
 """The names of the checks that each path runs."""
 
 
-async def probe(api: Api, request: web.BaseRequest) -> web.Response:
+async def answer_probe(api: Api, request: web.BaseRequest) -> web.Response:
     """Answer a request for a path of PROBES. Only the reads can fail: a gateway has no alarms and is no learner."""
     report, is_healthy = "", True
     for check in PROBES[request.path]:
@@ -49,8 +49,11 @@ async def _watch(request: Proto, context: Any) -> None:
     await asyncio.Future()
 
 
-_CODEC: Final = lambda message: pb.HealthCheckRequest.FromString(decompress(message)), pb.HealthStatus.SerializeToString
+_GRPC_SERIALIZERS: Final = (
+    lambda message: pb.HealthCheckRequest.FromString(decompress(message)),
+    pb.HealthStatus.SerializeToString,
+)
 GRPC_HANDLERS: Final = {
-    "/grpc.health.v1.Health/Check": grpc.unary_unary_rpc_method_handler(_check, *_CODEC),
-    "/grpc.health.v1.Health/Watch": grpc.unary_stream_rpc_method_handler(_watch, *_CODEC),
+    "/grpc.health.v1.Health/Check": grpc.unary_unary_rpc_method_handler(_check, *_GRPC_SERIALIZERS),
+    "/grpc.health.v1.Health/Watch": grpc.unary_stream_rpc_method_handler(_watch, *_GRPC_SERIALIZERS),
 }

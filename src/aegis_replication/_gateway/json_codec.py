@@ -14,9 +14,11 @@ from aegis_replication._gateway.statuses import REQUEST_TOO_LARGE, EtcdError, in
 BODY_BYTES_MAX: Final = MESSAGE_BYTES_MAX * 3 // 2
 """The size of one request, allowing for base64."""
 
-_MARKS_MAX: Final = 100_000  # the punctuation of one request, which bounds the work of parsing it
-_MARK: Final = re.compile(rb'(?:\\.[^"\\]*){1,1000}|[{}\[\]",\\]', re.DOTALL)  # a run of escapes is one mark
-_BASE64: Final = re.compile(r"[\w+/\r\n-]*=?=?\s?", re.ASCII)
+_PUNCTUATION_MAX: Final = 100_000  # the punctuation of one request, which bounds the work of parsing it
+_PUNCTUATION_PATTERN: Final = re.compile(
+    rb'(?:\\.[^"\\]*){1,1000}|[{}\[\]",\\]', re.DOTALL
+)  # a run of escapes is one mark
+_BASE64_PATTERN: Final = re.compile(r"[\w+/\r\n-]*=?=?\s?", re.ASCII)
 _BYTES_FIELDS: Final = ("key", "value", "range_end", "rangeEnd", "name")
 
 
@@ -26,9 +28,9 @@ async def split_objects(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
     position = depth = marks = 0
     async for chunk in chunks:
         buffer += chunk
-        while found := _MARK.search(buffer, position):
+        while found := _PUNCTUATION_PATTERN.search(buffer, position):
             mark, position, marks = found[0], found.end(), marks + 1
-            if marks > _MARKS_MAX or position > BODY_BYTES_MAX:
+            if marks > _PUNCTUATION_MAX or position > BODY_BYTES_MAX:
                 raise EtcdError(REQUEST_TOO_LARGE)
             if mark == b'"':
                 in_string = not in_string
@@ -73,5 +75,5 @@ def _check_base64(value: Any) -> None:
         for name, each in value.items():
             if name not in _BYTES_FIELDS:
                 _check_base64(each)
-            elif each is not None and not (isinstance(each, str) and _BASE64.fullmatch(each)):
+            elif each is not None and not (isinstance(each, str) and _BASE64_PATTERN.fullmatch(each)):
                 raise ValueError(f"{name} must be encoded in base64")

@@ -11,8 +11,8 @@ from aiohttp import web
 from aiohttp.http import HttpProcessingError
 from grpc import StatusCode
 
-from aegis_replication._gateway.api import Api, Method, unimplemented
-from aegis_replication._gateway.health import PROBES, probe
+from aegis_replication._gateway.api import Api, Method, unimplemented_status
+from aegis_replication._gateway.health import PROBES, answer_probe
 from aegis_replication._gateway.json_codec import BODY_BYTES_MAX, format_response, parse_request, split_objects
 from aegis_replication._gateway.members import VERSION
 from aegis_replication._gateway.schema import Proto
@@ -21,9 +21,9 @@ from aegis_replication._gateway.statuses import REQUEST_TOO_LARGE, EtcdError, St
 from aegis_replication._gateway.streams import Stream
 from aegis_replication.errors import AegisError
 
-_BODY_SECONDS: Final = 60.0
+_BODY_TIMEOUT_SECONDS: Final = 60.0
 _INLINE_BYTES: Final = 256 * 1024  # a larger response is formatted in a thread, so that lease renewals continue
-_JSON: Final = {"Content-Type": "application/json"}
+_JSON_HEADERS: Final = {"Content-Type": "application/json"}
 _FROM_BROWSER: Final = Status(StatusCode.PERMISSION_DENIED, "aegis: web pages may not call the gateway: omit Origin")
 _HTTP_STATUSES: Final = {  # all others are 400
     StatusCode.UNAUTHENTICATED: 401,
@@ -52,7 +52,7 @@ class JsonFront:
             self._handle, handler_cancellation=True, logger=_LOG, access_log=None, auto_decompress=False
         )
 
-    def adopt(self) -> asyncio.Protocol:
+    def adopt_connection(self) -> asyncio.Protocol:
         """Return the protocol for a connection that speaks HTTP/1.1."""
         return self._server()
 
@@ -65,24 +65,24 @@ class JsonFront:
         if request.path == "/version":
             return _respond({"etcdserver": VERSION, "etcdcluster": VERSION, "storage": VERSION})
         if request.path == "/health":
-            return await self._health()
+            return await self._serve_health()
         if request.path in PROBES:
-            return await probe(self._api, request)
+            return await answer_probe(self._api, request)
         try:
             method = self._route(request)
             if request.headers.get("Expect", "").lower() == "100-continue":
                 await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
             connection = request.transport or asyncio.BaseTransport()
             token = token_of(request.headers.get("Authorization", ""), connection, self._certificate_tokens)
-            return await (self._stream if method.is_stream else self._call)(method, token, request)
+            return await (self._serve_stream if method.is_stream else self._serve_unary)(method, token, request)
         except AegisError as error:
-            return _respond(*_describe(error))
+            return _respond(*_describe_error(error))
 
     def _route(self, request: web.BaseRequest) -> Method:
         """Return the method that a request calls. Raises EtcdError if its headers rule the call out."""
         method = self._methods.get(request.path)
         if method is None:
-            raise EtcdError(unimplemented(request.path))
+            raise EtcdError(unimplemented_status(request.path))
         if request.method != "POST":
             raise EtcdError(Status(StatusCode.UNIMPLEMENTED, "Method Not Allowed"))
         if "Origin" in request.headers:  # otherwise any web page could write to a gateway on loopback
@@ -91,7 +91,7 @@ class JsonFront:
             raise EtcdError(REQUEST_TOO_LARGE)
         return method
 
-    async def _health(self) -> web.Response:
+    async def _serve_health(self) -> web.Response:
         """Report whether the cluster answers."""
         try:
             await self._api.has_users()
@@ -99,23 +99,23 @@ class JsonFront:
             return _respond({"health": "false", "reason": status_of(error).text}, 503)
         return _respond({"health": "true", "reason": ""})
 
-    async def _call(self, method: Method, token: str, request: web.BaseRequest) -> web.StreamResponse:
+    async def _serve_unary(self, method: Method, token: str, request: web.BaseRequest) -> web.StreamResponse:
         """Serve a unary call."""
         try:
-            async with asyncio.timeout(_BODY_SECONDS):
+            async with asyncio.timeout(_BODY_TIMEOUT_SECONDS):
                 text = await anext(split_objects(request.content.iter_any()), b"{}")
         except TimeoutError:
-            raise EtcdError(invalid(f"aegis: the body didn't arrive within {_BODY_SECONDS:g} s")) from None
+            raise EtcdError(invalid(f"aegis: the body didn't arrive within {_BODY_TIMEOUT_SECONDS:g} s")) from None
         response = await self._api.call(method, token, parse_request(method.request, text))
-        return web.Response(body=await _format(response), headers=_JSON)
+        return web.Response(body=await _response_to_json(response), headers=_JSON_HEADERS)
 
-    async def _stream(self, method: Method, token: str, request: web.BaseRequest) -> web.StreamResponse:
+    async def _serve_stream(self, method: Method, token: str, request: web.BaseRequest) -> web.StreamResponse:
         """Serve a streaming call. Each response is one line and one chunk."""
-        output = web.StreamResponse(headers=_JSON)
+        output = web.StreamResponse(headers=_JSON_HEADERS)
 
         async def send(response: Proto) -> None:
             await output.prepare(request)
-            await output.write(b'{"result":%b}\n' % await _format(response))
+            await output.write(b'{"result":%b}\n' % await _response_to_json(response))
 
         requests = (parse_request(method.request, text) async for text in split_objects(request.content.iter_any()))
         stream = Stream(requests, send, request.headers.get("Grpc-Metadata-Hasleader") == "true")
@@ -123,20 +123,20 @@ class JsonFront:
             try:
                 await self._api.stream(method, token, stream)
             except AegisError as error:
-                fields, http_status = _describe(error)
+                fields, http_status = _describe_error(error)
                 if not output.prepared:
                     return _respond({"error": fields}, http_status)
                 await output.write(msgspec.json.encode({"error": fields}) + b"\n")
         return output
 
 
-async def _format(response: Proto) -> bytes:
+async def _response_to_json(response: Proto) -> bytes:
     """Return a response as JSON."""
     is_large = response.ByteSize() > _INLINE_BYTES
     return await asyncio.to_thread(format_response, response) if is_large else format_response(response)
 
 
-def _describe(error: AegisError) -> tuple[dict[str, Any], int]:
+def _describe_error(error: AegisError) -> tuple[dict[str, Any], int]:
     """Return the JSON fields and the HTTP status of an error."""
     code, text = status_of(error)
     return {"code": code.value[0], "message": text}, _HTTP_STATUSES.get(code, 400)
@@ -144,4 +144,4 @@ def _describe(error: AegisError) -> tuple[dict[str, Any], int]:
 
 def _respond(fields: Mapping[str, Any], http_status: int = 200) -> web.Response:
     """Return a JSON response."""
-    return web.Response(body=msgspec.json.encode(fields), status=http_status, headers=_JSON)
+    return web.Response(body=msgspec.json.encode(fields), status=http_status, headers=_JSON_HEADERS)

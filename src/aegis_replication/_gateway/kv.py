@@ -7,7 +7,7 @@ from msgspec.structs import astuple
 from aegis_replication._gateway import statuses
 from aegis_replication._gateway.backend import Backend
 from aegis_replication._gateway.leases import find_lease
-from aegis_replication._gateway.requests import WRITE_BYTES_MAX, flatten, read_step, remove_step, write_step
+from aegis_replication._gateway.requests import WRITE_BYTES_MAX, flatten_txn, read_step, remove_step, write_step
 from aegis_replication._gateway.schema import Proto, pb
 from aegis_replication._gateway.statuses import EtcdError, Status
 from aegis_replication.state_machine._coordination.selector import Aborted, Selector
@@ -18,7 +18,7 @@ from aegis_replication.state_machine.txn import Outcome, Read, Txn, TxnError, Tx
 RANGE_BYTES_MAX: Final = 256 * 1024 * 1024
 """The size of a range that the gateway joins from pages."""
 
-_STATUSES: Final[dict[TxnError, Status]] = {
+_STATUS_BY_TXN_ERROR: Final[dict[TxnError, Status]] = {
     "key_not_found": statuses.KEY_NOT_FOUND,
     "lease_not_found": statuses.LEASE_NOT_FOUND,
     "compacted": statuses.COMPACTED,
@@ -38,18 +38,18 @@ async def put(backend: Backend, request: Proto) -> Proto:
     result = await _write(backend, Txn((write_step(request),)), request)
     if result.error == "key_not_found" and request.lease and not (await find_lease(backend, request.lease))[1]:
         raise EtcdError(statuses.LEASE_NOT_FOUND)
-    return backend.stamp(_fill_put(pb.PutResponse(), _only_outcome(result)), result.header)
+    return backend.stamp(_fill_put(pb.PutResponse(), _single_outcome(result)), result.header)
 
 
 async def delete_range(backend: Backend, request: Proto) -> Proto:
     """Serve DeleteRange."""
     result = await _write(backend, Txn((remove_step(request),)), request)
-    return backend.stamp(_fill_delete(pb.DeleteRangeResponse(), _only_outcome(result)), result.header)
+    return backend.stamp(_fill_delete(pb.DeleteRangeResponse(), _single_outcome(result)), result.header)
 
 
 async def transact(backend: Backend, request: Proto) -> Proto:
     """Serve Txn. A read-only transaction goes through the log only if it is too large for a query."""
-    txn, result = flatten(request), None
+    txn, result = flatten_txn(request), None
     if txn.is_read_only:
         is_serializable = all(each.request_range.serializable for each in (*request.success, *request.failure))
         result = await backend.read(txn, is_serializable=is_serializable)
@@ -73,7 +73,7 @@ async def read(backend: Backend, step: Read, *, is_serializable: bool = False) -
     """Evaluate a Read. A range that is too large for one query is read in pages."""
     result: TxnResult = await backend.read(Txn((step,)), is_serializable=is_serializable)
     if result.error != "too_large":
-        return result.header, _only_outcome(result)
+        return result.header, _single_outcome(result)
     try:
         return result.header, await _read_pages(backend, step, result.header, is_serializable=is_serializable)
     except Aborted:
@@ -118,11 +118,11 @@ async def _read_pages(backend: Backend, read: Read, header: Header, *, is_serial
 def outcomes_of(result: TxnResult) -> list[Outcome | bool | None]:
     """Return the outcomes of a Txn, or raise its error."""
     if result.error is not None:
-        raise EtcdError(_STATUSES[result.error])
+        raise EtcdError(_STATUS_BY_TXN_ERROR[result.error])
     return result.outcomes
 
 
-def _only_outcome(result: TxnResult) -> Outcome:
+def _single_outcome(result: TxnResult) -> Outcome:
     """Return the outcome of a Txn with one operation, or raise its error."""
     (outcome,) = outcomes_of(result)
     assert isinstance(outcome, Outcome), f"an unconditional step has the outcome {outcome}"

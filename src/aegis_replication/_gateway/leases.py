@@ -36,14 +36,14 @@ async def grant(backend: Backend, request: Proto) -> Proto:
     id, ttl = request.ID or 1 + secrets.randbelow(INTEGER_HIGHEST), max(request.TTL, TTL_SECONDS_MIN)
     if ttl * 1000 > LEASE_TTL_MS_MAX:
         raise EtcdError(statuses.TTL_TOO_LARGE)
-    if not await backend.as_owner(Grant(unsigned_lease(id), ttl * 1000)):
+    if not await backend.call_as_lease_owner(Grant(unsigned_lease(id), ttl * 1000)):
         raise EtcdError(statuses.LEASE_EXISTS)
     return backend.stamp(pb.LeaseGrantResponse(ID=id, TTL=ttl), await _header_after_write(backend))
 
 
 async def revoke(backend: Backend, request: Proto) -> Proto:
     """Serve LeaseRevoke."""
-    if not request.ID or not await backend.as_owner(Revoke(unsigned_lease(request.ID))):
+    if not request.ID or not await backend.call_as_lease_owner(Revoke(unsigned_lease(request.ID))):
         raise EtcdError(statuses.LEASE_NOT_FOUND)
     return backend.stamp(pb.LeaseRevokeResponse(), await _header_after_write(backend))
 
@@ -57,7 +57,7 @@ async def keep_alive(backend: Backend, stream: Stream) -> None:
             ids = [await waiting.get()]
             ids += [waiting.get_nowait() for _ in range(waiting.qsize())]
             header = await backend.header()  # read first, so that a renewed lease was alive at this revision
-            ttls_ms = iter(await backend.as_owner(Renew(tuple(unsigned_lease(id) for id in ids if id))))
+            ttls_ms = iter(await backend.call_as_lease_owner(Renew(tuple(unsigned_lease(id) for id in ids if id))))
             for id in ids:
                 ttl = next(ttls_ms) // 1000 if id else 0
                 await stream.send(backend.stamp(pb.LeaseKeepAliveResponse(ID=id, TTL=ttl), header))
@@ -88,10 +88,10 @@ async def time_to_live(backend: Backend, request: Proto) -> Proto:
 
 async def list_leases(backend: Backend, request: Proto) -> Proto:
     """Serve LeaseLeases, in the order of expiry."""
-    page: LeasePage = await backend.as_owner(Leases(1, KEYS_PER_REPLY_MAX))
+    page: LeasePage = await backend.call_as_lease_owner(Leases(1, KEYS_PER_REPLY_MAX))
     leases = page.leases
     while page.cursor is not None:
-        page = await backend.as_owner(Leases(page.cursor, KEYS_PER_REPLY_MAX))
+        page = await backend.call_as_lease_owner(Leases(page.cursor, KEYS_PER_REPLY_MAX))
         leases += page.leases
     leases.sort(key=lambda lease: lease.deadline_ms)
     return backend.stamp(pb.LeaseLeasesResponse(leases=[{"ID": signed_lease(each.id)} for each in leases]), page.header)
@@ -99,7 +99,7 @@ async def list_leases(backend: Backend, request: Proto) -> Proto:
 
 async def find_lease(backend: Backend, id: int) -> tuple[Header, Lease | None]:
     """Return the current header, and the user's lease with etcd's `id` if it exists."""
-    page: LeasePage = await backend.as_owner(Leases(unsigned_lease(id) or 1, 1))
+    page: LeasePage = await backend.call_as_lease_owner(Leases(unsigned_lease(id) or 1, 1))
     return page.header, next((lease for lease in page.leases if signed_lease(lease.id) == id), None)
 
 

@@ -27,7 +27,7 @@ DEFAULT_TTL_SECONDS: Final = 60
 """The TTL of the lease that a caller gets if it names none."""
 
 
-class _Place(NamedTuple):
+class _QueuePosition(NamedTuple):
     """The place in a queue that a call got by putting its key."""
 
     header: Header  # its revision is the key's new version
@@ -56,7 +56,7 @@ async def proclaim(backend: Backend, request: Proto) -> Proto:
     """Serve Proclaim. The key never loses its lease, even if the request names none."""
     leader = request.leader
     put = {"key": leader.key, "value": request.value, "lease": leader.lease, "ignore_lease": not leader.lease}
-    response = await _if_leader(backend, request, request_put=put)
+    response = await _apply_if_leader(backend, request, request_put=put)
     if not response.succeeded:
         raise EtcdError(statuses.NOT_ELECTED)
     return pb.ProclaimResponse(header=response.header)
@@ -64,13 +64,13 @@ async def proclaim(backend: Backend, request: Proto) -> Proto:
 
 async def resign(backend: Backend, request: Proto) -> Proto:
     """Serve Resign. It has no effect if the leadership has already ended."""
-    response = await _if_leader(backend, request, request_delete_range={"key": request.leader.key})
+    response = await _apply_if_leader(backend, request, request_delete_range={"key": request.leader.key})
     return pb.ResignResponse(header=response.header)
 
 
 async def get_leader(backend: Backend, request: Proto) -> Proto:
     """Serve Leader."""
-    header, first = await kv.read(backend, _oldest(request.name))
+    header, first = await kv.read(backend, _read_owner_step(request.name))
     if not first.items:
         raise EtcdError(statuses.NOBODY_ELECTED)
     return backend.stamp(_leader_response(*first.items[0]), header)
@@ -78,7 +78,7 @@ async def get_leader(backend: Backend, request: Proto) -> Proto:
 
 async def observe(backend: Backend, stream: Stream) -> None:
     """Serve Observe: send the current leader, each value that it proclaims, and then the same for its successors."""
-    oldest, sent = _oldest((await anext(stream.requests, pb.LeaderRequest())).name), None
+    oldest, sent = _read_owner_step((await anext(stream.requests, pb.LeaderRequest())).name), None
 
     async def send(key: bytes, item: WholeItem, header: Header, revision: int) -> None:
         nonlocal sent
@@ -93,7 +93,7 @@ async def observe(backend: Backend, stream: Stream) -> None:
             leader, item = first.items[0]
             await send(leader, item, header, header.revision)
         span = span_of(leader, b"") if leader else (oldest.start, oldest.end)
-        async with aclosing(_changes(backend, span, header, stream.requires_leader)) as changes:
+        async with aclosing(_watch_changes(backend, span, header, stream.requires_leader)) as changes:
             async for change in changes:
                 leader = leader or change.key
                 if change.key == leader:
@@ -114,7 +114,7 @@ async def _acquire(
     key = b"%b/%x" % (name, lease)
     put, read_own = Write(ALWAYS, key, value, unsigned_lease(lease), True), Read(ALWAYS, *span_of(key, b""))
     while True:
-        joining = asyncio.create_task(_join(backend, name, put))
+        joining = asyncio.create_task(_join_queue(backend, name, put))
         try:
             place = await asyncio.shield(joining)
             header = place.header
@@ -127,20 +127,20 @@ async def _acquire(
                     continue  # another call has put the key since, and could still delete it
         except (AegisError, asyncio.CancelledError):
             with suppress(AegisError):  # the key was never put, or it ends with its lease
-                await _leave(backend, key, await joining)
+                await _leave_queue(backend, key, await joining)
             raise
         return place.header, pb.LeaderKey(name=name, key=key, rev=place.created, lease=lease), header
 
 
-async def _join(backend: Backend, name: bytes, put: Write) -> _Place:
-    """Put a caller's key. An existing key keeps its place, but gets a new version, on which `_leave` relies."""
-    result = await backend.write_and_settle(Txn((put, _oldest(name))))
+async def _join_queue(backend: Backend, name: bytes, put: Write) -> _QueuePosition:
+    """Put a caller's key. An existing key keeps its place, but gets a new version, on which `_leave_queue` relies."""
+    result = await backend.write_and_settle(Txn((put, _read_owner_step(name))))
     written, oldest = cast("list[Outcome]", kv.outcomes_of(result))
     created = written.items[0][1].created if written.items else written.revision
-    return _Place(result.header, created, is_first=oldest.items[0][1].created == created)
+    return _QueuePosition(result.header, created, is_first=oldest.items[0][1].created == created)
 
 
-async def _leave(backend: Backend, key: bytes, place: _Place) -> None:
+async def _leave_queue(backend: Backend, key: bytes, place: _QueuePosition) -> None:
     """Delete the key of an abandoned call, unless it already owned the name, or a later call has put it again.
 
     An outage can delay the deletion until the caller has retried at any gateway, and has been granted the lock.
@@ -154,18 +154,18 @@ async def _leave(backend: Backend, key: bytes, place: _Place) -> None:
 
 async def _wait_for_earlier_keys(backend: Backend, name: bytes, created: int) -> None:
     """Wait until `name` has no key older than `created`. A caller watches the nearest, so a release wakes only one."""
-    nearest = replace(_oldest(name), is_descending=True, returns="keys", created_bounds=(0, created - 1))
+    nearest = replace(_read_owner_step(name), is_descending=True, returns="keys", created_bounds=(0, created - 1))
     while True:
         header, earlier = await backend.persist(partial(kv.read, backend, nearest))
         if not earlier.items:
             return
-        async with aclosing(_changes(backend, span_of(earlier.items[0][0], b""), header)) as changes:
+        async with aclosing(_watch_changes(backend, span_of(earlier.items[0][0], b""), header)) as changes:
             async for change in changes:
                 if change.after is None:
                     break
 
 
-async def _changes(
+async def _watch_changes(
     backend: Backend, span: Span, after: Header, requires_leader: bool = False
 ) -> AsyncGenerator[KeyChange, None]:
     """Yield the changes of a range since a read. Ends if the history no longer has them."""
@@ -180,7 +180,7 @@ async def _changes(
             query = replace(query, revision=page.next_revision, position=page.next_position)
 
 
-async def _if_leader(backend: Backend, request: Proto, **operation: object) -> Proto:
+async def _apply_if_leader(backend: Backend, request: Proto, **operation: object) -> Proto:
     """Apply an operation if the key of the request's leader still exists, and return the TxnResponse."""
     if not request.HasField("leader"):
         raise EtcdError(statuses.NO_LEADER_KEY)
@@ -188,7 +188,7 @@ async def _if_leader(backend: Backend, request: Proto, **operation: object) -> P
     return await kv.transact(backend, pb.TxnRequest(compare=[compare], success=[operation]))
 
 
-def _oldest(name: bytes) -> Read:
+def _read_owner_step(name: bytes) -> Read:
     """Return the step that reads the owner of a name."""
     return Read(ALWAYS, name + b"/", name + b"0", limit=1, order="created")
 

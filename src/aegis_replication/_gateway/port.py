@@ -15,9 +15,9 @@ from aegis_replication.transport.sockets import (
 from aegis_replication.transport.tls_layer import is_encrypted
 
 CONNECTIONS_MAX: Final = 4096
-_DESCRIPTORS_EACH: Final = 4  # three for a relayed connection, and a share for the connections to nodes
-_FIRST_BYTES_SECONDS: Final = 10.0
-_DEAD_SECONDS: Final = 60.0
+_FDS_PER_CONNECTION: Final = 4  # three for a relayed connection, and a share for the connections to nodes
+_FIRST_BYTES_TIMEOUT_SECONDS: Final = 10.0
+_DEAD_PEER_TIMEOUT_SECONDS: Final = 60.0
 _HTTP2_START: Final = b"PRI "
 _TLS_REQUIRED: Final = b"HTTP/1.0 400 Bad Request\r\n\r\naegis: this port requires TLS: use https://\n"
 
@@ -38,7 +38,7 @@ class Connections:
     def add(self, connection: "_Connection") -> None:
         """Count a new connection. Beyond the limit, close the busiest address's oldest one that hasn't spoken yet."""
         self.open[connection] = None
-        if len(self.open) > min(CONNECTIONS_MAX, descriptors_max() // _DESCRIPTORS_EACH):
+        if len(self.open) > min(CONNECTIONS_MAX, descriptors_max() // _FDS_PER_CONNECTION):
             surplus = first_of_busiest([each for each in self.open if each.inner is None], lambda each: each.remote)
             del self.open[surplus]
             surplus.transport.abort()
@@ -54,21 +54,21 @@ class _Connection(asyncio.Protocol):
 
     def __init__(self, connections: Connections) -> None:
         self._connections = connections
-        self._first = b""
+        self._first_bytes = b""
         self.inner: asyncio.Protocol | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = as_transport(transport)
         self.remote = remote_address(self.transport)
-        self._deadline = asyncio.get_running_loop().call_later(_FIRST_BYTES_SECONDS, self.transport.abort)
-        tune_socket(self.transport, dead_seconds=_DEAD_SECONDS)
+        self._deadline = asyncio.get_running_loop().call_later(_FIRST_BYTES_TIMEOUT_SECONDS, self.transport.abort)
+        tune_socket(self.transport, dead_seconds=_DEAD_PEER_TIMEOUT_SECONDS)
         self._connections.add(self)
 
     def data_received(self, data: bytes) -> None:
         if self.inner is None:
-            data, self._first = self._first + data, b""
+            data, self._first_bytes = self._first_bytes + data, b""
             if len(data) < len(_HTTP2_START):
-                self._first = data
+                self._first_bytes = data
                 return
             if self._connections.requires_tls and not is_encrypted(self.transport):
                 self.transport.write(_TLS_REQUIRED)

@@ -18,12 +18,12 @@ MESSAGE_BYTES_MAX: Final = 2 * 1024 * 1024
 OPERATIONS_MAX: Final = 128
 """etcd's default limits. A nested transaction shares the limit on operations with those around it."""
 
-DEPTH_MAX: Final = 48
+TXN_DEPTH_MAX: Final = 48
 """The nesting of transactions. Protobuf parses 100 levels of messages, and a transaction takes two."""
 
 _SORT_FIELDS: Final[dict[int, Field]] = {0: "key", 1: "writes", 2: "created", 3: "version", 4: "value"}
 _RELATIONS: Final[dict[int, Relation]] = {0: "=", 1: ">", 2: "<", 3: "!="}
-_COMPARED: Final[dict[int, tuple[Field, str]]] = {
+_COMPARE_TARGETS: Final[dict[int, tuple[Field, str]]] = {
     0: ("writes", "version"),
     1: ("created", "create_revision"),
     2: ("version", "mod_revision"),
@@ -100,14 +100,14 @@ def remove_step(request: Proto, branch: int = ALWAYS) -> Remove:
     return Remove(branch, *span_of(request.key, request.range_end), request.prev_kv)
 
 
-_STEPS: Final[dict[str, Callable[[Proto, int], Step]]] = {
+_STEP_TRANSLATORS: Final[dict[str, Callable[[Proto, int], Step]]] = {
     "request_range": read_step,
     "request_put": write_step,
     "request_delete_range": remove_step,
 }
 
 
-def flatten(request: Proto) -> Txn:
+def flatten_txn(request: Proto) -> Txn:
     """Translate a TxnRequest. Each transaction becomes an If, followed by the steps of both its branches."""
     steps: list[Step] = []
     total = 0
@@ -116,9 +116,9 @@ def flatten(request: Proto) -> Txn:
         nonlocal total
         sizes = len(txn.compare), len(txn.success), len(txn.failure)
         total += sum(sizes)
-        if max(sizes) > allowance or total >= OPERATIONS_PER_BATCH_MAX or depth > DEPTH_MAX:
+        if max(sizes) > allowance or total >= OPERATIONS_PER_BATCH_MAX or depth > TXN_DEPTH_MAX:
             raise EtcdError(statuses.TOO_MANY_OPERATIONS)
-        steps.append(If(branch, tuple(map(_compare, txn.compare))))
+        steps.append(If(branch, tuple(map(_translate_compare, txn.compare))))
         for inner, operations in ((len(steps), txn.success), (-len(steps), txn.failure)):
             for operation in operations:
                 kind = operation.WhichOneof("choice")
@@ -127,7 +127,7 @@ def flatten(request: Proto) -> Txn:
                 if kind == "request_txn":
                     add(operation.request_txn, inner, allowance - max(sizes), depth + 1)
                 else:
-                    steps.append(_STEPS[kind](getattr(operation, kind), inner))
+                    steps.append(_STEP_TRANSLATORS[kind](getattr(operation, kind), inner))
 
     add(request, ALWAYS, OPERATIONS_MAX, 1)
     _check_overlaps(request.success)
@@ -135,11 +135,11 @@ def flatten(request: Proto) -> Txn:
     return Txn(tuple(steps))
 
 
-def _compare(compare: Proto) -> Compare:
+def _translate_compare(compare: Proto) -> Compare:
     """Translate a Compare."""
-    if compare.target not in _COMPARED or compare.result not in _RELATIONS:
+    if compare.target not in _COMPARE_TARGETS or compare.result not in _RELATIONS:
         raise EtcdError(statuses.invalid("aegis: a compare has an unknown target or result"))
-    field, operand = _COMPARED[compare.target]
+    field, operand = _COMPARE_TARGETS[compare.target]
     start, end = span_of(compare.key, compare.range_end)
     return Compare(start, end, field, _RELATIONS[compare.result], getattr(compare, operand))
 

@@ -10,7 +10,7 @@ from typing import Final
 from aegis_replication._client.client import Client, connect
 from aegis_replication._client.rpc.tokens import new_token
 from aegis_replication._gateway.api import Api
-from aegis_replication._gateway.backend import Backends
+from aegis_replication._gateway.backend import BackendPool
 from aegis_replication._gateway.grpc_front import GrpcFront
 from aegis_replication._gateway.json_front import JsonFront
 from aegis_replication._gateway.members import member_id
@@ -26,7 +26,7 @@ from aegis_replication.transport.tls_layer import with_tls
 _LOG: Final = logging.getLogger("aegis.gateway")
 
 
-def connector(
+def make_client_factory(
     addresses: str, *, cluster: str = "", timeout: float = 5.0, tls: Tls | None = None, insecure: bool = False
 ) -> Callable[[str], Client]:
     """Return a function that makes the client for a caller's token.
@@ -66,7 +66,7 @@ async def serve_etcd(
         stack.callback(port.close)
         scheme = "http" if tls is None else "https"
         urls = list(dict.fromkeys(_url(scheme, each) for each in advertise or [with_port(listen, port.number)]))
-        backends = Backends(make_client, member_id(urls[0]))
+        backends = BackendPool(make_client, member_id(urls[0]))
         stack.push_async_callback(backends.close)
         api = Api(backends, urls)
         if not await api.has_users() and needs_protection and tls is not None and tls.client_cert != "require":
@@ -79,10 +79,10 @@ async def serve_etcd(
         stack.push_async_callback(grpc.stop)
         stack.push_async_callback(backends.close)  # also before the fronts, whose calls may be waiting out an outage
         await grpc.start()
-        connections = Connections(grpc.adopt, json.adopt, requires_tls=tls is not None)
+        connections = Connections(grpc.adopt_connection, json.adopt_connection, requires_tls=tls is not None)
         stack.callback(connections.abort)
         stack.callback(port.close)  # again, so that no connection arrives while the fronts stop
-        on_refused = partial(Reporter(f"gateway={urls[0]}", time.monotonic, _LOG).log_seldom, "strangers")
+        on_refused = partial(Reporter(f"gateway={urls[0]}", time.monotonic, _LOG).log_rate_limited, "strangers")
         await port.serve(with_tls(connections.accept, credentials, on_refused), backlog=1024)
         yield urls[0]
 

@@ -59,7 +59,7 @@ RESULT_TOO_LARGE: Final = Status(
 )
 
 # The first matching row applies. "No leader" promises that a call had no effect, so an unknown outcome is a timeout.
-_BY_ERROR: Final = (
+_STATUS_BY_ERROR: Final = (
     (errors.OutcomeUnknown | errors.DeadlineExceeded | errors.NotEverywhere, TIMED_OUT),
     (errors.Unavailable, NO_LEADER),
     (errors.Overloaded, TOO_MANY_REQUESTS),
@@ -75,7 +75,7 @@ def status_of(error: errors.AegisError) -> Status:
     """Return the status that reports an error to an etcd client."""
     if isinstance(error, EtcdError):
         return error.status
-    for kind, status in _BY_ERROR:
+    for kind, status in _STATUS_BY_ERROR:
         if isinstance(error, kind):
             return status
     is_permanent = isinstance(error, errors.InvalidArgument | errors.ConfigError)

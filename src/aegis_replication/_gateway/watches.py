@@ -24,11 +24,11 @@ WATCHES_MAX: Final = 10_000
 REQUEST_BYTES_MAX: Final = 4 * 1024 * 1024
 """The limits of a stream: its watches, and the size of their requests."""
 
-PROGRESS_SECONDS: Final = 600.0
+PROGRESS_INTERVAL_SECONDS: Final = 600.0
 """The interval at which a watch with `progress_notify` gets a notification, unless it had events."""
 
-_NO_WATCH: Final = -1
-_DENIED: Final = f"rpc error: code = PermissionDenied desc = {statuses.PERMISSION_DENIED.text}"
+_NO_WATCH_ID: Final = -1
+_PERMISSION_DENIED_REASON: Final = f"rpc error: code = PermissionDenied desc = {statuses.PERMISSION_DENIED.text}"
 
 
 async def watch(backend: Backend, stream: Stream) -> None:
@@ -58,25 +58,25 @@ class _Watch(Subscription):
 
 
 class _Watches:
-    """The watches of one stream. Only the holder of `_turn` sends responses or takes changes."""
+    """The watches of one stream. Only the holder of `_send_lock` sends responses or takes changes."""
 
     def __init__(self, backend: Backend, stream: Stream) -> None:
         self._backend, self._stream, self._inbox = backend, stream, Inbox()
         self._watches: dict[int, _Watch] = {}  # with those that have ended, until the caller cancels them
-        self._active: dict[Subscription, _Watch] = {}
-        self._turn = asyncio.Lock()
+        self._active_watches: dict[Subscription, _Watch] = {}
+        self._send_lock = asyncio.Lock()
         self._next_id = self._request_bytes = 0
 
     def close(self) -> None:
         """Leave all feeds."""
-        for watch in self._active:
+        for watch in self._active_watches:
             watch.close()
 
     # --- requests ---
 
     async def handle(self, request: Proto) -> None:
         """Handle a WatchRequest."""
-        async with self._turn:
+        async with self._send_lock:
             if request.HasField("create_request"):
                 await self._create(request.create_request)
             elif request.HasField("cancel_request"):
@@ -89,14 +89,14 @@ class _Watches:
         request.key = request.key or b"\0"
         try:
             header = (await self._read(Select(*span_of(request.key, request.range_end), limit=0))).header
-            reason = self._refusal(request)
+            reason = self._refusal_reason(request)
         except PermissionDenied:
-            header, reason = await self._header(), _DENIED
+            header, reason = await self._header(), _PERMISSION_DENIED_REASON
         if reason:
-            await self._send(header, watch_id=_NO_WATCH, created=True, canceled=True, cancel_reason=reason)
+            await self._send(header, watch_id=_NO_WATCH_ID, created=True, canceled=True, cancel_reason=reason)
             return
         watch = _Watch(self._inbox, request.watch_id or self._new_id(), request, header)
-        self._watches[watch.id] = self._active[watch] = watch
+        self._watches[watch.id] = self._active_watches[watch] = watch
         self._request_bytes += request.ByteSize()
         is_compacted = watch.next_revision <= header.floor
         if not is_compacted:
@@ -105,7 +105,7 @@ class _Watches:
         if is_compacted:
             await self._end(watch, is_compacted=True)
 
-    def _refusal(self, request: Proto) -> str:
+    def _refusal_reason(self, request: Proto) -> str:
         """Return why a watch can't be created, or ""."""
         if request.start_revision < 0:
             return statuses.COMPACTED.text
@@ -129,16 +129,16 @@ class _Watches:
         if watch := self._watches.pop(id, None):
             self._request_bytes -= watch.request.ByteSize()
             header = await self._catch_up([watch], pages=1)
-            self._active.pop(watch, None)
+            self._active_watches.pop(watch, None)
             watch.close()
             await self._send(header, watch_id=id, canceled=True)
 
     async def _report_progress(self) -> None:
         """Bring all watches to exactly the current revision, and report that revision."""
-        header = await self._catch_up(list(self._active.values()))
-        starts = [watch.request.start_revision for watch in self._active.values()]
+        header = await self._catch_up(list(self._active_watches.values()))
+        starts = [watch.request.start_revision for watch in self._active_watches.values()]
         if starts and max(starts) <= header.revision:
-            await self._send(header, watch_id=_NO_WATCH)
+            await self._send(header, watch_id=_NO_WATCH_ID)
 
     # --- the stream's tasks ---
 
@@ -148,23 +148,23 @@ class _Watches:
         while await inbox.has_updates.wait():
             inbox.has_updates.clear()
             for subscription in list(inbox.ready):
-                async with self._turn:
-                    if watch := self._active.get(subscription):
+                async with self._send_lock:
+                    if watch := self._active_watches.get(subscription):
                         del inbox.ready[watch]
-                        await self._advance(watch, INTEGER_HIGHEST)
+                        await self._send_next_revisions(watch, INTEGER_HIGHEST)
 
     async def notify_progress(self) -> None:
         """Periodically report the current revision to the quiet watches that asked for it."""
         while True:
-            await asyncio.sleep(PROGRESS_SECONDS)
-            async with self._turn:
-                due = [each for each in self._active.values() if each.request.progress_notify and each.is_quiet]
+            await asyncio.sleep(PROGRESS_INTERVAL_SECONDS)
+            async with self._send_lock:
+                due = [each for each in self._active_watches.values() if each.request.progress_notify and each.is_quiet]
                 if due:
                     header = await self._catch_up(due)
                     for watch in due:
-                        if watch in self._active and watch.request.start_revision <= header.revision:
+                        if watch in self._active_watches and watch.request.start_revision <= header.revision:
                             await self._send(header, watch_id=watch.id)
-                for watch in self._active.values():
+                for watch in self._active_watches.values():
                     watch.is_quiet = True
 
     async def require_leader(self) -> None:
@@ -178,17 +178,17 @@ class _Watches:
         """Send each watch's events up to the current revision, in at most `pages` responses. Return its header."""
         header = await self._header()
         last, feeds = header.revision, dict.fromkeys(watch.feed for watch in watches)
-        await asyncio.gather(*(feed.reach(last) for feed in feeds if feed))
+        await asyncio.gather(*(feed.advance_to_revision(last) for feed in feeds if feed))
         for watch in watches:
             sent = 0
-            while watch in self._active and watch.next_revision <= last and sent < pages:
+            while watch in self._active_watches and watch.next_revision <= last and sent < pages:
                 if watch.feed:  # it may have changed
-                    await watch.feed.reach(last)
-                await self._advance(watch, last)
+                    await watch.feed.advance_to_revision(last)
+                await self._send_next_revisions(watch, last)
                 sent += 1
         return header
 
-    async def _advance(self, watch: _Watch, last: int) -> None:
+    async def _send_next_revisions(self, watch: _Watch, last: int) -> None:
         """Send a watch's next whole revisions up to `last`. If its feed has failed, join another, or end the watch."""
         try:
             if watch.feed is None and not watch.has_backlog:
@@ -204,13 +204,13 @@ class _Watches:
 
     async def _end(self, watch: _Watch, *, is_compacted: bool) -> None:
         """End a watch whose changes were compacted, or whose user has lost access."""
-        del self._active[watch]
+        del self._active_watches[watch]
         watch.close()
         header = await self._header()
         if is_compacted:
             await self._send(header, 0, watch_id=watch.id, canceled=True, compact_revision=header.floor + 1)
         else:
-            await self._send(header, watch_id=watch.id, canceled=True, cancel_reason=_DENIED)
+            await self._send(header, watch_id=watch.id, canceled=True, cancel_reason=_PERMISSION_DENIED_REASON)
 
     async def _send_events(self, watch: _Watch, changes: list[KeyChange]) -> None:
         """Send the changes that pass a watch's filters."""

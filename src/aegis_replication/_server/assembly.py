@@ -131,7 +131,7 @@ async def build_node(config: NodeConfig, parts: NodeParts, opened: contextlib.Ex
     """
     directory, shards = directory_of(parts.storage), config.shard_settings()
     is_new = not has_identity(directory) if directory else parts.storage == "memory"
-    bootstrap_error = "" if parts.joins else bootstrap_refusal(config)
+    bootstrap_error = "" if parts.joins else bootstrap_refusal_reason(config)
     if bootstrap_error and not (directory and holds_data(directory)):
         raise ConfigError(bootstrap_error)
     if is_new and not parts.joins:
@@ -198,7 +198,7 @@ def preflight(config: NodeConfig) -> None:
     read_rescue_digest(config)
     read_join_token(config)
     if config.node.http:
-        with _importing_http("node.http", config.node.http):
+        with _requiring_http_extra("node.http", config.node.http):
             import_module("aegis_replication._server.http.metrics")
             import_module("aegis_replication._server.http.port")
     data = Path(config.node.data).absolute()
@@ -222,7 +222,7 @@ def read_rescue_digest(config: NodeConfig) -> bytes:
     return digest_of(read_token(path, "node.rescue_token_file").encode()) if path else b""
 
 
-def bootstrap_refusal(config: NodeConfig) -> str:
+def bootstrap_refusal_reason(config: NodeConfig) -> str:
     """Return why the node can't start on an empty directory; "" if it has peers or a cluster to join."""
     if config.cluster.peers or config.cluster.join:
         return ""
@@ -234,7 +234,7 @@ def bootstrap_refusal(config: NodeConfig) -> str:
     )
 
 
-def port_makers(kind: TransportKind) -> tuple[type[TcpPeerTransport], Callable[..., TcpClientPort]]:
+def port_factories(kind: TransportKind) -> tuple[type[TcpPeerTransport], Callable[..., TcpClientPort]]:
     """Return the constructors of a node's transport to its peers, and of its port for clients."""
     if kind == "tcp":
         return TcpPeerTransport, TcpClientPort
@@ -309,7 +309,7 @@ def _make_machine(given: MachineLike) -> Machine:
 def _make_peer_transport(config: NodeConfig, parts: NodeParts, own: wire.Hello, port: Port | None) -> PeerTransport:
     """Return the transport to the peers: the one on `port`, the program's own, or one in memory."""
     if port is not None:
-        make, _ = port_makers(config.transport.kind)
+        make, _ = port_factories(config.transport.kind)
         return make(
             own, config.peers, listen=port, random=Random(), queue_bytes=PEER_QUEUE_BYTES, credentials=parts.credentials
         )
@@ -326,7 +326,7 @@ def _make_client_ports(
         parts.local_ports[config.node_id] = LocalPort(local, asyncio.get_running_loop())
         yield local
     if port is not None:
-        _, make = port_makers(config.transport.kind)
+        _, make = port_factories(config.transport.kind)
         limits = port_limits(
             config.raft.max_uncommitted_bytes,
             connections=config.limits.connections,
@@ -336,7 +336,7 @@ def _make_client_ports(
         yield make(own, listen=port, peer_address=peer_address, limits=limits, credentials=parts.credentials)
 
 
-def open_ports(node: Node) -> str:
+def listening_addresses(node: Node) -> str:
     """Return the addresses at which a running node listens, for display."""
     listed = [
         f"clients {with_scheme(port.kind, port.address)}"
@@ -372,7 +372,7 @@ def make_http_port(
 
     Raises ConfigError, which names the `setting`, when a package that it needs isn't installed.
     """
-    with _importing_http(setting, listen):
+    with _requiring_http_extra(setting, listen):
         from aegis_replication._server.http.metrics import Source, metrics_page
         from aegis_replication._server.http.pages import pages
         from aegis_replication._server.http.port import HttpPort
@@ -390,7 +390,7 @@ def make_http_port(
     is_certified = credentials is not None and credentials.tls.mode == "require"
     dialer = TcpDialer(node.options.cluster, credentials, kind=dialed_by(kind))
     monitor = ClusterMonitor(node, dialer, needs_token=lambda: bool(node.guard.users) and not is_certified)
-    made.background = monitor.run
+    made.background_job = monitor.run
     made.pages = pages(node, metrics_page(sources)) | {"/ui": lambda request: document(), "/ui/state": monitor.state}
     return made
 
@@ -406,12 +406,12 @@ async def _answering_probes(config: NodeConfig, why: str, credentials: Credentia
     if not config.node.http:
         yield
         return
-    with _importing_http(http_setting(config), config.node.http):
+    with _requiring_http_extra(http_setting(config), config.node.http):
         from aegis_replication._server.http.metrics import metrics_page
-        from aegis_replication._server.http.pages import waiting_pages
+        from aegis_replication._server.http.pages import startup_pages
         from aegis_replication._server.http.port import HttpPort
     port = HttpPort(config.node_id, listen=config.node.http, setting=http_setting(config), credentials=credentials)
-    port.pages = waiting_pages(config.node_id, why, metrics_page([lambda: [MetricSample("aegis_node_ready", 0)]]))
+    port.pages = startup_pages(config.node_id, why, metrics_page([lambda: [MetricSample("aegis_node_ready", 0)]]))
     await port.start()
     try:
         yield
@@ -420,7 +420,7 @@ async def _answering_probes(config: NodeConfig, why: str, credentials: Credentia
 
 
 @contextlib.contextmanager
-def _importing_http(setting: str, listen: str) -> Iterator[None]:
+def _requiring_http_extra(setting: str, listen: str) -> Iterator[None]:
     """Raise ConfigError if an import in the block needs a package of the extra "http" that isn't installed."""
     try:
         yield

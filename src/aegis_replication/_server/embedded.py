@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from msgspec.structs import replace
 
 from aegis_replication._base.ids import NodeId
-from aegis_replication._base.lifecycle import LifecycleLock, uninterrupted
+from aegis_replication._base.lifecycle import LifecycleLock, run_shielded
 from aegis_replication._server.assembly import (
     AdminPort,
     LocalPorts,
@@ -34,7 +34,7 @@ log = logging.getLogger("aegis.node")
 _local_ports: "weakref.WeakValueDictionary[str, LocalPorts]" = weakref.WeakValueDictionary()
 _local_ports_lock = threading.Lock()
 
-_started: "set[EmbeddedNode]" = set()
+_started_nodes: "set[EmbeddedNode]" = set()
 """The nodes of this process that were started and still hold their storage."""
 
 
@@ -55,7 +55,7 @@ class EmbeddedNode:
         self._node: Node | None = None
         self._opened = contextlib.ExitStack()  # releases what the last start opened, if the node can't
         self._is_started = self._is_draining = False
-        self._lifecycle = LifecycleLock()
+        self._lifecycle_lock = LifecycleLock()
         self._loop: asyncio.AbstractEventLoop | None = None  # of the last start
 
     @property
@@ -85,7 +85,7 @@ class EmbeddedNode:
     def failure(self) -> NodeFailed | None:
         """The error that ended the node since its last start; None if it runs or was stopped."""
         reason = None if self._node is None else self._node.failure
-        return None if reason is None else _node_failed(self.id, reason)
+        return None if reason is None else _node_failed_error(self.id, reason)
 
     # --- starting ---
 
@@ -95,23 +95,23 @@ class EmbeddedNode:
         Directories of nodes whose event loop has ended, such as that of an earlier asyncio.run, are released first.
         Raises StorageError, ConfigError or InvalidArgument. A start that fails or is cancelled leaves nothing open.
         """
-        async with self._lifecycle.held():
-            for other in list(_started):
-                if other._has_lost_loop:
+        async with self._lifecycle_lock.held():
+            for other in list(_started_nodes):
+                if other._has_loop_ended:
                     other._abandon()
             if self.is_running:
                 raise ConfigError(f"node {self.id} is already running: stop it first")
-            if self in _started:  # it has failed
-                await uninterrupted(self._stop())
+            if self in _started_nodes:  # it has failed
+                await run_shielded(self._stop())
             node = None
             try:
                 node = await build_node(self.config, self.parts, self._opened)
                 await self._start(node, joins_later)
             except BaseException:
-                await uninterrupted(self._undo_start(node))
+                await run_shielded(self._undo_start(node))
                 raise
             self._node, self._is_started, self._loop = node, True, asyncio.get_running_loop()
-            _started.add(self)
+            _started_nodes.add(self)
             node.on_failed(self._on_failed)
             for warning in self._warnings:
                 log.warning("node=%s: %s", self.id, warning)
@@ -146,7 +146,7 @@ class EmbeddedNode:
         if config.cluster.join and not joins_later:
             await join(node, config)
             if node.failure is not None:
-                raise _node_failed(self.id, node.failure)
+                raise _node_failed_error(self.id, node.failure)
 
     async def _undo_start(self, node: Node | None) -> None:
         """Release what a failed or cancelled start has opened."""
@@ -158,7 +158,7 @@ class EmbeddedNode:
     def _on_failed(self, reason: BaseException) -> None:
         """Call `on_failed`, if it is set."""
         if self.on_failed is not None:
-            self.on_failed(_node_failed(self.id, reason))
+            self.on_failed(_node_failed_error(self.id, reason))
 
     # --- stopping ---
 
@@ -167,7 +167,7 @@ class EmbeddedNode:
 
         A start that is in progress finishes first. A cancellation takes effect after the node has stopped.
         """
-        await self._lifecycle.finish(self._drain_and_stop if transfers_leadership else self._stop)
+        await self._lifecycle_lock.finish(self._drain_and_stop if transfers_leadership else self._stop)
 
     async def kill(self) -> None:
         """End the node as if its process were killed: nothing more is written, not even what a stop would write."""
@@ -182,7 +182,7 @@ class EmbeddedNode:
     async def _drain_and_stop(self) -> None:
         """Transfer leadership if another voter could take it, then stop. The caller holds the lifecycle lock."""
         try:
-            if self.is_running and not self._has_lost_loop and self.node.has_successors:
+            if self.is_running and not self._has_loop_ended and self.node.has_successors:
                 self._is_draining = True
                 self.has_kept_leadership = not await self.node.drain()
         finally:  # an event loop that ends cancels all tasks, including this one
@@ -191,14 +191,14 @@ class EmbeddedNode:
 
     async def _stop(self) -> None:
         """Stop the node. The caller holds the lifecycle lock."""
-        if self._has_lost_loop:
+        if self._has_loop_ended:
             self._abandon()
-        elif self in _started:
+        elif self in _started_nodes:
             self._is_started = False
             await self.node.stop()
             await self._stop_http()
             self._opened.pop_all()  # the node has closed them
-            _started.discard(self)
+            _started_nodes.discard(self)
 
     async def _stop_http(self) -> None:
         """Close the HTTP port, if there is one."""
@@ -207,14 +207,14 @@ class EmbeddedNode:
             await port.stop()
 
     @property
-    def _has_lost_loop(self) -> bool:
+    def _has_loop_ended(self) -> bool:
         """Whether the event loop of the last start has ended."""
         return self._loop is not None and self._loop.is_closed()
 
     def _abandon(self) -> None:
         """Release the directory and ports of a node that can't be stopped because its event loop has ended."""
-        if self in _started:
-            _started.discard(self)
+        if self in _started_nodes:
+            _started_nodes.discard(self)
             self._is_started = False
             self._opened.close()
 
@@ -246,7 +246,7 @@ def raise_failure(failure: NodeFailed | None, error: BaseException | None) -> No
         raise failure
 
 
-def _node_failed(node: NodeId, reason: BaseException) -> NodeFailed:
+def _node_failed_error(node: NodeId, reason: BaseException) -> NodeFailed:
     """Return the error for users when `node` has failed."""
     error = NodeFailed(
         f"node {node} stopped after a failure: {type(reason).__name__}: {reason}. Fix the cause, then open it again"

@@ -25,13 +25,13 @@ from aegis_replication.transport.tls import load_credentials
 
 log = logging.getLogger("aegis.node")
 
-ATTEMPT_SECONDS: Final = 5.0
-CONNECT_SECONDS: Final = 10.0  # to reach the leader, which may take two connections to a distant cluster
-PAUSE_SECONDS: Final = 0.5
+ATTEMPT_TIMEOUT_SECONDS: Final = 5.0
+CONNECT_TIMEOUT_SECONDS: Final = 10.0  # to reach the leader, which may take two connections to a distant cluster
+RETRY_PAUSE_SECONDS: Final = 0.5
 REFUSED_PAUSE_SECONDS: Final = 5.0  # after a refusal that lasts until an operator does something
 _POLL_SECONDS: Final = 0.05
 
-_NEEDS_ADMIN: Final = "the cluster has users: give an admin's token in --join-token-file, or run `aegis node add`"
+_NEEDS_ADMIN_TEXT: Final = "the cluster has users: give an admin's token in --join-token-file, or run `aegis node add`"
 
 
 async def join(node: Node, config: NodeConfig) -> None:
@@ -61,27 +61,27 @@ async def join(node: Node, config: NodeConfig) -> None:
             *(node.id, node.id, node.options.peer_info.peer_address),
         )
         while not (_is_member(node) or node.failure):
-            await _wait_member(node, REFUSED_PAUSE_SECONDS)
+            await _wait_until_member(node, REFUSED_PAUSE_SECONDS)
     while not _is_member(node):
         if node.failure:
             return
-        pause = PAUSE_SECONDS
+        pause = RETRY_PAUSE_SECONDS
         try:
             dialer = TcpDialer(
                 node.options.cluster, load_credentials(config.tls()), kind=dialed_by(config.transport.kind)
             )
             async with Client(dialer, config.cluster.join, login=login) as database:
-                members = await database.members(timeout=CONNECT_SECONDS)
+                members = await database.members(timeout=CONNECT_TIMEOUT_SECONDS)
                 _check_format(node, members)
                 if not any(row.address for row in members.members if row.is_leader):
                     raise NoPeerPort.of(members.leader)
                 await database.add_node(
                     node.id,
                     node.options.peer_info.peer_address,
-                    voter=not config.node.learner and is_vote_free(node, members),
+                    voter=not config.node.learner and should_join_as_voter(node, members),
                     incarnation=node.storage.identity.incarnation,
                     wait=False,
-                    timeout=ATTEMPT_SECONDS,
+                    timeout=ATTEMPT_TIMEOUT_SECONDS,
                 )
         except (IncompatibleVersion, NoPeerPort):
             raise
@@ -90,16 +90,16 @@ async def join(node: Node, config: NodeConfig) -> None:
                 pause = REFUSED_PAUSE_SECONDS
             if str(error) != said:
                 said = str(error)
-                why = _NEEDS_ADMIN if isinstance(error, Unauthenticated) else error
+                why = _NEEDS_ADMIN_TEXT if isinstance(error, Unauthenticated) else error
                 log.warning("node=%s: not a member yet, retrying: %s", node.id, why)
-        await _wait_member(node, pause)
+        await _wait_until_member(node, pause)
     log.info("node=%s: joined %s", node.id, ", ".join(sorted(node.replica().raft.configuration.members)))
     # A restart doesn't wait: the nodes that it would need may be started after it.
     while not (was_member or node.failure) and node.id in node.replica().raft.configuration.promotions:  # noqa: ASYNC110
         await asyncio.sleep(_POLL_SECONDS)
 
 
-def is_vote_free(node: Node, members: MemberList) -> bool:
+def should_join_as_voter(node: Node, members: MemberList) -> bool:
     """Return whether `node` is to vote among `members`. A catalog has few voters; its learners hold shards, too."""
     voting = [row.node for row in members.members if row.role in ("voter", "joining")]
     return not node.storage.identity.is_sharded or node.id in voting or len(voting) < CATALOG_VOTERS
@@ -120,7 +120,7 @@ def _is_member(node: Node) -> bool:
     return node.id in node.replica().raft.configuration.members
 
 
-async def _wait_member(node: Node, seconds: float) -> None:
+async def _wait_until_member(node: Node, seconds: float) -> None:
     """Wait until `node` is a member, at most for `seconds`."""
     waited = 0.0
     while waited < seconds and not _is_member(node):

@@ -14,8 +14,8 @@ from typing import Final, Self, Unpack
 from msgspec.structs import replace
 
 from aegis_replication._base.ids import CATALOG_GROUP, NodeId
-from aegis_replication._base.ids import node_id as make_node_id
-from aegis_replication._base.lifecycle import LifecycleLock, uninterrupted
+from aegis_replication._base.ids import parse_node_id as make_node_id
+from aegis_replication._base.lifecycle import LifecycleLock, run_shielded
 from aegis_replication._base.loop_thread import LoopThread
 from aegis_replication._client.arguments import TIMEOUT_SECONDS
 from aegis_replication._client.client import Client, TcpDialer
@@ -29,9 +29,9 @@ from aegis_replication._core.sharding.engine import ShardedEngine
 from aegis_replication._server.assembly import LocalPorts, MachineLike, NodeParts
 from aegis_replication._server.assembly import make_node as make_node
 from aegis_replication._server.embedded import EmbeddedNode, embed, raise_failure
-from aegis_replication._server.joining import is_vote_free
+from aegis_replication._server.joining import should_join_as_voter
 from aegis_replication._server.node import Node
-from aegis_replication._server.node.event_streams import BUFFER, EventStream
+from aegis_replication._server.node.event_streams import BUFFERED_EVENTS_DEFAULT, EventStream
 from aegis_replication._server.offline.restoring import Restored
 from aegis_replication._server.offline.restoring import restore as restore_backup
 from aegis_replication.config.arguments import ConfigLike, config_from_arguments, config_from_raft
@@ -48,7 +48,7 @@ from aegis_replication.transport.kinds import TransportKind, dialed_by
 from aegis_replication.transport.memory import MemoryNetwork
 from aegis_replication.transport.tls import Tls
 
-SIZE_MAX: Final = 9
+CLUSTER_SIZE_MAX: Final = 9
 START_SECONDS: Final = 60.0  # for the first election; even a machine that is short of everything manages in that time
 
 
@@ -202,7 +202,7 @@ async def restore(
         nodes=nodes,
         same_cluster=same_cluster,
     )
-    return await uninterrupted(restoring)
+    return await run_shielded(restoring)
 
 
 class Database(Client):
@@ -221,14 +221,14 @@ class Database(Client):
         endpoints = [member.id] if config.peer_listen else [member.id, *config.peers]
         login = Login(token, insecure=True)  # the node itself refuses to leave this machine unencrypted
         super().__init__(LocalDialer(member.local_ports, dialer), endpoints, login=login, timeout=timeout)
-        self._exchange.refuse(_not_started)
+        self._exchange.refuse(_not_started_error)
         self._member = member
         self._member.on_failed = self._on_node_failed
         self._thread = LoopThread(f"aegis-{member.id}") if own_thread else None
         self._loop: asyncio.AbstractEventLoop | None = None  # on which the database was started; None: not yet
-        self._ended: asyncio.Future[NodeFailed | None]  # set when the node has ended; made by `start`
+        self._node_ended: asyncio.Future[NodeFailed | None]  # set when the node has ended; made by `start`
         self._is_closed = False
-        self._lifecycle = LifecycleLock()
+        self._lifecycle_lock = LifecycleLock()
 
     @property
     def node(self) -> Node:
@@ -241,7 +241,7 @@ class Database(Client):
         port = self._member.http_port
         return "" if port is None else port.address
 
-    def events(self, *, buffer: int = BUFFER, shards: bool = False) -> EventStream:
+    def events(self, *, buffer: int = BUFFERED_EVENTS_DEFAULT, shards: bool = False) -> EventStream:
         """Return an iterator over the node's future events, which are defined in aegis_replication.events.
 
             async for event in db.events():
@@ -257,8 +257,8 @@ class Database(Client):
     async def wait_failed(self) -> NodeFailed | None:
         """Wait until the node stops. Return the error if it failed, or None if the database was closed."""
         if self._loop is None:
-            raise _not_started()
-        return await asyncio.shield(self._ended)
+            raise _not_started_error()
+        return await asyncio.shield(self._node_ended)
 
     async def start(self) -> Self:
         """Start the node and return the database. Entering the `async with` block calls this method.
@@ -266,7 +266,7 @@ class Database(Client):
         Raises StorageError if the directory can't be used, and ConfigError if the settings are invalid or the database
         is already running or closed. A start that fails or is cancelled leaves nothing open, and may be repeated.
         """
-        async with self._lifecycle.held():
+        async with self._lifecycle_lock.held():
             if self._is_closed:
                 raise ConfigError("this database is closed: call open() again")
             if self._member.is_running:
@@ -274,16 +274,16 @@ class Database(Client):
                     f"node {self._member.id} is already running: use either start() or a with block, and only once"
                 )
             loop = asyncio.get_running_loop()
-            if self._loop is not loop or self._ended.done():
-                self._loop, self._ended = loop, loop.create_future()
+            if self._loop is not loop or self._node_ended.done():
+                self._loop, self._node_ended = loop, loop.create_future()
             await self._start_node()
-            await self._expire_overdue()
+            await self._wait_for_overdue_expiry()
             self._exchange.refuse(None)
             if (failure := self._member.failure) is not None:  # it failed before `_on_node_failed` could fail calls
                 self._fail(failure)
         return self
 
-    async def _expire_overdue(self) -> None:
+    async def _wait_for_overdue_expiry(self) -> None:
         """If the node is the only voter, wait until the keys that expired meanwhile are deleted."""
         member = self._member
         if member.config.peers or not member.is_running:
@@ -298,7 +298,7 @@ class Database(Client):
                 async with Client(LocalDialer(member.local_ports), [member.id], timeout=self.timeout) as client:
                     await wait_expired(await client._topology("open"))
         except BaseException:
-            await uninterrupted(self._stop_node())
+            await run_shielded(self._stop_node())
             raise
 
     async def _start_node(self) -> None:
@@ -311,7 +311,7 @@ class Database(Client):
         try:
             await self._thread.run(self._member.start())
         except BaseException:  # a cancellation may arrive here after the node has started there
-            await uninterrupted(self._stop_node())
+            await run_shielded(self._stop_node())
             raise
 
     def _on_node_failed(self, error: NodeFailed) -> None:
@@ -322,9 +322,9 @@ class Database(Client):
 
     def _fail(self, error: NodeFailed) -> None:
         """Fail all calls with a copy of `error`, and wake `wait_failed`."""
-        self._exchange.refuse(partial(_copy, error))
-        if not self._ended.done():
-            self._ended.set_result(error)
+        self._exchange.refuse(partial(_copy_error, error))
+        if not self._node_ended.done():
+            self._node_ended.set_result(error)
 
     async def close(self) -> None:
         """Close the client and stop the node. Leaving the `async with` block calls this method.
@@ -335,7 +335,7 @@ class Database(Client):
         are released.
         """
         self._is_closed = True
-        await self._lifecycle.finish(self._shut_down)
+        await self._lifecycle_lock.finish(self._shut_down)
 
     async def _shut_down(self) -> None:
         """Close the client, stop the node, and wake `wait_failed`."""
@@ -345,8 +345,8 @@ class Database(Client):
                 await super().close()
         finally:
             await self._stop_node()
-        if self._loop is not None and not is_over and not self._ended.done():
-            self._ended.set_result(None)
+        if self._loop is not None and not is_over and not self._node_ended.done():
+            self._node_ended.set_result(None)
 
     async def _stop_node(self) -> None:
         """Stop the node, and its own thread if it has one."""
@@ -369,12 +369,12 @@ class Database(Client):
         raise_failure(failure, error)
 
 
-def _not_started() -> Unavailable:
+def _not_started_error() -> Unavailable:
     """Return the error of calls before `start`."""
     return Unavailable("this database isn't started: use it in `async with open(...) as db`, or call start()")
 
 
-def _copy(error: NodeFailed) -> NodeFailed:
+def _copy_error(error: NodeFailed) -> NodeFailed:
     """Return a copy of `error` for one more call, since each call adds a traceback of its own."""
     copy = NodeFailed(*error.args)
     copy.__cause__ = error.__cause__
@@ -422,14 +422,14 @@ class LocalCluster:
         value_bytes: int | None = None,
         **raft: Unpack[RaftOptions],
     ) -> None:
-        if size not in range(1, SIZE_MAX + 1):
-            raise InvalidArgument(f"size = {size!r}: give 1 to {SIZE_MAX} nodes, such as 3")
+        if size not in range(1, CLUSTER_SIZE_MAX + 1):
+            raise InvalidArgument(f"size = {size!r}: give 1 to {CLUSTER_SIZE_MAX} nodes, such as 3")
         self.timeout = timeout
-        self._lifecycle = LifecycleLock()
+        self._lifecycle_lock = LifecycleLock()
         self._network = MemoryNetwork()
         self._local_ports = LocalPorts()
         self._clients: dict[Client, None] = {}  # open ones, to be closed with the cluster
-        self._changed = asyncio.Event()  # set when a node was started or stopped, or follows another leader
+        self._nodes_changed = asyncio.Event()  # set when a node was started or stopped, or follows another leader
         self._directory, self._store, self._raft = directory, store, raft
         self._state_machine, self._machines = state_machine, check_classes(machines)
         self._initial_settings = {"replication.consistency_level": consistency_level, "limits.value_bytes": value_bytes}
@@ -472,7 +472,7 @@ class LocalCluster:
 
     async def __aenter__(self) -> Self:
         try:
-            async with self._lifecycle.held():
+            async with self._lifecycle_lock.held():
                 for name in self._members:
                     await self.start(name)
                 await self.wait_leader(timeout=max(self.timeout, START_SECONDS))
@@ -489,12 +489,12 @@ class LocalCluster:
 
     async def close(self) -> None:
         """Close all clients and stop all nodes. A cancellation takes effect afterwards."""
-        await self._lifecycle.finish(self._shut_down)
+        await self._lifecycle_lock.finish(self._shut_down)
 
     async def _shut_down(self) -> None:
         """Close all clients, then stop all nodes, even if some of these steps fail."""
         async with contextlib.AsyncExitStack() as steps:  # runs them in reverse order
-            steps.callback(self._changed.set)
+            steps.callback(self._nodes_changed.set)
             for member in reversed(self._members.values()):
                 steps.push_async_callback(member.stop, transfers_leadership=False)  # no successor would remain
             for client in self._clients:
@@ -541,11 +541,11 @@ class LocalCluster:
         try:
             async with asyncio.timeout(self.timeout if timeout is None else timeout):
                 while True:
-                    self._changed.clear()
+                    self._nodes_changed.clear()
                     leader = self.leader
                     if leader is not None and self._has_majority(leader):
                         return leader
-                    await self._changed.wait()
+                    await self._nodes_changed.wait()
         except TimeoutError:
             said = [
                 f"{name} {why_leaderless(node.status_report())}" for name, node in self.nodes.items() if not node.leader
@@ -570,11 +570,11 @@ class LocalCluster:
         try:
             async with asyncio.timeout(seconds):
                 while (count := self._shard_count()) is not None:
-                    self._changed.clear()
+                    self._nodes_changed.clear()
                     replicas = [each for node in self.nodes.values() for each in node.engine.replicas.values()]
                     if 0 < count == len({each.group for each in replicas if each.raft.is_leader} - {CATALOG_GROUP}):
                         return
-                    await self._changed.wait()
+                    await self._nodes_changed.wait()
         except TimeoutError:
             raise Unavailable(f"not all shards have a leader after {seconds:g} s: see the log 'aegis.node'") from None
 
@@ -589,7 +589,7 @@ class LocalCluster:
             members = await db.members()
             node = await self.start(self._make_member(self._shard_count()))
             # A member needs an address. Nobody dials this one: the network in memory finds nodes by name.
-            await db.add_node(node.id, f"{node.id}.invalid:1", voter=is_vote_free(node, members))
+            await db.add_node(node.id, f"{node.id}.invalid:1", voter=should_join_as_voter(node, members))
         return node.id
 
     # --- faults ---
@@ -607,8 +607,8 @@ class LocalCluster:
                 f"size = {len(self._initial_voters)}: the cluster in this directory was bootstrapped with "
                 f"{len(founders)} nodes ({', '.join(founders)}): give that size, or another directory"
             )
-        started.observe(lambda change: self._changed.set())
-        self._changed.set()
+        started.observe(lambda change: self._nodes_changed.set())
+        self._nodes_changed.set()
         return started
 
     async def stop(self, node: NodeId) -> None:
@@ -616,14 +616,14 @@ class LocalCluster:
         try:
             await self._member(node).stop()
         finally:
-            self._changed.set()
+            self._nodes_changed.set()
 
     async def kill(self, node: NodeId) -> None:
         """Stop a node immediately, as `kill -9` does. All acknowledged writes remain on its disk."""
         try:
             await self._member(node).kill()
         finally:
-            self._changed.set()
+            self._nodes_changed.set()
 
     def partition(self, *sides: Iterable[NodeId]) -> None:
         """Cut all connections between groups of nodes; `heal` restores them.

@@ -12,7 +12,15 @@ from aegis_replication._core.auth.rules import Level, Role, digest_of, token_id
 from aegis_replication.cli.confirming import confirm
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.options import FORMAT, Format, examples
-from aegis_replication.cli.output import print_bytes, print_record, print_rows, report, say, shown, text_or_base64
+from aegis_replication.cli.output import (
+    print_bytes,
+    print_record,
+    print_rows,
+    reporting_result,
+    say,
+    shown,
+    text_or_base64,
+)
 from aegis_replication.cli.target import TARGET, Target
 from aegis_replication.errors import OutcomeUnknown
 
@@ -21,13 +29,13 @@ Flag = Annotated[bool, Parameter(negative=())]
 
 _FIRST_USER = "aegis auth user add root --role admin > root.token"
 _NEXT_USER = "aegis auth user add shop --role write --prefix orders/ --token-file root.token"
-_ADD_TOKEN = "aegis auth token add shop > shop.token"
-_GRANT = "aegis auth role grant shop read --prefix prices/"
+_ADD_TOKEN_EXAMPLE = "aegis auth token add shop > shop.token"
+_GRANT_EXAMPLE = "aegis auth role grant shop read --prefix prices/"
 
 app = App(name="auth", help="Manage users, tokens and roles.", help_epilogue=examples(_FIRST_USER, _NEXT_USER))
 users = App(name="user", help="Add, list and remove users.", help_epilogue=examples(_FIRST_USER))
-tokens = App(name="token", help="Add, list and revoke tokens.", help_epilogue=examples(_ADD_TOKEN))
-roles = App(name="role", help="Grant, list and revoke roles.", help_epilogue=examples(_GRANT))
+tokens = App(name="token", help="Add, list and revoke tokens.", help_epilogue=examples(_ADD_TOKEN_EXAMPLE))
+roles = App(name="role", help="Grant, list and revoke roles.", help_epilogue=examples(_GRANT_EXAMPLE))
 for _group in (users, tokens, roles):
     app.command(_group)
 
@@ -94,7 +102,7 @@ def remove_user(user: str, /, *, target: Target = TARGET, format: Format = FORMA
     _print_done(f"user {user} was removed", {"user": user}, format)
 
 
-@tokens.command(name="add", help_epilogue=examples(_ADD_TOKEN))
+@tokens.command(name="add", help_epilogue=examples(_ADD_TOKEN_EXAMPLE))
 def add_token(user: str, /, *, target: Target = TARGET, format: Format = FORMAT) -> None:
     """Create an additional token for a user and print it.
 
@@ -128,7 +136,7 @@ def revoke_token(user: str, id: str, /, *, target: Target = TARGET, format: Form
     _print_done(f"token {id} of {user} was revoked", {"user": user, "token_id": id}, format)
 
 
-@roles.command(name="grant", help_epilogue=examples(_GRANT))
+@roles.command(name="grant", help_epilogue=examples(_GRANT_EXAMPLE))
 def grant_role(
     user: str, role: Level, /, *, prefix: str = "", target: Target = TARGET, format: Format = FORMAT
 ) -> None:
@@ -210,7 +218,7 @@ def _print_token(done: str, user: str, token: str, format: Format) -> None:
     """Print a new token. In table format, standard output holds only the token, so that it can be redirected."""
     id = token_id(digest_of(token.encode()))
     if format.output == "table":
-        with report(done):
+        with reporting_result(done):
             print_bytes(token.encode())
     record = {"user": user, "token_id": id, "token": token}
     _print_done(f"{done}; the token is shown only this once (token id {id})", record, format)
@@ -221,5 +229,5 @@ def _print_done(done: str, record: dict[str, Any], format: Format) -> None:
     if format.output == "table":
         say(f"aegis: {done}")
     else:
-        with report(done):
+        with reporting_result(done):
             print_record(record, format.output)

@@ -12,10 +12,10 @@ from aegis_replication._client.admin.backup import BACKUP_SECONDS
 from aegis_replication._server.offline.restoring import restore as restore_backup
 from aegis_replication._tools.demo.progress import Progress
 from aegis_replication.cli.loops import run
-from aegis_replication.cli.new_file import refuse_dash, warn_of_misleading_name
+from aegis_replication.cli.new_file import refuse_stdout_path, warn_of_misleading_name
 from aegis_replication.cli.options import FORMAT, Format, examples
-from aegis_replication.cli.output import print_record, report, say
-from aegis_replication.cli.progress import follow, progress
+from aegis_replication.cli.output import print_record, reporting_result, say
+from aegis_replication.cli.progress import progress, progress_callback
 from aegis_replication.cli.target import TARGET, Target
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.storage.backup_file import BackupHead
@@ -63,13 +63,13 @@ def backup(
     within
         The timeout for the whole backup, in seconds.
     """
-    refuse_dash(file)
+    refuse_stdout_path(file)
 
     def size_bytes() -> int:
         return file.stat().st_size
 
     async def main(shown: Progress) -> BackupHead:
-        told = follow(shown, "backing up, bytes")
+        told = progress_callback(shown, "backing up, bytes")
         async with target.connect() as database:
             head = await database.backup(file, overwrite=force, on_progress=told, timeout=within)
             shown.update(size_bytes())
@@ -84,7 +84,7 @@ def backup(
     elif format.output == "table":
         say(f"aegis: {file}: cluster {head.cluster} up to entry {head.index} of term {head.term}, by {head.node}")
     else:
-        with report(f"{file} was written"):
+        with reporting_result(f"{file} was written"):
             print_record({"path": str(file), "size_bytes": size_bytes(), **msgspec.structs.asdict(head)}, format.output)
     if missing := ", ".join(head.objects_missing):
         say(f"aegis: {missing} didn't respond: the backup lacks any CRDT updates that no other node has received")
@@ -137,7 +137,7 @@ def restore(
             random=SystemRandom(),
             nodes=initial_voters,
             same_cluster=same_cluster,
-            on_progress=follow(shown, "restoring, pieces"),
+            on_progress=progress_callback(shown, "restoring, pieces"),
         )
         shown.end()
     if format.output == "table":
@@ -150,5 +150,5 @@ def restore(
         say(f"  Restored from the backup: {restored.contents}.")
     else:
         record = {**msgspec.structs.asdict(restored), "incarnation": f"{restored.incarnation:016x}"}
-        with report(f"{data} was restored"):
+        with reporting_result(f"{data} was restored"):
             print_record(record, format.output)

@@ -19,7 +19,7 @@ app = App(
     help_epilogue=examples("aegis cert init", "aegis cert node n1 n2 n3", "aegis cert client alice"),
 )
 
-_DIRECTORY = Path("certs")
+_DEFAULT_DIRECTORY = Path("certs")
 Directory = Annotated[
     Path, Parameter(name="--dir", help="The directory that holds the CA and the certificates it issues.")
 ]
@@ -28,7 +28,7 @@ Renew = Annotated[bool, Parameter(negative=(), help="Replace an existing certifi
 
 
 @app.command(help_epilogue=examples("aegis cert init", "aegis cert init --dir orders-certs"))
-def init(*, directory: Directory = _DIRECTORY, days: Days = 3650, format: Format = FORMAT) -> None:
+def init(*, directory: Directory = _DEFAULT_DIRECTORY, days: Days = 3650, format: Format = FORMAT) -> None:
     """Create the certificate authority (CA) of a cluster.
 
     This writes ca.crt, which nodes and clients trust, and the signing key ca.key.
@@ -36,7 +36,7 @@ def init(*, directory: Directory = _DIRECTORY, days: Days = 3650, format: Format
     from aegis_replication.transport.certificates import Authority
 
     made = Authority.create(directory, days=days).own
-    _print([made.row()], format)
+    _print_certificates([made.row()], format)
     say(f"aegis: keep {made.key} away from nodes and clients: anyone who has it can impersonate them")
 
 
@@ -44,7 +44,7 @@ def init(*, directory: Directory = _DIRECTORY, days: Days = 3650, format: Format
 def node(
     *names: str,
     hosts: str = "",
-    directory: Directory = _DIRECTORY,
+    directory: Directory = _DEFAULT_DIRECTORY,
     days: Days = 365,
     renew: Renew = False,
     format: Format = FORMAT,
@@ -60,12 +60,16 @@ def node(
         Prometheus, verify them. If this option is omitted, --renew keeps the existing names.
     """
     listed = [host.strip() for host in hosts.split(",") if host.strip()]
-    _print(_issue("node", names, directory, days, renew=renew, hosts=listed), format)
+    _print_certificates(_issue("node", names, directory, days, renew=renew, hosts=listed), format)
 
 
 @app.command(help_epilogue=examples("aegis cert client alice", "aegis status --tls-cert certs/alice.crt"))
 def client(
-    *names: str, directory: Directory = _DIRECTORY, days: Days = 365, renew: Renew = False, format: Format = FORMAT
+    *names: str,
+    directory: Directory = _DEFAULT_DIRECTORY,
+    days: Days = 365,
+    renew: Renew = False,
+    format: Format = FORMAT,
 ) -> None:
     """Create NAME.crt and NAME.key for each client. A client needs these two files and ca.crt.
 
@@ -74,7 +78,7 @@ def client(
     names
         The user names.
     """
-    _print(_issue("client", names, directory, days, renew=renew), format)
+    _print_certificates(_issue("client", names, directory, days, renew=renew), format)
 
 
 def _issue(
@@ -97,6 +101,6 @@ def _issue(
     return [authority.issue(role, name, hosts=hosts, days=days, renew=renew).row() for name in dict.fromkeys(names)]
 
 
-def _print(rows: list[dict[str, Any]], format: Format) -> None:
+def _print_certificates(rows: list[dict[str, Any]], format: Format) -> None:
     """Print one row for each certificate."""
     print_rows(rows, format.output, columns=list(rows[0]))

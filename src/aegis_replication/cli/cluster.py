@@ -10,7 +10,7 @@ from aegis_replication._core.consensus.cluster_settings import SETTING_NAMES, De
 from aegis_replication._core.protocol.status import parse_status
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.options import FORMAT, Format, examples
-from aegis_replication.cli.output import print_record, report, say
+from aegis_replication.cli.output import print_record, reporting_result, say
 from aegis_replication.cli.sizes import parse_size
 from aegis_replication.cli.target import TARGET, Target
 from aegis_replication.errors import InvalidArgument
@@ -47,7 +47,7 @@ def transfer_leader(node: str | None = None, /, *, target: Target = TARGET, form
     if format.output == "table":
         say(f"aegis: {leader} is the leader")
     else:
-        with report(f"{leader} leads"):
+        with reporting_result(f"{leader} leads"):
             print_record({"leader": leader}, format.output)
 
 
@@ -73,7 +73,7 @@ def lease(switch: Literal["on", "off"] | None = None, /, *, target: Target = TAR
     if format.output == "table":
         say(f"aegis: leases are on: {lease_ms} ms" if lease_ms else "aegis: leases are off")
     else:
-        with report("leases are on" if lease_ms else "leases are off"):
+        with reporting_result("leases are on" if lease_ms else "leases are off"):
             print_record({"lease": "on" if lease_ms else "off", "lease_ms": lease_ms}, format.output)
 
 
@@ -108,7 +108,7 @@ def settings(
     async def main() -> None:
         async with target.connect() as database:
             current = await database.cluster_settings(consistency_level=consistency_level, value_bytes=size)
-            with report("the settings were changed") if changes else nullcontext():
+            with reporting_result("the settings were changed") if changes else nullcontext():
                 print_record({name: getattr(current, name) for name in SETTING_NAMES}, format.output)
             for status in await database.status():
                 for name, value in parse_status(status.report).explicit_settings.items():

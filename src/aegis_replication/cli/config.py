@@ -9,10 +9,10 @@ from typing import Annotated, Any
 
 from cyclopts import App, Parameter
 
-from aegis_replication._server.assembly import bootstrap_refusal, preflight
+from aegis_replication._server.assembly import bootstrap_refusal_reason, preflight
 from aegis_replication.cli.loops import loop_factory
 from aegis_replication.cli.options import FORMAT, Format, examples
-from aegis_replication.cli.output import as_word, print_bytes, print_json, print_rows, say
+from aegis_replication.cli.output import print_bytes, print_json, print_rows, say, shell_quote
 from aegis_replication.config.loading import load_config
 from aegis_replication.config.paths import path_warnings
 from aegis_replication.config.remembered import load_node_config, with_stored_names
@@ -51,10 +51,13 @@ def show(
         settings = with_stored_names(settings)
     rows = [_effective_row(row, settings) for row in settings.rows()]
     if format.output == "json":
-        print_json(_nested(rows, origin=origin))
+        print_json(_nest_by_section(rows, origin=origin))
         return
     columns = ["key", "value", "unit", *(["origin"] if origin else []), "about"]
-    plain = [{**row._asdict(), "value": _toml(row.value) if format.output == "table" else row.value} for row in rows]
+    plain = [
+        {**row._asdict(), "value": _format_toml_value(row.value) if format.output == "table" else row.value}
+        for row in rows
+    ]
     print_rows([{name: row[name] for name in columns} for row in plain], format.output, columns=columns)
 
 
@@ -80,7 +83,7 @@ def check(file: File = None, /) -> None:
     loop_factory(settings.node.loop)
     shards = settings.shard_settings()
     notes = settings.notes() + path_warnings(settings) + shards.range_warnings(shards.sharding)
-    if bootstrap_refusal(settings) and not holds_data(settings.node.data):
+    if bootstrap_refusal_reason(settings) and not holds_data(settings.node.data):
         notes.append(f"{settings.node.data} holds no data, so the first start needs --peers or --join")
     for note in notes:
         say(f"aegis: {file}: {note}")
@@ -98,7 +101,7 @@ def init(file: Path | None = None, /) -> None:
     file
         The output file, which must not exist. Default, or -: standard output.
     """
-    text = "\n".join(_template(load_config(environment={}).rows()))
+    text = "\n".join(_template_lines(load_config(environment={}).rows()))
     if file is None or str(file) == "-":
         print_bytes(text.encode())
         return
@@ -107,7 +110,7 @@ def init(file: Path | None = None, /) -> None:
             target.write(text + "\n")
     except FileExistsError:
         raise ConfigError(f"{file} already exists and was not overwritten: give another name") from None
-    say(f"aegis: wrote {file}; start a node with it: aegis node start --config {as_word(file)}")
+    say(f"aegis: wrote {file}; start a node with it: aegis node start --config {shell_quote(file)}")
 
 
 def _effective_row(row: Row, settings: NodeConfig) -> Row:
@@ -127,17 +130,17 @@ _EXAMPLES = {
 }
 
 
-def _template(rows: list[Row]) -> Iterator[str]:
+def _template_lines(rows: list[Row]) -> Iterator[str]:
     yield "# A node's configuration. Flags override AEGIS_<SECTION>__<KEY> variables, which override this file."
     yield "# Uncomment the settings that you change."
     for section, members in groupby(rows, key=lambda row: row.key.partition(".")[0]):
         yield f"\n[{section}]"
         for row in members:
             yield f"# {row.about}{f' ({row.unit})' if row.unit else ''}"
-            yield f"# {row.key.partition('.')[2]} = {_EXAMPLES.get(row.key) or _toml(row.value)}"
+            yield f"# {row.key.partition('.')[2]} = {_EXAMPLES.get(row.key) or _format_toml_value(row.value)}"
 
 
-def _nested(rows: list[Row], *, origin: bool) -> dict[str, Any]:
+def _nest_by_section(rows: list[Row], *, origin: bool) -> dict[str, Any]:
     """Return {section: {key: value}}, with `origin` each value's origin beside it."""
     tree: dict[str, Any] = {}
     for row in rows:
@@ -147,7 +150,7 @@ def _nested(rows: list[Row], *, origin: bool) -> dict[str, Any]:
     return tree
 
 
-def _toml(value: Any) -> str:
+def _format_toml_value(value: Any) -> str:
     if isinstance(value, tuple) and all(isinstance(each, Peer) for each in value):
         lines = ", ".join(f'{{id = "{peer.id}", address = "{peer.address}"}}' for peer in value)
         return f"[{lines}]"

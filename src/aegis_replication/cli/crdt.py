@@ -11,13 +11,13 @@ from cyclopts import App, Parameter
 
 from aegis_replication._client.client import Client
 from aegis_replication._core.objects.export import MAGIC, count_objects, decode_export
-from aegis_replication._core.objects.methods import CHANGES
+from aegis_replication._core.objects.methods import MUTATING_METHODS
 from aegis_replication._core.objects.requests import Level, check_name
 from aegis_replication.cli import exit_codes
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.new_file import new_file, warn_of_misleading_name
 from aegis_replication.cli.options import Format, examples
-from aegis_replication.cli.output import print_bytes, print_record, print_rows, report, say
+from aegis_replication.cli.output import print_bytes, print_record, print_rows, reporting_result, say
 from aegis_replication.cli.target import CLIENT_OPTIONS, ClientOptions, Target
 from aegis_replication.crdt.values import json_view
 from aegis_replication.errors import UNDECODABLE, AegisError, InvalidArgument, WrongObjectType
@@ -33,7 +33,7 @@ app = App(
 
 @Parameter(name="*")
 @dataclass(frozen=True)
-class Choice:
+class ObjectOptions:
     """The type of an object, and the nodes that take part in a call."""
 
     type: str | None = None
@@ -46,12 +46,12 @@ class Choice:
     """The name of the node that serves the request. Default: the first endpoint that responds."""
 
 
-CHOICE = Choice()
+OBJECT_OPTIONS = ObjectOptions()
 AsJson = Annotated[bool, Parameter(negative=(), help="Parse elements and values as JSON instead of text.")]
 
 
 @app.command(help_epilogue=examples("aegis crdt get visits", "aegis crdt get cart --consistency quorum -o json"))
-def get(name: str, /, *, choice: Choice = CHOICE, options: ClientOptions = CLIENT_OPTIONS) -> None:
+def get(name: str, /, *, choice: ObjectOptions = OBJECT_OPTIONS, options: ClientOptions = CLIENT_OPTIONS) -> None:
     """Print the value of an object. Without --type, exit with code 4 if the object doesn't exist.
 
     Parameters
@@ -62,15 +62,17 @@ def get(name: str, /, *, choice: Choice = CHOICE, options: ClientOptions = CLIEN
 
     async def read() -> dict[str, Any]:
         async with options.connect() as db:
-            kind = await _type_of(db, name, choice)
+            kind = await _resolve_type(db, name, choice)
             value = await db.crdt(name, kind, node=choice.node).value(consistency=choice.consistency)
             return {"name": name, "type": kind, "value": json_view(value)}
 
-    _print(run(read()), options.output)
+    _print_value(run(read()), options.output)
 
 
 @app.command(help_epilogue=examples("aegis crdt inc visits", "aegis crdt inc stock -3"))
-def inc(name: str, by: int = 1, *, choice: Choice = CHOICE, options: ClientOptions = CLIENT_OPTIONS) -> None:
+def inc(
+    name: str, by: int = 1, *, choice: ObjectOptions = OBJECT_OPTIONS, options: ClientOptions = CLIENT_OPTIONS
+) -> None:
     """Increment or decrement a counter and print its value. The default type of a new counter is PNCounter.
 
     Parameters
@@ -80,7 +82,7 @@ def inc(name: str, by: int = 1, *, choice: Choice = CHOICE, options: ClientOptio
     by
         The amount to add. A negative amount decrements the counter.
     """
-    _change(name, "PNCounter", lambda _: ("decrement" if by < 0 else "increment", abs(by)), choice, options)
+    _update_object(name, "PNCounter", lambda _: ("decrement" if by < 0 else "increment", abs(by)), choice, options)
 
 
 @app.command(help_epilogue=examples("aegis crdt add cart tea", "aegis crdt add primes 7 --json --type GSet"))
@@ -90,7 +92,7 @@ def add(
     /,
     *,
     json: AsJson = False,
-    choice: Choice = CHOICE,
+    choice: ObjectOptions = OBJECT_OPTIONS,
     options: ClientOptions = CLIENT_OPTIONS,
 ) -> None:
     """Add an element to a set, or append it to a List or Text. The default type of a new object is ORSet.
@@ -102,8 +104,10 @@ def add(
     element
         The element to add.
     """
-    value = _parsed(element, json)
-    _change(name, "ORSet", lambda kind: ("append" if kind in ("List", "Text") else "add", value), choice, options)
+    value = _parse_value(element, json)
+    _update_object(
+        name, "ORSet", lambda kind: ("append" if kind in ("List", "Text") else "add", value), choice, options
+    )
 
 
 @app.command(help_epilogue=examples("aegis crdt remove cart tea"))
@@ -113,7 +117,7 @@ def remove(
     /,
     *,
     json: AsJson = False,
-    choice: Choice = CHOICE,
+    choice: ObjectOptions = OBJECT_OPTIONS,
     options: ClientOptions = CLIENT_OPTIONS,
 ) -> None:
     """Remove an element from a set, or a key from a map.
@@ -125,7 +129,7 @@ def remove(
     element
         The element or key to remove.
     """
-    _change(name, "", lambda _: ("remove", _parsed(element, json)), choice, options)
+    _update_object(name, "", lambda _: ("remove", _parse_value(element, json)), choice, options)
 
 
 @app.command(
@@ -138,7 +142,7 @@ def set_(
     *,
     key: str | None = None,
     json: AsJson = False,
-    choice: Choice = CHOICE,
+    choice: ObjectOptions = OBJECT_OPTIONS,
     options: ClientOptions = CLIENT_OPTIONS,
 ) -> None:
     """Set a register, a flag or a key of a map. The default type of a new object is LWWRegister.
@@ -162,14 +166,14 @@ def set_(
             if value not in ("true", "false"):
                 raise InvalidArgument(f"{name!r} is a flag: give true or false, not {value!r}")
             return ("enable" if value == "true" else "disable",)
-        parsed = _parsed(value, json or kind in ("MaxRegister", "MinRegister"))
+        parsed = _parse_value(value, json or kind in ("MaxRegister", "MinRegister"))
         return ("set", parsed) if key is None else ("set", key, parsed)
 
-    _change(name, "LWWRegister" if key is None else "LWWMap", call, choice, options)
+    _update_object(name, "LWWRegister" if key is None else "LWWMap", call, choice, options)
 
 
 @app.command(help_epilogue=examples("aegis crdt delete cart", "aegis crdt delete visits --consistency all"))
-def delete(name: str, /, *, choice: Choice = CHOICE, options: ClientOptions = CLIENT_OPTIONS) -> None:
+def delete(name: str, /, *, choice: ObjectOptions = OBJECT_OPTIONS, options: ClientOptions = CLIENT_OPTIONS) -> None:
     """Delete an object. Concurrent updates survive the deletion.
 
     Without --type, the exit code is 4 if the object doesn't exist.
@@ -182,13 +186,13 @@ def delete(name: str, /, *, choice: Choice = CHOICE, options: ClientOptions = CL
 
     async def main() -> dict[str, Any]:
         async with options.connect() as db:
-            kind = await _type_of(db, name, choice)
+            kind = await _resolve_type(db, name, choice)
             await db.crdt(name, kind, node=choice.node).delete_object(consistency=choice.consistency)
             return {"name": name, "type": kind}
 
     record = run(main())
-    with report(f"{name} was deleted"):
-        _print(record, options.output)
+    with reporting_result(f"{name} was deleted"):
+        _print_value(record, options.output)
 
 
 @app.command(help_epilogue=examples("aegis crdt show", "aegis crdt show visits"))
@@ -202,7 +206,7 @@ def show(name: str | None = None, /, *, prefix: str = "", options: ClientOptions
     prefix
         List only objects whose names have this prefix.
     """
-    rows = run(_list(options, prefix) if name is None else _compare(options, name))
+    rows = run(_list_objects(options, prefix) if name is None else _compare_copies(options, name))
     if options.output == "table" and name is not None:
         rows = [row | {"value": row["error"] or _as_text(row["value"])[:60]} for row in rows]
     if rows or options.output != "table":
@@ -278,17 +282,17 @@ def _print_transfer(file: Path, done: str, count: int, format: Format) -> None:
     if format.output == "table":
         say(f"aegis: {file}: {done} {count:,} object{'' if count == 1 else 's'}")
     else:
-        with report(f"{file} is {done}"):
+        with reporting_result(f"{file} is {done}"):
             print_record({"path": str(file), "objects": count}, format.output)
 
 
-async def _list(target: Target, prefix: str) -> list[dict[str, Any]]:
+async def _list_objects(target: Target, prefix: str) -> list[dict[str, Any]]:
     """Return a row for each object of one node."""
     async with target.connect() as db:
         return [{"name": name, "type": kind} for name, kind in await db.crdts(prefix)]
 
 
-async def _compare(target: Target, name: str) -> list[dict[str, Any]]:
+async def _compare_copies(target: Target, name: str) -> list[dict[str, Any]]:
     """Return a row for each node's copy of an object. Raises NotFound if no node has one."""
     async with target.connect() as db:
         await _types_of(db, name, None)  # raises if no node answers
@@ -297,16 +301,16 @@ async def _compare(target: Target, name: str) -> list[dict[str, Any]]:
     for status in nodes:
         row = {"node": status.node or status.address, "type": None, "digest": None, "value": None, "error": ""}
         try:
-            found = [{"error": status.error}] if status.error else await _copies_at(target, name, status.node)
+            found = [{"error": status.error}] if status.error else await _read_node_copies(target, name, status.node)
         except AegisError as error:
             found = [{"error": str(error)}]
         rows += [row | each for each in found or [{}]]
     if not any(row["type"] for row in rows):
-        raise _not_found(name)
+        raise _not_found_error(name)
     return rows
 
 
-async def _copies_at(target: Target, name: str, node: str | None) -> list[dict[str, Any]]:
+async def _read_node_copies(target: Target, name: str, node: str | None) -> list[dict[str, Any]]:
     """Return one node's copies of an object. Uses a new client, because session guarantees reject a stale node."""
     async with target.connect() as db:
         handles = {kind: db.crdt(name, kind, node=node) for kind in await _types_of(db, name, node)}
@@ -316,14 +320,14 @@ async def _copies_at(target: Target, name: str, node: str | None) -> list[dict[s
         ]
 
 
-def _change(
-    name: str, new_type: str, call: Callable[[str], tuple[Any, ...]], choice: Choice, options: ClientOptions
+def _update_object(
+    name: str, new_type: str, call: Callable[[str], tuple[Any, ...]], choice: ObjectOptions, options: ClientOptions
 ) -> None:
     """Change an object by the method and arguments that `call` returns for its type, and print a counter's value."""
 
     async def change() -> dict[str, Any]:
         async with options.connect() as db:
-            kind = await _type_of(db, name, choice, new_type)
+            kind = await _resolve_type(db, name, choice, new_type)
             handle, done = db.crdt(name, kind, node=choice.node), {"name": name, "type": kind}
             await handle.change(*call(kind), consistency=choice.consistency)
             try:
@@ -333,17 +337,17 @@ def _change(
                 return done
 
     record = run(change())
-    with report(f"{name} was changed"):
-        _print(record, options.output)
+    with reporting_result(f"{name} was changed"):
+        _print_value(record, options.output)
 
 
 async def _types_of(db: Client, name: str, node: str | None) -> list[str]:
     """Return the types of a node's objects of this name."""
     check_name(name)
-    return [kind for found, kind in await db.crdts(name, node=node, limit=len(CHANGES)) if found == name]
+    return [kind for found, kind in await db.crdts(name, node=node, limit=len(MUTATING_METHODS)) if found == name]
 
 
-async def _type_of(db: Client, name: str, choice: Choice, new_type: str = "") -> str:
+async def _resolve_type(db: Client, name: str, choice: ObjectOptions, new_type: str = "") -> str:
     """Return the type that was chosen, else the object's, else `new_type`. Raises NotFound if there is none."""
     if choice.type is not None:
         return choice.type
@@ -357,16 +361,16 @@ async def _type_of(db: Client, name: str, choice: Choice, new_type: str = "") ->
             f"{name!r} was created concurrently with the types {', '.join(kinds)}: choose one with --type"
         )
     if not kinds and not new_type:
-        raise _not_found(name)
+        raise _not_found_error(name)
     return kinds[0] if kinds else new_type
 
 
-def _not_found(name: str) -> exit_codes.NotFound:
+def _not_found_error(name: str) -> exit_codes.NotFound:
     """Return the error for a name without an object."""
     return exit_codes.NotFound(f"there is no object {name!r}: `aegis crdt show` lists them")
 
 
-def _parsed(text: str, is_json: bool) -> Any:
+def _parse_value(text: str, is_json: bool) -> Any:
     """Return an element or value from the command line."""
     try:
         return msgspec.json.decode(text) if is_json else text
@@ -379,7 +383,7 @@ def _as_text(value: Any) -> str:
     return value if isinstance(value, str) else msgspec.json.encode(value).decode()
 
 
-def _print(record: dict[str, Any], output: str) -> None:
+def _print_value(record: dict[str, Any], output: str) -> None:
     """Print a record as JSON, or for people its value alone."""
     if output != "table":
         print_record(record, output)

@@ -12,9 +12,9 @@ import msgspec
 from cyclopts import App, Parameter
 
 from aegis_replication import __version__
-from aegis_replication._tools.demo.check import Proof, prove
+from aegis_replication._tools.demo.check import CheckResult, run_check
 from aegis_replication._tools.demo.cluster import can_serve_http, demo_cluster, is_empty
-from aegis_replication._tools.demo.control import ask_running
+from aegis_replication._tools.demo.control import send_control_request
 from aegis_replication._tools.demo.playground import Playground
 from aegis_replication._tools.demo.shard_check import NodeChanges, ShardMetrics
 from aegis_replication._tools.harness.processes import LocalProcesses
@@ -48,9 +48,9 @@ app = App(
     ),
 )
 
-_PREFIX = "aegis-demo-"
+_TEMP_DIRECTORY_PREFIX = "aegis-demo-"
 _MEMORY_FILESYSTEMS = ("tmpfs", "ramfs")
-_DISK_TEMPORARY = "/var/tmp"
+_DISK_TEMP_DIRECTORY = "/var/tmp"
 
 
 @app.default
@@ -130,7 +130,7 @@ def demo(
     changes.check(nodes)
     http = can_serve_http() and not check
     with (
-        _directory(data) as directory,
+        _data_directory(data) as directory,
         demo_cluster(
             directory,
             nodes=nodes,
@@ -146,8 +146,8 @@ def demo(
     ):
         if check:
             with progress() as shown:
-                proof = run(prove(cluster, shown, changes), "auto")
-            _print_proof(proof, format.output)
+                proof = run(run_check(cluster, shown, changes), "auto")
+            _print_check_result(proof, format.output)
             return exit_codes.OK if proof.holds else exit_codes.ERROR
         playground = Playground(
             cluster, say, lambda leader, term, seconds: _print_ready(cluster, format.output, leader, term, seconds)
@@ -166,7 +166,7 @@ def kill(node: str, /) -> None:
     node
         The node's name, such as n1.
     """
-    say(ask_running({"do": "kill", "node": node})["said"])
+    say(send_control_request({"do": "kill", "node": node})["said"])
 
 
 @app.command(help_epilogue=examples("aegis demo start n1"))
@@ -178,19 +178,19 @@ def start(node: str, /) -> None:
     node
         The node's name, such as n1.
     """
-    say(ask_running({"do": "start", "node": node})["said"])
+    say(send_control_request({"do": "start", "node": node})["said"])
 
 
 @contextmanager
-def _directory(data: Path | None) -> Iterator[Path]:
+def _data_directory(data: Path | None) -> Iterator[Path]:
     """Return `data`, or a temporary directory on a disk. A file system in memory would prove nothing."""
     if data is not None:
         yield data
         return
     parent = tempfile.gettempdir()
-    if RealFiles().filesystem(parent) in _MEMORY_FILESYSTEMS and os.access(_DISK_TEMPORARY, os.W_OK):
-        parent = _DISK_TEMPORARY
-    with tempfile.TemporaryDirectory(prefix=_PREFIX, dir=parent, ignore_cleanup_errors=True) as name:
+    if RealFiles().filesystem(parent) in _MEMORY_FILESYSTEMS and os.access(_DISK_TEMP_DIRECTORY, os.W_OK):
+        parent = _DISK_TEMP_DIRECTORY
+    with tempfile.TemporaryDirectory(prefix=_TEMP_DIRECTORY_PREFIX, dir=parent, ignore_cleanup_errors=True) as name:
         yield Path(name)
 
 
@@ -243,16 +243,16 @@ def _print_ready(cluster: LocalProcesses, output: str, leader: str, term: int, s
     else:
         say("  browser  for a status page, install the http extra: pip install 'aegis-replication[http]'")
     say(f'  python   async with aegis.connect("{cluster.url}"{tls}) as db: await db.get("hello")')
-    say(f"try:  aegis demo kill {leader}   (writes continue)          Ctrl-C stops{_removes(cluster)}")
+    say(f"try:  aegis demo kill {leader}   (writes continue)          Ctrl-C stops{_cleanup_text(cluster)}")
 
 
-def _removes(cluster: LocalProcesses) -> str:
-    return " and removes everything" if cluster.directory.name.startswith(_PREFIX) else " it"
+def _cleanup_text(cluster: LocalProcesses) -> str:
+    return " and removes everything" if cluster.directory.name.startswith(_TEMP_DIRECTORY_PREFIX) else " it"
 
 
-def _print_proof(proof: Proof, output: str) -> None:
+def _print_check_result(proof: CheckResult, output: str) -> None:
     if output != "table":
-        (print_json if output == "json" else _print_line)(proof.report())
+        (print_json if output == "json" else _print_json_line)(proof.report())
         return
     print_record(
         {
@@ -279,7 +279,7 @@ def _print_proof(proof: Proof, output: str) -> None:
     if proof.holds:
         say("passed: nothing acknowledged is missing, and the copies are equal")
     else:
-        say("FAILED: " + "; ".join(_failures(proof)))
+        say("FAILED: " + "; ".join(_describe_failures(proof)))
 
 
 def _shard_lines(metrics: ShardMetrics) -> dict[str, Any]:
@@ -287,11 +287,11 @@ def _shard_lines(metrics: ShardMetrics) -> dict[str, Any]:
     return {name: value for name, value in msgspec.structs.asdict(metrics).items() if value is not None}
 
 
-def _print_line(value: Any) -> None:
+def _print_json_line(value: Any) -> None:
     print_json(value, indent=0)
 
 
-def _failures(proof: Proof) -> Iterator[str]:
+def _describe_failures(proof: CheckResult) -> Iterator[str]:
     if proof.acknowledged != proof.records:
         yield f"{proof.records - proof.acknowledged:,} records were never acknowledged"
     if proof.lost or proof.lost_after_restart:

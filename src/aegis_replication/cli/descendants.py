@@ -29,7 +29,7 @@ def descendants() -> list[int]:
     """Return the ids of all descendants, parents first; none if the system doesn't list its processes."""
     children = defaultdict(list)
     with suppress(OSError):
-        for pid, parent in _parents().items():
+        for pid, parent in _parent_pids().items():
             children[parent].append(pid)
     found = children.pop(os.getpid(), [])
     for pid in found:
@@ -53,7 +53,7 @@ def kill_descendants() -> None:
         killed.update(found)
 
 
-def _parents() -> dict[int, int]:
+def _parent_pids() -> dict[int, int]:
     """Return the parent of each process."""
     parents = {}
     if sys.platform != "linux":

@@ -44,7 +44,7 @@ class Conflict(AegisError):
     """The state isn't what the caller expected; nothing was changed."""
 
 
-class UnderWay(AegisError):
+class StillInProgress(AegisError):
     """Waiting for a change timed out; the change continues in the background."""
 
 
@@ -53,7 +53,7 @@ class Unhealthy(AegisError):
 
 
 # The first match wins.
-_CODES: Final = (
+_EXIT_CODE_BY_ERROR: Final = (
     (NotFound, NOT_FOUND),
     (Conflict, CONFLICT),
     (Compacted, CONFLICT),
@@ -64,7 +64,7 @@ _CODES: Final = (
     (Unauthenticated, NOT_ALLOWED),
     (PermissionDenied, NOT_ALLOWED),
     (Unhealthy, UNHEALTHY),
-    (UnderWay, OUTCOME_UNKNOWN),
+    (StillInProgress, OUTCOME_UNKNOWN),
     (OutcomeUnknown, OUTCOME_UNKNOWN),
     (SessionExpired, OUTCOME_UNKNOWN),
     (NotEverywhere, OUTCOME_UNKNOWN),
@@ -77,7 +77,7 @@ _CODES: Final = (
 
 def exit_code_of(error: BaseException) -> int:
     """Return the exit code for `error`."""
-    for kind, code in _CODES:
+    for kind, code in _EXIT_CODE_BY_ERROR:
         if isinstance(error, kind):
             return code
     return ERROR

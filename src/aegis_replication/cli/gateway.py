@@ -70,7 +70,7 @@ def etcd(
     """
     require_etcd_extra()
     from aegis_replication._gateway.security import read_certificate_tokens
-    from aegis_replication._gateway.server import connector, serve_etcd
+    from aegis_replication._gateway.server import make_client_factory, serve_etcd
 
     if target.token_file:
         raise ConfigError(
@@ -84,7 +84,9 @@ def etcd(
         raise ConfigError("--listen-key, --listen-ca and --cert-tokens need TLS: give --listen-cert too")
     nodes = target.url(",".join(target.addresses()))
     gateway = serve_etcd(
-        connector(nodes, cluster=target.cluster, timeout=target.timeout, tls=target.tls(), insecure=target.insecure),
+        make_client_factory(
+            nodes, cluster=target.cluster, timeout=target.timeout, tls=target.tls(), insecure=target.insecure
+        ),
         listen,
         advertise=advertise.split(",") if advertise else (),
         tls=tls,
@@ -108,7 +110,7 @@ def require_etcd_extra() -> None:
 @asynccontextmanager
 async def demo_gateway(cluster: LocalProcesses, *, try_default_port: bool) -> AsyncIterator[None]:
     """Run a gateway for the demo's cluster during the block, and print a command to try."""
-    from aegis_replication._gateway.server import connector, serve_etcd
+    from aegis_replication._gateway.server import make_client_factory, serve_etcd
 
     listen, tls, flags = "127.0.0.1:0", None, ""
     if try_default_port:
@@ -119,7 +121,7 @@ async def demo_gateway(cluster: LocalProcesses, *, try_default_port: bool) -> As
         cert = Path(cluster.tls.cert)
         tls = Tls(cert.with_name("n1.crt"))
         flags = f" --cacert {cert.with_name('ca.crt')} --cert {cert} --key {cert.with_suffix('.key')}"
-    async with serve_etcd(connector(cluster.url, tls=cluster.tls), listen, tls=tls) as url:
+    async with serve_etcd(make_client_factory(cluster.url, tls=cluster.tls), listen, tls=tls) as url:
         say(f"etcd: etcdctl --endpoints {url}{flags} put hello world")
         yield
 

@@ -23,18 +23,18 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
-from aegis_replication._server.observability.writing import tell
+from aegis_replication._server.observability.writing import print_stderr
 from aegis_replication.cli import exit_codes
 from aegis_replication.cli.descendants import adopt_orphans, die_with_parent, kill_descendants
 
 # Job control acts on the process group, and the other signals concern only the process that gets them.
-_NOT_FORWARDED: Final = {
+_UNFORWARDED_SIGNALS: Final = {
     getattr(signal, f"SIG{name}", None)
     for name in "KILL STOP TSTP TTIN TTOU CONT CHLD PIPE SEGV BUS FPE ILL".split()  # noqa: SIM905
 }
-_FORWARDED: Final = signal.valid_signals() - _NOT_FORWARDED
+_FORWARDED_SIGNALS: Final = signal.valid_signals() - _UNFORWARDED_SIGNALS
 _TO_GROUP: Final = 0x80  # a flag in the signal number that the relay sends
-_MERGE_SECONDS: Final = 0.05  # timeout(1) signals first its child and then the group, which counts as one signal
+_SIGNAL_MERGE_SECONDS: Final = 0.05  # timeout(1) signals first its child and then the group, which counts as one signal
 
 
 @dataclass(slots=True)
@@ -55,9 +55,9 @@ class Job:
         with self._gate, suppress(ConnectionError):
             self._gate.send(b"%d" % token)
 
-    def signals(self) -> list[tuple[int, bool]]:
+    def take_signals(self) -> list[tuple[int, bool]]:
         """Return the new signals, each with whether the process group has it. A killed front counts as SIGKILL."""
-        numbers = list(_take_pending())
+        numbers = list(_take_pending_signals())
         for link in select.select([self._relay, self._front], [], [], 0)[0] if self._front.fileno() >= 0 else ():
             numbers += _receive(link) or [signal.SIGKILL]
         return [(number & ~_TO_GROUP, number >= _TO_GROUP) for number in numbers]
@@ -68,7 +68,7 @@ class Job:
             self._front.send(b"%d %d" % (status, detach))
         if detach:
             self.can_detach = False
-            _close_inherited()
+            _close_inherited_fds()
 
 
 def run_job(command: tuple[str, ...], hold: Callable[[Job], int]) -> int:
@@ -79,18 +79,18 @@ def run_job(command: tuple[str, ...], hold: Callable[[Job], int]) -> int:
     front_pid, received, status = os.getpid(), set[int](), 0
     (to_holder, to_front), (to_relay, from_front) = socket.socketpair(), socket.socketpair()
     ignored = {number for number in signal.valid_signals() if signal.getsignal(number) == signal.SIG_IGN}
-    with to_holder, to_relay, _catching(received, to_relay) as mask:
+    with to_holder, to_relay, _catching_signals(received, to_relay) as mask:
         if relay := os.fork():
             to_front.close()
             with from_front:  # stays open, so that a signal is never written to a broken pipe
-                status = _wait_as_front(relay, to_holder)
+                status = _wait_for_exit_status(relay, to_holder)
     if relay:
-        return _end_as(status, received)
-    to_relay = _fork_holder(from_front, to_front)
+        return _exit_like_command(status, received)
+    to_relay = _fork_lock_holder(from_front, to_front)
     gate, waiting = socket.socketpair()
     if not (pid := os.fork()):
         gate.close()
-        _become_command(command, waiting, ignored, mask)
+        _exec_command(command, waiting, ignored, mask)
     waiting.close()
     job = Job(pid, os.getpgrp(), os.getsid(0), ignored, front_pid != 1, gate, to_front, to_relay)
     os.setsid()
@@ -100,7 +100,7 @@ def run_job(command: tuple[str, ...], hold: Callable[[Job], int]) -> int:
 
 
 @contextmanager
-def _catching(received: set[int], to_relay: socket.socket) -> Iterator[set[Any]]:
+def _catching_signals(received: set[int], to_relay: socket.socket) -> Iterator[set[Any]]:
     """Block all signals and yield the previous mask. Once unblocked, each is noted and written to the relay.
 
     In a process that is forked within the block, the signals stay blocked after it.
@@ -109,7 +109,9 @@ def _catching(received: set[int], to_relay: socket.socket) -> Iterator[set[Any]]
     handlers: dict[int, Any] = {}
     wakeup = -1
     if threading.current_thread() is threading.main_thread():
-        handlers = {number: signal.signal(number, lambda number, _: received.add(number)) for number in _FORWARDED}
+        handlers = {
+            number: signal.signal(number, lambda number, _: received.add(number)) for number in _FORWARDED_SIGNALS
+        }
         handlers[signal.SIGCHLD] = signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # if ignored, exit codes are lost
         to_relay.setblocking(False)
         wakeup = signal.set_wakeup_fd(to_relay.fileno(), warn_on_full_buffer=False)
@@ -124,7 +126,7 @@ def _catching(received: set[int], to_relay: socket.socket) -> Iterator[set[Any]]
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
 
-def _wait_as_front(relay: int, to_holder: socket.socket) -> int:
+def _wait_for_exit_status(relay: int, to_holder: socket.socket) -> int:
     """Accept signals until the holder reports or fails, and return the exit status."""
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     report = _receive(to_holder).split()
@@ -134,7 +136,7 @@ def _wait_as_front(relay: int, to_holder: socket.socket) -> int:
     return int(report[0]) if report else status
 
 
-def _end_as(status: int, received: set[int]) -> int:
+def _exit_like_command(status: int, received: set[int]) -> int:
     """Die of the command's signal if the front has `received` it too; otherwise return a shell's exit code."""
     if -status in received:  # a shell continues its script after Ctrl-C unless its child died of the signal
         import resource  # not on Windows
@@ -145,7 +147,7 @@ def _end_as(status: int, received: set[int]) -> int:
     return status if status >= 0 else 128 - status
 
 
-def _fork_holder(from_front: socket.socket, to_front: socket.socket) -> socket.socket:
+def _fork_lock_holder(from_front: socket.socket, to_front: socket.socket) -> socket.socket:
     """Fork the holder, and return its connection to the relay. The calling process becomes the relay."""
     to_holder, to_relay = socket.socketpair()
     adopt_orphans()
@@ -157,22 +159,22 @@ def _fork_holder(from_front: socket.socket, to_front: socket.socket) -> socket.s
     to_front.close()
     to_relay.close()
     _receive(to_holder)
-    _take_pending()  # these may have arrived before the command was forked
+    _take_pending_signals()  # these may have arrived before the command was forked
     while to_holder not in select.select([from_front, to_holder], [], [])[0]:
-        time.sleep(_MERGE_SECONDS)
+        time.sleep(_SIGNAL_MERGE_SECONDS)
         if not (numbers := _receive(from_front)):
-            _close_inherited()
+            _close_inherited_fds()
             break
-        to_group = _take_pending(numbers)
+        to_group = _take_pending_signals(numbers)
         with suppress(ConnectionError):
             to_holder.send(bytes(each | _TO_GROUP if each in to_group else each for each in dict.fromkeys(numbers)))
     if (status := os.waitstatus_to_exitcode(os.waitpid(holder, 0)[1])) < 0:
         kill_descendants()
-        tell("aegis: the process that held the lock was killed, so the command was killed too")
+        print_stderr("aegis: the process that held the lock was killed, so the command was killed too")
     os._exit(status if status >= 0 else exit_codes.CONFLICT)
 
 
-def _become_command(command: tuple[str, ...], gate: socket.socket, ignored: set[Any], mask: set[Any]) -> NoReturn:
+def _exec_command(command: tuple[str, ...], gate: socket.socket, ignored: set[Any], mask: set[Any]) -> NoReturn:
     """Restore the signals that `aegis` was started with, wait for the token, and execute `command`."""
     code = exit_codes.CANNOT_RUN
     try:
@@ -191,7 +193,7 @@ def _become_command(command: tuple[str, ...], gate: socket.socket, ignored: set[
                 os.execve("/bin/sh", ["sh", shutil.which(command[0]) or command[0], *command[1:]], environment)
     except OSError as error:
         code = exit_codes.NO_SUCH_PROGRAM if error.errno == errno.ENOENT else code
-        tell(f"aegis: can't run {command[0]!r} ({error.strerror}): check the command")
+        print_stderr(f"aegis: can't run {command[0]!r} ({error.strerror}): check the command")
     finally:
         os._exit(code)
 
@@ -206,7 +208,7 @@ def _environment() -> dict[bytes, bytes]:
     return environment
 
 
-def _take_pending(numbers: Iterable[int] = _FORWARDED) -> list[int]:
+def _take_pending_signals(numbers: Iterable[int] = _FORWARDED_SIGNALS) -> list[int]:
     """Accept and return those of the blocked signals `numbers` that are pending."""
     return [signal.sigwait([number]) for number in signal.sigpending().intersection(numbers)]
 
@@ -218,7 +220,7 @@ def _receive(link: socket.socket) -> bytes:
     return b""
 
 
-def _close_inherited() -> None:
+def _close_inherited_fds() -> None:
     """Replace the inherited descriptors by /dev/null, so that no reader of a pipe waits for this process."""
     with Path(os.devnull).open("r+b") as null, suppress(OSError):
         for descriptor in [int(file.name) for file in Path("/dev/fd").iterdir()]:

@@ -11,17 +11,17 @@ from typing import Final
 from aegis_replication._base import clock
 from aegis_replication._client.coordination.lease import Lease
 from aegis_replication._client.coordination.lock import Held
-from aegis_replication._server.observability.writing import tell
+from aegis_replication._server.observability.writing import print_stderr
 from aegis_replication.cli.descendants import descendants, kill_descendants, send
 from aegis_replication.cli.job_processes import Job
 from aegis_replication.errors import LeaseLost
 
 _MakeLock = Callable[[], AbstractAsyncContextManager[Held]]
 
-_CHECK_SECONDS: Final = 0.02
-_SCAN_SECONDS: Final = 0.25
+_POLL_INTERVAL_SECONDS: Final = 0.02
+_DAEMON_SCAN_INTERVAL_SECONDS: Final = 0.25
 _RELAY_SECONDS: Final = 0.5  # the report of a signal for the group may come this much later than its effect
-_DYING_SECONDS: Final = 1.0  # the wait for killed processes; one may belong to another user, or hang in the kernel
+_KILL_WAIT_SECONDS: Final = 1.0  # the wait for killed processes; one may belong to another user, or hang in the kernel
 # The remaining shares of the ttl at which the processes get SIGTERM and SIGKILL.
 _TERMINATE_SHARE: Final = 0.3
 _KILL_SHARE: Final = 0.1
@@ -33,21 +33,21 @@ class Supervisor:
     def __init__(self, job: Job, *, ignore_daemons: bool) -> None:
         self._job, self._ignores_daemons = job, ignore_daemons
         self._lease: Lease | None = None
-        self._status: int | None = None  # the command's, once it has ended
-        self._received: set[int] = set()
-        self._is_terminating = self._is_lost = self._is_suspended = False
+        self._exit_status: int | None = None  # the command's, once it has ended
+        self._received_signals: set[int] = set()
+        self._is_terminating = self._is_lock_lost = self._is_suspended = False
         self._ended_at = self._kill_at = math.inf
-        self._scan_at = 0.0
+        self._next_daemon_scan_at = 0.0
 
     async def run(self, lock: _MakeLock) -> int:
         """Run the command under `lock` until all its processes have ended, and return its exit status."""
         finished = asyncio.Event()
-        holding = asyncio.create_task(self._hold(lock, finished))  # a task of its own, because a loss cancels it
+        holding = asyncio.create_task(self._hold_lock(lock, finished))  # a task of its own, because a loss cancels it
         try:
-            while self._reap() and (self._check(self._lease) if self._lease else not holding.done()):
-                for number, to_group in self._job.signals():
-                    self._forward(number, to_group)
-                await asyncio.sleep(_CHECK_SECONDS)
+            while self._reap() and (self._supervise_step(self._lease) if self._lease else not holding.done()):
+                for number, to_group in self._job.take_signals():
+                    self._forward_signal(number, to_group)
+                await asyncio.sleep(_POLL_INTERVAL_SECONDS)
         except BaseException:
             self._kill()
             raise
@@ -59,14 +59,14 @@ class Supervisor:
         try:
             await holding
         except LeaseLost:
-            if not self._is_lost:
+            if not self._is_lock_lost:
                 raise
-        if self._is_lost:
+        if self._is_lock_lost:
             raise LeaseLost("the lock was lost or could not be renewed, so the command was stopped: check the cluster")
-        assert self._status is not None, f"process {self._job.pid} still runs"
-        return self._status
+        assert self._exit_status is not None, f"process {self._job.pid} still runs"
+        return self._exit_status
 
-    async def _hold(self, lock: _MakeLock, finished: asyncio.Event) -> None:
+    async def _hold_lock(self, lock: _MakeLock, finished: asyncio.Event) -> None:
         """Acquire the lock, start the command, and release the lock when `finished` is set."""
         while self._lease is None:
             async with lock() as held:
@@ -76,60 +76,62 @@ class Supervisor:
                     self._job.start(held.token)
                     await finished.wait()
             while self._is_suspended and self._lease is None:  # noqa: ASYNC110  # `run` polls the state too
-                await asyncio.sleep(_CHECK_SECONDS)
+                await asyncio.sleep(_POLL_INTERVAL_SECONDS)
 
     def _reap(self) -> bool:
         """Collect the children that have ended, note the state of the command, and return whether a child is left."""
         with suppress(ChildProcessError):
             while (change := os.waitpid(-1, os.WNOHANG | os.WUNTRACED | os.WCONTINUED))[0]:
                 pid, state = change
-                if pid == self._job.pid and self._status is None:
+                if pid == self._job.pid and self._exit_status is None:
                     self._is_suspended = os.WIFSTOPPED(state)
                     if os.WIFEXITED(state) or os.WIFSIGNALED(state):
-                        self._status, self._ended_at = os.waitstatus_to_exitcode(state), clock.now_seconds()
+                        self._exit_status, self._ended_at = os.waitstatus_to_exitcode(state), clock.now_seconds()
             return True
         return False
 
-    def _forward(self, number: int, to_group: bool) -> None:
+    def _forward_signal(self, number: int, to_group: bool) -> None:
         """Send SIGTERM to all processes, and another signal to the command, unless they got it with the group."""
         if number == signal.SIGKILL:
             self._kill()
             return
-        command = [self._job.pid] if self._status is None else []
+        command = [self._job.pid] if self._exit_status is None else []
         is_term = number == signal.SIGTERM
         send(number, self._processes() if is_term else command, except_group=self._job.group if to_group else None)
         if number in {*self._job.ignored, signal.SIGWINCH, signal.SIGURG}:
             return
         self._is_terminating |= is_term
         if command or (to_group and clock.now_seconds() < self._ended_at + _RELAY_SECONDS):
-            self._received.add(number)
+            self._received_signals.add(number)
         elif number in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM):
-            self._received.add(number)
-            self._status = -number
-            tell("aegis: interrupted, so the processes that the command left are being stopped")
+            self._received_signals.add(number)
+            self._exit_status = -number
+            print_stderr("aegis: interrupted, so the processes that the command left are being stopped")
 
-    def _check(self, lease: Lease) -> bool:
+    def _supervise_step(self, lease: Lease) -> bool:
         """Stop the processes or let the front exit, if that is due. Return whether to keep waiting for them."""
-        now, status, remaining = clock.now_seconds(), self._status, lease.remaining
-        if not self._is_lost and remaining < lease.ttl * _TERMINATE_SHARE:
-            self._is_lost = True
+        now, status, remaining = clock.now_seconds(), self._exit_status, lease.remaining
+        if not self._is_lock_lost and remaining < lease.ttl * _TERMINATE_SHARE:
+            self._is_lock_lost = True
             self._stop((remaining or lease.ttl * _TERMINATE_SHARE) * (1 - _KILL_SHARE / _TERMINATE_SHARE))
         if now >= self._kill_at:
             self._kill()
-            if status == 0 and not self._is_lost:
-                self._status = -signal.SIGKILL
-                tell("aegis: processes that the command left were killed, because they did not end after SIGTERM")
-            return not self._is_lost or now < self._kill_at + _DYING_SECONDS
+            if status == 0 and not self._is_lock_lost:
+                self._exit_status = -signal.SIGKILL
+                print_stderr(
+                    "aegis: processes that the command left were killed, because they did not end after SIGTERM"
+                )
+            return not self._is_lock_lost or now < self._kill_at + _KILL_WAIT_SECONDS
         if status is None or self._kill_at < math.inf:
             return True
-        if self._is_terminating or -status in self._received:
+        if self._is_terminating or -status in self._received_signals:
             self._stop(lease.ttl)
-        elif now >= self._scan_at and (self._job.can_detach or self._ignores_daemons):
-            self._scan_at = now + _SCAN_SECONDS
+        elif now >= self._next_daemon_scan_at and (self._job.can_detach or self._ignores_daemons):
+            self._next_daemon_scan_at = now + _DAEMON_SCAN_INTERVAL_SECONDS
             only_daemons = self._are_all_daemons()
             if only_daemons and self._ignores_daemons:
                 return False
-            if self._job.can_detach and (only_daemons or self._received):
+            if self._job.can_detach and (only_daemons or self._received_signals):
                 self._job.report(status, detach=True)
         return True
 
@@ -144,11 +146,11 @@ class Supervisor:
     def _kill(self) -> None:
         """Send SIGKILL to all processes."""
         kill_descendants()
-        send(signal.SIGKILL, [self._job.pid] if self._status is None else [])  # if the system lists no processes
+        send(signal.SIGKILL, [self._job.pid] if self._exit_status is None else [])  # if the system lists no processes
 
     def _processes(self) -> list[int]:
         """Return the ids of the command and its descendants."""
-        return descendants() or ([self._job.pid] if self._status is None else [])
+        return descendants() or ([self._job.pid] if self._exit_status is None else [])
 
     def _are_all_daemons(self) -> bool:
         """Return whether all remaining processes have left the front's session."""

@@ -9,16 +9,16 @@ from cyclopts import App, Parameter
 
 from aegis_replication._client.client import Client
 from aegis_replication.cli import exit_codes
-from aegis_replication.cli.leases import lease_id
+from aegis_replication.cli.leases import parse_lease_id
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.options import Format, examples
 from aegis_replication.cli.output import (
-    as_word,
     print_bytes,
     print_record,
     print_rows,
-    report,
+    reporting_result,
     say,
+    shell_quote,
     shown,
     text_or_base64,
 )
@@ -85,12 +85,12 @@ def put(
     lease
         Delete the key when the lease with this id expires or is revoked.
     """
-    id = None if lease is None else lease_id(lease)
-    new = _value(value, file)
+    id = None if lease is None else parse_lease_id(lease)
+    new = _read_value(value, file)
     version = _with_client(
         options, lambda db: db.put(os.fsencode(key), new, ttl=ttl, lease=id, consistency=consistency)
     )
-    _print_done({"key": key, "version": version}, options)
+    _print_written_version({"key": key, "version": version}, options)
 
 
 @app.command(
@@ -131,11 +131,11 @@ def get(
         lambda db: db.get(os.fsencode(key), consistency=consistency, replica=replica, max_staleness=max_staleness),
     )
     if item is None:
-        return _not_found(key)
+        return _report_not_found(key)
     if options.output == "table":
         print_bytes(item.value)
     else:
-        print_record(_line(os.fsencode(key), item.value, item.version), options.output)
+        print_record(_key_value_record(os.fsencode(key), item.value, item.version), options.output)
     return exit_codes.OK
 
 
@@ -163,8 +163,8 @@ def delete(
         raise InvalidArgument("give either KEY or --prefix PREFIX")
     version = _with_client(options, lambda db: db.delete(os.fsencode(key), consistency=consistency))
     if not version:
-        return _not_found(key)
-    _print_done({"key": key, "removed_version": version}, options)
+        return _report_not_found(key)
+    _print_written_version({"key": key, "removed_version": version}, options)
     return exit_codes.OK
 
 
@@ -217,8 +217,8 @@ def cas(
     if expect is None and expect_version is None:
         raise InvalidArgument("no condition was given: use --expect VALUE, --expect-version N or --absent")
     expected = None if expect is None else os.fsencode(expect)
-    id = None if lease is None else lease_id(lease)
-    new = _value(value, file)
+    id = None if lease is None else parse_lease_id(lease)
+    new = _read_value(value, file)
     swap = _with_client(
         options,
         lambda db: db.cas(
@@ -235,7 +235,7 @@ def cas(
         state = f"its version is {swap.version}" if swap.version else "it doesn't exist"
         say(f"aegis: key {key!r} is not as expected ({state}); nothing was changed")
         return exit_codes.CONFLICT
-    _print_done({"key": key, "version": swap.version}, options)
+    _print_written_version({"key": key, "version": swap.version}, options)
     return exit_codes.OK
 
 
@@ -263,7 +263,7 @@ def incr(
         If the key is new, delete it after this many seconds. An existing key keeps its expiry.
     """
     total = _with_client(options, lambda db: db.increment(os.fsencode(key), by, ttl=ttl, consistency=consistency))
-    with report(f"{key} is now {total}"):
+    with reporting_result(f"{key} is now {total}"):
         if options.output == "table":
             print_bytes(str(total).encode())
         else:
@@ -320,12 +320,12 @@ def list_(
         rows = [{"key": shown(item.key), "version": item.version, "value": shown(item.value)} for item in items]
         print_rows(rows, "table", columns=["key"] if keys_only else ["key", "version", "value"])
     else:
-        lines = [_line(item.key, None if keys_only else item.value, item.version) for item in items]
+        lines = [_key_value_record(item.key, None if keys_only else item.value, item.version) for item in items]
         print_rows(lines, options.output, columns=[])
     if more:
         last = os.fsdecode(items[-1].key)
         joint = "=" if last.startswith("-") else " "  # else the key would be taken for an option
-        say(f"aegis: there are more keys: continue with --after{joint}{as_word(last)}, or raise --limit")
+        say(f"aegis: there are more keys: continue with --after{joint}{shell_quote(last)}, or raise --limit")
 
 
 @app.command(help_epilogue=examples("aegis kv watch cfg/ --initial -o jsonl"))
@@ -364,7 +364,7 @@ def watch(
                     parts = [shown(each, VALUE_BYTES_MAX) for each in (change.key, change.value) if each is not None]
                     print_bytes("\t".join([change.kind, *parts]).encode())
                 else:
-                    line = {"kind": change.kind, **_line(change.key, change.value, change.version)}
+                    line = {"kind": change.kind, **_key_value_record(change.key, change.value, change.version)}
                     print_record({**line, "revision": change.revision, "cursor": change.cursor}, "jsonl")
 
     _with_client(options, follow)
@@ -381,7 +381,7 @@ def _delete_prefix(prefix: str, consistency: WriteLevel, options: ClientOptions)
     if options.output == "table":
         say(f"aegis: {done}")
     else:
-        with report(done):
+        with reporting_result(done):
             print_record({**text_or_base64("prefix", os.fsencode(prefix)), "removed_keys": count}, options.output)
     return exit_codes.OK
 
@@ -421,7 +421,7 @@ def _with_client(target: Target, use: Callable[[Client], Coroutine[Any, Any, Res
     return run(main())
 
 
-def _value(value: str | None, file: Path | None) -> bytes:
+def _read_value(value: str | None, file: Path | None) -> bytes:
     """Return the value given as an argument or in a file. Reading stops at the highest limit that a node can have."""
     if (value is None) == (file is None):
         raise InvalidArgument("give the value either as VALUE or with --file (- for standard input)")
@@ -437,12 +437,12 @@ def _value(value: str | None, file: Path | None) -> bytes:
     return content
 
 
-def _not_found(key: str) -> int:
+def _report_not_found(key: str) -> int:
     say(f"aegis: key {key!r} doesn't exist")
     return exit_codes.NOT_FOUND
 
 
-def _line(key: bytes, value: bytes | None, version: int) -> dict[str, Any]:
+def _key_value_record(key: bytes, value: bytes | None, version: int) -> dict[str, Any]:
     return {
         **text_or_base64("key", key),
         **({} if value is None else text_or_base64("value", value)),
@@ -450,9 +450,9 @@ def _line(key: bytes, value: bytes | None, version: int) -> dict[str, Any]:
     }
 
 
-def _print_done(record: dict[str, Any], format: Format) -> None:
+def _print_written_version(record: dict[str, Any], format: Format) -> None:
     """Print the version of a written key for scripts; for people, print nothing."""
     if format.output != "table":
         line = text_or_base64("key", os.fsencode(record["key"]))
-        with report("the write succeeded"):
+        with reporting_result("the write succeeded"):
             print_record({**line, **{name: value for name, value in record.items() if name != "key"}}, format.output)

@@ -53,7 +53,7 @@ def keep(id: str, /, *, target: Target = TARGET) -> None:
     id
         The lease id, as printed by `aegis lease grant`.
     """
-    number = lease_id(id)
+    number = parse_lease_id(id)
 
     async def renew() -> None:
         async with target.connect() as db:
@@ -77,7 +77,7 @@ def revoke(id: str, /, *, target: Target = TARGET) -> None:
     id
         The lease id, as printed by `aegis lease grant`.
     """
-    number = lease_id(id)
+    number = parse_lease_id(id)
     if not any(_in_shards(target, lambda topology, shard: lease_requests.revoke(topology, number, [shard])).values()):
         raise NotFound(f"there is no lease {id}: see `aegis lease list`")
 
@@ -151,7 +151,7 @@ def compact(revision: int | None = None, /, *, target: Target = TARGET) -> None:
     _in_shards(target, discard)
 
 
-def lease_id(text: str) -> int:
+def parse_lease_id(text: str) -> int:
     """Return the lease id that `text` spells in hexadecimal. Raises InvalidArgument."""
     if not re.fullmatch(r"[0-9a-fA-F]{1,16}", text) or not int(text, 16):
         raise InvalidArgument(f"{text!r} is not a lease id: give the 16 hex digits from `aegis lease grant`")

@@ -14,7 +14,7 @@ from importlib.util import find_spec
 from typing import Any
 
 from aegis_replication import __version__
-from aegis_replication._server.observability.writing import tell
+from aegis_replication._server.observability.writing import print_stderr
 from aegis_replication.cli import exit_codes
 from aegis_replication.cli.output import discard_stdout
 from aegis_replication.cli.usage import usage_text
@@ -28,9 +28,9 @@ EPILOGUE = (
     "conflict,\n6 outcome unknown, 7 unhealthy, 8 not allowed, 130 interrupted."
 )
 
-TOO_MANY_FILES = "too many open files: raise the limit (ulimit -n; systemd: LimitNOFILE)"
+TOO_MANY_FILES_TEXT = "too many open files: raise the limit (ulimit -n; systemd: LimitNOFILE)"
 
-_DEBUG = "--debug"
+_DEBUG_FLAG = "--debug"
 
 # The modules are imported lazily, so that `aegis --help` and `aegis version` start quickly.
 _COMMANDS = {
@@ -71,9 +71,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     words = list(sys.argv[1:] if arguments is None else arguments)
     if arguments is None:
         _tune_garbage_collector()
-    debug = _take_debug(words)
+    debug = _pop_debug_flag(words)
     _end_on_sigterm()
-    _make_printable()
+    _configure_output_streams()
     process = os.getpid()
     code = _run(words, debug)
     if os.getpid() != process:  # a process that `aegis lock` forked must not return to the caller
@@ -92,8 +92,8 @@ def _run(words: list[str], debug: bool) -> int:
         return int(result or 0)
     except ModuleNotFoundError as missing:
         if missing.name not in ("cyclopts", "rich"):
-            return _failed(missing, debug)
-        return _say(
+            return _report_failure(missing, debug)
+        return _print_error(
             f"aegis: the command line needs {missing.name}: install it with  python -m pip install "
             "'aegis-replication[cli]'",
             exit_codes.USAGE,
@@ -103,12 +103,12 @@ def _run(words: list[str], debug: bool) -> int:
         return exit_codes.BROKEN_PIPE
     except KeyboardInterrupt:
         if words[:2] == ["node", "start"]:  # whoever runs it as a service asked for that
-            return _say("aegis: stopped before the node was ready", exit_codes.OK)
-        return _say("interrupted", exit_codes.INTERRUPTED)
+            return _print_error("aegis: stopped before the node was ready", exit_codes.OK)
+        return _print_error("interrupted", exit_codes.INTERRUPTED)
     except SystemExit as ending:
         return ending.code if isinstance(ending.code, int) else exit_codes.ERROR
     except BaseException as error:
-        return _failed(error, debug)
+        return _report_failure(error, debug)
 
 
 def make_app() -> Any:
@@ -156,7 +156,7 @@ def _on_sigterm(_number: int, _frame: object) -> None:
     signal.raise_signal(signal.SIGINT)
 
 
-def _make_printable() -> None:
+def _configure_output_streams() -> None:
     """Let every text be printed: escape what the terminal's encoding lacks, and replace closed streams by /dev/null."""
     for descriptor in range(3):
         try:
@@ -171,41 +171,43 @@ def _make_printable() -> None:
         sys.stdout.reconfigure(errors="backslashreplace")
 
 
-def _take_debug(words: list[str]) -> bool:
+def _pop_debug_flag(words: list[str]) -> bool:
     end = words.index("--") if "--" in words else len(words)
-    if _DEBUG in words[:end]:
-        words.remove(_DEBUG)
+    if _DEBUG_FLAG in words[:end]:
+        words.remove(_DEBUG_FLAG)
         return True
     return bool(os.environ.get("AEGIS_DEBUG"))
 
 
-def _failed(error: BaseException, debug: bool) -> int:
+def _report_failure(error: BaseException, debug: bool) -> int:
     """Report `error` in one line and return its exit code. Call an unforeseen one a bug of the program."""
     if debug:
         traceback.print_exception(error, file=sys.stderr)
     while isinstance(error, BaseExceptionGroup):  # several tasks failed: the first tells what happened
         error = error.exceptions[0]
     if type(error).__module__.startswith("cyclopts"):
-        return _say(f"aegis: {usage_text(error)}", exit_codes.USAGE)
+        return _print_error(f"aegis: {usage_text(error)}", exit_codes.USAGE)
     if isinstance(error, MemoryError):
-        return _say("aegis: out of memory: give the command more memory, or a smaller input", exit_codes.ERROR)
+        return _print_error("aegis: out of memory: give the command more memory, or a smaller input", exit_codes.ERROR)
     if isinstance(error, OSError) and error.errno == errno.EMFILE:  # which file it was says nothing
-        return _say(f"aegis: {TOO_MANY_FILES}", exit_codes.ERROR)
+        return _print_error(f"aegis: {TOO_MANY_FILES_TEXT}", exit_codes.ERROR)
     if isinstance(error, OSError) and error.filename and error.strerror and not isinstance(error, AegisError):
-        return _say(f"aegis: {os.fsdecode(error.filename)}: {error.strerror}: {cure_of(error)}", exit_codes.ERROR)
+        return _print_error(
+            f"aegis: {os.fsdecode(error.filename)}: {error.strerror}: {cure_of(error)}", exit_codes.ERROR
+        )
     if isinstance(error, AegisError | OSError | UnicodeError):
-        return _say(f"aegis: {error}", exit_codes.exit_code_of(error), *getattr(error, "__notes__", ()))
-    return _say(
+        return _print_error(f"aegis: {error}", exit_codes.exit_code_of(error), *getattr(error, "__notes__", ()))
+    return _print_error(
         f"aegis: internal error ({type(error).__name__}: {error}); run with --debug for a traceback, and report it as "
         "a bug",
         exit_codes.exit_code_of(error),
     )
 
 
-def _say(line: str, code: int, *notes: str) -> int:
+def _print_error(line: str, code: int, *notes: str) -> int:
     """Print a line, and one for each of `notes`; return `code`."""
     for each in (line, *notes):
-        tell(each)
+        print_stderr(each)
     return code
 
 

@@ -5,15 +5,15 @@ from functools import partial
 
 from cyclopts import App
 
-from aegis_replication._base.ids import NodeId, node_id
+from aegis_replication._base.ids import NodeId, parse_node_id
 from aegis_replication._client.client import Client
 from aegis_replication._core.protocol.management import SetNodeState
 from aegis_replication._server.observability.shard_map import named_shards
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.members import print_members
 from aegis_replication.cli.options import FORMAT, Format, examples
-from aegis_replication.cli.output import report, say
-from aegis_replication.cli.shard_orders import WAIT_OPTIONS, Order, WaitOptions, execute
+from aegis_replication.cli.output import reporting_result, say
+from aegis_replication.cli.shard_orders import WAIT_OPTIONS, ShardOperation, WaitOptions, execute
 from aegis_replication.cli.shard_output import print_steps
 from aegis_replication.cli.target import TARGET, Target
 from aegis_replication.cluster import Cluster
@@ -43,8 +43,8 @@ def drain(
     node
         The name of the node, as shown by `aegis node list`.
     """
-    order = Order(
-        SetNodeState(node_id(node), "draining"),
+    order = ShardOperation(
+        SetNodeState(parse_node_id(node), "draining"),
         partial(Cluster.drain, node=node),
         steps_left=lambda overview: sum(row.leader == node for row in overview.shards),
         doing=f"draining {node}",
@@ -80,8 +80,8 @@ def decommission(
     node
         The name of the node, as shown by `aegis node list`.
     """
-    order = Order(
-        SetNodeState(node_id(node), "leaving"),
+    order = ShardOperation(
+        SetNodeState(parse_node_id(node), "leaving"),
         partial(Cluster.decommission, node=node),
         steps_left=lambda overview: sum(row.replicas + 1 for row in overview.nodes if row.node == node),
         doing=f"decommissioning {node}",
@@ -113,7 +113,7 @@ def resume(node: str, /, *, target: Target = TARGET, format: Format = FORMAT) ->
 
     async def with_shards(db: Client) -> None:
         overview, outcome = await Cluster(db).resume(node), f"{node} can hold and lead shards again"
-        with report(outcome):
+        with reporting_result(outcome):
             print_steps(overview, format.output)
         say(f"aegis: {outcome}")
         if not overview.sharding.auto_rebalance:
@@ -143,5 +143,5 @@ async def _by_kind(
         outcome = await without_shards(db)
         say(f"aegis: {outcome}")
         members = await db.members()
-        with report(outcome):
+        with reporting_result(outcome):
             print_members(members, format)

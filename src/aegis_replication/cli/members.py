@@ -8,16 +8,16 @@ from cyclopts import App, Parameter
 from aegis_replication._base.ids import NodeId
 from aegis_replication._client.client import Client
 from aegis_replication._core.protocol.admin import MemberList
-from aegis_replication.cli.exit_codes import UnderWay
+from aegis_replication.cli.exit_codes import StillInProgress
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.options import FORMAT, Format, examples
-from aegis_replication.cli.output import print_json, print_rows, report, say
+from aegis_replication.cli.output import print_json, print_rows, reporting_result, say
 from aegis_replication.cli.progress import progress
 from aegis_replication.cli.target import TARGET, Target
 from aegis_replication.errors import ChangeRefused, DeadlineExceeded, InvalidArgument, UnknownMember
 
 _COLUMNS = ("node", "role", "is_leader", "lag_entries", "is_level", "silent_ms", "priority", "address")
-_TITLES = {
+_COLUMN_TITLES = {
     "is_leader": "leads",
     "lag_entries": "lag",
     "is_level": "level",
@@ -25,22 +25,22 @@ _TITLES = {
     "address": "peer address",
 }
 
-Wait = Annotated[bool, Parameter(negative="--no-wait")]
-Waiting = Annotated[float, Parameter(name="--timeout")]
+WaitFlag = Annotated[bool, Parameter(negative="--no-wait")]
+WaitTimeout = Annotated[float, Parameter(name="--timeout")]
 
 OnProgress = Callable[[MemberList], None]
 
 
-def _app(name: str, *lines: str) -> App:
+def _make_app(name: str, *lines: str) -> App:
     return App(name=name, help_epilogue=examples(*lines))
 
 
-list_app = _app("list", "aegis node list", "aegis node list -o json")
-add_app = _app("add", "aegis node add n4=10.0.0.4:7481", "aegis node add n4=10.0.0.4:7481 --learner")
-remove_app = _app("remove", "aegis node remove n3")
-promote_app = _app("promote", "aegis node promote n4")
-demote_app = _app("demote", "aegis node demote n4")
-replace_app = _app("replace", "aegis node replace n3 n4=10.0.0.4:7481")
+list_app = _make_app("list", "aegis node list", "aegis node list -o json")
+add_app = _make_app("add", "aegis node add n4=10.0.0.4:7481", "aegis node add n4=10.0.0.4:7481 --learner")
+remove_app = _make_app("remove", "aegis node remove n3")
+promote_app = _make_app("promote", "aegis node promote n4")
+demote_app = _make_app("demote", "aegis node demote n4")
+replace_app = _make_app("replace", "aegis node replace n3 n4=10.0.0.4:7481")
 
 
 @list_app.default
@@ -50,8 +50,8 @@ def list_members(*, target: Target = TARGET, format: Format = FORMAT) -> None:
     print_members(members, format)
     if members.pending:
         say(f"aegis: a membership change is in progress: {members.pending}")
-    _tell_refused(members)
-    behind = _behind(members)
+    _print_refused_members(members)
+    behind = _describe_format_blockers(members)
     if behind:
         say(f"aegis: the cluster uses format {members.format} until all members support a newer one: {behind}")
 
@@ -62,7 +62,7 @@ def add(
     /,
     *,
     learner: Annotated[bool, Parameter(negative=())] = False,
-    wait: Wait = True,
+    wait: WaitFlag = True,
     target: Target = TARGET,
     format: Format = FORMAT,
 ) -> None:
@@ -81,13 +81,13 @@ def add(
         Wait up to --timeout until the node is a voter. The change continues in the background if the command doesn't
         wait or times out.
     """
-    name, address = _named(node)
-    members = _change(
+    name, address = _parse_name_and_address(node)
+    members = _run_membership_change(
         target,
         lambda db, told: db.add_node(name, address, voter=not learner, wait=wait, on_progress=told),
         watched=name,
     )
-    _done(members, name, format)
+    _print_change_result(members, name, format)
     if learner and (row := members.find(name)) is not None and row.role == "joining":
         raise ChangeRefused(
             f"{name} is already scheduled for promotion to voter: to keep it a learner, run `aegis node demote {name}`"
@@ -110,9 +110,9 @@ def remove(node: str, /, *, target: Target = TARGET, format: Format = FORMAT) ->
         say(f"aegis: {node} is not a member; nothing was changed")
         print_members(before, format)
         return
-    members = _change(target, lambda db, _: db.remove_node(node))
+    members = _run_membership_change(target, lambda db, _: db.remove_node(node))
     say(f"aegis: {node} is no longer a member: stop it")
-    with report("the change was made"):
+    with reporting_result("the change was made"):
         print_members(members, format)
 
 
@@ -125,7 +125,7 @@ def promote(node: str, /, *, target: Target = TARGET, format: Format = FORMAT) -
     node
         The name of the node, as shown by `aegis node list`.
     """
-    _done(_change(target, lambda db, _: db.promote(node)), node, format)
+    _print_change_result(_run_membership_change(target, lambda db, _: db.promote(node)), node, format)
 
 
 @demote_app.default
@@ -137,11 +137,11 @@ def demote(node: str, /, *, target: Target = TARGET, format: Format = FORMAT) ->
     node
         The name of the node, as shown by `aegis node list`.
     """
-    _done(_change(target, lambda db, _: db.demote(node)), node, format)
+    _print_change_result(_run_membership_change(target, lambda db, _: db.demote(node)), node, format)
 
 
 @replace_app.default
-def replace(old: str, new: str, /, *, wait: Wait = True, target: Target = TARGET, format: Format = FORMAT) -> None:
+def replace(old: str, new: str, /, *, wait: WaitFlag = True, target: Target = TARGET, format: Format = FORMAT) -> None:
     """Replace a voter with a new node in one membership change, once the new node has caught up.
 
     First start the new node with an empty data directory and --join. The old node may be down. This command is
@@ -157,24 +157,24 @@ def replace(old: str, new: str, /, *, wait: Wait = True, target: Target = TARGET
         Wait up to --timeout for completion. The change continues in the background if the command doesn't wait or times
         out.
     """
-    name, address = _named(new)
-    members = _change(
+    name, address = _parse_name_and_address(new)
+    members = _run_membership_change(
         target, lambda db, told: db.replace_node(old, name, address, wait=wait, on_progress=told), watched=name
     )
-    _done(members, name, format)
+    _print_change_result(members, name, format)
 
 
 # --- how ------------------------------------------------------------------------------------------------------------
 
 
-def _named(text: str) -> tuple[NodeId, str]:
+def _parse_name_and_address(text: str) -> tuple[NodeId, str]:
     name, separator, address = text.partition("=")
     if not separator or not name or not address:
         raise InvalidArgument(f"{text!r} is not a node name and address: use NAME=HOST:PORT, such as n4=10.0.0.4:7481")
     return name, address
 
 
-def _change(
+def _run_membership_change(
     target: Target, work: Callable[[Client, OnProgress], Awaitable[MemberList]], *, watched: NodeId = ""
 ) -> MemberList:
     """Run a change as `_with_client` does. If it isn't over in time, report that it has begun."""
@@ -184,7 +184,7 @@ def _change(
         say("aegis: if the change has started, it continues in the background: see aegis node list")
         raise
     except DeadlineExceeded as error:
-        raise UnderWay(str(error)) from error
+        raise StillInProgress(str(error)) from error
 
 
 def _with_client(
@@ -218,24 +218,24 @@ def _with_client(
     return run(main())
 
 
-def _done(members: MemberList, node: NodeId, format: Format) -> None:
+def _print_change_result(members: MemberList, node: NodeId, format: Format) -> None:
     row = members.find(node)
     if row is None:
         raise UnknownMember(f"{node} was removed in the meantime")
     what = {"joining": "is a learner, and becomes a voter once it has caught up", "leaving": "is being removed"}
     say(f"aegis: {node} {what.get(row.role, f'is a {row.role}')}")
-    _tell_refused(members)
-    with report("the change was made"):
+    _print_refused_members(members)
+    with reporting_result("the change was made"):
         print_members(members, format)
 
 
-def _tell_refused(members: MemberList) -> None:
+def _print_refused_members(members: MemberList) -> None:
     for row in members.members:
         if row.refused:
             say(f"aegis: {members.leader} refuses connections from {row.node}: {row.refused}")
 
 
-def _behind(members: MemberList) -> str:
+def _describe_format_blockers(members: MemberList) -> str:
     """Return which members hold back a newer format, and what they know; "" if there are none."""
     highest = max(row.format_highest for row in members.members)
     if highest <= members.format:
@@ -254,4 +254,4 @@ def print_members(members: MemberList, format: Format) -> None:
         head = {name: getattr(members, name) for name in members.__struct_fields__ if name != "members"}
         print_json({**head, "members": rows})
     else:
-        print_rows(rows, format.output, columns=_COLUMNS, titles=_TITLES)
+        print_rows(rows, format.output, columns=_COLUMNS, titles=_COLUMN_TITLES)

@@ -5,7 +5,7 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from aegis_replication.cli.output import as_word, say
+from aegis_replication.cli.output import say, shell_quote
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.storage.output_file import atomic_output, resolve_output
 
@@ -21,7 +21,7 @@ _OTHER_FORMATS: Final = {
 }
 
 
-def refuse_dash(file: Path | None) -> None:
+def refuse_stdout_path(file: Path | None) -> None:
     """Raise InvalidArgument if an output that must be a file is named -, which stands for standard output."""
     if str(file) == "-":
         raise InvalidArgument("-: this output can't go to standard output: give the name of a file")
@@ -29,7 +29,7 @@ def refuse_dash(file: Path | None) -> None:
 
 def new_file(file: Path, *, force: bool) -> AbstractContextManager[BinaryIO]:
     """Return `atomic_output(file)`. Without `force`, raises InvalidArgument if the file exists."""
-    refuse_dash(file)
+    refuse_stdout_path(file)
     if os.path.exists(resolve_output(file)) and not force:
         raise InvalidArgument(f"{file} already exists: give another name, or use --force")
     return atomic_output(file)
@@ -41,7 +41,7 @@ def check_export_name(file: Path) -> None:
     if extension in _COMPRESSORS:
         raise InvalidArgument(
             f"{file}: an export is not compressed: use the extension .jsonl, or run  aegis export | "
-            f"{_COMPRESSORS[extension]} > {as_word(file)}"
+            f"{_COMPRESSORS[extension]} > {shell_quote(file)}"
         )
     if extension in _OTHER_FORMATS:
         raise InvalidArgument(

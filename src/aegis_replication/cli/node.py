@@ -10,7 +10,7 @@ from typing import Annotated, Any, Literal
 
 from cyclopts import App, Parameter
 
-from aegis_replication._server.assembly import NodeParts, open_ports, preflight
+from aegis_replication._server.assembly import NodeParts, listening_addresses, preflight
 from aegis_replication._server.embedded import EmbeddedNode
 from aegis_replication._server.joining import join as join_cluster
 from aegis_replication._server.node import Node
@@ -56,8 +56,8 @@ for _name, _text in (
 # The replicated state is millions of small objects that live for long: collecting them often costs a third of the
 # throughput and frees nothing.
 _GC_THRESHOLDS = (50_000, 50, 100)
-_FAILED_STOP_SECONDS = 5.0  # for a node that has failed to close its ports; its disk may hang
-_SWITCH_SECONDS = 0.0005  # a snapshot's last flush runs in a thread: it must not hold up the loop for 5 ms
+_FAILED_STOP_TIMEOUT_SECONDS = 5.0  # for a node that has failed to close its ports; its disk may hang
+_GIL_SWITCH_INTERVAL_SECONDS = 0.0005  # a snapshot's last flush runs in a thread: it must not hold up the loop for 5 ms
 
 
 @app.command(
@@ -230,7 +230,7 @@ def start(
         },
     )
     lines = configure_logging(sys.stderr, settings.node.log_level, settings.node.log_format)
-    sys.setswitchinterval(_SWITCH_SECONDS)
+    sys.setswitchinterval(_GIL_SWITCH_INTERVAL_SECONDS)
     gc.set_threshold(*_GC_THRESHOLDS)
     try:
         return run(_serve(settings, lines), settings.node.loop, handles_signals=True)
@@ -250,7 +250,7 @@ async def _serve(settings: NodeConfig, lines: LineWriter) -> int:
     stopped = asyncio.ensure_future(signals.stop.wait())
     gc.collect()  # before there is a large state, which takes long to visit
     starting = asyncio.ensure_future(member.start(joins_later=True))
-    if not await _is_done_before(stopped, starting):
+    if not await _finishes_before_stop(stopped, starting):
         tell(member.id, "stopped before it was ready")
         return exit_codes.OK
     node = starting.result()
@@ -268,7 +268,7 @@ async def _serve(settings: NodeConfig, lines: LineWriter) -> int:
         joining.result()  # raises
     if (reason := node.failure) is not None:
         if settings.transport.kind != "tcp":  # gRPC logs a traceback for each call that the loop's end cancels
-            await asyncio.wait([asyncio.ensure_future(node.stop())], timeout=_FAILED_STOP_SECONDS)
+            await asyncio.wait([asyncio.ensure_future(node.stop())], timeout=_FAILED_STOP_TIMEOUT_SECONDS)
         what = "" if isinstance(reason, EXPECTED_FAILURES) else "internal error, "
         tell(node.id, f"stopped after a failure ({what}{type(reason).__name__}): {reason}", level=logging.ERROR)
         return exit_codes.ERROR
@@ -283,14 +283,14 @@ def _describe(member: EmbeddedNode) -> str:
     """Return a running node's ports, TLS mode, data directory and event loop, for display."""
     http, credentials = member.http_port, member.parts.credentials
     return (
-        open_ports(member.node)
+        listening_addresses(member.node)
         + (f", http {http.address}" if http else "")
         + (f", tls {credentials.tls.mode}" if credentials else "")
         + f", data {member.config.node.data}, loop {type(asyncio.get_running_loop()).__module__.partition('.')[0]}"
     )
 
 
-async def _is_done_before(stopped: "asyncio.Future[Any]", work: "asyncio.Future[Any]") -> bool:
+async def _finishes_before_stop(stopped: "asyncio.Future[Any]", work: "asyncio.Future[Any]") -> bool:
     """Wait until `work` is done, and return True; cancel it and return False if the process is to stop before."""
     await asyncio.wait({work, stopped}, return_when=asyncio.FIRST_COMPLETED)
     if work.done():

@@ -8,7 +8,7 @@ from typing import Final
 from aegis_replication.transport.tls import Credentials
 
 _SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, *([signal.SIGHUP] if hasattr(signal, "SIGHUP") else []))
-_HANGUP_SECONDS: Final = 0.5  # a terminal may send SIGHUP shortly before it closes
+_SIGHUP_DELAY_SECONDS: Final = 0.5  # a terminal may send SIGHUP shortly before it closes
 
 
 class NodeSignals:
@@ -36,9 +36,9 @@ class NodeSignals:
         if self.credentials:
             self.credentials.reload()
         if self._had_terminal:
-            self._loop.call_later(_HANGUP_SECONDS, self._stop_without_terminal)
+            self._loop.call_later(_SIGHUP_DELAY_SECONDS, self._stop_if_terminal_closed)
 
-    def _stop_without_terminal(self) -> None:
+    def _stop_if_terminal_closed(self) -> None:
         """If the terminal was closed, stop the node."""
         if not _has_terminal():
             self.stop.set()

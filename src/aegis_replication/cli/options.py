@@ -8,10 +8,10 @@ from typing import Annotated, Any, Literal, get_args
 
 from cyclopts import CoercionError, Group, Parameter
 
-COMMON = Group("Common options", sort_key=90)
+COMMON_OPTIONS_GROUP = Group("Common options", sort_key=90)
 
 
-@Parameter(name="*", group=COMMON)
+@Parameter(name="*", group=COMMON_OPTIONS_GROUP)
 @dataclass(frozen=True)
 class Format:
     """The output options."""
@@ -31,11 +31,11 @@ def refuse_fractions(_app: Any, _commands: tuple[str, ...], arguments: Iterable[
     for argument in arguments:
         if argument.hint is int or int in get_args(argument.hint):
             for token in argument.tokens:
-                if "." in token.value and not _is_whole(token.value):
+                if "." in token.value and not _is_whole_number(token.value):
                     raise CoercionError(f"{token.value} is not a whole number", argument=argument, token=token)
 
 
-def _is_whole(text: str) -> bool:
+def _is_whole_number(text: str) -> bool:
     with suppress(InvalidOperation, ValueError, OverflowError):
         return Decimal(text) == round(float(text))
     return False

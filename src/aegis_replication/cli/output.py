@@ -14,10 +14,10 @@ from typing import Any
 
 import msgspec
 
-from aegis_replication._server.observability.writing import printable, tell
+from aegis_replication._server.observability.writing import print_stderr, printable
 
 WIDTH_WITHOUT_TERMINAL = 200
-_BEYOND_ASCII = re.compile(r"[^\x00-\x7e]")  # and DEL; the encoder escapes the other controls of ASCII
+_NON_ASCII_PATTERN = re.compile(r"[^\x00-\x7e]")  # and DEL; the encoder escapes the other controls of ASCII
 _WITHIN_LINE = re.compile(r"[^\n\t]+")
 
 Row = Mapping[str, Any]
@@ -26,10 +26,10 @@ Row = Mapping[str, Any]
 def say(*lines: str) -> None:
     """Print a message to standard error. What could break a line in two is escaped, such as in a path."""
     for line in lines:
-        tell(line)
+        print_stderr(line)
 
 
-def as_word(path: object) -> str:
+def shell_quote(path: object) -> str:
     """Return a path as it is typed into a shell, for the commands that messages propose."""
     text = str(path)
     if text.isprintable():
@@ -39,7 +39,7 @@ def as_word(path: object) -> str:
 
 
 @contextlib.contextmanager
-def report(done: str) -> Iterator[None]:
+def reporting_result(done: str) -> Iterator[None]:
     """Run a block that prints the result of work that is done, such as "k is written".
 
     Where standard output is closed or full, the work counts all the same: the command doesn't fail, and says `done`.
@@ -53,7 +53,7 @@ def report(done: str) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _to_stdout() -> Iterator[None]:
+def _naming_stdout_errors() -> Iterator[None]:
     """Name standard output in the errors of this block."""
     try:
         yield
@@ -73,12 +73,12 @@ def print_json(value: Any, *, indent: int = 2) -> None:
     text = msgspec.json.encode(value)
     if indent:
         text = msgspec.json.format(text, indent=indent)
-    _stdout((escape_json(text) if _is_terminal() else text) + b"\n")
+    _write_stdout((escape_json(text) if _is_terminal() else text) + b"\n")
 
 
 def escape_json(encoded: bytes) -> bytes:
     """Return equivalent JSON in which each unprintable character of a string is an escape sequence."""
-    return _BEYOND_ASCII.sub(
+    return _NON_ASCII_PATTERN.sub(
         lambda found: found[0] if found[0].isprintable() else json.dumps(found[0])[1:-1], encoded.decode()
     ).encode()
 
@@ -91,7 +91,9 @@ def print_rows(rows: Iterable[Row], output: str, *, columns: Sequence[str], titl
     elif output == "json":
         print_json(list(rows))
     else:
-        _print_table([[_cell(row.get(name)) for name in columns] for row in rows], [titles.get(n, n) for n in columns])
+        _print_table(
+            [[_format_cell(row.get(name)) for name in columns] for row in rows], [titles.get(n, n) for n in columns]
+        )
 
 
 def print_record(record: Row, output: str, *, columns: Sequence[str] = (), titles: Mapping[str, str] = {}) -> None:
@@ -100,14 +102,14 @@ def print_record(record: Row, output: str, *, columns: Sequence[str] = (), title
         print_json(record, indent=2 if output == "json" else 0)
         return
     names = columns or list(record)
-    _print_table([_line(name, record.get(name), titles) for name in names], None)
+    _print_table([_format_field(name, record.get(name), titles) for name in names], None)
 
 
 def print_bytes(value: bytes) -> None:
     """Print a value and a newline. On a terminal, unprintable characters other than newline and tab are escaped."""
     if _is_terminal():
         value = _WITHIN_LINE.sub(lambda found: printable(found[0]), value.decode("utf-8", "backslashreplace")).encode()
-    _stdout(value + b"\n")
+    _write_stdout(value + b"\n")
 
 
 def text_or_base64(name: str, value: bytes) -> dict[str, str]:
@@ -128,7 +130,7 @@ def shown(value: bytes, characters_max: int = 80) -> str:
     return text if len(text) <= characters_max else text[: characters_max - 1] + "…"
 
 
-def _cell(value: Any) -> str:
+def _format_cell(value: Any) -> str:
     if value is None:
         return "-"
     if isinstance(value, bool):
@@ -142,12 +144,12 @@ def _cell(value: Any) -> str:
     return printable(str(value))
 
 
-def _line(name: str, value: Any, titles: Mapping[str, str]) -> list[str]:
+def _format_field(name: str, value: Any, titles: Mapping[str, str]) -> list[str]:
     """Return the value of a field for people; a point in time as a date."""
     title = titles.get(name, name.removesuffix("_unix_ms").replace("_", " "))
     if name.endswith("_unix_ms") and value:
         return [title, datetime.fromtimestamp(value / 1000, UTC).isoformat(" ", "seconds")]
-    return [title, _cell(value)]
+    return [title, _format_cell(value)]
 
 
 def _print_table(rows: list[list[str]], titles: Sequence[str] | None) -> None:
@@ -172,7 +174,7 @@ def _print_table(rows: list[list[str]], titles: Sequence[str] | None) -> None:
     console = Output(file=sys.stdout, highlight=False)
     if not console.is_terminal:
         console.width = WIDTH_WITHOUT_TERMINAL
-    with _to_stdout():
+    with _naming_stdout_errors():
         console.print(table)
 
 
@@ -185,13 +187,13 @@ def _is_terminal() -> bool:
     return getattr(sys.stdout, "buffer", sys.stdout).isatty()
 
 
-def _stdout(data: bytes) -> None:
+def _write_stdout(data: bytes) -> None:
     """Write bytes to standard output, which may have been replaced by a text stream."""
     stream = getattr(sys.stdout, "buffer", None)
     if stream is None:
         sys.stdout.write(data.decode("utf-8", "backslashreplace"))
         return
-    with _to_stdout():
+    with _naming_stdout_errors():
         sys.stdout.flush()
         stream.write(data)
         stream.flush()

@@ -4,21 +4,21 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from aegis_replication._server.observability.writing import printable, tell
-from aegis_replication._tools.demo.progress import PlainProgress, Progress, rate_text
+from aegis_replication._server.observability.writing import print_stderr, printable
+from aegis_replication._tools.demo.progress import PlainProgress, Progress, format_rate
 
 
 @contextmanager
 def progress() -> Iterator[Progress]:
     """Return the object to which the block reports its progress."""
-    shown: Progress = BarProgress() if sys.stderr.isatty() else PlainProgress(tell)
+    shown: Progress = BarProgress() if sys.stderr.isatty() else PlainProgress(print_stderr)
     try:
         yield shown
     finally:
         shown.close()
 
 
-def follow(shown: Progress, what: str) -> Callable[[int, int], None]:
+def progress_callback(shown: Progress, what: str) -> Callable[[int, int], None]:
     """Return a callback for (done, total) that shows a phase, and a new phase whenever the work starts over."""
     latest: int | None = None
 
@@ -57,7 +57,7 @@ class BarProgress:
 
     def update(self, done: int) -> None:
         elapsed = self._rich.tasks[self._task].elapsed or 0.0
-        rate = rate_text(done / elapsed) if elapsed > 0.2 else ""
+        rate = format_rate(done / elapsed) if elapsed > 0.2 else ""
         self._rich.update(self._task, completed=done, rate=rate)
 
     def end(self) -> None:

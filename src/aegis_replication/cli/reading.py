@@ -9,32 +9,32 @@ from typing import Any, Final
 
 import msgspec
 
-from aegis_replication._base.decoding import LINE_LENGTH_MAX, MARK, TextLine, text_lines
+from aegis_replication._base.decoding import BOM, LINE_LENGTH_MAX, TextLine, text_lines
 from aegis_replication.cli.output import say
 from aegis_replication.errors import AegisError
 
-FORMS: Final = {"jsonl": "jsonl", "ndjson": "jsonl", "csv": "csv", "tsv": "csv"}
+FORMAT_BY_EXTENSION: Final = {"jsonl": "jsonl", "ndjson": "jsonl", "csv": "csv", "tsv": "csv"}
 """The file format for each extension."""
 
 _FIELDS: Final = ("key", "key_base64", "value", "value_base64", "expires_ms")
 _DELIMITERS: Final = ",;\t|"
 # As csv.reader takes them. The latter half is for files with a blank between a delimiter and a quotation mark.
-_STYLES: Final = [
+_CSV_DIALECTS: Final = [
     {"delimiter": delimiter, "skipinitialspace": skips_blank}
     for skips_blank in (False, True)
     for delimiter in _DELIMITERS
 ]
 # A title and remarks may stand above the names of the columns.
-_LINES_ABOVE_MAX: Final = 20
+_LINES_ABOVE_HEADER_MAX: Final = 20
 # How Excel is told the delimiter; the names of the columns show it as well.
 _SEPARATOR_LINE: Final = re.compile(r'"?sep=.?"?', re.IGNORECASE)  # a tab is stripped off
-_NAMES_SHOWN: Final = 8
+_NAMES_SHOWN_MAX: Final = 8
 _ENCODING_HINT: Final = (
     "save the file as UTF-8, or specify its encoding, such as --encoding cp1252; put binary data in key_base64 and "
     "value_base64"
 )
 
-Tell = Callable[[str], None]
+OnWarning = Callable[[str], None]
 
 
 class BadLine(AegisError):
@@ -52,7 +52,7 @@ class Line(msgspec.Struct, frozen=True, gc=False):
 
 
 def read_lines(
-    source: Any, name: str, form: str, from_line: int = 1, *, encoding: str = "", tell: Tell = say
+    source: Any, name: str, form: str, from_line: int = 1, *, encoding: str = "", tell: OnWarning = say
 ) -> Iterator[Line]:
     """Yield the keys and values of a file. Raises BadLine, which names the file and the first bad line.
 
@@ -67,13 +67,13 @@ def read_lines(
 # --- JSON lines -----------------------------------------------------------------------------------------------------
 
 
-def _read_jsonl(lines: Iterator[TextLine], name: str, from_line: int, tell: Tell) -> Iterator[Line]:
+def _read_jsonl(lines: Iterator[TextLine], name: str, from_line: int, tell: OnWarning) -> Iterator[Line]:
     decode = msgspec.json.Decoder().decode
     names: list[str] = []
     places: dict[str, int] = {}
     told: set[str] = set()
     for number, line, read_bytes in lines:
-        text = line.lstrip(MARK)  # one stands within a file that was put together from several
+        text = line.lstrip(BOM)  # one stands within a file that was put together from several
         if number < from_line or not text.strip():
             continue
         where = f"{name}:{number}"
@@ -84,15 +84,15 @@ def _read_jsonl(lines: Iterator[TextLine], name: str, from_line: int, tell: Tell
         if not isinstance(fields, dict):
             raise BadLine(f'{where}: not an object {{"key": "...", "value": "..."}}: {_json_hint(text)}')
         if names != (names := list(fields)):  # most lines have the names of the line before
-            places = _places(names, where)
-            if others := [each for each in _others(names, places) if each not in told]:
+            places = _column_indexes(names, where)
+            if others := [each for each in _ignored_fields(names, places) if each not in told]:
                 told.update(others)
-                tell(_left_out(where, others))
+                tell(_ignored_fields_warning(where, others))
         given = {field: fields[names[place]] for field, place in places.items()}
         key, value = (
-            _content(field, given.get(field), given.get(f"{field}_base64"), where) for field in ("key", "value")
+            _decode_field(field, given.get(field), given.get(f"{field}_base64"), where) for field in ("key", "value")
         )
-        yield Line(number, key, value, read_bytes, _expiry(given, where))
+        yield Line(number, key, value, read_bytes, _parse_expires_ms(given, where))
 
 
 def _json_hint(text: str) -> str:
@@ -108,15 +108,15 @@ def _json_hint(text: str) -> str:
 # --- CSV ------------------------------------------------------------------------------------------------------------
 
 
-def _read_csv(lines: Iterator[TextLine], name: str, from_line: int, tell: Tell) -> Iterator[Line]:
+def _read_csv(lines: Iterator[TextLine], name: str, from_line: int, tell: OnWarning) -> Iterator[Line]:
     csv.field_size_limit(LINE_LENGTH_MAX)
     header, style = _find_header(lines, name, tell)
-    rows = _rows(header, lines, style, name)
+    rows = _read_csv_rows(header, lines, style, name)
     _, names, _ = next(rows)
     where = f"{name}:{header.number}"
-    places = _places(names, where)
-    if others := _others(names, places):
-        tell(_left_out(where, others))
+    places = _column_indexes(names, where)
+    if others := _ignored_fields(names, places):
+        tell(_ignored_fields_warning(where, others))
     if style["skipinitialspace"]:
         tell(
             f"aegis: {where}: spaces after a {style['delimiter']!r} are ignored, because this line has spaces before "
@@ -128,7 +128,7 @@ def _read_csv(lines: Iterator[TextLine], name: str, from_line: int, tell: Tell) 
         if number < from_line or not any(map(str.strip, row)):  # of an empty row spreadsheets write the delimiters
             continue
         where = f"{name}:{number}"
-        if row[0].lstrip(MARK) == names[0] and row[1:] == names[1:]:
+        if row[0].lstrip(BOM) == names[0] and row[1:] == names[1:]:
             tell(f"aegis: {where}: skipped a repeated header line; were two files concatenated?")
             continue
         if len(row) < least or any(row[len(names) :]):
@@ -141,21 +141,21 @@ def _read_csv(lines: Iterator[TextLine], name: str, from_line: int, tell: Tell) 
         if found := next((given[field] for field in padded if given[field] != given[field].strip()), None):
             tell(f"aegis: {where}: spaces around {shortened(found)} are kept, unlike those around the column names")
             padded.clear()
-        key, value = _cell("key", given), _cell("value", given)
+        key, value = _field_text_and_base64("key", given), _field_text_and_base64("value", given)
         if any(map(str.strip, filter(None, key))):
             yield Line(
                 number,
-                _content("key", *key, where),
-                _content("value", *value, where),
+                _decode_field("key", *key, where),
+                _decode_field("value", *value, where),
                 read_bytes,
-                _expiry(given, where),
+                _parse_expires_ms(given, where),
             )
         elif any(value):
             shown = shortened(value[0] or value[1])
             raise BadLine(f"{where}: the value {shown} has no key: add a key, or remove the line")
 
 
-def _cell(field: str, given: dict[str, str]) -> tuple[str | None, str | None]:
+def _field_text_and_base64(field: str, given: dict[str, str]) -> tuple[str | None, str | None]:
     """Return a row's text and base64 for a field. If the file has columns for both, an empty one counts as missing."""
     text, encoded = given.get(field), given.get(f"{field}_base64")
     if text is not None and encoded is not None and not (text and encoded):
@@ -163,7 +163,7 @@ def _cell(field: str, given: dict[str, str]) -> tuple[str | None, str | None]:
     return text, encoded
 
 
-def _rows(
+def _read_csv_rows(
     first: TextLine, lines: Iterator[TextLine], style: dict[str, Any], name: str
 ) -> Iterator[tuple[int, list[str], int]]:
     """Yield each row from line `first` on: its first line, its fields, and how many bytes were read by then."""
@@ -185,34 +185,34 @@ def _rows(
         raise BadLine(f"{name}:{number}: not CSV ({error}): check for unbalanced quotation marks") from None
 
 
-def _find_header(lines: Iterator[TextLine], name: str, tell: Tell) -> tuple[TextLine, dict[str, Any]]:
+def _find_header(lines: Iterator[TextLine], name: str, tell: OnWarning) -> tuple[TextLine, dict[str, Any]]:
     """Return the line that names the columns, and its style as csv.reader takes it."""
     above: list[TextLine] = []
     for line in lines:
         if not line.text.strip() or _SEPARATOR_LINE.fullmatch(line.text.strip()):
             continue
-        if (style := next((each for each in _STYLES if _names_both(_cells(line, each))), None)) is not None:
+        if (style := next((each for each in _CSV_DIALECTS if _names_both(_split_cells(line, each))), None)) is not None:
             _leave_out(above, line, style, name, tell)
             return line, style
         above.append(line)
-        if len(above) > _LINES_ABOVE_MAX:
+        if len(above) > _LINES_ABOVE_HEADER_MAX:
             break
     if not above:
         raise BadLine(f"{name}: empty: the first line must name the columns, such as key,value")
     if above[0].text.lstrip().startswith(("{", "[")):
         raise BadLine(f"{name}:{above[0].number}: not CSV: if this is JSON Lines, use --as jsonl")
-    names = max((_cells(above[0], {"delimiter": delimiter}) for delimiter in _DELIMITERS), key=len)
-    missing = next(field for field in ("key", "value") if not _names_one(names, field))
+    names = max((_split_cells(above[0], {"delimiter": delimiter}) for delimiter in _DELIMITERS), key=len)
+    missing = next(field for field in ("key", "value") if not _has_column(names, field))
     raise BadLine(
         f"{name}:{above[0].number}: no column {missing} (or {missing}_base64) among {', '.join(names)}: the first line "
         "must name the columns, such as key,value"
     )
 
 
-def _leave_out(above: Sequence[TextLine], header: TextLine, style: dict[str, Any], name: str, tell: Tell) -> None:
+def _leave_out(above: Sequence[TextLine], header: TextLine, style: dict[str, Any], name: str, tell: OnWarning) -> None:
     """Skip a title above the columns, and say so. Raises BadLine for lines that look like keys and values."""
     for line in above:
-        if sum(map(bool, _cells(line, style))) > 1:
+        if sum(map(bool, _split_cells(line, style))) > 1:
             raise BadLine(
                 f"{name}:{line.number}: found data above the header in line {header.number}: remove the lines above "
                 "the header"
@@ -220,17 +220,17 @@ def _leave_out(above: Sequence[TextLine], header: TextLine, style: dict[str, Any
         tell(f"aegis: {name}:{line.number}: skipped {line.text.strip()[:80]!r}, which is above the header")
 
 
-def _cells(line: TextLine, style: dict[str, Any]) -> list[str]:
+def _split_cells(line: TextLine, style: dict[str, Any]) -> list[str]:
     return next(csv.reader([line.text], **style), [])
 
 
 # --- fields: the same for both --------------------------------------------------------------------------------------
 
 
-def _places(names: Sequence[str], where: str) -> dict[str, int]:
+def _column_indexes(names: Sequence[str], where: str) -> dict[str, int]:
     """Return where among `names` each field stands. An exact name goes before one that differs in case or blanks."""
     places = {}
-    plain = [_plain(name) for name in names]
+    plain = [_normalize_column_name(name) for name in names]
     for field in _FIELDS:
         found = [at for at, name in enumerate(names) if name == field] or [
             at for at, name in enumerate(plain) if name == field
@@ -243,19 +243,19 @@ def _places(names: Sequence[str], where: str) -> dict[str, int]:
     return places
 
 
-def _plain(name: str) -> str:
+def _normalize_column_name(name: str) -> str:
     return re.sub(r"[\s_-]+", "_", name.strip(" \t\r\n\ufeff\xa0").lower())
 
 
-def _names_one(names: Sequence[str], field: str) -> bool:
-    return not {field, f"{field}_base64"}.isdisjoint(map(_plain, names))
+def _has_column(names: Sequence[str], field: str) -> bool:
+    return not {field, f"{field}_base64"}.isdisjoint(map(_normalize_column_name, names))
 
 
 def _names_both(names: Sequence[str]) -> bool:
-    return _names_one(names, "key") and _names_one(names, "value")
+    return _has_column(names, "key") and _has_column(names, "value")
 
 
-def _others(names: Sequence[str], places: dict[str, int]) -> list[str]:
+def _ignored_fields(names: Sequence[str], places: dict[str, int]) -> list[str]:
     """Return the names of fields that aren't imported."""
     if len(names) == len(places):
         return []
@@ -263,13 +263,13 @@ def _others(names: Sequence[str], places: dict[str, int]) -> list[str]:
     return [name for at, name in enumerate(names) if at not in taken and name.strip()]
 
 
-def _left_out(where: str, names: Sequence[str]) -> str:
-    shown = ", ".join(map(repr, names[:_NAMES_SHOWN]))
-    more = f" and {len(names) - _NAMES_SHOWN} more" if len(names) > _NAMES_SHOWN else ""
+def _ignored_fields_warning(where: str, names: Sequence[str]) -> str:
+    shown = ", ".join(map(repr, names[:_NAMES_SHOWN_MAX]))
+    more = f" and {len(names) - _NAMES_SHOWN_MAX} more" if len(names) > _NAMES_SHOWN_MAX else ""
     return f"aegis: {where}: not imported: {shown}{more}; only the key and the value are imported"
 
 
-def _expiry(given: dict[str, Any], where: str) -> int:
+def _parse_expires_ms(given: dict[str, Any], where: str) -> int:
     """Return the field `expires_ms`, or 0 if it is missing or empty."""
     text = str(given.get("expires_ms") or "").strip()
     if text and not re.fullmatch(r"0|[0-9]{12,14}", text):
@@ -277,7 +277,7 @@ def _expiry(given: dict[str, Any], where: str) -> int:
     return int(text or 0)
 
 
-def _content(field: str, text: Any, encoded: Any, where: str) -> bytes:
+def _decode_field(field: str, text: Any, encoded: Any, where: str) -> bytes:
     """Return the bytes of the key or the value, given as text or as base64."""
     if text is not None and encoded is not None:
         raise BadLine(f"{where}: both {field} and {field}_base64 are given: remove one of them")

@@ -8,11 +8,11 @@ from typing import Annotated
 import msgspec
 from cyclopts import App, Parameter
 
-from aegis_replication._server.offline.recovering import Survivor, best_of, read_survivor, recover_alone
+from aegis_replication._server.offline.recovering import Survivor, best_survivor, read_survivor, recover_as_sole_voter
 from aegis_replication.cli import shard_recovery
 from aegis_replication.cli.confirming import confirm
 from aegis_replication.cli.options import FORMAT, Format, examples
-from aegis_replication.cli.output import as_word, print_record, print_rows, report, say
+from aegis_replication.cli.output import print_record, print_rows, reporting_result, say, shell_quote
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.storage.inspection import Inspection
 
@@ -59,7 +59,7 @@ def recover(
         if unsafe:
             shard_recovery.recover(directories, abandon, yes=yes, output=format.output)
         else:
-            shard_recovery.show(directories, format.output)
+            shard_recovery.print_recovery_plan(directories, format.output)
         return
     if abandon:
         raise InvalidArgument("--abandon applies only to a sharded cluster: omit it")
@@ -70,24 +70,24 @@ def recover(
         raise InvalidArgument(
             f"the directories belong to different clusters: {', '.join(sorted({e.cluster for e in survivors}))}"
         )
-    best = best_of(survivors)
+    best = best_survivor(survivors)
     if not unsafe:
         rows = [{**msgspec.structs.asdict(each), "is_best": each.last == best.last} for each in survivors]
         columns = ("directory", "node", "last_term", "last_index", "snapshot_index", "voters", "is_best")
         print_rows(rows, format.output, columns=columns, titles={"is_best": "best"})
-        again = f"aegis cluster recover {as_word(best.directory)} --unsafe"
+        again = f"aegis cluster recover {shell_quote(best.directory)} --unsafe"
         say(f"aegis: nothing was changed; to recover from {best.node}: {again}")
         return
-    _warn(best)
+    _warn_of_data_loss(best)
     confirm(best.node, yes=yes)
-    done = recover_alone(directories[0], now_ms=time.time_ns() // 1_000_000, random=SystemRandom())
+    done = recover_as_sole_voter(directories[0], now_ms=time.time_ns() // 1_000_000, random=SystemRandom())
     if format.output == "table":
         say(
             f"aegis: {done.node} is the only voter as of entry {done.index} of term {done.term}; `aegis status` will "
             "report this recovery. Start the node, then add nodes with empty directories (--join)"
         )
     else:
-        with report(f"{done.node} is the only voter"):
+        with reporting_result(f"{done.node} is the only voter"):
             print_record(msgspec.structs.asdict(done), format.output)
 
 
@@ -97,8 +97,8 @@ def _is_sharded(directory: Path) -> bool:
         return inspection.identity.is_sharded
 
 
-def _warn(survivor: Survivor) -> None:
-    lost = ", ".join(survivor.lost)
+def _warn_of_data_loss(survivor: Survivor) -> None:
+    lost = ", ".join(survivor.lost_voters)
     known = f"{survivor.node} of cluster {survivor.cluster} has entries up to {survivor.last_index} of term"
     if not lost:
         say(

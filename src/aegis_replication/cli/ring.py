@@ -31,8 +31,8 @@ Spread: TypeAlias = Annotated[str, Parameter(name="--spread")]
 BAR_WIDTH = 40
 NODES_MAX = 10_000
 MOVES_SHOWN = 20
-_NUMBER = re.compile(r"[+-]?[0-9]+([.][0-9]*)?")
-_PARTS = " ▏▎▍▌▋▊▉█"
+_NUMBER_PATTERN = re.compile(r"[+-]?[0-9]+([.][0-9]*)?")
+_BAR_BLOCK_CHARACTERS = " ▏▎▍▌▋▊▉█"
 
 
 @app.command(
@@ -75,7 +75,7 @@ def plan(
     spread
         The failure domains to spread replicas over: comma-separated label names, widest first, such as zone,host.
     """
-    before = _placement(algorithm, [*_nodes(specs), *_listed(nodes)], vnodes)
+    before = _make_placement(algorithm, [*_parse_nodes(specs), *_parse_node_list(nodes)], vnodes)
     if not before.nodes:
         raise InvalidArgument(
             "no nodes were given: list them, as in  aegis ring plan n1 n2 n3,  or give a number: --nodes 3"
@@ -83,8 +83,8 @@ def plan(
     after = before.copy()
     for id in remove:
         after.remove_node(id)
-    after.add_nodes(_nodes(add))
-    moved = before.diff(after, replicas=replicas, spread=_labels(spread)) if add or remove else None
+    after.add_nodes(_parse_nodes(add))
+    moved = before.diff(after, replicas=replicas, spread=_parse_labels(spread)) if add or remove else None
     _print_plan(after.stats(), moved, format.output)
 
 
@@ -126,11 +126,11 @@ def diff(
     spread
         The failure domains to spread replicas over: comma-separated label names, widest first, such as zone,host.
     """
-    old = _placement(algorithm, _listed(before), vnodes)
-    new = _placement(after_algorithm or algorithm, _listed(after), vnodes)
+    old = _make_placement(algorithm, _parse_node_list(before), vnodes)
+    new = _make_placement(after_algorithm or algorithm, _parse_node_list(after), vnodes)
     if algorithm in ("anchor", "bounded_load", "jump") and after_algorithm in (None, algorithm):
-        new = _changed(old, new)
-    _print_plan(new.stats(), old.diff(new, replicas=replicas, spread=_labels(spread)), format.output)
+        new = _apply_node_changes(old, new)
+    _print_plan(new.stats(), old.diff(new, replicas=replicas, spread=_parse_labels(spread)), format.output)
 
 
 @app.command(
@@ -171,10 +171,10 @@ def lookup(
     """
     if not keys:
         raise InvalidArgument("no keys were given: list them, as in  aegis ring lookup user:123 --nodes 3")
-    placement = _placement(algorithm, _listed(nodes), vnodes)
+    placement = _make_placement(algorithm, _parse_node_list(nodes), vnodes)
     rows: list[dict[str, Any]] = []
     for key in keys:
-        chosen = placement.get_nodes(key, replicas, _labels(spread))
+        chosen = placement.get_nodes(key, replicas, _parse_labels(spread))
         row: dict[str, Any] = {
             "key": key,
             "node": chosen.primary,
@@ -216,7 +216,7 @@ def _print_plan(stats: PlacementStats, moved: MovementPlan | None, output: str) 
         "coefficient_of_variation": stats.coefficient_of_variation,
         "table_bytes": stats.table_bytes,
         "shares": shares,
-        "movement": None if moved is None else _movement(moved),
+        "movement": None if moved is None else _movement_record(moved),
     }
     if output == "table":
         _print_balance(stats)
@@ -226,7 +226,7 @@ def _print_plan(stats: PlacementStats, moved: MovementPlan | None, output: str) 
         print_json(record, indent=2 if output == "json" else 0)
 
 
-def _movement(moved: MovementPlan) -> dict[str, Any]:
+def _movement_record(moved: MovementPlan) -> dict[str, Any]:
     return {
         "moved_fraction": moved.moved_fraction,
         "ideal_fraction": moved.ideal_fraction,
@@ -251,7 +251,7 @@ def _print_balance(stats: PlacementStats) -> None:
             "node": share.node,
             "share": f"{share.share:.2%}",
             "due": f"{share.ratio:.0%}",
-            "": bar(share.share / longest, share.expected / longest),
+            "": render_bar(share.share / longest, share.expected / longest),
         }
         for share in stats.shares
     ]
@@ -276,17 +276,17 @@ def _print_movement(moved: MovementPlan) -> None:
         print(f"... and {len(moved.moves) - MOVES_SHOWN} smaller moves (-o json lists all)")
 
 
-def bar(length: float, mark: float, width: int = BAR_WIDTH) -> str:
+def render_bar(length: float, mark: float, width: int = BAR_WIDTH) -> str:
     """Return a bar of `length`, a fraction of `width`, to an eighth of a character, with a | where `mark` is."""
     eighths = round(length * width * 8)
-    drawn = "█" * (eighths // 8) + (_PARTS[eighths % 8] if eighths % 8 else "")
+    drawn = "█" * (eighths // 8) + (_BAR_BLOCK_CHARACTERS[eighths % 8] if eighths % 8 else "")
     at = min(width - 1, round(mark * width) - 1 if mark > 0 else 0)
     cells = list(drawn.ljust(max(at + 1, len(drawn))))
     cells[at] = "|"
     return "".join(cells)
 
 
-def _placement(algorithm: str, nodes: Sequence[Node], vnodes: int) -> PlacementBase[Any]:
+def _make_placement(algorithm: str, nodes: Sequence[Node], vnodes: int) -> PlacementBase[Any]:
     if algorithm == "ring":
         return HashRing(vnodes, nodes=nodes)
     if algorithm == "bounded_load":
@@ -296,7 +296,7 @@ def _placement(algorithm: str, nodes: Sequence[Node], vnodes: int) -> PlacementB
     return placement
 
 
-def _changed(old: PlacementBase[Any], goal: PlacementBase[Any]) -> PlacementBase[Any]:
+def _apply_node_changes(old: PlacementBase[Any], goal: PlacementBase[Any]) -> PlacementBase[Any]:
     """Return `old` changed into the goal's nodes, for algorithms in which the order of changes counts."""
     new = old.copy()
     wanted = {node.id: node for node in goal.nodes}
@@ -309,25 +309,25 @@ def _changed(old: PlacementBase[Any], goal: PlacementBase[Any]) -> PlacementBase
     return new
 
 
-def _labels(text: str) -> tuple[str, ...]:
+def _parse_labels(text: str) -> tuple[str, ...]:
     return tuple(part.strip() for part in text.split(",") if part.strip())
 
 
-def _listed(text: str) -> list[Node]:
+def _parse_node_list(text: str) -> list[Node]:
     """Return the nodes in a list with commas or semicolons, or as many nodes as a number says."""
-    if _NUMBER.fullmatch(text.strip()):
+    if _NUMBER_PATTERN.fullmatch(text.strip()):
         count = float(text)
         if not count.is_integer() or not 1 <= count <= NODES_MAX:
             raise InvalidArgument(f"{text} nodes: give 1 to {NODES_MAX:,}, or their names separated by commas")
         return [Node(f"n{index}") for index in range(1, int(count) + 1)]
-    return _nodes(part.strip() for part in re.split("[,;]", text) if part.strip())
+    return _parse_nodes(part.strip() for part in re.split("[,;]", text) if part.strip())
 
 
-def _nodes(specs: Iterable[str]) -> list[Node]:
-    return [_node(spec) for spec in specs]
+def _parse_nodes(specs: Iterable[str]) -> list[Node]:
+    return [_parse_node(spec) for spec in specs]
 
 
-def _node(spec: str) -> Node:
+def _parse_node(spec: str) -> Node:
     id, *facts = spec.split("@")
     labels: dict[str, str] = {}
     weight = 1.0

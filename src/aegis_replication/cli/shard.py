@@ -10,7 +10,7 @@ from typing import Literal, TypeVar
 import msgspec
 from cyclopts import App
 
-from aegis_replication._base.ids import node_id
+from aegis_replication._base.ids import parse_node_id
 from aegis_replication._client.client import Client
 from aegis_replication._core.consensus.changes import VOTERS_MAX
 from aegis_replication._core.protocol.management import (
@@ -23,8 +23,8 @@ from aegis_replication._core.protocol.management import (
 )
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.options import FORMAT, Format, examples
-from aegis_replication.cli.output import print_record, print_rows, report, say, shown, text_or_base64
-from aegis_replication.cli.shard_orders import WAIT_OPTIONS, Order, WaitOptions, execute
+from aegis_replication.cli.output import print_record, print_rows, reporting_result, say, shown, text_or_base64
+from aegis_replication.cli.shard_orders import WAIT_OPTIONS, ShardOperation, WaitOptions, execute
 from aegis_replication.cli.shard_output import print_map
 from aegis_replication.cli.sizes import parse_size
 from aegis_replication.cli.target import TARGET, Target
@@ -48,7 +48,7 @@ _UNIT_MS = {"ms": 1, "s": 1000, "m": 60_000, "min": 60_000, "h": 3_600_000}
 @app.command(name="map", help_epilogue=examples("aegis shard map", "aegis shard map -o json"))
 def map_(*, target: Target = TARGET, format: Format = FORMAT) -> None:
     """Show each shard's replicas, leader and size, and the moves in progress."""
-    print_map(_with_shards(target, lambda db: db.manage(Describe())), format.output)
+    print_map(_with_sharded_client(target, lambda db: db.manage(Describe())), format.output)
 
 
 @app.command(help_epilogue=examples("aegis shard lookup user/7", "aegis shard lookup '{user7}/name' '{user7}/mail'"))
@@ -62,7 +62,7 @@ def lookup(*keys: str, target: Target = TARGET, format: Format = FORMAT) -> None
     """
     if not keys:
         raise InvalidArgument("no key was given: give one or more, as in  aegis shard lookup user/7")
-    shards, rows = _with_shards(target, _shard_map), []
+    shards, rows = _with_sharded_client(target, _shard_map), []
     for key in map(os.fsencode, keys):
         route = shards.route_write(key)
         name = {"key": shown(key)} if format.output == "table" else text_or_base64("key", key)
@@ -94,14 +94,14 @@ def move(
     """
     if not 0 <= shard < 2**32:
         raise InvalidArgument(f"there is no shard {shard}: see aegis shard map")
-    order = Order(
-        MoveReplica(shard, node_id(old), node_id(new)),
+    order = ShardOperation(
+        MoveReplica(shard, parse_node_id(old), parse_node_id(new)),
         partial(Cluster.move, shard=shard, source=old, target=new),
         steps_left=lambda overview: sum(row.shard == shard and new in row.targets for row in overview.moving),
         doing=f"moving shard {shard}",
         done=f"shard {shard} has moved from {old} to {new}",
     )
-    if _with_shards(target, lambda db: execute(db, order, options, format.output)).sharding.auto_rebalance:
+    if _with_sharded_client(target, lambda db: execute(db, order, options, format.output)).sharding.auto_rebalance:
         say(
             "aegis: auto_rebalance is on, so a later move may undo this one. To place replicas by hand:  aegis shard "
             "policy --auto-rebalance off"
@@ -134,7 +134,7 @@ def split(
     where = "in the middle" if key is None else f"at {shown(key)}"
 
     async def split_shard(db: Client) -> None:
-        order = Order(
+        order = ShardOperation(
             SplitShard(shard, generation_of(await db.manage(Describe()), shard), key),
             partial(Cluster.split, shard=shard, at=key),
             steps_left=lambda overview: int(shard in overview.splitting),
@@ -144,7 +144,7 @@ def split(
         )
         await execute(db, order, options, format.output)
 
-    _with_shards(target, split_shard)
+    _with_sharded_client(target, split_shard)
 
 
 @app.command(help_epilogue=examples("aegis shard rebalance --dry-run", "aegis shard rebalance"))
@@ -153,14 +153,14 @@ def rebalance(*, options: WaitOptions = WAIT_OPTIONS, target: Target = TARGET, f
 
     If a node is unreachable, rebalancing waits until it returns or is declared lost.
     """
-    order = Order(
+    order = ShardOperation(
         Rebalance(),
         Cluster.rebalance,
         steps_left=lambda overview: len(overview.moving) + len(overview.planned),
         doing="rebalancing",
         done="replicas and leaders are balanced",
     )
-    _with_shards(target, lambda db: execute(db, order, options, format.output))
+    _with_sharded_client(target, lambda db: execute(db, order, options, format.output))
 
 
 @app.command(
@@ -195,27 +195,27 @@ def policy(
     """
     request = SetPolicy(
         None if auto_rebalance is None else auto_rebalance in ("on", "true"),
-        None if replace_after is None else _milliseconds(replace_after),
-        None if split_bytes is None else _size_bytes(split_bytes),
+        None if replace_after is None else _parse_duration_ms(replace_after),
+        None if split_bytes is None else _parse_split_bytes(split_bytes),
     )
     if replication_factor is not None:
         if request != SetPolicy():
             raise InvalidArgument("--replication-factor moves data: change the other settings in a separate command")
-        order = _factor_order(replication_factor)
-        _with_shards(target, lambda db: execute(db, order, options, format.output))
+        order = _replication_factor_request(replication_factor)
+        _with_sharded_client(target, lambda db: execute(db, order, options, format.output))
         return
     if options != WAIT_OPTIONS:
         raise InvalidArgument("--dry-run, --no-wait and --within apply only to --replication-factor: omit them")
-    overview = _with_shards(target, lambda db: db.manage(request))
-    with nullcontext() if request == SetPolicy() else report("the policy was changed"):
+    overview = _with_sharded_client(target, lambda db: db.manage(request))
+    with nullcontext() if request == SetPolicy() else reporting_result("the policy was changed"):
         print_record(msgspec.structs.asdict(overview.sharding) | {"shard_count": len(overview.shards)}, format.output)
 
 
-def _factor_order(factor: int) -> Order:
+def _replication_factor_request(factor: int) -> ShardOperation:
     """Return the order for --replication-factor."""
     if not 1 <= factor <= VOTERS_MAX:
         raise InvalidArgument(f"--replication-factor {factor}: give 1 to {VOTERS_MAX}, such as 3")
-    return Order(
+    return ShardOperation(
         SetReplicationFactor(factor),
         partial(Cluster.set_replication_factor, factor=factor),
         steps_left=steps_to_factor,
@@ -224,7 +224,7 @@ def _factor_order(factor: int) -> Order:
     )
 
 
-def _milliseconds(text: str) -> int:
+def _parse_duration_ms(text: str) -> int:
     """Return the time of --replace-after. It needs a unit: files count in milliseconds, other options in seconds."""
     match = re.fullmatch(r"(\d{1,9}(?:\.\d+)?) *([a-z]+)", text.strip().lower())
     if match is None or match[2] not in _UNIT_MS:
@@ -232,7 +232,7 @@ def _milliseconds(text: str) -> int:
     return round(float(match[1]) * _UNIT_MS[match[2]])
 
 
-def _size_bytes(text: str) -> int:
+def _parse_split_bytes(text: str) -> int:
     """Return the size of --split-bytes."""
     if (size := parse_size(text)) is None or size > SPLIT_BYTES_MAX:
         raise InvalidArgument(f"--split-bytes {text}: give a size such as 64MiB, at most 1024GiB, or 0 for no splits")
@@ -250,7 +250,7 @@ async def _shard_map(db: Client) -> ShardMap:
     return shards
 
 
-def _with_shards(target: Target, use: Callable[[Client], Awaitable[Result]]) -> Result:
+def _with_sharded_client(target: Target, use: Callable[[Client], Awaitable[Result]]) -> Result:
     """Return what `use` returns for a client of a sharded cluster."""
 
     async def main() -> Result:

@@ -18,15 +18,15 @@ from aegis_replication._core.protocol.management import (
     ShardOverview,
     SplitShard,
 )
-from aegis_replication._server.observability.shard_map import steps_of
-from aegis_replication.cli.exit_codes import UnderWay
-from aegis_replication.cli.output import report, say
-from aegis_replication.cli.progress import follow, progress
-from aegis_replication.cli.shard_output import counted, print_steps, say_notes, size_text, time_text
+from aegis_replication._server.observability.shard_map import move_steps
+from aegis_replication.cli.exit_codes import StillInProgress
+from aegis_replication.cli.output import reporting_result, say
+from aegis_replication.cli.progress import progress, progress_callback
+from aegis_replication.cli.shard_output import counted, format_duration, format_size, print_manager_notes, print_steps
 from aegis_replication.cluster import Cluster
 from aegis_replication.errors import DeadlineExceeded, InvalidArgument
 
-_GOES_ON = "it continues in the background: see aegis shard map"
+_CONTINUES_TEXT = "it continues in the background: see aegis shard map"
 
 
 @Parameter(name="*")
@@ -48,7 +48,7 @@ WAIT_OPTIONS = WaitOptions()
 
 
 @dataclass(frozen=True)
-class Order:
+class ShardOperation:
     """A request, the call that waits for its end, and what to say about it."""
 
     request: SetNodeState | MoveReplica | SplitShard | Rebalance | SetReplicationFactor
@@ -60,7 +60,7 @@ class Order:
     forecast: str = ""  # the sentence of a dry run; "": how much would move
 
 
-async def execute(db: Client, order: Order, options: WaitOptions, output: str) -> ShardOverview:
+async def execute(db: Client, order: ShardOperation, options: WaitOptions, output: str) -> ShardOverview:
     """Send the request, wait as `options` says, print the outcome, and return the last overview.
 
     Raises UnderWay if the request was accepted and its end wasn't seen.
@@ -71,39 +71,39 @@ async def execute(db: Client, order: Order, options: WaitOptions, output: str) -
     overview = await db.manage(replace(order.request, is_dry_run=True))
     if options.dry_run:
         print_steps(overview, output)
-        say(f"aegis: {order.forecast or _forecast(overview)}; nothing was changed (--dry-run)")
-        say_notes(overview)
+        say(f"aegis: {order.forecast or _describe_dry_run(overview)}; nothing was changed (--dry-run)")
+        print_manager_notes(overview)
         return overview
     if order.undo:
         say(f"aegis: {order.doing}; to cancel:  {order.undo}")
     if options.wait:
-        overview, outcome = await _follow(db, order, options.within), order.done
+        overview, outcome = await _run_with_progress(db, order, options.within), order.done
     else:
-        overview, outcome = await db.manage(order.request), f"{order.doing} has started, and {_GOES_ON}"
-        say_notes(overview)
+        overview, outcome = await db.manage(order.request), f"{order.doing} has started, and {_CONTINUES_TEXT}"
+        print_manager_notes(overview)
     if output != "table" or not options.wait:
-        with report(outcome):
+        with reporting_result(outcome):
             print_steps(overview, output)
     say(f"aegis: {outcome}")
     return overview
 
 
-def _forecast(overview: ShardOverview) -> str:
+def _describe_dry_run(overview: ShardOverview) -> str:
     """Return how much a dry run would move."""
-    steps = steps_of(overview)
+    steps = move_steps(overview)
     if not steps:
         return "nothing would move"
     size_bytes = sum(step.size_bytes for step in steps)
-    copying = f" and copy {size_text(size_bytes)}" if size_bytes else ""
-    return f"{counted(len(steps), 'move')} would take about {time_text(overview.remaining_s)}{copying}"
+    copying = f" and copy {format_size(size_bytes)}" if size_bytes else ""
+    return f"{counted(len(steps), 'move')} would take about {format_duration(overview.remaining_s)}{copying}"
 
 
-async def _follow(db: Client, order: Order, seconds: float) -> ShardOverview:
+async def _run_with_progress(db: Client, order: ShardOperation, seconds: float) -> ShardOverview:
     """Carry out `order` while its progress and each new note are shown, and return the last overview."""
     newest: ShardOverview | None = None
     total, told = 0, set()
     with progress() as shown:
-        show_steps = follow(shown, f"{order.doing}, steps")
+        show_steps = progress_callback(shown, f"{order.doing}, steps")
 
         def on_progress(overview: ShardOverview) -> None:
             nonlocal newest, total
@@ -118,9 +118,9 @@ async def _follow(db: Client, order: Order, seconds: float) -> ShardOverview:
         try:
             await order.call(Cluster(db), on_progress=on_progress, timeout=seconds)
         except DeadlineExceeded as error:
-            raise UnderWay(f"{order.doing}: {error}") from error
+            raise StillInProgress(f"{order.doing}: {error}") from error
         except asyncio.CancelledError:
-            say(f"aegis: if {order.doing} has started, {_GOES_ON}")
+            say(f"aegis: if {order.doing} has started, {_CONTINUES_TEXT}")
             raise
         if total:
             shown.end()

@@ -6,7 +6,7 @@ from typing import Any
 import msgspec
 
 from aegis_replication._core.protocol.management import NodeRow, ShardOverview, ShardRow
-from aegis_replication._server.observability.shard_map import Step, named_shards, replica_mark, steps_of
+from aegis_replication._server.observability.shard_map import Step, move_steps, named_shards, replica_state
 from aegis_replication.cli.output import print_bytes, print_json, print_rows, say, shown, text_or_base64
 
 _GRID_NODES_MAX = 12  # with more, a column for each node is wider than a terminal
@@ -15,7 +15,7 @@ _LEGEND = "L leader, o follower, + being added, - being removed, ! missing"
 
 def overview_record(overview: ShardOverview) -> dict[str, Any]:
     """Return the overview as `-o json` prints it."""
-    added = {"is_at_rest": overview.is_at_rest, "steps": steps_of(overview)}
+    added = {"is_at_rest": overview.is_at_rest, "steps": move_steps(overview)}
     return {**msgspec.structs.asdict(overview), "shards": [*map(_shard_record, overview.shards)], **added}
 
 
@@ -39,11 +39,11 @@ def print_map(overview: ShardOverview, output: str) -> None:
         _print_shards(overview)
         print_bytes(b"")
         _print_table([_node_cells(row) for row in overview.nodes])
-        if steps := steps_of(overview):
+        if steps := move_steps(overview):
             print_bytes(b"")
-            _print_table([_step_cells(step) | {"copied": _copied(step)} for step in steps])
-        print_bytes(f"\n {headline(overview)}".encode())
-        say_notes(overview)
+            _print_table([_step_cells(step) | {"copied": _copied_percent(step)} for step in steps])
+        print_bytes(f"\n {summary_line(overview)}".encode())
+        print_manager_notes(overview)
 
 
 def print_steps(overview: ShardOverview, output: str) -> None:
@@ -51,8 +51,8 @@ def print_steps(overview: ShardOverview, output: str) -> None:
     if output == "json":
         print_json(overview_record(overview))
     elif output == "jsonl":
-        print_rows(map(msgspec.structs.asdict, steps_of(overview)), output, columns=())
-    elif steps := steps_of(overview):
+        print_rows(map(msgspec.structs.asdict, move_steps(overview)), output, columns=())
+    elif steps := move_steps(overview):
         _print_table([_step_cells(step) for step in steps])
 
 
@@ -67,18 +67,18 @@ def _print_shards(overview: ShardOverview) -> None:
     titles = {f"on {row.node}": row.node for row in overview.nodes}  # a node may be called "keys"
     rows, is_range = [], overview.sharding.strategy == "range"
     for row in sorted(overview.shards, key=lambda row: row.start) if is_range else overview.shards:
-        marks = {column: replica_mark(node, row, moving.get(row.id)) for column, node in titles.items()}
+        marks = {column: replica_state(node, row, moving.get(row.id)) for column, node in titles.items()}
         if len(marks) > _GRID_NODES_MAX:
             marks = {"nodes": ", ".join(f"{titles[column]} {mark}" for column, mark in marks.items() if mark != ".")}
         start = {"from key": shown(row.start) or None} if is_range else {}
-        rows.append({"shard": row.id, **marks, "keys": row.keys, "size": size_text(row.size_bytes), **start})
+        rows.append({"shard": row.id, **marks, "keys": row.keys, "size": format_size(row.size_bytes), **start})
     print_rows(rows, "table", columns=list(rows[0]), titles=titles)
     print_bytes(f" {_LEGEND}".encode())
 
 
 def _node_cells(row: NodeRow) -> dict[str, Any]:
     """Return the table's row for a node."""
-    state = [row.state, *([] if row.is_answering else [f"unreachable for {time_text(row.silent_ms / 1000.0)}"])]
+    state = [row.state, *([] if row.is_answering else [f"unreachable for {format_duration(row.silent_ms / 1000.0)}"])]
     return {
         "node": row.node,
         "state": state,
@@ -86,13 +86,13 @@ def _node_cells(row: NodeRow) -> dict[str, Any]:
         "zone": row.zone or None,
         "replicas": row.replicas,
         "leads": row.leaders,
-        "size": size_text(row.size_bytes) if row.is_answering else None,
+        "size": format_size(row.size_bytes) if row.is_answering else None,
     }
 
 
 def _step_cells(step: Step) -> dict[str, Any]:
     """Return the table's row for a step."""
-    size = size_text(step.size_bytes) if step.what == "replica" else None
+    size = format_size(step.size_bytes) if step.what == "replica" else None
     return {
         "shard": step.shard,
         "moves": step.what,
@@ -103,7 +103,7 @@ def _step_cells(step: Step) -> dict[str, Any]:
     }
 
 
-def _copied(step: Step) -> str | None:
+def _copied_percent(step: Step) -> str | None:
     """Return how much of a step is copied, in percent; None if it hasn't begun."""
     return None if step.copied_bytes is None else f"{100 * step.copied_bytes // max(step.size_bytes, 1)} %"
 
@@ -111,7 +111,7 @@ def _copied(step: Step) -> str | None:
 # --- sentences ------------------------------------------------------------------------------------------------------
 
 
-def headline(overview: ShardOverview) -> str:
+def summary_line(overview: ShardOverview) -> str:
     """Return one line with the number of shards, what they hold, and what moves."""
     keys, size_bytes = sum(row.keys for row in overview.shards), sum(row.size_bytes for row in overview.shards)
     short = f" ({len(overview.under_replicated)} under-replicated)" if overview.under_replicated else ""
@@ -121,15 +121,15 @@ def headline(overview: ShardOverview) -> str:
     elif overview.moving or overview.planned:
         moves = (
             f"{counted(len(overview.moving), 'move')} in progress, {len(overview.planned)} planned, about "
-            f"{time_text(overview.remaining_s)} left"
+            f"{format_duration(overview.remaining_s)} left"
         )
     return (
         f"{counted(len(overview.shards), 'shard')} of {counted(overview.sharding.replication_factor, 'replica')}"
-        f"{short}, {counted(keys, 'key')}, {size_text(size_bytes)}; {moves}"
+        f"{short}, {counted(keys, 'key')}, {format_size(size_bytes)}; {moves}"
     )
 
 
-def say_notes(overview: ShardOverview) -> None:
+def print_manager_notes(overview: ShardOverview) -> None:
     """Say what the manager waits for, and what it can't reach."""
     say(*(f"aegis: {note}" for note in overview.notes))
 
@@ -139,7 +139,7 @@ def counted(count: int, noun: str) -> str:
     return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
-def size_text(size_bytes: int) -> str:
+def format_size(size_bytes: int) -> str:
     """Return a size such as "1.5 MB"."""
     for unit, scale in (("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
         if size_bytes >= scale:
@@ -147,6 +147,6 @@ def size_text(size_bytes: int) -> str:
     return f"{size_bytes} B"
 
 
-def time_text(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     """Return a rough time such as "40 s" or "3 min"; at least "1 s"."""
     return f"{max(seconds, 1.0):.0f} s" if seconds < 120 else f"{seconds / 60:,.0f} min"

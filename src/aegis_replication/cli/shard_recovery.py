@@ -10,20 +10,20 @@ import msgspec
 from aegis_replication._server.offline.recovering_shards import ShardRecovery, plan_recovery, recover_shards
 from aegis_replication._server.offline.survivors import GroupSurvival
 from aegis_replication.cli.confirming import confirm
-from aegis_replication.cli.output import as_word, print_record, print_rows, report, say
+from aegis_replication.cli.output import print_record, print_rows, reporting_result, say, shell_quote
 from aegis_replication.errors import InvalidArgument
 
 
-def show(directories: Sequence[Path], output: str) -> None:
+def print_recovery_plan(directories: Sequence[Path], output: str) -> None:
     """Print what the survivors hold of each group, and the next step."""
     plan = plan_recovery(directories)
     print_rows(msgspec.to_builtins(list(plan.groups)), output, columns=GroupSurvival.__struct_fields__)
     if not plan.is_needed:
         say("aegis: nothing was changed, and no recovery is needed: every group has a majority. Start these nodes")
         return
-    _warn(plan)
+    _warn_of_data_loss(plan)
     abandon = f" --abandon {','.join(map(str, missing))}" if (missing := plan.shards("missing")) else ""
-    again = f"aegis cluster recover {' '.join(map(as_word, directories))} --unsafe{abandon}"
+    again = f"aegis cluster recover {' '.join(map(shell_quote, directories))} --unsafe{abandon}"
     say(f"aegis: nothing was changed; to recover: {again}")
 
 
@@ -36,7 +36,7 @@ def recover(directories: Sequence[Path], abandon: str, *, yes: bool, output: str
 
     def ask(plan: ShardRecovery) -> None:
         """Raise InvalidArgument unless the operator agrees."""
-        _warn(plan)
+        _warn_of_data_loss(plan)
         confirm(plan.cluster, yes=yes)
 
     now_ms = time.time_ns() // 1_000_000
@@ -45,11 +45,11 @@ def recover(directories: Sequence[Path], abandon: str, *, yes: bool, output: str
     if output == "table":
         say(f"aegis: {result} now. Start these nodes, then add nodes with empty directories (--join)")
     else:
-        with report(result):
+        with reporting_result(result):
             print_record(msgspec.to_builtins(done), output)
 
 
-def _warn(plan: ShardRecovery) -> None:
+def _warn_of_data_loss(plan: ShardRecovery) -> None:
     """Say what the recovery keeps, and what it can't."""
     without = f", without {', '.join(plan.removed)}" if plan.removed else ""
     say(f"aegis: cluster {plan.cluster} would continue with {', '.join(plan.nodes)}{without}.")

@@ -7,9 +7,9 @@ import msgspec
 from cyclopts import App, Parameter
 
 from aegis_replication.cli import exit_codes
-from aegis_replication.cli.new_file import refuse_dash
+from aegis_replication.cli.new_file import refuse_stdout_path
 from aegis_replication.cli.options import FORMAT, Format, examples
-from aegis_replication.cli.output import as_word, print_bytes, print_json, print_record, print_rows, say
+from aegis_replication.cli.output import print_bytes, print_json, print_record, print_rows, say, shell_quote
 from aegis_replication.cli.progress import progress
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.simulation.mutants import MUTANTS
@@ -34,7 +34,7 @@ app = App(
         "aegis simulate --seeds 100 --record run.json && echo good || aegis replay run.json",
     ),
 )
-_FAILURES_SHOWN = 5
+_FAILURES_SHOWN_MAX = 5
 
 replay_app = App(name="replay", help_epilogue=examples("aegis replay run.json", "aegis replay run.json --last 2000"))
 
@@ -98,8 +98,8 @@ def simulate(
         rows = [{"name": each.name, "leaves_out": each.leaves_out} for each in MUTANTS]
         print_rows(rows, format.output, columns=["name", "leaves_out"], titles={"leaves_out": "injected bug"})
         return exit_codes.OK
-    wanted = _seeds(seeds, seed, first_seed)
-    refuse_dash(record)
+    wanted = _select_seeds(seeds, seed, first_seed)
+    refuse_stdout_path(record)
     if workers < 1:
         raise InvalidArgument(f"--workers {workers}: give 1 or more")
     done, failed = set[int](), set[int]()  # a seed is reported twice if only its second run failed
@@ -109,8 +109,8 @@ def simulate(
             done.add(seed)
             if not report.is_good:
                 failed.add(seed)
-                if len(failed) <= _FAILURES_SHOWN:
-                    shown.say("\n".join(map(_line, report.failures)))
+                if len(failed) <= _FAILURES_SHOWN_MAX:
+                    shown.say("\n".join(map(_format_violation, report.failures)))
             shown.update(len(done))
 
         shown.begin("simulating", len(wanted))
@@ -136,7 +136,7 @@ def simulate(
         say(f"aegis: {len(failed)} of {len(done)} runs failed; to reproduce: {again}{options}")
     if record is not None and report.failures:
         save_recording(record, report)
-        say(f"wrote {record}: replay it with  aegis replay {as_word(record)}")
+        say(f"wrote {record}: replay it with  aegis replay {shell_quote(record)}")
     _print_report(report, format.output)
     if report.is_good:
         say(f"passed: no invariant was violated in {len(done):,} run{'s' if len(done) != 1 else ''}")
@@ -170,7 +170,7 @@ def replay(file: Path, /, *, last: int = 200, format: Format = FORMAT) -> int:
     return exit_codes.ERROR
 
 
-def _seeds(count: int | None, one: int | None, first: int) -> list[int]:
+def _select_seeds(count: int | None, one: int | None, first: int) -> list[int]:
     if one is not None and count is not None:
         raise InvalidArgument("--seed and --seeds can't be combined: give one of them")
     if one is not None:
@@ -204,5 +204,5 @@ def _print_report(report: Report, output: str) -> None:
     print_record(record, "table")
 
 
-def _line(failure: Violation) -> str:
+def _format_violation(failure: Violation) -> str:
     return f"seed {failure.seed} at {failure.at_ms:.0f} ms: {failure.invariant}: {failure.detail}"

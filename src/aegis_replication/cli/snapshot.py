@@ -12,9 +12,9 @@ from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP
 from aegis_replication._core.consensus.configuration import decode_configuration
 from aegis_replication._core.sharding.catalog_machine import shard_machine
 from aegis_replication._core.transactions.commands import IGNORING_LOCKS
-from aegis_replication._server.offline.backup_contents import objects_in
+from aegis_replication._server.offline.backup_contents import count_backup_objects
 from aegis_replication.cli.options import FORMAT, Format, examples
-from aegis_replication.cli.output import as_word, print_record, print_rows, say, shown, text_or_base64
+from aegis_replication.cli.output import print_record, print_rows, say, shell_quote, shown, text_or_base64
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.log import SnapshotMeta
 from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX, Count, KeyValue, Range, encode_query
@@ -78,15 +78,15 @@ def dump(path: Path, /, *, format: Format = FORMAT) -> None:
     """
     if path.is_dir():
         with Inspection(path) as inspection:
-            found = _only_snapshot(inspection, path)
+            found = _find_single_snapshot(inspection, path)
             say(f"aegis: {found.path}: state up to entry {found.meta.index} of term {found.meta.term}")
-            _print(inspection.pieces(found), format.output)
+            _print_contents(inspection.pieces(found), format.output)
     else:
         reader = _open(path)
         try:
             if reader.group == CATALOG_GROUP:
                 raise InvalidArgument(f"{path} is the catalog and holds no keys: give the snapshot of a shard")
-            _print(_pieces(reader), format.output)
+            _print_contents(_read_pieces(reader), format.output)
         finally:
             reader.close()
 
@@ -103,39 +103,41 @@ def inspect(path: Path, /, *, format: Format = FORMAT) -> None:
     """
     if path.is_dir():
         with Inspection(path) as inspection:
-            found = _only_snapshot(inspection, path)
+            found = _find_single_snapshot(inspection, path)
             whose = {"cluster": inspection.identity.cluster, "node": inspection.identity.node}
-            facts = _facts(found.path, found.group, found.meta, inspection.pieces(found), found.piece_count)
+            facts = _summary_fields(found.path, found.group, found.meta, inspection.pieces(found), found.piece_count)
             print_record({"type": "snapshot", **whose, "size_bytes": found.size_bytes, **facts}, format.output)
     elif is_backup(path):
         with BackupReader(str(path)) as backup:
             head = msgspec.structs.asdict(backup.head)
-            facts = _facts(path, backup.head.group, backup.meta, backup.pieces(), backup.piece_count)
-            facts["objects"] = objects_in(backup)
+            facts = _summary_fields(path, backup.head.group, backup.meta, backup.pieces(), backup.piece_count)
+            facts["objects"] = count_backup_objects(backup)
             if shards := backup.shards:
-                parts = [_facts(path, shard, backup.parts[shard].meta, backup.pieces(shard), 0) for shard in shards]
+                parts = [
+                    _summary_fields(path, shard, backup.parts[shard].meta, backup.pieces(shard), 0) for shard in shards
+                ]
                 facts |= {name: sum(part[name] for part in parts) for name in ("keys", "sessions")}
             print_record({"type": "backup", "size_bytes": backup.size, **head, **facts}, format.output)
     else:
         reader = _open(path)
         try:
-            facts = _facts(path, reader.group, reader.meta, _pieces(reader), reader.piece_count)
+            facts = _summary_fields(path, reader.group, reader.meta, _read_pieces(reader), reader.piece_count)
             print_record({"type": "snapshot", "size_bytes": reader.size, **facts}, format.output)
         finally:
             reader.close()
 
 
-def _only_snapshot(inspection: Inspection, path: Path) -> SnapshotView:
+def _find_single_snapshot(inspection: Inspection, path: Path) -> SnapshotView:
     """Return the snapshot of the directory at `path`. Raises InvalidArgument if it has none, or is sharded."""
     if inspection.identity.is_sharded:
         raise InvalidArgument(
             f"{path} has one snapshot per shard: give one of the files listed by `aegis snapshot list "
-            f"{as_word(path)}`, or get all keys with `aegis export`"
+            f"{shell_quote(path)}`, or get all keys with `aegis export`"
         )
     found = next((each for each in inspection.snapshots() if each.group == DATA_GROUP), None)
     if found is None:
         raise InvalidArgument(
-            f"{path} has no snapshot yet: all data is still in the log (aegis wal dump {as_word(path)})"
+            f"{path} has no snapshot yet: all data is still in the log (aegis wal dump {shell_quote(path)})"
         )
     return found
 
@@ -151,7 +153,7 @@ def _open(path: Path) -> SnapshotReader:
     return SnapshotReader(RealFiles(), str(path.resolve() if path.is_symlink() else path))
 
 
-def _pieces(reader: SnapshotReader) -> Iterator[bytes]:
+def _read_pieces(reader: SnapshotReader) -> Iterator[bytes]:
     """Yield the pieces of a snapshot file. The rows of a checkpoint are read from its data directory."""
     if not reader.is_checkpoint:
         yield from reader.pieces()
@@ -162,7 +164,7 @@ def _pieces(reader: SnapshotReader) -> Iterator[bytes]:
         yield from inspection.pieces(view)
 
 
-def _facts(
+def _summary_fields(
     path: Path | str, group: int, meta: SnapshotMeta, pieces: Iterator[bytes], piece_count: int
 ) -> dict[str, Any]:
     """Read a whole snapshot, and return the summary fields common to snapshots and backups."""
@@ -194,24 +196,25 @@ def _facts(
     }
 
 
-def _print(pieces: Iterable[bytes], output: str) -> None:
+def _print_contents(pieces: Iterable[bytes], output: str) -> None:
     machine = shard_machine()
     machine.restore(pieces)
     rows: Iterator[dict[str, Any]]
     if output == "table":
         rows = (
-            {"key": shown(item.key), "version": item.version, "value": shown(item.value)} for item in _items(machine)
+            {"key": shown(item.key), "version": item.version, "value": shown(item.value)}
+            for item in _scan_key_values(machine)
         )
         print_rows(list(rows), output, columns=("key", "version", "value"))
         return
     rows = (
         {**text_or_base64("key", item.key), **text_or_base64("value", item.value), "version": item.version}
-        for item in _items(machine)
+        for item in _scan_key_values(machine)
     )
     print_rows(rows, output, columns=())
 
 
-def _items(machine: SessionMachine) -> Iterator[KeyValue]:
+def _scan_key_values(machine: SessionMachine) -> Iterator[KeyValue]:
     start: bytes | None = b""
     while start is not None:
         items, start = machine.query(IGNORING_LOCKS + encode_query(Range(start, None, KEYS_PER_REPLY_MAX)))

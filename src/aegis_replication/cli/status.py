@@ -10,12 +10,12 @@ from aegis_replication._client.rpc.tokens import Login
 from aegis_replication._core.protocol.management import ShardOverview
 from aegis_replication._core.protocol.status import StatusReport, parse_status
 from aegis_replication._server.observability.diagnosis import catalog_address, diagnose
-from aegis_replication._server.observability.rows import summary
-from aegis_replication._server.observability.survey import Survey, SurveyedNode
+from aegis_replication._server.observability.rows import cluster_summary
+from aegis_replication._server.observability.survey import StatusSurvey, SurveyedNode
 from aegis_replication.cli import exit_codes
 from aegis_replication.cli.options import FORMAT, Format, examples
 from aegis_replication.cli.output import print_bytes, print_json, print_rows, say
-from aegis_replication.cli.shard_output import headline, overview_record
+from aegis_replication.cli.shard_output import overview_record, summary_line
 from aegis_replication.cli.target import TARGET, Target
 from aegis_replication.errors import AegisError, Unauthenticated
 from aegis_replication.transport.kinds import TransportKind, kind_of, with_scheme
@@ -40,7 +40,7 @@ _COLUMNS = (
     "address",
 )
 _SHARDED_COLUMNS = ("node", "role", "state", "replicas", "leads", "shard_lag_entries", *_COLUMNS[6:])
-_TITLES = {
+_COLUMN_TITLES = {
     "shard_lag_entries": "lag",
     "committed_index": "commit",
     "applied_index": "applied",
@@ -59,7 +59,7 @@ def status(*, target: Target = TARGET, format: Format = FORMAT) -> int:
     shards. Nodes whose settings differ are reported, but don't make the cluster unhealthy.
     """
     load_credentials(target.tls())  # bad files are the caller's mistake, not a problem of each node
-    nodes = ask_all(
+    nodes = fetch_all_statuses(
         target.addresses(),
         timeout=min(target.timeout, 5.0),
         cluster=target.cluster,
@@ -70,16 +70,16 @@ def status(*, target: Target = TARGET, format: Format = FORMAT) -> int:
     refusals = [node.error for node in nodes if isinstance(node.error, Unauthenticated)]
     if refusals and all(node.error for node in nodes):
         raise refusals[0]
-    found = diagnose(nodes, _ask_overview(nodes, target))
+    found = diagnose(nodes, _fetch_shard_overview(nodes, target))
     problems, overview = [problem.text for problem in found.problems], found.overview
     if format.output == "json":
         shards = {"shards": overview_record(overview) if overview else None} if found.is_sharded else {}
-        print_json(summary(found.leader, problems, found.rows) | shards | {"differences": found.differences})
+        print_json(cluster_summary(found.leader, problems, found.rows) | shards | {"differences": found.differences})
     else:
         columns = _SHARDED_COLUMNS if found.is_sharded else _COLUMNS
-        print_rows(found.rows, format.output, columns=columns, titles=_TITLES)
+        print_rows(found.rows, format.output, columns=columns, titles=_COLUMN_TITLES)
         if overview and format.output == "table":
-            print_bytes(f" {headline(overview)}".encode())
+            print_bytes(f" {summary_line(overview)}".encode())
         for note in found.notes:
             say(f"aegis: {note}")
     for problem in problems:
@@ -87,7 +87,7 @@ def status(*, target: Target = TARGET, format: Format = FORMAT) -> int:
     return exit_codes.UNHEALTHY if problems else exit_codes.OK
 
 
-def _ask_overview(nodes: list[SurveyedNode], target: Target) -> ShardOverview | Exception | None:
+def _fetch_shard_overview(nodes: list[SurveyedNode], target: Target) -> ShardOverview | Exception | None:
     """Return the overview from the catalog's leader, or the error of the request; None if there is no such leader."""
     if (address := catalog_address(nodes)) is None:
         return None
@@ -99,7 +99,7 @@ def _ask_overview(nodes: list[SurveyedNode], target: Target) -> ShardOverview | 
         return error
 
 
-def ask_all(
+def fetch_all_statuses(
     addresses: list[str],
     *,
     timeout: float,
@@ -109,15 +109,17 @@ def ask_all(
     login: Login | None = None,
 ) -> list[SurveyedNode]:
     """Return the status of the nodes at `addresses` and of all nodes discovered through them."""
-    survey = Survey(addresses, cluster)
+    survey = StatusSurvey(addresses, cluster)
     with ThreadPoolExecutor(8) as pool:
         while survey.waiting:
-            ask = partial(_ask, timeout=timeout, cluster=survey.cluster, tls=tls, login=login)
+            ask = partial(_fetch_status, timeout=timeout, cluster=survey.cluster, tls=tls, login=login)
             survey.add(pool.map(ask, [with_scheme(kind, each) for each in survey.waiting]))
     return survey.nodes()
 
 
-def _ask(address: str, timeout: float, cluster: str, tls: Tls | None, login: Login | None) -> StatusReport | Exception:
+def _fetch_status(
+    address: str, timeout: float, cluster: str, tls: Tls | None, login: Login | None
+) -> StatusReport | Exception:
     try:
         return parse_status(ask_status(address, timeout=timeout, cluster=cluster, tls=tls, login=login))
     except (AegisError, OSError, ValueError) as error:

@@ -82,8 +82,8 @@ class ReadAhead(Generic[Item]):
         self._loop: asyncio.AbstractEventLoop
         self._batches: deque[deque[Item]] = deque()  # used by the loop only
         self._batch: deque[Item] = deque()  # used by the thread only
-        self._free_batches = threading.Semaphore(BATCHES_MAX)
-        self._changed = asyncio.Event()
+        self._free_batch_slots = threading.Semaphore(BATCHES_MAX)
+        self._state_changed = asyncio.Event()
         self._has_ended = False
         self._error: Exception | None = None
         self._items = parse(self)
@@ -101,19 +101,19 @@ class ReadAhead(Generic[Item]):
                 raise self._error
             if self._has_ended:
                 return None
-            self._changed.clear()
-            await self._changed.wait()
+            self._state_changed.clear()
+            await self._state_changed.wait()
         item = self._batches[0].popleft()
         if not self._batches[0]:
             self._batches.popleft()
-            self._free_batches.release()
+            self._free_batch_slots.release()
         return item
 
     def stop(self) -> None:
         """Discard the remaining items, and wake the tasks that wait for one."""
         self._batches.clear()
         self._on_end(None)
-        self._free_batches.release()
+        self._free_batch_slots.release()
 
     def read1(self, size: int) -> bytes:
         """Return the parser's next bytes. Parsed items are sent to the loop first, because the read may block."""
@@ -139,7 +139,7 @@ class ReadAhead(Generic[Item]):
     def _send_batch(self) -> None:
         """Wait until the loop may hold another batch, and send the current one."""
         if self._batch and not self._has_ended:
-            self._free_batches.acquire()
+            self._free_batch_slots.acquire()
             self._loop.call_soon_threadsafe(self._on_batch, self._batch)
             self._batch = deque()
 
@@ -147,12 +147,12 @@ class ReadAhead(Generic[Item]):
         """Offer a batch to the tasks, unless `stop` was called."""
         if not self._has_ended:
             self._batches.append(batch)
-            self._changed.set()
+            self._state_changed.set()
 
     def _on_end(self, error: Exception | None) -> None:
         """Record that no more batches follow."""
         self._has_ended, self._error = True, error
-        self._changed.set()
+        self._state_changed.set()
 
 
 def _unbuffered(stream: BinaryIO) -> Any:

@@ -9,8 +9,8 @@ from cyclopts import Parameter
 from aegis_replication._client.client import Client, connect
 from aegis_replication._client.rpc.endpoints import parse_endpoints
 from aegis_replication._client.rpc.tokens import Login, find_token
-from aegis_replication._tools.demo.control import with_other_demo_nodes
-from aegis_replication.cli.options import COMMON, Format
+from aegis_replication._tools.demo.control import expand_demo_addresses
+from aegis_replication.cli.options import COMMON_OPTIONS_GROUP, Format
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.transport.kinds import kind_of, with_scheme
 from aegis_replication.transport.tls import Tls
@@ -18,7 +18,7 @@ from aegis_replication.transport.tls import Tls
 DEFAULT_ENDPOINTS = "127.0.0.1:7480"
 
 
-@Parameter(name="*", group=COMMON)
+@Parameter(name="*", group=COMMON_OPTIONS_GROUP)
 @dataclass(frozen=True)
 class Target:
     """The connection options: endpoints, timeout and credentials."""
@@ -75,7 +75,7 @@ class Target:
                 f"--timeout {self.timeout} is not a time in seconds: give a number above 0, such as 5"
             )
         addresses = list(parse_endpoints(self.endpoints))
-        return with_other_demo_nodes(addresses[0]) if addresses == [DEFAULT_ENDPOINTS] else addresses
+        return expand_demo_addresses(addresses[0]) if addresses == [DEFAULT_ENDPOINTS] else addresses
 
     def url(self, addresses: str) -> str:
         """Return `addresses` with the scheme of the endpoints."""
@@ -97,7 +97,7 @@ class Target:
 TARGET = Target()
 
 
-@Parameter(name="*", group=COMMON)
+@Parameter(name="*", group=COMMON_OPTIONS_GROUP)
 @dataclass(frozen=True)
 class ClientOptions(Format, Target):
     """The connection and output options of a command that calls a cluster and prints the result."""

@@ -19,7 +19,7 @@ from aegis_replication.cli.new_file import check_export_name, new_file
 from aegis_replication.cli.options import examples
 from aegis_replication.cli.output import escape_json, say, text_or_base64
 from aegis_replication.cli.progress import progress
-from aegis_replication.cli.reading import FORMS, BadLine, Line, read_lines
+from aegis_replication.cli.reading import FORMAT_BY_EXTENSION, BadLine, Line, read_lines
 from aegis_replication.cli.streams import ReadAhead, open_input, write_all
 from aegis_replication.cli.target import TARGET, Target
 from aegis_replication.errors import InvalidArgument
@@ -40,8 +40,8 @@ export_app = App(
     ),
 )
 
-_SHOW_SECONDS = 0.1
-_WRITE_BYTES = 256 * 1024
+_PROGRESS_INTERVAL_SECONDS = 0.1
+_WRITE_BUFFER_BYTES = 256 * 1024
 
 
 @import_app.default
@@ -81,7 +81,9 @@ def import_file(
     if not 1 <= in_flight <= 1000:
         raise InvalidArgument(f"--in-flight {in_flight}: give 1 to 1000")
     endings = [each.removeprefix(".").lower() for each in reversed(file.suffixes)]  # of people.csv.gz, too
-    chosen: str | None = form or next((FORMS[each] for each in endings if each in FORMS), None)
+    chosen: str | None = form or next(
+        (FORMAT_BY_EXTENSION[each] for each in endings if each in FORMAT_BY_EXTENSION), None
+    )
     with ExitStack() as stack:
         source = stack.enter_context(open_input(file))
         if chosen is None:
@@ -100,26 +102,26 @@ class _Import:
     """Writes lines concurrently, and tracks the first line that is not yet acknowledged."""
 
     def __init__(self, lines: ReadAhead[Line], name: str, shown: Progress, total_bytes: int) -> None:
-        self._lines, self._name, self._shown, self._total_bytes = lines, name, shown, total_bytes
-        self._waiting: dict[int, None] = {}  # numbers of lines sent and not yet answered, in order
+        self._lines, self._file_name, self._progress, self._total_bytes = lines, name, shown, total_bytes
+        self._unacknowledged_lines: dict[int, None] = {}  # numbers of lines sent and not yet answered, in order
         self._keys: dict[bytes, asyncio.Event] = {}  # keys in these lines, each with what tells that it is there
-        self._taken = 0  # number of the last line taken
+        self._last_line_number = 0  # number of the last line taken
         self._read_bytes = 0
-        self._count = 0
-        self._bad: dict[int, BadLine] = {}  # by line; with any, no further line is taken
+        self._imported_count = 0
+        self._bad_lines: dict[int, BadLine] = {}  # by line; with any, no further line is taken
 
     async def run(self, target: Target, in_flight: int) -> tuple[int, float]:
         """Put all lines. Return how many, and the seconds it took. After an error, say from which line to go on."""
         began = time.monotonic()
-        self._shown.begin("importing (bytes)", self._total_bytes)
-        showing = asyncio.create_task(self._show())
+        self._progress.begin("importing (bytes)", self._total_bytes)
+        showing = asyncio.create_task(self._refresh_progress())
         self._lines.start()
         try:
             async with target.connect() as database, asyncio.TaskGroup() as putting:
                 for _ in range(in_flight):
-                    putting.create_task(self._put_each(database))
-            if self._bad:
-                raise self._bad[min(self._bad)]
+                    putting.create_task(self._put_lines(database))
+            if self._bad_lines:
+                raise self._bad_lines[min(self._bad_lines)]
         except BaseExceptionGroup as group:
             self._print_resume_hint("before it stopped:")
             raise group.exceptions[0] from None
@@ -132,22 +134,22 @@ class _Import:
         finally:
             self._lines.stop()
             showing.cancel()
-        self._shown.update(self._read_bytes)
-        self._shown.end()
-        return self._count, time.monotonic() - began
+        self._progress.update(self._read_bytes)
+        self._progress.end()
+        return self._imported_count, time.monotonic() - began
 
-    async def _put_each(self, database: Client) -> None:
+    async def _put_lines(self, database: Client) -> None:
         """Put lines until there are no more or one is bad. Lines that are under way are still answered."""
-        while not self._bad:
+        while not self._bad_lines:
             try:
                 line = await self._lines.take()
             except BadLine as error:
-                self._bad[self._taken + 1] = error
+                self._bad_lines[self._last_line_number + 1] = error
                 return
             if line is None:
                 return
-            self._taken, self._read_bytes = line.number, line.read_bytes
-            self._waiting[line.number] = None
+            self._last_line_number, self._read_bytes = line.number, line.read_bytes
+            self._unacknowledged_lines[line.number] = None
             earlier, done = self._keys.get(line.key), asyncio.Event()
             self._keys[line.key] = done
             try:
@@ -156,26 +158,26 @@ class _Import:
                 ttl = max(line.expires_ms / 1000 - time.time(), 0.001) if line.expires_ms else None
                 await database.put(line.key, line.value, ttl=ttl)
             except InvalidArgument as error:
-                self._bad[line.number] = BadLine(f"{self._name}: line {line.number}: {error}")
+                self._bad_lines[line.number] = BadLine(f"{self._file_name}: line {line.number}: {error}")
                 self._lines.stop()
                 return
             finally:
                 done.set()
                 if self._keys[line.key] is done:
                     del self._keys[line.key]
-            del self._waiting[line.number]
-            self._count += 1
+            del self._unacknowledged_lines[line.number]
+            self._imported_count += 1
 
     def _print_resume_hint(self, when: str) -> None:
         """Name the first line that may not have been put, if a line before it was."""
-        if self._count:
-            line = next(iter(self._waiting), self._taken + 1)
-            say(f"aegis: {self._count:,} keys were imported {when} resume with --from-line {line}")
+        if self._imported_count:
+            line = next(iter(self._unacknowledged_lines), self._last_line_number + 1)
+            say(f"aegis: {self._imported_count:,} keys were imported {when} resume with --from-line {line}")
 
-    async def _show(self) -> None:
+    async def _refresh_progress(self) -> None:
         while True:
-            self._shown.update(self._read_bytes)
-            await asyncio.sleep(_SHOW_SECONDS)
+            self._progress.update(self._read_bytes)
+            await asyncio.sleep(_PROGRESS_INTERVAL_SECONDS)
 
 
 # --- writing files --------------------------------------------------------------------------------------------------
@@ -233,7 +235,7 @@ async def _export(sink: BinaryIO, prefix: str, target: Target, shown: Progress) 
             lines += (
                 encode({**text_or_base64("key", item.key), **text_or_base64("value", item.value), **expiry}) + b"\n"
             )
-            if len(lines) >= _WRITE_BYTES:
+            if len(lines) >= _WRITE_BUFFER_BYTES:
                 await flush()
             count += 1
             if count % 1000 == 0:

@@ -9,7 +9,7 @@ from aegis_replication._client.transactions.unresolved import UnsettledTransacti
 from aegis_replication.cli import exit_codes
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.options import FORMAT, Format, examples
-from aegis_replication.cli.output import print_record, print_rows, report, say, shown
+from aegis_replication.cli.output import print_record, print_rows, reporting_result, say, shown
 from aegis_replication.cli.target import TARGET, Target
 
 app = App(
@@ -25,13 +25,13 @@ def list_(*, target: Target = TARGET, format: Format = FORMAT) -> int:
 
     Each shard reports its oldest 1,000 of each kind. If a shard doesn't respond, the exit code is 3.
     """
-    found = run(_find(target, None))
+    found = run(_find_unresolved(target, None))
     if found.transactions or format.output != "table":
-        rows = [_row(each) for each in found.transactions]
+        rows = [_transaction_row(each) for each in found.transactions]
         print_rows(rows, format.output, columns=("id", "state", "age_ms", "shards", "locks"))
     elif not found.silent_shards:
         say("there are no unresolved transactions")
-    return _name_silent_shards(found)
+    return _report_unresponsive_shards(found)
 
 
 @app.command(help_epilogue=examples("aegis tx show ID"))
@@ -43,12 +43,12 @@ def show(id: str, /, *, target: Target = TARGET, format: Format = FORMAT) -> int
     id
         The transaction id, as shown by `aegis tx list`.
     """
-    found = run(_find(target, id))
+    found = run(_find_unresolved(target, id))
     if found.transactions:
-        print_record(_row(found.transactions[0]), format.output)
+        print_record(_transaction_row(found.transactions[0]), format.output)
     elif not found.silent_shards:
-        return _not_found(id)
-    return _name_silent_shards(found)
+        return _report_not_found(id)
+    return _report_unresponsive_shards(found)
 
 
 @app.command(help_epilogue=examples("aegis tx resolve ID"))
@@ -62,14 +62,14 @@ def resolve(id: str, /, *, target: Target = TARGET, format: Format = FORMAT) -> 
     """
     is_committed = run(_resolve(target, id))
     if is_committed is None:
-        return _not_found(id)
+        return _report_not_found(id)
     outcome = "committed" if is_committed else "aborted"
-    with report(f"transaction {id} is {outcome}"):
+    with reporting_result(f"transaction {id} is {outcome}"):
         print_record({"id": id, "outcome": outcome}, format.output)
     return exit_codes.OK
 
 
-async def _find(target: Target, only: str | None) -> UnsettledTransactions:
+async def _find_unresolved(target: Target, only: str | None) -> UnsettledTransactions:
     """Return the cluster's unresolved transactions, or `only` one."""
     async with target.connect() as db:
         return await db.unsettled_transactions(only)
@@ -81,18 +81,18 @@ async def _resolve(target: Target, id: str) -> bool | None:
         return await db.resolve_transaction(id)
 
 
-def _row(transaction: UnsettledTransaction) -> dict[str, Any]:
+def _transaction_row(transaction: UnsettledTransaction) -> dict[str, Any]:
     """Return a transaction as it is printed."""
     return msgspec.structs.asdict(transaction) | {"keys": [shown(key) for key in transaction.keys]}
 
 
-def _not_found(id: str) -> int:
+def _report_not_found(id: str) -> int:
     """Say that no shard knows a transaction, and return the exit code."""
     say(f"aegis: no shard has a record of transaction {id}: it is resolved, or never existed")
     return exit_codes.NOT_FOUND
 
 
-def _name_silent_shards(found: UnsettledTransactions) -> int:
+def _report_unresponsive_shards(found: UnsettledTransactions) -> int:
     """Name the shards that gave no answer, and return the exit code."""
     for shard, why in found.silent_shards.items():
         say(

@@ -19,7 +19,11 @@ _SYNONYMS: Final = (
     ("import", "load"),
 )
 # The groups of commands that are often typed without their group.
-_GROUPS: Final = {"kv": ("put", "get", "del", "cas", "incr", "list"), "node": ("start",), "auth": ("user", "role")}
+_COMMAND_GROUPS: Final = {
+    "kv": ("put", "get", "del", "cas", "incr", "list"),
+    "node": ("start",),
+    "auth": ("user", "role"),
+}
 _SIMILARITY_MIN: Final = 0.7
 
 
@@ -45,9 +49,9 @@ def _unknown_command(error: Any) -> str:
     names = [name for name in error.app if not name.startswith("-")]
     known = {name: name for name in names}
     if not error.command_chain:
-        known = {name: f"{group} {name}" for group, members in _GROUPS.items() for name in members} | known
+        known = {name: f"{group} {name}" for group, members in _COMMAND_GROUPS.items() for name in members} | known
     synonyms = (name for row in _SYNONYMS if word.lower() in row for name in row if name in known)
-    if meant := next(synonyms, None) or _closest(word, known):
+    if meant := next(synonyms, None) or _closest_name(word, known):
         return f"unknown command {word!r}; did you mean {known[meant]}?"
     return f"unknown command {word!r}" + (f": choose from {', '.join(names)}" if error.command_chain else "")
 
@@ -68,12 +72,12 @@ def _unknown_option(error: Any, *, takes_text: bool) -> str:
         return f"{text}; did you mean --output json?"
     if name == "--prefix" and tuple(error.command_chain) == ("kv", "get"):
         return f"{text}; did you mean `aegis kv list PREFIX`?"
-    if near := _closest(name.lstrip("-"), [each[2:] for each in options if each.startswith("--")]):
+    if near := _closest_name(name.lstrip("-"), [each[2:] for each in options if each.startswith("--")]):
         text += f"; did you mean --{near}?"
     return f"{text}{' ' if near else ': '}put -- before a key or value that begins with a dash" if takes_text else text
 
 
-def _closest(word: str, names: Collection[str]) -> str | None:
+def _closest_name(word: str, names: Collection[str]) -> str | None:
     """Return the name that `word` abbreviates or misspells, if there is one."""
     longer = [name for name in names if name.startswith(word)]
     found = longer if len(longer) == 1 else get_close_matches(word.lower(), names, 1, _SIMILARITY_MIN)

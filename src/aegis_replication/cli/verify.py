@@ -11,12 +11,12 @@ import msgspec
 from cyclopts import App, Parameter
 
 from aegis_replication._tools.verify.history import load_history
-from aegis_replication._tools.verify.judgement import judge
-from aegis_replication._tools.verify.run import VerifyPlan, VerifyReport, faults_of
+from aegis_replication._tools.verify.judgement import check_linearizability
+from aegis_replication._tools.verify.run import VerifyPlan, VerifyReport, parse_fault_kinds
 from aegis_replication._tools.verify.run import verify as run_verify
 from aegis_replication.cli import exit_codes
 from aegis_replication.cli.loops import run
-from aegis_replication.cli.new_file import refuse_dash
+from aegis_replication.cli.new_file import refuse_stdout_path
 from aegis_replication.cli.options import FORMAT, Format, examples
 from aegis_replication.cli.output import print_record, say
 from aegis_replication.errors import InvalidArgument
@@ -36,7 +36,7 @@ app = App(
 )
 
 
-_KEYS = {"register": 5, "bank": 20, "append": 8, "crdt": 2, "watch": 12, "lock": 3}
+_DEFAULT_KEY_COUNTS = {"register": 5, "bank": 20, "append": 8, "crdt": 2, "watch": 12, "lock": 3}
 
 
 @app.default
@@ -107,13 +107,13 @@ def verify(
         Don't print the faults as they are injected.
     """
     if check is not None:
-        return _check(check, format.output)
+        return _check_history_file(check, format.output)
     plan = VerifyPlan(
         nodes=local,
         clients=clients,
-        keys=keys if keys is not None else _KEYS[workload],
+        keys=keys if keys is not None else _DEFAULT_KEY_COUNTS[workload],
         seconds=seconds,
-        faults=faults_of(faults, workload),
+        faults=parse_fault_kinds(faults, workload),
         seed=seed,
         transport=transport,
         store=store,
@@ -125,8 +125,8 @@ def verify(
         if workload != "register":
             raise InvalidArgument(f"--history {history}: only the register workload records a history")
         _check_writable(history)
-    with _directory(data) as directory:
-        report, recorded = run(run_verify(plan, directory, _ignore if quiet else say), "auto")
+    with _data_directory(data) as directory:
+        report, recorded = run(run_verify(plan, directory, _ignore_message if quiet else say), "auto")
     metrics = msgspec.to_builtins(report)
     if report.is_good:
         del metrics["why"]
@@ -141,18 +141,18 @@ def verify(
 
 def _check_writable(history: Path) -> None:
     """Raise InvalidArgument if the history can't be written, before a long run begins."""
-    refuse_dash(history)
+    refuse_stdout_path(history)
     try:
         tempfile.TemporaryFile(dir=os.path.dirname(resolve_output(history))).close()
     except OSError as error:
         raise InvalidArgument(f"--history {history}: {error.strerror}: give a file that can be written") from None
 
 
-def _check(path: Path, output: str) -> int:
+def _check_history_file(path: Path, output: str) -> int:
     recorded = load_history(path)
     if not recorded.records:
         raise InvalidArgument(f"{path} holds no request: there is nothing to check")
-    judgement = judge(recorded)
+    judgement = check_linearizability(recorded)
     print_record(
         {
             "operations": len(recorded.records),
@@ -183,12 +183,12 @@ def _table_record(metrics: dict[str, Any]) -> dict[str, Any]:
     return told
 
 
-def _ignore(_: str) -> None:
+def _ignore_message(_: str) -> None:
     """Say nothing."""
 
 
 @contextmanager
-def _directory(data: Path | None) -> Iterator[Path]:
+def _data_directory(data: Path | None) -> Iterator[Path]:
     if data is None:
         with tempfile.TemporaryDirectory(prefix="aegis-verify-", ignore_cleanup_errors=True) as name:
             yield Path(name)

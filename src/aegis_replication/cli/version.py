@@ -11,11 +11,11 @@ app = App(name="version", help_epilogue=examples("aegis version", "aegis version
 @app.default
 def version(*, format: Format = FORMAT) -> None:
     """Print the versions of aegis, Python and the main dependencies."""
-    from aegis_replication._server.observability.versions import PARTS, versions
+    from aegis_replication._server.observability.versions import DEPENDENCIES, versions
 
     record = versions()
     if format.output == "table":
-        parts = ", ".join(f"{part} {record[part]}" for part in PARTS if record[part])
+        parts = ", ".join(f"{part} {record[part]}" for part in DEPENDENCIES if record[part])
         print_bytes(f"aegis {record['aegis']} (Python {record['python']}, {record['system']}, {parts})".encode())
     else:
         print_record(record, format.output)

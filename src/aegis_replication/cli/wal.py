@@ -14,7 +14,7 @@ from aegis_replication._server.offline.quarantine import quarantine as move_asid
 from aegis_replication.cli import exit_codes
 from aegis_replication.cli.confirming import confirm
 from aegis_replication.cli.options import FORMAT, Format, examples
-from aegis_replication.cli.output import print_json, print_record, print_rows, report, say
+from aegis_replication.cli.output import print_json, print_record, print_rows, reporting_result, say
 from aegis_replication.errors import CorruptRecord, InvalidArgument
 from aegis_replication.storage.inspection import DAMAGE, Inspection
 
@@ -124,5 +124,5 @@ def quarantine(directory: Path, /, *, yes: Flag = False, format: Format = FORMAT
     if format.output == "table":
         say(f"aegis: done. Run `aegis node remove {node}` against the cluster, then start {node} with --join")
     else:
-        with report(f"{directory} was quarantined"):
+        with reporting_result(f"{directory} was quarantined"):
             print_record(msgspec.structs.asdict(done), format.output)

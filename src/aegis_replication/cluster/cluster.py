@@ -48,15 +48,15 @@ class Cluster(ClusterShards):
 
     async def nodes(self) -> tuple[NodeInfo, ...]:
         """Return all members, by name. If there is no leader, return the members that the reachable nodes know of."""
-        return _with_states(*await asyncio.gather(self._nodes(), self._overview()))
+        return _with_catalog_states(*await asyncio.gather(self._nodes(), self._fetch_shard_overview()))
 
     async def _nodes(self) -> tuple[NodeInfo, ...]:
         """Return the members without their states in the catalog."""
-        reports, members = await asyncio.gather(self._reports(), self._members())
+        reports, members = await asyncio.gather(self._fetch_status_reports(), self._members())
         if members is not None:
             return tuple(self._by_leader(row, reports.get(row.node)) for row in members.members)
         names = {name for report in reports.values() for name in report.home.members}
-        return tuple(_without_leader(name, reports.get(name)) for name in sorted(names))
+        return tuple(_node_info_from_report(name, reports.get(name)) for name in sorted(names))
 
     async def node(self, name: NodeId) -> NodeInfo:
         """Return one member. Raises UnknownMember."""
@@ -70,7 +70,7 @@ class Cluster(ClusterShards):
 
     async def stats(self) -> ClusterStats:
         """Return summary statistics of the cluster."""
-        nodes, overview = await asyncio.gather(self._nodes(), self._overview())
+        nodes, overview = await asyncio.gather(self._nodes(), self._fetch_shard_overview())
         under_replicated = 0 if overview is None else len(overview.under_replicated)
         have_majorities = overview is None or all(
             row.leader or 2 * len(row.copies) > len(row.voters) for row in overview.shards
@@ -99,12 +99,12 @@ class Cluster(ClusterShards):
         A sharded cluster also yields a ShardChange when a shard moves, becomes under-replicated, or recovers. The nodes
         are polled every `heartbeat_interval`, so a change that is reverted between two polls is missed.
         """
-        nodes, overview = await asyncio.gather(self._nodes(), self._overview())
-        known = {node.id: node for node in _with_states(nodes, overview)}
+        nodes, overview = await asyncio.gather(self._nodes(), self._fetch_shard_overview())
+        known = {node.id: node for node in _with_catalog_states(nodes, overview)}
         while True:
             await asyncio.sleep(self.config.heartbeat_interval)
-            nodes, newer = await asyncio.gather(self._nodes(), self._overview())
-            found = {node.id: node for node in _with_states(nodes, newer or overview)}
+            nodes, newer = await asyncio.gather(self._nodes(), self._fetch_shard_overview())
+            found = {node.id: node for node in _with_catalog_states(nodes, newer or overview)}
             if not found:
                 continue  # no node is reachable, so the membership is unknown
             for name in sorted(known.keys() | found.keys()):
@@ -116,7 +116,7 @@ class Cluster(ClusterShards):
                     yield change
             known, overview = found, newer or overview
 
-    async def _overview(self) -> ShardOverview | None:
+    async def _fetch_shard_overview(self) -> ShardOverview | None:
         """Return the shards and nodes; None if there are no shards, or the catalog has no leader."""
         seconds = self.config.request_timeout
         try:
@@ -124,7 +124,7 @@ class Cluster(ClusterShards):
         except AegisError:
             return None
 
-    async def _reports(self) -> dict[NodeId, StatusReport]:
+    async def _fetch_status_reports(self) -> dict[NodeId, StatusReport]:
         """Return the status report of each reachable node."""
         statuses = await self.client.status(timeout=self.config.request_timeout)
         return {status.node: parse_status(status.report) for status in statuses if status.node}
@@ -139,7 +139,7 @@ class Cluster(ClusterShards):
     def _by_leader(self, row: MemberRow, report: StatusReport | None) -> NodeInfo:
         """Build a NodeInfo from the leader's `row` and the member's own `report`."""
         silent = None if row.silent_ms is None else row.silent_ms / 1000.0
-        lacks = _problems(report)
+        lacks = _describe_problems(report)
         if row.refused:
             lacks.append(f"the leader refuses its connections: {row.refused}")
         if row.lag_entries and not row.is_level and row.role == "voter":
@@ -176,26 +176,28 @@ class Cluster(ClusterShards):
                 f"adding {node} would make {count + 1} members, but max_nodes = {self.config.max_nodes}"
             )
         members = await self.client.add_node(node, address, voter=voter, wait=wait, timeout=timeout)
-        return await self._find(node, members)
+        return await self._find_node_info(node, members)
 
     async def remove(self, node: NodeId, *, timeout: float | None = None) -> None:
         """Remove `node` from the cluster. Stop it afterwards. Raises UnknownMember if it is not a member."""
-        _require(await self.client.members(timeout=timeout), node)
+        _require_member(await self.client.members(timeout=timeout), node)
         await self.client.remove_node(node, timeout=timeout)
 
     async def replace(
         self, old: NodeId, new: NodeId, address: str, *, wait: bool = True, timeout: float | None = None
     ) -> NodeInfo:
         """Replace the voter `old` once `new` has caught up, so that the number of voters never drops."""
-        return await self._find(new, await self.client.replace_node(old, new, address, wait=wait, timeout=timeout))
+        return await self._find_node_info(
+            new, await self.client.replace_node(old, new, address, wait=wait, timeout=timeout)
+        )
 
     async def promote(self, node: NodeId, *, timeout: float | None = None) -> NodeInfo:
         """Make learner `node` a voter. Raises LearnerLags while it is behind."""
-        return await self._find(node, await self.client.promote(node, timeout=timeout))
+        return await self._find_node_info(node, await self.client.promote(node, timeout=timeout))
 
     async def demote(self, node: NodeId, *, timeout: float | None = None) -> NodeInfo:
         """Make voter `node` a learner."""
-        return await self._find(node, await self.client.demote(node, timeout=timeout))
+        return await self._find_node_info(node, await self.client.demote(node, timeout=timeout))
 
     async def transfer(self, target: NodeId | None = None, *, timeout: float | None = None) -> NodeId:
         """Transfer leadership to `target`, by default the most suitable other voter. Return the new leader."""
@@ -211,19 +213,19 @@ class Cluster(ClusterShards):
         other node can lead.
         """
         members = await self.client.members(timeout=timeout)
-        _require(members, node)
+        _require_member(members, node)
         if members.group == CATALOG_GROUP:
             await self._drain_shards(node, wait, on_progress, timeout)
             members = await self.client.members(timeout=timeout)
         return await self.transfer(timeout=timeout) if members.leader == node else members.leader
 
-    async def _find(self, node: NodeId, members: MemberList) -> NodeInfo:
+    async def _find_node_info(self, node: NodeId, members: MemberList) -> NodeInfo:
         """Return `node` as its leader described it in `members`, and as it describes itself now."""
-        reports, overview = await asyncio.gather(self._reports(), self._overview())
-        return _with_states((self._by_leader(_require(members, node), reports.get(node)),), overview)[0]
+        reports, overview = await asyncio.gather(self._fetch_status_reports(), self._fetch_shard_overview())
+        return _with_catalog_states((self._by_leader(_require_member(members, node), reports.get(node)),), overview)[0]
 
 
-def _require(members: MemberList, node: NodeId) -> MemberRow:
+def _require_member(members: MemberList, node: NodeId) -> MemberRow:
     row = members.find(node)
     if row is None:
         raise UnknownMember(
@@ -232,17 +234,17 @@ def _require(members: MemberList, node: NodeId) -> MemberRow:
     return row
 
 
-def _with_states(nodes: tuple[NodeInfo, ...], overview: ShardOverview | None) -> tuple[NodeInfo, ...]:
+def _with_catalog_states(nodes: tuple[NodeInfo, ...], overview: ShardOverview | None) -> tuple[NodeInfo, ...]:
     """Return `nodes` with the states that `overview` gives them. A member that it doesn't have yet begins as "up"."""
     if overview is None:
         return nodes
     return tuple(replace(node, state=state_of(overview, node.id) or "up") for node in nodes)
 
 
-def _without_leader(name: NodeId, report: StatusReport | None) -> NodeInfo:
+def _node_info_from_report(name: NodeId, report: StatusReport | None) -> NodeInfo:
     """Build a NodeInfo from the member's own report, for use while there is no leader."""
     own = report or StatusReport()
-    lacks = [*_problems(report), "a leader: no majority of the voters is connected"]
+    lacks = [*_describe_problems(report), "a leader: no majority of the voters is connected"]
     return NodeInfo(
         id=name,
         role=own.home.membership,
@@ -254,7 +256,7 @@ def _without_leader(name: NodeId, report: StatusReport | None) -> NodeInfo:
     )
 
 
-def _problems(report: StatusReport | None) -> list[str]:
+def _describe_problems(report: StatusReport | None) -> list[str]:
     """Return a description of each problem in a node's status report."""
     if report is None:
         return ["it does not respond: check that it is running, and see its log"]

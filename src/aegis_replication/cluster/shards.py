@@ -5,8 +5,8 @@ from collections.abc import Callable
 from math import isfinite
 from typing import Final, TypeAlias
 
-from aegis_replication._base.arguments import real_number
-from aegis_replication._base.ids import GroupId, NodeId, node_id
+from aegis_replication._base.arguments import as_real_number
+from aegis_replication._base.ids import GroupId, NodeId, parse_node_id
 from aegis_replication._client.arguments import Text, seconds_of, seconds_until, whole
 from aegis_replication._client.client import Client
 from aegis_replication._core.protocol.management import (
@@ -69,7 +69,7 @@ class ClusterShards:
         Raises ChangeRefused if fewer nodes than the replication factor would remain, or if `resume` cancels the
         decommission. Raises UnknownMember if `node` is not a member.
         """
-        request = SetNodeState(node_id(node), "leaving", dry_run)
+        request = SetNodeState(parse_node_id(node), "leaving", dry_run)
 
         def is_gone(overview: ShardOverview) -> bool:
             """Whether the node has been removed."""
@@ -81,7 +81,7 @@ class ClusterShards:
 
     async def resume(self, node: NodeId, *, timeout: float | None = None) -> ShardOverview:
         """Let `node` lead and hold shards again, after `drain` or an unfinished `decommission`. It doesn't wait."""
-        return await self.client.manage(SetNodeState(node_id(node), "up"), timeout=timeout)
+        return await self.client.manage(SetNodeState(parse_node_id(node), "up"), timeout=timeout)
 
     async def move(
         self,
@@ -99,7 +99,7 @@ class ClusterShards:
         With `auto_rebalance`, further moves follow if this one upsets the balance. Raises ChangeRefused if `target`
         can't take the replica, or is lost or leaves meanwhile.
         """
-        request = MoveReplica(whole("shard", shard), node_id(source), node_id(target), dry_run)
+        request = MoveReplica(whole("shard", shard), parse_node_id(source), parse_node_id(target), dry_run)
 
         def has_arrived(overview: ShardOverview) -> bool:
             """Whether the move is complete."""
@@ -183,7 +183,7 @@ class ClusterShards:
             raise InvalidArgument(f"auto_rebalance = {auto_rebalance!r}: give True or False")
         replace_after_ms = None
         if replace_after is not None:
-            seconds = real_number(replace_after)
+            seconds = as_real_number(replace_after)
             if seconds is None or not isfinite(seconds) or seconds < 1:
                 raise InvalidArgument(f"replace_after = {replace_after!r}: give seconds, 1 or more, such as 300")
             replace_after_ms = round(seconds * 1000)
@@ -242,12 +242,12 @@ class ClusterShards:
             if is_done(overview):
                 break
             if seconds_until(deadline) <= POLL_SECONDS:
-                raise _unfinished(overview, f"not done after {seconds:g} s")
+                raise _unfinished_moves_error(overview, f"not done after {seconds:g} s")
             await asyncio.sleep(POLL_SECONDS)
             try:
                 overview = await self.shards(timeout=seconds_until(deadline))
             except (Unavailable, DeadlineExceeded) as error:  # Unavailable would say that the request had no effect
-                raise _unfinished(overview, f"can't query the moves ({error})") from None
+                raise _unfinished_moves_error(overview, f"can't query the moves ({error})") from None
         return overview
 
 
@@ -272,7 +272,7 @@ def _is_at_rest(overview: ShardOverview) -> bool:
     return overview.is_at_rest and all(row.is_answering or row.state == "lost" for row in overview.nodes)
 
 
-def _unfinished(overview: ShardOverview, why: str) -> DeadlineExceeded:
+def _unfinished_moves_error(overview: ShardOverview, why: str) -> DeadlineExceeded:
     """Return the error of a call that has stopped waiting for moves."""
     facts = "; ".join([f"moves in progress: {len(overview.moving)}, planned: {len(overview.planned)}", *overview.notes])
     return DeadlineExceeded(f"{why}; {facts}. The moves continue: repeat the call, or see `aegis status`")

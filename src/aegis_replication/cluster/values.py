@@ -4,7 +4,7 @@ from enum import StrEnum
 
 import msgspec
 
-from aegis_replication._base.arguments import real_number, whole_number
+from aegis_replication._base.arguments import as_real_number, as_whole_number
 from aegis_replication._base.ids import NodeId
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.shard.planning import NodeState
@@ -20,10 +20,10 @@ class ClusterConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     def __post_init__(self) -> None:
         for name in ("heartbeat_interval", "failure_timeout", "request_timeout"):
-            seconds = real_number(getattr(self, name))
+            seconds = as_real_number(getattr(self, name))
             if seconds is None or not seconds > 0:
                 raise InvalidArgument(f"{name} = {getattr(self, name)!r}: give a number of seconds above 0")
-        if (whole_number(self.max_nodes) or 0) < 1:
+        if (as_whole_number(self.max_nodes) or 0) < 1:
             raise InvalidArgument(f"max_nodes = {self.max_nodes!r}: give a whole number, 1 or more")
 
 

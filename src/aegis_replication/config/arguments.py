@@ -8,7 +8,7 @@ from typing import Any, Final, NoReturn, TypeAlias
 import msgspec
 from msgspec.structs import asdict, replace
 
-from aegis_replication._base.ids import node_id
+from aegis_replication._base.ids import parse_node_id
 from aegis_replication._core.consensus.cluster_settings import checked_settings
 from aegis_replication._core.consensus.config import SETTINGS, RaftConfig
 from aegis_replication.config.loading import load_config
@@ -95,7 +95,7 @@ def start_warnings(config: NodeConfig) -> list[str]:
 def _load(source: ConfigLike, arguments: Arguments, *, uses_stored_address: bool) -> NodeConfig:
     """Return the configuration `source`, completed from the data directory."""
     path, name = arguments.get("node.data"), arguments.get("cluster.node_id")
-    flags = {"node.data": directory_of(path) or None, "cluster.node_id": None if name is None else node_id(name)}
+    flags = {"node.data": directory_of(path) or None, "cluster.node_id": None if name is None else parse_node_id(name)}
     if isinstance(source, str | os.PathLike):
         source = load_config(os.fspath(source), flags=flags)
     elif not isinstance(source, NodeConfig):
@@ -118,7 +118,7 @@ def _with_arguments(config: NodeConfig, arguments: Arguments, *, is_loaded: bool
     if (path := arguments.get("node.data")) is not None or not is_loaded:
         values["node.data"] = directory_of(path) or "memory"
     if (name := arguments.get("cluster.node_id")) is not None:
-        values["cluster.node_id"] = node_id(name)
+        values["cluster.node_id"] = parse_node_id(name)
     if join := values.get("cluster.join"):
         values["cluster.join"] = _join_addresses(join)
     if tls := values.get("node.tls"):

@@ -17,7 +17,7 @@ from aegis_replication.state_machine._user.initial_values import (
     InitialValues,
     differing_values,
     initial_values,
-    read_by_commands,
+    names_read_by_commands,
 )
 from aegis_replication.state_machine.base import Machine
 from aegis_replication.state_machine.key_value import key_value_of
@@ -45,7 +45,7 @@ def check_initial_values(storage: Storage, machine: Machine) -> None:
         what = f"the initial value of {', '.join(changed)} differs from that at this node's last start"
         with storage_errors(storage.path):
             is_replaced = key_value_of(machine) is None and DATA_GROUP in storage.snapshots.groups()
-        if not is_replaced and not read_by_commands(machine).isdisjoint(changed):
+        if not is_replaced and not names_read_by_commands(machine).isdisjoint(changed):
             raise ConfigError(
                 f"{what}, which would change the effect of logged commands: restore the value, and make __init__ "
                 f"deterministic. To accept the new value instead, delete {path}"

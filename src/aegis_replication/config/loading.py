@@ -14,7 +14,7 @@ from typing import Any, BinaryIO, Final, NamedTuple, get_args
 import msgspec
 
 from aegis_replication._base.decoding import text_lines
-from aegis_replication._base.ids import NodeId, node_id
+from aegis_replication._base.ids import NodeId, parse_node_id
 from aegis_replication.config.paths import resolve_paths
 from aegis_replication.config.settings import (
     ALIASES,
@@ -32,7 +32,7 @@ from aegis_replication.transport.kinds import check_kind, without_scheme
 
 ENVIRONMENT_PREFIX: Final = "AEGIS_"
 _FILE_BYTES_MAX: Final = 4 * 1024 * 1024
-_TYPOGRAPHIC: Final = re.compile("[\u00a0\u2018\u2019\u201c\u201d\u200b]")
+_TYPOGRAPHIC_CHARACTERS: Final = re.compile("[\u00a0\u2018\u2019\u201c\u201d\u200b]")
 
 
 def load_config(
@@ -52,24 +52,26 @@ def load_config(
         _from_environment(os.environ if environment is None else environment),
         _from_flags(flags or {}),
     )
-    return resolve_paths(_merged(sources))
+    return resolve_paths(_merge_sources(sources))
 
 
 # --- sources
 
 
-class _Given(NamedTuple):
+class _RawSetting(NamedTuple):
     value: Any
     origin: str
     is_text: bool = False  # numbers and lists are read out of it
 
 
-def _merged(sources: Iterable[Iterable[tuple[str, _Given]]]) -> NodeConfig:
+def _merge_sources(sources: Iterable[Iterable[tuple[str, _RawSetting]]]) -> NodeConfig:
     """Return the checked configuration of `sources`, of which each overrides those before it."""
-    return _checked({_known(key, setting.origin): setting for source in sources for key, setting in source})
+    return _build_checked_config(
+        {_resolve_key(key, setting.origin): setting for source in sources for key, setting in source}
+    )
 
 
-def _from_file(path: str | Path) -> Iterator[tuple[str, _Given]]:
+def _from_file(path: str | Path) -> Iterator[tuple[str, _RawSetting]]:
     try:
         with Path(path).open("rb") as file:
             return iter([*_from_toml(file, str(path))])
@@ -77,7 +79,7 @@ def _from_file(path: str | Path) -> Iterator[tuple[str, _Given]]:
         raise ConfigError(f"{path}: cannot read the configuration ({error.strerror}): give another --config") from None
 
 
-def _from_toml(file: BinaryIO, path: str) -> Iterator[tuple[str, _Given]]:
+def _from_toml(file: BinaryIO, path: str) -> Iterator[tuple[str, _RawSetting]]:
     """Yield the settings in an open file, which errors call `path`."""
     origin = f"file {path}"
     lines = []
@@ -90,27 +92,27 @@ def _from_toml(file: BinaryIO, path: str) -> Iterator[tuple[str, _Given]]:
     try:
         tables = tomllib.loads("".join(lines))
     except tomllib.TOMLDecodeError as error:
-        raise ConfigError(f"{path}: not TOML: {error}{_typographic(lines)}") from None
+        raise ConfigError(f"{path}: not TOML: {error}{_typographic_hint(lines)}") from None
     except (RecursionError, ValueError):
         raise ConfigError(f"{path}: a value nests too deeply or has thousands of digits: correct it") from None
     found: dict[str, str] = {}  # how the file writes each key
     for written_section, table in tables.items():
-        section = _plain(written_section)
+        section = _normalize_key(written_section)
         if section not in SECTIONS:
-            raise ConfigError(f"{path}: {written_section}: {_unknown(section, SECTIONS)}")
+            raise ConfigError(f"{path}: {written_section}: {_unknown_name_hint(section, SECTIONS)}")
         if not isinstance(table, dict):
             raise ConfigError(f"{path}: {section} = {table!r}: must be a table, written as [{section}]")
         for written_name, value in table.items():
-            key, written = f"{section}.{_plain(written_name)}", f"{written_section}.{written_name}"
+            key, written = f"{section}.{_normalize_key(written_name)}", f"{written_section}.{written_name}"
             if (first := found.setdefault(ALIASES.get(key, key), written)) != written:
                 raise ConfigError(f"{path}: {first} and {written} are the same setting: remove one of them")
-            yield key, _Given(value, origin)
+            yield key, _RawSetting(value, origin)
 
 
-def _typographic(lines: list[str]) -> str:
+def _typographic_hint(lines: list[str]) -> str:
     """Return a hint about the first typographic quote or space in `lines`; "" if there is none."""
     for number, line in enumerate(lines, 1):
-        if found := _TYPOGRAPHIC.search(line):
+        if found := _TYPOGRAPHIC_CHARACTERS.search(line):
             return (
                 f"; line {number} has a {unicodedata.name(found[0])} ({found[0]!r}): replace it with the ASCII "
                 "character"
@@ -118,44 +120,44 @@ def _typographic(lines: list[str]) -> str:
     return ""
 
 
-def _plain(name: str) -> str:
+def _normalize_key(name: str) -> str:
     """Normalize a section or key name to lower case with underscores."""
     return name.strip().lower().replace("-", "_").replace(" ", "_")
 
 
-def _from_environment(environment: Mapping[str, str]) -> Iterator[tuple[str, _Given]]:
+def _from_environment(environment: Mapping[str, str]) -> Iterator[tuple[str, _RawSetting]]:
     for variable, text in sorted(environment.items()):
         if not variable.startswith(ENVIRONMENT_PREFIX):
             continue
         rest = variable.removeprefix(ENVIRONMENT_PREFIX)
         section, separator, name = rest.partition("__")
         if separator:
-            yield f"{section}.{name}".lower(), _Given(text, f"environment {variable}", is_text=True)
-        elif rest.lower().replace("_", ".", 1) in _fields():
+            yield f"{section}.{name}".lower(), _RawSetting(text, f"environment {variable}", is_text=True)
+        elif rest.lower().replace("_", ".", 1) in _fields_by_key():
             meant = rest.replace("_", "__", 1)
             raise ConfigError(f"environment {variable}: has no effect: write {ENVIRONMENT_PREFIX}{meant}")
 
 
-def _from_flags(flags: Mapping[str, Any]) -> Iterator[tuple[str, _Given]]:
+def _from_flags(flags: Mapping[str, Any]) -> Iterator[tuple[str, _RawSetting]]:
     for key, value in flags.items():
         if value is not None:
-            yield key, _Given(value, "flag", is_text=isinstance(value, str))
+            yield key, _RawSetting(value, "flag", is_text=isinstance(value, str))
 
 
 @cache
-def _fields() -> dict[str, Any]:
+def _fields_by_key() -> dict[str, Any]:
     """Return the field of each setting, by its key."""
     return {f"{name}.{each.name}": each for name, shape in SECTIONS.items() for each in msgspec.structs.fields(shape)}
 
 
-def _known(key: str, origin: str) -> str:
+def _resolve_key(key: str, origin: str) -> str:
     key = ALIASES.get(key, key)
-    if key not in _fields():
-        raise ConfigError(f"{_place(origin)}{key}: {_unknown(key, {*_fields(), *ALIASES})}")
+    if key not in _fields_by_key():
+        raise ConfigError(f"{_place(origin)}{key}: {_unknown_name_hint(key, {*_fields_by_key(), *ALIASES})}")
     return key
 
 
-def _unknown(name: str, known: Mapping[str, Any] | set[str]) -> str:
+def _unknown_name_hint(name: str, known: Mapping[str, Any] | set[str]) -> str:
     near = get_close_matches(name, sorted(known), n=1, cutoff=0.5)
     if near:
         return f"unknown; did you mean {near[0]}?"
@@ -170,11 +172,11 @@ def _place(origin: str) -> str:
 # --- validation
 
 
-def _checked(given: Mapping[str, _Given]) -> NodeConfig:
+def _build_checked_config(given: Mapping[str, _RawSetting]) -> NodeConfig:
     values: dict[str, dict[str, Any]] = {section: {} for section in SECTIONS}
-    for key, field in _fields().items():
+    for key, field in _fields_by_key().items():
         if key in given:
-            values[key.partition(".")[0]][field.name] = _converted(key, field, given[key])
+            values[key.partition(".")[0]][field.name] = _convert_setting(key, field, given[key])
     sections: dict[str, Any] = {section: shape(**values[section]) for section, shape in SECTIONS.items()}
     config = NodeConfig(**sections, origins={key: setting.origin for key, setting in given.items()})
     _check_names(config)
@@ -182,30 +184,30 @@ def _checked(given: Mapping[str, _Given]) -> NodeConfig:
     return config
 
 
-def _converted(key: str, field: Any, setting: _Given) -> Any:
+def _convert_setting(key: str, field: Any, setting: _RawSetting) -> Any:
     value: Any = setting.value
     is_whole = get_args(field.type)[0] is int
     if isinstance(value, str) and key != "node.data":  # a name of a directory may end in a blank
         value = value.strip()
     if key == "cluster.peers":
-        value = [*_peers_of_text(value)] if isinstance(value, str) else _plain_peers(value)
+        value = [*_parse_peers(value)] if isinstance(value, str) else _normalize_peers(value)
     elif key == "cluster.join" and isinstance(value, str):
         value = [part.strip() for part in without_scheme(value).split(",") if part.strip()]
     elif key == "node.machines" and isinstance(value, str):
         value = [part.strip() for part in value.split(",") if part.strip()]
     elif key == "cluster.node_id" and type(value) is int:
         value = str(value)
-    elif isinstance(value, str) and value.lower() in _choices(field):
+    elif isinstance(value, str) and value.lower() in _allowed_values(field):
         value = value.lower()
     elif is_whole:
-        value = _whole(value)
+        value = _coerce_whole_number(value)
     try:
         return msgspec.convert(value, field.type, strict=is_whole or not isinstance(value, str))
     except msgspec.ValidationError as error:
         meta = field.type.__metadata__[0]
         good = (meta.examples or [repr(field.default)])[0]
         unit = unit_of(meta)
-        choices = _choices(field)
+        choices = _allowed_values(field)
         expected = f"must be one of {', '.join(map(repr, choices))}" if choices else str(error)
         if is_whole:
             most = "on" if meta.le is None else f"to {meta.le}"
@@ -218,7 +220,7 @@ def _converted(key: str, field: Any, setting: _Given) -> Any:
         ) from None
 
 
-def _whole(value: Any) -> Any:
+def _coerce_whole_number(value: Any) -> Any:
     """Return `value` as an int if it is a whole number, also written 1.048576e+06 or as text; else as it is.
 
     Text such as "1.000" stays as it is: some people mean a thousand by it, others one.
@@ -229,23 +231,23 @@ def _whole(value: Any) -> Any:
     return int(value) if isinstance(value, float) and value.is_integer() else value
 
 
-def _choices(field: Any) -> tuple[str, ...]:
+def _allowed_values(field: Any) -> tuple[str, ...]:
     """Return the allowed values of an enumerated setting; () for other settings."""
     return get_args(get_args(field.type)[0]) if isinstance(field.default, str) else ()
 
 
-def _peers_of_text(text: str) -> Iterator[dict[str, str]]:
+def _parse_peers(text: str) -> Iterator[dict[str, str]]:
     """Parse a peer list from a flag or variable, such as "n2=127.0.0.1:7491,n3=127.0.0.1:7501"."""
     for part in filter(None, (part.strip() for part in text.split(","))):
         name, _, address = part.partition("=")
         yield {"id": name.strip(), "address": address.strip()}
 
 
-def _plain_peers(peers: Any) -> Any:
+def _normalize_peers(peers: Any) -> Any:
     """Return the peer tables with normalized keys and string ids."""
     if not isinstance(peers, list) or not all(isinstance(peer, dict) for peer in peers):
         return peers
-    named = [{_plain(name): value for name, value in peer.items()} for peer in peers]
+    named = [{_normalize_key(name): value for name, value in peer.items()} for peer in peers]
     return [{**peer, "id": str(peer["id"])} if type(peer.get("id")) is int else peer for peer in named]
 
 
@@ -267,7 +269,7 @@ def _check_names(config: NodeConfig) -> None:
     for peer in cluster.peers:
         if peer.id in seen:
             raise ConfigError(f"{where}cluster.peers lists {peer.id!r} twice: give every node a unique id")
-        seen.add(_name(peer.id, "cluster.peers"))
+        seen.add(_parse_node_id(peer.id, "cluster.peers"))
         parse_address(peer.address, what=f"{where}cluster.peers: address of {peer.id}")
     where = _place(config.origin("cluster.join"))
     for address in cluster.join:
@@ -280,7 +282,7 @@ def _check_names(config: NodeConfig) -> None:
     if cluster.join and not cluster.node_id:
         raise ConfigError(f"{where}cluster.node_id is required with cluster.join: give the new node a unique name")
     if cluster.node_id:
-        _name(cluster.node_id, "cluster.node_id")
+        _parse_node_id(cluster.node_id, "cluster.node_id")
     for key in ("node.listen", "node.peer_listen", "node.advertise", "node.peer_advertise", "node.http"):
         address = getattr(config.node, key.partition(".")[2])
         if address:
@@ -305,14 +307,14 @@ def _check_reachable(config: NodeConfig) -> None:
     if config.cluster.join or config.peers:
         with_ports = config.listening_at(clients=CLIENT_PORT, peers=PEER_PORT)  # the system may yet have to choose them
         if not with_ports.peer_advertise:
-            raise _missing_advertise(
+            raise _missing_advertise_error(
                 config, "peer_listen", config.peer_listen, "other nodes", "peer_advertise", PEER_PORT
             )
         if not with_ports.advertise:
-            raise _missing_advertise(config, "listen", config.node.listen, "clients", "advertise", CLIENT_PORT)
+            raise _missing_advertise_error(config, "listen", config.node.listen, "clients", "advertise", CLIENT_PORT)
 
 
-def _missing_advertise(
+def _missing_advertise_error(
     config: NodeConfig, listen: str, address: str, who: str, advertise: str, port: int
 ) -> ConfigError:
     return ConfigError(
@@ -322,9 +324,9 @@ def _missing_advertise(
     )
 
 
-def _name(value: str, key: str) -> NodeId:
+def _parse_node_id(value: str, key: str) -> NodeId:
     try:
-        return node_id(value)
+        return parse_node_id(value)
     except ValueError as error:
         raise ConfigError(f"{key}: {error}") from None
 

@@ -5,7 +5,7 @@ from typing import Final
 
 from aegis_replication.config.settings import NodeConfig
 
-_INPUT_FILES: Final = ("tls_cert", "tls_key", "tls_ca", "join_token_file", "rescue_token_file")
+_INPUT_FILE_SETTINGS: Final = ("tls_cert", "tls_key", "tls_ca", "join_token_file", "rescue_token_file")
 
 
 def resolve_paths(config: NodeConfig) -> NodeConfig:
@@ -14,15 +14,15 @@ def resolve_paths(config: NodeConfig) -> NodeConfig:
     With `peers` or `join`, a missing data directory is valid, and is created in the working directory.
     """
     may_create = config.cluster.peers or config.cluster.join
-    for name in _INPUT_FILES if may_create else (*_INPUT_FILES, "data"):
-        if found := _only_beside_file(config, name):
+    for name in _INPUT_FILE_SETTINGS if may_create else (*_INPUT_FILE_SETTINGS, "data"):
+        if found := _path_beside_config_file(config, name):
             config = config.with_value(f"node.{name}", found, config.origin(f"node.{name}"))
     return config
 
 
 def path_warnings(config: NodeConfig) -> list[str]:
     """Return a warning if the node would create its data directory although there is one beside the file."""
-    if found := _only_beside_file(config, "data"):
+    if found := _path_beside_config_file(config, "data"):
         return [
             (
                 f"node.data refers to the new directory {os.path.abspath(config.node.data)}: to use {found}, set "
@@ -32,7 +32,7 @@ def path_warnings(config: NodeConfig) -> list[str]:
     return []
 
 
-def _only_beside_file(config: NodeConfig, name: str) -> str | None:
+def _path_beside_config_file(config: NodeConfig, name: str) -> str | None:
     """Return the path of a [node] setting relative to the file that sets it, if the path exists only there."""
     path: str = getattr(config.node, name)
     kind, _, file = config.origin(f"node.{name}").partition(" ")

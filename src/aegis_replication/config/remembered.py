@@ -19,7 +19,7 @@ from aegis_replication.storage.files import RealFiles
 
 FILE_NAME: Final = "peer-address"
 
-_KEYS: Final = ("node.peer_listen", "node.peer_advertise")
+_PEER_ADDRESS_KEYS: Final = ("node.peer_listen", "node.peer_advertise")
 
 
 def load_node_config(path: str | Path | None, flags: Mapping[str, Any]) -> NodeConfig:
@@ -27,20 +27,20 @@ def load_node_config(path: str | Path | None, flags: Mapping[str, Any]) -> NodeC
     config = with_stored_names(load_config(path, flags=flags))
     if _has_peer_address(config):
         return config
-    return with_stored_names(load_config(path, flags={**flags, **_read(config.node.data)}))
+    return with_stored_names(load_config(path, flags={**flags, **_read_stored_address(config.node.data)}))
 
 
 def with_stored_address(config: NodeConfig) -> NodeConfig:
     """Return `config` with the peer address, if omitted, taken from the data directory."""
     if not _has_peer_address(config):
-        for key, address in _read(config.node.data).items():
+        for key, address in _read_stored_address(config.node.data).items():
             config = config.with_value(key, address, f"directory {config.node.data}")
     return config
 
 
 def _has_peer_address(config: NodeConfig) -> bool:
     """Return whether `config` sets this node's peer address."""
-    return any(map(config.is_set, _KEYS)) or config.node_id in [peer.id for peer in config.cluster.peers]
+    return any(map(config.is_set, _PEER_ADDRESS_KEYS)) or config.node_id in [peer.id for peer in config.cluster.peers]
 
 
 def with_stored_names(config: NodeConfig) -> NodeConfig:
@@ -68,7 +68,7 @@ def stored_identity(directory: str) -> Identity | None:
 def remember_address(config: NodeConfig) -> None:
     """Store the peer address that this node was started with. Disk errors are ignored."""
     addresses = {"node.peer_listen": config.peer_listen, "node.peer_advertise": config.peer_advertise}
-    if addresses != _read(config.node.data):
+    if addresses != _read_stored_address(config.node.data):
         replace_file(Path(config.node.data, FILE_NAME), msgspec.json.encode(addresses))
 
 
@@ -85,9 +85,9 @@ def replace_file(path: Path, line: bytes) -> None:
         temporary.replace(path)
 
 
-def _read(directory: str) -> dict[str, str]:
+def _read_stored_address(directory: str) -> dict[str, str]:
     """Return the stored address settings, or an empty dict if the file is missing or unreadable."""
     with contextlib.suppress(OSError, msgspec.DecodeError):
         kept = msgspec.json.decode(Path(directory, FILE_NAME).read_bytes(), type=dict[str, str])
-        return {key: kept[key] for key in _KEYS if key in kept}
+        return {key: kept[key] for key in _PEER_ADDRESS_KEYS if key in kept}
     return {}

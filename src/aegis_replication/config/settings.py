@@ -39,7 +39,7 @@ def _unit(unit: str, about: str, **bounds: Any) -> Meta:
     return Meta(description=about, extra={"unit": unit}, **bounds)
 
 
-def _about(about: str, **bounds: Any) -> Meta:
+def _meta(about: str, **bounds: Any) -> Meta:
     return Meta(description=about, **bounds)
 
 
@@ -59,23 +59,21 @@ class ClusterSection(_Section, frozen=True):
 
     node_id: Annotated[
         str,
-        _about(
+        _meta(
             "the name of this node; empty: the name in the data directory, or n1 for a new single node", examples=["n1"]
         ),
     ] = ""
-    name: Annotated[str, _about("the name of the cluster; nodes of other clusters are rejected", min_length=1)] = (
-        "aegis"
-    )
+    name: Annotated[str, _meta("the name of the cluster; nodes of other clusters are rejected", min_length=1)] = "aegis"
     peers: Annotated[
         tuple[Peer, ...],
-        _about(
+        _meta(
             "the ids and peer addresses of the initial voters, used to bootstrap a new cluster",
             examples=["[{id = 'n2', address = '127.0.0.1:7491'}]"],
         ),
     ] = ()
     join: Annotated[
         tuple[str, ...],
-        _about(
+        _meta(
             "the client addresses of an existing cluster to join; can't be combined with cluster.peers",
             examples=["['127.0.0.1:7480']"],
         ),
@@ -85,87 +83,87 @@ class ClusterSection(_Section, frozen=True):
 class NodeSection(_Section, frozen=True):
     """[node]: the settings local to this process."""
 
-    data: Annotated[str, _about("the path of the data directory", min_length=1)] = "aegis-data"
-    listen: Annotated[str, _about("the listen address for clients, as HOST:PORT")] = f"127.0.0.1:{CLIENT_PORT}"
+    data: Annotated[str, _meta("the path of the data directory", min_length=1)] = "aegis-data"
+    listen: Annotated[str, _meta("the listen address for clients, as HOST:PORT")] = f"127.0.0.1:{CLIENT_PORT}"
     peer_listen: Annotated[
         str,
-        _about(
+        _meta(
             "the listen address for other nodes, as HOST:PORT; if not set, this node's entry in cluster.peers takes "
             "precedence"
         ),
     ] = f"127.0.0.1:{PEER_PORT}"
-    advertise: Annotated[str, _about("the address advertised to clients; empty: node.listen")] = ""
+    advertise: Annotated[str, _meta("the address advertised to clients; empty: node.listen")] = ""
     peer_advertise: Annotated[
         str,
-        _about("the address advertised to other nodes; empty: this node's entry in cluster.peers, or node.peer_listen"),
+        _meta("the address advertised to other nodes; empty: this node's entry in cluster.peers, or node.peer_listen"),
     ] = ""
     http: Annotated[
         str,
-        _about(
+        _meta(
             "the HTTP listen address for health probes, metrics and status; empty: disabled",
             examples=["'127.0.0.1:7482'"],
         ),
     ] = ""
     host: Annotated[
         str,
-        _about(
+        _meta(
             "the host label, used to spread a shard's replicas over hosts; empty: the machine's host name",
             max_length=LABEL_CHARACTERS_MAX,
         ),
     ] = ""
     zone: Annotated[
         str,
-        _about(
+        _meta(
             "the zone label, such as a rack, used to spread a shard's replicas over zones",
             max_length=LABEL_CHARACTERS_MAX,
         ),
     ] = ""
     machines: Annotated[
         tuple[str, ...],
-        _about(
+        _meta(
             "the StateMachine classes to replicate in addition to the keys, each as module:Class",
             examples=["['shop:Inventory']"],
         ),
     ] = ()
-    learner: Annotated[bool, _about("whether the node joins as a permanent learner instead of a voter")] = False
+    learner: Annotated[bool, _meta("whether the node joins as a permanent learner instead of a voter")] = False
     loop: Annotated[
         Literal["auto", "uvloop", "asyncio"],
-        _about("the event loop; auto: uvloop if it is installed, otherwise asyncio"),
+        _meta("the event loop; auto: uvloop if it is installed, otherwise asyncio"),
     ] = "auto"
     log_level: Annotated[
-        Literal["debug", "info", "warning", "error"], _about("the minimum level of the messages logged to stderr")
+        Literal["debug", "info", "warning", "error"], _meta("the minimum level of the messages logged to stderr")
     ] = "info"
-    log_format: Annotated[
-        Literal["text", "json"], _about("the log format: plain text, or one JSON object per line")
-    ] = "text"
+    log_format: Annotated[Literal["text", "json"], _meta("the log format: plain text, or one JSON object per line")] = (
+        "text"
+    )
     tls: Annotated[
         Literal["auto", "off", "prefer", "require"],
-        _about(
+        _meta(
             "the TLS mode; prefer: also accept plaintext connections; auto: require if node.tls_cert is set, "
             "otherwise off"
         ),
     ] = "auto"
-    tls_cert: Annotated[
-        str, _about("the certificate file of this node; empty: no TLS", examples=["'certs/n1.crt'"])
-    ] = ""
-    tls_key: Annotated[str, _about("the private key file; empty: the node.tls_cert path with the extension .key")] = ""
+    tls_cert: Annotated[str, _meta("the certificate file of this node; empty: no TLS", examples=["'certs/n1.crt'"])] = (
+        ""
+    )
+    tls_key: Annotated[str, _meta("the private key file; empty: the node.tls_cert path with the extension .key")] = ""
     tls_ca: Annotated[
-        str, _about("the file of trusted CA certificates; empty: ca.crt in the directory of node.tls_cert")
+        str, _meta("the file of trusted CA certificates; empty: ca.crt in the directory of node.tls_cert")
     ] = ""
     tls_client_cert: Annotated[
         Literal["require", "optional"],
-        _about("whether clients must present a certificate; use optional if users authenticate with tokens"),
+        _meta("whether clients must present a certificate; use optional if users authenticate with tokens"),
     ] = "require"
-    tls_version_min: Annotated[Literal["1.2", "1.3"], _about("the minimum TLS version")] = "1.3"
+    tls_version_min: Annotated[Literal["1.2", "1.3"], _meta("the minimum TLS version")] = "1.3"
     join_token_file: Annotated[
         str,
-        _about("a file with an admin token, needed to join a cluster that has users if this node has no certificate"),
+        _meta("a file with an admin token, needed to join a cluster that has users if this node has no certificate"),
     ] = ""
     rescue_token_file: Annotated[
         str,
-        _about("a file with a token that this node accepts as an admin token, for use when all admin tokens are lost"),
+        _meta("a file with a token that this node accepts as an admin token, for use when all admin tokens are lost"),
     ] = ""
-    insecure: Annotated[bool, _about("whether non-loopback addresses are allowed without requiring TLS")] = False
+    insecure: Annotated[bool, _meta("whether non-loopback addresses are allowed without requiring TLS")] = False
 
 
 class ReplicationSection(_Section, frozen=True):
@@ -176,7 +174,7 @@ class ReplicationSection(_Section, frozen=True):
     ] = 3
     consistency_level: Annotated[
         Literal["one", "quorum", "all"],
-        _about(
+        _meta(
             "the default consistency level of reads and writes; if set, overrides the cluster-wide setting on this node"
         ),
     ] = "quorum"
@@ -203,7 +201,7 @@ class ShardingSection(_Section, frozen=True):
 
     strategy: Annotated[
         Literal["hash", "range"],
-        _about("how a new cluster assigns keys to shards: by a hash of the key, or by key range"),
+        _meta("how a new cluster assigns keys to shards: by a hash of the key, or by key range"),
     ] = "hash"
     shard_count: Annotated[
         int,
@@ -215,7 +213,7 @@ class ShardingSection(_Section, frozen=True):
         ),
     ] = 16
     auto_rebalance: Annotated[
-        bool, _about("whether replicas and leaders are moved automatically to balance the nodes")
+        bool, _meta("whether replicas and leaders are moved automatically to balance the nodes")
     ] = True
     replace_after: Annotated[
         int,
@@ -241,7 +239,7 @@ class TransportSection(_Section, frozen=True):
     """[transport]: the network protocol."""
 
     kind: Annotated[
-        TransportKind, _about("the transport for nodes and clients; both: use gRPC and also accept TCP clients")
+        TransportKind, _meta("the transport for nodes and clients; both: use gRPC and also accept TCP clients")
     ] = "tcp"
 
 
@@ -250,9 +248,7 @@ class StorageSection(_Section, frozen=True):
 
     store: Annotated[
         StoreKind,
-        _about(
-            "where keys and values are kept; auto: the store of an existing data directory, or memory for a new one"
-        ),
+        _meta("where keys and values are kept; auto: the store of an existing data directory, or memory for a new one"),
     ] = "auto"
 
 

@@ -5,7 +5,7 @@ from typing import Any, Final
 
 import msgspec
 
-from aegis_replication._base.arguments import whole_number
+from aegis_replication._base.arguments import as_whole_number
 from aegis_replication.errors import ConfigError
 from aegis_replication.shard.catalog import SHARDS_MAX, SPLIT_BYTES_MAX, SPLIT_BYTES_MIN, Sharding
 from aegis_replication.shard.map import STRATEGIES
@@ -16,7 +16,12 @@ LABEL_CHARACTERS_MAX: Final = 255
 REPLACE_AFTER_MS_MIN: Final = 1000
 REPLACE_AFTER_MS_MAX: Final = 365 * 24 * 3600 * 1000
 
-_POLICY: Final = ("auto_rebalance", "replace_after_ms", "split_bytes", "replication_factor")  # changeable at run time
+_POLICY_SETTINGS: Final = (
+    "auto_rebalance",
+    "replace_after_ms",
+    "split_bytes",
+    "replication_factor",
+)  # changeable at run time
 
 
 class ShardSettings(msgspec.Struct, frozen=True):
@@ -74,7 +79,7 @@ class ShardSettings(msgspec.Struct, frozen=True):
             elif value != getattr(in_force, name):
                 advice = (
                     "change it with `aegis shard policy`, or correct this node's setting"
-                    if name in _POLICY
+                    if name in _POLICY_SETTINGS
                     else (
                         "it was fixed when the cluster was bootstrapped; correct this node's setting (see `aegis "
                         "shard policy`)"
@@ -106,7 +111,7 @@ def sharding_fields(shards: int | Sharding) -> dict[str, Any]:
         given = msgspec.structs.asdict(shards)
         if shards.strategy == "range" and shards.shard_count == Sharding().shard_count:
             del given["shard_count"]  # the default deserves no warning
-    elif (count := whole_number(shards)) is not None:
+    elif (count := as_whole_number(shards)) is not None:
         given = {"shard_count": count}
     else:
         raise ConfigError(f"shards = {shards!r}: give a number such as 16, or aegis.Sharding(...), or omit it")

@@ -21,18 +21,18 @@ from aegis_replication.crdt.sets import Bag, RWSet
 from aegis_replication.vector_clock import Dot
 from aegis_replication.vector_clock.codec import COUNT_MAX
 
-_DELTA_DOTS: Final = 512
+_DOTS_PER_DELTA: Final = 512
 
 
 class Garbage:
     """The garbage of one state. Merging `deltas` in order removes it, and none of them changes the value."""
 
-    __slots__ = ("_cut", "_gone", "_kind", "_unfolded", "deltas", "dot_count", "has_orphans")
+    __slots__ = ("_stable_cut", "_removed_dots", "_kind", "_actors_not_to_fold", "deltas", "dot_count", "has_orphans")
 
     def __init__(self, kind: type[Kind], cut: CausalContext, unfolded: Container[str] = ()) -> None:
-        self._unfolded = unfolded  # actors whose totals must not be added up
-        self._kind, self._cut = kind, cut
-        self._gone: list[Dot] = []  # for the next delta
+        self._actors_not_to_fold = unfolded  # actors whose totals must not be added up
+        self._kind, self._stable_cut = kind, cut
+        self._removed_dots: list[Dot] = []  # for the next delta
         self.deltas: list[Delta] = []
         self.dot_count = 0
         self.has_orphans = False  # whether a sequence has an insert whose parent was removed
@@ -40,7 +40,7 @@ class Garbage:
     def find(self, store: Store) -> Steps[None]:
         """Search a store, which is left unchanged."""
         yield from self._search(self._kind, store, ())
-        self._flush()
+        self._flush_delta()
 
     def _search(self, kind: type[Kind], store: Store, path: tuple[Any, ...]) -> Steps[None]:
         """Search the store that the keys in `path` lead to."""
@@ -51,26 +51,30 @@ class Garbage:
         elif issubclass(kind, Sequence):
             yield from self._search_sequence(store)
         elif kind is ResettableCounter:
-            yield from self._fold(store, path, keeps_zero=True)  # a counter at zero is still a key of its map
+            yield from self._fold_stable_totals(
+                store, path, keeps_zero=True
+            )  # a counter at zero is still a key of its map
         elif kind is Bag:
             for element, leaf in store.items():
-                yield from self._fold(leaf, (*path, element), keeps_zero=False)
+                yield from self._fold_stable_totals(leaf, (*path, element), keeps_zero=False)
         elif issubclass(kind, LWWMap | RWSet | MaxRegister):
             for batch in batches(store.items()):
-                if kind.collect_store(kept := dict(batch), self._cut):
+                if kind.collect_store(kept := dict(batch), self._stable_cut):
                     gone = {*kernel.entries(kind, dict(batch))}.difference(kernel.entries(kind, kept))
-                    self._drop([dot for dot, _ in gone])
+                    self._drop_entries([dot for dot, _ in gone])
                 yield 1
 
-    def _fold(self, leaf: Store, path: tuple[Any, ...], *, keeps_zero: bool) -> Steps[None]:
+    def _fold_stable_totals(self, leaf: Store, path: tuple[Any, ...], *, keeps_zero: bool) -> Steps[None]:
         """Add up the stable totals of a leaf under their highest dot, which a concurrent reset removes too."""
         folded: Store = {}
-        for batch in batches(leaf.items(), _DELTA_DOTS):
+        for batch in batches(leaf.items(), _DOTS_PER_DELTA):
             yield 1 + len(batch) // 64
-            totals = folded | {dot: pair for dot, pair in batch if dot in self._cut and dot[0] not in self._unfolded}
+            totals = folded | {
+                dot: pair for dot, pair in batch if dot in self._stable_cut and dot[0] not in self._actors_not_to_fold
+            }
             plus, minus = (sum(pair[side] for pair in totals.values()) for side in (0, 1))
             if plus == minus and not keeps_zero:
-                self._drop([*totals])
+                self._drop_entries([*totals])
                 folded = {}
             elif len(totals) < 2:
                 folded = totals
@@ -85,22 +89,22 @@ class Garbage:
         """Drop the deleted inserts that position no other insert, and then the deletes that have no target left."""
         stable: Store = {}
         for batch in batches(store.items()):
-            stable.update((dot, entry) for dot, entry in batch if type(entry) is Run or dot in self._cut)
+            stable.update((dot, entry) for dot, entry in batch if type(entry) is Run or dot in self._stable_cut)
             yield 1
         tree = Tree(stable)
-        yield from (1 for _ in batches(tree.build(self._cut), 16))
+        yield from (1 for _ in batches(tree.build(self._stable_cut), 16))
         parents: dict[Dot, Dot] = {}
         dead: dict[Dot, None] = {}
         for batch in batches(stable.items(), 16):
             for dot, run in batch:
                 if type(run) is Run:
                     parents[dot] = tree.run_of(run.parent) or ROOT
-                    if dot in self._cut and not any(tree.visible(dot, 0, len(run.content))):
+                    if dot in self._stable_cut and not any(tree.visible(dot, 0, len(run.content))):
                         dead[dot] = None
-                    if dot in self._cut and parents[dot] == ROOT != run.parent:
+                    if dot in self._stable_cut and parents[dot] == ROOT != run.parent:
                         # A replica that has forgotten the parent's dot hides the insert until it is told again.
                         self.has_orphans = True
-                        self._drop([run.parent])
+                        self._drop_entries([run.parent])
             yield 1
         yield from self._drop_runs(stable, parents, dead)
         yield from self._drop_erases(stable, parents)
@@ -114,14 +118,14 @@ class Garbage:
             yield 1
         for dot in dead:
             while dot in dead and dot in parents and not children.get(dot):
-                self._drop([dot], len(store[dot].content))
+                self._drop_entries([dot], len(store[dot].content))
                 children[parents[dot]].remove(dot)
                 dot = parents.pop(dot)
                 yield 1
         # An orphan is attached to the root, so an only child takes its parent's place. This keeps a queue small.
         top = children[ROOT]
         while len(top) == 1 and (dot := top.pop()) in dead and len(top := children[dot]) == 1:
-            self._drop([dot], len(store[dot].content))
+            self._drop_entries([dot], len(store[dot].content))
             del parents[dot]
             yield 1
 
@@ -141,21 +145,21 @@ class Garbage:
 
         for batch in batches(store.items()):
             erases = [(dot, entry.targets) for dot, entry in batch if type(entry) is Erase]
-            self._drop([dot for dot, targets in erases if not any(is_stored(*each) for each in targets)])
+            self._drop_entries([dot for dot, targets in erases if not any(is_stored(*each) for each in targets)])
             yield 1
 
-    def _drop(self, dots: list[Dot], extent: int = 1) -> None:
+    def _drop_entries(self, dots: list[Dot], extent: int = 1) -> None:
         """Remove the entries with these dots, all in the same delta."""
-        self._gone += dots
+        self._removed_dots += dots
         self.dot_count += extent * len(dots)
-        if len(self._gone) >= _DELTA_DOTS:
-            self._flush()
+        if len(self._removed_dots) >= _DOTS_PER_DELTA:
+            self._flush_delta()
 
-    def _flush(self) -> None:
+    def _flush_delta(self) -> None:
         """Make a delta of the removals so far."""
-        if self._gone:
-            self.deltas.append(Delta(self._kind, {}, CausalContext.of(self._gone)))
-            self._gone = []
+        if self._removed_dots:
+            self.deltas.append(Delta(self._kind, {}, CausalContext.of(self._removed_dots)))
+            self._removed_dots = []
 
 
 def actors_in_use(kind: type[Kind], store: Store) -> Steps[set[str]]:

@@ -22,12 +22,12 @@ T = TypeVar("T")
 Steps: TypeAlias = Generator[int, None, T]
 """Incremental work with a result. Each step handles up to STEP_ENTRIES entries and yields 1."""
 
-STEP_ENTRIES: Final = 64
-_SORTED_AT_ONCE: Final = 2048
+ENTRIES_PER_STEP: Final = 64
+_ITEMS_PER_SORT_STEP: Final = 2048
 _INDEXED_DOTS_MAX: Final = 1024  # of a delta that is merged in one step
 
 
-def batches(items: Iterable[T], size: int = STEP_ENTRIES) -> Iterator[list[T]]:
+def batches(items: Iterable[T], size: int = ENTRIES_PER_STEP) -> Iterator[list[T]]:
     """Yield `items` in lists of at most `size`."""
     rest = iter(items)
     while batch := [*islice(rest, size)]:
@@ -36,12 +36,12 @@ def batches(items: Iterable[T], size: int = STEP_ENTRIES) -> Iterator[list[T]]:
 
 def state_of(replica: Replica) -> Delta:
     """Return a replica's state without copying it. The result changes with the replica."""
-    return Delta.of_parts(type(replica), replica._parts())
+    return Delta.of_parts(type(replica), replica._state_parts())
 
 
 def with_context(replica: Replica, context: CausalContext) -> Replica:
     """Return a replica that takes over the store and the actor of `replica`, with another causal context."""
-    return replica._made(replica._parts()._replace(context=context), replica.actor)
+    return replica._from_parts(replica._state_parts()._replace(context=context), replica.actor)
 
 
 def decode(encoded: bytes) -> Steps[Delta]:
@@ -52,7 +52,7 @@ def decode(encoded: bytes) -> Steps[Delta]:
     whole = checked(name, bodies[0], partial(read_body, kind))
     for each in bodies[1:]:
         yield 4
-        unite(whole.store, checked(name, each, partial(read_body, kind)).store)
+        merge_stores(whole.store, checked(name, each, partial(read_body, kind)).store)
     return Delta.of_parts(kind, whole)
 
 
@@ -64,11 +64,11 @@ def _split_rows(kind: type[Kind], rows: Any) -> list[Any]:
     return [*batches(rows)] if kind.SHAPE is Shape.MAP and rows else [rows]
 
 
-def unite(store: Store, other: Store) -> None:
+def merge_stores(store: Store, other: Store) -> None:
     """Add the entries of `other` to `store`. No payload is a dict."""
     for key, below in other.items():
         if type(below) is dict:
-            unite(store.setdefault(key, {}), below)
+            merge_stores(store.setdefault(key, {}), below)
         else:
             store[key] = below
 
@@ -86,7 +86,7 @@ def merge(replica: Replica, delta: Delta) -> Steps[None]:
             index.update(batch)
             yield 1
         replica._index = index
-    if is_small and (kind.SHAPE is Shape.MAP or _touches_few(replica, delta)):
+    if is_small and (kind.SHAPE is Shape.MAP or _fits_one_step(replica, delta)):
         replica.merge(delta)
         return
     require_same(kind, replica._settings, delta.kind, delta.settings)
@@ -96,13 +96,13 @@ def merge(replica: Replica, delta: Delta) -> Steps[None]:
     for changes in found:
         kernel.apply(kind, store, changes)
         if isinstance(replica, ORMap):
-            replica._release_empty(changes)
+            replica._release_empty_fields(changes)
         yield 1
     replica._context.merge(delta.context)
     replica._invalidate_caches()
 
 
-def _touches_few(replica: Replica, delta: Delta) -> bool:
+def _fits_one_step(replica: Replica, delta: Delta) -> bool:
     """Return whether the fields of an indexed map that a delta changes are small enough for one step."""
     fields = {*delta.store, *map((replica._index or {}).get, delta.context.dots())}
     touched = {field: replica._store[field] for field in fields if field in replica._store}
@@ -175,7 +175,7 @@ def _map_value(replica: ORMap) -> Steps[dict[Any, Any]]:
             found.setdefault(key, {})[name] = content
         yield 1
     result = {}
-    for keys in batches((yield from in_order(found))):
+    for keys in batches((yield from sorted_keys(found))):
         for key in keys:
             by_type = found.pop(key)
             result[key] = dict(sorted(by_type.items())) if len(by_type) > 1 else by_type.popitem()[1]
@@ -196,7 +196,7 @@ def field_value(replica: ORMap, name: str, key: Any) -> Steps[Any]:
     return content if (content if is_collection else view._store) else kernel.GONE
 
 
-def in_order(keys: Iterable[Any]) -> Steps[Iterator[Any]]:
+def sorted_keys(keys: Iterable[Any]) -> Steps[Iterator[Any]]:
     """Return an iterator over distinct keys, sorted by their encoding."""
     return (key for _, key in (yield from _sorted((canonical(key), key) for key in keys)))
 
@@ -204,7 +204,7 @@ def in_order(keys: Iterable[Any]) -> Steps[Iterator[Any]]:
 def _sorted(items: Iterable[Any]) -> Steps[Iterator[Any]]:
     """Return an iterator over `items` in ascending order."""
     runs = []
-    for batch in batches(items, _SORTED_AT_ONCE):
+    for batch in batches(items, _ITEMS_PER_SORT_STEP):
         runs.append(sorted(batch))
-        yield 1 + len(batch) // STEP_ENTRIES
+        yield 1 + len(batch) // ENTRIES_PER_STEP
     return iter(merge_sorted(*runs))

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from itertools import pairwise
 from typing import Any, ClassVar, TypeAlias
 
-from aegis_replication._base.arguments import whole_number
+from aegis_replication._base.arguments import as_whole_number
 from aegis_replication.crdt.delta import Delta, Round
 from aegis_replication.crdt.kernel import CausalContext, Store
 from aegis_replication.crdt.renaming import RETIRED
@@ -120,7 +120,7 @@ class ResettableCounter(Replica):
 
     def reset(self, *, context: CausalContext | None = None) -> Delta:
         """Undo all observed updates, or only those in the read `context`, and return the delta."""
-        return self._take(self._observed(self._store, context))
+        return self._remove_dots(self._observed_dots(self._store, context))
 
     def value(self) -> int:
         """Return the sum of the updates that have not been reset."""
@@ -141,15 +141,15 @@ class ResettableCounter(Replica):
         """Compact the totals in the stable cut and return the number of entries removed."""
         return fold(store, cut)
 
-    def _begin(self, store: Store, context: CausalContext, stable: CausalContext, settings: Any) -> None:
-        super()._begin(store, context, stable, settings)
+    def _init_state(self, store: Store, context: CausalContext, stable: CausalContext, settings: Any) -> None:
+        super()._init_state(store, context, stable, settings)
         # The round that receives the next update, unless it has been closed or reset.
         self._round: Round | None = None
 
     def _change(self, plus: int, minus: int) -> Delta:
         round = self._round
         if round is None or not round.is_open or round.dot not in self._store:
-            round = self._round = Round(self._mint(), {})
+            round = self._round = Round(self._mint_dots(), {})
             self._rounds.append(round)
         dot = round.dot
         before = self._store.get(dot, (0, 0))
@@ -227,7 +227,7 @@ class BoundedCounter(Replica):
     @classmethod
     def read_settings(cls, plain: Any) -> int:
         """Validate and return the bound."""
-        number = whole_number(plain)
+        number = as_whole_number(plain)
         if number is not None and abs(number) <= COUNT_MAX:
             return number
         raise InvalidArgument(f"bound {plain!r}: give a whole number of 63 bits, such as 0")
@@ -309,7 +309,7 @@ def fold_retired(store: Store, cut: CausalContext, add: Callable[[Any, Any], Any
 
 def replace_own(counter: Replica, old: Dot | None, total: Any) -> Delta:
     """Store this replica's total under a new dot that supersedes `old`, and return the delta."""
-    return counter._put(total, () if old is None else (old,))
+    return counter._replace_dots(total, () if old is None else (old,))
 
 
 # --- dots with monotonic payloads ------------------------------------------------------------------------------------

@@ -95,11 +95,11 @@ class Delta(msgspec.Struct, eq=False, gc=False):
         store, gone, result = self.store, self.context, list[Delta]()
         for part, (actor, number), extent in kernel.parts(self.kind, store):
             seen = VersionVector.of_runs([(actor, number, number + extent - 1)] if actor else [])
-            result.append(self._with(part, seen))
+            result.append(self._with_contents(part, seen))
         gone = gone.minus(kernel.live(self.kind, store))
         for actor in gone.actors:
             for first, last in gone.runs(actor):
-                result.append(self._with({}, VersionVector.of_runs([(actor, first, last)])))
+                result.append(self._with_contents({}, VersionVector.of_runs([(actor, first, last)])))
         return result
 
     def delta(self, context: CausalContext) -> "Delta":
@@ -113,7 +113,7 @@ class Delta(msgspec.Struct, eq=False, gc=False):
         context = Renaming(self.retired).context(context)  # the peer may still use the names of retired actors
         store = kernel.since(self.kind, self.store, context)
         live_dots = kernel.live(self.kind, self.store).minus(kernel.live(self.kind, store)).meet(context)
-        return self._with(store, self.context.minus(live_dots))
+        return self._with_contents(store, self.context.minus(live_dots))
 
     def to_bytes(self) -> bytes:
         """Return the canonical encoding: equal states have equal bytes."""
@@ -134,7 +134,7 @@ class Delta(msgspec.Struct, eq=False, gc=False):
         """Return a 16-byte hash that is equal for equal states."""
         return hashlib.blake2b(self.to_bytes(), digest_size=16).digest()
 
-    def _with(self, store: Store, context: CausalContext) -> "Delta":
+    def _with_contents(self, store: Store, context: CausalContext) -> "Delta":
         """Return a delta with the same type, settings, stable cut and retirements."""
         return Delta.of_parts(self.kind, Parts(self.settings, store, context, self.stable, self.retired))
 

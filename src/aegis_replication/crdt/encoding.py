@@ -31,9 +31,9 @@ def encode(kind: type[Kind], state: Parts) -> bytes:
     body = [
         state.settings,
         actors,
-        _context_body(state.context, places),
-        _store_body(kind, state.store, places),
-        _context_body(state.stable, places),
+        _encode_context(state.context, places),
+        _encode_store(kind, state.store, places),
+        _encode_context(state.stable, places),
         *([state.retired] if state.retired else []),
     ]
     return pack(kind.NAME, body)
@@ -51,7 +51,7 @@ def decode_any(encoded: bytes) -> tuple[type[Kind], Parts]:
     return kind, checked(name, body, lambda body: read_body(kind, body))
 
 
-def _context_body(context: CausalContext, places: dict[str, int]) -> list[list[int]]:
+def _encode_context(context: CausalContext, places: dict[str, int]) -> list[list[int]]:
     body = []
     for actor in context.actors:
         line = [places[actor]]
@@ -61,23 +61,23 @@ def _context_body(context: CausalContext, places: dict[str, int]) -> list[list[i
     return body
 
 
-def _store_body(kind: type[Kind], store: Store, places: dict[str, int]) -> list[Any]:
+def _encode_store(kind: type[Kind], store: Store, places: dict[str, int]) -> list[Any]:
     if kind.SHAPE is Shape.FUN:
-        return _leaf_body(kind, store, places)
+        return _encode_leaf(kind, store, places)
     if kind.SHAPE is Shape.MAP:
         keys = [key for key, leaf in store.items() if leaf]
         if len(keys) > 1:
             keys.sort(key=canonical)
-        return [[key, _leaf_body(kind, store[key], places)] for key in keys]
+        return [[key, _encode_leaf(kind, store[key], places)] for key in keys]
     fields = []
     for field, child in store.items():
         below = kind_named(field[0])
         if not is_empty(below, child):
-            fields.append((canonical(field), [*field, _store_body(below, child, places)]))
+            fields.append((canonical(field), [*field, _encode_store(below, child, places)]))
     return [body for _, body in sorted(fields, key=lambda pair: pair[0])]
 
 
-def _leaf_body(kind: type[Kind], leaf: Store, places: dict[str, int]) -> list[Any]:
+def _encode_leaf(kind: type[Kind], leaf: Store, places: dict[str, int]) -> list[Any]:
     body: list[Any] = []
     for dot in sorted(leaf):
         body += (places[dot[0]], dot[1], kind.plain_payload(leaf[dot]))

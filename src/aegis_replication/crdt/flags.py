@@ -16,11 +16,11 @@ class EWFlag(Replica):
 
     def enable(self, *, context: CausalContext | None = None) -> Delta:
         """Enable the flag, superseding the observed updates or those in the read `context`. Return the delta."""
-        return self._put(True, self._observed(self._store, context))
+        return self._replace_dots(True, self._observed_dots(self._store, context))
 
     def disable(self, *, context: CausalContext | None = None) -> Delta:
         """Remove the observed enables, or only those in the read `context`, and return the delta."""
-        return self._take(self._observed(self._store, context))
+        return self._remove_dots(self._observed_dots(self._store, context))
 
     def value(self) -> bool:
         """Return whether the flag is enabled."""
@@ -43,7 +43,7 @@ class DWFlag(EWFlag):
 
     def disable(self, *, context: CausalContext | None = None) -> Delta:
         """Disable the flag, overriding concurrent enables, and return the delta."""
-        return self._put(False, self._observed(self._store, context))
+        return self._replace_dots(False, self._observed_dots(self._store, context))
 
     def value(self) -> bool:
         """Return whether the flag is enabled."""

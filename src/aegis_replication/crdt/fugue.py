@@ -44,35 +44,35 @@ class Erase(NamedTuple):
 class Tree:
     """A traversable index of a store. It is rebuilt after a merge and updated in place by local inserts."""
 
-    __slots__ = ("_store", "_firsts", "_erased", "_children", "_branch_offsets", "_right_of")
+    __slots__ = ("_store", "_run_starts", "_erased_runs", "_children", "_branch_offsets", "_right_ancestor_cache")
 
     def __init__(self, store: Store) -> None:
         self._store = store
         # Actor -> the first numbers of its runs, sorted.
-        self._firsts: dict[str, list[int]] = {}
-        self._erased: dict[str, Runs] = {}
+        self._run_starts: dict[str, list[int]] = {}
+        self._erased_runs: dict[str, Runs] = {}
         # (element, side) -> its child runs, sorted. Excludes the next element of the same run.
         self._children: dict[tuple[Dot, int], list[Dot]] = {}
         # Run -> the sorted offsets of its elements that had children when the tree was built.
         self._branch_offsets: dict[Dot, list[int]] = {}
         # Element -> a known ancestor whose right subtree contains it. Avoids a long climb when typing backwards.
-        self._right_of: dict[Dot, Dot] = {}
+        self._right_ancestor_cache: dict[Dot, Dot] = {}
 
     def build(self, context: CausalContext) -> Iterator[None]:
         """Fill the tree from its store, one entry in each step. Exhaust the steps before any other call."""
         erased: dict[str, Runs] = {}
         for (actor, number), entry in self._store.items():
             if type(entry) is Run:
-                self._firsts.setdefault(actor, []).append(number)
+                self._run_starts.setdefault(actor, []).append(number)
             else:
                 for target, first, last in entry.targets:
                     erased.setdefault(target, []).append((first, last))
             yield
-        for firsts in self._firsts.values():
+        for firsts in self._run_starts.values():
             firsts.sort()
-        self._erased = {actor: run_sets.normalised(found) for actor, found in erased.items()}
+        self._erased_runs = {actor: run_sets.normalised(found) for actor, found in erased.items()}
         for dot, entry in self._store.items():
-            if type(entry) is Run and (place := self._place(entry, context)) is not None:
+            if type(entry) is Run and (place := self._parent_and_side(entry, context)) is not None:
                 self._children.setdefault(place, []).append(dot)
             yield
         for (parent, _), siblings in self._children.items():
@@ -84,7 +84,7 @@ class Tree:
 
     def run_of(self, dot: Dot) -> Dot | None:
         """Return the first dot of the run that contains the element, or None."""
-        firsts = self._firsts.get(dot[0])
+        firsts = self._run_starts.get(dot[0])
         if not firsts or (at := bisect_right(firsts, dot[1])) == 0:
             return None
         first = (dot[0], firsts[at - 1])
@@ -92,16 +92,16 @@ class Tree:
 
     def place_between(self, left: Dot, right: Dot | None) -> tuple[Dot, int]:
         """Return the parent and side for a new element between two visible neighbours."""
-        if right is not None and (self._right_of.get(right) == left or self._is_right_of(right, left)):
+        if right is not None and (self._right_ancestor_cache.get(right) == left or self._is_right_of(right, left)):
             return right, LEFT
         return left, RIGHT
 
     def insert(self, dot: Dot, run: Run, left: Dot) -> None:
         """Add a local run that follows the visible element `left`."""
-        self._firsts.setdefault(dot[0], []).append(dot[1])  # local dot numbers are increasing
+        self._run_starts.setdefault(dot[0], []).append(dot[1])  # local dot numbers are increasing
         siblings = self._children.setdefault((run.parent, run.side), [])
         siblings.insert(bisect_left(siblings, dot, key=self._original_dot), dot)
-        self._right_of[dot] = left  # whatever its parent, the run is in the right subtree of `left`
+        self._right_ancestor_cache[dot] = left  # whatever its parent, the run is in the right subtree of `left`
 
     def has_children(self, first: Dot) -> bool:
         """Return whether another run is attached to any element of this run."""
@@ -116,7 +116,7 @@ class Tree:
         """Yield the offset ranges within [start, after) of a run that are not deleted."""
         actor, number = first
         stretch = [(number + start, number + after - 1)]
-        for low, high in run_sets.difference(stretch, self._near(actor, number + start, number + after)):
+        for low, high in run_sets.difference(stretch, self._erased_runs_near(actor, number + start, number + after)):
             yield low - number, high - number + 1
 
     def walk(self) -> Iterator[tuple[Dot, int, int]]:
@@ -136,9 +136,9 @@ class Tree:
             if stop > start:
                 yield first, start, stop
             if stop < length:
-                stack += reversed(self._around(first, stop, length))
+                stack += reversed(self._expand_element(first, stop, length))
 
-    def _around(self, first: Dot, offset: int, length: int) -> list[tuple[Dot, int, int]]:
+    def _expand_element(self, first: Dot, offset: int, length: int) -> list[tuple[Dot, int, int]]:
         """Return an element's left children, the element, and its right children, including the rest of its run."""
         actor, number = first
         element = (actor, number + offset)
@@ -160,7 +160,7 @@ class Tree:
         """Return the original dot of a run, which orders it among its siblings."""
         return self._store[first].first or first
 
-    def _place(self, run: Run, context: CausalContext) -> tuple[Dot, int] | None:
+    def _parent_and_side(self, run: Run, context: CausalContext) -> tuple[Dot, int] | None:
         """Return the run's parent and side. If the parent hasn't arrived, return None, which hides the run."""
         if run.parent == ROOT or self.run_of(run.parent) is not None:
             return run.parent, run.side
@@ -168,7 +168,7 @@ class Tree:
 
     def _is_right_of(self, right: Dot, left: Dot) -> bool:
         """Return whether `right` is in the right subtree of `left`, climbing one run at a time."""
-        if (left, RIGHT) not in self._children and not self._is_followed(left):
+        if (left, RIGHT) not in self._children and not self._has_successor_in_run(left):
             return False
         node = right
         while node != ROOT:
@@ -186,12 +186,12 @@ class Tree:
             node = parent
         return left == ROOT
 
-    def _is_followed(self, element: Dot) -> bool:
+    def _has_successor_in_run(self, element: Dot) -> bool:
         """Return whether the element has a successor in its run."""
         first = self.run_of(element)
         return first is not None and element[1] + 1 < first[1] + len(self._store[first].content)
 
-    def _near(self, actor: str, first: int, after: int) -> Runs:
-        erased = self._erased.get(actor, [])
+    def _erased_runs_near(self, actor: str, first: int, after: int) -> Runs:
+        erased = self._erased_runs.get(actor, [])
         low = max(0, bisect_right(erased, (first, 2**64)) - 1)
         return erased[low : bisect_left(erased, (after, 0))]

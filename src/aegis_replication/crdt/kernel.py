@@ -54,7 +54,7 @@ class Kind:
 
         Only one actor writes a dot, so any difference, even in type alone, raises ActorReused.
         """
-        if mine == theirs and _typed(mine) == _typed(theirs):
+        if mine == theirs and _payload_types(mine) == _payload_types(theirs):
             return mine
         raise ActorReused(*dot, f"{mine!r} here and {theirs!r} there")
 
@@ -96,7 +96,7 @@ class Kind:
         return 0
 
 
-def _typed(payload: Any) -> Any:
+def _payload_types(payload: Any) -> Any:
     return [*map(type, payload)] if type(payload) is tuple else type(payload)
 
 
@@ -127,7 +127,7 @@ def changes(
     `find(dot)` returns the key that holds a dot. It makes the cost proportional to the delta instead of to `mine`.
     """
     if kind.SHAPE is Shape.FUN:
-        return _fun_changes(kind, mine, my_context, theirs, their_context)
+        return _dot_fun_changes(kind, mine, my_context, theirs, their_context)
     if kind.SHAPE is Shape.MAP:
         result = _map_changes(kind, mine, my_context, theirs, their_context, find)
     else:
@@ -138,7 +138,7 @@ def changes(
                 result[field] = found
     left = _keys_to_check(mine, theirs, their_context, find)
     if kind.SHAPE is Shape.MAP:
-        return result | _lost(mine, left, their_context) if left else result
+        return result | _removals_of_missing_keys(mine, left, their_context) if left else result
     for field in left:
         if lost := changes(kind_named(field[0]), mine[field], my_context, {}, their_context):
             result[field] = lost
@@ -160,7 +160,7 @@ def apply(kind: type[Kind], store: Store, found: Changes) -> None:
             store.update(found)
 
 
-def _fun_changes(
+def _dot_fun_changes(
     kind: type[Kind], mine: Store, my_context: CausalContext, theirs: Store, their_context: CausalContext
 ) -> Changes:
     result: Changes = {}
@@ -221,11 +221,11 @@ def _map_changes(
             if len(leaf) > 1 or len(own) > 1 or leaf.keys() != own.keys():
                 gone_here += [dot for dot in leaf if dot not in own and dot in my_context]
     if gone_here:
-        _require_gone(mine, gone_here, find)
+        _require_removed(mine, gone_here, find)
     return result
 
 
-def _lost(mine: Store, keys: list[Any], their_context: CausalContext) -> Changes:
+def _removals_of_missing_keys(mine: Store, keys: list[Any], their_context: CausalContext) -> Changes:
     """Return the removals under keys that the other state no longer has."""
     result: Changes = {}
     prefix_of, has_gaps = their_context.prefixes.get, their_context.has_gaps
@@ -239,7 +239,7 @@ def _lost(mine: Store, keys: list[Any], their_context: CausalContext) -> Changes
     return result
 
 
-def _require_gone(mine: Store, dots: list[Dot], find: Callable[[Dot], Any] | None) -> None:
+def _require_removed(mine: Store, dots: list[Dot], find: Callable[[Dot], Any] | None) -> None:
     """Raise ActorReused if one of `dots`, which should have been removed here, is live under another key."""
     if find is None:
         live_dots = {dot for leaf in mine.values() for dot in leaf}

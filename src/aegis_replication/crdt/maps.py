@@ -42,7 +42,7 @@ class LWWMap(TimestampedReplica):
         stamp = (timestamp, 0) if type(timestamp) is int and 0 <= timestamp < 2**63 else self._stamp_for(timestamp)
         old = self._store.get(key)
         if old is None:
-            dot = self._mint()
+            dot = self._mint_dots()
             leaf = self._store[key] = {dot: (*stamp, value)}
             return self._emit({key: leaf})
         return self._write(key, old, stamp, (value,))
@@ -55,7 +55,7 @@ class LWWMap(TimestampedReplica):
         kept = {checked_key(key): freeze(value) for key, value in values.items()}
         if not kept:
             return self._emit({})
-        actor, number = self._mint(len(kept))
+        actor, number = self._mint_dots(len(kept))
         fragment: Store = {}
         gone: list[Dot] = []
         for offset, (key, value) in enumerate(kept.items()):
@@ -91,11 +91,11 @@ class LWWMap(TimestampedReplica):
 
     def value(self) -> dict[Any, Any]:
         """Return the contents as a new dict."""
-        return {key: thaw(write[2]) for key, write in self._writes() if len(write) == 3}
+        return {key: thaw(write[2]) for key, write in self._latest_writes() if len(write) == 3}
 
     def keys(self) -> list[Any]:
         """Return the keys, sorted by their encoding."""
-        return sorted((key for key, write in self._writes() if len(write) == 3), key=canonical)
+        return sorted((key for key, write in self._latest_writes() if len(write) == 3), key=canonical)
 
     def items(self) -> list[tuple[Any, Any]]:
         """Return the (key, value) pairs in the order of `keys`."""
@@ -114,7 +114,7 @@ class LWWMap(TimestampedReplica):
         return iter(self.keys())
 
     def __len__(self) -> int:
-        return sum(len(write) == 3 for _, write in self._writes())
+        return sum(len(write) == 3 for _, write in self._latest_writes())
 
     @classmethod
     def has_content(cls, store: Store) -> bool:
@@ -145,21 +145,21 @@ class LWWMap(TimestampedReplica):
                 del store[key]
         return gone_count
 
-    def _writes(self) -> Iterator[tuple[Key, Any]]:
+    def _latest_writes(self) -> Iterator[tuple[Key, Any]]:
         for key, leaf in self._store.items():
             yield key, latest_write(leaf)[1]
 
     def _write_if_newer(self, key: Key, stamp: tuple[int, int], value: tuple[Any, ...]) -> Delta:
         old = self._store.get(key)
         if old is None:
-            dot = self._mint()
+            dot = self._mint_dots()
             leaf = self._store[key] = {dot: (*stamp, *value)}
             return self._emit({key: leaf})
         return self._emit({}) if stamp <= latest_write(old)[1][:2] else self._write(key, old, stamp, value)
 
     def _write(self, key: Key, old: Store, wanted: tuple[int, int], value: tuple[Any, ...]) -> Delta:
         stored = next(iter(old.values()))[:2] if len(old) == 1 else latest_write(old)[1][:2]
-        dot = self._mint()
+        dot = self._mint_dots()
         leaf = self._store[key] = {dot: (*next_stamp(wanted, stored), *value)}
         return self._emit({key: leaf}, old)
 
@@ -189,7 +189,7 @@ class ORMap(TimestampedReplica):
         if view is None:
             view = kind.__new__(kind)
             view._actor = self._actor
-            view._begin(self._store.setdefault(field, {}), self._context, self._stable, None)
+            view._init_state(self._store.setdefault(field, {}), self._context, self._stable, None)
             view._rounds, view._parent, view._field = self._rounds, self, field
             if isinstance(view, TimestampedReplica):
                 view._clock = self._clock
@@ -202,7 +202,7 @@ class ORMap(TimestampedReplica):
     def get(self, key: Any, kind: type[Replica], default: Any = None) -> Any:
         """Return the value of the object of type `kind` under `key`, or `default` if it has no content."""
         field = (kind.NAME, checked_key(key))
-        return self.at(key, kind).value() if self._has(field) else default
+        return self.at(key, kind).value() if self._has_field(field) else default
 
     def remove(self, key: Any, kind: type[Replica] | None = None, *, context: CausalContext | None = None) -> Delta:
         """Reset the objects under `key`, or only the one of type `kind`, and return the delta.
@@ -214,20 +214,20 @@ class ORMap(TimestampedReplica):
         fields = [field for field in self._fields(key) if kind is None or field[0] == kind.NAME]
         gone: list[Dot] = []
         for field in fields:
-            gone += _reset(kind_named(field[0]), self._store[field], context)
+            gone += _remove_observed_dots(kind_named(field[0]), self._store[field], context)
             if (view := self._view(field)) is not None:
                 view._invalidate_caches()
         view = None  # drop the reference so that an unused view can be freed
         delta = self._emit({field: {} for field in fields}, gone)
-        self._release_empty(fields)
+        self._release_empty_fields(fields)
         return delta
 
     def value(self) -> dict[Any, Any]:
         """Return a dict of plain values. A key with objects of several types maps to a dict of values by type name."""
         found: dict[Any, dict[str, Any]] = {}
         for field in [*self._store]:
-            if self._has(field):
-                found.setdefault(field[1], {})[field[0]] = self._value(field)
+            if self._has_field(field):
+                found.setdefault(field[1], {})[field[0]] = self._field_value(field)
         return {
             key: dict(sorted(found[key].items())) if len(found[key]) > 1 else next(iter(found[key].values()))
             for key in sorted(found, key=canonical)
@@ -235,7 +235,7 @@ class ORMap(TimestampedReplica):
 
     def keys(self) -> list[Any]:
         """Return the keys, sorted by their encoding."""
-        return sorted({field[1] for field in self._store if self._has(field)}, key=canonical)
+        return sorted({field[1] for field in self._store if self._has_field(field)}, key=canonical)
 
     def prepare(self, context: CausalContext | None = None) -> Iterator[None]:
         """Prepare all objects in the map for a read."""
@@ -250,11 +250,11 @@ class ORMap(TimestampedReplica):
 
     def release(self, key: Any) -> None:
         """Free the empty objects under `key` that are no longer referenced."""
-        self._release_empty(self._fields(key))
+        self._release_empty_fields(self._fields(key))
 
     def kinds(self, key: Any) -> list[type[Replica]]:
         """Return the types that have content under `key`, sorted by name."""
-        found = sorted(field[0] for field in self._fields(key) if self._has(field))
+        found = sorted(field[0] for field in self._fields(key) if self._has_field(field))
         return [kind for name in found if issubclass(kind := kind_named(name), Replica)]
 
     def __contains__(self, key: object) -> bool:
@@ -276,9 +276,9 @@ class ORMap(TimestampedReplica):
         """Garbage-collect all nested objects and return the number of entries removed."""
         return sum(kind_named(field[0]).collect_store(child, cut) for field, child in store.items())
 
-    def _collect(self, cut: CausalContext, retired: tuple[Retired, ...]) -> int:
-        gone = super()._collect(cut, retired)
-        self._release_empty([*self._store])
+    def _collect_garbage(self, cut: CausalContext, retired: tuple[Retired, ...]) -> int:
+        gone = super()._collect_garbage(cut, retired)
+        self._release_empty_fields([*self._store])
         return gone
 
     def _fields(self, key: Any) -> list[Any]:
@@ -291,7 +291,7 @@ class ORMap(TimestampedReplica):
         view = self._views.get(field)
         return self._weak_views.get(field) if view is None else view
 
-    def _release_empty(self, fields: Iterable[Any]) -> None:
+    def _release_empty_fields(self, fields: Iterable[Any]) -> None:
         """Delete those of `fields` that are empty and whose views are no longer referenced."""
         for field in fields:
             if kernel.is_empty(kind_named(field[0]), self._store[field]):
@@ -311,18 +311,18 @@ class ORMap(TimestampedReplica):
                 self._retain_view(field)
         return super()._emit(fragment, gone, round)
 
-    def _begin(self, store: Store, context: CausalContext, stable: CausalContext, settings: Any) -> None:
-        super()._begin(store, context, stable, settings)
+    def _init_state(self, store: Store, context: CausalContext, stable: CausalContext, settings: Any) -> None:
+        super()._init_state(store, context, stable, settings)
         # Field -> its view, created on first use and shared by all callers. When a field becomes empty, its view is
         # referenced only weakly.
         self._views: dict[Any, Replica] = {}
         self._weak_views: WeakValueDictionary[Any, Replica] = WeakValueDictionary()
         self._has_sequence_views = False  # whether a view may be, or contain, a List or Text
 
-    def _has(self, field: Any) -> bool:
+    def _has_field(self, field: Any) -> bool:
         return field in self._store and kind_named(field[0]).has_content(self._store[field])
 
-    def _value(self, field: Any) -> Any:
+    def _field_value(self, field: Any) -> Any:
         kind = kind_named(field[0])
         assert issubclass(kind, Replica), f"{kind.NAME} has no value"
         return self.at(field[1], kind).value()
@@ -341,10 +341,10 @@ class ORMap(TimestampedReplica):
             if (view := self._view(field)) is not None:
                 view._notify_merged(below, other)
         view = None  # drop the reference so that an unused view can be freed
-        self._release_empty(found)
+        self._release_empty_fields(found)
 
 
-def _reset(kind: type[kernel.Kind], store: Store, context: CausalContext | None) -> list[Dot]:
+def _remove_observed_dots(kind: type[kernel.Kind], store: Store, context: CausalContext | None) -> list[Dot]:
     """Remove the observed dots from the store and return them."""
     gone = [
         (actor, number + offset)

@@ -87,7 +87,7 @@ class LWWRegister(TimestampedReplica):
 
     def _write(self, write: tuple[int, int, Any]) -> Delta:
         is_anchored = self._actor is None and self._parent is None  # nested writes need removable dots
-        dot = ANCHOR if is_anchored else self._mint()
+        dot = ANCHOR if is_anchored else self._mint_dots()
         gone = [each for each in self._store if each != ANCHOR]
         for each in gone:
             del self._store[each]
@@ -104,11 +104,11 @@ class MVRegister(Replica):
     def set(self, value: Any, *, context: CausalContext | None = None) -> Delta:
         """Replace the observed values, or only those in the read `context`, and return the delta."""
         kept = freeze(value)
-        return self._put(kept, self._observed(self._store, context))
+        return self._replace_dots(kept, self._observed_dots(self._store, context))
 
     def clear(self, *, context: CausalContext | None = None) -> Delta:
         """Remove the observed values, or only those in the read `context`, and return the delta."""
-        return self._take(self._observed(self._store, context))
+        return self._remove_dots(self._observed_dots(self._store, context))
 
     def value(self) -> list[Any]:
         """Return the distinct concurrent values, sorted by their encoding."""
@@ -150,20 +150,26 @@ class MaxRegister(Replica):
 
         In an ORMap the write is always recorded, so that it survives a concurrent removal.
         """
-        kept = _number(value)
-        if self._parent is None and self._store and self._best(kept, self._kept()) == self._kept():
+        kept = _checked_number(value)
+        if (
+            self._parent is None
+            and self._store
+            and self._pick_winner(kept, self._stored_value()) == self._stored_value()
+        ):
             return self._emit({})
-        superseded = [dot for dot, number in self._store.items() if _rank(self._best(number, kept)) == _rank(kept)]
-        return self._put(kept, superseded)
+        superseded = [
+            dot for dot, number in self._store.items() if _sort_key(self._pick_winner(number, kept)) == _sort_key(kept)
+        ]
+        return self._replace_dots(kept, superseded)
 
     def value(self) -> int | float | None:
         """Return the winning number, or None before the first write."""
-        return self._kept() if self._store else None
+        return self._stored_value() if self._store else None
 
     @staticmethod
     def read_payload(plain: Any) -> int | float:
         """Validate a decoded payload and return its stored form."""
-        return _number(plain)
+        return _checked_number(plain)
 
     @classmethod
     def collect_store(cls, store: Store, cut: CausalContext) -> int:
@@ -171,19 +177,19 @@ class MaxRegister(Replica):
         known = sorted(dot for dot in store if dot in cut)
         if len(known) < 2:
             return 0
-        best = _rank(cls._best(*(store[dot] for dot in known)))
-        winner = next(dot for dot in known if _rank(store[dot]) == best)
+        best = _sort_key(cls._pick_winner(*(store[dot] for dot in known)))
+        winner = next(dot for dot in known if _sort_key(store[dot]) == best)
         for dot in known:
             if dot != winner:
                 del store[dot]
         return len(known) - 1
 
     @staticmethod
-    def _best(*kept: int | float) -> int | float:
-        return max(kept, key=_rank)
+    def _pick_winner(*kept: int | float) -> int | float:
+        return max(kept, key=_sort_key)
 
-    def _kept(self) -> int | float:
-        return self._best(*self._store.values())
+    def _stored_value(self) -> int | float:
+        return self._pick_winner(*self._store.values())
 
 
 class MinRegister(MaxRegister):
@@ -193,8 +199,8 @@ class MinRegister(MaxRegister):
     NAME: ClassVar[str] = "MinRegister"
 
     @staticmethod
-    def _best(*kept: int | float) -> int | float:
-        return min(kept, key=_rank)
+    def _pick_winner(*kept: int | float) -> int | float:
+        return min(kept, key=_sort_key)
 
 
 # --- last write wins: also used by LWWMap ----------------------------------------------------------------------------
@@ -220,7 +226,7 @@ def plain_write(write: Any) -> Any:
     return [*write[:2], plain(write[2])] if len(write) > 2 else [*write]
 
 
-def _number(value: Any) -> int | float:
+def _checked_number(value: Any) -> int | float:
     value = plain_scalar(value)
     if type(value) is int and -(2**63) <= value < 2**63:
         return value
@@ -229,5 +235,5 @@ def _number(value: Any) -> int | float:
     raise InvalidArgument(f"{value!r}: give a whole number of 64 bits or a finite float")
 
 
-def _rank(number: int | float) -> tuple[int | float, bool]:
+def _sort_key(number: int | float) -> tuple[int | float, bool]:
     return number, type(number) is float  # 1 and 1.0 are equal, and their bytes are not

@@ -34,31 +34,31 @@ class Retired(msgspec.Struct, frozen=True, gc=False, array_like=True):
 class Renaming:
     """A mapping from the dots of retired actors to their new dots."""
 
-    __slots__ = ("_of",)
+    __slots__ = ("_retired_by_actor",)
 
     def __init__(self, retired: Iterable[Retired]) -> None:
-        self._of = {each.actor: each for each in retired}
+        self._retired_by_actor = {each.actor: each for each in retired}
 
     def __contains__(self, actor: str) -> bool:
-        return actor in self._of
+        return actor in self._retired_by_actor
 
     def __bool__(self) -> bool:
-        return bool(self._of)
+        return bool(self._retired_by_actor)
 
     def dot(self, dot: Dot) -> Dot:
         """Return the renamed dot. Raises ActorReused if the actor wrote it after being retired."""
-        found = self._of.get(dot[0])
-        return dot if found is None else (RETIRED, found.base + _checked(found, dot[1]))
+        found = self._retired_by_actor.get(dot[0])
+        return dot if found is None else (RETIRED, found.base + _checked_dot_number(found, dot[1]))
 
     def run(self, run: tuple[str, int, int]) -> tuple[str, int, int]:
         """Return the renamed run (actor, first, last)."""
         actor, first, last = run
-        found = self._of.get(actor)
-        return run if found is None else (RETIRED, found.base + first, found.base + _checked(found, last))
+        found = self._retired_by_actor.get(actor)
+        return run if found is None else (RETIRED, found.base + first, found.base + _checked_dot_number(found, last))
 
     def context(self, context: VersionVector) -> VersionVector:
         """Return the renamed context, or `context` itself if no dot is affected."""
-        if not any(actor in context.prefixes or context.highest(actor) for actor in self._of):
+        if not any(actor in context.prefixes or context.highest(actor) for actor in self._retired_by_actor):
             return context
         return VersionVector.of_runs(
             self.run((actor, first, last)) for actor in context.actors for first, last in context.runs(actor)
@@ -66,9 +66,9 @@ class Renaming:
 
     def in_place(self, context: VersionVector) -> None:
         """Rename a context in place, since a map shares that object with its nested objects."""
-        for actor, each in self._of.items():
+        for actor, each in self._retired_by_actor.items():
             if highest := context.highest(actor):
-                _checked(each, highest)
+                _checked_dot_number(each, highest)
                 context.rename(actor, RETIRED, each.base)
 
 
@@ -96,7 +96,7 @@ def read_retired(plain: Any) -> tuple[Retired, ...]:
     return retired
 
 
-def _checked(retired: Retired, number: int) -> int:
+def _checked_dot_number(retired: Retired, number: int) -> int:
     if number > retired.dot_count:
         raise ActorReused(retired.actor, number, f"it has written since it was retired at its dot {retired.dot_count}")
     return number

@@ -66,9 +66,9 @@ class Replica(Kind):
 
     def __init__(self, actor: str | int | None = None) -> None:
         self._actor = named(actor)
-        self._begin({}, VersionVector(), VersionVector(), None)
+        self._init_state({}, VersionVector(), VersionVector(), None)
 
-    def _begin(self, store: Store, context: CausalContext, stable: CausalContext, settings: Any) -> None:
+    def _init_state(self, store: Store, context: CausalContext, stable: CausalContext, settings: Any) -> None:
         # Owned by this replica and mutated in place. Its leaves are shared and immutable.
         self._store = store
         # All dots ever seen. Invariant: contains every dot of the store. Shared by a map and its nested objects.
@@ -114,12 +114,12 @@ class Replica(Kind):
 
     def context(self) -> CausalContext:
         """Return a copy of the causal context. A peer's `delta(context)` contains what this replica lacks."""
-        self._close_rounds()
+        self._close_counter_rounds()
         return self._context.copy()
 
     def end_rounds(self) -> None:
         """Close and free the open counter rounds, so that later updates get new dots."""
-        self._close_rounds()
+        self._close_counter_rounds()
 
     def has_seen(self, context: CausalContext) -> bool:
         """Return whether this replica has seen all of `context`, which guarantees read-your-writes to its client."""
@@ -139,14 +139,19 @@ class Replica(Kind):
             raise InvalidArgument("this object is nested in a map: merge the whole map")
         require_same(type(self), self._settings, type(other) if isinstance(other, Replica) else other.kind,
                      other._settings if isinstance(other, Replica) else other.settings)  # fmt: skip
-        theirs = raised(type(self), _exported_parts(other), self._parts(), "the incoming state")
+        theirs = raised(type(self), _exported_parts(other), self._state_parts(), "the incoming state")
         self._check_actor(theirs.context)
         if isinstance(other, Replica):
             _require_covers_cut(self._stable, theirs.context, f"the state of {other.actor!r}")
         if not self._stable.covers(theirs.stable):
             self._adopt_stable_cut(theirs)
         found = kernel.changes(
-            type(self), self._store, self._context, theirs.store, theirs.context, self._finder(theirs.context)
+            type(self),
+            self._store,
+            self._context,
+            theirs.store,
+            theirs.context,
+            self._dot_to_key_lookup(theirs.context),
         )
         if not found and self._context.covers(theirs.context):
             return False
@@ -166,7 +171,7 @@ class Replica(Kind):
         """Return the delta that a peer with causal context `context` lacks; by default, the full state."""
         if self._parent is not None:
             raise InvalidArgument("this object is nested in a map: call delta() on the whole map")
-        whole = Delta.of_parts(type(self), self._copied())
+        whole = Delta.of_parts(type(self), self._copy_state())
         return whole.delta(context or NOTHING)
 
     def decompose(self) -> list[Delta]:
@@ -175,12 +180,12 @@ class Replica(Kind):
 
     def copy(self, actor: str | int | None = None) -> Self:
         """Return a replica with the same state and the new id `actor`, or no actor id by default."""
-        return self._made(self._copied(), actor)
+        return self._from_parts(self._copy_state(), actor)
 
     def to_bytes(self) -> bytes:
         """Return the canonical encoding: equal states have equal bytes."""
-        self._close_rounds()
-        return encode(type(self), self._parts())
+        self._close_counter_rounds()
+        return encode(type(self), self._state_parts())
 
     @classmethod
     def from_bytes(cls, encoded: bytes, actor: str | int | None = None) -> Self:
@@ -188,7 +193,7 @@ class Replica(Kind):
         parts = decode(cls, encoded)
         blank = cls.__new__(cls)
         blank._settings = parts.settings
-        return blank._made(parts, actor)
+        return blank._from_parts(parts, actor)
 
     def digest(self) -> bytes:
         """Return a 16-byte hash that is equal for equal states."""
@@ -249,7 +254,7 @@ class Replica(Kind):
         leaving = retirements(retired, cut, self._context, self._actor)
         remembered = tuple(each for each in self._retired if each.after > renamed_by_all)
         self._rename(Renaming(leaving))
-        return self._collect(Renaming(leaving).context(cut), remembered + leaving)
+        return self._collect_garbage(Renaming(leaving).context(cut), remembered + leaving)
 
     def __copy__(self) -> Self:
         """Return a copy without an actor id, since two replicas must never share one."""
@@ -269,21 +274,23 @@ class Replica(Kind):
 
     # --- helpers for subclasses
 
-    def _parts(self) -> Parts:
+    def _state_parts(self) -> Parts:
         return Parts(self._settings, self._store, self._context, self._stable, self._retired)
 
-    def _copied(self) -> Parts:
+    def _copy_state(self) -> Parts:
         """Return the state for export, with copies of the store and the context."""
-        return self._parts()._replace(store=kernel.copied(type(self), self._open_store()), context=self._context.copy())
+        return self._state_parts()._replace(
+            store=kernel.copied(type(self), self._open_store()), context=self._context.copy()
+        )
 
-    def _made(self, parts: Parts, actor: str | int | None) -> Self:
+    def _from_parts(self, parts: Parts, actor: str | int | None) -> Self:
         result = type(self).__new__(type(self))
         result._actor = named(actor, parts.retired)
-        result._begin(parts.store, parts.context, parts.stable.copy(), self._settings)
+        result._init_state(parts.store, parts.context, parts.stable.copy(), self._settings)
         result._retired = parts.retired
         return result
 
-    def _mint(self, dot_count: int = 1) -> Dot:
+    def _mint_dots(self, dot_count: int = 1) -> Dot:
         """Add `dot_count` new consecutive dots to the context and return the first."""
         if self._actor is None:
             raise InvalidArgument(f"this {type(self).__name__} has no actor id, so it can only merge: give it one")
@@ -294,7 +301,7 @@ class Replica(Kind):
         delta = Delta(type(self), fragment, None, self._settings, self._stable, self._retired, gone, round)
         if self._index is not None:
             for key, child in fragment.items():
-                self._index.update(dict.fromkeys(child if self.SHAPE is Shape.MAP else _dots(key, child), key))
+                self._index.update(dict.fromkeys(child if self.SHAPE is Shape.MAP else _field_dots(key, child), key))
             for dot in gone:
                 self._index.pop(dot, None)
         if self._watchers:
@@ -303,21 +310,21 @@ class Replica(Kind):
             return self._parent._emit({self._field: fragment}, gone, round)
         return delta
 
-    def _put(self, payload: Any, gone: Sequence[Dot]) -> Delta:
+    def _replace_dots(self, payload: Any, gone: Sequence[Dot]) -> Delta:
         """Replace the dots `gone` with one new dot in a FUN store."""
-        dot = self._mint()
+        dot = self._mint_dots()
         for each in gone:
             del self._store[each]
         self._store[dot] = payload
         return self._emit({dot: payload}, gone)
 
-    def _take(self, gone: Sequence[Dot]) -> Delta:
+    def _remove_dots(self, gone: Sequence[Dot]) -> Delta:
         """Remove the dots `gone` from a FUN store."""
         for each in gone:
             del self._store[each]
         return self._emit({}, gone)
 
-    def _observed(self, leaf: Store, context: CausalContext | None) -> list[Dot]:
+    def _observed_dots(self, leaf: Store, context: CausalContext | None) -> list[Dot]:
         """Return the dots of `leaf` that an update supersedes: all of them, or those in the read `context`."""
         if context is None:
             return [*leaf]
@@ -348,7 +355,7 @@ class Replica(Kind):
             self._stable = renaming.context(self._stable)
             self._invalidate_caches()
 
-    def _collect(self, cut: CausalContext, retired: tuple[Retired, ...]) -> int:
+    def _collect_garbage(self, cut: CausalContext, retired: tuple[Retired, ...]) -> int:
         gone = self.collect_store(self._open_store(), cut)
         self._invalidate_caches()
         self._stable, self._retired, self._index = cut.copy(), retired, None
@@ -363,21 +370,21 @@ class Replica(Kind):
         _require_covers_cut(theirs.stable, renaming.context(self._context), f"this replica ({self.actor!r})")
         self._rename(renaming)
         if self._context:
-            self._collect(theirs.stable.copy().merge(self._stable), theirs.retired)
+            self._collect_garbage(theirs.stable.copy().merge(self._stable), theirs.retired)
         else:
             self._stable, self._retired = theirs.stable.copy(), theirs.retired
 
     def _root(self) -> "Replica":
         return self if self._parent is None else self._parent._root()
 
-    def _close_rounds(self) -> None:
+    def _close_counter_rounds(self) -> None:
         """Close the open counter rounds before an export, so that later updates get new dots."""
         for each in self._rounds:
             each.is_open = False
         self._rounds.clear()
 
     def _open_store(self) -> Store:
-        self._close_rounds()
+        self._close_counter_rounds()
         return self._store
 
     def _keys(self, found: Changes) -> tuple[Any, ...]:
@@ -405,7 +412,7 @@ class Replica(Kind):
         if actor is not None and their_context.highest(actor) > (own := self._context.highest(actor)):
             raise ActorReused(actor, own + 1, "another replica has written with this replica's actor id")
 
-    def _finder(self, their_context: CausalContext) -> Callable[[Dot], Any] | None:
+    def _dot_to_key_lookup(self, their_context: CausalContext) -> Callable[[Dot], Any] | None:
         """Return a lookup from dot to key if their context is small enough to benefit from it, else None."""
         if self.SHAPE is Shape.FUN or len(their_context) >= len(self._store) // 4:
             self._index = None  # after a large merge, rebuilding on demand is cheaper than updating
@@ -414,7 +421,7 @@ class Replica(Kind):
             self._index = {
                 dot: key
                 for key, below in self._store.items()
-                for dot in (below if self.SHAPE is Shape.MAP else _dots(key, below))
+                for dot in (below if self.SHAPE is Shape.MAP else _field_dots(key, below))
             }
         return self._index.get
 
@@ -432,19 +439,19 @@ class Replica(Kind):
                 kind = kernel.kind_named(key[0])
                 after = kernel.copied(kind, below)
                 kernel.apply(kind, after, change)
-                for dot in _dots(key, below):
+                for dot in _field_dots(key, below):
                     self._index.pop(dot, None)
-                self._index.update(dict.fromkeys(_dots(key, after), key))
+                self._index.update(dict.fromkeys(_field_dots(key, after), key))
 
 
-def _dots(field: Any, store: Store) -> list[Dot]:
+def _field_dots(field: Any, store: Store) -> list[Dot]:
     return [dot for dot, _ in kernel.entries(kernel.kind_named(field[0]), store)]
 
 
 def _exported_parts(other: Replica | Delta) -> Parts:
     if isinstance(other, Replica):
-        other._close_rounds()
-        return other._parts()
+        other._close_counter_rounds()
+        return other._state_parts()
     return other.parts()
 
 

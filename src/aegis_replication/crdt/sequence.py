@@ -4,7 +4,7 @@ from collections import deque
 from collections.abc import Iterator
 from typing import Any, ClassVar, Final
 
-from aegis_replication._base.arguments import whole_number
+from aegis_replication._base.arguments import as_whole_number
 from aegis_replication.crdt.delta import Delta
 from aegis_replication.crdt.fugue import ROOT, Content, Erase, Run, Tree
 from aegis_replication.crdt.kernel import CausalContext, Store
@@ -15,7 +15,7 @@ from aegis_replication.errors import ActorReused, InvalidArgument
 from aegis_replication.vector_clock import Dot, VersionVector
 from aegis_replication.vector_clock.codec import actor_id, count
 
-_STEP_ELEMENTS: Final = 64  # elements per step of `prepare`
+_ELEMENTS_PER_STEP: Final = 64  # elements per step of `prepare`
 
 
 class Sequence(Replica):
@@ -25,8 +25,8 @@ class Sequence(Replica):
     EMPTY: ClassVar[Content] = ()
     """The content of an empty sequence."""
 
-    def _begin(self, store: Store, context: CausalContext, stable: CausalContext, settings: Any) -> None:
-        super()._begin(store, context, stable, settings)
+    def _init_state(self, store: Store, context: CausalContext, stable: CausalContext, settings: Any) -> None:
+        super()._init_state(store, context, stable, settings)
         # A cache of the visible elements, maintained by local updates. Invalid while `_tree` is None.
         self._tree: Tree | None = None
         self._dots: list[Dot] = []
@@ -35,7 +35,7 @@ class Sequence(Replica):
         self._prepared: tuple[CausalContext, Sequence] | None = None
 
     def __len__(self) -> int:
-        return len(self._visible())
+        return len(self._visible_dots())
 
     def delete(self, index: int, length: int = 1, *, context: CausalContext | None = None) -> Delta:
         """Delete `length` elements starting at `index` and return the delta. Raises InvalidArgument if out of range.
@@ -44,11 +44,11 @@ class Sequence(Replica):
         moved.
         """
         length = count(length, "length", least=1)
-        shown = self if context is None else self._as_read(context)
-        dots = shown._visible()
+        shown = self if context is None else self._as_of_context(context)
+        dots = shown._visible_dots()
         index = self._checked_index(index, len(dots) - length)
         targets = _as_runs(dots[index : index + length])
-        dot = self._mint()
+        dot = self._mint_dots()
         self._store[dot] = Erase(targets)
         if shown is self:
             del dots[index : index + length]
@@ -61,13 +61,13 @@ class Sequence(Replica):
     def prepare(self, context: CausalContext | None = None) -> Iterator[None]:
         """Put the visible elements in order, as is needed after each merge: one pass over all runs."""
         if context is not None:
-            shown = self._made(self._parts()._replace(store={}, context=self._check_read(context)), None)
-            yield from _copy_seen(self._store, shown._context, shown._store)
+            shown = self._from_parts(self._state_parts()._replace(store={}, context=self._check_read(context)), None)
+            yield from _copy_seen_entries(self._store, shown._context, shown._store)
             yield from shown.prepare()
             self._prepared = context, shown
         elif self._tree is None:
             while self._dots:  # freeing millions at once takes long, too
-                del self._dots[-_STEP_ELEMENTS:], self._content[-_STEP_ELEMENTS:]
+                del self._dots[-_ELEMENTS_PER_STEP:], self._content[-_ELEMENTS_PER_STEP:]
                 yield
             tree = Tree(self._store)
             yield from tree.build(self._context)
@@ -75,7 +75,7 @@ class Sequence(Replica):
                 actor, number = first
                 for low, high in tree.visible(first, start, after):
                     while low < high:
-                        end = min(low + _STEP_ELEMENTS, high)
+                        end = min(low + _ELEMENTS_PER_STEP, high)
                         self._dots += [(actor, number + offset) for offset in range(low, end)]
                         self._content += self._store[first].content[low:end]
                         low = end
@@ -88,7 +88,7 @@ class Sequence(Replica):
         """Join two payloads of one dot. If `collect` has extended one of the runs, the longer wins."""
         if mine == theirs:
             return mine
-        if type(mine) is Run and type(theirs) is Run and _place(mine) == _place(theirs):
+        if type(mine) is Run and type(theirs) is Run and _run_position(mine) == _run_position(theirs):
             shorter, longer = sorted((mine, theirs), key=lambda run: len(run.content))
             if longer.content[: len(shorter.content)] == shorter.content:
                 return longer
@@ -103,7 +103,7 @@ class Sequence(Replica):
     def plain_payload(cls, payload: Any) -> Any:
         """Return the serializable form of a payload."""
         if type(payload) is Run:
-            return [*payload.parent, payload.side, cls._plain_content(payload.content), *(payload.first or ())]
+            return [*payload.parent, payload.side, cls._serialize_content(payload.content), *(payload.first or ())]
         return [payload.targets]
 
     @classmethod
@@ -136,8 +136,8 @@ class Sequence(Replica):
     @classmethod
     def has_content(cls, store: Store) -> bool:
         """Return whether the store has visible content."""
-        erased = _erased(store, None)
-        return any(type(entry) is Run and not _covers(erased, dot, entry) for dot, entry in store.items())
+        erased = _erased_dots(store, None)
+        return any(type(entry) is Run and not _covers_run(erased, dot, entry) for dot, entry in store.items())
 
     @classmethod
     def collect_store(cls, store: Store, cut: CausalContext) -> int:
@@ -148,15 +148,15 @@ class Sequence(Replica):
         return before - len(store)
 
     def _insert(self, index: int, content: Content, context: CausalContext | None) -> Delta:
-        shown = self if context is None else self._as_read(context)
-        dots = shown._visible()
+        shown = self if context is None else self._as_of_context(context)
+        dots = shown._visible_dots()
         index = self._checked_index(index, len(dots))
         if not content:
             return self._emit({})
         assert shown._tree is not None, "made with the visible dots"
         left = dots[index - 1] if index else ROOT
         right = dots[index] if index < len(dots) else None
-        actor, number = first = self._mint(len(content))
+        actor, number = first = self._mint_dots(len(content))
         run = Run(*shown._tree.place_between(left, right), content)
         self._store[first] = run
         new = [(actor, number + offset) for offset in range(len(content))]
@@ -168,14 +168,14 @@ class Sequence(Replica):
             self._invalidate_caches()
         return self._emit({first: run})
 
-    def _as_read(self, context: CausalContext) -> "Sequence":
+    def _as_of_context(self, context: CausalContext) -> "Sequence":
         """Return the sequence as of a read context."""
         while self._prepared is None or self._prepared[0] is not context:
             deque(self.prepare(context), maxlen=0)
         (_, shown), self._prepared = self._prepared, None
         return shown
 
-    def _visible(self) -> list[Dot]:
+    def _visible_dots(self) -> list[Dot]:
         """Return the dots of the visible elements, in order."""
         if self._tree is None:
             deque(self.prepare(), maxlen=0)
@@ -185,13 +185,13 @@ class Sequence(Replica):
         self._tree = self._prepared = None
 
     def _checked_index(self, index: int, last: int) -> int:
-        number = whole_number(index)
+        number = as_whole_number(index)
         if number is None or not 0 <= number <= last:
             raise InvalidArgument(f"index {index!r}: expected a whole number from 0 to {max(last, 0)}")
         return number
 
     @staticmethod
-    def _plain_content(content: Content) -> Any:
+    def _serialize_content(content: Content) -> Any:
         return content
 
     @staticmethod
@@ -215,11 +215,11 @@ class List(Sequence):
 
     def value(self) -> list[Any]:
         """Return the elements as a new list."""
-        self._visible()
+        self._visible_dots()
         return [*map(thaw, self._content)]
 
     def __getitem__(self, index: int | slice) -> Any:
-        self._visible()
+        self._visible_dots()
         found = self._content[index]
         return [*map(thaw, found)] if isinstance(index, slice) else thaw(found)
 
@@ -227,7 +227,7 @@ class List(Sequence):
         return iter(self.value())
 
     @staticmethod
-    def _plain_content(content: Content) -> Any:
+    def _serialize_content(content: Content) -> Any:
         return [*map(plain, content)]
 
     @staticmethod
@@ -256,7 +256,7 @@ class Text(Sequence):
 
     def value(self) -> str:
         """Return the text as a str."""
-        self._visible()
+        self._visible_dots()
         return "".join(self._content)
 
     def __str__(self) -> str:
@@ -274,7 +274,7 @@ class Text(Sequence):
 
 def _drop_dead_runs(store: Store, cut: CausalContext) -> None:
     """Drop stable runs that are fully deleted and childless, then stable deletes that have no targets left."""
-    erased = _erased(store, cut)
+    erased = _erased_dots(store, cut)
     while True:
         tree = Tree(store)
         deque(tree.build(cut), maxlen=0)
@@ -282,8 +282,8 @@ def _drop_dead_runs(store: Store, cut: CausalContext) -> None:
             dot
             for dot, entry in store.items()
             if type(entry) is Run
-            and _covers(erased, dot, entry)
-            and _covers(cut, dot, entry)
+            and _covers_run(erased, dot, entry)
+            and _covers_run(cut, dot, entry)
             and not tree.has_children(dot)
         ]
         if not dead:
@@ -302,13 +302,13 @@ def _drop_dead_runs(store: Store, cut: CausalContext) -> None:
 
 def _join_runs(store: Store, cut: CausalContext) -> None:
     """Coalesce the stable runs that one actor inserted consecutively."""
-    for dot in sorted(dot for dot, entry in store.items() if type(entry) is Run and _covers(cut, dot, entry)):
+    for dot in sorted(dot for dot, entry in store.items() if type(entry) is Run and _covers_run(cut, dot, entry)):
         while dot in store:
             actor, number = dot
             run = store[dot]
             follower = (actor, number + len(run.content))
             next_run = store.get(follower)
-            if type(next_run) is not Run or not _covers(cut, follower, next_run):
+            if type(next_run) is not Run or not _covers_run(cut, follower, next_run):
                 break
             if (next_run.parent, next_run.side) != ((actor, follower[1] - 1), 1):
                 break
@@ -318,11 +318,11 @@ def _join_runs(store: Store, cut: CausalContext) -> None:
             del store[follower]
 
 
-def _place(run: Run) -> tuple[Any, ...]:
+def _run_position(run: Run) -> tuple[Any, ...]:
     return run.parent, run.side, run.first
 
 
-def _erased(store: Store, cut: CausalContext | None) -> VersionVector:
+def _erased_dots(store: Store, cut: CausalContext | None) -> VersionVector:
     """Return the deleted dots. If `cut` is given, only the deletes in it count."""
     return VersionVector.of_runs(
         target
@@ -332,22 +332,22 @@ def _erased(store: Store, cut: CausalContext | None) -> VersionVector:
     )
 
 
-def _covers(seen: CausalContext, dot: Dot, run: Run) -> bool:
+def _covers_run(seen: CausalContext, dot: Dot, run: Run) -> bool:
     return seen.covers(VersionVector.of_runs([(dot[0], dot[1], dot[1] + len(run.content) - 1)]))
 
 
-def _copy_seen(store: Store, seen: CausalContext, target: Store) -> Iterator[None]:
+def _copy_seen_entries(store: Store, seen: CausalContext, target: Store) -> Iterator[None]:
     """Copy the entries of `store` to `target` as far as they were `seen`, one in each step."""
     for dot, entry in store.items():
         if type(entry) is not Run:
             if dot in seen:
                 target[dot] = entry
-        elif length := _length_in(seen, dot, entry):
+        elif length := _seen_prefix_length(seen, dot, entry):
             target[dot] = entry if length == len(entry.content) else entry._replace(content=entry.content[:length])
         yield
 
 
-def _length_in(seen: CausalContext, dot: Dot, run: Run) -> int:
+def _seen_prefix_length(seen: CausalContext, dot: Dot, run: Run) -> int:
     """Return the length of the run's prefix that is in `seen`. Later inserts may have been coalesced into the run."""
     if dot not in seen:
         return 0

@@ -25,25 +25,25 @@ class ElementSet(Replica):
 
     def value(self) -> set[Any]:
         """Return the elements as a new set."""
-        return {element for element, leaf in self._store.items() if self._is_in(leaf)}
+        return {element for element, leaf in self._store.items() if self._is_present(leaf)}
 
     def elements(self) -> list[Any]:
         """Return the elements, sorted by their encoding."""
         return sorted(self.value(), key=canonical)
 
     def __contains__(self, element: object) -> bool:
-        return self._is_in(self._store.get(checked_key(element), NO_DOTS))
+        return self._is_present(self._store.get(checked_key(element), NO_DOTS))
 
     def __iter__(self) -> Iterator[Any]:
         return iter(self.elements())
 
     def __len__(self) -> int:
-        return sum(map(self._is_in, self._store.values()))
+        return sum(map(self._is_present, self._store.values()))
 
     @classmethod
     def has_content(cls, store: Store) -> bool:
         """Return whether the store has visible content."""
-        return any(map(cls._is_in, store.values()))
+        return any(map(cls._is_present, store.values()))
 
     @staticmethod
     def read_payload(plain: Any) -> bool:
@@ -51,20 +51,20 @@ class ElementSet(Replica):
         return read_bool(plain)
 
     @staticmethod
-    def _is_in(leaf: Store) -> bool:
+    def _is_present(leaf: Store) -> bool:
         return bool(leaf)
 
     def _replace(self, element: Key, payload: Any, gone: list[Dot]) -> Delta:
         """Replace the element's dots `gone` with one new dot, keeping its other dots."""
         old = self._store.get(element, NO_DOTS)
-        dot = self._mint()
+        dot = self._mint_dots()
         new = {dot: payload}
-        self._store[element] = new if len(gone) == len(old) else _without(old, gone) | new
+        self._store[element] = new if len(gone) == len(old) else _without_dots(old, gone) | new
         return self._emit({element: new}, gone)
 
-    def _drop(self, element: Key, gone: list[Dot]) -> Delta:
+    def _remove_element_dots(self, element: Key, gone: list[Dot]) -> Delta:
         if gone:
-            left = _without(self._store[element], gone)
+            left = _without_dots(self._store[element], gone)
             if left:
                 self._store[element] = left
             else:
@@ -108,14 +108,14 @@ class TwoPSet(ElementSet):
         """Permanently remove an element if it is present, and return the delta."""
         element = checked_key(element)
         leaf = self._store.get(element, NO_DOTS)
-        return self._replace(element, False, [*leaf]) if self._is_in(leaf) else self._emit({})
+        return self._replace(element, False, [*leaf]) if self._is_present(leaf) else self._emit({})
 
     def is_removed(self, element: Any) -> bool:
         """Return whether the element has been removed."""
         return not all(self._store.get(checked_key(element), NO_DOTS).values())
 
     @staticmethod
-    def _is_in(leaf: Store) -> bool:
+    def _is_present(leaf: Store) -> bool:
         return bool(leaf) and all(leaf.values())
 
 
@@ -136,17 +136,17 @@ class ORSet(ElementSet):
         if old is None:
             if context is not None:
                 self._check_read(context)
-            dot = self._mint()
+            dot = self._mint_dots()
             leaf = self._store[element] = {dot: True}
             return self._emit({element: leaf})
-        return self._replace(element, True, self._observed(old, context))
+        return self._replace(element, True, self._observed_dots(old, context))
 
     def update(self, elements: Iterable[Any]) -> Delta:
         """Add several elements and return one delta. This is several times faster than repeated calls to `add`."""
         keys = list(dict.fromkeys(map(checked_key, several("elements", elements))))
         if not keys:
             return self._emit({})
-        actor, first = self._mint(len(keys))
+        actor, first = self._mint_dots(len(keys))
         dots = [(actor, number) for number in range(first, first + len(keys))]
         fragment = {key: {dot: True} for key, dot in zip(keys, dots)}
         store = self._store
@@ -157,7 +157,7 @@ class ORSet(ElementSet):
     def remove(self, element: Any, *, context: CausalContext | None = None) -> Delta:
         """Remove the observed adds of an element, if any, and return the delta. A concurrent add wins."""
         element = checked_key(element)
-        return self._drop(element, self._observed(self._store.get(element, NO_DOTS), context))
+        return self._remove_element_dots(element, self._observed_dots(self._store.get(element, NO_DOTS), context))
 
     def clear(self) -> Delta:
         """Remove all observed adds and return the delta."""
@@ -178,15 +178,15 @@ class RWSet(ElementSet):
     def add(self, element: Any, *, context: CausalContext | None = None) -> Delta:
         """Add an element and return the delta. A concurrent remove wins."""
         element = checked_key(element)
-        return self._replace(element, True, self._observed(self._store.get(element, NO_DOTS), context))
+        return self._replace(element, True, self._observed_dots(self._store.get(element, NO_DOTS), context))
 
     def remove(self, element: Any, *, context: CausalContext | None = None) -> Delta:
         """Remove an element, overriding concurrent adds, and return the delta."""
         element = checked_key(element)
-        return self._replace(element, False, self._observed(self._store.get(element, NO_DOTS), context))
+        return self._replace(element, False, self._observed_dots(self._store.get(element, NO_DOTS), context))
 
     @staticmethod
-    def _is_in(leaf: Store) -> bool:
+    def _is_present(leaf: Store) -> bool:
         return bool(leaf) and all(leaf.values())
 
     @classmethod
@@ -229,7 +229,7 @@ class Bag(ElementSet):
     def discard(self, element: Any, *, context: CausalContext | None = None) -> Delta:
         """Undo the element's observed updates, or only those in the read `context`, and return the delta."""
         element = checked_key(element)
-        return self._drop(element, self._observed(self._store.get(element, NO_DOTS), context))
+        return self._remove_element_dots(element, self._observed_dots(self._store.get(element, NO_DOTS), context))
 
     def count(self, element: Any) -> int:
         """Return the number of occurrences, or 0 if concurrent removes exceed the adds."""
@@ -238,7 +238,7 @@ class Bag(ElementSet):
 
     def value(self) -> dict[Any, int]:  # type: ignore[override]  # a bag's value is its counts
         """Return a dict of the elements and their counts."""
-        return {element: self.count(element) for element, leaf in self._store.items() if self._is_in(leaf)}
+        return {element: self.count(element) for element, leaf in self._store.items() if self._is_present(leaf)}
 
     def elements(self) -> list[Any]:
         """Return each element as often as it occurs, sorted by encoding."""
@@ -248,7 +248,7 @@ class Bag(ElementSet):
         return sum(self.value().values())
 
     @staticmethod
-    def _is_in(leaf: Store) -> bool:
+    def _is_present(leaf: Store) -> bool:
         return net(leaf) > 0
 
     @classmethod
@@ -272,8 +272,8 @@ class Bag(ElementSet):
                 gone_count += gone
         return gone_count
 
-    def _begin(self, store: Store, context: CausalContext, stable: CausalContext, settings: Any) -> None:
-        super()._begin(store, context, stable, settings)
+    def _init_state(self, store: Store, context: CausalContext, stable: CausalContext, settings: Any) -> None:
+        super()._init_state(store, context, stable, settings)
         # The round that receives each element's next update, unless it has been closed or discarded.
         self._open: dict[Key, Round] = {}
 
@@ -283,7 +283,7 @@ class Bag(ElementSet):
         if round is None or not round.is_open or round.dot not in leaf:
             # Drop the closed rounds.
             self._open = {key: each for key, each in self._open.items() if each.is_open}
-            round = self._open[element] = Round(self._mint(), {element: {}})
+            round = self._open[element] = Round(self._mint_dots(), {element: {}})
             self._rounds.append(round)
         before = leaf.get(round.dot, (0, 0))
         total = count(before[0] + plus, "total"), count(before[1] + minus, "total")
@@ -292,7 +292,7 @@ class Bag(ElementSet):
         return self._emit(round.fragment, round=round)
 
 
-def _without(leaf: Store, gone: list[Dot]) -> Store:
+def _without_dots(leaf: Store, gone: list[Dot]) -> Store:
     return {dot: payload for dot, payload in leaf.items() if dot not in gone}
 
 

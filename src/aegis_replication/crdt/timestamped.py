@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Any, Final, Self, TypeAlias
 
-from aegis_replication._base.arguments import real_number
+from aegis_replication._base.arguments import as_real_number
 from aegis_replication.crdt.encoding import Parts
 from aegis_replication.crdt.kernel import CausalContext, Store
 from aegis_replication.crdt.replica import Replica
@@ -15,7 +15,7 @@ Clock: TypeAlias = Callable[[], float]
 """A function that returns Unix time in seconds, such as `time.time`."""
 
 # A clock in a smaller unit exceeds this bound. Its writes would win against every later write with a correct clock.
-_SECONDS_MAX: Final = PHYSICAL_MAX // 1000
+_CLOCK_SECONDS_MAX: Final = PHYSICAL_MAX // 1000
 
 
 class TimestampedReplica(Replica):
@@ -28,21 +28,21 @@ class TimestampedReplica(Replica):
 
     def __init__(self, actor: str | int | None = None, *, clock: Clock | None = None) -> None:
         super().__init__(actor)
-        self._clock = _checked(clock)
+        self._clock = _checked_clock(clock)
 
     @classmethod
     def from_bytes(cls, encoded: bytes, actor: str | int | None = None, *, clock: Clock | None = None) -> Self:
         """Return a replica with the encoded state. `actor` must be a new id unless this is its latest state."""
         replica = super().from_bytes(encoded, actor)
-        replica._clock = _checked(clock)
+        replica._clock = _checked_clock(clock)
         return replica
 
-    def _begin(self, store: Store, context: CausalContext, stable: CausalContext, settings: Any) -> None:
-        super()._begin(store, context, stable, settings)
+    def _init_state(self, store: Store, context: CausalContext, stable: CausalContext, settings: Any) -> None:
+        super()._init_state(store, context, stable, settings)
         self._clock = None
 
-    def _made(self, parts: Parts, actor: str | int | None) -> Self:
-        replica = super()._made(parts, actor)
+    def _from_parts(self, parts: Parts, actor: str | int | None) -> Self:
+        replica = super()._from_parts(parts, actor)
         replica._clock = getattr(self, "_clock", None)  # `from_bytes` calls this on an uninitialized instance
         return replica
 
@@ -51,13 +51,13 @@ class TimestampedReplica(Replica):
         if timestamp is not None or self._clock is None:
             return stamp_of(timestamp)
         now = self._clock()
-        seconds = real_number(now)
-        if seconds is None or not 0 <= seconds <= _SECONDS_MAX:
+        seconds = as_real_number(now)
+        if seconds is None or not 0 <= seconds <= _CLOCK_SECONDS_MAX:
             raise InvalidArgument(f"the clock returned {now!r}: it must return Unix time in seconds, as time.time does")
         return int(seconds * 1000), 0
 
 
-def _checked(clock: Clock | None) -> Clock | None:
+def _checked_clock(clock: Clock | None) -> Clock | None:
     if clock is not None and not callable(clock):
         raise InvalidArgument(f"clock = {clock!r}: give a function, such as clock=time.time")
     return clock

@@ -51,7 +51,7 @@ def checked_key(key: Any) -> Key:
 
 def read_key(plain: Any) -> Key:
     """Validate a decoded key, converting lists back to tuples."""
-    return checked_key(_tuples(plain))
+    return checked_key(_lists_to_tuples(plain))
 
 
 def freeze(value: Any) -> Any:
@@ -98,5 +98,5 @@ def json_view(value: Any) -> Any:
     return value
 
 
-def _tuples(plain: Any) -> Any:
-    return tuple(map(_tuples, plain)) if type(plain) is list else plain
+def _lists_to_tuples(plain: Any) -> Any:
+    return tuple(map(_lists_to_tuples, plain)) if type(plain) is list else plain

@@ -93,18 +93,18 @@ class AnchorHash(PlacementBase[Anchor]):
         """The maximum number of nodes."""
         return self._capacity
 
-    def _build(self, snapshot: Snapshot[Anchor]) -> Anchor:
+    def _build_view(self, snapshot: Snapshot[Anchor]) -> Anchor:
         return Anchor(self._capacity, snapshot.history)
 
     def _node_at(self, view: Anchor, position: int) -> str:
         return view.names[view.lookup(position)]
 
-    def _order_at(self, view: Anchor, position: int) -> Iterator[str]:
+    def _failover_order(self, view: Anchor, position: int) -> Iterator[str]:
         in_use = [bucket for bucket, name in enumerate(view.names) if name]
         for bucket in distinct_buckets(view.lookup, position, in_use):
             yield view.names[bucket]
 
-    def _steps(self, view: Anchor, position: int) -> Iterator[str]:
+    def _explain_steps(self, view: Anchor, position: int) -> Iterator[str]:
         first, bucket = position % self._capacity, view.lookup(position)
         via = "" if first == bucket else f", which is not in use, so by redrawing bucket {bucket}"
         yield f"bucket {first} of {self._capacity}{via}"

@@ -31,23 +31,23 @@ def positions_array(digests: bytes) -> Any:
 class RingArrays:
     """A ring's points and slot table as arrays."""
 
-    __slots__ = ("_points", "_owners", "_table", "_is_mixed", "_shift")
+    __slots__ = ("_points", "_owners", "_slot_table", "_slot_has_several_owners", "_slot_shift")
 
     def __init__(self, points: Sequence[int], owners: Sequence[str], table: Sequence[str], shift: int) -> None:
         numpy = load_numpy()
         self._points = numpy.array(points, dtype=numpy.uint64)
         # The first owner again, for positions beyond the last point.
         self._owners = numpy.array([*owners, owners[0]], dtype=object)
-        self._table = numpy.array(table, dtype=object)
-        self._is_mixed = numpy.array([not owner for owner in table], dtype=bool)
-        self._shift = numpy.uint64(shift)
+        self._slot_table = numpy.array(table, dtype=object)
+        self._slot_has_several_owners = numpy.array([not owner for owner in table], dtype=bool)
+        self._slot_shift = numpy.uint64(shift)
 
     def locate(self, positions: Any) -> list[str]:
         """Return the owner of each position in an array of uint64."""
         numpy = load_numpy()
-        slots = (positions >> self._shift).astype(numpy.intp)
-        owners = self._table.take(slots)
-        mixed = numpy.flatnonzero(self._is_mixed.take(slots))
+        slots = (positions >> self._slot_shift).astype(numpy.intp)
+        owners = self._slot_table.take(slots)
+        mixed = numpy.flatnonzero(self._slot_has_several_owners.take(slots))
         if len(mixed):
             owners[mixed] = self._owners.take(self._points.searchsorted(positions.take(mixed)))
         located: list[str] = owners.tolist()

@@ -58,7 +58,7 @@ class Snapshot(Generic[View]):
 class PlacementBase(Generic[View]):
     """The shared implementation of `Placement`. Subclasses build a view of a snapshot and look up positions in it."""
 
-    __slots__ = ("_function", "_digest", "_snapshot", "__weakref__")
+    __slots__ = ("_hash_function", "_digest", "_snapshot", "__weakref__")
 
     algorithm: ClassVar[str]
     # If false, weights other than 1 are rejected.
@@ -66,14 +66,14 @@ class PlacementBase(Generic[View]):
     position_bits: int = POSITION_BITS  # not a ClassVar, which pyright wouldn't match with the protocol Placement
 
     def __init__(self, nodes: Nodes, function: str | HashFunction) -> None:
-        self._function = hash_function(function)
-        self._digest = self._function.digest
+        self._hash_function = hash_function(function)
+        self._digest = self._hash_function.digest
         self._snapshot: Snapshot[View] = Snapshot({}, self._empty_history())
         self.add_nodes(nodes)
 
     # --- hooks for subclasses ----------------------------------------------------------------------------------------
 
-    def _build(self, snapshot: Snapshot[View]) -> View:
+    def _build_view(self, snapshot: Snapshot[View]) -> View:
         raise NotImplementedError
 
     def _basis(self, before: Snapshot[View]) -> Any:
@@ -84,15 +84,15 @@ class PlacementBase(Generic[View]):
         """Return the primary node of `position`. The view has at least one node."""
         raise NotImplementedError
 
-    def _order_at(self, view: View, position: int) -> Iterator[str]:
+    def _failover_order(self, view: View, position: int) -> Iterator[str]:
         """Yield every node once, in failover order."""
         raise NotImplementedError
 
-    def _cuts(self, view: View) -> list[int] | None:
+    def _owner_boundaries(self, view: View) -> list[int] | None:
         """Return the ascending positions after which the primary may change, or None if they can't be enumerated."""
         return None
 
-    def _steps(self, view: View, position: int) -> Iterator[str]:
+    def _explain_steps(self, view: View, position: int) -> Iterator[str]:
         """Yield the algorithm-specific steps of `explain`."""
         raise NotImplementedError
 
@@ -201,9 +201,9 @@ class PlacementBase(Generic[View]):
         node = checked_node(id, weight, old.labels)
         after = {**before.nodes, id: node}
         self._check_weights(after, (node,))
-        self._snapshot = Snapshot(after, self._history_reweighted(after, before.history), self._basis(before))
+        self._snapshot = Snapshot(after, self._history_after_reweight(after, before.history), self._basis(before))
 
-    def _history_reweighted(self, nodes: dict[str, Node], history: Any) -> Any:
+    def _history_after_reweight(self, nodes: dict[str, Node], history: Any) -> Any:
         return history
 
     def copy(self) -> Self:
@@ -220,7 +220,7 @@ class PlacementBase(Generic[View]):
     @property
     def hash_function(self) -> str:
         """The name of the hash function."""
-        return self._function.name
+        return self._hash_function.name
 
     def key_position(self, key: Key) -> int:
         """Return the key's position in [0, 2**position_bits). Raises InvalidKey."""
@@ -237,7 +237,7 @@ class PlacementBase(Generic[View]):
         instead.
         """
         snapshot = self._snapshot
-        order = self._order_at(self._view(snapshot), self.key_position(key))
+        order = self._failover_order(self._view(snapshot), self.key_position(key))
         return choose(order, snapshot.nodes, n, spread, strict=strict)
 
     def get_many(self, keys: Iterable[Key]) -> list[str]:
@@ -252,12 +252,12 @@ class PlacementBase(Generic[View]):
     def nodes_at(self, position: int, n: int, spread: Sequence[str] = ()) -> Replicas:
         """Return up to `n` distinct nodes for a position, as `get_nodes` does for a key."""
         snapshot = self._snapshot
-        order = self._order_at(self._view(snapshot), self._checked_position(position))
+        order = self._failover_order(self._view(snapshot), self._checked_position(position))
         return choose(order, snapshot.nodes, n, spread, strict=False)
 
     def cuts(self) -> list[int] | None:
         """Return the ascending positions after which the primary may change, or None if they can't be enumerated."""
-        return self._cuts(self._view())
+        return self._owner_boundaries(self._view())
 
     # --- planning and inspection -------------------------------------------------------------------------------------
 
@@ -280,13 +280,13 @@ class PlacementBase(Generic[View]):
     def explain(self, key: Key) -> Explanation:
         """Return the steps that map a key to its node. Raises EmptyPlacement or InvalidKey."""
         view, position = self._view(), self.key_position(key)
-        order = list(self._order_at(view, position))
-        steps = (f"{self._function.name}({key!r}) = {position}", *self._steps(view, position))
+        order = list(self._failover_order(view, position))
+        steps = (f"{self._hash_function.name}({key!r}) = {position}", *self._explain_steps(view, position))
         shown = key if isinstance(key, str) else bytes(key).decode("utf-8", "backslashreplace")
         return Explanation(
             key=shown,
             algorithm=self.algorithm,
-            hash_function=self._function.name,
+            hash_function=self._hash_function.name,
             position=position,
             node=order[0],
             then=tuple(order[1:NODES_SHOWN]),
@@ -301,7 +301,7 @@ class PlacementBase(Generic[View]):
         return encode(
             Payload(
                 self.algorithm,
-                self._function.name,
+                self._hash_function.name,
                 sorted(self._parameters().items()),
                 [(n.id, n.weight, sorted(n.labels.items())) for n in self._canonical_nodes(snapshot.nodes)],
                 self._history_to_list(snapshot.history),
@@ -322,9 +322,9 @@ class PlacementBase(Generic[View]):
             raise CorruptPlacement(
                 f"these bytes hold a {payload.algorithm!r} placement, not {cls.algorithm!r}: use placement_from_bytes"
             )
-        function = cls._function_named(payload.hash_function, hash_functions)
+        function = cls._resolve_hash_function(payload.hash_function, hash_functions)
         try:
-            placement = cls._made(dict(payload.parameters), function)
+            placement = cls._from_parameters(dict(payload.parameters), function)
             nodes = [checked_node(id, weight, dict(labels)) for id, weight, labels in payload.nodes]
             by_id = {node.id: node for node in nodes}
             if len(by_id) < len(nodes):
@@ -336,11 +336,11 @@ class PlacementBase(Generic[View]):
         return placement
 
     @classmethod
-    def _function_named(cls, name: str, known: Iterable[HashFunction]) -> HashFunction:
+    def _resolve_hash_function(cls, name: str, known: Iterable[HashFunction]) -> HashFunction:
         return hash_function(name, known)
 
     @classmethod
-    def _made(cls, parameters: dict[str, Any], function: HashFunction) -> Self:
+    def _from_parameters(cls, parameters: dict[str, Any], function: HashFunction) -> Self:
         return cls(**parameters, hash_function=function)  # type: ignore[call-arg]  # each algorithm's own constructor
 
     def _history_to_list(self, history: Any) -> list[Any]:
@@ -367,7 +367,7 @@ class PlacementBase(Generic[View]):
         if (view := snapshot.view) is None:
             if not snapshot.nodes:
                 raise EmptyPlacement(f"this {type(self).__name__} has no nodes: add one with add_node(id)")
-            view = snapshot.view = self._build(snapshot)
+            view = snapshot.view = self._build_view(snapshot)
             snapshot.basis = None
         return view
 

@@ -93,36 +93,36 @@ class BoundedLoad(PlacementBase[BoundedView]):
 
     def load(self) -> dict[str, int]:
         """Return the number of partitions on each node."""
-        return _loads(self._snapshot.nodes, self._snapshot.history)
+        return _node_loads(self._snapshot.nodes, self._snapshot.history)
 
     def caps(self) -> dict[str, int]:
         """Return the maximum number of partitions for each node."""
-        return self._caps(self._snapshot.nodes)
+        return self._node_capacities(self._snapshot.nodes)
 
-    def _caps(self, nodes: Mapping[str, Node]) -> dict[str, int]:
+    def _node_capacities(self, nodes: Mapping[str, Node]) -> dict[str, int]:
         total = sum(node.weight for node in nodes.values())
         return {
             node.id: ceil(self._load_factor * self._partitions * node.weight / total - 1e-9) for node in nodes.values()
         }
 
-    def _build(self, snapshot: Snapshot[BoundedView]) -> BoundedView:
+    def _build_view(self, snapshot: Snapshot[BoundedView]) -> BoundedView:
         return BoundedView(list(snapshot.history), self._ring_of(snapshot.nodes, snapshot.basis))
 
     def _node_at(self, view: BoundedView, position: int) -> str:
         return view.owners[position * self._partitions >> POSITION_BITS]
 
-    def _order_at(self, view: BoundedView, position: int) -> Iterator[str]:
+    def _failover_order(self, view: BoundedView, position: int) -> Iterator[str]:
         partition = position * self._partitions >> POSITION_BITS
         owner = view.owners[partition]
         yield owner
-        yield from (id for id in self._preference(view.ring, partition) if id != owner)
+        yield from (id for id in self._preference_order(view.ring, partition) if id != owner)
 
-    def _cuts(self, view: BoundedView) -> list[int]:
+    def _owner_boundaries(self, view: BoundedView) -> list[int]:
         return [-(-(each << POSITION_BITS) // self._partitions) - 1 for each in range(1, self._partitions + 1)]
 
-    def _steps(self, view: BoundedView, position: int) -> Iterator[str]:
+    def _explain_steps(self, view: BoundedView, position: int) -> Iterator[str]:
         partition = position * self._partitions >> POSITION_BITS
-        owner, wanted = view.owners[partition], next(self._preference(view.ring, partition))
+        owner, wanted = view.owners[partition], next(self._preference_order(view.ring, partition))
         yield f"partition {partition} of {self._partitions} is on {owner}"
         if owner != wanted:
             yield f"the ring would put it on {wanted}, which was full, or not worth a move, when it was assigned"
@@ -143,13 +143,13 @@ class BoundedLoad(PlacementBase[BoundedView]):
         return ()
 
     def _history_added(self, nodes: dict[str, Node], history: tuple[str, ...], added: Sequence[Node]) -> Any:
-        return self._reassigned(nodes, history, {node.id for node in added})
+        return self._reassign_partitions(nodes, history, {node.id for node in added})
 
     def _history_removed(self, nodes: dict[str, Node], history: tuple[str, ...], removed: Node) -> Any:
-        return self._reassigned(nodes, history, set())
+        return self._reassign_partitions(nodes, history, set())
 
-    def _history_reweighted(self, nodes: dict[str, Node], history: tuple[str, ...]) -> Any:
-        return self._reassigned(nodes, history, set())
+    def _history_after_reweight(self, nodes: dict[str, Node], history: tuple[str, ...]) -> Any:
+        return self._reassign_partitions(nodes, history, set())
 
     def _history_to_list(self, history: tuple[str, ...]) -> list[Any]:
         return list(history)
@@ -158,13 +158,13 @@ class BoundedLoad(PlacementBase[BoundedView]):
         owners = msgspec.convert(encoded, list[str])
         if len(owners) != (self._partitions if nodes else 0) or not set(owners) <= set(nodes):
             raise ValueError("its assignment doesn't fit its partitions and nodes")
-        loads, caps = _loads(nodes, owners), self._caps(nodes)
+        loads, caps = _node_loads(nodes, owners), self._node_capacities(nodes)
         for id, load in loads.items():
             if load > caps[id]:
                 raise ValueError(f"node {id!r} holds {load} partitions, above its cap of {caps[id]}")
         return tuple(owners)
 
-    def _reassigned(self, nodes: dict[str, Node], old: Sequence[str], added: set[str]) -> tuple[str, ...]:
+    def _reassign_partitions(self, nodes: dict[str, Node], old: Sequence[str], added: set[str]) -> tuple[str, ...]:
         """Return the assignment to `nodes` that is closest to `old`, giving the `added` nodes their share of the ring.
 
         The full preference list is only computed for partitions that may move, so the cost is roughly proportional to
@@ -173,15 +173,15 @@ class BoundedLoad(PlacementBase[BoundedView]):
         if not nodes:
             return ()
         points = self._points_of(nodes)
-        caps = self._caps(nodes)
+        caps = self._node_capacities(nodes)
         positions = [self._partition_position(partition) for partition in range(self._partitions)]
         owners = [owner if owner in nodes else "" for owner in old] or [""] * self._partitions
-        loads = _loads(nodes, owners)
+        loads = _node_loads(nodes, owners)
 
         def nearest(partition: int, ids: Iterable[str]) -> list[str]:
             """Return the nodes in the ring's order of preference for the partition."""
             position = positions[partition]
-            return [id for _, id in sorted((_distance(points[id], position), id) for id in ids)]
+            return [id for _, id in sorted((_clockwise_distance(points[id], position), id) for id in ids)]
 
         def place(partition: int, candidates: Iterable[str]) -> None:
             for id in candidates:
@@ -224,7 +224,7 @@ class BoundedLoad(PlacementBase[BoundedView]):
         return self._digest(f"partition:{partition}".encode())
 
     def _ring_of(self, nodes: dict[str, Node], basis: Any = None) -> HashRing:
-        ring = HashRing(self._vnodes, hash_function=self._function)
+        ring = HashRing(self._vnodes, hash_function=self._hash_function)
         ring._snapshot = Snapshot(nodes, basis=basis)
         return ring
 
@@ -232,11 +232,11 @@ class BoundedLoad(PlacementBase[BoundedView]):
         ring = None if before.view is None else before.view.ring
         return before.basis if ring is None else ring._basis(ring._snapshot)
 
-    def _preference(self, ring: HashRing, partition: int) -> Iterator[str]:
-        return ring._order_at(ring._view(), self._partition_position(partition))
+    def _preference_order(self, ring: HashRing, partition: int) -> Iterator[str]:
+        return ring._failover_order(ring._view(), self._partition_position(partition))
 
 
-def _loads(nodes: Mapping[str, Node], owners: Iterable[str]) -> dict[str, int]:
+def _node_loads(nodes: Mapping[str, Node], owners: Iterable[str]) -> dict[str, int]:
     loads = dict.fromkeys(nodes, 0)
     for owner in owners:
         if owner:
@@ -244,7 +244,7 @@ def _loads(nodes: Mapping[str, Node], owners: Iterable[str]) -> dict[str, int]:
     return loads
 
 
-def _distance(points: list[int], position: int) -> int:
+def _clockwise_distance(points: list[int], position: int) -> int:
     """Return the clockwise distance from `position` to the next of the sorted `points`."""
     index = bisect_left(points, position)
     return points[index] - position if index < len(points) else points[0] + POSITION_COUNT - position

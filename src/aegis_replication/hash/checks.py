@@ -2,7 +2,7 @@
 
 from math import isfinite
 
-from aegis_replication._base.arguments import real_number, whole_number
+from aegis_replication._base.arguments import as_real_number, as_whole_number
 from aegis_replication.errors import InvalidCount
 
 U64_COUNT = 1 << 64
@@ -10,7 +10,7 @@ U64_COUNT = 1 << 64
 
 def checked_count(what: str, value: object, least: int, most: int) -> int:
     """Return `value` as an integer in [least, most], or raise InvalidCount."""
-    number = whole_number(value)
+    number = as_whole_number(value)
     if number is None or not least <= number <= most:
         raise InvalidCount(f"{what} = {value!r}: give a whole number from {least:,} to {most:,}")
     return number
@@ -18,7 +18,7 @@ def checked_count(what: str, value: object, least: int, most: int) -> int:
 
 def checked_u64(what: str, value: object) -> int:
     """Return `value` as an unsigned 64-bit integer, or raise InvalidCount."""
-    number = whole_number(value)
+    number = as_whole_number(value)
     if number is None or not 0 <= number < U64_COUNT:
         raise InvalidCount(f"{what} = {value!r}: give an unsigned 64-bit number, in [0, 2**64)")
     return number
@@ -26,5 +26,5 @@ def checked_u64(what: str, value: object) -> int:
 
 def finite_number(value: object) -> float | None:
     """Return `value` as a float, or None if it is not a finite number."""
-    number = real_number(value)
+    number = as_real_number(value)
     return number if number is not None and isfinite(number) else None

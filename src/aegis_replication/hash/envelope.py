@@ -7,7 +7,7 @@ import xxhash
 
 from aegis_replication.errors import UNDECODABLE, AegisError, IncompatibleVersion
 
-_CHECK_BYTES = 8
+_CHECKSUM_BYTES = 8
 _encoder = msgspec.msgpack.Encoder(order="deterministic")
 
 Body = TypeVar("Body", bound=msgspec.Struct)
@@ -42,7 +42,7 @@ class Envelope(Generic[Body]):
                 f"these {len(encoded)} bytes don't begin with {self.magic!r}: not an encoded {self.noun}"
             )
         header_bytes = len(self.magic) + 1
-        if len(encoded) < header_bytes + _CHECK_BYTES:
+        if len(encoded) < header_bytes + _CHECKSUM_BYTES:
             raise self.corrupt(f"an encoded {self.noun} is truncated after {len(encoded)} bytes")
         # Check the version first: a later format may use another checksum.
         if (version := encoded[len(self.magic)]) != self.version:
@@ -50,7 +50,7 @@ class Envelope(Generic[Body]):
                 f"these bytes are a {self.noun} of format version {version}, but this release reads version "
                 f"{self.version}: upgrade aegis-replication"
             )
-        sealed, check = encoded[:-_CHECK_BYTES], encoded[-_CHECK_BYTES:]
+        sealed, check = encoded[:-_CHECKSUM_BYTES], encoded[-_CHECKSUM_BYTES:]
         if xxhash.xxh3_64_digest(sealed) != check:
             raise self.corrupt(f"these {len(encoded)} bytes of a {self.noun} are damaged: checksum mismatch")
         try:

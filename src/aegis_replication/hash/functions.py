@@ -8,7 +8,7 @@ from typing import TypeAlias, TypeVar
 import msgspec
 import xxhash
 
-from aegis_replication._base.arguments import several, whole_number
+from aegis_replication._base.arguments import as_whole_number, several
 from aegis_replication.errors import InvalidKey, UnknownHashFunction
 
 Key: TypeAlias = str | bytes
@@ -30,10 +30,10 @@ class HashFunction(msgspec.Struct, frozen=True):
 def hash_function(choice: str | HashFunction, known: Iterable[HashFunction] = ()) -> HashFunction:
     """Resolve a hash function or its name, searching `known` first. Raises UnknownHashFunction."""
     if isinstance(choice, HashFunction):
-        return _checked(choice)
+        return _checked_hash_function(choice)
     for function in several("hash_functions", known):
         if function.name == choice:
-            return _checked(function)
+            return _checked_hash_function(function)
     if (found := HASH_FUNCTIONS.get(choice)) is None:
         raise UnknownHashFunction(
             f"hash function {choice!r} is not known: use one of {', '.join(HASH_FUNCTIONS)}, or pass a HashFunction"
@@ -41,9 +41,9 @@ def hash_function(choice: str | HashFunction, known: Iterable[HashFunction] = ()
     return found
 
 
-def _checked(function: HashFunction) -> HashFunction:
+def _checked_hash_function(function: HashFunction) -> HashFunction:
     """Validate a hash function on the empty input and return it."""
-    given = whole_number(function.digest(b""))
+    given = as_whole_number(function.digest(b""))
     if given is None or not 0 <= given < POSITION_COUNT:
         raise UnknownHashFunction(
             f"hash function {function.name!r} returned {given!r}: it must return an int in [0, 2**64)"
@@ -81,7 +81,7 @@ def map_keys(keys: list[Key], function: Callable[[bytes], Value]) -> list[Value]
     try:
         return list(map(function, map(str.encode, keys)))  # type: ignore[arg-type]  # bytes raise TypeError
     except (TypeError, UnicodeEncodeError):
-        return list(map(function, _all_bytes(keys)))
+        return list(map(function, _keys_as_bytes(keys)))
 
 
 def join_keys(keys: list[Key], function: Callable[[bytes], bytes]) -> bytes:
@@ -89,10 +89,10 @@ def join_keys(keys: list[Key], function: Callable[[bytes], bytes]) -> bytes:
     try:
         return b"".join(map(function, map(str.encode, keys)))  # type: ignore[arg-type]  # bytes raise TypeError
     except (TypeError, UnicodeEncodeError):
-        return b"".join(map(function, _all_bytes(keys)))
+        return b"".join(map(function, _keys_as_bytes(keys)))
 
 
-def _all_bytes(keys: list[Key]) -> Iterable[bytes]:
+def _keys_as_bytes(keys: list[Key]) -> Iterable[bytes]:
     if set(map(type, keys)) == {bytes}:
         return keys  # type: ignore[return-value]  # all are bytes
     return map(key_bytes, keys)

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
-from aegis_replication._base.arguments import whole_number
+from aegis_replication._base.arguments import as_whole_number
 from aegis_replication.errors import NotSupported
 from aegis_replication.hash.arrays import BATCH_MIN, jump_array, load_numpy, positions_array
 from aegis_replication.hash.base import PlacementBase, Snapshot
@@ -26,7 +26,7 @@ from aegis_replication.hash.model import Node, Nodes, checked_nodes
 
 BUCKETS_MAX = 1 << 31
 _MULTIPLIER = 2862933555777941757
-_MASK = POSITION_COUNT - 1
+_POSITION_MASK = POSITION_COUNT - 1
 
 
 class JumpHash(PlacementBase[list[str]]):
@@ -56,7 +56,7 @@ class JumpHash(PlacementBase[list[str]]):
     def hash(key: Key | int, n: int, *, hash_function: str | HashFunction = DEFAULT_HASH_FUNCTION) -> int:
         """Return the key's bucket in [0, n). An int key is used as the 64-bit position. Raises InvalidCount."""
         bucket_count = checked_count("n", n, 1, BUCKETS_MAX)
-        if isinstance(key, int) or whole_number(key) is not None:
+        if isinstance(key, int) or as_whole_number(key) is not None:
             return jump(checked_u64("key", key), bucket_count)
         return jump(named_hash_function(hash_function).digest(key_bytes(key)), bucket_count)
 
@@ -78,23 +78,23 @@ class JumpHash(PlacementBase[list[str]]):
         return list(map(names.__getitem__, self._buckets(listed_keys(keys), len(names))))
 
     def _buckets(self, keys: list[Key], bucket_count: int) -> list[int]:
-        digest_bytes = self._function.digest_bytes
+        digest_bytes = self._hash_function.digest_bytes
         if digest_bytes is None or len(keys) < BATCH_MIN or load_numpy() is None:
             return [jump(position, bucket_count) for position in map_keys(keys, self._digest)]
         buckets: list[int] = jump_array(positions_array(join_keys(keys, digest_bytes)), bucket_count).tolist()
         return buckets
 
-    def _build(self, snapshot: Snapshot[list[str]]) -> list[str]:
+    def _build_view(self, snapshot: Snapshot[list[str]]) -> list[str]:
         return list(snapshot.nodes)
 
     def _node_at(self, view: list[str], position: int) -> str:
         return view[jump(position, len(view))]
 
-    def _order_at(self, view: list[str], position: int) -> Iterator[str]:
+    def _failover_order(self, view: list[str], position: int) -> Iterator[str]:
         for bucket in distinct_buckets(lambda seeded: jump(seeded, len(view)), position, range(len(view))):
             yield view[bucket]
 
-    def _steps(self, view: list[str], position: int) -> Iterator[str]:
+    def _explain_steps(self, view: list[str], position: int) -> Iterator[str]:
         trail = [str(bucket) for bucket in _visited_buckets(position, len(view))]
         yield f"with {len(view)} buckets it has jumped {' -> '.join(trail)}"
 
@@ -116,7 +116,7 @@ def jump(position: int, bucket_count: int) -> int:
     bucket, candidate = -1, 0
     while candidate < bucket_count:
         bucket = candidate
-        position = (position * _MULTIPLIER + 1) & _MASK
+        position = (position * _MULTIPLIER + 1) & _POSITION_MASK
         candidate = int((bucket + 1) * (2147483648.0 / ((position >> 33) + 1)))
     return bucket
 
@@ -126,7 +126,7 @@ def _visited_buckets(position: int, bucket_count: int) -> Iterator[int]:
     candidate = 0
     while candidate < bucket_count:
         yield candidate
-        position = (position * _MULTIPLIER + 1) & _MASK
+        position = (position * _MULTIPLIER + 1) & _POSITION_MASK
         candidate = int((candidate + 1) * (2147483648.0 / ((position >> 33) + 1)))
 
 

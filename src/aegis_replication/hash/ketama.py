@@ -13,7 +13,7 @@ from aegis_replication.hash.ring import PointRing
 
 # Each MD5 gives four points.
 _HASHES_PER_NODE = 40.0
-_FOUR_POINTS = struct.Struct("<4I")
+_DIGEST_POINTS_STRUCT = struct.Struct("<4I")
 _FLOAT32 = struct.Struct("<f")
 
 
@@ -42,17 +42,17 @@ class KetamaRing(PointRing):
             # libketama leaves out a server lighter than a fortieth of the average; a node here always has a point.
             for index in range(max(1, hash_count)):
                 digest = hashlib.md5(f"{node.id}-{index}".encode(), usedforsecurity=False).digest()
-                for part, point in enumerate(_FOUR_POINTS.unpack(digest)):
+                for part, point in enumerate(_DIGEST_POINTS_STRUCT.unpack(digest)):
                     yield point, node.id, 4 * index + part
 
     @classmethod
-    def _function_named(cls, name: str, known: Iterable[HashFunction]) -> HashFunction:
+    def _resolve_hash_function(cls, name: str, known: Iterable[HashFunction]) -> HashFunction:
         if name != KETAMA_MD5.name:
             raise CorruptPlacement(f"a ketama ring hashes with {KETAMA_MD5.name}, but these bytes specify {name!r}")
         return KETAMA_MD5
 
     @classmethod
-    def _made(cls, parameters: dict[str, Any], function: HashFunction) -> Self:
+    def _from_parameters(cls, parameters: dict[str, Any], function: HashFunction) -> Self:
         return cls(**parameters)
 
 

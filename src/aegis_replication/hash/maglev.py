@@ -56,10 +56,10 @@ class MaglevHash(PlacementBase[MaglevTable]):
         hash_function: str | HashFunction = DEFAULT_HASH_FUNCTION,
     ) -> None:
         table_size = self._table_size = checked_count("table_size", table_size, 2, TABLE_SIZE_MAX)
-        if (divisor := _divisor(table_size)) is not None:
+        if (divisor := _smallest_divisor(table_size)) is not None:
             raise InvalidCount(
                 f"table_size = {table_size} is {divisor} * {table_size // divisor}: give a prime, such as "
-                f"{_prime_from(table_size)}"
+                f"{_next_prime(table_size)}"
             )
         super().__init__(nodes, hash_function)
 
@@ -80,7 +80,7 @@ class MaglevHash(PlacementBase[MaglevTable]):
 
     def _check_weights(self, nodes: Mapping[str, Node], changed: Iterable[Node]) -> None:
         if len(nodes) * SLOTS_PER_NODE > self._table_size:
-            enough = _prime_from(2 * SLOTS_PER_NODE * len(nodes))
+            enough = _next_prime(2 * SLOTS_PER_NODE * len(nodes))
             raise InvalidCount(
                 f"a table of {self._table_size:,} slots serves {self._table_size // SLOTS_PER_NODE:,} nodes evenly, "
                 f"not {len(nodes):,}: use MaglevHash(table_size={enough})"
@@ -93,15 +93,15 @@ class MaglevHash(PlacementBase[MaglevTable]):
                 f"{self._table_size:,} slots: give it more weight, or a larger table_size"
             )
 
-    def _build(self, snapshot: Snapshot[MaglevTable]) -> MaglevTable:
+    def _build_view(self, snapshot: Snapshot[MaglevTable]) -> MaglevTable:
         nodes = [snapshot.nodes[id] for id in sorted(snapshot.nodes)]
         seeds = [self._digest(node.id.encode()) for node in nodes]
-        return MaglevTable(_fill(nodes, seeds, self._table_size), len(nodes))
+        return MaglevTable(_fill_table(nodes, seeds, self._table_size), len(nodes))
 
     def _node_at(self, view: MaglevTable, position: int) -> str:
         return view.slots[position * self._table_size >> POSITION_BITS]
 
-    def _order_at(self, view: MaglevTable, position: int) -> Iterator[str]:
+    def _failover_order(self, view: MaglevTable, position: int) -> Iterator[str]:
         first = position * self._table_size >> POSITION_BITS
         seen: set[str] = set()
         # Neighbouring slots are independent, so their nodes are a fair backup order.
@@ -114,10 +114,10 @@ class MaglevHash(PlacementBase[MaglevTable]):
                     if len(seen) == view.node_count:
                         return
 
-    def _cuts(self, view: MaglevTable) -> list[int]:
+    def _owner_boundaries(self, view: MaglevTable) -> list[int]:
         return [-(-(slot << POSITION_BITS) // self._table_size) - 1 for slot in range(1, self._table_size + 1)]
 
-    def _steps(self, view: MaglevTable, position: int) -> Iterator[str]:
+    def _explain_steps(self, view: MaglevTable, position: int) -> Iterator[str]:
         slot = position * self._table_size >> POSITION_BITS
         yield f"slot {slot} of {self._table_size} belongs to {view.slots[slot]}"
 
@@ -128,7 +128,7 @@ class MaglevHash(PlacementBase[MaglevTable]):
         return getsizeof(view.slots)
 
 
-def _fill(nodes: list[Node], seeds: list[int], size: int) -> list[str]:
+def _fill_table(nodes: list[Node], seeds: list[int], size: int) -> list[str]:
     """Return the lookup table. Nodes take turns claiming the next free slot of their own permutation."""
     table = [""] * size
     cursors = [mix(seed, _OFFSET_SEED) % size for seed in seeds]
@@ -154,7 +154,7 @@ def _fill(nodes: list[Node], seeds: list[int], size: int) -> list[str]:
                 return table
 
 
-def _divisor(number: int) -> int | None:
+def _smallest_divisor(number: int) -> int | None:
     """Return the smallest divisor above 1, or None if the number is prime."""
     candidate = 2
     while candidate * candidate <= number:
@@ -164,7 +164,7 @@ def _divisor(number: int) -> int | None:
     return None
 
 
-def _prime_from(number: int) -> int:
-    while _divisor(number) is not None:
+def _next_prime(number: int) -> int:
+    while _smallest_divisor(number) is not None:
         number += 1
     return number

@@ -88,12 +88,12 @@ class MovementPlan(msgspec.Struct, frozen=True, gc=False):
     @property
     def received(self) -> dict[str, float]:
         """The fraction that each node receives."""
-        return _sums((move.target, move.fraction) for move in self.moves)
+        return _sum_by_name((move.target, move.fraction) for move in self.moves)
 
     @property
     def sent(self) -> dict[str, float]:
         """The fraction that is copied from each node."""
-        return _sums((move.source, move.fraction) for move in self.moves)
+        return _sum_by_name((move.source, move.fraction) for move in self.moves)
 
 
 class NodeShare(msgspec.Struct, frozen=True, gc=False):
@@ -259,7 +259,7 @@ def _check_text(what: str, value: object) -> None:
         raise InvalidNode(f"{what} {value!r} has {size} bytes: give 1 to {NODE_ID_BYTES_MAX}")
 
 
-def _sums(pairs: Iterable[tuple[str, float]]) -> dict[str, float]:
+def _sum_by_name(pairs: Iterable[tuple[str, float]]) -> dict[str, float]:
     sums: dict[str, float] = {}
     for name, amount in pairs:
         sums[name] = sums.get(name, 0.0) + amount

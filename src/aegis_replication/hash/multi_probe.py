@@ -11,7 +11,7 @@ from aegis_replication.hash.model import Nodes
 
 PROBES_DEFAULT = 21
 PROBES_MAX = 1_024
-_MASK = POSITION_COUNT - 1
+_POSITION_MASK = POSITION_COUNT - 1
 
 
 class Points:
@@ -49,19 +49,19 @@ class MultiProbeHash(PlacementBase[Points]):
         """The number of probes per lookup."""
         return self._probes
 
-    def _build(self, snapshot: Snapshot[Points]) -> Points:
+    def _build_view(self, snapshot: Snapshot[Points]) -> Points:
         points = sorted((self._digest(id.encode()), id) for id in snapshot.nodes)
         return Points([point for point, _ in points], [id for _, id in points])
 
     def _node_at(self, view: Points, position: int) -> str:
-        return view.owners[self._best(view, position)[0]]
+        return view.owners[self._closest_point(view, position)[0]]
 
-    def _order_at(self, view: Points, position: int) -> Iterator[str]:
-        first, _ = self._best(view, position)
+    def _failover_order(self, view: Points, position: int) -> Iterator[str]:
+        first, _ = self._closest_point(view, position)
         yield from view.owners[first:]
         yield from view.owners[:first]
 
-    def _best(self, view: Points, position: int) -> tuple[int, int]:
+    def _closest_point(self, view: Points, position: int) -> tuple[int, int]:
         """Return the index and distance of the point closest after any probe. The first probe wins a tie."""
         points = view.points
         best_index, best_distance = 0, POSITION_COUNT
@@ -70,13 +70,13 @@ class MultiProbeHash(PlacementBase[Points]):
             index = bisect_left(points, probe)
             if index == len(points):
                 index = 0
-            distance = (points[index] - probe) & _MASK
+            distance = (points[index] - probe) & _POSITION_MASK
             if distance < best_distance:
                 best_index, best_distance = index, distance
         return best_index, best_distance
 
-    def _steps(self, view: Points, position: int) -> Iterator[str]:
-        index, distance = self._best(view, position)
+    def _explain_steps(self, view: Points, position: int) -> Iterator[str]:
+        index, distance = self._closest_point(view, position)
         yield f"of {self._probes} probes the nearest lies {distance / POSITION_COUNT:.3g} of the circle before"
         yield f"point {view.points[index]} of {view.owners[index]}"
 

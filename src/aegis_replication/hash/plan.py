@@ -53,10 +53,10 @@ def movement_plan(
             new = after.nodes_at(region.after, replicas, spread)
         if old == new:
             continue
-        for pair in _copies(old, new):
+        for pair in _replica_transfers(old, new):
             sums[pair] = sums.get(pair, 0.0) + region.fraction / replicas
             if exact:
-                _extend(ranges.setdefault(pair, []), region)
+                _append_region(ranges.setdefault(pair, []), region)
     moves = [Move(s, t, total, tuple(ranges.get((s, t), ()))) for (s, t), total in sums.items()]
     moves.sort(key=lambda move: (-move.fraction, move.source, move.target))
     ideal = _ideal_fraction(before.nodes, after.nodes, replicas)
@@ -87,7 +87,7 @@ def placement_stats(placement: Placement, table_bytes: int, *, sample_count: int
     )
 
 
-def _copies(old: Sequence[str], new: Sequence[str]) -> Iterator[tuple[str, str]]:
+def _replica_transfers(old: Sequence[str], new: Sequence[str]) -> Iterator[tuple[str, str]]:
     """Yield (source, target) for each new replica. The source is a departing replica if any, else the old primary."""
     leaving = [id for id in old if id not in new]
     joining = [id for id in new if id not in old]
@@ -101,14 +101,14 @@ def _regions(before: Placement, after: Placement, sample_count: int) -> tuple[It
     if same_positions and (cuts := before.cuts()) is not None:
         other_cuts = cuts if after is before else after.cuts()
         if other_cuts is not None:
-            return _exact(sorted({*cuts, *other_cuts}), before.position_bits), True
+            return _exact_regions(sorted({*cuts, *other_cuts}), before.position_bits), True
     sample_count = checked_count("sample_count", sample_count, SAMPLE_COUNT_MIN, SAMPLE_COUNT_MAX)
     # Raise EmptyPlacement now instead of when the generator runs.
     before.cuts(), after.cuts()
-    return (_sampled(sample_count) if same_positions else _sampled_keys(before, after, sample_count)), False
+    return (_sampled_regions(sample_count) if same_positions else _sampled_keys(before, after, sample_count)), False
 
 
-def _exact(cuts: list[int], position_bits: int) -> Iterator[Region]:
+def _exact_regions(cuts: list[int], position_bits: int) -> Iterator[Region]:
     space = 1 << position_bits
     start = 0
     for cut in cuts:
@@ -118,7 +118,7 @@ def _exact(cuts: list[int], position_bits: int) -> Iterator[Region]:
         yield Region(space - 1, space - 1, start, space, (space - start) / space)
 
 
-def _sampled(sample_count: int) -> Iterator[Region]:
+def _sampled_regions(sample_count: int) -> Iterator[Region]:
     for index in range(sample_count):
         position = mix(index, _SAMPLE_SEED)
         yield Region(position, position, 0, 0, 1 / sample_count)
@@ -130,7 +130,7 @@ def _sampled_keys(before: Placement, after: Placement, sample_count: int) -> Ite
         yield Region(before.key_position(key), after.key_position(key), 0, 0, 1 / sample_count)
 
 
-def _extend(ranges: list[PositionRange], region: Region) -> None:
+def _append_region(ranges: list[PositionRange], region: Region) -> None:
     if ranges and ranges[-1].after == region.start:
         ranges[-1] = PositionRange(ranges[-1].start, region.end)
     else:

@@ -8,7 +8,7 @@ from aegis_replication.hash.base import PlacementBase, Snapshot
 from aegis_replication.hash.functions import DEFAULT_HASH_FUNCTION, HashFunction, mix
 from aegis_replication.hash.model import Nodes
 
-_EXPLAINED = 3
+_EXPLAINED_SCORES_MAX = 3
 _LN_2 = 0.6931471805599453
 
 
@@ -39,7 +39,7 @@ class RendezvousHash(PlacementBase[Bidders]):
     def __init__(self, *, nodes: Nodes = (), hash_function: str | HashFunction = DEFAULT_HASH_FUNCTION) -> None:
         super().__init__(nodes, hash_function)
 
-    def _build(self, snapshot: Snapshot[Bidders]) -> Bidders:
+    def _build_view(self, snapshot: Snapshot[Bidders]) -> Bidders:
         nodes = [snapshot.nodes[id] for id in sorted(snapshot.nodes)]
         weights = [node.weight for node in nodes]
         seeds = [self._digest(node.id.encode()) for node in nodes]
@@ -49,15 +49,15 @@ class RendezvousHash(PlacementBase[Bidders]):
         scores = _scores(view, position)
         return view.ids[scores.index(max(scores))]
 
-    def _order_at(self, view: Bidders, position: int) -> Iterator[str]:
+    def _failover_order(self, view: Bidders, position: int) -> Iterator[str]:
         scores = _scores(view, position)
         # The sort is stable, so ties stay in order of id.
         for index in sorted(range(len(scores)), key=scores.__getitem__, reverse=True):
             yield view.ids[index]
 
-    def _steps(self, view: Bidders, position: int) -> Iterator[str]:
+    def _explain_steps(self, view: Bidders, position: int) -> Iterator[str]:
         scores = _scores(view, position)
-        best = nlargest(_EXPLAINED, zip(scores, view.ids), key=lambda score: score[0])
+        best = nlargest(_EXPLAINED_SCORES_MAX, zip(scores, view.ids), key=lambda score: score[0])
         what = "hashes with this position" if view.weights is None else "-weight / ln(hash)"
         yield f"highest bids ({what}): " + ", ".join(f"{id} {score:.6g}" for score, id in best)
 

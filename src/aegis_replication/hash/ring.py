@@ -29,7 +29,7 @@ VNODES_MAX = 65_536
 _SLOTS_PER_POINT = 16
 _SLOT_BITS_MAX = 22
 # Marks a slot with several owners. Node ids are never empty, and comparing strings is cheaper than using None.
-_MIXED = ""
+_SEVERAL_OWNERS = ""
 
 
 class VirtualNode(msgspec.Struct, frozen=True, gc=False):
@@ -66,7 +66,7 @@ class RingView:
             self.table: list[str] = _slot_table(points, owners, self.shift, 1 << slot_bits)
         else:
             self.table = before.table[:]
-            _renew_slots(self.table, points, owners, self.shift, changed)
+            _update_slots(self.table, points, owners, self.shift, changed)
         # Everything a lookup needs, in one attribute access.
         self.fast = self.table, self.shift, digest, self.locate
         self._arrays: RingArrays | None = None
@@ -113,7 +113,7 @@ class PointRing(PlacementBase[RingView]):
         """Yield (position, node, index) for every virtual node, in any order."""
         raise NotImplementedError
 
-    def _build(self, snapshot: Snapshot[RingView]) -> RingView:
+    def _build_view(self, snapshot: Snapshot[RingView]) -> RingView:
         triples = sorted(self._points_of(snapshot.nodes))
         points, owners = [point for point, _, _ in triples], [owner for _, owner, _ in triples]
         return RingView(points, owners, self.position_bits, self._digest)
@@ -130,7 +130,7 @@ class PointRing(PlacementBase[RingView]):
     def get_many(self, keys: Iterable[Key]) -> list[str]:
         """Return the primary of each key from one snapshot. Faster than repeated `get_node`, with the same errors."""
         view, keys = self._view(), listed_keys(keys)
-        digest_bytes = self._function.digest_bytes
+        digest_bytes = self._hash_function.digest_bytes
         if digest_bytes is not None and len(keys) >= BATCH_MIN and load_numpy() is not None:
             return view.locate_batch(keys, digest_bytes)
         table, shift, locate = view.table, view.shift, view.locate
@@ -150,13 +150,13 @@ class PointRing(PlacementBase[RingView]):
     def _node_at(self, view: RingView, position: int) -> str:
         return view.table[position >> view.shift] or view.locate(position)
 
-    def _order_at(self, view: RingView, position: int) -> Iterator[str]:
+    def _failover_order(self, view: RingView, position: int) -> Iterator[str]:
         return view.walk(position)
 
-    def _cuts(self, view: RingView) -> list[int]:
+    def _owner_boundaries(self, view: RingView) -> list[int]:
         return view.points
 
-    def _steps(self, view: RingView, position: int) -> Iterator[str]:
+    def _explain_steps(self, view: RingView, position: int) -> Iterator[str]:
         index = bisect_left(view.points, position)
         wraps = index == len(view.points)
         index = 0 if wraps else index
@@ -193,15 +193,15 @@ class HashRing(PointRing):
         """The number of virtual nodes for a node of weight 1."""
         return self._vnodes
 
-    def _build(self, snapshot: Snapshot[RingView]) -> RingView:
+    def _build_view(self, snapshot: Snapshot[RingView]) -> RingView:
         """Build the view, incrementally from the previous one if few nodes changed."""
         nodes, old = snapshot.nodes, snapshot.basis
         if old is None:
-            return super()._build(snapshot)
+            return super()._build_view(snapshot)
         gone = {id for id, node in old.nodes.items() if id not in nodes or nodes[id].weight != node.weight}
         new = {id: node for id, node in nodes.items() if id not in old.nodes or id in gone}
         if 4 * len(new) > len(nodes):
-            return super()._build(snapshot)
+            return super()._build_view(snapshot)
         stays = [owner not in gone for owner in old.view.owners]
         points, owners = [*compress(old.view.points, stays)], [*compress(old.view.owners, stays)]
         changed = [position for position, is_there in zip(old.view.points, stays) if not is_there]
@@ -259,7 +259,7 @@ def _slot_table(points: list[int], owners: list[str], shift: int, slot_count: in
     return table
 
 
-def _renew_slots(table: list[str], points: list[int], owners: list[str], shift: int, changed: Iterable[int]) -> None:
+def _update_slots(table: list[str], points: list[int], owners: list[str], shift: int, changed: Iterable[int]) -> None:
     """Update the table in place after points were added or removed at the `changed` positions."""
     # The range after the last point wraps around to the first, so always refresh it.
     for position in (*changed, (len(table) << shift) - 1):
@@ -279,7 +279,7 @@ def _only_owner(points: list[int], owners: list[str], first: int, slot_after: in
     owner = owners[first]
     for index in range(first + 1, len(points)):
         if owners[index] != owner:
-            return _MIXED
+            return _SEVERAL_OWNERS
         if points[index] >= slot_after:
             return owner
-    return owner if owners[0] == owner else _MIXED
+    return owner if owners[0] == owner else _SEVERAL_OWNERS

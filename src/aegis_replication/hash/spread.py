@@ -20,14 +20,14 @@ def choose(
     n = checked_count("n", n, 1, REPLICAS_MAX)
     if isinstance(spread, str):
         spread = (spread,)
-    chosen = _spread_out(candidates, nodes, n, spread) if spread else _first(candidates, n)
-    unmet = tuple(_unmet(chosen, nodes, n, spread))
+    chosen = _spread_by_labels(candidates, nodes, n, spread) if spread else _first_n(candidates, n)
+    unmet = tuple(_unmet_constraints(chosen, nodes, n, spread))
     if unmet and strict:
         raise SpreadNotMet(unmet)
     return Replicas(chosen, unmet)
 
 
-def _first(candidates: Iterator[str], n: int) -> list[str]:
+def _first_n(candidates: Iterator[str], n: int) -> list[str]:
     chosen = []
     for candidate in candidates:
         chosen.append(candidate)
@@ -36,7 +36,7 @@ def _first(candidates: Iterator[str], n: int) -> list[str]:
     return chosen
 
 
-def _spread_out(candidates: Iterator[str], nodes: Mapping[str, Node], n: int, spread: Sequence[str]) -> list[str]:
+def _spread_by_labels(candidates: Iterator[str], nodes: Mapping[str, Node], n: int, spread: Sequence[str]) -> list[str]:
     used: list[dict[str, int]] = [{} for _ in spread]
     chosen: list[str] = []
 
@@ -68,7 +68,9 @@ def _spread_out(candidates: Iterator[str], nodes: Mapping[str, Node], n: int, sp
     return chosen
 
 
-def _unmet(chosen: Sequence[str], nodes: Mapping[str, Node], n: int, spread: Sequence[str]) -> Iterator[Unmet]:
+def _unmet_constraints(
+    chosen: Sequence[str], nodes: Mapping[str, Node], n: int, spread: Sequence[str]
+) -> Iterator[Unmet]:
     if len(chosen) < n:
         yield Unmet("node", n, len(chosen))
     for label in spread:

@@ -20,13 +20,13 @@ class Stage(Enum):
 class DamagedEntries:
     """Tracks each damaged entry until its repair is durable or the entry leaves the log."""
 
-    __slots__ = ("_writes", "stages")
+    __slots__ = ("_write_number_by_index", "stages")
 
     def __init__(self, indexes: Iterable[LogIndex] = ()) -> None:
         # By index, which rises.
         self.stages: dict[LogIndex, Stage] = dict.fromkeys(sorted(indexes), Stage.MISSING)
         # Of each entry in stage WRITING: the number of the write.
-        self._writes: dict[LogIndex, int] = {}
+        self._write_number_by_index: dict[LogIndex, int] = {}
 
     def in_stage(self, stage: Stage) -> list[LogIndex]:
         """Return the indexes of the entries in `stage`."""
@@ -36,16 +36,16 @@ class DamagedEntries:
         """Return the entries that have arrived: they become part of write `number`."""
         arrived = self.in_stage(Stage.ARRIVED)
         for index in arrived:
-            self.stages[index], self._writes[index] = Stage.WRITING, number
+            self.stages[index], self._write_number_by_index[index] = Stage.WRITING, number
         return arrived
 
     def on_written(self, number: int) -> None:
         """Remove the entries repaired by writes up to `number`, which are now durable."""
-        for index in [index for index, write in self._writes.items() if write <= number]:
-            del self.stages[index], self._writes[index]
+        for index in [index for index, write in self._write_number_by_index.items() if write <= number]:
+            del self.stages[index], self._write_number_by_index[index]
 
     def keep(self, first: LogIndex, after: LogIndex) -> None:
         """Drop what lies outside [first, after): the log has forgotten it."""
         for index in [index for index in self.stages if not first <= index < after]:
             del self.stages[index]
-            self._writes.pop(index, None)
+            self._write_number_by_index.pop(index, None)

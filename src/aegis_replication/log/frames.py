@@ -41,10 +41,10 @@ def check_format(format: int, whose: str) -> None:
         )
 
 
-_FIELDS = Layout("<BBHIQQQII")  # version, kind, flags, group, term, index, stamp, count, payload length
-_CHECKSUM = Layout("<I")
-_HEADER = Layout(_FIELDS.format + "I")  # the fields and their checksum
-FRAME_HEADER_BYTES = _HEADER.size
+_FIELDS_LAYOUT = Layout("<BBHIQQQII")  # version, kind, flags, group, term, index, stamp, count, payload length
+_CHECKSUM_LAYOUT = Layout("<I")
+_HEADER_LAYOUT = Layout(_FIELDS_LAYOUT.format + "I")  # the fields and their checksum
+FRAME_HEADER_BYTES = _HEADER_LAYOUT.size
 
 
 class Kind(IntEnum):
@@ -109,8 +109,8 @@ def make_entry(
     format: int = FORMAT_LOWEST,
 ) -> Entry:
     """Create an entry with its frame: header, checksum of header and payload, and payload."""
-    fields = _FIELDS.pack(format, kind, 0, group, term, index, stamp, count, len(payload))
-    frame = b"".join((fields, _CHECKSUM.pack(crc32(payload, crc32(fields))), payload))
+    fields = _FIELDS_LAYOUT.pack(format, kind, 0, group, term, index, stamp, count, len(payload))
+    frame = b"".join((fields, _CHECKSUM_LAYOUT.pack(crc32(payload, crc32(fields))), payload))
     return Entry(term, index, kind, count, stamp, frame)
 
 
@@ -130,7 +130,7 @@ class FrameHeader(NamedTuple):
 
 def read_frame_header(data: bytes | memoryview, offset: int = 0) -> FrameHeader:
     """Read the header at `offset`. It isn't checked, so that a reader can find the end of a damaged frame."""
-    return FrameHeader(*_FIELDS.unpack_from(data, offset))
+    return FrameHeader(*_FIELDS_LAYOUT.unpack_from(data, offset))
 
 
 def decode_entry(frame: bytes, *, group: GroupId | None = None) -> Entry:
@@ -142,7 +142,9 @@ def decode_entry(frame: bytes, *, group: GroupId | None = None) -> Entry:
     found_bytes = len(frame) - FRAME_HEADER_BYTES
     if found_bytes < 0:
         raise ProtocolError(f"a frame of {len(frame)} bytes is shorter than its header of {FRAME_HEADER_BYTES} bytes")
-    version, kind, flags, of_group, term, index, stamp, count, payload_bytes, expected = _HEADER.unpack_from(frame)
+    version, kind, flags, of_group, term, index, stamp, count, payload_bytes, expected = _HEADER_LAYOUT.unpack_from(
+        frame
+    )
     if not FORMAT_LOWEST <= version <= FORMAT_HIGHEST:
         raise IncompatibleVersion(
             f"a frame of format {version}: this release supports {FORMAT_LOWEST} to {FORMAT_HIGHEST}"
@@ -150,7 +152,7 @@ def decode_entry(frame: bytes, *, group: GroupId | None = None) -> Entry:
     if payload_bytes != found_bytes:
         raise ProtocolError(f"frame {term}:{index} declares {payload_bytes} bytes of payload, but has {found_bytes}")
     view = memoryview(frame)
-    found = crc32(view[FRAME_HEADER_BYTES:], crc32(view[: _FIELDS.size]))
+    found = crc32(view[FRAME_HEADER_BYTES:], crc32(view[: _FIELDS_LAYOUT.size]))
     if found != expected:
         raise ProtocolError(f"frame {term}:{index} has checksum {found:08x}, expected {expected:08x}")
     if group is not None and of_group != group:
@@ -162,5 +164,5 @@ def decode_entry(frame: bytes, *, group: GroupId | None = None) -> Entry:
 
 def frame_checksum(frame: bytes) -> int:
     """Return the checksum that `frame` carries. It isn't verified here."""
-    checksum: int = _CHECKSUM.unpack_from(frame, _FIELDS.size)[0]
+    checksum: int = _CHECKSUM_LAYOUT.unpack_from(frame, _FIELDS_LAYOUT.size)[0]
     return checksum

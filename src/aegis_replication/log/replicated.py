@@ -19,11 +19,11 @@ class ReplicatedLog:
     """
 
     __slots__ = (
-        "_ends",
+        "_cumulative_bytes",
         "_entries",
         "handed_to",
         "_in_flight",
-        "_written",
+        "_written_index",
         "base",
         "base_stamp",
         "committed",
@@ -53,19 +53,19 @@ class ReplicatedLog:
         self.first: LogIndex = base.index + 1
         self.last_index: LogIndex = base.index + len(self._entries)
         # Cumulative frame sizes at the base and after each entry, from an arbitrary offset: see `bytes_between`.
-        self._ends: list[int] = [0, *accumulate(len(entry.frame) for entry in self._entries)]
+        self._cumulative_bytes: list[int] = [0, *accumulate(len(entry.frame) for entry in self._entries)]
         # Highest index known stored on a majority. Only rises. Invariant: base <= committed <= last.
         self.committed: LogIndex = base.index
         # Entries of which this disk lacks the payload.
         self.damage = DamagedEntries(damaged)
         # Highest index up to which this node's disk holds what `_entries` holds, be it damaged. Falls only by
         # truncation.
-        self._written: LogIndex = self.last.index
+        self._written_index: LogIndex = self.last.index
         # The same without a damaged entry among them. Falls only by truncation.
-        self.durable: LogIndex = self._written
+        self.durable: LogIndex = self._written_index
         self._update_durable()
         # Highest index that was handed out for writing. Invariant: written <= handed_to <= last.
-        self.handed_to: LogIndex = self._written
+        self.handed_to: LogIndex = self._written_index
         # Writes handed out and not yet durable: [write number, the highest index of it that is still this log's].
         self._in_flight: deque[list[int]] = deque()
 
@@ -101,13 +101,13 @@ class ReplicatedLog:
 
     def bytes_between(self, after: LogIndex, last: LogIndex) -> int:
         """Return the size of the entries (after, last], excluding compacted entries."""
-        ends, base = self._ends, self.base.index
+        ends, base = self._cumulative_bytes, self.base.index
         return ends[last - base] - ends[after - base if after > base else 0]
 
     @property
     def held_bytes(self) -> int:
         """The total size of the entries in the log."""
-        return self._ends[-1] - self._ends[0]
+        return self._cumulative_bytes[-1] - self._cumulative_bytes[0]
 
     @property
     def uncommitted_bytes(self) -> int:
@@ -184,15 +184,15 @@ class ReplicatedLog:
         """Put `entry` at the end."""
         self._entries.append(entry)
         self.last_index += 1
-        self._ends.append(self._ends[-1] + len(entry.frame))
+        self._cumulative_bytes.append(self._cumulative_bytes[-1] + len(entry.frame))
 
     def _truncate(self, first: LogIndex) -> None:
         """Forget the entries from `first` on: they conflict with the leader's."""
         assert first > self.committed, f"would overwrite committed entry {first} (committed {self.committed})"
         del self._entries[first - self.first :]
-        del self._ends[first - self.base.index :]
+        del self._cumulative_bytes[first - self.base.index :]
         self.last_index = first - 1
-        self._written = min(self._written, first - 1)
+        self._written_index = min(self._written_index, first - 1)
         self._forget_damage()
         self.handed_to = min(self.handed_to, first - 1)
         for write in self._in_flight:  # what it wrote from here on is no longer this log's, even if the same id returns
@@ -225,18 +225,18 @@ class ReplicatedLog:
     def on_written(self, number: int) -> None:
         """Advance the durable index after writes up to `number` were flushed, ignoring entries truncated since."""
         while self._in_flight and self._in_flight[0][0] <= number:
-            if (written := self._in_flight.popleft()[1]) > self._written:
-                self._written = written
+            if (written := self._in_flight.popleft()[1]) > self._written_index:
+                self._written_index = written
         if self.damage.stages:
             self.damage.on_written(number)
             self._update_durable()
         else:
-            self.durable = self._written
+            self.durable = self._written_index
 
     def _update_durable(self) -> None:
         """Set the durable mark to the end of what is written, or to just before the first damaged entry."""
         damaged = self.damage.stages
-        self.durable = min(self._written, min(damaged) - 1) if damaged else self._written
+        self.durable = min(self._written_index, min(damaged) - 1) if damaged else self._written_index
 
     # --- damaged entries ---
 
@@ -292,9 +292,9 @@ class ReplicatedLog:
             return
         last_gone = self._entries[gone - 1]
         del self._entries[:gone]
-        del self._ends[:gone]
+        del self._cumulative_bytes[:gone]
         self.base, self.base_stamp, self.first = last_gone.id, last_gone.stamp, index + 1
-        self._written = max(self._written, index)
+        self._written_index = max(self._written_index, index)
         self._forget_damage()
         self.handed_to = max(self.handed_to, index)
 
@@ -302,9 +302,9 @@ class ReplicatedLog:
         """Discard the whole log and restart after a snapshot whose last entry it does not contain (§7)."""
         assert base.index > self.committed, f"snapshot {base} is behind committed {self.committed}"
         self._entries.clear()
-        del self._ends[1:]
+        del self._cumulative_bytes[1:]
         self.base, self.base_stamp, self.first = base, stamp, base.index + 1
-        self.last_index = self.committed = self._written = self.handed_to = base.index
+        self.last_index = self.committed = self._written_index = self.handed_to = base.index
         self._forget_damage()
         for write in self._in_flight:
             write[1] = min(write[1], base.index)

@@ -20,7 +20,7 @@ _DAY_US = 24 * _HOUR_US
 _EPOCH_ORDINAL = date(1970, 1, 1).toordinal()
 # ISO weeks begin on Monday; 1970-01-01 was a Thursday.
 _FIRST_MONDAY_DAY = -3
-_MONTHS = 12
+_MONTHS_PER_YEAR = 12
 BUCKETS_MAX = 100_000
 
 
@@ -42,7 +42,7 @@ class TimeStrategy(Strategy):
     known period, and split off later ones as needed.
     """
 
-    __slots__ = ("unit", "_length_us", "_number_of", "_start_of")
+    __slots__ = ("unit", "_bucket_length_us", "_bucket_number_of", "_bucket_start_of")
     NAME: ClassVar[str] = "time"
 
     def __init__(self, column: str | Sequence[str] = "time", unit: str | timedelta = "day") -> None:
@@ -52,31 +52,31 @@ class TimeStrategy(Strategy):
         """
         super().__init__(column, [PartitionRange.full()])
         # None for a calendar unit.
-        self._length_us: int | None = None
+        self._bucket_length_us: int | None = None
         if isinstance(unit, timedelta):
-            length_us = self._length_us = unit // timedelta(microseconds=1)
+            length_us = self._bucket_length_us = unit // timedelta(microseconds=1)
             if length_us <= 0:
                 raise InvalidCount(f"a time bucket of {unit} is empty: give a positive length")
             self.unit = f"{unit}"
-            self._number_of, self._start_of = _fixed(length_us)
+            self._bucket_number_of, self._bucket_start_of = _fixed_bucket_functions(length_us)
         elif unit in _UNITS:
             self.unit = unit
-            self._number_of, self._start_of = _UNITS[unit]
+            self._bucket_number_of, self._bucket_start_of = _UNITS[unit]
         else:
             raise InvalidCount(f"time unit {unit!r} is not known: use {', '.join(_UNITS)}, or a timedelta")
 
     def bucket_of(self, key: AnyKey) -> TimeBucket:
         """Return the key's bucket. Raises UnorderableKey unless the key begins with a datetime."""
-        return self.bucket(self._number_of(_time_us(as_key(key))))
+        return self.bucket(self._bucket_number_of(_time_us(as_key(key))))
 
     def bucket(self, number: int) -> TimeBucket:
         """Return the bucket with this number. Raises InvalidCount outside the years 1 to 9999."""
-        start, end = self._bounds_us(number)
+        start, end = self._bucket_bounds_us(number)
         return TimeBucket(number, time_of(max(start, _TIME_US_MIN)), time_of(end) if end <= _TIME_US_MAX else None)
 
     def bucket_range(self, number: int) -> PartitionRange:
         """Return the token range of a bucket. Raises InvalidCount outside the years 1 to 9999."""
-        start, end = self._bounds_us(number)
+        start, end = self._bucket_bounds_us(number)
         return PartitionRange(encode_microseconds(start), encode_microseconds(end))
 
     def ranges_between(self, first: datetime, last: datetime) -> tuple[PartitionRange, ...]:
@@ -84,23 +84,23 @@ class TimeStrategy(Strategy):
 
         Raises InvalidBoundary unless the period has 1 to 100,000 buckets.
         """
-        low, high = self._number_of(microseconds(first)), self._number_of(microseconds(last))
+        low, high = self._bucket_number_of(microseconds(first)), self._bucket_number_of(microseconds(last))
         if not 0 <= high - low < BUCKETS_MAX:
             raise InvalidBoundary(
                 f"the period from {first.isoformat()} to {last.isoformat()} has {high - low + 1:,} buckets: it must "
                 f"have 1 to {BUCKETS_MAX:,}"
             )
-        cuts = [encode_microseconds(self._start_of(number)) for number in range(low, high + 2)]
+        cuts = [encode_microseconds(self._bucket_start_of(number)) for number in range(low, high + 2)]
         ends: list[bytes | None] = [*cuts, None]
         return tuple(PartitionRange(start, end) for start, end in zip([b"", *cuts], ends))
 
     def partition_for_key(self, key: AnyKey) -> int:
         """Return the key's bucket number, since the number of ranges isn't fixed. Raises UnorderableKey."""
-        return self._number_of(_time_us(as_key(key)))
+        return self._bucket_number_of(_time_us(as_key(key)))
 
-    def _bounds_us(self, number: int) -> tuple[int, int]:
+    def _bucket_bounds_us(self, number: int) -> tuple[int, int]:
         try:
-            start, end = self._start_of(number), self._start_of(number + 1)
+            start, end = self._bucket_start_of(number), self._bucket_start_of(number + 1)
         except (OverflowError, ValueError):
             start, end = 0, 0
         if not (start < end and start <= _TIME_US_MAX and end > _TIME_US_MIN):
@@ -108,7 +108,7 @@ class TimeStrategy(Strategy):
         return start, end
 
     def _settings(self) -> dict[str, Any]:
-        return {"unit": self.unit if self._length_us is None else self._length_us}
+        return {"unit": self.unit if self._bucket_length_us is None else self._bucket_length_us}
 
     @classmethod
     def _from_settings(cls, columns: list[str], settings: dict[str, Any], known: Iterable[HashFunction]) -> Self:
@@ -116,7 +116,7 @@ class TimeStrategy(Strategy):
         return cls(columns, timedelta(microseconds=unit) if isinstance(unit, int) else unit, **settings)
 
     def _prefix(self, key: PartitionKey) -> bytes:
-        return encode_microseconds(self._start_of(self._number_of(_time_us(key))))
+        return encode_microseconds(self._bucket_start_of(self._bucket_number_of(_time_us(key))))
 
     def _scan(self, low: PartitionKey | None, high: PartitionKey | None, cut: PartitionRange) -> list[PartitionRange]:
         # Within a bucket tokens are in key order, and later buckets have higher prefixes: one range is enough.
@@ -129,7 +129,7 @@ class TimeStrategy(Strategy):
         # A scan that ends at a bucket boundary must not include the next bucket.
         return [PartitionRange(start, bucket if cut.end <= least_key else bucket + cut.end)]
 
-    def _scan_prefix(self, values: tuple[KeyValue, ...], cut: PartitionRange) -> list[PartitionRange]:
+    def _ranges_for_prefix_scan(self, values: tuple[KeyValue, ...], cut: PartitionRange) -> list[PartitionRange]:
         assert cut.end is not None, "composite keys have a last possible prefix"
         bucket = self._prefix(PartitionKey(values))
         return [PartitionRange(bucket + cut.start, bucket + cut.end)]
@@ -141,28 +141,28 @@ def _time_us(key: PartitionKey) -> int:
     return microseconds(key.first)
 
 
-def _fixed(length_us: int, offset_us: int = 0) -> tuple[Callable[[int], int], Callable[[int], int]]:
+def _fixed_bucket_functions(length_us: int, offset_us: int = 0) -> tuple[Callable[[int], int], Callable[[int], int]]:
     # Partials instead of closures, so that a strategy can be sent to another process.
-    return partial(_fixed_number, length_us, offset_us), partial(_fixed_start, length_us, offset_us)
+    return partial(_fixed_bucket_number, length_us, offset_us), partial(_fixed_bucket_start, length_us, offset_us)
 
 
-def _fixed_number(length_us: int, offset_us: int, time_us: int) -> int:
+def _fixed_bucket_number(length_us: int, offset_us: int, time_us: int) -> int:
     # Floor division, so that times before 1970 fall into the bucket that began before them.
     return (time_us - offset_us) // length_us
 
 
-def _fixed_start(length_us: int, offset_us: int, number: int) -> int:
+def _fixed_bucket_start(length_us: int, offset_us: int, number: int) -> int:
     return number * length_us + offset_us
 
 
 def _month_number(time_us: int) -> int:
     time = time_of(time_us)
-    return (time.year - 1970) * _MONTHS + time.month - 1
+    return (time.year - 1970) * _MONTHS_PER_YEAR + time.month - 1
 
 
 def _month_start(number: int) -> int:
-    years, months = divmod(number, _MONTHS)
-    return _year_start_day(1970 + years, months + 1) * _DAY_US
+    years, months = divmod(number, _MONTHS_PER_YEAR)
+    return _month_start_day(1970 + years, months + 1) * _DAY_US
 
 
 def _year_number(time_us: int) -> int:
@@ -170,10 +170,10 @@ def _year_number(time_us: int) -> int:
 
 
 def _year_start(number: int) -> int:
-    return _year_start_day(1970 + number, 1) * _DAY_US
+    return _month_start_day(1970 + number, 1) * _DAY_US
 
 
-def _year_start_day(year: int, month: int) -> int:
+def _month_start_day(year: int, month: int) -> int:
     """Return the days from 1970-01-01 to the first of a month. Also accepts January 10000."""
     if (year, month) == (10_000, 1):
         return date.max.toordinal() + 1 - _EPOCH_ORDINAL
@@ -181,9 +181,9 @@ def _year_start_day(year: int, month: int) -> int:
 
 
 _UNITS: dict[str, tuple[Callable[[int], int], Callable[[int], int]]] = {
-    "hour": _fixed(_HOUR_US),
-    "day": _fixed(_DAY_US),
-    "week": _fixed(7 * _DAY_US, _FIRST_MONDAY_DAY * _DAY_US),
+    "hour": _fixed_bucket_functions(_HOUR_US),
+    "day": _fixed_bucket_functions(_DAY_US),
+    "week": _fixed_bucket_functions(7 * _DAY_US, _FIRST_MONDAY_DAY * _DAY_US),
     "month": (_month_number, _month_start),
     "year": (_year_number, _year_start),
 }

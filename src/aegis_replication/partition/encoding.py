@@ -4,7 +4,7 @@ from datetime import UTC, datetime, timedelta
 from typing import TypeAlias
 from uuid import UUID
 
-from aegis_replication._base.arguments import whole_number
+from aegis_replication._base.arguments import as_whole_number
 from aegis_replication.errors import CorruptKey, UnorderableKey
 
 KeyValue: TypeAlias = str | int | bytes | UUID | datetime | tuple["KeyValue", ...]
@@ -12,7 +12,7 @@ KeyValue: TypeAlias = str | int | bytes | UUID | datetime | tuple["KeyValue", ..
 
 # Tags of the published encoding. Datetimes use the first tag reserved for user types.
 _BYTES, _TEXT, _COMPOSITE = 0x01, 0x02, 0x05
-_INT_ZERO = 0x14  # lengths of one to eight bytes are added to it, or subtracted for negative numbers
+_INT_ZERO_TAG = 0x14  # lengths of one to eight bytes are added to it, or subtracted for negative numbers
 _BIG_NEGATIVE, _BIG_POSITIVE = 0x0B, 0x1D
 _UUID, _TIME = 0x30, 0x40
 _END, _ESCAPED_ZERO = b"\x00", b"\x00\xff"
@@ -82,7 +82,7 @@ def _encode(value: object, depth: int) -> bytes:
             return bytes([_TEXT]) + value.encode().replace(b"\x00", _ESCAPED_ZERO) + _END
         except UnicodeEncodeError:
             raise UnorderableKey(f"{value!r} is not valid Unicode text: pass its bytes instead") from None
-    if (number := whole_number(value)) is not None:
+    if (number := as_whole_number(value)) is not None:
         return _encode_int(number)
     if isinstance(value, bytes):
         return bytes([_BYTES]) + value.replace(b"\x00", _ESCAPED_ZERO) + _END
@@ -104,14 +104,14 @@ def _encode(value: object, depth: int) -> bytes:
 
 def _encode_int(value: int) -> bytes:
     if value == 0:
-        return bytes([_INT_ZERO])
+        return bytes([_INT_ZERO_TAG])
     size = (value.bit_length() + 7) // 8
     if size > _INT_BYTES_MAX:
         raise UnorderableKey(f"an integer of {size} bytes is too large for a key: the limit is {_INT_BYTES_MAX}")
     # Negative numbers as ones' complement, so that a longer one, whose tag is lower, sorts before a shorter one.
     body = (value if value > 0 else value + (1 << 8 * size) - 1).to_bytes(size, "big")
     if size <= _SHORT_INT_BYTES:
-        return bytes([_INT_ZERO + size if value > 0 else _INT_ZERO - size]) + body
+        return bytes([_INT_ZERO_TAG + size if value > 0 else _INT_ZERO_TAG - size]) + body
     if value > 0:
         return bytes([_BIG_POSITIVE, size]) + body
     return bytes([_BIG_NEGATIVE, size ^ 0xFF]) + body
@@ -146,7 +146,7 @@ def _decode_escaped(encoded: bytes, start: int) -> tuple[bytes, int]:
 
 
 def _decode_int(encoded: bytes, tag: int, body: int) -> tuple[int, int]:
-    size = tag - _INT_ZERO
+    size = tag - _INT_ZERO_TAG
     if tag == _BIG_POSITIVE:
         size, body = encoded[body], body + 1
     elif tag == _BIG_NEGATIVE:

@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from functools import total_ordering
 from typing import Any, Self
 
-from aegis_replication._base.arguments import whole_number
+from aegis_replication._base.arguments import as_whole_number
 from aegis_replication.errors import MissingColumn
 from aegis_replication.hash.functions import DEFAULT_HASH_FUNCTION, HashFunction, hash_function
 from aegis_replication.partition.encoding import KeyValue, decode, encode
@@ -92,7 +92,7 @@ class KeyExtractor:
         for column in self.columns:
             if (value := row.get(column)) is None:
                 return None
-            values.append(self._checked(column, value))
+            values.append(self._checked_column_value(column, value))
         return PartitionKey(values[0] if len(values) == 1 else tuple(values))
 
     def require(self, row: Mapping[str, Any]) -> PartitionKey:
@@ -102,9 +102,9 @@ class KeyExtractor:
             raise MissingColumn(f"the row has no value for {', '.join(missing)}, which its partition key requires")
         return key
 
-    def _checked(self, column: str, value: Any) -> Any:
+    def _checked_column_value(self, column: str, value: Any) -> Any:
         wanted = self._types.get(column)
-        fits = whole_number(value) is not None if wanted is int else wanted is None or isinstance(value, wanted)
+        fits = as_whole_number(value) is not None if wanted is int else wanted is None or isinstance(value, wanted)
         if wanted is not None and not fits:
             raise MissingColumn(f"column {column} holds {value!r}, a {type(value).__name__}, not {wanted.__name__}")
         return value

@@ -22,7 +22,7 @@ class PartitionMap:
     A partition is identified by its index in `ranges`, which shifts when earlier ranges are split or merged.
     """
 
-    __slots__ = ("strategy", "ranges", "_starts")
+    __slots__ = ("strategy", "ranges", "_range_starts")
 
     def __init__(self, strategy: Strategy, ranges: Sequence[PartitionRange] | None = None) -> None:
         """Create a map. `ranges` defaults to the strategy's initial ranges.
@@ -31,8 +31,8 @@ class PartitionMap:
         """
         self.strategy = strategy
         self.ranges = checked_ranges(strategy.initial_ranges if ranges is None else tuple(several("ranges", ranges)))
-        self._starts = [each.start for each in self.ranges]
-        for start in self._starts[1:]:
+        self._range_starts = [each.start for each in self.ranges]
+        for start in self._range_starts[1:]:
             strategy.check_boundary(start)
 
     def __len__(self) -> int:
@@ -40,7 +40,7 @@ class PartitionMap:
 
     def partition_of_token(self, token: bytes) -> int:
         """Return the index of the partition that contains the token."""
-        return bisect_right(self._starts, token) - 1
+        return bisect_right(self._range_starts, token) - 1
 
     def partition_for_key(self, key: AnyKey) -> int:
         """Return the index of the key's partition. Raises NoPartition or UnorderableKey."""
@@ -72,7 +72,7 @@ class PartitionMap:
         met: set[int] = set()
         for part in token_ranges:
             first = self.partition_of_token(part.start)
-            after = len(self.ranges) if part.end is None else bisect_left(self._starts, part.end)
+            after = len(self.ranges) if part.end is None else bisect_left(self._range_starts, part.end)
             met.update(range(first, after))
         return sorted(met)
 
@@ -82,34 +82,34 @@ class PartitionMap:
         Raises InvalidCount, or InvalidBoundary if the partition can't be split there.
         """
         token = self.strategy.token(at) if isinstance(at, PartitionKey) else at
-        index = self._checked(index)
-        return self._replaced(index, 1, self.ranges[index].split_at(token))
+        index = self._checked_index(index)
+        return self._with_ranges_replaced(index, 1, self.ranges[index].split_at(token))
 
     def split_evenly(self, index: int, count: int = 2) -> Self:
         """Return a map with a partition split into `count` equal parts. Raises InvalidCount or InvalidBoundary."""
         count = checked_count("count", count, 2, PIECES_MAX)
-        index = self._checked(index)
-        return self._replaced(index, 1, self.strategy.split_evenly(self.ranges[index], count))
+        index = self._checked_index(index)
+        return self._with_ranges_replaced(index, 1, self.strategy.split_evenly(self.ranges[index], count))
 
     def merge(self, index: int) -> Self:
         """Return a map with partitions `index` and `index + 1` merged.
 
         Raises InvalidCount, or InvalidBoundary if `index` is the last partition.
         """
-        index = self._checked(index)
+        index = self._checked_index(index)
         if index == len(self.ranges) - 1:
             raise InvalidBoundary(f"partition {index} is the last of {len(self.ranges)}: there is no next one")
-        return self._replaced(index, 2, (self.ranges[index].merge(self.ranges[index + 1]),))
+        return self._with_ranges_replaced(index, 2, (self.ranges[index].merge(self.ranges[index + 1]),))
 
-    def _replaced(self, index: int, count: int, ranges: tuple[PartitionRange, ...]) -> Self:
+    def _with_ranges_replaced(self, index: int, count: int, ranges: tuple[PartitionRange, ...]) -> Self:
         return type(self)(self.strategy, (*self.ranges[:index], *ranges, *self.ranges[index + count :]))
 
-    def _checked(self, index: int) -> int:
+    def _checked_index(self, index: int) -> int:
         return checked_count("partition", index, 0, len(self.ranges) - 1)
 
     def to_bytes(self) -> bytes:
         """Return a versioned encoding of the strategy and ranges, identical for equal maps on every host."""
-        return encode(self.strategy.payload(self._starts[1:]))
+        return encode(self.strategy.payload(self._range_starts[1:]))
 
     @classmethod
     def from_bytes(cls, encoded: bytes, *, hash_functions: Iterable[HashFunction] = ()) -> Self:

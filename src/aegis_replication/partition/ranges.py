@@ -43,7 +43,7 @@ class PartitionRange(msgspec.Struct, frozen=True, gc=False, order=False):
 
         The result is half-open: the immediate successor of a token is that token followed by a zero byte.
         """
-        low, high = _token(start) or b"", _token(end)
+        low, high = _token_bytes(start) or b"", _token_bytes(end)
         if not start_inclusive and start is not None:
             low += b"\x00"
         if end_inclusive and high is not None:
@@ -62,7 +62,7 @@ class PartitionRange(msgspec.Struct, frozen=True, gc=False, order=False):
     @property
     def size(self) -> int:
         """The width of the range in 8-byte token prefixes, out of 2**64. Proportional to its share of hashed keys."""
-        return _prefix_number(self.end) - _prefix_number(self.start)
+        return _token_prefix_as_int(self.end) - _token_prefix_as_int(self.start)
 
     def split_at(self, token: bytes | PartitionKey) -> tuple["PartitionRange", "PartitionRange"]:
         """Return [start, token) and [token, end). Raises InvalidBoundary if either would be empty."""
@@ -77,7 +77,7 @@ class PartitionRange(msgspec.Struct, frozen=True, gc=False, order=False):
         Raises InvalidCount, or InvalidBoundary if the range is too narrow.
         """
         count = checked_count("count", count, 1, PIECES_MAX)
-        width = _common_length(self.start, self.end) + TOKEN_PREFIX_BYTES
+        width = _common_prefix_length(self.start, self.end) + TOKEN_PREFIX_BYTES
         low = int.from_bytes(self.start[:width].ljust(width, b"\x00"), "big")
         high = 1 << 8 * width if self.end is None else int.from_bytes(self.end[:width].ljust(width, b"\x00"), "big")
         cuts = [(low + (high - low) * index // count).to_bytes(width, "big") for index in range(1, count)]
@@ -119,17 +119,17 @@ def checked_ranges(ranges: Sequence[PartitionRange]) -> tuple[PartitionRange, ..
     return tuple(ranges)
 
 
-def _token(token: bytes | PartitionKey | None) -> bytes | None:
+def _token_bytes(token: bytes | PartitionKey | None) -> bytes | None:
     return token.encoded if isinstance(token, PartitionKey) else token
 
 
-def _prefix_number(token: bytes | None) -> int:
+def _token_prefix_as_int(token: bytes | None) -> int:
     if token is None:
         return TOKEN_PREFIX_COUNT
     return int.from_bytes(token[:TOKEN_PREFIX_BYTES].ljust(TOKEN_PREFIX_BYTES, b"\x00"), "big")
 
 
-def _common_length(start: bytes, end: bytes | None) -> int:
+def _common_prefix_length(start: bytes, end: bytes | None) -> int:
     length = 0
     while end is not None and length < min(len(start), len(end)) and start[length] == end[length]:
         length += 1

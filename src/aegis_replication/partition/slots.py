@@ -78,11 +78,11 @@ class SlotStrategy(Strategy):
         return cls(columns, **settings)
 
     def _prefix(self, key: PartitionKey) -> bytes:
-        return _slot_token(slot_of(_text(key.first)))
+        return _slot_token(slot_of(_checked_text_key(key.first)))
 
-    def _scan_prefix(self, values: tuple[KeyValue, ...], cut: PartitionRange) -> list[PartitionRange]:
+    def _ranges_for_prefix_scan(self, values: tuple[KeyValue, ...], cut: PartitionRange) -> list[PartitionRange]:
         assert cut.end is not None, "composite keys have a last possible prefix"
-        slot = _slot_token(slot_of(_text(values[0])))
+        slot = _slot_token(slot_of(_checked_text_key(values[0])))
         return [PartitionRange(slot + cut.start, slot + cut.end)]
 
 
@@ -90,7 +90,7 @@ def _slot_token(slot: int) -> bytes:
     return slot.to_bytes(_SLOT_BYTES, "big")
 
 
-def _text(value: KeyValue) -> str | bytes:
+def _checked_text_key(value: KeyValue) -> str | bytes:
     if not isinstance(value, str | bytes):
         raise UnorderableKey(f"{value!r} of type {type(value).__name__} has no slot: use str or bytes")
     return value

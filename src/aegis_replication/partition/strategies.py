@@ -27,7 +27,7 @@ class HashStrategy(Strategy):
     Unlike with `hash % n`, splitting a partition moves no rows of other partitions.
     """
 
-    __slots__ = ("_function",)
+    __slots__ = ("_hash_function",)
     NAME: ClassVar[str] = "hash"
 
     def __init__(
@@ -38,15 +38,15 @@ class HashStrategy(Strategy):
         hash_function: str | HashFunction = DEFAULT_HASH_FUNCTION,
     ) -> None:
         super().__init__(columns, even_ranges(checked_count("partitions", partitions, 1, PARTITIONS_MAX)))
-        self._function = named_hash_function(hash_function)
+        self._hash_function = named_hash_function(hash_function)
 
     @property
     def hash_function(self) -> str:
         """The name of the hash function."""
-        return self._function.name
+        return self._hash_function.name
 
     def _prefix(self, key: PartitionKey) -> bytes:
-        return self._function.digest(key.encoded).to_bytes(8, "big")
+        return self._hash_function.digest(key.encoded).to_bytes(8, "big")
 
     def _settings(self) -> dict[str, Any]:
         return {"partitions": self.partition_count, "hash_function": self.hash_function}
@@ -82,11 +82,11 @@ class RangeStrategy(Strategy):
     def _scan(self, low: PartitionKey | None, high: PartitionKey | None, cut: PartitionRange) -> list[PartitionRange]:
         return [cut]
 
-    def _scan_prefix(self, values: tuple[KeyValue, ...], cut: PartitionRange) -> list[PartitionRange]:
+    def _ranges_for_prefix_scan(self, values: tuple[KeyValue, ...], cut: PartitionRange) -> list[PartitionRange]:
         return [cut]
 
     def _settings(self) -> dict[str, Any]:
-        return {"bounds": self._starts[1:]}
+        return {"bounds": self._range_starts[1:]}
 
     @classmethod
     def _from_settings(cls, columns: list[str], settings: dict[str, Any], known: Iterable[HashFunction]) -> Self:
@@ -159,13 +159,15 @@ class ListStrategy(Strategy):
             for value, ordinal in self._ordinals.items()
             if (floor is None or floor <= value) and (ceiling is None or value <= ceiling)
         }
-        return self._parts(ordinals, cut, with_default=True)
+        return self._ranges_for_ordinals(ordinals, cut, with_default=True)
 
-    def _scan_prefix(self, values: tuple[KeyValue, ...], cut: PartitionRange) -> list[PartitionRange]:
+    def _ranges_for_prefix_scan(self, values: tuple[KeyValue, ...], cut: PartitionRange) -> list[PartitionRange]:
         ordinal = self._ordinals.get(encode(values[0]))
-        return self._parts(set() if ordinal is None else {ordinal}, cut, with_default=ordinal is None)
+        return self._ranges_for_ordinals(set() if ordinal is None else {ordinal}, cut, with_default=ordinal is None)
 
-    def _parts(self, ordinals: set[int], cut: PartitionRange, *, with_default: bool) -> list[PartitionRange]:
+    def _ranges_for_ordinals(
+        self, ordinals: set[int], cut: PartitionRange, *, with_default: bool
+    ) -> list[PartitionRange]:
         prefixes = [ordinal.to_bytes(_ORDINAL_BYTES, "big") for ordinal in sorted(ordinals)]
         if with_default and self._default is not None:
             prefixes.append(_DEFAULT_ORDINAL)
@@ -189,7 +191,7 @@ class CompositeStrategy(Strategy):
     For example, customers are spread evenly, while each customer's rows are contiguous and sorted by time.
     """
 
-    __slots__ = ("_hash_count", "_function")
+    __slots__ = ("_hashed_column_count", "_hash_function")
     NAME: ClassVar[str] = "composite"
 
     def __init__(
@@ -205,8 +207,8 @@ class CompositeStrategy(Strategy):
         if not hashed or not ordered:
             raise UnorderableKey("a composite strategy needs at least one column to hash and one to sort by")
         super().__init__((*hashed, *ordered), even_ranges(checked_count("partitions", partitions, 1, PARTITIONS_MAX)))
-        self._hash_count = len(hashed)
-        self._function = named_hash_function(hash_function)
+        self._hashed_column_count = len(hashed)
+        self._hash_function = named_hash_function(hash_function)
 
     def _prefix(self, key: PartitionKey) -> bytes:
         values = key.value
@@ -217,27 +219,27 @@ class CompositeStrategy(Strategy):
         return self._hash_prefix(values)
 
     def _hash_prefix(self, values: tuple[KeyValue, ...]) -> bytes:
-        return self._function.digest(encode(values[: self._hash_count])).to_bytes(8, "big")
+        return self._hash_function.digest(encode(values[: self._hashed_column_count])).to_bytes(8, "big")
 
     def _scan(self, low: PartitionKey | None, high: PartitionKey | None, cut: PartitionRange) -> list[PartitionRange]:
         if low is None or high is None or not isinstance(low.value, tuple) or not isinstance(high.value, tuple):
             return [PartitionRange.full()]
-        if min(len(low.value), len(high.value)) < self._hash_count:
+        if min(len(low.value), len(high.value)) < self._hashed_column_count:
             return [PartitionRange.full()]
-        if encode(low.value[: self._hash_count]) != encode(high.value[: self._hash_count]):
+        if encode(low.value[: self._hashed_column_count]) != encode(high.value[: self._hashed_column_count]):
             return [PartitionRange.full()]
         return [with_prefix(self._hash_prefix(low.value), cut)]
 
-    def _scan_prefix(self, values: tuple[KeyValue, ...], cut: PartitionRange) -> list[PartitionRange]:
-        if len(values) < self._hash_count:
+    def _ranges_for_prefix_scan(self, values: tuple[KeyValue, ...], cut: PartitionRange) -> list[PartitionRange]:
+        if len(values) < self._hashed_column_count:
             return [PartitionRange.full()]
         return [with_prefix(self._hash_prefix(values), cut)]
 
     def _settings(self) -> dict[str, Any]:
         return {
             "partitions": self.partition_count,
-            "hash_function": self._function.name,
-            "hash_count": self._hash_count,
+            "hash_function": self._hash_function.name,
+            "hash_count": self._hashed_column_count,
         }
 
     @classmethod
@@ -252,23 +254,23 @@ class RoundRobinStrategy(Strategy):
     The position in the rotation isn't persisted. After a restart it begins at `first`, which only affects balance.
     """
 
-    __slots__ = ("_turns",)
+    __slots__ = ("_turn_counter",)
     NAME: ClassVar[str] = "round_robin"
 
     def __init__(self, partitions: int = PARTITIONS_DEFAULT, *, first: int = 0) -> None:
         partitions = checked_count("partitions", partitions, 1, PARTITIONS_MAX)
         first = checked_count("first", first, 0, partitions - 1)
         super().__init__("row_id", even_ranges(partitions))
-        self._turns = count(first)
+        self._turn_counter = count(first)
 
     def next_partition(self) -> int:
         """Return the index of the next partition and advance the rotation."""
-        return next(self._turns) % len(self._ranges)
+        return next(self._turn_counter) % len(self._ranges)
 
     def next_token(self, row_id: AnyKey) -> bytes:
         """Return a token in the next partition, made unique by `row_id`, and advance the rotation."""
         # The first range starts at the empty token, so pad it to eight bytes like the others.
-        return self._starts[self.next_partition()].ljust(8, b"\x00") + as_key(row_id).encoded
+        return self._range_starts[self.next_partition()].ljust(8, b"\x00") + as_key(row_id).encoded
 
     def _settings(self) -> dict[str, Any]:
         return {"partitions": self.partition_count}

@@ -21,13 +21,13 @@ class Strategy:
     prefix.
     """
 
-    __slots__ = ("_extractor", "_ranges", "_starts")
+    __slots__ = ("_extractor", "_ranges", "_range_starts")
     NAME: ClassVar[str] = ""  # identifies the strategy in its encoding
 
     def __init__(self, columns: str | Sequence[str], ranges: Sequence[PartitionRange]) -> None:
         self._extractor = KeyExtractor(columns)
         self._ranges = tuple(ranges)
-        self._starts = [each.start for each in ranges]
+        self._range_starts = [each.start for each in ranges]
 
     # --- hooks for subclasses ----------------------------------------------------------------------------------------
 
@@ -39,7 +39,7 @@ class Strategy:
         """Return the token ranges that may contain keys of `cut`, the range of encoded keys between the bounds."""
         return [PartitionRange.full()]
 
-    def _scan_prefix(self, values: tuple[KeyValue, ...], cut: PartitionRange) -> list[PartitionRange]:
+    def _ranges_for_prefix_scan(self, values: tuple[KeyValue, ...], cut: PartitionRange) -> list[PartitionRange]:
         """Return the token ranges that may contain composite keys beginning with `values`."""
         return [PartitionRange.full()]
 
@@ -87,7 +87,7 @@ class Strategy:
 
     def partition_for_key(self, key: AnyKey) -> int:
         """Return the index of the initial range that contains the key. Raises NoPartition or UnorderableKey."""
-        return bisect_right(self._starts, self.token(key)) - 1
+        return bisect_right(self._range_starts, self.token(key)) - 1
 
     def partition_for_row(self, row: Mapping[str, Any]) -> int:
         """Return the partition of the row's key. Raises MissingColumn, NoPartition or UnorderableKey."""
@@ -111,7 +111,7 @@ class Strategy:
         if low_key is not None and high_key is not None and not low_key < high_key:
             if low_key != high_key or not (low_inclusive and high_inclusive):
                 return ()
-            if _is_short(low_key, count):
+            if _is_partial_key(low_key, count):
                 return self.scan_prefix(*low_key.value)  # type: ignore[misc]  # it is composite
             # A point lookup is exact in every strategy.
             try:
@@ -121,8 +121,14 @@ class Strategy:
             return (PartitionRange.between(token, token, end_inclusive=True),)
         if low_key is None and high_key is None:
             return (PartitionRange.full(),)
-        start = b"" if low_key is None else low_key.encoded if low_inclusive else _after(low_key, count)
-        end = None if high_key is None else _after(high_key, count) if high_inclusive else high_key.encoded
+        start = b"" if low_key is None else low_key.encoded if low_inclusive else _exclusive_upper_bound(low_key, count)
+        end = (
+            None
+            if high_key is None
+            else _exclusive_upper_bound(high_key, count)
+            if high_inclusive
+            else high_key.encoded
+        )
         return tuple(self._scan(low_key, high_key, PartitionRange(start, end)))
 
     def scan_prefix(self, *values: KeyValue) -> tuple[PartitionRange, ...]:
@@ -130,7 +136,7 @@ class Strategy:
         if not values:
             raise UnorderableKey("scan_prefix needs at least one value; use scan() for a full scan")
         prefix = encode_all(values)
-        return tuple(self._scan_prefix(values, PartitionRange(prefix, after_composite_prefix(prefix))))
+        return tuple(self._ranges_for_prefix_scan(values, PartitionRange(prefix, after_composite_prefix(prefix))))
 
     def payload(self, cuts: list[bytes] | None = None) -> Payload:
         """Return the serializable form. For a map, `cuts` lists the start of each range except the first."""
@@ -156,13 +162,13 @@ def as_bound(bound: AnyKey, column_count: int) -> PartitionKey:
     return key if column_count == 1 or key.is_composite else PartitionKey((key.value,))
 
 
-def _is_short(key: PartitionKey, column_count: int) -> bool:
+def _is_partial_key(key: PartitionKey, column_count: int) -> bool:
     return isinstance(key.value, tuple) and len(key.value) < column_count
 
 
-def _after(key: PartitionKey, column_count: int) -> bytes:
+def _exclusive_upper_bound(key: PartitionKey, column_count: int) -> bytes:
     """Return the exclusive upper bound of a key, or of all keys that begin with a partial key."""
-    if _is_short(key, column_count):
+    if _is_partial_key(key, column_count):
         return after_composite_prefix(encode_all(key.value))  # type: ignore[arg-type]  # it is composite
     return key.encoded + b"\x00"
 

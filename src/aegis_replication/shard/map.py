@@ -26,7 +26,7 @@ SPLIT_KEY_BYTES_MAX: Final = 1_024
 
 _DIGEST_BYTES: Final = 8
 _digest: Final = HASH_FUNCTIONS["xxh3_64"].digest  # tokens are in stored data: it never changes
-_TAG_OPENS: Final = ord("{")
+_HASH_TAG_OPEN_BYTE: Final = ord("{")
 
 
 class Shard(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -49,7 +49,7 @@ class Route(msgspec.Struct, frozen=True, gc=False):
 class ShardMap:
     """An immutable map of all shards of a cluster at one time. `with_newer` returns an updated copy."""
 
-    __slots__ = ("_by_id", "_starts", "shards", "strategy")
+    __slots__ = ("_by_id", "_start_tokens", "shards", "strategy")
 
     def __init__(self, strategy: Strategy, shards: Iterable[Shard]) -> None:
         """Create a map. Raises InvalidBoundary unless the shards cover each token exactly once."""
@@ -60,7 +60,7 @@ class ShardMap:
         for shard in self.shards:
             several(f"voters of shard {shard.id}", shard.voters)
         checked_ranges([PartitionRange(shard.start, shard.end) for shard in self.shards])
-        self._starts = [shard.start for shard in self.shards]
+        self._start_tokens = [shard.start for shard in self.shards]
         self._by_id = {shard.id: shard for shard in self.shards}
         if len(self._by_id) < len(self.shards):
             raise InvalidArgument("two shards have the same id: a Raft group holds one range")
@@ -93,12 +93,12 @@ class ShardMap:
     def shard_for_key(self, key: str | bytes) -> Shard:
         """Return the shard that holds the key."""
         token = token_of(self.strategy, key if type(key) is bytes else key_bytes(key))
-        return self.shards[bisect_right(self._starts, token) - 1]
+        return self.shards[bisect_right(self._start_tokens, token) - 1]
 
     def shards_within(self, earlier: Shard) -> tuple[Shard, ...]:
         """Return the shards that a shard of an earlier map has split into, or only that shard if it hasn't split."""
-        after = len(self.shards) if earlier.end is None else bisect_left(self._starts, earlier.end)
-        return self.shards[bisect_left(self._starts, earlier.start) : after]
+        after = len(self.shards) if earlier.end is None else bisect_left(self._start_tokens, earlier.end)
+        return self.shards[bisect_left(self._start_tokens, earlier.start) : after]
 
     def may_descend_from(self, shard: GroupId, ancestor: GroupId) -> bool:
         """Return whether `shard` can result from one or more splits of `ancestor`."""
@@ -117,8 +117,8 @@ class ShardMap:
             return ()
         if self.strategy == "hash":
             return self.shards
-        after = len(self.shards) if high is None else bisect_left(self._starts, high)
-        return self.shards[bisect_right(self._starts, low) - 1 : after]
+        after = len(self.shards) if high is None else bisect_left(self._start_tokens, high)
+        return self.shards[bisect_right(self._start_tokens, low) - 1 : after]
 
     # --- which node ---
 
@@ -129,13 +129,13 @@ class ShardMap:
 
     def route_read(self, key: str | bytes, *, near: NodeId | None = None) -> Route:
         """Return the route for a read from any replica. If `near` holds the shard, it comes first."""
-        return _near_first(self.shard_for_key(key), near)
+        return _route_near_node_first(self.shard_for_key(key), near)
 
     def route_range(
         self, start: str | bytes = b"", end: str | bytes | None = None, *, near: NodeId | None = None
     ) -> list[Route]:
         """Return one route for each shard that may hold keys in the range."""
-        return [_near_first(shard, near) for shard in self.shards_for_range(start, end)]
+        return [_route_near_node_first(shard, near) for shard in self.shards_for_range(start, end)]
 
     # --- newer maps ---
 
@@ -164,7 +164,7 @@ def token_of(strategy: Strategy, key: bytes) -> bytes:
     """Return the token of a key, as `ShardMap.token` does."""
     if strategy == "range":
         return key
-    return _digest(hash_tag(key) if _TAG_OPENS in key else key).to_bytes(_DIGEST_BYTES, "big") + key
+    return _digest(hash_tag(key) if _HASH_TAG_OPEN_BYTE in key else key).to_bytes(_DIGEST_BYTES, "big") + key
 
 
 def split_token(strategy: Strategy, key: bytes) -> bytes:
@@ -172,7 +172,7 @@ def split_token(strategy: Strategy, key: bytes) -> bytes:
     return token_of(strategy, key)[: SPLIT_KEY_BYTES_MAX if strategy == "range" else _DIGEST_BYTES]
 
 
-def _near_first(shard: Shard, near: NodeId | None) -> Route:
+def _route_near_node_first(shard: Shard, near: NodeId | None) -> Route:
     if near not in shard.voters:
         return Route(shard.id, shard.voters)
     return Route(shard.id, (near, *(node for node in shard.voters if node != near)))

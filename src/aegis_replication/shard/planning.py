@@ -11,7 +11,7 @@ from typing import Final, Literal, TypeAlias, get_args
 
 import msgspec
 
-from aegis_replication._base.arguments import several, whole_number
+from aegis_replication._base.arguments import as_whole_number, several
 from aegis_replication._base.ids import GroupId, NodeId
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.partition.ranges import even_ranges
@@ -20,7 +20,7 @@ from aegis_replication.shard.map import Shard, ShardMap, Strategy
 NodeState: TypeAlias = Literal["up", "draining", "leaving", "lost"]
 """The state of a node. "draining": keeps its replicas but leads none. "leaving", "lost": its replicas move away."""
 
-_STATES: Final[tuple[str, ...]] = get_args(NodeState)
+_NODE_STATES: Final[tuple[str, ...]] = get_args(NodeState)
 
 HOLDING: Final = ("up", "draining")
 """The states of nodes that hold replicas."""
@@ -64,7 +64,7 @@ def place(
     names = sorted(several("nodes", nodes))
     if twice := [name for name, count in Counter(names).items() if count > 1]:
         raise InvalidArgument(f"nodes lists {twice[0]!r} twice: a node can hold only one replica of a shard")
-    _check_factor(factor, len(names))
+    _check_replication_factor(factor, len(names))
     ranges = even_ranges(1 if strategy == "range" else shard_count)
     shards = [
         Shard(
@@ -101,24 +101,24 @@ def plan(
     if not isinstance(nodes, Mapping):
         raise InvalidArgument(f"nodes = {nodes!r}: give a dict of names and states, such as {{'n1': 'up'}}")
     for node, state in nodes.items():
-        if state not in _STATES:
-            raise InvalidArgument(f"state {state!r} of node {node!r}: give one of {', '.join(map(repr, _STATES))}")
+        if state not in _NODE_STATES:
+            raise InvalidArgument(f"state {state!r} of node {node!r}: give one of {', '.join(map(repr, _NODE_STATES))}")
     plan = _Plan(shards, nodes, sites or {}, frozenset(several("avoid", avoid)))
-    _check_factor(factor, len(plan.holds))
-    plan.drop_surplus(factor)
-    plan.add_missing(factor)
-    plan.empty_leaving()
-    plan.spread()
+    _check_replication_factor(factor, len(plan.holds))
+    plan.drop_surplus_replicas(factor)
+    plan.add_missing_replicas(factor)
+    plan.evacuate_departing_nodes()
+    plan.spread_replicas()
     if balance:
         plan.balance_replicas()
-    plan.relieve_leaders()
+    plan.replace_unavailable_leaders()
     if balance:
         plan.balance_leaders()
     return plan.moves
 
 
-def _check_factor(factor: int, count: int) -> None:
-    if whole_number(factor) is None:
+def _check_replication_factor(factor: int, count: int) -> None:
+    if as_whole_number(factor) is None:
         raise InvalidArgument(f"factor = {factor!r}: give a whole number")
     if factor < 1:
         raise InvalidArgument(f"factor = {factor}: each shard needs at least one replica")
@@ -140,16 +140,16 @@ class _Plan:
         avoid: frozenset[NodeId],
     ) -> None:
         self.voters = {shard.id: shard.voters for shard in sorted(shards, key=lambda shard: shard.id)}
-        self.first_voters = dict(self.voters)
-        self.nodes, self.avoid = nodes, avoid
+        self.initial_voters = dict(self.voters)
+        self.nodes, self.avoided_nodes = nodes, avoid
         # The crowding of each two nodes as one number. A large plan asks for it a hundred thousand times.
         names = sorted(set(nodes).union(*self.voters.values()))
-        self.closeness = {node: {node: 0} for node in names}
+        self.colocation_penalty = {node: {node: 0} for node in names}
         for one, other in combinations(names, 2):
             hosts, zones = crowding((one, other), sites)
-            self.closeness[one][other] = self.closeness[other][one] = hosts * _HOST_WEIGHT + zones
+            self.colocation_penalty[one][other] = self.colocation_penalty[other][one] = hosts * _HOST_WEIGHT + zones
         # By shard: the position in `moves` of the last move that copies it, and the node that gets the copy.
-        self.copied: dict[GroupId, tuple[int, NodeId]] = {}
+        self.last_copy_by_shard: dict[GroupId, tuple[int, NodeId]] = {}
         self.moves: list[Move] = []
         # How many replicas each node holds that may take more.
         self.holds = Counter({node: 0 for node in sorted(nodes) if nodes[node] in HOLDING})
@@ -158,46 +158,48 @@ class _Plan:
                 if node in self.holds:
                     self.holds[node] += 1
 
-    def drop_surplus(self, factor: int) -> None:
+    def drop_surplus_replicas(self, factor: int) -> None:
         """Remove replicas from shards that have more than `factor`."""
         for shard in self.voters:
             while len(voters := self.voters[shard]) > factor:
                 surplus = max(voters, key=partial(self._drop_priority, shard))
                 if surplus in self.holds:
                     self.holds[surplus] -= 1
-                self._name(shard, tuple(node for node in voters if node != surplus), "has more replicas than wanted")
+                self._record_move(
+                    shard, tuple(node for node in voters if node != surplus), "has more replicas than wanted"
+                )
 
     def _drop_priority(self, shard: GroupId, node: NodeId) -> tuple[bool, bool, bool, int, int, NodeId]:
         """Rank a replica for removal. Lost and leaving nodes come first, then avoided, crowded and full ones."""
-        is_avoided = node in self.avoid
+        is_avoided = node in self.avoided_nodes
         is_suspect = is_avoided and self.nodes.get(node) == "up"  # a drained node is avoided too, but is healthy
         return node not in self.holds, is_suspect, is_avoided, self._crowding(shard, None, node), self.holds[node], node
 
-    def add_missing(self, factor: int) -> None:
+    def add_missing_replicas(self, factor: int) -> None:
         """Add replicas to each under-replicated shard until it has `factor`."""
         for shard in self.voters:
             while len(self.voters[shard]) < factor:
-                self._move(shard, (*self.voters[shard], self._best_place(shard)), "has too few replicas")
+                self._move(shard, (*self.voters[shard], self._best_node_for_replica(shard)), "has too few replicas")
 
-    def empty_leaving(self) -> None:
+    def evacuate_departing_nodes(self) -> None:
         """Exchange the replicas on nodes that are lost or leave, the lost ones first."""
         for state in ("lost", "leaving"):
             for shard in self.voters:
                 for node in self.voters[shard]:
                     if self.nodes.get(node, "lost") == state:
-                        self._exchange(shard, node, self._best_place(shard, node), f"{node} is {state}")
+                        self._exchange(shard, node, self._best_node_for_replica(shard, node), f"{node} is {state}")
 
-    def spread(self) -> None:
+    def spread_replicas(self) -> None:
         """Exchange replicas that share a host or a zone, as long as other nodes share less."""
-        free = [node for node in self.holds if node not in self.avoid]
+        free = [node for node in self.holds if node not in self.avoided_nodes]
         for shard in self.voters:
-            while exchange := self._best_spread(shard, free):
+            while exchange := self._best_spreading_swap(shard, free):
                 old, new = exchange
                 self._exchange(shard, old, new, f"{old} shares its host or zone with another replica")
 
-    def _best_spread(self, shard: GroupId, free: Sequence[NodeId]) -> tuple[NodeId, NodeId] | None:
+    def _best_spreading_swap(self, shard: GroupId, free: Sequence[NodeId]) -> tuple[NodeId, NodeId] | None:
         """Return the voter and the node of `free` whose exchange lessens a shard's crowding most; None if none does."""
-        voters, holds, closeness = self.voters[shard], self.holds, self.closeness
+        voters, holds, closeness = self.voters[shard], self.holds, self.colocation_penalty
         crowded = [(old, now) for old in voters if (now := self._crowding(shard, None, old))]
         if not crowded:
             return None
@@ -213,19 +215,19 @@ class _Plan:
     def balance_replicas(self) -> None:
         """Move replicas from full nodes to empty ones, until they differ by one at most where the spread allows."""
         for shard, full, empty in self._imbalances():
-            position, copied_to = self.copied.get(shard, (0, ""))
-            if copied_to == full and empty not in self.first_voters[shard]:
+            position, copied_to = self.last_copy_by_shard.get(shard, (0, ""))
+            if copied_to == full and empty not in self.initial_voters[shard]:
                 # Send the planned copy there at once, instead of copying twice.
                 self._exchange(shard, full, empty, self.moves[position].why)
                 self.moves[position] = self.moves[-1]
                 del self.moves[-1]
-                self.copied[shard] = position, empty
+                self.last_copy_by_shard[shard] = position, empty
             else:
                 self._exchange(shard, full, empty, f"{empty} holds fewer replicas than {full}")
 
     def _imbalances(self) -> Iterator[tuple[GroupId, NodeId, NodeId]]:
         """Yield a shard, a node that holds it, and an emptier one. The caller moves it there before the next."""
-        held = {node: self._held_by(node) for node in self.holds}
+        held = {node: self._shards_held_by(node) for node in self.holds}
         while True:
             # A pair of nodes that has no shard to pass on is searched again only when all other pairs are done.
             searched: set[tuple[NodeId, NodeId]] = set()
@@ -239,10 +241,10 @@ class _Plan:
             if not has_moved:
                 return
 
-    def _held_by(self, node: NodeId) -> list[GroupId]:
+    def _shards_held_by(self, node: NodeId) -> list[GroupId]:
         """Return a node's shards, the easiest to move first: copies that aren't made yet, then those led elsewhere."""
         held = [shard for shard, voters in self.voters.items() if node in voters]
-        return sorted(held, key=lambda shard: (node in self.first_voters[shard], self.voters[shard][0] == node))
+        return sorted(held, key=lambda shard: (node in self.initial_voters[shard], self.voters[shard][0] == node))
 
     def _find_imbalance(
         self, held: Mapping[NodeId, Sequence[GroupId]], searched: set[tuple[NodeId, NodeId]]
@@ -253,7 +255,7 @@ class _Plan:
             for empty in order:
                 if self.holds[full] - self.holds[empty] <= 1:
                     break
-                if empty in self.avoid or (full, empty) in searched:
+                if empty in self.avoided_nodes or (full, empty) in searched:
                     continue
                 for shard in held[full]:
                     is_free = empty not in self.voters[shard]
@@ -262,15 +264,15 @@ class _Plan:
                 searched.add((full, empty))
         return None
 
-    def relieve_leaders(self) -> None:
+    def replace_unavailable_leaders(self) -> None:
         """Name other leaders for the shards whose wanted leader isn't up."""
         leads = Counter(voters[0] for voters in self.voters.values())
         for shard, voters in self.voters.items():
             able = [node for node in voters if self.nodes.get(node) == "up"]
             if able and voters[0] not in able:
-                leader = min(able, key=lambda node: (node in self.avoid, leads[node]))
+                leader = min(able, key=lambda node: (node in self.avoided_nodes, leads[node]))
                 leads[leader] += 1
-                self._lead(shard, leader, f"{voters[0]} is {self.nodes.get(voters[0], 'lost')}")
+                self._set_leader(shard, leader, f"{voters[0]} is {self.nodes.get(voters[0], 'lost')}")
 
     def balance_leaders(self) -> None:
         """Name other leaders, until no two nodes that may lead differ by more than one where that can be."""
@@ -278,14 +280,14 @@ class _Plan:
         for shard, voters in self.voters.items():
             if voters[0] in led:
                 led[voters[0]].append(shard)
-        while chain := self._chain_of_leaders(led):
+        while chain := self._find_leader_transfer_chain(led):
             for shard, node in chain:
                 before = self.voters[shard][0]
                 led[before].remove(shard)
                 led[node].append(shard)
-                self._lead(shard, node, f"{before} leads more shards")
+                self._set_leader(shard, node, f"{before} leads more shards")
 
-    def _chain_of_leaders(self, led: Mapping[NodeId, Sequence[GroupId]]) -> list[tuple[GroupId, NodeId]]:
+    def _find_leader_transfer_chain(self, led: Mapping[NodeId, Sequence[GroupId]]) -> list[tuple[GroupId, NodeId]]:
         """Return changes of leaders that take one from a node which leads two more than another; [] if there is none.
 
         The two may have no shard in common: then others between them pass one on.
@@ -316,16 +318,18 @@ class _Plan:
 
     def _crowding(self, shard: GroupId, old: NodeId | None, new: NodeId) -> int:
         """Return how much `new` adds to the crowding of a shard's voters other than `old`."""
-        closeness, total = self.closeness[new], 0
+        closeness, total = self.colocation_penalty[new], 0
         for node in self.voters[shard]:
             if node != old:
                 total += closeness[node]
         return total
 
-    def _best_place(self, shard: GroupId, old: NodeId | None = None) -> NodeId:
+    def _best_node_for_replica(self, shard: GroupId, old: NodeId | None = None) -> NodeId:
         """Return the node for another replica, in the place of `old` if given: the best spread, then the emptiest."""
         free = [node for node in self.holds if node not in self.voters[shard]]
-        return min(free, key=lambda new: (new in self.avoid, self._crowding(shard, old, new), self.holds[new], new))
+        return min(
+            free, key=lambda new: (new in self.avoided_nodes, self._crowding(shard, old, new), self.holds[new], new)
+        )
 
     def _exchange(self, shard: GroupId, old: NodeId, new: NodeId, why: str) -> None:
         if old in self.holds:
@@ -335,12 +339,12 @@ class _Plan:
     def _move(self, shard: GroupId, voters: Sequence[NodeId], why: str) -> None:
         (added,) = set(voters) - set(self.voters[shard])
         self.holds[added] += 1
-        self.copied[shard] = len(self.moves), added
-        self._name(shard, tuple(voters), why)
+        self.last_copy_by_shard[shard] = len(self.moves), added
+        self._record_move(shard, tuple(voters), why)
 
-    def _lead(self, shard: GroupId, leader: NodeId, why: str) -> None:
-        self._name(shard, (leader, *(node for node in self.voters[shard] if node != leader)), why)
+    def _set_leader(self, shard: GroupId, leader: NodeId, why: str) -> None:
+        self._record_move(shard, (leader, *(node for node in self.voters[shard] if node != leader)), why)
 
-    def _name(self, shard: GroupId, voters: tuple[NodeId, ...], why: str) -> None:
+    def _record_move(self, shard: GroupId, voters: tuple[NodeId, ...], why: str) -> None:
         self.voters[shard] = voters
         self.moves.append(Move(shard, voters, why))

@@ -20,10 +20,10 @@ from aegis_replication.simulation.subject import Workload
 from aegis_replication.state_machine import commands
 from aegis_replication.storage.backup_file import BackupHead, BackupWriter, CorruptBackup
 
-COUNTED: Final = ("backup_taken", "backup_restored", *lifts.COUNTED)
+FAULT_COUNTERS: Final = ("backup_taken", "backup_restored", *lifts.FAULT_COUNTERS)
 
-_FILE: Final = f"{ROOT}/cluster.backup"
-_PAUSE_MS: Final = 300.0  # at most, between two backups
+_BACKUP_PATH: Final = f"{ROOT}/cluster.backup"
+_BACKUP_GAP_MS_MAX: Final = 300.0  # at most, between two backups
 
 
 def are_taken(groups: int, random: Random) -> bool:
@@ -35,7 +35,7 @@ class BackupClient:
     """Takes backups repeatedly, as `Client.backup` does, and keeps the newest on its own disk."""
 
     # fmt: off
-    __slots__ = ("_cluster", "_file", "_head", "_is_over", "_offset", "_operator", "_random", "_since", "disk",
+    __slots__ = ("_cluster", "_backup_writer", "_backup_header", "_is_stopped", "_offset", "_operator", "_random", "_since", "disk",
                  "newest")
     # fmt: on
 
@@ -43,83 +43,83 @@ class BackupClient:
         self._cluster, self._random = cluster, random
         self._operator = cluster.add_operator()
         self.disk = SimulatedDisk(random)
-        self._file = BackupWriter(_FILE, overwrite=True, files=self.disk)
-        self._head: BackupHead | None = None  # of the backup in progress
+        self._backup_writer = BackupWriter(_BACKUP_PATH, overwrite=True, files=self.disk)
+        self._backup_header: BackupHead | None = None  # of the backup in progress
         self._offset = 0
         self._since = 0  # the highest index acknowledged before the backup was requested
-        self._is_over = False
+        self._is_stopped = False
         # The last entry of the newest complete backup.
         self.newest: EntryId | None = None
 
     def begin(self) -> None:
         """Schedule the first backup."""
-        self._cluster.clock.after(_PAUSE_MS * self._random.random(), self._choose)
+        self._cluster.clock.after(_BACKUP_GAP_MS_MAX * self._random.random(), self._plan_next_backup)
 
     def end(self) -> None:
         """Start no further backups."""
-        self._is_over = True
+        self._is_stopped = True
 
     @property
     def is_idle(self) -> bool:
         """Whether `end` was called and no backup is in progress."""
-        return self._is_over and self._operator.is_idle
+        return self._is_stopped and self._operator.is_idle
 
-    def _choose(self) -> None:
+    def _plan_next_backup(self) -> None:
         """Request a backup from the leader. Sometimes isolate the leader first, until it may have been replaced."""
         cluster, random = self._cluster, self._random
         leading = [host for host in cluster.hosts.values() if host.is_up and host.leads]
-        if self._is_over or not leading or random.random() < 0.5:
-            self._take(None)
+        if self._is_stopped or not leading or random.random() < 0.5:
+            self._start_backup(None)
             return
         lonely = random.choice(leading)
         cluster.isolate(lonely.node)
         timeout_ms = lonely.settings.config.election_timeout_max_ms
-        cluster.clock.after(timeout_ms * random.uniform(0.7, 2.0), self._take, lonely.node)
+        cluster.clock.after(timeout_ms * random.uniform(0.7, 2.0), self._start_backup, lonely.node)
         cluster.clock.after(timeout_ms * 3.0, cluster.network.heal)
 
-    def _take(self, asked: NodeId | None) -> None:
-        if not self._is_over:
+    def _start_backup(self, asked: NodeId | None) -> None:
+        if not self._is_stopped:
             self._since = self._cluster.watch.machines[GROUP].acknowledged
             self._operator.target = asked
-            self._ask(b"")
+            self._send_backup_request(b"")
 
-    def _ask(self, body: bytes) -> None:
+    def _send_backup_request(self, body: bytes) -> None:
         self._operator.do(Task([RawRequest(wire.BACKUP, body)], self._on_answer, must=False))
 
     def _on_answer(self, question: RawRequest, done: bool) -> None:
         if done and not question.body:
             snapshot = EntryId(*self._operator.answer)
-            self._check(snapshot)
-            self._head = None
-            self._ask(wire.encode_backup_read(snapshot, 0))
-        elif done and self._keep(wire.decode_backup_read(question.body)[0]):
+            self._check_backup(snapshot)
+            self._backup_header = None
+            self._send_backup_request(wire.encode_backup_read(snapshot, 0))
+        elif done and self._store_chunk(wire.decode_backup_read(question.body)[0]):
             return
         else:  # the request timed out, or the snapshot is gone
-            self._cluster.clock.after(_PAUSE_MS * self._random.random(), self._choose)
+            self._cluster.clock.after(_BACKUP_GAP_MS_MAX * self._random.random(), self._plan_next_backup)
 
-    def _keep(self, snapshot: EntryId) -> bool:
+    def _store_chunk(self, snapshot: EntryId) -> bool:
         """Write the received chunk and request the next. Return False if the backup has ended or failed."""
         total, data, cluster, node = self._operator.answer
         head = BackupHead(cluster, node, GROUP, snapshot.term, snapshot.index, 0, total, __version__)
-        if not data or self._head not in (None, head):
+        if not data or self._backup_header not in (None, head):
             return False
-        if self._head is None:
-            self._file.begin(head)
-            self._head, self._offset = head, 0
-        self._file.append(data)
+        if self._backup_header is None:
+            self._backup_writer.begin(head)
+            self._backup_header, self._offset = head, 0
+        self._backup_writer.append(data)
         self._offset += len(data)
         if self._offset < total:
-            self._ask(wire.encode_backup_read(snapshot, self._offset))
+            self._send_backup_request(wire.encode_backup_read(snapshot, self._offset))
             return True
         try:
-            self._file.finish()
+            self._backup_writer.finish()
         except CorruptBackup:  # the leader's snapshot is corrupt; the next backup uses another
             return False
         self.newest = snapshot
         self._cluster.faults["backup_taken"] += 1
         return False
 
-    def _check(self, snapshot: EntryId) -> None:
+    def _check_backup(self, snapshot: EntryId) -> None:
         committed = self._cluster.watch.agreement[GROUP].committed
         if not 0 < snapshot.index <= len(committed) or committed[snapshot.index - 1][0] != snapshot:
             raise InvariantBroken(
@@ -139,15 +139,15 @@ def restore_cluster(cluster: Cluster, backup_client: BackupClient, workload: Wor
     """
     if backup_client.newest is None:
         return
-    answered = _last_of_each_session(cluster, backup_client.newest)
+    answered = _last_command_per_session(cluster, backup_client.newest)
     for name in cluster.nodes:
         cluster.retire(name)
     issued = lifts.highest_version(cluster)
     cluster.upgrade_all()
-    cluster.watch.go_back(GROUP, backup_client.newest.index)
-    first = _restore(cluster, backup_client, backup_client.newest, random)
+    cluster.watch.rewind_to(GROUP, backup_client.newest.index)
+    first = _restore_first_node(cluster, backup_client, backup_client.newest, random)
     cluster.recover()
-    _check_state(cluster, workload, backup_client.newest)
+    _check_restored_state(cluster, workload, backup_client.newest)
     lifts.check_next_version(cluster, issued)
     second = cluster.add_node()
     requests: list[OperatorRequest] = [RawRequest(wire.COMMAND, command) for command in answered]
@@ -163,7 +163,7 @@ def restore_cluster(cluster: Cluster, backup_client: BackupClient, workload: Wor
     cluster.faults["backup_restored"] += 1
 
 
-def _last_of_each_session(cluster: Cluster, snapshot: EntryId) -> list[bytes]:
+def _last_command_per_session(cluster: Cluster, snapshot: EntryId) -> list[bytes]:
     """Return each session's newest acknowledged command in the backup, encoded as a retry."""
     newest: dict[bytes, bytes] = {}
     model = cluster.watch.machines[GROUP].model
@@ -174,12 +174,12 @@ def _last_of_each_session(cluster: Cluster, snapshot: EntryId) -> list[bytes]:
     return list(newest.values())
 
 
-def _restore(cluster: Cluster, backup_client: BackupClient, snapshot: EntryId, random: Random) -> NodeId:
+def _restore_first_node(cluster: Cluster, backup_client: BackupClient, snapshot: EntryId, random: Random) -> NodeId:
     """Restore the backup on a new host, start it as the first node, and return its name."""
     host = cluster.add_node()
     cluster.wipe(host.node)
     restored = restoring.restore(
-        _FILE,
+        _BACKUP_PATH,
         f"{ROOT}/data",
         cluster="simulated",
         node=host.node,
@@ -190,15 +190,15 @@ def _restore(cluster: Cluster, backup_client: BackupClient, snapshot: EntryId, r
         segment_bytes=cluster.segment_bytes,
     )
     backup_client.disk.cut_power("unsynced")
-    shadow = cluster.watch.durability.shadow(host.node, GROUP)
+    shadow = cluster.watch.durability.model_of(host.node, GROUP)
     shadow.hard_state = HardState(snapshot.term)
-    shadow.name_snapshot(snapshot)
+    shadow.publish_snapshot(snapshot)
     host.renew(backup_client.disk, restored.incarnation)
     lifts.start_with_power_cuts(cluster, host.node)
     return host.node
 
 
-def _check_state(cluster: Cluster, workload: Workload, snapshot: EntryId) -> None:
+def _check_restored_state(cluster: Cluster, workload: Workload, snapshot: EntryId) -> None:
     model = cluster.watch.machines[GROUP].model
     if not isinstance(model, KeyValueModel):
         return

@@ -31,32 +31,34 @@ class BankAsk(Ask, frozen=True):
 class BankWorkload:
     """Generates optimistic transactions as the client does: reads, then one batch conditional on those reads."""
 
-    __slots__ = ("_groups", "_views")
+    __slots__ = ("_groups", "_reads_by_client")
 
     def __init__(self, groups: Sequence[GroupId]) -> None:
         self._groups = list(groups)
-        self._views: dict[int, View] = {}  # of each client's transaction
+        self._reads_by_client: dict[int, View] = {}  # of each client's transaction
 
     def choose(self, client: Client, random: Random) -> Ask:
         """Return the next request of the client's transaction: a read or the commit."""
         group = self._groups[client.index % len(self._groups)]
-        view = self._views.setdefault(client.index, {})
+        view = self._reads_by_client.setdefault(client.index, {})
         missing = [account for account in ACCOUNTS if account not in view]
         if missing:
             read = commands.GetMany(ACCOUNTS) if random.random() < 0.5 else commands.Get(missing[0])
             return BankAsk(group, read, (), is_query=True, client=client.index)
-        self._views[client.index] = {}
+        self._reads_by_client[client.index] = {}
         if not all(version for _, version in view.values()):
-            return self._commit(client, group, view, dict.fromkeys(ACCOUNTS, OPENING_BALANCE))
+            return self._make_commit_request(client, group, view, dict.fromkeys(ACCOUNTS, OPENING_BALANCE))
         if random.random() < 0.4:
-            return self._commit(client, group, view, {}, audited=sum(balance for balance, _ in view.values()))
+            return self._make_commit_request(
+                client, group, view, {}, audited=sum(balance for balance, _ in view.values())
+            )
         payer, payee = random.sample(ACCOUNTS, 2)
         amount = random.randint(0, view[payer][0])
         checked = {payer: view[payer], payee: view[payee]}
         written = {payer: view[payer][0] - amount, payee: view[payee][0] + amount}
-        return self._commit(client, group, checked, written)
+        return self._make_commit_request(client, group, checked, written)
 
-    def _commit(
+    def _make_commit_request(
         self, client: Client, group: GroupId, read: View, written: dict[bytes, int], *, audited: int | None = None
     ) -> Ask:
         puts = [commands.Put(account, b"%d" % balance) for account, balance in written.items()]
@@ -68,20 +70,20 @@ class BankWorkload:
         assert isinstance(asked, BankAsk), "a request that no bank made"
         if isinstance(asked.body, commands.Batch):
             if result[0] and asked.audited is not None:
-                _check(asked.audited, "a committed transaction")
+                _check_total(asked.audited, "a committed transaction")
             return
         is_whole = isinstance(asked.body, commands.GetMany)
         found = zip(ACCOUNTS, result, strict=True) if is_whole else [(asked.body.key, result)]
         seen = {account: (0, 0) if item is None else (int(item[0]), item[1]) for account, item in found}
         if is_whole and any(version for _, version in seen.values()):
-            _check(sum(balance for balance, _ in seen.values()), "one moment")
-        self._views.setdefault(asked.client, {}).update(seen)
+            _check_total(sum(balance for balance, _ in seen.values()), "one moment")
+        self._reads_by_client.setdefault(asked.client, {}).update(seen)
 
     def read_all(self) -> list[Ask]:
         """Return a read request for each account."""
         return [Ask(group, commands.Get(account), (), is_query=True) for group in self._groups for account in ACCOUNTS]
 
 
-def _check(total: int, what: str) -> None:
+def _check_total(total: int, what: str) -> None:
     if total != OPENING_BALANCE * len(ACCOUNTS):
         raise InvariantBroken("no money is lost", f"{what} shows {total} in {len(ACCOUNTS)} accounts")

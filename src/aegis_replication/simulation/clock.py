@@ -9,26 +9,26 @@ from typing import Any
 class NodeClock:
     """A node's monotonic clock, with its own offset and rate."""
 
-    __slots__ = ("_base_ms", "_clock", "_since_ms", "rate")
+    __slots__ = ("_base_ms", "_clock", "_rate_changed_ms", "rate")
 
     def __init__(self, clock: "Clock", base_ms: float = 0.0, rate: float = 1.0) -> None:
         self._clock = clock
-        # Local milliseconds per virtual millisecond since `_since_ms`, when the clock read `_base_ms`.
+        # Local milliseconds per virtual millisecond since `_rate_changed_ms`, when the clock read `_base_ms`.
         self.rate = rate
-        self._since_ms = clock.now_ms
+        self._rate_changed_ms = clock.now_ms
         self._base_ms = base_ms
 
     @property
     def now_ms(self) -> float:
-        return self._base_ms + (self._clock.now_ms - self._since_ms) * self.rate
+        return self._base_ms + (self._clock.now_ms - self._rate_changed_ms) * self.rate
 
     def set_rate(self, rate: float) -> None:
         """Change the clock's rate from now on."""
-        self._base_ms, self._since_ms, self.rate = self.now_ms, self._clock.now_ms, rate
+        self._base_ms, self._rate_changed_ms, self.rate = self.now_ms, self._clock.now_ms, rate
 
     def at(self, shown_ms: float) -> float:
         """Return the virtual time at which this clock reads `shown_ms`, rounded up slightly."""
-        return self._since_ms + (shown_ms - self._base_ms) / self.rate + 1e-6
+        return self._rate_changed_ms + (shown_ms - self._base_ms) / self.rate + 1e-6
 
 
 def drawn_clock(clock: "Clock", node: str, error: float) -> NodeClock:
@@ -40,7 +40,7 @@ def drawn_clock(clock: "Clock", node: str, error: float) -> NodeClock:
 class Clock:
     """A discrete-event scheduler. Each step advances virtual time to the next scheduled action."""
 
-    __slots__ = ("seed", "now_ms", "steps", "_queue", "_asked")
+    __slots__ = ("seed", "now_ms", "steps", "_queue", "_schedule_count")
 
     def __init__(self, seed: int) -> None:
         self.seed = seed
@@ -50,7 +50,7 @@ class Clock:
         self.steps = 0
         # Heap of (time, sequence, action, arguments). Actions with equal times run in the order of scheduling.
         self._queue: list[tuple[float, int, Callable[..., None], tuple[Any, ...]]] = []
-        self._asked = 0
+        self._schedule_count = 0
 
     def random(self, concern: str) -> Random:
         """Return a generator for one concern, so that a new draw in one place doesn't affect the others."""
@@ -58,13 +58,13 @@ class Clock:
 
     def at(self, when_ms: float, action: Callable[..., None], *arguments: Any) -> None:
         """Call `action(*arguments)` at `when_ms`, or now if that is past."""
-        self._asked += 1
-        heappush(self._queue, (max(when_ms, self.now_ms), self._asked, action, arguments))
+        self._schedule_count += 1
+        heappush(self._queue, (max(when_ms, self.now_ms), self._schedule_count, action, arguments))
 
     def after(self, delay_ms: float, action: Callable[..., None], *arguments: Any) -> None:
         """Call `action(*arguments)` in `delay_ms`."""
-        self._asked += 1
-        heappush(self._queue, (self.now_ms + max(delay_ms, 0.0), self._asked, action, arguments))
+        self._schedule_count += 1
+        heappush(self._queue, (self.now_ms + max(delay_ms, 0.0), self._schedule_count, action, arguments))
 
     @property
     def next_ms(self) -> float | None:
@@ -99,8 +99,8 @@ class Agenda:
 
     def later(self, delay_ms: float, action: Callable[..., None], *arguments: Any) -> None:
         """Call `action(*arguments)` in `delay_ms`, unless `is_over` is set by then."""
-        self._clock.after(delay_ms, self._unless_over, action, arguments)
+        self._clock.after(delay_ms, self._run_unless_cancelled, action, arguments)
 
-    def _unless_over(self, action: Callable[..., None], arguments: tuple[Any, ...]) -> None:
+    def _run_unless_cancelled(self, action: Callable[..., None], arguments: tuple[Any, ...]) -> None:
         if not self.is_over:
             action(*arguments)

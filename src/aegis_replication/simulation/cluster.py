@@ -35,7 +35,7 @@ from aegis_replication.simulation.subject import KeyValueSubject, Subject, UserS
 from aegis_replication.simulation.trace import Trace
 from aegis_replication.simulation.workload import Ask, Client, Journal, Pending
 from aegis_replication.state_machine import commands
-from aegis_replication.state_machine._user.api import QUERY_KIND, StateMachine, call, decode_answer, method_of
+from aegis_replication.state_machine._user.api import QUERY_KIND, StateMachine, call, decode_method_result, method_of
 from aegis_replication.state_machine.sessions import IDLE_MS, SESSIONS_MAX
 from aegis_replication.storage.base import FORMAT_FIRST, Identity, Storage
 from aegis_replication.storage.directory import DirectoryStorage
@@ -99,7 +99,7 @@ class Cluster:
             lambda: subject.make_machine(sessions_max, idle_ms),
             lambda: subject.make_model(sessions_max, idle_ms),
         )
-        self._config, self._groups, self._speed = config, tuple(groups), speed
+        self._config, self._groups, self._disk_speed = config, tuple(groups), speed
         self._flush_in_background = flush_aside
         self._limits = msgspec.structs.replace(
             limits or ReplicaLimits(frame_bytes=segment_bytes // 4), compare_every_ms=compare_every_ms
@@ -114,7 +114,7 @@ class Cluster:
         self._answers: dict[tuple[int, int], Any] = {}  # by client and request, until `ask` returns them
         # The clients behind `put`, `get` and the like: for None one that asks any node, and for a node one that asks
         # only this node.
-        self._clients_at: dict[NodeId | None, Client] = {}
+        self._pinned_clients: dict[NodeId | None, Client] = {}
         for name in names:
             self.start(name)
 
@@ -129,7 +129,7 @@ class Cluster:
             limits=self._limits,
         )
         settings.lease_ms, settings.clock_error = self._lease_ms, self._clock_error
-        disk = SimulatedDisk(self.clock.random(f"disk {name}"), self.faults, self._speed)
+        disk = SimulatedDisk(self.clock.random(f"disk {name}"), self.faults, self._disk_speed)
         incarnation = self.clock.random(f"incarnation {name}").getrandbits(64)
         parts = (name, settings, self.clock, disk, self._send, self.watch, self.trace)
         host = self.hosts[name] = self._host_type(*parts, incarnation=incarnation, is_initial_voter=is_initial_voter)
@@ -155,10 +155,10 @@ class Cluster:
             client.receive(packet)
         elif source.startswith("#"):
             self.hosts[target].request(int(source[1:]), packet)
-        elif self._may_pass(self.hosts[source], self.hosts[target]):
+        elif self._are_connected(self.hosts[source], self.hosts[target]):
             self.hosts[target].receive(source, packet)
 
-    def _may_pass(self, source: Host, target: Host) -> bool:
+    def _are_connected(self, source: Host, target: Host) -> bool:
         """Return whether two nodes have a connection. Each refuses strangers, and members with a new data directory."""
         if refusal := source.connection_refusal(target):
             self.faults["wiped_refused" if "directory" in refusal else "stranger_refused"] += 1
@@ -216,7 +216,7 @@ class Cluster:
         self.crash(node, losing="nothing")
         self.network.disks[node] += 1
         wiped = self.network.disks.total()
-        disk = SimulatedDisk(self.clock.random(f"disk {node} {wiped}"), self.faults, self._speed)
+        disk = SimulatedDisk(self.clock.random(f"disk {node} {wiped}"), self.faults, self._disk_speed)
         host.renew(disk, self.clock.random(f"incarnation {node} {wiped}").getrandbits(64))
         self.watch.forget(node)
         self.trace.note(node, "has an empty disk")
@@ -368,7 +368,7 @@ class Cluster:
             send=self._send,
             journal=self.journal,
             choose=choose,
-            on_called=self.watch.on_called,
+            on_called=self.watch.on_request_sent,
             on_answer=self._on_answer,
             **options,
         )
@@ -381,11 +381,11 @@ class Cluster:
         if client.index <= 0:
             self._answers[client.index, pending.number] = result
 
-    def _client_at(self, at: NodeId | None) -> Client:
+    def _client_pinned_to(self, at: NodeId | None) -> Client:
         """Return the client that asks only the node `at`, or any node if that is None."""
-        client = self._clients_at.get(at)
+        client = self._pinned_clients.get(at)
         if client is None:
-            client = self._clients_at[at] = self.add_client(-len(self._clients_at), None)
+            client = self._pinned_clients[at] = self.add_client(-len(self._pinned_clients), None)
             if at is not None:
                 client.nodes = [self._host(at).node]
         return client
@@ -407,7 +407,7 @@ class Cluster:
     def send(self, key: str | bytes, value: str | bytes, *, at: NodeId) -> None:
         """Ask the node `at` to set `key`, without waiting for an answer."""
         name, text = commands.text_key(key), commands.text_key(value)
-        self._client_at(at).ask(
+        self._client_pinned_to(at).ask(
             Ask(self.group_of(name), commands.Put(name, text), ((name, ("put", text)),)), timeout_ms=1_000.0
         )
 
@@ -464,12 +464,12 @@ class Cluster:
         is_query = method_of(method).kind == QUERY_KIND
         result = self.ask(Ask(GROUP, call(method, *arguments), (), is_query=is_query))
         if isinstance(result, tuple):
-            raise CommandFailed(*self._client_at(None).last_failure)
-        return decode_answer(method, msgspec.msgpack.encode(result))
+            raise CommandFailed(*self._client_pinned_to(None).last_failure)
+        return decode_method_result(method, msgspec.msgpack.encode(result))
 
     def ask(self, asked: Ask, *, at: NodeId | None = None, within_ms: float = 10_000.0) -> Any:
         """Send any request, let time pass until it is answered, and return the answer as plain values."""
-        client = self._client_at(at)
+        client = self._client_pinned_to(at)
         check_size(asked, self.segment_bytes)
         number = client.ask(asked, timeout_ms=within_ms)
         until_ms = self.clock.now_ms + within_ms + 1_000.0
@@ -522,4 +522,4 @@ class Cluster:
             lambda: all(hold_the_same(self.hosts, group) for group in self.watch.groups),
             "moment at which all replicas stand at the same entry",
         )
-        self.watch.on_end(running(self.hosts), self.journal)
+        self.watch.check_final_state(running(self.hosts), self.journal)

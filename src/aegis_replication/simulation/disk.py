@@ -62,9 +62,9 @@ class SimulatedDisk:
 
     # fmt: off
     __slots__ = ("beside", "calls", "cut_at", "durable_writes", "failed", "failing", "faults", "full", "full_in_place",
-                 "is_awaited", "own", "random", "speed", "spent_ms", "store", "_dead", "_directories",
-                 "_durable_directories", "_durable_names", "_flips", "_handles", "_in_memory", "_locks", "_names",
-                 "_next_handle", "_pending", "_promised")
+                 "is_awaited", "own", "random", "speed", "spent_ms", "store", "_is_powered_off", "_directories",
+                 "_durable_directories", "_durable_names", "_flipped_bits", "_handles", "_in_memory", "_locks", "_names",
+                 "_next_handle", "_unsynced_name_changes", "_blocking_flush_writes")
     # fmt: on
 
     def __init__(self, random: Random, faults: Counter[str] | None = None, speed: DiskSpeed | None = None) -> None:
@@ -86,21 +86,21 @@ class SimulatedDisk:
         self.failed: set[str] = set()
         # Whether a process is blocked on a flush. If the power fails before `end_wait`, the flush has no effect.
         self.is_awaited = False
-        self._promised: list[tuple[SectorFile, str, int, int]] = []
+        self._blocking_flush_writes: list[tuple[SectorFile, str, int, int]] = []
         # Time that flushes took since the host last looked, in ms.
         self.spent_ms = 0.0
         # Where the last durable bytes went, newest last.
         self.durable_writes: deque[DurableWrite] = deque(maxlen=512)
-        self._dead = False
+        self._is_powered_off = False
         # Flipped bits that were not overwritten since: (file, offset) -> the original byte.
-        self._flips: dict[tuple[int, int], tuple[SectorFile, int]] = {}
+        self._flipped_bits: dict[tuple[int, int], tuple[SectorFile, int]] = {}
         self._in_memory: list[tuple[SectorFile, int]] = []  # flips that end with the process
         self._names: dict[str, SectorFile] = {}
         self._directories: set[str] = {ROOT}
         self._durable_names: dict[str, SectorFile] = {}
         self._durable_directories: set[str] = {ROOT}
         # Changes of names since the last sync of their directory: (directory, kind, name, other name or file).
-        self._pending: list[tuple[str, str, str, str | SectorFile | None]] = []
+        self._unsynced_name_changes: list[tuple[str, str, str, str | SectorFile | None]] = []
         self._handles: dict[int, tuple[SectorFile, str, Mode, bool]] = {}
         self._locks: dict[str, set[int]] = {}
         self._next_handle = 3
@@ -108,9 +108,15 @@ class SimulatedDisk:
     def copy(self) -> "SimulatedDisk":
         """Return an image of the disk. No process may be running on it."""
         twin = SimulatedDisk(self.random, self.faults, self.speed)
-        parts = (self._names, self._directories, self._durable_names, self._durable_directories, self._pending)
+        parts = (
+            self._names,
+            self._directories,
+            self._durable_names,
+            self._durable_directories,
+            self._unsynced_name_changes,
+        )
         (
-            twin._names, twin._directories, twin._durable_names, twin._durable_directories, twin._pending
+            twin._names, twin._directories, twin._durable_names, twin._durable_directories, twin._unsynced_name_changes
         ) = deepcopy(parts)  # fmt: skip
         twin.store = self.store and self.store.copy()
         return twin
@@ -118,36 +124,36 @@ class SimulatedDisk:
     # --- the calls of Files ---
 
     def make_directory(self, path: str) -> None:
-        self._count()
+        self._count_mutating_call()
         if path in self._directories:
             return
-        self._need_directory(_parent(path))
+        self._require_directory(_parent_directory(path))
         self._directories.add(path)
-        self._pending.append((_parent(path), "make", path, None))
+        self._unsynced_name_changes.append((_parent_directory(path), "make", path, None))
 
     def list(self, path: str) -> list[str]:
-        self._alive()
-        self._need_directory(path)
-        names = [name for name in self._names if _parent(name) == path]
-        names += [name for name in self._directories if name != ROOT and _parent(name) == path]
+        self._check_powered()
+        self._require_directory(path)
+        names = [name for name in self._names if _parent_directory(name) == path]
+        names += [name for name in self._directories if name != ROOT and _parent_directory(name) == path]
         return sorted(name.rpartition("/")[2] for name in names)
 
     def open(self, path: str, mode: Mode, *, dsync: bool = False) -> int:
-        self._alive()
+        self._check_powered()
         inode = self._names.get(path)
         if mode == "create":
-            self._count()
+            self._count_mutating_call()
             if inode is not None:
                 raise FileExistsError(errno.EEXIST, "file exists", path)
-            self._need_directory(_parent(path))
-            self._need_space(path)
+            self._require_directory(_parent_directory(path))
+            self._require_space(path)
             inode = self._names[path] = SectorFile()
-            self._pending.append((_parent(path), "link", path, inode))
+            self._unsynced_name_changes.append((_parent_directory(path), "link", path, inode))
         elif inode is None:
             raise FileNotFoundError(errno.ENOENT, "no such file", path)
-        return self._handle(inode, path, mode, dsync)
+        return self._new_handle(inode, path, mode, dsync)
 
-    def _handle(self, inode: SectorFile, path: str, mode: Mode, dsync: bool) -> int:
+    def _new_handle(self, inode: SectorFile, path: str, mode: Mode, dsync: bool) -> int:
         self._next_handle += 1
         self._handles[self._next_handle] = (inode, path, mode, dsync)
         return self._next_handle
@@ -158,103 +164,103 @@ class SimulatedDisk:
             self._locks.get(entry[1], set()).discard(handle)
 
     def size(self, handle: int) -> int:
-        return len(self._open_file(handle)[0].content)
+        return len(self._look_up_handle(handle)[0].content)
 
     def pread(self, handle: int, size: int, offset: int) -> bytes:
-        return bytes(self._open_file(handle)[0].content[offset : offset + size])
+        return bytes(self._look_up_handle(handle)[0].content[offset : offset + size])
 
     def pwritev(self, handle: int, buffers: Sequence[bytes | memoryview], offset: int) -> None:
-        inode, path, mode, dsync = self._open_file(handle)
+        inode, path, mode, dsync = self._look_up_handle(handle)
         if mode == "read":
             raise OSError(errno.EBADF, "not open for writing", path)
         data = b"".join(buffers)
         after = offset + len(data)
-        if self._flips:
-            self._put_back(inode, offset, after)
+        if self._flipped_bits:
+            self._restore_bits_in_range(inode, offset, after)
         if after > len(inode.content):
-            self._need_space(path)
+            self._require_space(path)
         if self.full_in_place:
             part = data[: self.random.randrange(len(data) + 1)]  # a short write
             inode.write(offset, part, self.calls + 1)
-            self._count()
-            self._refuse_space(path)
+            self._count_mutating_call()
+            self._raise_disk_full(path)
         inode.write(offset, data, self.calls + 1)
-        self._count()
+        self._count_mutating_call()
         if not dsync:
             return
         self._flush(inode, path)
-        self._promise(inode, path, inode.written - 1, inode.written)
+        self._make_durable_after_wait(inode, path, inode.written - 1, inode.written)
 
     def allocate(self, handle: int, size: int) -> None:
-        inode, path, _, _ = self._open_file(handle)
+        inode, path, _, _ = self._look_up_handle(handle)
         before = len(inode.content)
         if size > before:
-            self._need_space(path)
+            self._require_space(path)
             inode.write(before, bytes(size - before), self.calls + 1)
-        self._count()
+        self._count_mutating_call()
 
     def sync(self, handle: int) -> None:
         self.end_sync(self.begin_sync(handle))
 
     def begin_sync(self, handle: int) -> tuple[int, int]:
         """Start a background sync that covers all writes so far. Pass the result to `end_sync`."""
-        inode, _, _, _ = self._open_file(handle)
+        inode, _, _, _ = self._look_up_handle(handle)
         return handle, inode.written
 
     def end_sync(self, begun: tuple[int, int]) -> None:
         """Complete a sync that `begin_sync` started."""
-        inode, path, _, _ = self._open_file(begun[0])
-        self._count()
+        inode, path, _, _ = self._look_up_handle(begun[0])
+        self._count_mutating_call()
         self._flush(inode, path)
-        self._promise(inode, path, 0, begun[1])
+        self._make_durable_after_wait(inode, path, 0, begun[1])
 
-    def _promise(self, inode: SectorFile, path: str, first: int, after: int) -> None:
+    def _make_durable_after_wait(self, inode: SectorFile, path: str, first: int, after: int) -> None:
         """Make writes [first, after) of a file durable: now, or at `end_wait` if a process is blocked on them."""
-        self._promised.append((inode, path, first, after))
+        self._blocking_flush_writes.append((inode, path, first, after))
         if not self.is_awaited:
             self.end_wait()
 
     def end_wait(self) -> None:
         """Complete the blocking flush, which makes its writes durable."""
         self.is_awaited = False
-        promised, self._promised = self._promised, []
+        promised, self._blocking_flush_writes = self._blocking_flush_writes, []
         for inode, path, first, after in promised:
             for offset, length, call in inode.make_durable(first, after):
                 self.durable_writes.append(DurableWrite(path, offset, length, call, self.calls))
 
     def forget_cached(self, handle: int) -> None:
-        inode, _, _, _ = self._open_file(handle)
+        inode, _, _, _ = self._look_up_handle(handle)
         if inode.lost and not inode.unsynced:
             inode.tear(self.random, self.random.choice((0.0, 0.5)))
 
     def rename(self, source: str, target: str) -> None:
-        self._count()
+        self._count_mutating_call()
         inode = self._names.pop(source, None)
         if inode is None:
             raise FileNotFoundError(errno.ENOENT, "no such file", source)
         self._names[target] = inode
-        self._pending.append((_parent(target), "rename", source, target))
+        self._unsynced_name_changes.append((_parent_directory(target), "rename", source, target))
 
     def unlink(self, path: str) -> None:
-        self._count()
+        self._count_mutating_call()
         if self._names.pop(path, None) is None:
             raise FileNotFoundError(errno.ENOENT, "no such file", path)
-        self._pending.append((_parent(path), "unlink", path, None))
+        self._unsynced_name_changes.append((_parent_directory(path), "unlink", path, None))
 
     def sync_directory(self, path: str) -> None:
-        self._count()
-        self._need_directory(path)
-        self._spend()
+        self._count_mutating_call()
+        self._require_directory(path)
+        self._add_flush_latency()
         kept = []
-        for change in self._pending:
+        for change in self._unsynced_name_changes:
             if change[0] == path:
-                self._settle(change)
+                self._persist_name_change(change)
             else:
                 kept.append(change)
-        self._pending = kept
+        self._unsynced_name_changes = kept
 
     def lock(self, path: str, owner: bytes | None) -> int:
-        self._alive()
+        self._check_powered()
         if self._locks.get(path):
             raise BlockingIOError(errno.EAGAIN, "locked", path)
         if path not in self._names:
@@ -262,7 +268,7 @@ class SimulatedDisk:
                 raise FileNotFoundError(errno.ENOENT, "no such file", path)
             self.close(self.open(path, "create"))
         inode = self._names[path]
-        handle = self._handle(inode, path, "write", False)
+        handle = self._new_handle(inode, path, "write", False)
         self._locks.setdefault(path, set()).add(handle)
         if owner is not None:
             inode.content[:] = owner
@@ -278,7 +284,7 @@ class SimulatedDisk:
 
     def cut_power(self, losing: Losing = "some") -> None:
         """End all processes, and discard the non-durable data that `losing` selects."""
-        self._stop()
+        self._reset_process_state()
         if losing == "nothing":
             return
         for cut in self.beside:
@@ -288,29 +294,29 @@ class SimulatedDisk:
         lost = False
         for inode in {id(inode): inode for inode in [*self._names.values(), *self._durable_names.values()]}.values():
             lost = inode.tear(self.random, keep, from_beginning=is_beginning) or lost
-        for change in self._pending:
+        for change in self._unsynced_name_changes:
             if self.random.random() < keep:
-                self._settle(change)
+                self._persist_name_change(change)
             else:
                 lost = True
-        self._pending.clear()
-        self._names = {name: inode for name, inode in self._durable_names.items() if self._reachable(name)}
-        self._directories = {name for name in self._durable_directories if self._reachable(name)}
+        self._unsynced_name_changes.clear()
+        self._names = {name: inode for name, inode in self._durable_names.items() if self._are_parents_durable(name)}
+        self._directories = {name for name in self._durable_directories if self._are_parents_durable(name)}
         self._durable_names, self._durable_directories = dict(self._names), set(self._directories)
         if lost:
             self.faults["unsynced_lost"] += 1
 
     def kill(self) -> None:
         """End all processes. Unsynced data stays readable, but doesn't become durable."""
-        self._stop()
+        self._reset_process_state()
 
-    def _stop(self) -> None:
-        self._dead, self.cut_at, self.failing = False, 0, False
+    def _reset_process_state(self) -> None:
+        self._is_powered_off, self.cut_at, self.failing = False, 0, False
         self.failed.clear()
         while self._in_memory:
             inode, offset = self._in_memory.pop()
-            self._put_back(inode, offset, offset + 1)
-        self._promised.clear()
+            self._restore_bits_in_range(inode, offset, offset + 1)
+        self._blocking_flush_writes.clear()
         self.is_awaited = False
         self._handles.clear()
         self._locks.clear()
@@ -324,7 +330,7 @@ class SimulatedDisk:
         inode = self._names.get(path)
         if inode is None or offset >= len(inode.content):
             return False
-        self._flips.setdefault((id(inode), offset), (inode, inode.content[offset]))
+        self._flipped_bits.setdefault((id(inode), offset), (inode, inode.content[offset]))
         inode.content[offset] ^= 1 << bit
         if in_memory:
             self._in_memory.append((inode, offset))
@@ -335,26 +341,26 @@ class SimulatedDisk:
         return {
             name: len(inode.content)
             for name, inode in sorted(self._durable_names.items())
-            if _parent(name) == directory and self._names.get(name) is inode
+            if _parent_directory(name) == directory and self._names.get(name) is inode
         }
 
     @property
     def is_damaged(self) -> bool:
         """Whether any flipped bit has not been overwritten."""
-        return bool(self._flips) or (self.store is not None and self.store.needs_repair)
+        return bool(self._flipped_bits) or (self.store is not None and self.store.needs_repair)
 
     def put_back(self) -> None:
         """Restore all flipped bits that were not overwritten."""
-        if self._flips and self.store is not None:  # a node deletes the rows of a checkpoint that it can't read
+        if self._flipped_bits and self.store is not None:  # a node deletes the rows of a checkpoint that it can't read
             self.store.needs_repair = True
-        for (_, offset), (inode, byte) in self._flips.items():
+        for (_, offset), (inode, byte) in self._flipped_bits.items():
             if offset < len(inode.content):
                 inode.content[offset] = byte
-        self._flips.clear()
+        self._flipped_bits.clear()
 
-    def _put_back(self, inode: SectorFile, first: int, after: int) -> None:
-        for key in [key for key in self._flips if key[0] == id(inode) and first <= key[1] < after]:
-            inode.content[key[1]] = self._flips.pop(key)[1]
+    def _restore_bits_in_range(self, inode: SectorFile, first: int, after: int) -> None:
+        for key in [key for key in self._flipped_bits if key[0] == id(inode) and first <= key[1] < after]:
+            inode.content[key[1]] = self._flipped_bits.pop(key)[1]
 
     def unsynced_bytes(self, directory: str) -> int:
         """Return the number of bytes written under `directory` that aren't durable yet."""
@@ -394,7 +400,7 @@ class SimulatedDisk:
     # --- helpers ---
 
     def _flush(self, inode: SectorFile, path: str) -> None:
-        self._spend()
+        self._add_flush_latency()
         if self.failing:
             self.failing = False
             self.failed.add(path)
@@ -402,13 +408,13 @@ class SimulatedDisk:
             inode.fail_sync()
             raise OSError(errno.EIO, "input/output error", path)
 
-    def _spend(self) -> None:
+    def _add_flush_latency(self) -> None:
         flush_ms = self.speed.flush_ms(self.random)
         if flush_ms > 20 * self.speed.usual_ms:
             self.faults["flush_slow"] += 1
         self.spent_ms += flush_ms
 
-    def _settle(self, change: tuple[str, str, str, str | SectorFile | None]) -> None:
+    def _persist_name_change(self, change: tuple[str, str, str, str | SectorFile | None]) -> None:
         """Make one directory change durable, if it still applies."""
         _, kind, name, other = change
         names = self._durable_names
@@ -421,46 +427,46 @@ class SimulatedDisk:
         elif isinstance(other, str) and name in names:
             names[other] = names.pop(name)
 
-    def _reachable(self, name: str) -> bool:
+    def _are_parents_durable(self, name: str) -> bool:
         while name != ROOT:
-            name = _parent(name)
+            name = _parent_directory(name)
             if name not in self._durable_directories:
                 return False
         return True
 
-    def _open_file(self, handle: int) -> tuple[SectorFile, str, Mode, bool]:
-        self._alive()
+    def _look_up_handle(self, handle: int) -> tuple[SectorFile, str, Mode, bool]:
+        self._check_powered()
         entry = self._handles.get(handle)
         if entry is None:
             raise OSError(errno.EBADF, f"handle {handle} is not open")
         return entry
 
-    def _alive(self) -> None:
-        if self._dead:
+    def _check_powered(self) -> None:
+        if self._is_powered_off:
             raise PowerCut
 
-    def _count(self) -> None:
+    def _count_mutating_call(self) -> None:
         """Count a mutating call, and raise PowerCut if the power is set to fail during it."""
-        self._alive()
-        if self._promised:
+        self._check_powered()
+        if self._blocking_flush_writes:
             self.end_wait()
         self.calls += 1
         if self.calls == self.cut_at:
-            self._dead = True
+            self._is_powered_off = True
             raise PowerCut
 
-    def _need_directory(self, path: str) -> None:
+    def _require_directory(self, path: str) -> None:
         if path not in self._directories:
             raise FileNotFoundError(errno.ENOENT, "no such directory", path)
 
-    def _need_space(self, path: str) -> None:
+    def _require_space(self, path: str) -> None:
         if self.full:
-            self._refuse_space(path)
+            self._raise_disk_full(path)
 
-    def _refuse_space(self, path: str) -> None:
+    def _raise_disk_full(self, path: str) -> None:
         self.faults["disk_full"] += 1
         raise OSError(errno.ENOSPC, "no space left on device", path)
 
 
-def _parent(path: str) -> str:
+def _parent_directory(path: str) -> str:
     return path.rpartition("/")[0]

@@ -11,19 +11,25 @@ from aegis_replication.simulation.driver import Options, Run
 from aegis_replication.simulation.host import Host
 from aegis_replication.simulation.store_engine import SimulatedEngine
 
-COUNTED: Final = ("store_converted", "store_unflushed_lost", "store_overloaded", "store_damaged", "store_read_blocked")
+FAULT_COUNTERS: Final = (
+    "store_converted",
+    "store_unflushed_lost",
+    "store_overloaded",
+    "store_damaged",
+    "store_read_blocked",
+)
 
-_GAP_MS: Final = 60.0
-_BLOCKED_MS: Final = 400.0
-_RECOVERY_MS: Final = 20_000.0
+_FAULT_GAP_MS: Final = 60.0
+_LEADER_BLOCKED_MS: Final = 400.0
+_RECOVERY_TIMEOUT_MS: Final = 20_000.0
 
 
 class DiskStoreRun(Run):
     """A run of another scenario, with conversions and faults of the disk store on top of its own."""
 
     def __init__(self, make_run: Callable[[int, Options], Any], seed: int, options: Options) -> None:
-        self._run = make_run(seed, options)
-        self.cluster, self.counted = self._run.cluster, (*self._run.counted, *COUNTED)
+        self._inner_run = make_run(seed, options)
+        self.cluster, self.counted = self._inner_run.cluster, (*self._inner_run.counted, *FAULT_COUNTERS)
         self._random = self.cluster.clock.random("disk store")
         self._is_healed = False
 
@@ -33,7 +39,7 @@ class DiskStoreRun(Run):
             if self._random.random() < 0.75:
                 host.disk.store = SimulatedEngine()
                 self._restart(host)
-        self._run.start()
+        self._inner_run.start()
 
     def _restart(self, host: Host) -> None:
         self.cluster.crash(host.node, losing="nothing")
@@ -41,15 +47,15 @@ class DiskStoreRun(Run):
 
     def inject_faults(self) -> None:
         """Inject the faults of both scenarios."""
-        self._strike()
-        self._run.inject_faults()
+        self._inject_store_fault()
+        self._inner_run.inject_faults()
 
-    def _strike(self) -> None:
+    def _inject_store_fault(self) -> None:
         """Inject one fault, and schedule the next one."""
         if self._is_healed:
             return
         cluster, random = self.cluster, self._random
-        cluster.clock.after(random.expovariate(1 / _GAP_MS), self._strike)
+        cluster.clock.after(random.expovariate(1 / _FAULT_GAP_MS), self._inject_store_fault)
         host, chance = cluster.hosts[random.choice(cluster.nodes)], random.random()
         engine = host.disk.store
         if engine is None:
@@ -61,17 +67,22 @@ class DiskStoreRun(Run):
             cluster.clock.after(random.uniform(10.0, 200.0), setattr, engine, "is_overloaded", False)
             cluster.faults["store_overloaded"] += 1
         elif chance < 0.15:
-            self._damage(host, engine)
+            self._corrupt_key(host, engine)
         else:
             engine.flush_after = random.randint(1, 4)
 
-    def _damage(self, host: Host, engine: SimulatedEngine) -> None:
+    def _corrupt_key(self, host: Host, engine: SimulatedEngine) -> None:
         """Make one durable key unreadable, if the plan has bit rot and other nodes can repair the state."""
         keys = engine.flushed_keys()
-        if keys and "rot" in self._run.plan.kinds and host.is_up and self._run.nemesis.rot.claim_state(host):
+        if (
+            keys
+            and "rot" in self._inner_run.plan.kinds
+            and host.is_up
+            and self._inner_run.nemesis.rot.claim_state(host)
+        ):
             engine.rotten_key, engine.needs_repair = self._random.choice(keys), True
             self.cluster.faults["store_damaged"] += 1
-            self.cluster.clock.after(2 * _GAP_MS, self._watch_repair, host, engine)
+            self.cluster.clock.after(2 * _FAULT_GAP_MS, self._watch_repair, host, engine)
 
     def _watch_repair(self, host: Host, engine: SimulatedEngine) -> None:
         """Let a compaction meet the damage if no read has, and note when all states are repaired."""
@@ -83,12 +94,12 @@ class DiskStoreRun(Run):
         ):
             engine.needs_repair = False
             return
-        self.cluster.clock.after(_GAP_MS, self._watch_repair, host, engine)
+        self.cluster.clock.after(_FAULT_GAP_MS, self._watch_repair, host, engine)
 
     def heal(self) -> None:
         """Heal the cluster, and then convert each node to the memory store, which reads back all that is durable."""
         self._is_healed = True
-        self._run.heal()
+        self._inner_run.heal()
         self._block_leader()
         for host in self.cluster.hosts.values():
             if host.is_up and host.disk.store is not None:
@@ -97,7 +108,7 @@ class DiskStoreRun(Run):
                 self._restart(host)
                 if not host.is_up:
                     raise InvariantBroken("starts after every crash", f"{host.node} can't convert: {host.damage}")
-        self.cluster.recover(within_ms=_RECOVERY_MS)
+        self.cluster.recover(within_ms=_RECOVERY_TIMEOUT_MS)
 
     def _block_leader(self) -> None:
         """Block a leader as a slow read of its store would, and check that its followers wait for it."""
@@ -108,7 +119,7 @@ class DiskStoreRun(Run):
         followers = {group: _followers(leader, group, hosts) for group in leader.engine.replicas}
         self.cluster.faults["store_read_blocked"] += 1
         self.cluster.pause(leader.node)
-        self.cluster.run(_BLOCKED_MS)
+        self.cluster.run(_LEADER_BLOCKED_MS)
         self.cluster.resume(leader.node)
         for group, rafts in followers.items():
             is_connected = all(leader.node in raft.peer_infos for raft in rafts)
@@ -117,11 +128,11 @@ class DiskStoreRun(Run):
 
     def check(self) -> None:
         """Check what the other scenario checks."""
-        self._run.check()
+        self._inner_run.check()
 
     def report_fields(self) -> dict[str, Any]:
         """Return the fields of the other scenario."""
-        return dict(self._run.report_fields())
+        return dict(self._inner_run.report_fields())
 
 
 def _followers(leader: Host, group: GroupId, hosts: list[Host]) -> list[Raft]:

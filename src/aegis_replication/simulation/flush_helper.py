@@ -23,7 +23,7 @@ class SimulatedHelper:
         """Return a number that identifies this helper to the event loop."""
         return id(self)
 
-    def request(self, descriptors: Sequence[int]) -> int:
+    def request_flush(self, descriptors: Sequence[int]) -> int:
         """Start a flush of these files, and return the request's number."""
         if self._is_dead:
             raise FlushHelperError("can't be reached")
@@ -32,7 +32,7 @@ class SimulatedHelper:
         self._loop.call_later(self._loop.draw_flush_seconds(), self._end_flush, self._number, syncs)
         return self._number
 
-    def finished(self) -> list[tuple[int, int]]:
+    def read_finished_flushes(self) -> list[tuple[int, int]]:
         """Return (request number, errno or 0) for each flush that has ended since the last call."""
         if self._is_dead:
             raise FlushHelperError("has exited")

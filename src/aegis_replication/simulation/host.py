@@ -153,7 +153,7 @@ class Host:
         assert self.state in ("down", "refused"), f"{self.node} is {self.state}"
         self.life += 1
         self.state, self.damage = "down", None
-        self._guard(self._recover)
+        self._run_guarded(self._recover)
 
     def _recover(self) -> None:
         """Recover from the disk, and make the engine and all other parts of a process."""
@@ -172,14 +172,14 @@ class Host:
         self.state, self.damage = "up", None
         self.disk.spent_ms = 0.0
         self.peers, self.connections, self.announced_peer_info = {}, {}, self.engine.peer_info
-        self.process = Process(self, self._random, self._guard)
+        self.process = Process(self, self._random, self._run_guarded)
 
     def _make_engine(self, recovered: Mapping[GroupId, RecoveredGroup]) -> ReplicationEngine:
         """Return the engine of a process that has found `recovered` on its disk."""
-        groups = {group: self._spec(group, recovered.get(group)) for group in self.settings.groups}
+        groups = {group: self._replica_spec(group, recovered.get(group)) for group in self.settings.groups}
         return ReplicationEngine(node=self.node, groups=groups, random=self._random, now_ms=self.own_clock.now_ms)
 
-    def _spec(self, group: GroupId, found: RecoveredGroup | None) -> GroupSpec:
+    def _replica_spec(self, group: GroupId, found: RecoveredGroup | None) -> GroupSpec:
         """Return what the replica of `group` starts from. `found` is what the disk holds of it."""
         recovered = found or empty_group()
         peers = () if self.listening_ms else self.settings.config.voters
@@ -276,7 +276,7 @@ class Host:
     def stop(self) -> None:
         """Shut the process down cleanly."""
         if self.state in ("up", "paused"):
-            self._guard(self.storage.close)
+            self._run_guarded(self.storage.close)
             self.crash("nothing")
 
     def pause(self) -> None:
@@ -317,7 +317,7 @@ class Host:
 
     # --- errors ---
 
-    def _guard(self, work: Callable[..., None], *arguments: Any) -> None:
+    def _run_guarded(self, work: Callable[..., None], *arguments: Any) -> None:
         """Do `work` in this process. A power cut, a failed disk or damage on the disk ends the process.
 
         Raises InvariantBroken for any other error, and for damage on a disk that no fault has damaged.

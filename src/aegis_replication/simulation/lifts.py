@@ -7,7 +7,7 @@ from aegis_replication.errors import InvariantBroken
 from aegis_replication.simulation.checkers.model import KeyValueModel
 from aegis_replication.simulation.cluster import GROUP, Cluster
 
-COUNTED: Final = ("lift_interrupted",)
+FAULT_COUNTERS: Final = ("lift_interrupted",)
 
 
 def highest_version(cluster: Cluster) -> int:

@@ -31,8 +31,8 @@ class Network:
     """
 
     # fmt: off
-    __slots__ = ("disks", "faults", "is_orderly", "spoil", "weather", "_clock", "_cut", "_deliver", "_extra_ms",
-                 "_keep", "_latest_ms", "_random")
+    __slots__ = ("disks", "faults", "is_orderly", "spoil", "weather", "_clock", "_cut_links", "_deliver", "_extra_ms",
+                 "_captured_packets", "_last_arrival_ms", "_random")
     # fmt: on
 
     def __init__(
@@ -50,19 +50,19 @@ class Network:
         self._random: Random = clock.random("network")
         self._deliver = deliver
         # The cut links, as (source, target). A two-way cut has two entries.
-        self._cut: dict[tuple[str, str], str] = {}
+        self._cut_links: dict[tuple[str, str], str] = {}
         # The extra latency of slow links.
         self._extra_ms: dict[tuple[str, str], float] = {}
         # When the last packet of a link arrives, if they keep their order.
-        self._latest_ms: dict[tuple[str, str], float] = {}
+        self._last_arrival_ms: dict[tuple[str, str], float] = {}
         # The lists that capture the packets delivered over a link.
-        self._keep: dict[tuple[str, str], list[bytes]] = {}
+        self._captured_packets: dict[tuple[str, str], list[bytes]] = {}
 
     def send(self, source: str, target: str, packet: bytes, *, once: bool = False) -> None:
         """Send a packet, which may be dropped or duplicated. With `once` it is never duplicated, as over TCP."""
         link = (source, target)
-        if link in self._cut:
-            self.faults[self._cut[link]] += 1
+        if link in self._cut_links:
+            self.faults[self._cut_links[link]] += 1
             return
         if self.spoil is not None:
             packet = self.spoil(packet)
@@ -72,10 +72,10 @@ class Network:
             return
         if weather.duplicate and not once and draw() < weather.duplicate:
             self.faults["message_duplicated"] += 1
-            self._carry(link, packet)
-        self._carry(link, packet)
+            self._schedule_arrival(link, packet)
+        self._schedule_arrival(link, packet)
 
-    def _carry(self, link: tuple[str, str], packet: bytes) -> None:
+    def _schedule_arrival(self, link: tuple[str, str], packet: bytes) -> None:
         weather, random = self.weather, self._random
         due_ms = self._clock.now_ms + weather.delay_min_ms + random.expovariate(1.0) * weather.delay_mean_ms
         extra_ms = self._extra_ms.get(link)
@@ -86,29 +86,29 @@ class Network:
             self.faults["message_delayed"] += 1
             due_ms += random.random() * weather.straggle_max_ms
         elif self.is_orderly:
-            due_ms = self._latest_ms[link] = max(due_ms, self._latest_ms.get(link, 0.0))
+            due_ms = self._last_arrival_ms[link] = max(due_ms, self._last_arrival_ms.get(link, 0.0))
         self._clock.at(due_ms, self._arrive, *link, packet, self.disks[link[0]])
 
     def _arrive(self, source: str, target: str, packet: bytes, disk: int) -> None:
         if disk != self.disks[source]:
             return
         # A cut also drops packets in flight, as a broken connection does.
-        if (source, target) in self._cut:
-            self.faults[self._cut[source, target]] += 1
+        if (source, target) in self._cut_links:
+            self.faults[self._cut_links[source, target]] += 1
             return
-        if (source, target) in self._keep:
-            self._keep[source, target].append(packet)
+        if (source, target) in self._captured_packets:
+            self._captured_packets[source, target].append(packet)
         self._deliver(source, target, packet)
 
     # --- fault injection ---
 
     def cut(self, source: str, target: str, *, kind: str = "partition_one_way") -> None:
         """Drop all packets from `source` to `target`. The other direction is unaffected."""
-        self._cut[source, target] = kind
+        self._cut_links[source, target] = kind
 
     def mend(self, source: str, target: str) -> None:
         """Restore the link from `source` to `target`."""
-        self._cut.pop((source, target), None)
+        self._cut_links.pop((source, target), None)
 
     def split(self, one: Iterable[str], other: Iterable[str]) -> None:
         """Cut all links between the two sides, in both directions."""
@@ -124,15 +124,15 @@ class Network:
 
     def keep(self, source: str, target: str, kept: list[bytes]) -> None:
         """Append each packet delivered over this link to `kept`."""
-        self._keep[source, target] = kept
+        self._captured_packets[source, target] = kept
 
     def keep_nothing(self) -> None:
-        self._keep.clear()
+        self._captured_packets.clear()
 
     def is_cut(self, source: str, target: str) -> bool:
-        return (source, target) in self._cut
+        return (source, target) in self._cut_links
 
     def heal(self) -> None:
         """Restore all cut and slow links. The network profile is unchanged."""
-        self._cut.clear()
+        self._cut_links.clear()
         self._extra_ms.clear()

@@ -15,7 +15,7 @@ from aegis_replication.simulation.clock import Clock
 ATTEMPT_MS = 400.0
 TIMEOUT_MS = 3_000.0
 
-_FINAL = frozenset((wire.INVALID, wire.SESSION_EXPIRED, wire.NOT_AN_INTEGER, wire.FAILED))
+_NON_RETRYABLE_STATUSES = frozenset((wire.INVALID, wire.SESSION_EXPIRED, wire.NOT_AN_INTEGER, wire.FAILED))
 
 _decode = msgspec.msgpack.Decoder().decode
 
@@ -47,7 +47,18 @@ class Task:
 class Operator:
     """Runs a queue of tasks, one request at a time. It can reach every node."""
 
-    __slots__ = ("_clock", "_nodes", "_random", "_send", "_turn", "answer", "group", "site", "target", "tasks")
+    __slots__ = (
+        "_clock",
+        "_nodes",
+        "_random",
+        "_send",
+        "_attempt_number",
+        "answer",
+        "group",
+        "site",
+        "target",
+        "tasks",
+    )
 
     def __init__(
         self,
@@ -65,7 +76,7 @@ class Operator:
         self._send = send
         self._random: Random = clock.random(f"operator {index}")
         self.target: NodeId | None = None  # the node to ask next; None for a random one
-        self._turn = 0  # which attempt an answer or a timer belongs to
+        self._attempt_number = 0  # which attempt an answer or a timer belongs to
         self.answer: Any = None  # the result of the last successful request
 
     @property
@@ -76,15 +87,15 @@ class Operator:
         """Queue `task` to run after the earlier tasks."""
         self.tasks.append(task)
         if len(self.tasks) == 1:
-            self._begin()
+            self._begin_request()
 
     def cancel_optional(self) -> None:
         """Cancel all tasks that don't have `must` set."""
         self.tasks = deque(task for task in self.tasks if task.must)
-        self._turn += 1
-        self._begin()
+        self._attempt_number += 1
+        self._begin_request()
 
-    def _begin(self) -> None:
+    def _begin_request(self) -> None:
         if self.tasks:
             self.tasks[0].begun_ms = self._clock.now_ms
             self._attempt()
@@ -94,23 +105,23 @@ class Operator:
         if not task.must and self._clock.now_ms - task.begun_ms > TIMEOUT_MS:
             self._finish(done=False)
             return
-        self._turn += 1
+        self._attempt_number += 1
         if self.target is None:
             self.target = self._random.choice(self._nodes())
         request = task.requests[0]
         kind, body = request if isinstance(request, RawRequest) else (wire.ADMIN, encode_admin(request))
-        self._send(self.site, self.target, wire.encode_request(kind, self.group, self._turn, body))
-        self._clock.after(ATTEMPT_MS, self._retry_on_timeout, self._turn)
+        self._send(self.site, self.target, wire.encode_request(kind, self.group, self._attempt_number, body))
+        self._clock.after(ATTEMPT_MS, self._retry_on_timeout, self._attempt_number)
 
     def _retry_on_timeout(self, turn: int) -> None:
-        if turn == self._turn and self.tasks:  # no answer came
+        if turn == self._attempt_number and self.tasks:  # no answer came
             self.target = None
             self._attempt()
 
     def receive(self, packet: bytes) -> None:
         """Handle a node's reply."""
         turn, status, body = wire.decode_reply(packet[4:])
-        if turn != self._turn or not self.tasks:
+        if turn != self._attempt_number or not self.tasks:
             return
         detail: Any = _decode(body)
         if status == wire.OK:
@@ -119,15 +130,15 @@ class Operator:
             return
         if status == wire.NOT_LEADER:
             self.target = detail[0] if detail[0] in self._nodes() else None
-        is_final = status in _FINAL or (status == wire.CHANGE_REFUSED and detail[0] != "ChangePending")
+        is_final = status in _NON_RETRYABLE_STATUSES or (status == wire.CHANGE_REFUSED and detail[0] != "ChangePending")
         if is_final and not self.tasks[0].must:
             self._finish(done=False)
             return
-        self._turn += 1
-        self._clock.after(20.0 + 60.0 * self._random.random(), self._try_again, self._turn)
+        self._attempt_number += 1
+        self._clock.after(20.0 + 60.0 * self._random.random(), self._try_again, self._attempt_number)
 
     def _try_again(self, turn: int) -> None:
-        if turn == self._turn and self.tasks:
+        if turn == self._attempt_number and self.tasks:
             self._attempt()
 
     def _finish(self, *, done: bool) -> None:
@@ -137,6 +148,6 @@ class Operator:
             task.requests.clear()
         if not task.requests:
             self.tasks.popleft()
-        self._turn += 1
+        self._attempt_number += 1
         task.on_done(request, done)
-        self._begin()
+        self._begin_request()

@@ -8,9 +8,9 @@ from aegis_replication.simulation.disk import Losing, SimulatedDisk
 from aegis_replication.state_machine.base import SessionRows
 from aegis_replication.state_machine.key_value import KeyValueMachine
 
-COUNTED = ("machine_set_back",)
+FAULT_COUNTERS = ("machine_set_back",)
 
-_UNSYNCED_MAX = 40  # transactions; beyond this, the oldest become durable without a sync
+_UNSYNCED_COMMITS_MAX = 40  # transactions; beyond this, the oldest become durable without a sync
 
 
 def keeps_its_state(random: Random) -> bool:
@@ -44,8 +44,8 @@ class OwnDisk:
 
     def commit(self, state: _State) -> None:
         self._states.append(state)
-        if len(self._states) > _UNSYNCED_MAX:
-            del self._states[: _UNSYNCED_MAX // 2]
+        if len(self._states) > _UNSYNCED_COMMITS_MAX:
+            del self._states[: _UNSYNCED_COMMITS_MAX // 2]
 
     def sync(self) -> None:
         del self._states[:-1]

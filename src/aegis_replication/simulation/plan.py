@@ -45,7 +45,7 @@ FREEING: Final = "crash_while_freeing"
 HEAVY: Final = frozenset(("lonely_leader", "crash_while_flushing", "rot", FREEING))
 """The faults that exercise the most rules, and are injected more often."""
 
-COUNTED: Final = (
+FAULT_COUNTERS: Final = (
     "message_dropped",
     "message_duplicated",
     "message_delayed",

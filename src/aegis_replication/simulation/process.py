@@ -77,7 +77,7 @@ class Process(TurnDriver):
             clock=clock,
         )
         self._backup_work = BackupWork(
-            storage, loop, self.snapshot_work.sendable, chunk_bytes=_BACKUP_CHUNK_BYTES, clock=clock
+            storage, loop, self.snapshot_work.sendable_snapshots, chunk_bytes=_BACKUP_CHUNK_BYTES, clock=clock
         )
         self.open(Turn(host.engine, self._turn_host))
         if host.disk_state is not None:

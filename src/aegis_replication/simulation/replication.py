@@ -27,15 +27,15 @@ from aegis_replication.simulation.faults import (
     upgrades,
 )
 from aegis_replication.simulation.faults.nemesis import Nemesis
-from aegis_replication.simulation.faults.timing import ClockPlan, draw_clock_plan, elsewhere
-from aegis_replication.simulation.faults.upgrades import UpgradePlan, Upgrades, draw_upgrade_plan
+from aegis_replication.simulation.faults.timing import ClockPlan, draw_clock_plan, with_follower_reads
+from aegis_replication.simulation.faults.upgrades import RollingUpgrade, UpgradePlan, draw_upgrade_plan
 from aegis_replication.simulation.own_disk import keeps_its_state
-from aegis_replication.simulation.plan import COUNTED as PLANNED
+from aegis_replication.simulation.plan import FAULT_COUNTERS as PLANNED
 from aegis_replication.simulation.plan import Plan, draw_plan
 from aegis_replication.simulation.subject import KeyValueSubject, Subject, Workload, find_subject
 from aegis_replication.simulation.variants import Variant, draw_variant
 
-_PARTS = (
+_FAULT_MODULES = (
     churn,
     timing,
     stale_acks,
@@ -51,7 +51,7 @@ _PARTS = (
     older_copies,
     state_corruption,
 )
-COUNTED: tuple[str, ...] = (*PLANNED, *(kind for part in _PARTS for kind in part.COUNTED))
+FAULT_COUNTERS: tuple[str, ...] = (*PLANNED, *(kind for part in _FAULT_MODULES for kind in part.FAULT_COUNTERS))
 """Every kind of fault that a report counts; each must happen in a hundred seeds."""
 
 RECOVERY_MS = 8_000.0
@@ -61,7 +61,7 @@ SMALL_APPEND_BYTES = 2_000
 """An append of this size holds few entries of simulated clients, often one."""
 
 
-def _rarely_sized(plan: Plan, random: Random) -> Plan:
+def _maybe_unusual_node_count(plan: Plan, random: Random) -> Plan:
     """Return `plan`, in one run of ten with an unusual number of nodes: 1, 6 or 7."""
     return msgspec.structs.replace(plan, nodes=random.choice((1, 6, 7))) if random.random() < 0.1 else plan
 
@@ -69,16 +69,16 @@ def _rarely_sized(plan: Plan, random: Random) -> Plan:
 class ReplicationRun(Run):
     """One seed on an unsharded cluster. Unless `variant` is given, the seed decides whether the run has a variant."""
 
-    counted = COUNTED
+    counted = FAULT_COUNTERS
 
     def __init__(
         self, seed: int, options: Options, subject: Subject | None = None, variant: Variant | None = None
     ) -> None:
         self.seed = seed
-        base = _rarely_sized(draw_plan(Random(f"{seed}/plan")), Random(f"{seed}/size"))
+        base = _maybe_unusual_node_count(draw_plan(Random(f"{seed}/plan")), Random(f"{seed}/size"))
         if variant is None:
             variant, plan = draw_variant(seed, base, has_user_machine=bool(subject or options.machine))
-            with_churn = churn.with_churn(base, Random(f"{seed}/members"))
+            with_churn = churn.add_churn_to_plan(base, Random(f"{seed}/members"))
         else:
             plan, with_churn = variant.adjust(base, Random(f"{seed}/{variant.stream}")), base
         subject = subject or _draw_subject(seed, options.machine, variant)
@@ -118,12 +118,12 @@ class ReplicationRun(Run):
         self.cluster.network.is_orderly = Random(f"{seed}/order").random() < 0.75
         self.workload: Workload = subject.make_workload(groups, plan.skew, plan.is_uniform)
         self.nemesis = Nemesis(self.cluster, plan, self.clocks, transfer_plan)
-        self.upgrades = Upgrades(self.cluster, upgrade_plan, self.cluster.clock.random("upgrades"))
+        self.upgrades = RollingUpgrade(self.cluster, upgrade_plan, self.cluster.clock.random("upgrades"))
         are_backed_up = not variant and backups.are_taken(plan.groups, Random(f"{seed}/away"))
         self.backup_client = (
             backups.BackupClient(self.cluster, self.cluster.clock.random("clerk")) if are_backed_up else None
         )
-        choose = elsewhere(self.workload.choose, self.clocks.reads_elsewhere)
+        choose = with_follower_reads(self.workload.choose, self.clocks.reads_elsewhere)
         for index in range(1, plan.clients + 1):
             self.cluster.add_client(
                 index,
@@ -154,12 +154,12 @@ class ReplicationRun(Run):
         """End the faults, recover under load, then stop the clients and wait for their answers."""
         cluster = self.cluster
         clients = [client for client in cluster.clients.values() if client.index > 0]
-        self.nemesis.dismiss()
+        self.nemesis.stop()
         cluster.network.is_orderly = True  # healed, a link is a TCP connection again
         if self.backup_client is not None:
             self.backup_client.end()
         self.upgrades.settle()
-        self._repair()
+        self._wait_wiped_nodes_repaired()
         self._recover_under_load()
         if self._after_recovery is not None:
             self._after_recovery()
@@ -177,20 +177,20 @@ class ReplicationRun(Run):
         for ask in self.workload.read_all():
             cluster.ask(ask)
         cluster.check()
-        self.upgrades.judge()
+        self.upgrades.count_format_raise()
         if self.backup_client is not None:
             backups.restore_cluster(cluster, self.backup_client, self.workload, cluster.clock.random("restored"))
-        elif disaster_recovery.is_tried(self.plan.groups, Random(f"{self.seed}/last resort")):
+        elif disaster_recovery.draw_loses_majority(self.plan.groups, Random(f"{self.seed}/last resort")):
             disaster_recovery.lose_majority(cluster, self.workload, cluster.clock.random("survivor"))
 
-    def _repair(self) -> None:
+    def _wait_wiped_nodes_repaired(self) -> None:
         """Wait until each wiped node has rejoined or been replaced."""
         churn = self.nemesis.churn
         self.cluster.revive()
         try:
             self.cluster.wait_until(lambda: churn.is_settled, "wiped node that is back", within_ms=RECOVERY_MS)
         except Unavailable as error:
-            raise InvariantBroken("liveness", f"healed, but {churn.wiped} is still out: {error}") from None
+            raise InvariantBroken("liveness", f"healed, but {churn.wiped_node} is still out: {error}") from None
 
     def _recover_under_load(self) -> None:
         """Wait until all replicas have caught up under client load.
@@ -203,7 +203,7 @@ class ReplicationRun(Run):
         except InvariantBroken as broken:
             if broken.invariant != "liveness":
                 raise
-            transfer_ms = snapshot_transfers.paced_transfer_ms(self.cluster)
+            transfer_ms = snapshot_transfers.rate_limited_transfer_ms(self.cluster)
             if self.plan.config().append_bytes_max <= SMALL_APPEND_BYTES:
                 for client in self.cluster.clients.values():
                     client.pause_ms = max(client.pause_ms, 200.0)

@@ -88,7 +88,7 @@ def run_many(
     find_subject(machine)
     found: dict[int, Report] = {}
     # Close the generator on an interrupt, or the workers would run all remaining seeds.
-    with closing(_reports(wanted, run_one, workers, ENVIRONMENTS[0] if machine else None)) as reports:
+    with closing(_run_seeds(wanted, run_one, workers, ENVIRONMENTS[0] if machine else None)) as reports:
         for seed, report in reports:
             found[seed] = report
             if on_report is not None:
@@ -96,15 +96,15 @@ def run_many(
             if stop_at_first and not report.is_good:
                 break
     if machine is not None and all(report.is_good for report in found.values()):
-        with closing(_reports(sorted(found), run_one, workers, ENVIRONMENTS[1])) as reports:
+        with closing(_run_seeds(sorted(found), run_one, workers, ENVIRONMENTS[1])) as reports:
             for seed, again in reports:
-                found[seed] = _compared(seed, found[seed], again)
+                found[seed] = _check_determinism(seed, found[seed], again)
                 if on_report is not None and not found[seed].is_good:
                     on_report(seed, found[seed])
     return combine(found)
 
 
-def _compared(seed: int, first: Report, second: Report) -> Report:
+def _check_determinism(seed: int, first: Report, second: Report) -> Report:
     """Return the first report, with a violation if the second run, in another environment, differs."""
     if first.trace_digest == second.trace_digest:
         return first
@@ -117,7 +117,7 @@ def _compared(seed: int, first: Report, second: Report) -> Report:
     return msgspec.structs.replace(first, violations=(violation,))
 
 
-def _reports(
+def _run_seeds(
     seeds: list[int], run_one: Callable[[int], Report], workers: int, environment: dict[str, str] | None
 ) -> Generator[tuple[int, Report]]:
     if environment is None and (workers <= 1 or len(seeds) <= SEEDS_PER_TASK):
@@ -126,8 +126,8 @@ def _reports(
         return
     tasks = [seeds[first : first + SEEDS_PER_TASK] for first in range(0, len(seeds), SEEDS_PER_TASK)]
     with ProcessPoolExecutor(max(1, min(workers, len(tasks))), get_context("spawn")) as pool:
-        with _environment(environment or {}):  # processes start as work is submitted
-            playing = {pool.submit(_run_packed, task, run_one): task for task in tasks}
+        with _temporary_environment(environment or {}):  # processes start as work is submitted
+            playing = {pool.submit(_run_and_encode_reports, task, run_one): task for task in tasks}
         try:
             for done in as_completed(playing):
                 for seed, packed in zip(playing[done], done.result(), strict=True):
@@ -142,7 +142,7 @@ def _reports(
 
 
 @contextmanager
-def _environment(variables: dict[str, str]) -> Iterator[None]:
+def _temporary_environment(variables: dict[str, str]) -> Iterator[None]:
     """Give processes that are started in this block these environment variables."""
     before = {name: os.environ.get(name) for name in variables}
     os.environ.update(variables)
@@ -156,5 +156,5 @@ def _environment(variables: dict[str, str]) -> Iterator[None]:
                 os.environ[name] = value
 
 
-def _run_packed(seeds: list[int], run_one: Callable[[int], Report]) -> list[bytes]:
+def _run_and_encode_reports(seeds: list[int], run_one: Callable[[int], Report]) -> list[bytes]:
     return [msgspec.msgpack.encode(run_one(seed)) for seed in seeds]

@@ -72,10 +72,10 @@ def select(
 
     Raises InvalidArgument if a name is unknown or the arguments conflict.
     """
-    name = _named(scenario, transactions, crdt)
+    name = _find_scenario(scenario, transactions, crdt)
     if mutant is not None:
         found = mutants.find(mutant)
-        name = name or _named(found.scenario, found.transactions, found.crdt)
+        name = name or _find_scenario(found.scenario, found.transactions, found.crdt)
         shards = (found.shards or None) if shards is None else shards
     name = name or ("replication" if shards is None else "shards" if machine is None else "instances")
     if name not in SCENARIOS:
@@ -94,7 +94,7 @@ def select(
     return Options(name, mutant, machine, shards)
 
 
-def _named(scenario: str | None, transactions: bool, crdt: bool) -> str | None:
+def _find_scenario(scenario: str | None, transactions: bool, crdt: bool) -> str | None:
     """Return the scenario that a name or a shorthand flag selects. Raises InvalidArgument if they select several."""
     names = sorted({name for name in (scenario, transactions and "transactions", crdt and "crdt") if name})
     if len(names) > 1:

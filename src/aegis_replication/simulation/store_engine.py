@@ -15,7 +15,7 @@ class SimulatedEngine:
     is_behind = False
 
     def __init__(self) -> None:
-        self._flushed: dict[bytes, bytes] = {}
+        self._flushed_items: dict[bytes, bytes] = {}
         self._items: dict[bytes, bytes] = {}
         self.damage: CorruptRecord | None = None
         # Faults: all writes are refused; a background flush follows so many more batches; a key can't be read.
@@ -27,19 +27,19 @@ class SimulatedEngine:
 
     def reopen(self) -> bool:
         """Return to the last flush, and return whether that lost anything."""
-        has_lost = self._items != self._flushed
-        self._items, self.damage = dict(self._flushed), None
+        has_lost = self._items != self._flushed_items
+        self._items, self.damage = dict(self._flushed_items), None
         return has_lost
 
     def copy(self) -> "SimulatedEngine":
         """Return an engine with the same durable contents."""
         twin = SimulatedEngine()
-        twin._flushed = dict(self._flushed)
+        twin._flushed_items = dict(self._flushed_items)
         return twin
 
     def flushed_keys(self) -> list[bytes]:
         """Return the durable keys in order."""
-        return sorted(self._flushed)
+        return sorted(self._flushed_items)
 
     def get(self, key: bytes) -> bytes | None:
         self.verify(key)
@@ -73,7 +73,7 @@ class SimulatedEngine:
             self._items = {key: value for key, value in self._items.items() if not start <= key < end}
         self.flush_after -= 1
         if not self.flush_after:
-            self._flushed = dict(self._items)
+            self._flushed_items = dict(self._items)
         return True
 
     def note_garbage(self, first: bytes, last: bytes, size_bytes: int) -> None:
@@ -85,10 +85,10 @@ class SimulatedEngine:
     def flush(self) -> None:
         if self.damage is not None:
             raise DiskFailed(self.damage.what)
-        self._flushed = dict(self._items)
+        self._flushed_items = dict(self._items)
 
     def reset(self) -> None:
-        self._flushed, self._items, self.damage, self.rotten_key = {}, {}, None, None
+        self._flushed_items, self._items, self.damage, self.rotten_key = {}, {}, None, None
 
     def close(self) -> None:
         pass

@@ -23,7 +23,9 @@ def open_state(host: Any) -> DiskState | None:
         disk.make_directory(exports.path)
     state = DiskState(disk.store, snapshots, exports, disk.random, _BATCH_BYTES)
     if disk.store.is_retiring:
-        expand_checkpoints(snapshots, lambda *which: chain(*map(state.space.expand, snapshots.pieces(*which))))
+        expand_checkpoints(
+            snapshots, lambda *which: chain(*map(state.space.expand_checkpoint_piece, snapshots.pieces(*which)))
+        )
         disk.store = None
         return None
     return state

@@ -54,10 +54,10 @@ class KeyValueSubject:
     """The key-value machine, in memory or on a disk of its own."""
 
     def __init__(self, *, keeps_its_state: bool = False, is_bank: bool = False) -> None:
-        self._keeps_its_state, self._is_bank = keeps_its_state, is_bank
+        self._has_own_storage, self._is_bank = keeps_its_state, is_bank
 
     def make_machine(self, sessions_max: int, idle_ms: int) -> Machine:
-        if self._keeps_its_state:
+        if self._has_own_storage:
             return DurableSessionMachine(KeyValueOnDisk(), sessions_max=sessions_max, idle_ms=idle_ms)
         return SessionMachine(KeyValueMachine(), sessions_max=sessions_max, idle_ms=idle_ms)
 
@@ -78,35 +78,35 @@ class UserSubject:
     """
 
     def __init__(self, machine: type[StateMachine]) -> None:
-        self._class = machine
-        self.draw_request = self._drawers()
+        self._machine_class = machine
+        self.draw_request = self._make_request_generator()
 
-    def _make(self) -> UserMachine:
-        return UserMachine(self._class())
+    def _make_user_machine(self) -> UserMachine:
+        return UserMachine(self._machine_class())
 
     def make_machine(self, sessions_max: int, idle_ms: int) -> Machine:
-        return SessionMachine(self._make(), sessions_max=sessions_max, idle_ms=idle_ms)
+        return SessionMachine(self._make_user_machine(), sessions_max=sessions_max, idle_ms=idle_ms)
 
     def make_model(self, sessions_max: int, idle_ms: int) -> SessionModel:
-        return UserModel(self._make, sessions_max, idle_ms)
+        return UserModel(self._make_user_machine, sessions_max, idle_ms)
 
     def make_workload(self, groups: Sequence[GroupId], skew: float, is_uniform: bool) -> Workload:
         return UserWorkload(groups, skew, self.draw_request)
 
-    def _drawers(self) -> Callable[[Random], tuple[Any, bool]]:
+    def _make_request_generator(self) -> Callable[[Random], tuple[Any, bool]]:
         """Return a function that draws a request and reports whether it is a query."""
-        self._make()  # raises early if the class is invalid
-        functions = [getattr_static(self._class, name) for name in dir(self._class)]
+        self._make_user_machine()  # raises early if the class is invalid
+        functions = [getattr_static(self._machine_class, name) for name in dir(self._machine_class)]
         methods = [method_of(function) for function in functions if callable(function) and hasattr(function, MARK)]
         commands = [method.arguments for method in methods if method.kind == COMMAND_KIND]
         queries = [method.arguments for method in methods if method.kind == QUERY_KIND]
-        own = getattr(self._class, "simulated_request", None)
+        own = getattr(self._machine_class, "simulated_request", None)
         if own is not None:
-            _is_query(own(Random(0)), commands, queries, self._class)  # raises now, not in the middle of a run
-            return lambda random: _is_query(own(random), commands, queries, self._class)
+            _is_query(own(Random(0)), commands, queries, self._machine_class)  # raises now, not in the middle of a run
+            return lambda random: _is_query(own(random), commands, queries, self._machine_class)
         for arguments in (*commands, *queries):
             draw_call(arguments, Random(0))  # raises now, not in the middle of a run
-        return lambda random: _draw(random, commands, queries)
+        return lambda random: _draw_request(random, commands, queries)
 
 
 def _is_query(request: Any, commands: list[type], queries: list[type], owner: type) -> tuple[Any, bool]:
@@ -119,7 +119,7 @@ def _is_query(request: Any, commands: list[type], queries: list[type], owner: ty
     return kind(*msgspec.structs.astuple(request)), kind in queries  # with the defaults that `call` leaves out
 
 
-def _draw(random: Random, commands: list[type], queries: list[type]) -> tuple[Any, bool]:
+def _draw_request(random: Random, commands: list[type], queries: list[type]) -> tuple[Any, bool]:
     is_query = bool(queries) and random.random() < 0.3
     return draw_call(random.choice(queries if is_query else commands), random), is_query
 
@@ -135,16 +135,16 @@ def check_size(asked: Ask, segment_bytes: int) -> None:
 class UserWorkload:
     """Draws requests for a user's machine."""
 
-    __slots__ = ("_draw", "_groups", "_skew")
+    __slots__ = ("_draw_request", "_groups", "_skew")
 
     def __init__(self, groups: Sequence[GroupId], skew: float, draw: Callable[[Random], tuple[Any, bool]]) -> None:
         self._groups = list(groups)
         self._skew = skew
-        self._draw = draw
+        self._draw_request = draw
 
     def choose(self, client: Client, random: Random) -> Ask:
         group = self._groups[0] if random.random() < self._skew else random.choice(self._groups)
-        request, is_query = self._draw(random)
+        request, is_query = self._draw_request(random)
         return Ask(group, request, (), is_query=is_query)
 
     def learn(self, asked: Ask, result: Any) -> None:
@@ -182,21 +182,21 @@ def draw_call(arguments: type, random: Random) -> Any:
 
 def draw_value(type_: Any, random: Random) -> Any:
     """Draw a value of a type. Raises KeyError with the type's name if the type is unsupported."""
-    draw = _DRAW.get(type(type_).__name__)
+    draw = _DRAW_BY_TYPE.get(type(type_).__name__)
     if draw is None:
         raise KeyError(type(type_).__name__.removesuffix("Type"))
     return draw(type_, random)
 
 
-def _fields(type_: Any, random: Random) -> Any:
+def _draw_fields(type_: Any, random: Random) -> Any:
     return type_.cls(**{field.name: draw_value(field.type, random) for field in type_.fields})
 
 
-def _items(type_: Any, random: Random) -> list[Any]:
+def _draw_items(type_: Any, random: Random) -> list[Any]:
     return [draw_value(type_.item_type, random) for _ in range(random.randint(0, 3))]
 
 
-_DRAW: dict[str, Callable[[Any, Random], Any]] = {
+_DRAW_BY_TYPE: dict[str, Callable[[Any, Random], Any]] = {
     "IntType": lambda type_, random: random.choice((0, 1, 2, 3, 5, 8, -1)),
     "FloatType": lambda type_, random: random.choice((0.0, 1.0, 0.25, -2.5, 1e9)),
     "StrType": lambda type_, random: random.choice(("a", "b", "c", "d")),
@@ -207,19 +207,19 @@ _DRAW: dict[str, Callable[[Any, Random], Any]] = {
     "EnumType": lambda type_, random: random.choice(list(type_.cls)),
     "LiteralType": lambda type_, random: random.choice(type_.values),
     "UnionType": lambda type_, random: draw_value(random.choice(type_.types), random),
-    "ListType": _items,
-    "VarTupleType": lambda type_, random: tuple(_items(type_, random)),
+    "ListType": _draw_items,
+    "VarTupleType": lambda type_, random: tuple(_draw_items(type_, random)),
     "TupleType": lambda type_, random: tuple(draw_value(each, random) for each in type_.item_types),
-    "SetType": lambda type_, random: set(_items(type_, random)),
-    "FrozenSetType": lambda type_, random: frozenset(_items(type_, random)),
+    "SetType": lambda type_, random: set(_draw_items(type_, random)),
+    "FrozenSetType": lambda type_, random: frozenset(_draw_items(type_, random)),
     "DictType": lambda type_, random: {
         draw_value(type_.key_type, random): draw_value(type_.value_type, random) for _ in range(random.randint(0, 3))
     },
-    "StructType": _fields,
-    "DataclassType": _fields,
-    "CustomType": lambda type_, random: _unknown(type_),
+    "StructType": _draw_fields,
+    "DataclassType": _draw_fields,
+    "CustomType": lambda type_, random: _raise_unsupported_type(type_),
 }
 
 
-def _unknown(type_: Any) -> Any:
+def _raise_unsupported_type(type_: Any) -> Any:
     raise KeyError(getattr(type_.cls, "__name__", str(type_.cls)))

@@ -12,7 +12,7 @@ from aegis_replication._core.consensus.messages import AppendEntries, InstallSna
 from aegis_replication.log import Entry, LogWrite
 from aegis_replication.simulation.clock import Clock
 
-_MOMENT = Layout("<dI")
+_EVENT_DIGEST_LAYOUT = Layout("<dI")
 
 
 class Trace:
@@ -21,27 +21,27 @@ class Trace:
     The digest depends only on the seed and the code. Equal digests mean that two runs behaved identically.
     """
 
-    __slots__ = ("_clock", "_digest", "_from_step", "_listener", "_remembered", "_recent")
+    __slots__ = ("_clock", "_digest", "_from_step", "_listener", "_recent_events_max", "_recent_by_site")
 
     def __init__(self, clock: Clock, *, remembered: int = 60) -> None:
         self._clock = clock
         self._digest = xxh3_128()
-        self._remembered = remembered
+        self._recent_events_max = remembered
         self._listener: Callable[[str], Any] | None = None
         self._from_step = 0
         # The last events of each site as (step, time, what, detail), formatted on demand.
-        self._recent: dict[str, deque[tuple[int, float, str, Any]]] = {}
+        self._recent_by_site: dict[str, deque[tuple[int, float, str, Any]]] = {}
 
     def note(self, site: str, what: str, detail: Any = None, *, mark: bytes = b"") -> None:
         """Record that `what` happened at `site`. `mark` represents the detail in the digest."""
         clock = self._clock
-        self._digest.update(_MOMENT.pack(clock.now_ms, crc32(mark)) + f"{site} {what}".encode())
-        story = self._recent.get(site)
+        self._digest.update(_EVENT_DIGEST_LAYOUT.pack(clock.now_ms, crc32(mark)) + f"{site} {what}".encode())
+        story = self._recent_by_site.get(site)
         if story is None:
-            story = self._recent[site] = deque(maxlen=self._remembered)
+            story = self._recent_by_site[site] = deque(maxlen=self._recent_events_max)
         story.append((clock.steps, clock.now_ms, what, detail))
         if self._listener is not None and clock.steps >= self._from_step:
-            self._listener(_line(clock.now_ms, site, what, detail))
+            self._listener(_format_event(clock.now_ms, site, what, detail))
 
     def tell(self, listener: Callable[[str], Any], *, from_step: int) -> None:
         """Call `listener` with a line for each event from step `from_step` on."""
@@ -54,13 +54,13 @@ class Trace:
     def story(self, site: str | None = None, *, last: int = 40) -> list[str]:
         """Return the last events of one site or of all sites, oldest first."""
         chosen: Mapping[str, deque[tuple[int, float, str, Any]]]
-        chosen = self._recent if site is None else {site: self._recent.get(site, deque())}
+        chosen = self._recent_by_site if site is None else {site: self._recent_by_site.get(site, deque())}
         notes = [(step, now_ms, name, what, of) for name, each in chosen.items() for step, now_ms, what, of in each]
         notes.sort(key=lambda note: note[:2])  # stable: within a step and site they stay in order
-        return [_line(now_ms, name, what, of) for _, now_ms, name, what, of in notes[-last:]]
+        return [_format_event(now_ms, name, what, of) for _, now_ms, name, what, of in notes[-last:]]
 
 
-def _line(now_ms: float, site: str, what: str, detail: Any) -> str:
+def _format_event(now_ms: float, site: str, what: str, detail: Any) -> str:
     return f"{now_ms:12.3f} ms  {site:<8} {what} {describe(detail)}".rstrip()
 
 
@@ -72,32 +72,32 @@ def describe(detail: Any, width: int = 180) -> str:
         text = " ".join(describe(part) for part in detail)
     elif isinstance(detail, AppendEntries):
         text = (
-            f"AppendEntries(term={detail.term}, previous={_id(detail.previous)}, commit={detail.commit}, "
-            f"round={detail.round}, {_span(detail.entries)})"
+            f"AppendEntries(term={detail.term}, previous={_format_entry_id(detail.previous)}, commit={detail.commit}, "
+            f"round={detail.round}, {_format_entry_range(detail.entries)})"
         )
     elif isinstance(detail, InstallSnapshot):
         after = detail.offset + len(detail.data)
         span = f"[{detail.offset}, {after}) of {detail.total_bytes}"
-        text = f"InstallSnapshot(term={detail.term}, at={_id(detail.meta.id)}, bytes={span})"
+        text = f"InstallSnapshot(term={detail.term}, at={_format_entry_id(detail.meta.id)}, bytes={span})"
     elif isinstance(detail, LogWrite):
         parts = [f"group={detail.group}", "gone" if detail.is_gone else f"number={detail.number}"]
         if detail.snapshot is not None:
-            parts.append(f"snapshot={_id(detail.snapshot.id)}{' reset' if detail.reset else ''}")
+            parts.append(f"snapshot={_format_entry_id(detail.snapshot.id)}{' reset' if detail.reset else ''}")
         if detail.hard_state is not None:
             parts.append(f"term={detail.hard_state.term} voted_for={detail.hard_state.voted_for}")
         if detail.entries:
-            parts.append(_span(detail.entries))
+            parts.append(_format_entry_range(detail.entries))
         text = f"LogWrite({', '.join(parts)})"
     else:
         text = detail if isinstance(detail, str) else repr(detail)
     return text if len(text) <= width else f"{text[: width - 3]}..."
 
 
-def _id(entry: tuple[int, int]) -> str:
+def _format_entry_id(entry: tuple[int, int]) -> str:
     return f"{entry[0]}:{entry[1]}"
 
 
-def _span(entries: tuple[Entry, ...]) -> str:
+def _format_entry_range(entries: tuple[Entry, ...]) -> str:
     if not entries:
         return "no entries"
-    return f"entries {_id(entries[0].id)}..{_id(entries[-1].id)}"
+    return f"entries {_format_entry_id(entries[0].id)}..{_format_entry_id(entries[-1].id)}"

@@ -7,17 +7,17 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from aegis_replication.simulation.cluster import Cluster
-from aegis_replication.simulation.faults.backpressure import PRESSURE
+from aegis_replication.simulation.faults.backpressure import BACKPRESSURE_FAULT
 from aegis_replication.simulation.faults.foreign_data import ForeignData
-from aegis_replication.simulation.faults.isolated_leader import SOLITUDE
-from aegis_replication.simulation.faults.mounts import Mounts
+from aegis_replication.simulation.faults.isolated_leader import ISOLATED_LEADER_FAULT
+from aegis_replication.simulation.faults.mounts import MountFaults
 from aegis_replication.simulation.faults.older_copies import OLDER_COPY
-from aegis_replication.simulation.faults.stale_acks import ECHO
-from aegis_replication.simulation.faults.state_corruption import AlteredState
+from aegis_replication.simulation.faults.stale_acks import STALE_ACK_FAULT
+from aegis_replication.simulation.faults.state_corruption import StateCorruption
 from aegis_replication.simulation.network import CALM, Weather
 from aegis_replication.simulation.plan import FREEING, Plan, TornWrites
 
-_COMPARE_EVERY_MS: Final = 100.0
+_COMPARE_INTERVAL_MS: Final = 100.0
 
 
 class Variant(NamedTuple):
@@ -45,7 +45,7 @@ def draw_variant(seed: int, plan: Plan, *, has_user_machine: bool) -> tuple[Vari
     return drawn, plan
 
 
-def _torn_writes(plan: Plan, _: Random) -> Plan:
+def _torn_writes_plan(plan: Plan, _: Random) -> Plan:
     """Return a plan in which power failures lose the first sectors of a write.
 
     The remaining sectors must not become valid when the same first bytes are written again, as happens when the leader
@@ -89,10 +89,12 @@ def _flush_modes(plan: Plan, random: Random) -> Plan:
 
 def _stale_acks(plan: Plan, _: Random) -> Plan:
     """Return a plan with five nodes and no other fault: a stale acknowledgement takes many steps to do harm."""
-    return replace(plan, nodes=5, groups=1, gap_ms=80.0, frame_commands=1, without_session=1.0, kinds=(ECHO,))
+    return replace(
+        plan, nodes=5, groups=1, gap_ms=80.0, frame_commands=1, without_session=1.0, kinds=(STALE_ACK_FAULT,)
+    )
 
 
-def _backpressure(plan: Plan, random: Random) -> Plan:
+def _backpressure_plan(plan: Plan, random: Random) -> Plan:
     """Return a plan in which a leader soon reaches its limits of uncommitted and unapplied bytes."""
     limits = {"max_uncommitted_bytes": random.choice((1500, 4000)), "max_unapplied_bytes": random.choice((1500, 4000))}
     return replace(
@@ -100,7 +102,7 @@ def _backpressure(plan: Plan, random: Random) -> Plan:
         nodes=random.choice((3, 3, 5)),
         groups=1,
         gap_ms=200.0,
-        kinds=(*(kind for kind in plan.kinds if random.random() < 0.2), *[PRESSURE] * 3),
+        kinds=(*(kind for kind in plan.kinds if random.random() < 0.2), *[BACKPRESSURE_FAULT] * 3),
         raft={**plan.raft, **limits, "check_quorum": random.random() < 0.5},
     )
 
@@ -113,55 +115,55 @@ def _isolated_leader(plan: Plan, random: Random) -> Plan:
         groups=1,
         duration_ms=6000.0,
         gap_ms=100.0,
-        kinds=(SOLITUDE,),
+        kinds=(ISOLATED_LEADER_FAULT,),
         raft={**plan.raft, "check_quorum": random.random() < 0.2},
     )
 
 
-def _older_copies(plan: Plan, random: Random) -> Plan:
+def _disk_rollback_plan(plan: Plan, random: Random) -> Plan:
     """Return a plan with no other fault: a node that has lost entries can't repair another node's log."""
     return replace(plan, nodes=random.choice((3, 3, 5)), groups=1, gap_ms=400.0, kinds=(OLDER_COPY,), weather=CALM)
 
 
-def _without_faults(plan: Plan, random: Random) -> Plan:
+def _plan_without_faults(plan: Plan, random: Random) -> Plan:
     """Return a plan in which the nemesis does nothing, so that a scripted fault is undisturbed."""
     return replace(plan, nodes=random.choice((3, 3, 5)), duration_ms=5_000.0, gap_ms=1e9, kinds=("restart",))
 
 
-def _unmounted(plan: Plan, random: Random) -> Plan:
+def _unmounted_disk_plan(plan: Plan, random: Random) -> Plan:
     """Return a plan in which a bootstrapping node always gets its peers' answers."""
-    return replace(_without_faults(plan, random), may_upgrade=False)
+    return replace(_plan_without_faults(plan, random), may_upgrade=False)
 
 
-def _foreign_data(plan: Plan, random: Random) -> Plan:
+def _foreign_data_plan(plan: Plan, random: Random) -> Plan:
     """Return a plan in which both clusters stay in their first terms."""
-    return replace(_without_faults(plan, random), groups=1, duration_ms=4_000.0)
+    return replace(_plan_without_faults(plan, random), groups=1, duration_ms=4_000.0)
 
 
-def _altered_state(plan: Plan, random: Random) -> Plan:
+def _state_corruption_plan(plan: Plan, random: Random) -> Plan:
     """Return a plan in which states are compared often, and the node to be altered never leads."""
-    plan = _without_faults(plan, random)
-    return replace(plan, groups=1, priorities={"a": 0}, may_upgrade=False, compare_every_ms=_COMPARE_EVERY_MS)
+    plan = _plan_without_faults(plan, random)
+    return replace(plan, groups=1, priorities={"a": 0}, may_upgrade=False, compare_every_ms=_COMPARE_INTERVAL_MS)
 
 
-def _alter_state(cluster: Cluster) -> Callable[[], None]:
+def _schedule_state_corruption(cluster: Cluster) -> Callable[[], None]:
     """Schedule the change of one replica's state, and return the function that waits for the repair."""
-    fault = AlteredState(cluster, cluster.clock.random("altered state"), _COMPARE_EVERY_MS)
+    fault = StateCorruption(cluster, cluster.clock.random("altered state"), _COMPARE_INTERVAL_MS)
     fault.begin()
     return fault.settle
 
 
 VARIANTS: Final = (
-    Variant("torn-writes", "power failures lose the start of a write", "beginnings", 0.2, _torn_writes),
+    Variant("torn-writes", "power failures lose the start of a write", "beginnings", 0.2, _torn_writes_plan),
     Variant("stale-acks", "a leader gets acknowledgements from an old term", "echoes", 0.08, _stale_acks, stacks=True),
-    Variant("backpressure", "followers hang under heavy load", "pressed", 0.1, _backpressure),
+    Variant("backpressure", "followers hang under heavy load", "pressed", 0.1, _backpressure_plan),
     Variant(
         "unmounted",
         "nodes start without their data volumes",
         "mounts",
         0.1,
-        _unmounted,
-        script=lambda cluster: Mounts(cluster, cluster.clock.random("mounts")).begin(),
+        _unmounted_disk_plan,
+        script=lambda cluster: MountFaults(cluster, cluster.clock.random("mounts")).begin(),
     ),
     Variant("isolated-leader", "members change while a leader is cut off", "alone for long", 0.2, _isolated_leader),
     Variant(
@@ -169,17 +171,17 @@ VARIANTS: Final = (
         "a node joins with another cluster's data",
         "foreign data",
         0.08,
-        _foreign_data,
+        _foreign_data_plan,
         script=lambda cluster: ForeignData(cluster, cluster.clock.random("foreign data")).begin(),
     ),
-    Variant("older-copies", "a follower restarts from an old disk image", "older copies", 0.06, _older_copies),
+    Variant("older-copies", "a follower restarts from an old disk image", "older copies", 0.06, _disk_rollback_plan),
     Variant(
         "altered-state",
         "a replica's state changes without a command",
         "altered",
         0.06,
-        _altered_state,
-        script=_alter_state,
+        _state_corruption_plan,
+        script=_schedule_state_corruption,
         accepts_machine=False,
     ),
     Variant("flush-modes", "the flush mode changes while segments are recycled", "flushes", 0.15, _flush_modes),

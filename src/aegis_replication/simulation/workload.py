@@ -12,7 +12,7 @@ import msgspec
 
 from aegis_replication._base.ids import GroupId, NodeId
 from aegis_replication._core.protocol import wire
-from aegis_replication.simulation.checkers.linearizability import FOREVER, UNKNOWN, Operation
+from aegis_replication.simulation.checkers.linearizability import NEVER_RETURNED, UNKNOWN, Operation
 from aegis_replication.simulation.clock import Clock
 from aegis_replication.state_machine import commands
 from aegis_replication.state_machine.sessions import WINDOW
@@ -41,7 +41,7 @@ class Ask(msgspec.Struct, frozen=True):
     generation: int = 1  # of a shard, in the map by which the request was made
 
 
-def _is_unique(asked: Ask) -> bool:
+def _writes_unique_value(asked: Ask) -> bool:
     """Return whether the request writes a unique value. Only such commands are sent without a session."""
     return bool(asked.actions) and isinstance(asked.body, commands.Put | commands.CompareAndSet | commands.Batch)
 
@@ -86,7 +86,7 @@ class Pending:
 class Journal:
     """The history of all clients, in one total order of calls and returns."""
 
-    __slots__ = ("acknowledged", "answered", "asked", "operations", "unknown", "_moment")
+    __slots__ = ("acknowledged", "answered", "asked", "operations", "unknown", "_last_position")
 
     def __init__(self) -> None:
         self.operations: list[Operation] = []
@@ -96,12 +96,12 @@ class Journal:
         self.answered: list[tuple[Pending, int]] = []
         self.acknowledged = 0
         self.unknown = 0
-        self._moment = 0
+        self._last_position = 0
 
     def moment(self) -> int:
         """Return the next position in the order of calls and returns."""
-        self._moment += 1
-        return self._moment
+        self._last_position += 1
+        return self._last_position
 
 
 class Client:
@@ -127,8 +127,8 @@ class Client:
         "stopped",
         "timeout_ms",
         "without_session",
-        "_choose",
-        "_number",
+        "_choose_request",
+        "_last_request_number",
         "_random",
         "_target",
     )
@@ -171,28 +171,28 @@ class Client:
         self.pending: dict[int, Pending] = {}
         # The reply to the last failed command.
         self.last_failure: Any = None
-        self._choose = choose
+        self._choose_request = choose
         self._random = clock.random(f"client {index}")
-        self._number = 0
+        self._last_request_number = 0
         self._target: dict[GroupId, NodeId] = {}
 
     def begin(self) -> None:
         """Schedule the first requests."""
         for _ in range(self.depth):
-            self.clock.after(self._random.random() * 4 * self.pause_ms, self._next)
+            self.clock.after(self._random.random() * 4 * self.pause_ms, self._send_next_request)
 
-    def _next(self) -> None:
-        if not self.stopped and self._choose is not None and len(self.pending) < self.depth:
-            self.ask(self._choose(self, self._random))
+    def _send_next_request(self) -> None:
+        if not self.stopped and self._choose_request is not None and len(self.pending) < self.depth:
+            self.ask(self._choose_request(self, self._random))
 
-    def _next_soon(self) -> None:
-        self.clock.after(self._random.expovariate(1.0) * self.pause_ms, self._next)
+    def _schedule_next_request(self) -> None:
+        self.clock.after(self._random.expovariate(1.0) * self.pause_ms, self._send_next_request)
 
     def press(self, node: NodeId, count: int) -> None:
         """Send a burst of `count` requests to `node`, or fewer if too many are pending."""
-        if self._choose is not None and not self.stopped:
+        if self._choose_request is not None and not self.stopped:
             for _ in range(min(count, WAITING_MAX - len(self.pending))):
-                asked = self._choose(self, self._random)
+                asked = self._choose_request(self, self._random)
                 self._target[asked.group] = node
                 self.ask(asked)
 
@@ -206,14 +206,14 @@ class Client:
 
     def ask(self, asked: Ask, *, timeout_ms: float = 0.0) -> int:
         """Send `asked` and return its request number. A command normally uses the group's session."""
-        self._number += 1
-        number = self._number
+        self._last_request_number += 1
+        number = self._last_request_number
         deadline_ms = self.clock.now_ms + (timeout_ms or (60_000.0 if self.is_patient else 6 * self.timeout_ms))
         session, sequence = None, 0
-        if not asked.is_query and not (_is_unique(asked) and self._random.random() < self.without_session):
+        if not asked.is_query and not (_writes_unique_value(asked) and self._random.random() < self.without_session):
             session = self.sessions.get(asked.group)
             if session is None:
-                session = self._open(asked.group)
+                session = self._open_session(asked.group)
             if self.pending and self._random.random() < 0.01:
                 session.next_sequence += BEYOND_WINDOW  # refused at first, and taken once the earlier ones are answered
             sequence = session.next_sequence
@@ -224,11 +224,11 @@ class Client:
         self._attempt(number)
         return number
 
-    def _open(self, group: GroupId) -> Session:
+    def _open_session(self, group: GroupId) -> Session:
         """Create a session and send the request that opens it."""
         session = self.sessions[group] = Session(self._random.randbytes(commands.SESSION_BYTES))
-        self._number += 1
-        number = self._number
+        self._last_request_number += 1
+        number = self._last_request_number
         self.pending[number] = Pending(number, Ask(group, None, ()), session, 0, 0, self.clock.now_ms + 60_000.0)
         self._attempt(number)
         return session
@@ -252,9 +252,9 @@ class Client:
                 # Use a new name for each attempt, so that a delayed earlier attempt can't revive an expired session.
                 session.name = self._random.randbytes(commands.SESSION_BYTES)
                 # Use a new number too, so that a late reply to an earlier attempt doesn't confirm the new name.
-                self._number += 1
-                self.pending[self._number] = self.pending.pop(number)
-                number = waiting.number = self._number
+                self._last_request_number += 1
+                self.pending[self._last_request_number] = self.pending.pop(number)
+                number = waiting.number = self._last_request_number
         waiting.turn += 1
         waiting.open_attempts += 1
         group = waiting.asked.group
@@ -264,11 +264,11 @@ class Client:
         if waiting.asked.is_anywhere:
             target = self._draw_node(group)
             body = wire.encode_read(waiting.asked.staleness_ms, commands.encode_query(waiting.asked.body))
-            packet = self._packet(wire.READ, group, number, body)
+            packet = self._encode_request(wire.READ, group, number, body)
         elif waiting.asked.is_query:
-            packet = self._packet(wire.QUERY, group, number, commands.encode_query(waiting.asked.body))
+            packet = self._encode_request(wire.QUERY, group, number, commands.encode_query(waiting.asked.body))
         else:
-            packet = self._packet(wire.COMMAND, group, number, self._command(waiting))
+            packet = self._encode_request(wire.COMMAND, group, number, self._encode_command(waiting))
         self.send(self.site, target, packet)
         self.clock.after(
             self.timeout_ms * (0.7 + 0.6 * self._random.random()), self._retry_on_timeout, number, waiting.turn
@@ -278,11 +278,11 @@ class Client:
         """Return a node to ask about `group`, when no leader is known or none is needed."""
         return self._random.choice(self.nodes)
 
-    def _packet(self, kind: int, group: GroupId, number: int, body: bytes) -> bytes:
+    def _encode_request(self, kind: int, group: GroupId, number: int, body: bytes) -> bytes:
         """Return the packet of a request."""
         return wire.encode_request(kind, group, number, body)
 
-    def _command(self, waiting: Pending) -> bytes:
+    def _encode_command(self, waiting: Pending) -> bytes:
         session, sequence = waiting.session, waiting.sequence
         if session is None:
             return commands.encode_command(commands.NO_SESSION, 0, 0, waiting.asked.body)
@@ -317,9 +317,9 @@ class Client:
         else:
             if status in NO_EFFECT:
                 waiting.open_attempts -= 1
-            self._follow(waiting, status, body)
+            self._follow_leader_hint(waiting, status, body)
 
-    def _follow(self, waiting: Pending, status: int, body: bytes) -> None:
+    def _follow_leader_hint(self, waiting: Pending, status: int, body: bytes) -> None:
         """Retry a refused request shortly, on the hinted leader or a random node."""
         group = waiting.asked.group
         hint = _decode(body)[0] if status == wire.NOT_LEADER else None
@@ -330,21 +330,21 @@ class Client:
 
     def _finish(self, waiting: Pending, result: Any) -> None:
         del self.pending[waiting.number]
-        self._next_soon()
+        self._schedule_next_request()
         if waiting.asked.body is None:
-            self._opened(waiting)
+            self._on_session_opened(waiting)
             return
         returned = self.journal.moment()
         self.journal.acknowledged += 1
         self.journal.answered.append((waiting, returned))
         if not waiting.asked.staleness_ms:  # stale reads are checked against their bound instead
             for key, action, answer in answers(waiting.asked, result):
-                self._record(waiting, key, action, returned, answer)
+                self._record_operation(waiting, key, action, returned, answer)
         self.on_answer(self, waiting, result)
         if self.on_result is not None:
             self.on_result(waiting.asked, result)
 
-    def _opened(self, opening: Pending) -> None:
+    def _on_session_opened(self, opening: Pending) -> None:
         session = opening.session
         assert session is not None, "an opening without a session"
         session.is_open = True
@@ -354,19 +354,21 @@ class Client:
     def _give_up(self, waiting: Pending) -> None:
         """Abandon a request. Unless every attempt was refused, a command's outcome is recorded as unknown."""
         del self.pending[waiting.number]
-        self._next_soon()
+        self._schedule_next_request()
         if waiting.asked.is_query or waiting.asked.body is None or waiting.open_attempts <= 0:
             return
         self.journal.unknown += 1
         for key, action in waiting.asked.actions:
-            self._record(waiting, key, action, FOREVER, UNKNOWN)
+            self._record_operation(waiting, key, action, NEVER_RETURNED, UNKNOWN)
 
-    def _register(self, group: GroupId, key: bytes) -> str:
+    def _history_key(self, group: GroupId, key: bytes) -> str:
         """Return the name of a key in the history."""
         return f"{group}/{key.decode()}"
 
-    def _record(self, waiting: Pending, key: bytes, action: tuple[Any, ...], returned: int, result: Any) -> None:
-        text = self._register(waiting.asked.group, key)
+    def _record_operation(
+        self, waiting: Pending, key: bytes, action: tuple[Any, ...], returned: int, result: Any
+    ) -> None:
+        text = self._history_key(waiting.asked.group, key)
         self.journal.operations.append(Operation(self.name, text, action, waiting.called, returned, result))
         self.journal.asked.append(waiting)
 

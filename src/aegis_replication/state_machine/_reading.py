@@ -58,7 +58,7 @@ def read_page(store: Readable, query: Range) -> tuple[list[Row], bytes | None]:
     return rows, rows[-1][0] if reverse else rows[-1][0] + b"\0"
 
 
-def summarize(store: Readable, query: Summarize, limit: int = KEYS_PER_REPLY_MAX) -> Summary:
+def summarize_range(store: Readable, query: Summarize, limit: int = KEYS_PER_REPLY_MAX) -> Summary:
     """Return the number and the highest version of the first `limit` keys of a range."""
     items = store.items(query.start, query.end)
     versions = [item[1] for _, item in islice(items, limit)]
@@ -71,7 +71,7 @@ def check_range(store: Readable, check: CheckRange) -> Steps:
     count = 0
     cursor: bytes | None = check.start
     while cursor is not None:
-        part = summarize(store, Summarize(cursor, check.end), STEP_KEYS)
+        part = summarize_range(store, Summarize(cursor, check.end), STEP_KEYS)
         count, cursor = count + part.count, part.cursor
         if count > check.count or part.newest > check.newest:
             return Swap(False, 0)
@@ -79,9 +79,9 @@ def check_range(store: Readable, check: CheckRange) -> Steps:
     return Swap(count == check.count, 0)
 
 
-READERS: Final[Mapping[type, Callable[[Readable, Any], Any]]] = {
+READ_HANDLERS: Final[Mapping[type, Callable[[Readable, Any], Any]]] = {
     GetMany: read_many,
     Range: read_page,
     ReverseRange: read_page,
-    Summarize: summarize,
+    Summarize: summarize_range,
 }

@@ -8,14 +8,14 @@ from typing import Final
 
 import msgspec
 
-_MARK: Final = b"\xc1" * 2048
+_REFERENCE_MARKER: Final = b"\xc1" * 2048
 """The start of an encoded Reference, and of no other piece.
 
 MessagePack never uses this byte. The only piece that isn't MessagePack, the token of a split, is shorter than the mark.
 """
 
 
-class Totals(msgspec.Struct, frozen=True, array_like=True):
+class RowTotals(msgspec.Struct, frozen=True, array_like=True):
     """The number of some rows, and their size as pieces count it."""
 
     keys: int
@@ -52,9 +52,13 @@ class Reference(msgspec.Struct, frozen=True, array_like=True):
 
     def encode(self) -> bytes:
         """Return the reference as a piece of a checkpoint."""
-        return _MARK + msgspec.msgpack.encode(self)
+        return _REFERENCE_MARKER + msgspec.msgpack.encode(self)
 
 
-def reference_in(piece: bytes) -> Reference | None:
+def decode_reference(piece: bytes) -> Reference | None:
     """Return the Reference that `piece` encodes; None for any other piece."""
-    return msgspec.msgpack.decode(piece[len(_MARK) :], type=Reference) if piece[: len(_MARK)] == _MARK else None
+    return (
+        msgspec.msgpack.decode(piece[len(_REFERENCE_MARKER) :], type=Reference)
+        if piece[: len(_REFERENCE_MARKER)] == _REFERENCE_MARKER
+        else None
+    )

@@ -274,10 +274,10 @@ def first_step(steps: Steps) -> Any:
         handled = next(steps)
     except StopIteration as end:
         return end.value
-    return _after_step(handled, steps)
+    return _resume_after_step(handled, steps)
 
 
-def _after_step(handled: int, steps: Steps) -> Steps:
+def _resume_after_step(handled: int, steps: Steps) -> Steps:
     """Yield the work of a step that has already run, so that it counts against the turn. Then continue `steps`."""
     yield handled
     return (yield from steps)

@@ -9,7 +9,7 @@ from typing import Any, TypeAlias
 
 import msgspec
 
-from aegis_replication._base.arguments import plain_value, real_number, whole_number
+from aegis_replication._base.arguments import as_builtin_value, as_real_number, as_whole_number
 from aegis_replication._base.ids import SessionId
 from aegis_replication.errors import InvalidArgument, InvalidCommand, LimitExceeded
 from aegis_replication.log import FORMAT_COORDINATION, FORMAT_LOWEST
@@ -617,20 +617,20 @@ def _validate_page_size(limit: int) -> None:
 # --- bytes ----------------------------------------------------------------------------------------------------------
 
 
-def _as_plain(value: Any) -> Any:
+def _as_builtin_value(value: Any) -> Any:
     """Return a number, text or bytes of another library, such as numpy, as Python's own. Raises TypeError otherwise."""
-    whole = whole_number(value)
-    number = real_number(value) if whole is None else whole
+    whole = as_whole_number(value)
+    number = as_real_number(value) if whole is None else whole
     if number is not None:
         return number
-    if (plain := plain_value(value)) is value:
+    if (plain := as_builtin_value(value)) is value:
         raise TypeError(f"a value of type {type(value).__name__} can't be sent")
     return plain
 
 
-_ENCODER = msgspec.msgpack.Encoder(enc_hook=_as_plain)
+_ENCODER = msgspec.msgpack.Encoder(enc_hook=_as_builtin_value)
 _encode = _ENCODER.encode
-_ARRAY_OF_MANY = b"\xdd"  # msgpack's array32
+_MSGPACK_ARRAY32 = b"\xdd"  # msgpack's array32
 
 
 def encode_command(session: SessionId, sequence: int, floor: int, command: Any) -> bytes:
@@ -655,7 +655,7 @@ def decode_result(asked: type[Message], body: bytes) -> Any:
 
 def join_commands(commands: Sequence[bytes]) -> bytes:
     """Return the payload of one entry: an array of the commands' unmodified bytes."""
-    return b"".join((_ARRAY_OF_MANY, len(commands).to_bytes(4, "big"), *commands))
+    return b"".join((_MSGPACK_ARRAY32, len(commands).to_bytes(4, "big"), *commands))
 
 
 def keys_of(command: Message | Condition) -> Sequence[bytes]:

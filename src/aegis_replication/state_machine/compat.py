@@ -38,8 +38,8 @@ class CommandType(Enum):
     CUSTOM = "Custom"
 
 
-_OFFERED = frozenset(list(CommandType)[:5])
-_INSTEAD = {
+_SUPPORTED_COMMAND_TYPES = frozenset(list(CommandType)[:5])
+_REPLACEMENT_ADVICE = {
     "Sql": "SQL is not supported: derive a StateMachine whose @command methods replace the statements",
     "Doc": "documents are not supported: store them as values under their ids (Command.set)",
     "Gra": "graphs are not supported: derive a StateMachine that keeps nodes and edges",
@@ -57,8 +57,8 @@ class Command(msgspec.Struct, frozen=True):
     metadata: dict[str, str] = {}
 
     def __post_init__(self) -> None:
-        if self.command_type not in _OFFERED:
-            _refuse(self.command_type)
+        if self.command_type not in _SUPPORTED_COMMAND_TYPES:
+            _refuse_command_type(self.command_type)
         if self.command_type in (CommandType.SET, CommandType.COMPARE_AND_SWAP) and self.value is None:
             raise InvalidCommand(f"{self.command_type.value} of {self.key!r} needs a value")
 
@@ -92,47 +92,47 @@ class Command(msgspec.Struct, frozen=True):
     @classmethod
     def sql(cls, *_: Any, **__: Any) -> NoReturn:
         """Raise InvalidCommand: SQL is not offered."""
-        _refuse(CommandType.SQL_EXECUTE)
+        _refuse_command_type(CommandType.SQL_EXECUTE)
 
     @classmethod
     def document_insert(cls, *_: Any, **__: Any) -> NoReturn:
         """Raise InvalidCommand: a document store is not offered."""
-        _refuse(CommandType.DOCUMENT_INSERT)
+        _refuse_command_type(CommandType.DOCUMENT_INSERT)
 
     @classmethod
     def document_update(cls, *_: Any, **__: Any) -> NoReturn:
         """Raise InvalidCommand: a document store is not offered."""
-        _refuse(CommandType.DOCUMENT_UPDATE)
+        _refuse_command_type(CommandType.DOCUMENT_UPDATE)
 
     @classmethod
     def document_delete(cls, *_: Any, **__: Any) -> NoReturn:
         """Raise InvalidCommand: a document store is not offered."""
-        _refuse(CommandType.DOCUMENT_DELETE)
+        _refuse_command_type(CommandType.DOCUMENT_DELETE)
 
     @classmethod
     def graph_create_node(cls, *_: Any, **__: Any) -> NoReturn:
         """Raise InvalidCommand: a graph is not offered."""
-        _refuse(CommandType.GRAPH_CREATE_NODE)
+        _refuse_command_type(CommandType.GRAPH_CREATE_NODE)
 
     @classmethod
     def graph_create_edge(cls, *_: Any, **__: Any) -> NoReturn:
         """Raise InvalidCommand: a graph is not offered."""
-        _refuse(CommandType.GRAPH_CREATE_EDGE)
+        _refuse_command_type(CommandType.GRAPH_CREATE_EDGE)
 
     @classmethod
     def tx_begin(cls, *_: Any, **__: Any) -> NoReturn:
         """Raise InvalidCommand: a transaction over several commands is not offered."""
-        _refuse(CommandType.TRANSACTION_BEGIN)
+        _refuse_command_type(CommandType.TRANSACTION_BEGIN)
 
     @classmethod
     def tx_commit(cls, *_: Any, **__: Any) -> NoReturn:
         """Raise InvalidCommand: a transaction over several commands is not offered."""
-        _refuse(CommandType.TRANSACTION_COMMIT)
+        _refuse_command_type(CommandType.TRANSACTION_COMMIT)
 
     @classmethod
     def tx_rollback(cls, *_: Any, **__: Any) -> NoReturn:
         """Raise InvalidCommand: a transaction over several commands is not offered."""
-        _refuse(CommandType.TRANSACTION_ROLLBACK)
+        _refuse_command_type(CommandType.TRANSACTION_ROLLBACK)
 
     # --- for the key-value machine ---
 
@@ -192,6 +192,6 @@ class CommandResult(msgspec.Struct, frozen=True):
         return cls(True)
 
 
-def _refuse(command_type: CommandType) -> NoReturn:
+def _refuse_command_type(command_type: CommandType) -> NoReturn:
     """Raise InvalidCommand, which says what to use in place of this kind of command."""
-    raise InvalidCommand(f"{command_type.value} is not supported: {_INSTEAD[command_type.value[:3]]}")
+    raise InvalidCommand(f"{command_type.value} is not supported: {_REPLACEMENT_ADVICE[command_type.value[:3]]}")

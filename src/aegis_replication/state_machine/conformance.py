@@ -11,7 +11,7 @@ from aegis_replication.state_machine.durable_sessions import DurableSessionMachi
 Make: TypeAlias = Callable[[str], DurableCommandMachine]
 """Makes a machine, not opened yet, on the storage of that name."""
 
-_SESSION = b"s" * SESSION_BYTES
+_SESSION_ID = b"s" * SESSION_BYTES
 _GROUP, _TERM = 1, 3
 
 
@@ -22,10 +22,17 @@ def check_durable_machine(make: Make, commands: Sequence[Any]) -> None:
     storage, whichever machine used it before. Give two dozen `commands` or more. Each must change the state, and change
     it again if it is applied twice.
     """
-    entries = list(_entries(commands))
+    entries = list(_sample_entries(commands))
     if len(entries) < 12:
         raise AssertionError(f"{len(commands)} commands are too few for the check: give 24 or more")
-    for check in (_begins_empty, _goes_on, _forgets_whole_entries, _freezes_a_moment, _restores, _stands_where_synced):
+    for check in (
+        _check_begins_empty,
+        _goes_on,
+        _check_entries_are_atomic,
+        _check_freeze_is_isolated,
+        _check_restore,
+        _check_sync_stores_position,
+    ):
         check(make, entries)
 
 
@@ -39,13 +46,13 @@ class _Machine(DurableSessionMachine):
         self.found = self.open()
 
 
-def _entries(commands: Sequence[Any]) -> Iterator[Entry]:
+def _sample_entries(commands: Sequence[Any]) -> Iterator[Entry]:
     """Yield entries that open a session and then hold two commands each.
 
     Their indexes have gaps, as other kinds of entries leave them.
     """
-    packed = [encode_command(_SESSION, 0, 0, None)]
-    packed += [encode_command(_SESSION, number, 1, body) for number, body in enumerate(commands, start=1)]
+    packed = [encode_command(_SESSION_ID, 0, 0, None)]
+    packed += [encode_command(_SESSION_ID, number, 1, body) for number, body in enumerate(commands, start=1)]
     for number, first in enumerate(range(0, len(packed), 2), start=1):
         batch = packed[first : first + 2]
         payload, index = join_commands(batch), 2 * number
@@ -58,7 +65,7 @@ def _must(holds: bool, what: str) -> None:
         raise AssertionError(f"the DurableCommandMachine contract is violated: {what}")
 
 
-def _applied(make: Make, name: str, entries: Sequence[Entry]) -> _Machine:
+def _machine_after_entries(make: Make, name: str, entries: Sequence[Entry]) -> _Machine:
     """Return a machine on the storage `name` that has applied `entries`."""
     machine = _Machine(make(name))
     for entry in entries:
@@ -66,7 +73,7 @@ def _applied(make: Make, name: str, entries: Sequence[Entry]) -> _Machine:
     return machine
 
 
-def _begins_empty(make: Make, entries: Sequence[Entry]) -> None:
+def _check_begins_empty(make: Make, entries: Sequence[Entry]) -> None:
     """Check that a new state is empty."""
     machine = _Machine(make("begins"))
     _must(machine.found == NOTHING, f"a new state must be at (0, 0), not at {tuple(machine.found)}")
@@ -85,7 +92,7 @@ def _goes_on(make: Make, entries: Sequence[Entry]) -> None:
             results == expected,
             f"after reopening, entry {entry.index} returned {results!r:.200} instead of {expected!r:.200}",
         )
-        again = restarted.apply(_same_commands(entry))
+        again = restarted.apply(_next_entry_same_commands(entry))
         _must(
             [result for result in again if not isinstance(result, Failure)]
             == [result for result in expected if not isinstance(result, Failure)],
@@ -97,7 +104,7 @@ def _goes_on(make: Make, entries: Sequence[Entry]) -> None:
             position.found == EntryId(_TERM, entry.index + 1),
             f"after entry {entry.index + 1} the state must be at that entry, not at {tuple(position.found)}",
         )
-        steady.apply(_same_commands(entry))
+        steady.apply(_next_entry_same_commands(entry))
         _must(
             position.digest() == steady.digest(), f"after reopening, the state after entry {entry.index} is different"
         )
@@ -105,17 +112,17 @@ def _goes_on(make: Make, entries: Sequence[Entry]) -> None:
     steady.close()
 
 
-def _same_commands(entry: Entry) -> Entry:
+def _next_entry_same_commands(entry: Entry) -> Entry:
     """Return the entry after `entry`, with the same commands."""
     return make_entry(
         _GROUP, _TERM, entry.index + 1, Kind.COMMANDS, bytes(entry.payload), count=entry.count, stamp=entry.stamp + 1
     )
 
 
-def _forgets_whole_entries(make: Make, entries: Sequence[Entry]) -> None:
+def _check_entries_are_atomic(make: Make, entries: Sequence[Entry]) -> None:
     """Check that an entry leaves nothing behind if the process ends in the middle of it."""
     middle = len(entries) // 2
-    machine = _applied(make, "cut short", entries[:middle])
+    machine = _machine_after_entries(make, "cut short", entries[:middle])
     before = machine.digest()
     machine.own.begin(entries[middle])
     for _, _, _, body in machine._decode(entries[middle]):
@@ -131,10 +138,10 @@ def _forgets_whole_entries(make: Make, entries: Sequence[Entry]) -> None:
     machine.close()
 
 
-def _freezes_a_moment(make: Make, entries: Sequence[Entry]) -> None:
+def _check_freeze_is_isolated(make: Make, entries: Sequence[Entry]) -> None:
     """Check that a frozen copy doesn't hold what is applied while it is being pulled."""
     half = len(entries) // 2
-    machine = _applied(make, "frozen", entries[:half])
+    machine = _machine_after_entries(make, "frozen", entries[:half])
     expected = list(machine.freeze())
     copy = machine.freeze()
     taken = [next(copy)]
@@ -146,13 +153,13 @@ def _freezes_a_moment(make: Make, entries: Sequence[Entry]) -> None:
     machine.close()
 
 
-def _restores(make: Make, entries: Sequence[Entry]) -> None:
+def _check_restore(make: Make, entries: Sequence[Entry]) -> None:
     """Check that a restore replaces the whole state, and that an interrupted one changes nothing."""
-    source = _applied(make, "source", entries)
+    source = _machine_after_entries(make, "source", entries)
     pieces, position = list(source.freeze()), EntryId(_TERM, entries[-1].index)
     digest = source.digest()
     source.close()
-    target = _applied(make, "target", entries[:3])
+    target = _machine_after_entries(make, "target", entries[:3])
     before = target.digest()
 
     def broken() -> Iterator[bytes]:
@@ -180,9 +187,9 @@ def _restores(make: Make, entries: Sequence[Entry]) -> None:
     target.close()
 
 
-def _stands_where_synced(make: Make, entries: Sequence[Entry]) -> None:
+def _check_sync_stores_position(make: Make, entries: Sequence[Entry]) -> None:
     """Check that `sync` stores its position and changes nothing else."""
-    machine = _applied(make, "synced", entries[:4])
+    machine = _machine_after_entries(make, "synced", entries[:4])
     digest, position = machine.digest(), EntryId(_TERM + 1, entries[3].index + 5)
     machine.sync(position)
     _must(machine.digest() == digest, "`sync` must change nothing but the position")

@@ -26,20 +26,20 @@ _Row: TypeAlias = tuple[int, int, bytes]
 """A stored session: the stamp of its last use, its rank among the sessions used at that stamp, and the session."""
 
 _encode = msgspec.msgpack.Encoder().encode
-_ROW: msgspec.msgpack.Decoder[_Row] = msgspec.msgpack.Decoder(_Row)
+_ROW_DECODER: msgspec.msgpack.Decoder[_Row] = msgspec.msgpack.Decoder(_Row)
 
 
 class DurableSessionMachine(SessionMachine):
     """SessionMachine around a DurableCommandMachine. Together they are a DurableMachine."""
 
-    __slots__ = ("_stored", "own")
+    __slots__ = ("_stored_sessions", "own")
 
     def __init__(self, own: DurableCommandMachine, *, sessions_max: int = SESSIONS_MAX, idle_ms: int = IDLE_MS) -> None:
         super().__init__(cast(CommandMachine, own), sessions_max=sessions_max, idle_ms=idle_ms)
         # The same machine as `inner`, by its own type.
         self.own = own
         # The sessions that the machine stores a row of.
-        self._stored: set[SessionId] = set()
+        self._stored_sessions: set[SessionId] = set()
 
     def open(self) -> EntryId:
         """Load the state from the disk, and return the last entry in it.
@@ -48,15 +48,15 @@ class DurableSessionMachine(SessionMachine):
         """
         term, index = self.own.open()
         try:
-            rows = [(*_ROW.decode(row), name) for name, row in self.own.sessions()]
+            rows = [(*_ROW_DECODER.decode(row), name) for name, row in self.own.sessions()]
             rows.sort(key=lambda row: row[:2])
-            self._adopt(OrderedDict((name, read_session(packed)) for _, _, packed, name in rows))
+            self._replace_sessions(OrderedDict((name, read_session(packed)) for _, _, packed, name in rows))
         except UNDECODABLE as error:
             raise StorageError(
                 f"the {self.inner.kind} machine's own state at entry {index} holds a session that can't be read "
                 f"({error}): restore this node from its peers, under a new name"
             ) from None
-        self._stored = set(self._sessions)
+        self._stored_sessions = set(self._sessions)
         return EntryId(term, index)
 
     def apply_in_steps(self, entry: Entry) -> Steps:
@@ -79,10 +79,10 @@ class DurableSessionMachine(SessionMachine):
             name: _encode((stamp, rank, write_session(self._sessions[name])))
             for rank, name in enumerate(reversed(used))
         }
-        self._stored.update(used)
-        if len(self._stored) > len(self._sessions):
-            gone = [name for name in self._stored if name not in self._sessions]
-            self._stored.difference_update(gone)
+        self._stored_sessions.update(used)
+        if len(self._stored_sessions) > len(self._sessions):
+            gone = [name for name in self._stored_sessions if name not in self._sessions]
+            self._stored_sessions.difference_update(gone)
             rows.update(dict.fromkeys(gone))
         return rows
 
@@ -104,7 +104,7 @@ class DurableSessionMachine(SessionMachine):
 
         for _ in self._restore_in_steps(pieces, restore_own):
             pass
-        self._stored = set(self._sessions)
+        self._stored_sessions = set(self._sessions)
 
     def restore(self, pieces: Iterable[bytes]) -> None:
         """Refuse to restore a state without its position: see `restore_at`."""

@@ -9,50 +9,50 @@ from aegis_replication.state_machine.message import NO_KEYS, Footprint, Message,
 class LockSet:
     """The locks of one request, or of several together: shared for reads, exclusive for writes."""
 
-    __slots__ = ("cleared", "read", "scanned", "written")
+    __slots__ = ("cleared", "read", "read_ranges", "written")
 
     def __init__(self, footprint: Footprint = NO_KEYS) -> None:
         self.written = set(footprint.written)
         self.read = set(footprint.read) - self.written
-        self.scanned = list(footprint.scanned)
+        self.read_ranges = list(footprint.scanned)
         self.cleared = list(footprint.cleared)
 
     def add(self, other: "LockSet") -> None:
         """Include all that `other` touches."""
         self.read |= other.read
         self.written |= other.written
-        self.scanned += other.scanned
+        self.read_ranges += other.read_ranges
         self.cleared += other.cleared
 
     def conflicts(self, other: "LockSet") -> bool:
         """Whether one of the two sets writes something that the other touches."""
-        return self.disturbs(other) or other.disturbs(self)
+        return self.writes_overlap(other) or other.writes_overlap(self)
 
     def contested_key(self, other: "LockSet") -> bytes:
         """Return the lowest key on which this set conflicts with `other`. The sets must conflict."""
         found: list[bytes] = []
         for writer, toucher in ((self, other), (other, self)):
-            keys, spans = toucher.read | toucher.written, toucher.scanned + toucher.cleared
-            found += [key for key in writer.written if key in keys or (spans and _covers(spans, (key,)))]
+            keys, spans = toucher.read | toucher.written, toucher.read_ranges + toucher.cleared
+            found += [key for key in writer.written if key in keys or (spans and _any_key_in_spans(spans, (key,)))]
             for own in writer.cleared:
-                found += [key for key in keys if _covers((own,), (key,))]
-                found += [max(own[0], span[0]) for span in spans if _overlap(own, span)]
+                found += [key for key in keys if _any_key_in_spans((own,), (key,))]
+                found += [max(own[0], span[0]) for span in spans if _ranges_overlap(own, span)]
         return min(found)
 
-    def is_scanning(self, key: bytes) -> bool:
+    def is_in_read_range(self, key: bytes) -> bool:
         """Whether `key` lies in a range that is read."""
-        return _covers(self.scanned, (key,))
+        return _any_key_in_spans(self.read_ranges, (key,))
 
-    def disturbs(self, other: "LockSet") -> bool:
+    def writes_overlap(self, other: "LockSet") -> bool:
         """Whether this set writes something that `other` touches."""
         if not (self.written.isdisjoint(other.written) and self.written.isdisjoint(other.read)):
             return True
-        spans = other.scanned + other.cleared
+        spans = other.read_ranges + other.cleared
         return bool(spans or self.cleared) and (
-            _covers(spans, self.written)
-            or _covers(self.cleared, other.read)
-            or _covers(self.cleared, other.written)
-            or any(_overlap(own, span) for own in self.cleared for span in spans)
+            _any_key_in_spans(spans, self.written)
+            or _any_key_in_spans(self.cleared, other.read)
+            or _any_key_in_spans(self.cleared, other.written)
+            or any(_ranges_overlap(own, span) for own in self.cleared for span in spans)
         )
 
 
@@ -61,7 +61,7 @@ def locks_of(asked: Message) -> LockSet:
     return LockSet(asked.footprint())
 
 
-def _covers(spans: Sequence[Span], keys: Collection[bytes]) -> bool:
+def _any_key_in_spans(spans: Sequence[Span], keys: Collection[bytes]) -> bool:
     """Whether any of `keys` lies in any of `spans`."""
     if len(spans) > 1 and len(keys) > 1:  # a transaction may have thousands of each
         ordered = sorted(keys)
@@ -70,7 +70,7 @@ def _covers(spans: Sequence[Span], keys: Collection[bytes]) -> bool:
     return any(start <= key and (end is None or key < end) for start, end in spans for key in keys)
 
 
-def _overlap(one: Span, other: Span) -> bool:
+def _ranges_overlap(one: Span, other: Span) -> bool:
     """Whether two ranges have a key in common."""
     start = max(one[0], other[0])
     return all(end is None or start < end for end in (one[1], other[1]))

@@ -21,40 +21,40 @@ class FrozenMap:
     As long as this object lives, the map's owner calls `keep` before it changes a key.
     """
 
-    __slots__ = ("__weakref__", "_before", "_gone", "_items", "_keys", "_last")
+    __slots__ = ("__weakref__", "_original_items", "_deleted_keys", "_items", "_keys", "_last_emitted_key")
 
     def __init__(self, items: LargeDict[Stored], keys: Any, after: bytes | None = None) -> None:
         """If `after` is given, the copy holds only greater keys."""
         # The live map.
         self._items, self._keys = items, keys
         # The former items of keys that were written since, and that no piece holds yet; () for keys that were absent.
-        self._before: LargeDict[Stored | tuple[()]] = LargeDict()
+        self._original_items: LargeDict[Stored | tuple[()]] = LargeDict()
         # Those among these keys that were deleted since, and perhaps set again.
-        self._gone: Any = SortedKeys()
-        # The last key that a piece holds. Invariant: `_before` has no key up to it.
-        self._last = after
+        self._deleted_keys: Any = SortedKeys()
+        # The last key that a piece holds. Invariant: `_original_items` has no key up to it.
+        self._last_emitted_key = after
 
     def keep(self, key: bytes, *, is_leaving: bool = False) -> None:
         """Keep the item of `key`, which is about to be written, or deleted if `is_leaving`."""
-        if self._last is not None and key <= self._last:
+        if self._last_emitted_key is not None and key <= self._last_emitted_key:
             return
-        before = self._before.get(key)
+        before = self._original_items.get(key)
         if before is None:
             before = self._items.get(key) or ()
-            self._before.put(key, before)
-        if is_leaving and before and key not in self._gone:
-            self._gone.add(key)
+            self._original_items.put(key, before)
+        if is_leaving and before and key not in self._deleted_keys:
+            self._deleted_keys.add(key)
 
     def pieces(self, piece_bytes: int) -> Iterator[list[Row]]:
         """Yield lists of rows. Each list ends with the row that brings its size to `piece_bytes`."""
         lines: list[Any] = []
-        pop_before, get_current = self._before.pop, self._items.get
+        pop_before, get_current = self._original_items.pop, self._items.get
         while True:
             size = 0
-            for key in self._remaining():
-                if key == self._last:
+            for key in self._remaining_keys():
+                if key == self._last_emitted_key:
                     continue  # a key that was deleted and set again comes twice
-                self._last = key
+                self._last_emitted_key = key
                 if (stored := pop_before(key)) is None:
                     stored = get_current(key)
                 if not stored:
@@ -70,12 +70,12 @@ class FrozenMap:
             yield lines
             lines = []
 
-    def _remaining(self) -> Iterator[bytes]:
+    def _remaining_keys(self) -> Iterator[bytes]:
         """Yield, in order, the keys after the last one in any piece."""
-        living: Iterator[bytes] = self._keys.irange(self._last, None, (False, True))
-        if not self._gone:
+        living: Iterator[bytes] = self._keys.irange(self._last_emitted_key, None, (False, True))
+        if not self._deleted_keys:
             return living
-        return merge(living, self._gone.irange(self._last, None, (False, True)))
+        return merge(living, self._deleted_keys.irange(self._last_emitted_key, None, (False, True)))
 
 
 class FrozenMaps:

@@ -27,9 +27,9 @@ from aegis_replication.errors import (
     WrongIdentity,
 )
 from aegis_replication.log import Entry
-from aegis_replication.state_machine._basic_store import complete_store
+from aegis_replication.state_machine._basic_store import as_ordered_store
 from aegis_replication.state_machine._coordination.commands import TrackingCommands
-from aegis_replication.state_machine._coordination.items import OVERDUE_MS, expiry_of, next_item
+from aegis_replication.state_machine._coordination.items import OVERDUE_EXPIRES_MS, expiry_of, item_after_write
 from aegis_replication.state_machine._coordination.queries import TrackingQueries
 from aegis_replication.state_machine._coordination.snapshots import freeze_tracked, restore_items, restore_tracked
 from aegis_replication.state_machine._coordination.state import NOT_TRACKED, TrackedState
@@ -37,8 +37,8 @@ from aegis_replication.state_machine._coordination.tables import ROW_OVERHEAD_BY
 from aegis_replication.state_machine._coordination.txn_plan import answer_txn, apply_txn
 from aegis_replication.state_machine._instances.messages import InstanceQuery
 from aegis_replication.state_machine._instances.state import Instances
-from aegis_replication.state_machine._reading import READERS, check_range
-from aegis_replication.state_machine._references import reference_in
+from aegis_replication.state_machine._reading import READ_HANDLERS, check_range
+from aegis_replication.state_machine._references import decode_reference
 from aegis_replication.state_machine._snapshot_formats import SnapshotFormat
 from aegis_replication.state_machine.base import (
     INVALID,
@@ -90,7 +90,7 @@ PIECE_BYTES: Final = 256 * 1024
 """A piece of a snapshot ends with the value that passes this size."""
 
 _BYTES_PER_KEY: Final = 4096  # the disk store copies a deleted value, and so many bytes take as long as a key
-_BULK_PUTS: Final = 128
+_BULK_PUTS_MIN: Final = 128
 """A batch of at least this many puts, and nothing else, is applied in steps of this size."""
 
 KeyValueQuery: TypeAlias = Query | TrackingQuery | InstanceQuery | Txn
@@ -101,7 +101,7 @@ _QUERY_DECODER: Final = msgspec.msgpack.Decoder(KeyValueQuery)
 Observer: TypeAlias = Callable[[int, Sequence[Change]], None]
 """Receives the version that a successful command wrote with, and its changes in the order of writing."""
 
-_DIRECT: Final = (Put, Delete, Take, CompareAndSet, Increment)
+_DIRECT_WRITE_TYPES: Final = (Put, Delete, Take, CompareAndSet, Increment)
 """The operations that write at most once and can't fail afterwards. On their own, they need no write set."""
 
 _ONLY_PUTS: Final = frozenset((Put,))
@@ -143,11 +143,11 @@ class KeyValueMachine:
         "_handlers",
         "_limits",
         "_observer",
-        "_operations",
-        "_pending",
+        "_operation_handlers",
+        "_pending_writes",
         "_queries",
         "_revision",
-        "_writes",
+        "_handlers_by_write_type",
         "handlers",
         "instances",
         "kind",
@@ -161,19 +161,19 @@ class KeyValueMachine:
     def __init__(self, limits: KeyValueLimits | None = None, store: OrderedStore | None = None) -> None:
         self.kind = KEYS_AND_VALUES
         self._limits = limits or KeyValueLimits()
-        self.store: OrderedStore = MemoryStore() if store is None else complete_store(store)
+        self.store: OrderedStore = MemoryStore() if store is None else as_ordered_store(store)
         if len(self.store):
             raise InvalidArgument("the store already holds keys, whose versions would repeat: give an empty store")
         # Monotonic. Invariant: no committed item has a higher version.
         self._revision = 0
-        self._pending: _WriteSet | None = None  # set while `_transact` runs operations
+        self._pending_writes: _WriteSet | None = None  # set while `_transact` runs operations
         self._observer: Observer | None = None
         self.tracked: TrackedState | None = None
         self.make_tables: Callable[[], Tables] = Tables
         self.instances = Instances(self)
         self.now_ms = self.term = 0  # the Unix time and the term of the last entry
         # What each operation does. A long one returns Steps.
-        self._operations: dict[type, Callable[[Any], Any]] = {
+        self._operation_handlers: dict[type, Callable[[Any], Any]] = {
             Put: self._put,
             Delete: self._delete,
             Take: self._delete,
@@ -182,20 +182,24 @@ class KeyValueMachine:
             DeleteRange: self._delete_range,
             Store: self._store,
             CompareAndStore: self._compare_and_store,
-            Touch: self._touch,
+            Touch: self._reset_ttl,
             CheckRange: self._check_range,
             MarkRevision: self._mark_revision,
             Priority: lambda command: None,
         }
         # The handlers of clients' writes, and of all commands. Subclasses add to the latter.
-        self._writes = self._write_handlers()
-        self._handlers: dict[type, Callable[[Any], Any]] = {**self._writes, Lift: self._lift, Track: self._track}
+        self._handlers_by_write_type = self._write_handlers()
+        self._handlers: dict[type, Callable[[Any], Any]] = {
+            **self._handlers_by_write_type,
+            Lift: self._lift_revision,
+            Track: self._enable_tracking,
+        }
         self._handlers |= TrackingCommands(self).handlers()
         self._handlers[Txn] = partial(apply_txn, self, self._transact)
         self._handlers |= self.instances.command_handlers()
         self.handlers: Mapping[type, Callable[[Any], Any]] = self._handlers
         self._queries: dict[type, Callable[[Any], Any]] = {
-            **dict.fromkeys(READERS, self._read),
+            **dict.fromkeys(READ_HANDLERS, self._read),
             Keys: self._range_keys,
             Count: self._count,
             Stats: self._stats,
@@ -247,41 +251,41 @@ class KeyValueMachine:
 
     def _rebuild_handlers(self) -> None:
         """Replace the handlers of writes after the observer or the tracked state has changed."""
-        self._writes = self._write_handlers()
-        self._choose_handlers()
+        self._handlers_by_write_type = self._write_handlers()
+        self._update_handlers_in_place()
 
     def _write_handlers(self) -> dict[type, Callable[[Any], Any]]:
         """Return the handler of each write. Without an observer, writes that need no undo log bypass `_transact`."""
         handlers: dict[type, Callable[[Any], Any]] = dict.fromkeys(
-            self._operations, lambda command: first_step(self._single(command))
+            self._operation_handlers, lambda command: first_step(self._apply_single(command))
         )
-        handlers[Batch] = lambda command: first_step(self._batch(command))
+        handlers[Batch] = lambda command: first_step(self._apply_batch(command))
         if self._observer is not None:
             return handlers
         if self.tracked is not None:
             handlers[Put] = partial(self._put_tracked, self.tracked)
         else:
-            handlers |= {kind: self._operations[kind] for kind in _DIRECT}
+            handlers |= {kind: self._operation_handlers[kind] for kind in _DIRECT_WRITE_TYPES}
             handlers[DeleteRange] = lambda command: first_step(self._delete_range(command))
         return handlers
 
-    def _choose_handlers(self) -> None:
+    def _update_handlers_in_place(self) -> None:
         """Update `handlers` in place, so that the change takes effect within an entry."""
-        self._handlers.update(self._writes)
+        self._handlers.update(self._handlers_by_write_type)
 
     # --- commands ---
 
-    def _lift(self, command: Lift) -> Steps | None:
+    def _lift_revision(self, command: Lift) -> Steps | None:
         """Raise the revision past the versions that a restore or recovery has lost, and invalidate all cursors."""
         self._revision = max(self._revision, command.revision)
         if self.tracked is None:
             return None
         history = self.tracked.history
         history.id = make_history_id(history.id, command.revision)
-        history.trimmed.horizon = self._revision
-        return _returning(None, history.compact(self._revision))
+        history.trimmed.horizon_revision = self._revision
+        return _run_steps_then_return(None, history.compact(self._revision))
 
-    def _track(self, command: Track) -> None:
+    def _enable_tracking(self, command: Track) -> None:
         """Turn tracking on unless it is on. Revision 0 is skipped, because it means "now" in queries."""
         if self.tracked is None:
             floor, self._revision = self._revision, max(self._revision, 1)
@@ -291,19 +295,19 @@ class KeyValueMachine:
 
     def _put(self, command: Put | Store, lease: int = 0, expires_ms: int = 0) -> int:
         """Set a key, and return its new version."""
-        pending = self._pending
+        pending = self._pending_writes
         if pending is None:
             self._revision = version = self._revision + 1
             self.store.put(command.key, (command.value, version))
             return version
         item: Stored = (command.value, pending.version)
         if self.tracked is not None:
-            item = next_item(self.store.get(command.key), command.value, pending.version, lease, expires_ms)
+            item = item_after_write(self.store.get(command.key), command.value, pending.version, lease, expires_ms)
         pending.changes.append((command.key, self.store.put(command.key, item), item))
         return pending.version
 
     def _put_tracked(self, tracked: TrackedState, command: Put) -> int | Steps:
-        """Apply and record a single Put. This is a faster equivalent of `_single` for the most common write."""
+        """Apply and record a single Put. This is a faster equivalent of `_apply_single` for the most common write."""
         key, value, history = command.key, command.value, tracked.history
         self._revision = version = self._revision + 1
         before: Any = self.store.get(key)
@@ -319,7 +323,7 @@ class KeyValueMachine:
         self.store.put(key, item)
         size = ROW_OVERHEAD_BYTES + len(key) + len(value) + (len(before[0]) if before else 0)
         is_unfinished = history.append_revision((version, 0, key, before, item, PUT), size)
-        return _returning(version, history.trim()) if is_unfinished else version
+        return _run_steps_then_return(version, history.trim()) if is_unfinished else version
 
     def _store(self, command: Store) -> int | Failure:
         """Set a key with a lease or a ttl, and return its new version."""
@@ -327,18 +331,18 @@ class KeyValueMachine:
             return NOT_TRACKED
         if not command.lease or self.tracked.leases.get(command.lease):
             return self._put(command, command.lease, self.now_ms + command.ttl_ms if command.ttl_ms else 0)
-        if self._pending is not None and self._pending.is_decided:
-            return self._put(command, 0, OVERDUE_MS)
+        if self._pending_writes is not None and self._pending_writes.is_decided:
+            return self._put(command, 0, OVERDUE_EXPIRES_MS)
         return Failure(LEASE_NOT_FOUND, f"lease {command.lease} has ended or was never granted: use a new lease")
 
     def _compare_and_store(self, command: CompareAndStore) -> Swap | Failure:
         """Set a key with a lease or a ttl if the comparison holds."""
-        if not self._holds(command):
+        if not self._matches_expected(command):
             return Swap(False, self._version(command.key))
         result = self._store(Store(command.key, command.value, command.lease, command.ttl_ms))
         return result if isinstance(result, Failure) else Swap(True, result)
 
-    def _touch(self, command: Touch) -> int | Failure:
+    def _reset_ttl(self, command: Touch) -> int | Failure:
         """Give a key a new ttl. Return its new version, or 0 if the key is absent."""
         stored = self.store.get(command.key)
         return 0 if stored is None else self._store(Store(command.key, stored[0], 0, command.ttl_ms))
@@ -348,23 +352,23 @@ class KeyValueMachine:
         stored = self.store.delete(command.key)
         if stored is None:
             return None if type(command) is Take else 0
-        if self._pending is None:
+        if self._pending_writes is None:
             self._revision += 1
         else:
-            self._pending.changes.append((command.key, stored, None))
+            self._pending_writes.changes.append((command.key, stored, None))
         return stored[:2] if type(command) is Take else stored[1]
 
     def _compare_and_set(self, command: CompareAndSet) -> Swap:
         """Set or remove a key if it is as expected."""
         key, value = command.key, command.value
-        if not self._holds(command):
+        if not self._matches_expected(command):
             return Swap(False, self._version(key))
         if value is not None:
             return Swap(True, self._put(Put(key, value)))
         self._delete(Delete(key))
         return Swap(True, 0)
 
-    def _holds(self, condition: CompareAndSet | CompareAndStore | Condition) -> bool:
+    def _matches_expected(self, condition: CompareAndSet | CompareAndStore | Condition) -> bool:
         """Whether a key has the value and the version that are expected of it."""
         value, version = (self.store.get(condition.key) or (None, 0))[:2]
         return (condition.expect is None or condition.expect == value) and (
@@ -384,7 +388,7 @@ class KeyValueMachine:
         if total is None:
             return Failure(
                 NOT_AN_INTEGER,
-                f"{_shown(command.key)} holds {_shown(text)}: no 64-bit integer comes of adding {command.by}",
+                f"{_quote(command.key)} holds {_quote(text)}: no 64-bit integer comes of adding {command.by}",
             )
         self._put(Put(command.key, b"%d" % total), *expiry_of(stored))
         return total
@@ -394,20 +398,20 @@ class KeyValueMachine:
         removed = handled = 0
         limit = command.limit or len(self.store)
         while items := self.store.delete_first(command.start, command.end, min(limit - removed, STEP_KEYS)):
-            if self._pending is not None:
-                self._pending.changes.extend([(key, stored, None) for key, stored in items])
+            if self._pending_writes is not None:
+                self._pending_writes.changes.extend([(key, stored, None) for key, stored in items])
             removed += len(items)
             handled += len(items) + sum([len(stored[0]) for _, stored in items]) // _BYTES_PER_KEY
             if handled >= STEP_KEYS:
                 yield handled
                 handled = 0
-        if removed and self._pending is None:
+        if removed and self._pending_writes is None:
             self._revision += 1
         return removed
 
     def _check_range(self, command: CheckRange) -> Swap | Steps:
         """Check that a range is unchanged. A decided transaction has kept the range locked since it passed."""
-        if self._pending is not None and self._pending.is_decided:
+        if self._pending_writes is not None and self._pending_writes.is_decided:
             return Swap(True, 0)
         return check_range(self.store, command)
 
@@ -417,17 +421,17 @@ class KeyValueMachine:
 
     # --- atomic writes ---
 
-    def _single(self, operation: Operation) -> Steps:
+    def _apply_single(self, operation: Operation) -> Steps:
         """Apply one operation atomically, and return its result."""
         results, failure = yield from self._transact((operation,), self._revision + 1)
         return results[0] if failure is None else failure
 
-    def _batch(self, command: Batch, *, is_trial: bool = False) -> Steps:
+    def _apply_batch(self, command: Batch, *, is_trial: bool = False) -> Steps:
         """Check the conditions of a batch, then apply all of its operations or none."""
         for position, condition in enumerate(command.conditions):
-            if not self._holds(condition):
+            if not self._matches_expected(condition):
                 return BatchResult(False, (), position)
-        if self.tracked is None and self._observer is None and not is_trial and _are_many_puts(command.operations):
+        if self.tracked is None and self._observer is None and not is_trial and _is_bulk_put(command.operations):
             return (yield from self._put_all(command.operations))
         if is_trial and _ONLY_PUTS.issuperset(map(type, command.operations)):  # they can't fail, and need no trial
             self._revision += bool(command.operations)
@@ -440,8 +444,8 @@ class KeyValueMachine:
     def _put_all(self, puts: Sequence[Put]) -> Steps:
         """Apply a batch of puts without a write set. This is a faster equivalent of `_transact` for bulk loads."""
         self._revision = version = self._revision + 1
-        for first in range(0, len(puts), _BULK_PUTS):
-            items = [(put.key, (put.value, version)) for put in puts[first : first + _BULK_PUTS]]
+        for first in range(0, len(puts), _BULK_PUTS_MIN):
+            items = [(put.key, (put.value, version)) for put in puts[first : first + _BULK_PUTS_MIN]]
             self.store.put_all(items)
             yield len(items)
         return BatchResult(True, (version,) * len(puts))
@@ -461,11 +465,11 @@ class KeyValueMachine:
         trial is rolled back too, but reserves its version. A transaction that `is_decided` writes with that
         version later, and takes a new revision for its rows in the history.
         """
-        self._pending = writes = _WriteSet(version, [], is_decided)
+        self._pending_writes = writes = _WriteSet(version, [], is_decided)
         results: list[Any] = []
         failure = None
         for count, operation in enumerate(operations, 1):
-            result = self._operations[type(operation)](operation)
+            result = self._operation_handlers[type(operation)](operation)
             if type(result) is GeneratorType:
                 result = yield from result
             if type(result) is Failure or (type(result) is Swap and not result.succeeded):
@@ -476,21 +480,21 @@ class KeyValueMachine:
                 yield STEP_KEYS
             elif type(operation) is not Put and (work := writes.last_value_bytes() // _BYTES_PER_KEY):
                 yield work
-        self._pending = None
+        self._pending_writes = None
         if failure is None and writes.changes and version > self._revision:
             self._revision = version
         if failure is not None or is_trial:
             yield from self._roll_back(writes.changes)
         elif writes.changes:
-            yield from self._publish(writes, removal_cause)
+            yield from self._publish_changes(writes, removal_cause)
         return results, failure
 
-    def _publish(self, writes: _WriteSet, removal_cause: int) -> Steps:
+    def _publish_changes(self, writes: _WriteSet, removal_cause: int) -> Steps:
         """Pass the changes of a successful command to the tracked state and the observer."""
         if self.tracked is not None:
             if writes.is_decided:
                 self._revision += 1
-            yield from self.tracked.record(self._revision, writes.changes, removal_cause)
+            yield from self.tracked.record_changes(self._revision, writes.changes, removal_cause)
         if self._observer is not None:
             self._observer(writes.version, writes.changes)
 
@@ -518,9 +522,9 @@ class KeyValueMachine:
                 or f"not a query of the key-value machine: {error}"
             )
             return Failure(INVALID, why)
-        return self._answer(asked)
+        return self._answer_query(asked)
 
-    def _answer(self, query: Message) -> Any:
+    def _answer_query(self, query: Message) -> Any:
         """Validate a decoded query and return its result, or a Failure."""
         if type(query) is Get:  # the most common query, and one without limits
             stored = self.store.get(query.key)
@@ -533,7 +537,7 @@ class KeyValueMachine:
 
     def _read(self, query: Message) -> Any:
         """Answer one of the queries that can also read a past revision."""
-        return READERS[type(query)](self.store, query)
+        return READ_HANDLERS[type(query)](self.store, query)
 
     def _range_keys(self, query: Keys) -> Any:
         """Return a page of keys."""
@@ -547,9 +551,9 @@ class KeyValueMachine:
         else:
             if len(keys) < query.limit:
                 return keys, None
-        return keys, self._cursor(keys[-1], query.end)
+        return keys, self._next_page_cursor(keys[-1], query.end)
 
-    def _cursor(self, last: bytes, end: bytes | None) -> bytes | None:
+    def _next_page_cursor(self, last: bytes, end: bytes | None) -> bytes | None:
         """Return the key just after `last`, where the next page begins; None if nothing of the range is left now."""
         following = last + b"\0"
         return None if next(self.store.keys(following, end), None) is None else following
@@ -572,7 +576,7 @@ class KeyValueMachine:
 
     def comparable_pieces(self) -> Iterator[bytes]:
         """Return the state as the pieces by which replicas are compared."""
-        return self.instances.comparable(self.freeze)
+        return self.instances.freeze_for_comparison(self.freeze)
 
     def _encode_head(self, keys: int) -> bytes:
         """Return the first piece of a snapshot that has the current revision and this number of keys."""
@@ -605,16 +609,16 @@ class KeyValueMachine:
             tracked, now_ms = yield from restore_tracked(stream, self.make_tables())
             decode = partial(restore_items, tracked)
         first = list(islice(stream, 1))
-        if first and (reference := reference_in(first[0])):
+        if first and (reference := decode_reference(first[0])):
             if any(stream) or reference.keys != head.keys:
                 raise ProtocolError(f"the checkpoint's key count ({head.keys}) or layout doesn't match the disk store")
             yield from self.store.attach(reference)
         else:
-            yield from self.store.restore(_check_count(map(decode, chain(first, stream)), head.keys))
-        self.instances.adopt(instance_tables)
+            yield from self.store.restore(_check_row_count(map(decode, chain(first, stream)), head.keys))
+        self.instances.replace_tables(instance_tables)
         self._revision, self.tracked, self.now_ms = head.revision, tracked, now_ms
         self._rebuild_handlers()
-        self._pending = None  # a snapshot may replace a half-applied entry
+        self._pending_writes = None  # a snapshot may replace a half-applied entry
 
     # Names of earlier releases.
     restoring = Renamed("restore_in_steps")
@@ -633,18 +637,18 @@ def make_history_id(*sources: int | str) -> int:
     return xxhash.xxh3_64_intdigest(_ENCODER.encode(sources)) >> 1 or 1
 
 
-def _are_many_puts(operations: Sequence[Operation]) -> TypeGuard[Sequence[Put]]:
+def _is_bulk_put(operations: Sequence[Operation]) -> TypeGuard[Sequence[Put]]:
     """Return whether `operations` fill a step and are all of the type Put."""
-    return len(operations) >= _BULK_PUTS and _ONLY_PUTS.issuperset(map(type, operations))
+    return len(operations) >= _BULK_PUTS_MIN and _ONLY_PUTS.issuperset(map(type, operations))
 
 
-def _returning(result: Any, steps: Steps) -> Steps:
+def _run_steps_then_return(result: Any, steps: Steps) -> Steps:
     """Run `steps`, and return `result` instead of their own result."""
     yield from steps
     return result
 
 
-def _check_count(pieces: Iterable[list[Row]], expected: int) -> Iterator[list[Row]]:
+def _check_row_count(pieces: Iterable[list[Row]], expected: int) -> Iterator[list[Row]]:
     """Yield the rows of each piece. Raises ProtocolError at the end unless there were `expected` rows in all."""
     count = 0
     for rows in pieces:
@@ -654,6 +658,6 @@ def _check_count(pieces: Iterable[list[Row]], expected: int) -> Iterator[list[Ro
         raise ProtocolError(f"a key-value snapshot of {expected} keys has {count}")
 
 
-def _shown(data: bytes) -> str:
+def _quote(data: bytes) -> str:
     """Return bytes as text for an error, cut if they are long."""
     return repr(data if len(data) <= 40 else data[:40] + b"...")

@@ -15,7 +15,7 @@ TTL_MS_MAX: Final = 100 * 365 * 24 * 60 * 60 * 1000
 
 INTEGER_LOWEST: Final = -(2**63)
 INTEGER_HIGHEST: Final = 2**63 - 1
-_INTEGER: Final = re.compile(rb"[+-]?[0-9]{1,19}")
+_INTEGER_PATTERN: Final = re.compile(rb"[+-]?[0-9]{1,19}")
 
 
 def check_between(name: str, number: int, lowest: int, highest: int) -> None:
@@ -26,7 +26,7 @@ def check_between(name: str, number: int, lowest: int, highest: int) -> None:
 
 def incremented(text: bytes, by: int) -> int | None:
     """Return the decimal integer `text` plus `by`; None if `text` is none, or the sum is no signed 64-bit number."""
-    total = int(text) + by if _INTEGER.fullmatch(text) else None
+    total = int(text) + by if _INTEGER_PATTERN.fullmatch(text) else None
     return total if total is not None and INTEGER_LOWEST <= total <= INTEGER_HIGHEST else None
 
 

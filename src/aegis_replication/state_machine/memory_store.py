@@ -8,7 +8,7 @@ import msgspec
 
 from aegis_replication.errors import ProtocolError
 from aegis_replication.state_machine._large_dict import LargeDict
-from aegis_replication.state_machine._references import Reference, Totals
+from aegis_replication.state_machine._references import Reference, RowTotals
 from aegis_replication.state_machine.base import STEP_KEYS, Steps
 from aegis_replication.state_machine.frozen_map import FrozenMaps
 from aegis_replication.state_machine.sorted_keys import SortedKeys
@@ -25,9 +25,9 @@ class MemoryStore:
     counts_by_scanning = False
 
     def __init__(self) -> None:
-        self._install(LargeDict(), SortedKeys())
+        self._replace_contents(LargeDict(), SortedKeys())
 
-    def _install(self, items: LargeDict[Stored], keys: SortedKeys) -> None:
+    def _replace_contents(self, items: LargeDict[Stored], keys: SortedKeys) -> None:
         """Replace the contents. Open snapshots keep the previous containers, which no longer change."""
         # Invariant: _keys holds exactly the keys of _items.
         self._items, self._keys = items, keys
@@ -114,7 +114,7 @@ class MemoryStore:
             if len(items) != len(keys):
                 raise ProtocolError("not a key-value snapshot: a key occurs twice")
             yield
-        self._install(items, keys)
+        self._replace_contents(items, keys)
 
     def freeze(self, piece_bytes: int) -> Iterator[bytes]:
         """Return the encoded pieces of `snapshot`."""
@@ -132,7 +132,7 @@ class MemoryStore:
         """Return None: `split_off` reads the moving rows in any case."""
 
     def split_off(
-        self, cut: Cut, piece_bytes: int, *, totals: Totals | None = None, on_removed: OnRemoved | None = None
+        self, cut: Cut, piece_bytes: int, *, totals: RowTotals | None = None, on_removed: OnRemoved | None = None
     ) -> Steps:
         """Remove the keys that `cut` moves, and return their rows as encoded pieces."""
         pieces = []

@@ -55,20 +55,20 @@ SESSIONS_MAX: Final = 10_000
 IDLE_MS: Final = 60 * 60 * 1000
 """How long a session may be unused, by the stamps of entries, before it is forgotten."""
 
-_LIGHT: Final = frozenset((int, bool, float, type(None)))
-_LIGHT_BYTES: Final = 16
+_UNCOUNTED_RESULT_TYPES: Final = frozenset((int, bool, float, type(None)))
+_UNCOUNTED_RESULT_BYTES: Final = 16
 """Results of up to so many encoded bytes aren't counted, since their number is bounded. Types in _LIGHT never count."""
 
 _FAILURE_BYTES: Final = 1_024
 """What each remembered Failure counts for, since the text of an error may differ between versions of Python."""
 
-_DEEPER: Final = 100
+_STACK_DEPTH_MARGIN: Final = 100
 """How many levels deeper the stack may be when a command is applied than when it is checked.
 
 A level of nesting in a value costs decoding as much of the stack as a function call does.
 """
 
-_SHALLOW_BYTES: Final = 512
+_SHALLOW_COMMAND_BYTES_MAX: Final = 512
 """A command of up to this many bytes can't nest deeply enough for that to matter."""
 
 _SEQUENCE_HIGHEST: Final = 2**63 - 1
@@ -76,10 +76,10 @@ _PREFETCH_COMMANDS_MIN: Final = 4
 _SESSIONS_PER_PIECE: Final = 256
 _ENCODER = msgspec.msgpack.Encoder()
 
-_ResultLine: TypeAlias = Annotated[tuple[msgspec.Raw, ...], msgspec.Meta(min_length=2, max_length=3)]
+_ResultRow: TypeAlias = Annotated[tuple[msgspec.Raw, ...], msgspec.Meta(min_length=2, max_length=3)]
 """One remembered result in a snapshot: (sequence, result), or (sequence, status, detail) for a Failure."""
 
-_SessionLine: TypeAlias = tuple[SessionId, int, int, list[_ResultLine]]
+_SessionRow: TypeAlias = tuple[SessionId, int, int, list[_ResultRow]]
 """One session in a snapshot: its name, `floor`, `used`, and its results."""
 
 
@@ -112,9 +112,9 @@ def head_without_sessions(kind: str) -> bytes:
 _HEAD_DECODER = msgspec.msgpack.Decoder(_Head)
 _PARTS_DECODER = msgspec.msgpack.Decoder(tuple[bytes, int, int, msgspec.Raw])
 _ALL_PARTS_DECODER = msgspec.msgpack.Decoder(list[tuple[bytes, int, int, msgspec.Raw]])
-_LINES_DECODER: msgspec.msgpack.Decoder[list[_SessionLine]] = msgspec.msgpack.Decoder(list[_SessionLine])
-_SESSION_DECODER: msgspec.msgpack.Decoder[tuple[int, int, list[_ResultLine]]] = msgspec.msgpack.Decoder(
-    tuple[int, int, list[_ResultLine]]
+_SESSION_ROWS_DECODER: msgspec.msgpack.Decoder[list[_SessionRow]] = msgspec.msgpack.Decoder(list[_SessionRow])
+_SESSION_DECODER: msgspec.msgpack.Decoder[tuple[int, int, list[_ResultRow]]] = msgspec.msgpack.Decoder(
+    tuple[int, int, list[_ResultRow]]
 )
 
 
@@ -135,24 +135,24 @@ class _Session:
         self.weights: dict[int, int] = {}
         self.bytes = 0
 
-    def weigh(self, sequence: int) -> int:
+    def count_result_bytes(self, sequence: int) -> int:
         """Count the bytes of a new result, and return them. They are equal on all replicas, also after a restart."""
         result = self.results[sequence]
         weight = _FAILURE_BYTES if type(result) is Failure else len(_ENCODER.encode(result))
-        if weight <= _LIGHT_BYTES:
+        if weight <= _UNCOUNTED_RESULT_BYTES:
             return 0
         self.weights[sequence] = weight
         self.bytes += weight
         return weight
 
-    def lighten(self, floor: int) -> int:
+    def release_results_below(self, floor: int) -> int:
         """Stop counting the results below `floor`, and return their size."""
         weights = self.weights
         freed = sum([weights.pop(sequence) for sequence in [known for known in weights if known < floor]])
         self.bytes -= freed
         return freed
 
-    def bytes_from(self, floor: int) -> int:
+    def result_bytes_from(self, floor: int) -> int:
         """Return how many bytes the session would hold without the results below `floor`."""
         return self.bytes - sum([weight for sequence, weight in self.weights.items() if sequence < floor])
 
@@ -175,13 +175,13 @@ class SessionMachine:
     """
 
     __slots__ = (
-        "_all_bytes_max",
-        "_bytes_max",
+        "_all_result_bytes_max",
+        "_result_bytes_max",
         "_check_logged",
-        "_command",
-        "_commands",
-        "_deep",
-        "_idle",
+        "_command_decoder",
+        "_decode_commands",
+        "_decode_at_stack_depth",
+        "_idle_timeout_stamp",
         "_none_idle_until",
         "_sessions",
         "_sessions_max",
@@ -199,11 +199,11 @@ class SessionMachine:
         all_result_bytes_max: int = ALL_RESULT_BYTES_MAX,
     ) -> None:
         self.inner = inner
-        self._bytes_max, self._all_bytes_max = result_bytes_max, all_result_bytes_max
+        self._result_bytes_max, self._all_result_bytes_max = result_bytes_max, all_result_bytes_max
         # The sum of `bytes` over all sessions.
         self.result_bytes = 0
         self._sessions_max = sessions_max
-        self._idle = idle_ms << STAMP_LOGICAL_BITS
+        self._idle_timeout_stamp = idle_ms << STAMP_LOGICAL_BITS
         # No session is idle for too long up to this stamp. A lower bound, which spares most entries the check.
         self._none_idle_until = 0
         # The least recently used comes first. Invariant: `used` rises along it.
@@ -211,17 +211,19 @@ class SessionMachine:
         body: Any = Union[(*inner.handlers, None)]
         command: Any = tuple[bytes, int, int, body]
         # Decodes one command, to check it before it is logged.
-        self._command: msgspec.msgpack.Decoder[SessionCommand[Any]] = msgspec.msgpack.Decoder(SessionCommand[body])
+        self._command_decoder: msgspec.msgpack.Decoder[SessionCommand[Any]] = msgspec.msgpack.Decoder(
+            SessionCommand[body]
+        )
         # Decodes a command as deep in the stack as it may be when it is applied. Needed for users' types alone: fields
         # that they don't know are skipped, and may nest deeply.
-        self._deep: Callable[[bytes], Any] | None = None
+        self._decode_at_stack_depth: Callable[[bytes], Any] | None = None
         if not isinstance(inner, KeyValueMachine):
             deep: Any = command
-            for _ in range(_DEEPER):
+            for _ in range(_STACK_DEPTH_MARGIN):
                 deep = tuple[deep]
-            self._deep = msgspec.msgpack.Decoder(deep).decode
+            self._decode_at_stack_depth = msgspec.msgpack.Decoder(deep).decode
         # Decodes all commands of an entry in one call.
-        self._commands: Callable[[memoryview], list[tuple[bytes, int, int, Any]]] = msgspec.msgpack.Decoder(
+        self._decode_commands: Callable[[memoryview], list[tuple[bytes, int, int, Any]]] = msgspec.msgpack.Decoder(
             list[command]
         ).decode
         # The check of a user's class that decoding has lost no field of a command, if its commands can have any.
@@ -237,12 +239,12 @@ class SessionMachine:
     def check(self, command: bytes) -> SessionCommand[Any]:
         """Return a command decoded. Raises InvalidCommand or LimitExceeded if it is malformed or out of bounds."""
         try:
-            session, sequence, floor, body = decoded = self._command.decode(command)
-            if self._deep is not None and len(command) > _SHALLOW_BYTES:
-                self._deep(_DEEPER * b"\x91" + command)
+            session, sequence, floor, body = decoded = self._command_decoder.decode(command)
+            if self._decode_at_stack_depth is not None and len(command) > _SHALLOW_COMMAND_BYTES_MAX:
+                self._decode_at_stack_depth(_STACK_DEPTH_MARGIN * b"\x91" + command)
         except Exception as error:  # of a user's types, too
             raise InvalidCommand(
-                self._why_unknown(command) or f"not a command of this {self.inner.kind} machine: {error}"
+                self._explain_unknown_command(command) or f"not a command of this {self.inner.kind} machine: {error}"
             ) from None
         if body is None or session:
             _check_session(session, sequence, floor, body)
@@ -250,7 +252,7 @@ class SessionMachine:
             self.inner.check(body)
         return decoded
 
-    def _why_unknown(self, command: bytes) -> str:
+    def _explain_unknown_command(self, command: bytes) -> str:
         """Explain that a command is meant for another kind of machine; "" if it isn't."""
         try:
             body = _PARTS_DECODER.decode(command)[3]
@@ -273,18 +275,18 @@ class SessionMachine:
         """Apply an entry in steps; returns a result for each command. See `base.apply_in_steps`."""
         commands = self._decode(entry)
         if entry.stamp > self._none_idle_until:
-            yield from self._forget_idle(entry.stamp)
+            yield from self._evict_idle(entry.stamp)
         self.inner.begin(entry)
         if entry.count >= _PREFETCH_COMMANDS_MIN and isinstance(self.inner, KeyValueMachine):
             self.inner.prefetch(command[3] for command in commands)
         # Every write passes this loop on every node. So it uses local names, and calls little but the handler.
         handlers, stamp = self.inner.handlers, entry.stamp
         find, touch = self._sessions.get, self._sessions.move_to_end
-        is_bounded, bytes_max = entry.format >= BOUNDED_BY_BYTES, self._bytes_max
+        is_bounded, bytes_max = entry.format >= BOUNDED_BY_BYTES, self._result_bytes_max
         results: list[Any] = []
         for name, sequence, floor, body in commands:
             if not name:
-                result = handlers[type(body)](body) if body is not None else _NOTHING_ASKED
+                result = handlers[type(body)](body) if body is not None else _EMPTY_COMMAND_FAILURE
                 if type(result) is GeneratorType:
                     result = yield from result
                 elif type(result) is BatchResult:
@@ -293,13 +295,13 @@ class SessionMachine:
                 continue
             session = find(name)
             if session is None or not sequence:
-                results.append(self._open(name, session, stamp) if not sequence else _EXPIRED)
+                results.append(self._open_session(name, session, stamp) if not sequence else _SESSION_EXPIRED_FAILURE)
                 continue
             lowest = session.floor
             if floor < lowest:  # a command that was sent later has come before this one
                 floor = lowest
             if not floor <= sequence < floor + WINDOW:
-                results.append(_refused(sequence, floor))
+                results.append(_out_of_window_failure(sequence, floor))
                 continue
             remembered = session.results
             if sequence in remembered:
@@ -307,11 +309,11 @@ class SessionMachine:
             else:
                 # The lowest sequence that the client waits for is never refused, or it could acknowledge nothing more.
                 is_full = is_bounded and session.bytes >= bytes_max and sequence > floor
-                if is_full and session.bytes_from(floor) >= bytes_max:
-                    results.append(_full(session.bytes, bytes_max))
+                if is_full and session.result_bytes_from(floor) >= bytes_max:
+                    results.append(_session_full_failure(session.bytes, bytes_max))
                     continue
-                result = handlers[type(body)](body) if body is not None else _NOTHING_ASKED
-                if type(result) not in _LIGHT:
+                result = handlers[type(body)](body) if body is not None else _EMPTY_COMMAND_FAILURE
+                if type(result) not in _UNCOUNTED_RESULT_TYPES:
                     if type(result) is GeneratorType:
                         result = yield from result
                     elif type(result) is BatchResult:
@@ -320,8 +322,8 @@ class SessionMachine:
                         results.append(result)
                         continue
                 remembered[sequence] = result
-                if type(result) not in _LIGHT:
-                    self.result_bytes += session.weigh(sequence)
+                if type(result) not in _UNCOUNTED_RESULT_TYPES:
+                    self.result_bytes += session.count_result_bytes(sequence)
             if floor > lowest:
                 session.floor = floor
                 if floor - lowest > len(remembered):
@@ -331,18 +333,18 @@ class SessionMachine:
                     for old in range(lowest, floor):
                         remembered.pop(old, None)
                 if session.weights:
-                    self.result_bytes -= session.lighten(floor)
+                    self.result_bytes -= session.release_results_below(floor)
             session.used = stamp
             touch(name)
             results.append(result)
-            if is_bounded and self.result_bytes > self._all_bytes_max:
-                self._forget_heavy()
+            if is_bounded and self.result_bytes > self._all_result_bytes_max:
+                self._evict_until_within_limit()
         return results
 
     def _decode(self, entry: Entry) -> list[tuple[bytes, int, int, Any]]:
         """Return the commands of an entry. Raises IncompatibleVersion if one is unknown here."""
         try:
-            commands = self._commands(entry.payload)
+            commands = self._decode_commands(entry.payload)
             if self._check_logged is not None:
                 for command, parts in zip(commands, _ALL_PARTS_DECODER.decode(entry.payload), strict=True):
                     self._check_logged(command[3], parts[3])
@@ -353,12 +355,12 @@ class SessionMachine:
             ) from None
         return commands
 
-    def _open(self, name: SessionId, session: _Session | None, stamp: int) -> int:
+    def _open_session(self, name: SessionId, session: _Session | None, stamp: int) -> int:
         """Open a session unless it is open; returns how far its sequences may reach above the floor."""
         if session is None:
             session = self._sessions[name] = _Session(stamp)
             if len(self._sessions) > self._sessions_max:
-                self._forget_oldest()
+                self._evict_oldest()
         session.used = stamp
         self._sessions.move_to_end(name)
         return WINDOW
@@ -372,31 +374,31 @@ class SessionMachine:
         session = self._sessions.get(name)
         if session is not None and sequence >= session.floor and sequence not in session.results:
             session.results[sequence] = result
-            self.result_bytes += session.weigh(sequence)
+            self.result_bytes += session.count_result_bytes(sequence)
 
-    def _forget_idle(self, stamp: int) -> Steps:
+    def _evict_idle(self, stamp: int) -> Steps:
         """Evict the sessions that have been idle for too long at `stamp`."""
-        oldest_kept, forgotten = stamp - self._idle, 0
+        oldest_kept, forgotten = stamp - self._idle_timeout_stamp, 0
         while self._sessions:
             session = next(iter(self._sessions.values()))
             if session.used >= oldest_kept:
-                self._none_idle_until = session.used + self._idle
+                self._none_idle_until = session.used + self._idle_timeout_stamp
                 return
             forgotten += 1 + len(session.results)
-            self._forget_oldest()
+            self._evict_oldest()
             if forgotten >= STEP_KEYS:
                 yield forgotten
                 forgotten = 0
 
-    def _forget_oldest(self) -> None:
+    def _evict_oldest(self) -> None:
         """Evict the least recently used session."""
         _, session = self._sessions.popitem(last=False)
         self.result_bytes -= session.bytes
 
-    def _forget_heavy(self) -> None:
+    def _evict_until_within_limit(self) -> None:
         """Evict the least recently used sessions until all results fit the limit. The newest session stays."""
-        while self.result_bytes > self._all_bytes_max and len(self._sessions) > 1:
-            self._forget_oldest()
+        while self.result_bytes > self._all_result_bytes_max and len(self._sessions) > 1:
+            self._evict_oldest()
 
     # --- queries and snapshots ---
 
@@ -410,9 +412,9 @@ class SessionMachine:
         The sessions come before the state of the wrapped machine.
         """
         table = [(name, each.floor, each.used, each.results.copy()) for name, each in self._sessions.items()]
-        return self._pieces(table, self.inner.freeze())
+        return self._snapshot_pieces(table, self.inner.freeze())
 
-    def _pieces(
+    def _snapshot_pieces(
         self, table: list[tuple[SessionId, int, int, dict[int, Any]]], inner: Iterator[bytes]
     ) -> Iterator[bytes]:
         """Yield the pieces of a snapshot: the sessions in `table`, then those of the wrapped machine."""
@@ -421,7 +423,7 @@ class SessionMachine:
         for first in parts:
             yield _ENCODER.encode(
                 [
-                    (name, floor, used, [_line(sequence, results[sequence]) for sequence in sorted(results)])
+                    (name, floor, used, [_result_to_row(sequence, results[sequence]) for sequence in sorted(results)])
                     for name, floor, used, results in table[first : first + _SESSIONS_PER_PIECE]
                 ]
             )
@@ -464,17 +466,17 @@ class SessionMachine:
                 )
             sessions: OrderedDict[SessionId, _Session] = OrderedDict()
             for _ in range(head.pieces):
-                for name, floor, used, lines in _LINES_DECODER.decode(next(stream, b"")):
-                    sessions[name] = _session_of(floor, used, lines)
+                for name, floor, used, lines in _SESSION_ROWS_DECODER.decode(next(stream, b"")):
+                    sessions[name] = _session_from_row(floor, used, lines)
                 yield
             if len(sessions) != head.sessions:
                 raise ProtocolError(f"a snapshot of {head.sessions} sessions has {len(sessions)}")
             yield from restore_inner(stream, sessions)
         except UNDECODABLE as error:
             raise ProtocolError(f"not a snapshot of a {self.inner.kind} machine: {error}") from None
-        self._adopt(sessions)
+        self._replace_sessions(sessions)
 
-    def _adopt(self, sessions: OrderedDict[SessionId, _Session]) -> None:
+    def _replace_sessions(self, sessions: OrderedDict[SessionId, _Session]) -> None:
         """Replace all sessions by these."""
         self._sessions, self._none_idle_until = sessions, 0
         self.result_bytes = sum(session.bytes for session in sessions.values())
@@ -490,17 +492,19 @@ class SessionMachine:
     restoring = Renamed("restore_in_steps")
 
 
-_EXPIRED = Failure(SESSION_EXPIRED, "this session is not known (any more): nothing was done; open a new one")
-_NOTHING_ASKED = Failure(INVALID, "nothing to do: only sequence 0 has no body")
+_SESSION_EXPIRED_FAILURE = Failure(
+    SESSION_EXPIRED, "this session is not known (any more): nothing was done; open a new one"
+)
+_EMPTY_COMMAND_FAILURE = Failure(INVALID, "nothing to do: only sequence 0 has no body")
 
 
-def _refused(sequence: int, floor: int) -> Failure:
+def _out_of_window_failure(sequence: int, floor: int) -> Failure:
     """Return the result of a command whose sequence is outside its session's window."""
     window = f"[{floor}, {floor + WINDOW}), the window of its session"
     return Failure(REFUSED, f"sequence {sequence} is not in {window}: nothing was done")
 
 
-def _full(held: int, limit: int) -> Failure:
+def _session_full_failure(held: int, limit: int) -> Failure:
     """Return the result of a command whose session holds too many bytes of results."""
     return Failure(
         REFUSED,
@@ -511,29 +515,29 @@ def _full(held: int, limit: int) -> Failure:
 
 def write_session(session: _Session) -> bytes:
     """Return a session as bytes, for machines that keep their own state."""
-    lines = [_line(sequence, session.results[sequence]) for sequence in sorted(session.results)]
+    lines = [_result_to_row(sequence, session.results[sequence]) for sequence in sorted(session.results)]
     return _ENCODER.encode((session.floor, session.used, lines))
 
 
 def read_session(packed: bytes) -> _Session:
     """Return the session that `write_session` wrote. Raises MsgspecError for other bytes."""
-    return _session_of(*_SESSION_DECODER.decode(packed))
+    return _session_from_row(*_SESSION_DECODER.decode(packed))
 
 
-def _session_of(floor: int, used: int, lines: list[_ResultLine]) -> _Session:
+def _session_from_row(floor: int, used: int, lines: list[_ResultRow]) -> _Session:
     """Build a session from its row in a snapshot."""
     session = _Session(used)
     session.floor = floor
     for number, *result in lines:
-        known = [_result_of(part) for part in result]
+        known = [_result_from_row(part) for part in result]
         session.results[msgspec.msgpack.decode(number, type=int)] = known[0] if len(known) == 1 else Failure(*known)
     for sequence, result in session.results.items():
-        if type(result) not in _LIGHT:
-            session.weigh(sequence)
+        if type(result) not in _UNCOUNTED_RESULT_TYPES:
+            session.count_result_bytes(sequence)
     return session
 
 
-def _result_of(encoded: msgspec.Raw) -> Any:
+def _result_from_row(encoded: msgspec.Raw) -> Any:
     """Return a remembered result. One that can't be decoded without its type stays bytes, such as a dict by objects."""
     try:
         return msgspec.msgpack.decode(encoded)
@@ -541,7 +545,7 @@ def _result_of(encoded: msgspec.Raw) -> Any:
         return encoded.copy()
 
 
-def _line(sequence: int, result: Any) -> tuple[Any, ...]:
+def _result_to_row(sequence: int, result: Any) -> tuple[Any, ...]:
     """Return a remembered result as a snapshot holds it, see _ResultLine."""
     return (sequence, *result) if type(result) is Failure else (sequence, result)
 

@@ -5,7 +5,7 @@ from typing import Any
 
 from sortedcontainers import SortedList  # type: ignore[import-untyped]
 
-from aegis_replication.state_machine._large_dict import untracked
+from aegis_replication.state_machine._large_dict import hide_from_gc
 
 
 class SortedKeys(SortedList):  # type: ignore[misc]
@@ -31,7 +31,7 @@ class SortedKeys(SortedList):  # type: ignore[misc]
                 self._maxes[number] = block[-1]
             else:
                 del blocks[number], self._maxes[number]
-            self._forget_index(-len(taken))
+            self._invalidate_index(-len(taken))
         return taken
 
     def append_sorted(self, keys: list[bytes]) -> None:
@@ -41,21 +41,21 @@ class SortedKeys(SortedList):  # type: ignore[misc]
         size: int = self._load
         for first in range(0, len(keys), size):
             block = keys[first : first + size]
-            self._lists.append(untracked(block))
+            self._lists.append(hide_from_gc(block))
             self._maxes.append(block[-1])
-        self._forget_index(len(keys))
+        self._invalidate_index(len(keys))
 
     def _expand(self, number: int) -> None:
         """Split a block that has grown too large, as SortedList does, and untrack both halves."""
         blocks = self._lists
         if len(blocks[number]) > 2 * self._load:
             super()._expand(number)
-            untracked(blocks[number])
-            untracked(blocks[number + 1])
+            hide_from_gc(blocks[number])
+            hide_from_gc(blocks[number + 1])
         elif self._index:
             super()._expand(number)
 
-    def _forget_index(self, added: int) -> None:
+    def _invalidate_index(self, added: int) -> None:
         """Add `added` to the length, and invalidate the positional index."""
         self._len += added
         index: Any = self._index

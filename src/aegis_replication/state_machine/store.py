@@ -3,7 +3,7 @@
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Final, NamedTuple, Protocol, TypeAlias
 
-from aegis_replication.state_machine._references import Reference, Totals
+from aegis_replication.state_machine._references import Reference, RowTotals
 from aegis_replication.state_machine.base import Steps
 
 Stored: TypeAlias = tuple[bytes, int] | tuple[bytes, int, int, int, int, int]
@@ -108,7 +108,7 @@ class OrderedStore(Protocol):
 
     # --- splits ---
 
-    def count_moving(self, cut: Cut) -> Iterator[Totals | None] | None:
+    def count_moving(self, cut: Cut) -> Iterator[RowTotals | None] | None:
         """Count the rows that `cut` moves while writes continue. Returns None if `split_off` has no use for totals.
 
         The iterator yields None after each step, and from then on the current totals. It ends if the contents of the
@@ -116,7 +116,7 @@ class OrderedStore(Protocol):
         """
 
     def split_off(
-        self, cut: Cut, piece_bytes: int, *, totals: Totals | None = None, on_removed: OnRemoved | None = None
+        self, cut: Cut, piece_bytes: int, *, totals: RowTotals | None = None, on_removed: OnRemoved | None = None
     ) -> Steps:
         """Remove the keys that `cut` moves, and return a list of encoded pieces that `resolve` turns into their rows.
 

@@ -15,49 +15,49 @@ class Backlog:
     for these writes, such as a flush, and raises DiskFull if there is no space.
     """
 
-    __slots__ = ("_storage", "_write", "reported_bytes", "waiting")
+    __slots__ = ("_storage", "_write", "reported_free_bytes", "queued_writes")
 
     def __init__(self, storage: Storage, write: Callable[[Sequence[LogWrite]], bool]) -> None:
         self._storage, self._write = storage, write
         # Writes that wait, oldest first. The storage has gathered the first already, and expects it again.
-        self.waiting: deque[Sequence[LogWrite]] = deque()
-        # The space at the last call of `space_change`; None: the disk wasn't full.
-        self.reported_bytes: int | None = None
+        self.queued_writes: deque[Sequence[LogWrite]] = deque()
+        # The space at the last call of `poll_space_change`; None: the disk wasn't full.
+        self.reported_free_bytes: int | None = None
 
     def __bool__(self) -> bool:
         """Return whether any write is queued."""
-        return bool(self.waiting)
+        return bool(self.queued_writes)
 
     @property
     def is_full(self) -> bool:
-        """Whether the disk was full at the last call of `space_change`."""
-        return self.reported_bytes is not None
+        """Whether the disk was full at the last call of `poll_space_change`."""
+        return self.reported_free_bytes is not None
 
     def write(self, writes: Sequence[LogWrite]) -> bool:
         """Write to the storage, and return what the host's `write` returns.
 
         False if the writes have to wait, for space or behind others that do.
         """
-        if not self.waiting:
+        if not self.queued_writes:
             try:
                 return self._write(writes)
             except DiskFull:
                 pass
-        self.waiting.append(writes)
+        self.queued_writes.append(writes)
         return False
 
     def retry(self) -> Iterator[tuple[Sequence[LogWrite], bool]]:
         """Retry the queued writes in order, while they fit. Yield each with the result of the host's `write`."""
-        while self.waiting:
+        while self.queued_writes:
             try:
-                is_done = self._write(self.waiting[0])
+                is_done = self._write(self.queued_writes[0])
             except DiskFull:
                 return
-            yield self.waiting.popleft(), is_done
+            yield self.queued_writes.popleft(), is_done
 
-    def mark(self, *, durable: bool = True) -> bool:
+    def write_mark(self, *, durable: bool = True) -> bool:
         """Write a mark as `Storage.mark` does. False, with nothing written, if writes wait or there is no space."""
-        if self.waiting:
+        if self.queued_writes:
             return False
         try:
             self._storage.mark(durable=durable)
@@ -65,14 +65,14 @@ class Backlog:
             return False
         return True
 
-    def space_change(self) -> tuple[int | None, str] | None:
+    def poll_space_change(self) -> tuple[int | None, str] | None:
         """Return the space for entries if it has changed since the last call; None otherwise.
 
         The space is in bytes, and None if the disk isn't full. With it comes the reason for which the disk counts as
         full, or "".
         """
         free_bytes = self._storage.room_bytes
-        if free_bytes == self.reported_bytes:
+        if free_bytes == self.reported_free_bytes:
             return None
-        self.reported_bytes = free_bytes
+        self.reported_free_bytes = free_bytes
         return free_bytes, self._storage.stats().full

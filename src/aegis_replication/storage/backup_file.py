@@ -24,8 +24,8 @@ from aegis_replication.storage.snapshot_reader import SnapshotReader
 
 BACKUP_FORMAT_VERSION: Final = 3
 _MAGIC: Final = b"AEGISBAK"
-_HEAD = Layout("<8sHHI")  # magic, format version, 0, bytes of the description
-_LENGTH = Layout("<Q")  # bytes of the snapshot that follows
+_HEAD_LAYOUT = Layout("<8sHHI")  # magic, format version, 0, bytes of the description
+_LENGTH_LAYOUT = Layout("<Q")  # bytes of the snapshot that follows
 _SIZE_DIGITS: Final = 20
 _DESCRIPTION_BYTES_MAX: Final = 64 * 1024
 _SYNC_EVERY_BYTES: Final = 8 * 1024 * 1024
@@ -55,7 +55,7 @@ class BackupWriter:
         target = resolve_output(path, StorageError) if files is None else path
         if os.path.exists(path) and not overwrite:
             raise StorageError(f"{path} already exists: give another name, or overwrite it (--force, overwrite=True)")
-        self.path, self._aside = target, f"{target}.part"
+        self.path, self._temporary_path = target, f"{target}.part"
         self._files = files or RealFiles()
         self._handle = -1
         self._offset = self._synced = 0
@@ -68,19 +68,21 @@ class BackupWriter:
         """Begin the file, and drop what was written before. Raises StorageError if it can't be written."""
         self.drop()
         is_prefixed = head.has_objects and not head.shards  # the length of the only group is known in advance
-        self._head = msgspec.structs.replace(head, snapshot_bytes=head.snapshot_bytes + is_prefixed * _LENGTH.size)
+        self._head = msgspec.structs.replace(
+            head, snapshot_bytes=head.snapshot_bytes + is_prefixed * _LENGTH_LAYOUT.size
+        )
         try:
-            self._handle = self._files.open(self._aside, "create")
+            self._handle = self._files.open(self._temporary_path, "create")
         except OSError as error:
-            raise StorageError(f"{self._aside}: {error.strerror}: give a writable path") from None
+            raise StorageError(f"{self._temporary_path}: {error.strerror}: give a writable path") from None
         self._offset = self._synced = 0
-        self.append(_pack_description(self._head) + (_LENGTH.pack(head.snapshot_bytes) if is_prefixed else b""))
+        self.append(_pack_description(self._head) + (_LENGTH_LAYOUT.pack(head.snapshot_bytes) if is_prefixed else b""))
 
     def begin_part(self, group: GroupId, meta: SnapshotMeta) -> None:
         """Begin the snapshot of the next group of a sharded cluster, or of the objects. Raises DiskFailed."""
         head = pack_head(group, meta, self._head.cluster)
         self._part_offset, self._framing = self._offset, Framing(head)
-        self.append(_LENGTH.pack(0) + head)
+        self.append(_LENGTH_LAYOUT.pack(0) + head)
 
     def append_piece(self, piece: bytes) -> None:
         """Append one piece of the group's state. Raises DiskFailed."""
@@ -91,7 +93,7 @@ class BackupWriter:
         self.append(self._framing.trailer())
         size = self._offset - self._part_offset
         self._head = msgspec.structs.replace(self._head, snapshot_bytes=self._head.snapshot_bytes + size)
-        self._write(_LENGTH.pack(size - _LENGTH.size), self._part_offset)
+        self._write(_LENGTH_LAYOUT.pack(size - _LENGTH_LAYOUT.size), self._part_offset)
         self._write(_pack_description(self._head), 0)
 
     def append(self, data: bytes) -> None:
@@ -108,7 +110,7 @@ class BackupWriter:
                 self._synced = self._offset
         except OSError as error:
             full = " The disk is full: free some space." if is_full(error) else ""
-            raise DiskFailed(f"{self._aside}: the backup can't be written: {error}.{full}") from error
+            raise DiskFailed(f"{self._temporary_path}: the backup can't be written: {error}.{full}") from error
 
     def finish(self) -> BackupHead:
         """Flush the file, verify it, name it durably, and return its head. Raises CorruptRecord or DiskFailed."""
@@ -116,9 +118,9 @@ class BackupWriter:
             self._files.sync(self._handle)
             self._files.close(self._handle)
             self._handle = -1
-            with BackupReader(self._aside, files=self._files) as backup:
+            with BackupReader(self._temporary_path, files=self._files) as backup:
                 backup.verify()
-            self._files.rename(self._aside, self.path)
+            self._files.rename(self._temporary_path, self.path)
             self._files.sync_directory(os.path.dirname(self.path) or ".")
         except OSError as error:
             raise DiskFailed(f"{self.path}: the backup can't be written: {error}") from error
@@ -130,11 +132,11 @@ class BackupWriter:
             self._files.close(self._handle)
             self._handle = -1
         try:
-            self._files.unlink(self._aside)
+            self._files.unlink(self._temporary_path)
         except FileNotFoundError:
             pass
         except OSError as error:
-            raise StorageError(f"{self._aside}: {error.strerror}: give a writable path") from None
+            raise StorageError(f"{self._temporary_path}: {error.strerror}: give a writable path") from None
 
 
 def _pack_description(head: BackupHead) -> bytes:
@@ -143,7 +145,7 @@ def _pack_description(head: BackupHead) -> bytes:
     version = 3 if head.has_objects else 2 if head.shards else 1
     if version > 1:
         description += b" " * (_SIZE_DIGITS - len(str(head.snapshot_bytes)))
-    return seal(_HEAD.pack(_MAGIC, version, 0, len(description)) + description)
+    return seal(_HEAD_LAYOUT.pack(_MAGIC, version, 0, len(description)) + description)
 
 
 class BackupPart(msgspec.Struct, frozen=True):
@@ -168,7 +170,7 @@ class BackupReader:
         try:
             handle = files.open(path, "read")
             try:
-                fixed = files.pread(handle, _HEAD.size, 0)
+                fixed = files.pread(handle, _HEAD_LAYOUT.size, 0)
             except OSError:  # such as for a directory, which can be opened
                 files.close(handle)
                 raise
@@ -176,7 +178,9 @@ class BackupReader:
             raise StorageError(f"{path}: {error.strerror}: give a backup file written by `aegis backup`") from None
         self._files, self._handle = files, handle
         try:
-            self.head, self._start = self._read_head(fixed, files.pread(handle, _DESCRIPTION_BYTES_MAX, _HEAD.size))
+            self.head, self._snapshot_offset = self._read_head(
+                fixed, files.pread(handle, _DESCRIPTION_BYTES_MAX, _HEAD_LAYOUT.size)
+            )
             if (size := files.size(handle)) != self.size:
                 what = "the end of the file" if size < self.size else "it has trailing data"
                 raise CorruptBackup(path, min(size, self.size), f"{self.size:,} bytes in all", f"{size:,}: {what}")
@@ -187,14 +191,14 @@ class BackupReader:
 
     def _find_parts(self) -> dict[GroupId, BackupPart]:
         """Return the snapshot of each group, with its head and trailer verified. Raises CorruptRecord."""
-        head, start, parts = self.head, self._start, dict[GroupId, BackupPart]()
+        head, start, parts = self.head, self._snapshot_offset, dict[GroupId, BackupPart]()
         while start < self.size:
             size = head.snapshot_bytes
             if head.shards or head.has_objects:
-                size = int.from_bytes(self._files.pread(self._handle, _LENGTH.size, start), "little")
-                if start + _LENGTH.size + size > self.size:
+                size = int.from_bytes(self._files.pread(self._handle, _LENGTH_LAYOUT.size, start), "little")
+                if start + _LENGTH_LAYOUT.size + size > self.size:
                     raise CorruptBackup(self.path, start, "the length of a snapshot", f"{size:,}")
-                start += _LENGTH.size
+                start += _LENGTH_LAYOUT.size
             with self._open(start, size) as snapshot:
                 parts[snapshot.group] = BackupPart(snapshot.meta, snapshot.piece_count, start, size)
             if snapshot.cluster not in ("", head.cluster):
@@ -204,16 +208,16 @@ class BackupReader:
         found = {group: part.meta.id for group, part in parts.items()}
         is_complete = len(parts) == 1 + head.shards + head.has_objects and (OWN_GROUP in parts) == head.has_objects
         if found.get(head.group) != (head.term, head.index) or not is_complete:
-            raise CorruptBackup(self.path, self._start, f"the snapshot of its head, {head}", f"{found}")
+            raise CorruptBackup(self.path, self._snapshot_offset, f"the snapshot of its head, {head}", f"{found}")
         return parts
 
     def _read_head(self, fixed: bytes, rest: bytes) -> tuple[BackupHead, int]:
         """Return the description, and the offset at which the snapshot begins."""
-        if len(fixed) < _HEAD.size or not fixed.startswith(_MAGIC):
+        if len(fixed) < _HEAD_LAYOUT.size or not fixed.startswith(_MAGIC):
             raise CorruptBackup(self.path, 0, f"a backup beginning with {_MAGIC!r}", f"{fixed[:8]!r}")
-        _, version, _, size = _HEAD.unpack(fixed)
+        _, version, _, size = _HEAD_LAYOUT.unpack(fixed)
         head = fixed + rest[: size + CHECKSUM.size]
-        if len(head) != _HEAD.size + size + CHECKSUM.size or not is_sealed(head):
+        if len(head) != _HEAD_LAYOUT.size + size + CHECKSUM.size or not is_sealed(head):
             found = f"checksum {crc32(fixed + rest[:size]):08x}"
             raise CorruptBackup(self.path, 0, "a header with a valid checksum", found)
         if version > BACKUP_FORMAT_VERSION:
@@ -224,7 +228,7 @@ class BackupReader:
         try:
             return msgspec.json.decode(rest[:size], type=BackupHead), len(head)
         except UNDECODABLE as error:
-            raise CorruptBackup(self.path, _HEAD.size, "a backup's description", str(error)) from None
+            raise CorruptBackup(self.path, _HEAD_LAYOUT.size, "a backup's description", str(error)) from None
 
     @property
     def meta(self) -> SnapshotMeta:
@@ -244,7 +248,7 @@ class BackupReader:
     @property
     def size(self) -> int:
         """The file's length in bytes."""
-        return self._start + self.head.snapshot_bytes
+        return self._snapshot_offset + self.head.snapshot_bytes
 
     def pieces(self, group: GroupId | None = None) -> Iterator[bytes]:
         """Yield the verified pieces of `group`, or else of the only group or the catalog. Raises CorruptRecord."""

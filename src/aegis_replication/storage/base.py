@@ -54,7 +54,7 @@ class Identity(msgspec.Struct, frozen=True, array_like=True):
         """Whether a recovery has renewed this directory, and the `incarnations` in its log are still the old ones."""
         return bool(self.first_incarnation) and incarnations.get(self.node, self.incarnation) != self.incarnation
 
-    def renewed(self, incarnation: int) -> "Identity":
+    def with_new_incarnation(self, incarnation: int) -> "Identity":
         """Return the identity with a new incarnation, so that former peers treat the node as a different one.
 
         The log keeps the first incarnation. A release that doesn't know that field would attribute the log to another
@@ -84,7 +84,7 @@ class SnapshotWriter(Protocol):
         May be called in another thread; `enter` comes next.
         """
 
-    def enter(self) -> Sequence[str]:
+    def set_as_newest(self) -> Sequence[str]:
         """Make the published snapshot the group's newest. Returns files for `SnapshotStore.remove`."""
 
     def finish(self) -> int:
@@ -151,7 +151,7 @@ class SnapshotReceiver(Protocol):
     def publish(self, group: GroupId) -> None:
         """Flush the complete snapshot and durably rename it. May be called in another thread; call `enter` next."""
 
-    def enter(self, group: GroupId) -> Sequence[str]:
+    def set_as_newest(self, group: GroupId) -> Sequence[str]:
         """Make the snapshot that `publish` has named the group's newest. Returns files for `SnapshotStore.remove`."""
 
 

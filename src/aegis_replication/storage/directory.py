@@ -44,7 +44,7 @@ LOCK_NAME: Final = "lock"
 LOG_NAME: Final = "log"
 SNAPSHOTS_NAME: Final = "snapshots"
 _IDENTITY_BYTES_MAX: Final = 4096
-_PROCESS: Final = secrets.token_hex(4)  # tells this process from one with the same id in another container
+_PROCESS_TOKEN: Final = secrets.token_hex(4)  # tells this process from one with the same id in another container
 
 
 class DirectoryStorage:
@@ -66,9 +66,9 @@ class DirectoryStorage:
         # Set by a node: starts a background flush unless one is running. With it, `maintain` waits for no slow disk.
         self.start_flush: Callable[[], None] | None = None
         # Messages about the repairs that `recover` made to the log.
-        self._log_notes: list[str] = []
+        self._log_recovery_notes: list[str] = []
         # The type of the file system; "" until it is first asked for. It doesn't change.
-        self._filesystem = ""
+        self._filesystem_type = ""
 
     @classmethod
     def open(
@@ -103,7 +103,7 @@ class DirectoryStorage:
         try:
             with storage_errors(root):
                 if identity is not None and read_identity(files, root) is None:
-                    _create(files, root, identity, segment_bytes)
+                    _initialize_directory(files, root, identity, segment_bytes)
                     log.info("node=%s: created a new data directory: %s", identity.node, root)
                 found = known_identity(files, root)
                 if identity is not None:
@@ -121,9 +121,9 @@ class DirectoryStorage:
         with storage_errors(self.path):
             found = find_log(self._wal.segments)
             logs = {group: (records.base.index, records.highest) for group, records in found.groups.items()}
-            newest = self.snapshots.find_whole(logs, found.gone)
+            newest = self.snapshots.find_newest_intact(logs, found.gone)
             try:
-                groups, self._log_notes = resume_log(self._files, self._wal, found, newest)
+                groups, self._log_recovery_notes = resume_log(self._files, self._wal, found, newest)
             except DiskFull as error:
                 raise self._wal.fail(f"{error}, then start this node again") from error
             for group in self.snapshots.groups():
@@ -146,19 +146,19 @@ class DirectoryStorage:
     @property
     def notes(self) -> Sequence[str]:
         """Messages about the repairs that `recover` made to the log and snapshots, and about harmless damage."""
-        return [*self._log_notes, *self.snapshots.notes]
+        return [*self._log_recovery_notes, *self.snapshots.notes]
 
     def write(self, writes: Sequence[LogWrite], *, durable: bool) -> None:
         """Append all `writes` to the log, and flush it if `durable`. Raises what `Wal.write` raises."""
         for write in writes:
             if write.group == OWN_GROUP and self.identity.format_version < FORMAT_OBJECTS:
-                self._raise_format()
+                self._upgrade_format()
         self._wal.write(writes, durable=durable)
 
-    def _raise_format(self) -> None:
+    def _upgrade_format(self) -> None:
         """Durably upgrade the directory to the format that allows objects. Raises DiskFull or DiskFailed."""
         identity = self.identity.with_objects()
-        with self._wal.using_disk("raise the directory's format"):
+        with self._wal.disk_error_guard("raise the directory's format"):
             try:
                 write_identity(self._files, self.path, identity)
             except OSError as error:
@@ -193,7 +193,7 @@ class DirectoryStorage:
     def mark(self, *, durable: bool = True) -> None:
         """Write a mark record. Raises DiskFailed if the directory was removed or emptied."""
         self._check_directory()
-        self._wal.mark(durable=durable)
+        self._wal.write_mark(durable=durable)
 
     def _check_directory(self) -> None:
         """Raise DiskFailed if the directory was removed or emptied.
@@ -215,9 +215,9 @@ class DirectoryStorage:
     def maintain(self) -> bool:
         """Do one short step of recycling segments, and return whether there is more to do."""
         preallocation = self._wal.preallocation
-        preallocation.is_slow = self.flushes.mode == "aside"
+        preallocation.is_disk_slow = self.flushes.mode == "aside"
         preallocation.jobs.start_flush = (
-            self.start_flush if self.flushes.in_use == "aside" and not preallocation.full else None
+            self.start_flush if self.flushes.effective_mode == "aside" and not preallocation.full else None
         )
         return self._recycler.step()
 
@@ -226,7 +226,7 @@ class DirectoryStorage:
         wal, flushes = self._wal, self.flushes
         median_ms, p99_ms = flushes.percentiles_ms()
         free_bytes, size_bytes = self._files.space(self.path)
-        self._filesystem = self._filesystem or self._files.filesystem(self.path)
+        self._filesystem_type = self._filesystem_type or self._files.filesystem(self.path)
         state, state_bytes = self.state, self.snapshots.total_bytes
         if state is not None:
             state_bytes += state.engine.size_bytes + state.exports.total_bytes
@@ -234,11 +234,11 @@ class DirectoryStorage:
             flushes=flushes.count,
             flush_p50_ms=round(median_ms, 3),
             flush_p99_ms=round(p99_ms, 3),
-            flush_mode=flushes.in_use,
+            flush_mode=flushes.effective_mode,
             live_bytes=wal.live.total_bytes + state_bytes,
             allocated_bytes=wal.allocated_bytes + state_bytes,
             segments=wal.segment_count,
-            filesystem=self._filesystem,
+            filesystem=self._filesystem_type,
             full=wal.preallocation.full or (state.engine.full if state else ""),
             reserve_bytes=wal.segments.segment_bytes if wal.segments.has_reserve else 0,
             free_bytes=free_bytes,
@@ -256,7 +256,7 @@ class DirectoryStorage:
                 # Without a mark the log is whole, too, but later damage of its last batch looks like an unfinished
                 # write.
                 with contextlib.suppress(DiskFull, DiskFailed):
-                    self._wal.mark()
+                    self._wal.write_mark()
         finally:
             self._recycler.stop()
             self._wal.close()
@@ -302,7 +302,7 @@ def take_lock(files: Files, root: str, *, shared: bool = False) -> int:
     A `shared` lock is for reading: several processes can have it at once, while no node runs on the directory.
     """
     path = f"{root}/{LOCK_NAME}"
-    own = f"{os.getpid()} {_PROCESS}"
+    own = f"{os.getpid()} {_PROCESS_TOKEN}"
     try:
         return files.lock(path, None if shared else own.encode())
     except BlockingIOError:
@@ -341,12 +341,12 @@ def create_from_snapshots(
         _make_directories(files, path)
         lock = take_lock(files, path)
         try:
-            _create(files, path, identity, segment_bytes, fill)
+            _initialize_directory(files, path, identity, segment_bytes, fill)
         finally:
             files.close(lock)
 
 
-def _create(
+def _initialize_directory(
     files: Files,
     root: str,
     identity: Identity,

@@ -14,11 +14,11 @@ class DiskUse:
     is called for any other error, too, but for an AegisError such as DiskFull or CorruptRecord.
     """
 
-    __slots__ = ("_fail", "_path", "_what")
+    __slots__ = ("_fail", "_path", "_operation")
 
     def __init__(self, fail: Callable[[str], DiskFailed], path: str, what: str) -> None:
         """`what` completes "the disk refused to ..."."""
-        self._fail, self._path, self._what = fail, path, what
+        self._fail, self._path, self._operation = fail, path, what
 
     def __enter__(self) -> None:
         pass
@@ -30,8 +30,8 @@ class DiskUse:
             return
         if isinstance(error, OSError) and error.errno in (errno.EMFILE, errno.ENFILE):
             cure = "raise the limit of open files (ulimit -n; systemd: LimitNOFILE)"
-            raise self._fail(f"{self._path}: could not {self._what}: {error.strerror}: {cure}") from error
+            raise self._fail(f"{self._path}: could not {self._operation}: {error.strerror}: {cure}") from error
         if isinstance(error, OSError):
-            raise self._fail(f"{self._path}: the disk refused to {self._what}: {error}") from error
+            raise self._fail(f"{self._path}: the disk refused to {self._operation}: {error}") from error
         if not isinstance(error, AegisError):
-            self._fail(f"{self._path}: could not {self._what}: {error!r}")
+            self._fail(f"{self._path}: could not {self._operation}: {error!r}")

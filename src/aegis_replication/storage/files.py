@@ -22,7 +22,7 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import Final, Literal, Protocol, TypeAlias, TypeVar
 
-from aegis_replication._base.forks import hold_file, release_file
+from aegis_replication._base.forks import cancel_close_on_fork, close_file_on_fork
 
 if sys.platform == "win32":
     import msvcrt
@@ -35,11 +35,11 @@ Mode: TypeAlias = Literal["read", "write", "create"]
 
 _BUFFERS_MAX = 1000  # below IOV_MAX of every system (1,024)
 _ZEROS_BYTES = 1024 * 1024
-_OWNER_BYTES = 20
+_LOCK_OWNER_BYTES = 20
 # Enough for the next segment, its directory, a snapshot that is saved, and one that is sent, all at once.
-_SPARES: Final = 8
-_NO_HANDLE: Final = (errno.EMFILE, errno.ENFILE)  # this process, or the whole system, may open no more files
-_CANT_ALLOCATE = (errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS)  # the system or file system has no such call
+_SPARE_HANDLE_COUNT: Final = 8
+_NO_HANDLE_ERRNOS: Final = (errno.EMFILE, errno.ENFILE)  # this process, or the whole system, may open no more files
+_NO_FALLOCATE_ERRNOS = (errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS)  # the system or file system has no such call
 
 
 class Files(Protocol):
@@ -121,12 +121,12 @@ class RealFiles:
     new handle, a spare one is closed for it. So the log continues while connections use up all handles of the process.
     """
 
-    __slots__ = ("_owned_lock", "_spares", "_sync_after_write")
+    __slots__ = ("_owned_lock", "_spare_handles", "_sync_after_write")
 
     def __init__(self) -> None:
         # The handle of the lock that was taken as an owner, or -1; and the spare handles, all of the null device.
         self._owned_lock = -1
-        self._spares: list[int] = []
+        self._spare_handles: list[int] = []
         # Handles whose writes must be followed by a sync, where the system has no O_DSYNC that reaches the platter.
         self._sync_after_write: set[int] = set()
 
@@ -137,17 +137,17 @@ class RealFiles:
 
     def list(self, path: str) -> list[str]:
         """Return the names in a directory, sorted."""
-        names = _with_spares(self._spares, lambda: os.listdir(path))
-        self._fill_spares()
+        names = _retry_with_spare_handles(self._spare_handles, lambda: os.listdir(path))
+        self._open_spare_handles()
         return sorted(names)
 
     def open(self, path: str, mode: Mode, *, dsync: bool = False) -> int:
         """Open a file and return its descriptor, which forked children don't keep."""
-        flags = _FLAGS[mode] | _FLAGS_ALWAYS
+        flags = _OPEN_FLAGS_BY_MODE[mode] | _COMMON_OPEN_FLAGS
         if dsync and _DSYNC:
             flags |= _DSYNC
-        handle = _open(path, flags, self._spares)
-        hold_file(handle)
+        handle = _open(path, flags, self._spare_handles)
+        close_file_on_fork(handle)
         if dsync and not _DSYNC:
             self._sync_after_write.add(handle)
         return handle
@@ -155,13 +155,13 @@ class RealFiles:
     def close(self, handle: int) -> None:
         """Close a descriptor. The spare ones are closed with the owner's lock."""
         self._sync_after_write.discard(handle)
-        release_file(handle)
+        cancel_close_on_fork(handle)
         os.close(handle)
         if handle == self._owned_lock:
             self._owned_lock = -1
-            while self._spares:
-                os.close(self._spares.pop())
-        self._fill_spares()  # at once, before a connection takes the number that is free now
+            while self._spare_handles:
+                os.close(self._spare_handles.pop())
+        self._open_spare_handles()  # at once, before a connection takes the number that is free now
 
     def size(self, handle: int) -> int:
         """Return the file's length in bytes."""
@@ -205,7 +205,7 @@ class RealFiles:
                 os.posix_fallocate(handle, 0, size)
                 return
             except OSError as error:
-                if error.errno not in _CANT_ALLOCATE:
+                if error.errno not in _NO_FALLOCATE_ERRNOS:
                     raise
         for offset in range(self.size(handle), size, _ZEROS_BYTES):
             self.pwritev(handle, (bytes(min(_ZEROS_BYTES, size - offset)),), offset)
@@ -227,7 +227,7 @@ class RealFiles:
         if sys.platform == "win32":
             return  # a directory can't be opened there, and NTFS journals its names
         # Also through a link: systemd makes links to directories.
-        handle = _open(path, os.O_RDONLY | _CLOEXEC, self._spares)
+        handle = _open(path, os.O_RDONLY | _CLOEXEC, self._spare_handles)
         try:
             os.fsync(handle)
         finally:
@@ -236,18 +236,18 @@ class RealFiles:
     def lock(self, path: str, owner: bytes | None) -> int:
         """Lock a file and return its descriptor: exclusively with `owner`, which is written into it; else shared."""
         flags = os.O_RDONLY if owner is None else os.O_RDWR | os.O_CREAT
-        handle = _open(path, flags | _FLAGS_ALWAYS, self._spares)
+        handle = _open(path, flags | _COMMON_OPEN_FLAGS, self._spare_handles)
         try:
             _take_lock(handle, shared=owner is None)
             if owner is not None:  # written in place: a file that is emptied first may find no space on a full disk
-                _pwritev(handle, (owner.ljust(_OWNER_BYTES),), 0)
+                _pwritev(handle, (owner.ljust(_LOCK_OWNER_BYTES),), 0)
         except BaseException:
             os.close(handle)
             raise
-        hold_file(handle)
+        close_file_on_fork(handle)
         if owner is not None:
             self._owned_lock = handle
-            self._fill_spares()
+            self._open_spare_handles()
         return handle
 
     def space(self, path: str) -> tuple[int, int]:
@@ -274,17 +274,21 @@ class RealFiles:
                 best, kind = point, row[2]
         return kind
 
-    def _fill_spares(self) -> None:
+    def _open_spare_handles(self) -> None:
         """Open the spare handles that are missing, as far as the system allows it now."""
         with contextlib.suppress(OSError):
-            while self._owned_lock >= 0 and len(self._spares) < _SPARES:
-                self._spares.append(_open(os.devnull, os.O_RDONLY | _CLOEXEC, []))
+            while self._owned_lock >= 0 and len(self._spare_handles) < _SPARE_HANDLE_COUNT:
+                self._spare_handles.append(_open(os.devnull, os.O_RDONLY | _CLOEXEC, []))
 
 
-_FLAGS: dict[Mode, int] = {"read": os.O_RDONLY, "write": os.O_RDWR, "create": os.O_RDWR | os.O_CREAT | os.O_EXCL}
+_OPEN_FLAGS_BY_MODE: dict[Mode, int] = {
+    "read": os.O_RDONLY,
+    "write": os.O_RDWR,
+    "create": os.O_RDWR | os.O_CREAT | os.O_EXCL,
+}
 _CLOEXEC: int = getattr(os, "O_CLOEXEC", 0)
 # No handle is inherited by child processes, line ends aren't translated, and links aren't followed.
-_FLAGS_ALWAYS: int = _CLOEXEC | getattr(os, "O_BINARY", 0) | getattr(os, "O_NOFOLLOW", 0)
+_COMMON_OPEN_FLAGS: int = _CLOEXEC | getattr(os, "O_BINARY", 0) | getattr(os, "O_NOFOLLOW", 0)
 # On macOS O_DSYNC stops at the drive's cache, so a write there is followed by F_FULLFSYNC instead.
 _DSYNC: int = 0 if sys.platform in ("darwin", "win32") else getattr(os, "O_DSYNC", 0)
 
@@ -344,22 +348,22 @@ def _open(path: str, flags: int, spares: list[int]) -> int:
 
     If a program has closed these, the next file gets such a number, and whatever a library prints would go into it.
     """
-    handle = _with_spares(spares, lambda: os.open(path, flags, 0o600))
+    handle = _retry_with_spare_handles(spares, lambda: os.open(path, flags, 0o600))
     if handle > 2 or sys.platform == "win32":
         return handle
     try:
-        return _with_spares(spares, lambda: fcntl.fcntl(handle, fcntl.F_DUPFD_CLOEXEC, 3))
+        return _retry_with_spare_handles(spares, lambda: fcntl.fcntl(handle, fcntl.F_DUPFD_CLOEXEC, 3))
     finally:
         os.close(handle)
 
 
-def _with_spares(spares: list[int], call: Callable[[], T]) -> T:
+def _retry_with_spare_handles(spares: list[int], call: Callable[[], T]) -> T:
     """Return what `call` returns. As long as it finds no free handle, close one of `spares` and call it again."""
     while True:
         try:
             return call()
         except OSError as error:
-            if error.errno not in _NO_HANDLE or not spares:
+            if error.errno not in _NO_HANDLE_ERRNOS or not spares:
                 raise
             with contextlib.suppress(IndexError):  # another thread has taken the last one meanwhile
                 os.close(spares.pop())

@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Final, Protocol, TypeAlias
 
-from aegis_replication._base.forks import hold_socket
+from aegis_replication._base.forks import close_socket_on_fork
 from aegis_replication.errors import DiskFailed
 from aegis_replication.storage import flush_helper
 from aegis_replication.storage.base import Storage
@@ -28,11 +28,13 @@ log = logging.getLogger("aegis.storage")
 Done: TypeAlias = Callable[[DiskFailed | None], None]
 """Called when a flush has ended: with None, or with the error if it failed."""
 
-_GREETING: Final = 0  # number of the first request, which has no files: its answer shows that the helper works
+_STARTUP_REQUEST_NUMBER: Final = (
+    0  # number of the first request, which has no files: its answer shows that the helper works
+)
 _ANSWER_SECONDS: Final = 30.0  # for a new helper's first answer: Python itself may lie on the slow disk
 _PAUSE_SECONDS: Final = 60.0  # backoff before a failed helper is restarted; doubles each time
 _PAUSE_SECONDS_MAX: Final = 3600.0
-_PYTHON = re.compile(r"(python|pypy|graalpy)[0-9.]*[a-z]?", re.IGNORECASE)
+_PYTHON_NAME_PATTERN = re.compile(r"(python|pypy|graalpy)[0-9.]*[a-z]?", re.IGNORECASE)
 
 
 class FlushHelperError(Exception):
@@ -54,7 +56,7 @@ def find_python() -> str:
         return ""
     name = f"python{sys.version_info.major}.{sys.version_info.minor}"
     for path in (sys.executable or "", f"{sys.prefix}/bin/{name}", f"{sys.base_prefix}/bin/{name}"):
-        if _PYTHON.fullmatch(os.path.basename(path)) and os.access(path, os.X_OK):
+        if _PYTHON_NAME_PATTERN.fullmatch(os.path.basename(path)) and os.access(path, os.X_OK):
             return path
     return ""
 
@@ -65,12 +67,12 @@ class Helper(Protocol):
     has_answered: bool
 
     def fileno(self) -> int:
-        """Return the descriptor that becomes readable when `finished` has something to report."""
+        """Return the descriptor that becomes readable when `read_finished_flushes` has something to report."""
 
-    def request(self, descriptors: Sequence[int]) -> int:
+    def request_flush(self, descriptors: Sequence[int]) -> int:
         """Start a flush of these files, and return the request's number."""
 
-    def finished(self) -> list[tuple[int, int]]:
+    def read_finished_flushes(self) -> list[tuple[int, int]]:
         """Return (request number, errno or 0) for each flush that has ended since the last call."""
 
     def close(self) -> None:
@@ -78,14 +80,22 @@ class Helper(Protocol):
 
 
 class HelperProcess:
-    """A process that flushes files. Call `request`, wait until `fileno` is readable, then call `finished`."""
+    """A process that flushes files. `fileno` becomes readable when `read_finished_flushes` has results."""
 
-    __slots__ = ("_channel", "_number", "_process", "_reaper", "_received", "_waiting", "has_answered")
+    __slots__ = (
+        "_channel",
+        "_last_request_number",
+        "_process",
+        "_reaper",
+        "_receive_buffer",
+        "_pending_requests",
+        "has_answered",
+    )
 
     def __init__(self, python: str) -> None:
         """Start the process with the program `python`. Raises OSError if it can't be started."""
         self._channel, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
-        hold_socket(self._channel)
+        close_socket_on_fork(self._channel)
         with theirs:
             # -I and -S: no start-up files are run, and nothing is imported from the script's directory.
             command = [python, "-I", "-S", flush_helper.__file__, str(theirs.fileno())]
@@ -101,15 +111,15 @@ class HelperProcess:
                 self._channel.close()
                 raise
         self._channel.setblocking(False)
-        self._number = _GREETING
+        self._last_request_number = _STARTUP_REQUEST_NUMBER
         self._reaper: threading.Thread | None = None
         # Numbers of the requests that wait for an answer, in order. The helper answers in that order.
-        self._waiting = [_GREETING]
+        self._pending_requests = [_STARTUP_REQUEST_NUMBER]
         # Received bytes that aren't a whole answer yet.
-        self._received = b""
+        self._receive_buffer = b""
         self.has_answered = False
-        with contextlib.suppress(OSError):  # the process has ended already: `finished` reports that
-            self._channel.send(flush_helper.REQUEST.pack(_GREETING))
+        with contextlib.suppress(OSError):  # the process has ended already: `read_finished_flushes` reports that
+            self._channel.send(flush_helper.REQUEST.pack(_STARTUP_REQUEST_NUMBER))
 
     @property
     def pid(self) -> int:
@@ -120,18 +130,18 @@ class HelperProcess:
         """Return the descriptor that becomes readable when a flush has ended, or the helper."""
         return self._channel.fileno()
 
-    def request(self, descriptors: Sequence[int]) -> int:
+    def request_flush(self, descriptors: Sequence[int]) -> int:
         """Have files flushed, and return the request's number. Raises FlushHelperError if the helper has ended."""
         assert 0 < len(descriptors) <= flush_helper.DESCRIPTORS_MAX, f"{len(descriptors)} descriptors in one request"
-        self._number += 1
+        self._last_request_number += 1
         try:
-            socket.send_fds(self._channel, [flush_helper.REQUEST.pack(self._number)], descriptors)
+            socket.send_fds(self._channel, [flush_helper.REQUEST.pack(self._last_request_number)], descriptors)
         except OSError as error:
             raise FlushHelperError(f"can't be reached ({error})") from error
-        self._waiting.append(self._number)
-        return self._number
+        self._pending_requests.append(self._last_request_number)
+        return self._last_request_number
 
-    def finished(self) -> list[tuple[int, int]]:
+    def read_finished_flushes(self) -> list[tuple[int, int]]:
         """Return (request number, errno or 0) for each flush that has ended since the last call.
 
         Raises FlushHelperError if the helper has ended and all its answers were read, or if it gave a wrong answer.
@@ -144,13 +154,13 @@ class HelperProcess:
             data = b""
         if not data:
             raise FlushHelperError("has exited")
-        received = self._received + data
+        received = self._receive_buffer + data
         whole = len(received) // flush_helper.ANSWER.size * flush_helper.ANSWER.size
-        answers, self._received = list(flush_helper.ANSWER.iter_unpack(received[:whole])), received[whole:]
+        answers, self._receive_buffer = list(flush_helper.ANSWER.iter_unpack(received[:whole])), received[whole:]
         for number, _ in answers:
-            if self._waiting[:1] != [number]:
+            if self._pending_requests[:1] != [number]:
                 raise FlushHelperError("sent an unexpected reply")
-            del self._waiting[0]
+            del self._pending_requests[0]
         if answers and not self.has_answered:
             self.has_answered = True
             del answers[0]
@@ -182,18 +192,18 @@ class Flusher:
     """Decides for a node whether the next flush is done inline, and does background flushes."""
 
     __slots__ = (
-        "_done",
-        "_first_answer",
+        "_on_done",
+        "_helper_startup_timer",
         "_helper",
         "_loop",
         "_now",
-        "_pause_seconds",
+        "_helper_backoff_seconds",
         "_policy",
-        "_position",
+        "_flush_position",
         "_spawn",
-        "_started",
+        "_flush_started_at",
         "_storage",
-        "_try_at",
+        "_helper_retry_at",
     )
 
     def __init__(
@@ -211,13 +221,13 @@ class Flusher:
         self._policy.can_change = self._policy.can_change and can_flush_in_background()
         self._helper: Helper | None = None
         # The timer for a new helper's first answer.
-        self._first_answer: asyncio.TimerHandle | None = None
+        self._helper_startup_timer: asyncio.TimerHandle | None = None
         # When the next helper may start (on `clock`), and the backoff after the next failure.
-        self._try_at, self._pause_seconds = 0.0, _PAUSE_SECONDS
+        self._helper_retry_at, self._helper_backoff_seconds = 0.0, _PAUSE_SECONDS
         # Of the flush in progress: what to call at its end, the position up to which it counts, and when it began.
-        self._done: Done | None = None
-        self._position = 0
-        self._started = 0.0
+        self._on_done: Done | None = None
+        self._flush_position = 0
+        self._flush_started_at = 0.0
 
     @property
     def is_inline(self) -> bool:
@@ -227,39 +237,39 @@ class Flusher:
     @property
     def waiting_seconds(self) -> float:
         """The elapsed time of the running background flush, or 0 if there is none."""
-        return 0.0 if self._done is None else self._now() - self._started
+        return 0.0 if self._on_done is None else self._now() - self._flush_started_at
 
     def count_inline_flush(self, elapsed_ms: float) -> None:
         """Record the duration of an inline flush. Start a helper if the policy switches to background flushes."""
         if (change := self._policy.record(elapsed_ms)) is not None:
-            self._log_change(change)
-        if self._policy.mode == "aside" and self._helper is None and self._now() >= self._try_at:
+            self._log_mode_change(change)
+        if self._policy.mode == "aside" and self._helper is None and self._now() >= self._helper_retry_at:
             self._start_helper()
 
-    def _log_change(self, change: str) -> None:
+    def _log_mode_change(self, change: str) -> None:
         """Log that the policy has changed how flushes are done."""
         log.warning("node=%s: %s", self._storage.identity.node, change)
 
     def start(self, done: Done) -> None:
         """Start a background flush of all writes so far; only one may run. The loop calls `done` at its end."""
-        assert self._done is None, "a flush is under way already"
-        descriptors, self._position = self._storage.begin_flush()
-        self._done, self._started = done, self._now()
+        assert self._on_done is None, "a flush is under way already"
+        descriptors, self._flush_position = self._storage.begin_flush()
+        self._on_done, self._flush_started_at = done, self._now()
         if not descriptors:  # a mark or maintenance has flushed everything meanwhile
             self._loop.call_soon(self._end, None)
             return
         # With small segments, one batch can span more files than a request to the helper holds.
         if self._helper is not None and self._helper.has_answered and len(descriptors) <= flush_helper.DESCRIPTORS_MAX:
             try:
-                self._helper.request(descriptors)
+                self._helper.request_flush(descriptors)
                 return
             except FlushHelperError as problem:
-                self._give_up_helper(str(problem))
-        self._loop.call_soon(self._flush_here)
+                self._fall_back_to_inline(str(problem))
+        self._loop.call_soon(self._flush_inline)
 
-    def _flush_here(self) -> None:
+    def _flush_inline(self) -> None:
         """Do the flush in progress inline, because no helper can do it."""
-        if self._done is None:
+        if self._on_done is None:
             return
         try:
             self._storage.flush()
@@ -270,13 +280,13 @@ class Flusher:
 
     def _end(self, error: DiskFailed | None) -> None:
         """End the flush in progress, and call its `done`."""
-        done, self._done = self._done, None
+        done, self._on_done = self._on_done, None
         if done is None:
             return
         if error is None:
-            if (change := self._policy.record((self._now() - self._started) * 1000.0)) is not None:
-                self._log_change(change)
-            self._storage.end_flush(self._position)
+            if (change := self._policy.record((self._now() - self._flush_started_at) * 1000.0)) is not None:
+                self._log_mode_change(change)
+            self._storage.end_flush(self._flush_position)
         done(error)
 
     # --- the helper ---
@@ -286,64 +296,64 @@ class Flusher:
         try:
             self._helper = self._spawn()
         except OSError as error:
-            self._give_up_helper(f"can't be started ({error})")
+            self._fall_back_to_inline(f"can't be started ({error})")
             return
         if self._helper is None:
-            self._try_at = float("inf")
+            self._helper_retry_at = float("inf")
             node = self._storage.identity.node
             log.warning(
                 "node=%s: flushing stays inline: no Python interpreter is available to start a flush helper", node
             )
             return
         self._loop.add_reader(self._helper.fileno(), self._on_readable)
-        self._first_answer = self._loop.call_later(_ANSWER_SECONDS, self._on_no_answer)
+        self._helper_startup_timer = self._loop.call_later(_ANSWER_SECONDS, self._on_helper_startup_timeout)
 
-    def _on_no_answer(self) -> None:
+    def _on_helper_startup_timeout(self) -> None:
         """Give up a helper process whose first answer has not come in time."""
-        self._give_up_helper(f"didn't respond within {_ANSWER_SECONDS:.0f} s")
+        self._fall_back_to_inline(f"didn't respond within {_ANSWER_SECONDS:.0f} s")
 
     def _on_readable(self) -> None:
         """Read the helper's answers, and end the flush that they are for."""
         assert self._helper is not None, "there is no helper"
         try:
-            answers = self._helper.finished()
+            answers = self._helper.read_finished_flushes()
         except FlushHelperError as problem:
-            self._give_up_helper(str(problem))
-            self._flush_here()
+            self._fall_back_to_inline(str(problem))
+            self._flush_inline()
             return
-        if self._helper.has_answered and self._first_answer is not None:
-            self._first_answer.cancel()
-            self._first_answer = None
+        if self._helper.has_answered and self._helper_startup_timer is not None:
+            self._helper_startup_timer.cancel()
+            self._helper_startup_timer = None
             self._policy.has_helper = True
         for _, error_number in answers:
             if error_number == errno.EMFILE:  # the helper may open no more files
-                self._give_up_helper(os.strerror(error_number))
-                self._flush_here()
+                self._fall_back_to_inline(os.strerror(error_number))
+                self._flush_inline()
                 return
             if error_number:
                 self._end(self._storage.fail(f"the disk refused to flush the log: {os.strerror(error_number)}"))
             else:
-                self._pause_seconds = _PAUSE_SECONDS
+                self._helper_backoff_seconds = _PAUSE_SECONDS
                 self._end(None)
 
-    def _give_up_helper(self, problem: str) -> None:
+    def _fall_back_to_inline(self, problem: str) -> None:
         """End the helper because of `problem`, and flush inline until another one has answered."""
         log.warning(
             "node=%s: the flush helper process %s: flushing inline; another is started in %.0f s",
             self._storage.identity.node,
             problem,
-            self._pause_seconds,
+            self._helper_backoff_seconds,
         )
-        self._try_at = self._now() + self._pause_seconds
-        self._pause_seconds = min(2 * self._pause_seconds, _PAUSE_SECONDS_MAX)
+        self._helper_retry_at = self._now() + self._helper_backoff_seconds
+        self._helper_backoff_seconds = min(2 * self._helper_backoff_seconds, _PAUSE_SECONDS_MAX)
         self._forget_helper()
 
     def _forget_helper(self) -> None:
         """End the helper, if there is one."""
         self._policy.has_helper = False
-        if self._first_answer is not None:
-            self._first_answer.cancel()
-            self._first_answer = None
+        if self._helper_startup_timer is not None:
+            self._helper_startup_timer.cancel()
+            self._helper_startup_timer = None
         if self._helper is not None:
             if not self._loop.is_closed():
                 self._loop.remove_reader(self._helper.fileno())
@@ -352,5 +362,5 @@ class Flusher:
 
     def close(self) -> None:
         """End the helper. The end of a flush that is in progress isn't reported."""
-        self._done = None
+        self._on_done = None
         self._forget_helper()

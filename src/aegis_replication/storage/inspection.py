@@ -116,7 +116,7 @@ class Inspection:
 
     # --- the log ---
 
-    def _chain(self) -> Chain:
+    def _record_chain(self) -> Chain:
         """Return the log's records, unread."""
         segments = self._segments.find(read_only=True)
         if not segments:
@@ -131,7 +131,7 @@ class Inspection:
     def records(self) -> Iterator[RecordView]:
         """Yield the log's records in order, up to its end or the first damaged one. `verify` tells these apart."""
         with storage_errors(self.path):
-            for record in self._chain():
+            for record in self._record_chain():
                 yield view(record)
 
     def verify(self) -> list[Finding]:
@@ -151,9 +151,9 @@ class Inspection:
 
     def _verify_log(self, findings: list[Finding], whole: Mapping[GroupId, SnapshotMeta]) -> None:
         """Check every record, and add to `findings`. `whole` has each group's newest snapshot that isn't damaged."""
-        chain = self._chain()
+        chain = self._record_chain()
         replayed = replay(chain, self._segments.path_of)
-        replayed.check_whole(self._segments.path_of)
+        replayed.check_no_gaps(self._segments.path_of)
         lost = {
             (self._segments.path_of(segment_of(position)), offset_of(position)): (group, index)
             for group, records in replayed.groups.items()
@@ -177,9 +177,9 @@ class Inspection:
             findings.append(
                 Finding(severity, each.path, each.offset, f"expected {each.expected}, found {each.found}; {what}")
             )
-        if chain.leftovers:
+        if chain.leftover_headers:
             path, offset = self._segments.path_of(segment_of(chain.end)), offset_of(chain.end)
-            text = f"the log ends here; {len(chain.leftovers)} records of unfinished writes follow"
+            text = f"the log ends here; {len(chain.leftover_headers)} records of unfinished writes follow"
             findings.append(Finding(TORN, path, offset, text))
 
     def _verify_snapshots(self) -> tuple[list[Finding], dict[GroupId, SnapshotMeta]]:
@@ -223,8 +223,8 @@ class Inspection:
         """Return what a node would start with. Raises CorruptRecord if part of that is damaged."""
         found: dict[GroupId, RecoveredGroup] = {}
         with storage_errors(self.path):
-            replayed = replay(self._chain(), self._segments.path_of)
-            replayed.check_whole(self._segments.path_of)
+            replayed = replay(self._record_chain(), self._segments.path_of)
+            replayed.check_no_gaps(self._segments.path_of)
             freed = replayed.gone - replayed.groups.keys()  # a start deletes what is left of their snapshots
             newest = {group: meta for group, meta in self._snapshots.find().items() if group not in freed}
             for group, meta in newest.items():

@@ -21,7 +21,17 @@ _first = itemgetter(0)
 class GroupRecords:
     """The places of one group's newest hard state, of its base and of each of its entries."""
 
-    __slots__ = ("base", "base_place", "damaged", "hard_place", "hard_state", "places", "sizes", "snapshot", "terms")
+    __slots__ = (
+        "base",
+        "base_place",
+        "damaged",
+        "hard_place",
+        "hard_state",
+        "places",
+        "entry_sizes",
+        "snapshot",
+        "terms",
+    )
 
     def __init__(self) -> None:
         self.hard_state: HardState | None = None
@@ -35,7 +45,7 @@ class GroupRecords:
         self.base_place: Place = NO_PLACE
         # Position and bytes of each entry's record: item i is that of entry base.index + 1 + i. Equally long.
         self.places: array[int] = array("Q")
-        self.sizes: array[int] = array("L")
+        self.entry_sizes: array[int] = array("L")
         # Indexes of entries that are damaged on this disk. Their segment is kept until they are repaired.
         self.damaged: set[LogIndex] = set()
         # (first index, term) of each run of entries of one term, in order.
@@ -86,12 +96,12 @@ class GroupRecords:
 class LiveRecords:
     """The needed records of all groups. Each record is entered here when it gets its place."""
 
-    __slots__ = ("by_segment", "groups", "total_bytes")
+    __slots__ = ("bytes_by_segment", "groups", "total_bytes")
 
     def __init__(self) -> None:
         self.groups: dict[GroupId, GroupRecords] = {}
         # Bytes of needed records in each segment, by its id. A segment without any isn't in the table.
-        self.by_segment: dict[int, int] = {}
+        self.bytes_by_segment: dict[int, int] = {}
         # Their sum.
         self.total_bytes = 0
 
@@ -105,13 +115,17 @@ class LiveRecords:
         """Count all records of a group as no longer needed."""
         records = self.groups.pop(group, None)
         if records is not None:
-            for place in (records.hard_place, records.base_place, *zip(records.places, records.sizes, strict=True)):
+            for place in (
+                records.hard_place,
+                records.base_place,
+                *zip(records.places, records.entry_sizes, strict=True),
+            ):
                 self._subtract_bytes(*place)
 
     def _add_bytes(self, position: Position, size: int) -> None:
         """Count a record as needed."""
         segment = position >> 32
-        self.by_segment[segment] = self.by_segment.get(segment, 0) + size
+        self.bytes_by_segment[segment] = self.bytes_by_segment.get(segment, 0) + size
         self.total_bytes += size
 
     def _subtract_bytes(self, position: Position, size: int) -> None:
@@ -119,12 +133,12 @@ class LiveRecords:
         if not size:
             return
         segment = position >> 32
-        left = self.by_segment[segment] - size
+        left = self.bytes_by_segment[segment] - size
         assert left >= 0, f"segment {segment} would hold {left} needed bytes"
         if left:
-            self.by_segment[segment] = left
+            self.bytes_by_segment[segment] = left
         else:
-            del self.by_segment[segment]
+            del self.bytes_by_segment[segment]
         self.total_bytes -= size
 
     def place_hard_state(self, records: GroupRecords, state: HardState, position: Position, size: int) -> None:
@@ -140,8 +154,8 @@ class LiveRecords:
         records.base_place = (position, size)
         gone = len(records.places) if body.reset else min(body.index - records.base.index, len(records.places))
         for i in range(gone):
-            self._subtract_bytes(records.places[i], records.sizes[i])
-        del records.places[:gone], records.sizes[:gone]
+            self._subtract_bytes(records.places[i], records.entry_sizes[i])
+        del records.places[:gone], records.entry_sizes[:gone]
         if records.damaged:
             records.damaged = set() if body.reset else {index for index in records.damaged if index > body.index}
         records.base, records.snapshot = EntryId(body.term, body.index), body.snapshot
@@ -159,9 +173,9 @@ class LiveRecords:
         if not records.terms or records.terms[-1][1] != entry.term:
             records.terms.append((index, entry.term))
         records.places.append(position)
-        records.sizes.append(size)
+        records.entry_sizes.append(size)
         segment = position >> 32
-        self.by_segment[segment] = self.by_segment.get(segment, 0) + size
+        self.bytes_by_segment[segment] = self.bytes_by_segment.get(segment, 0) + size
         self.total_bytes += size
 
     def _truncate(self, records: GroupRecords, index: LogIndex) -> None:
@@ -169,8 +183,8 @@ class LiveRecords:
         first, last = records.base.index + 1, records.last_index
         assert first <= index <= last, f"entry {index} would leave a hole in a log that holds [{first}, {last + 1})"
         for i in range(index - first, len(records.places)):
-            self._subtract_bytes(records.places[i], records.sizes[i])
-        del records.places[index - first :], records.sizes[index - first :]
+            self._subtract_bytes(records.places[i], records.entry_sizes[i])
+        del records.places[index - first :], records.entry_sizes[index - first :]
         records.damaged = {damaged for damaged in records.damaged if damaged < index}
         while records.terms and records.terms[-1][0] >= index:
             records.terms.pop()
@@ -178,9 +192,9 @@ class LiveRecords:
     def move_entry(self, records: GroupRecords, index: LogIndex, position: Position, size: int) -> None:
         """Enter the new place of an entry that was rewritten, and is whole there."""
         at = index - records.base.index - 1
-        self._subtract_bytes(records.places[at], records.sizes[at])
+        self._subtract_bytes(records.places[at], records.entry_sizes[at])
         self._add_bytes(position, size)
-        records.places[at], records.sizes[at] = position, size
+        records.places[at], records.entry_sizes[at] = position, size
         records.damaged.discard(index)
 
     def has_damage_in(self, segment: int) -> bool:
@@ -191,7 +205,7 @@ class LiveRecords:
             for index in records.damaged
         )
 
-    def needed_in(self, segment: int) -> list[NeededRecord]:
+    def needed_in_segment(self, segment: int) -> list[NeededRecord]:
         """Return the segment's live records, group by group."""
         needed: list[NeededRecord] = []
         entry = RecordType.FRAME

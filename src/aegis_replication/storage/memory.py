@@ -14,7 +14,7 @@ from aegis_replication.storage.flush_policy import FlushPolicy
 from aegis_replication.storage.live import LiveRecords
 from aegis_replication.storage.snapshots import FileSnapshots
 
-_SNAPSHOTS: Final = "snapshots"
+_SNAPSHOTS_DIRECTORY: Final = "snapshots"
 
 
 class MemoryStorage:
@@ -24,13 +24,13 @@ class MemoryStorage:
         self.identity = identity
         self.flushes = FlushPolicy(can_change=False)
         files = MemoryFiles()
-        files.make_directory(_SNAPSHOTS)
+        files.make_directory(_SNAPSHOTS_DIRECTORY)
         # Kept as files in memory, so that nodes on disks and in memory can send each other the same bytes.
-        self.snapshots = FileSnapshots(files, _SNAPSHOTS, cluster=identity.cluster)
+        self.snapshots = FileSnapshots(files, _SNAPSHOTS_DIRECTORY, cluster=identity.cluster)
         # The table of needed records that a log on disk has, too. All places in it are 0.
-        self._live = LiveRecords()
+        self._live_records = LiveRecords()
         self._entries: dict[GroupId, list[Entry]] = {}
-        self._failed: str | None = None
+        self._failure_reason: str | None = None
 
     notes: tuple[str, ...] = ()
 
@@ -39,26 +39,26 @@ class MemoryStorage:
         newest = self.snapshots.find()
         self.snapshots.remove_leftovers()
         for group, meta in sorted(newest.items()):  # the node may have stopped before it wrote a snapshot to the log
-            records = self._live.of(group)
+            records = self._live_records.of(group)
             if records.snapshot is None or records.snapshot.index < meta.index:
                 state = records.hard_state or HardState()
                 state = HardState(meta.term, None, state.origin) if state.term < meta.term else state
-                self._keep(LogWrite(group, 0, state, snapshot=meta))
+                self._apply_write(LogWrite(group, 0, state, snapshot=meta))
         found = {}
-        for group, records in sorted(self._live.groups.items()):
+        for group, records in sorted(self._live_records.groups.items()):
             state = records.hard_state or HardState()
             found[group] = RecoveredGroup(state, records.base, list(self._entries[group]), newest.get(group))
         return found
 
     def write(self, writes: Sequence[LogWrite], *, durable: bool) -> None:
         """Keep all `writes`. There is nothing to flush."""
-        self._check_alive()
+        self._check_not_failed()
         for write in writes:
-            self._keep(write)
+            self._apply_write(write)
 
-    def _keep(self, write: LogWrite) -> None:
+    def _apply_write(self, write: LogWrite) -> None:
         """Apply one group's write."""
-        live, group = self._live, write.group
+        live, group = self._live_records, write.group
         if write.is_gone:
             live.forget(group)
             self._entries.pop(group, None)
@@ -82,11 +82,11 @@ class MemoryStorage:
 
     def flush(self) -> None:
         """Do nothing but refuse after `fail`."""
-        self._check_alive()
+        self._check_not_failed()
 
     def begin_flush(self) -> tuple[Sequence[int], int]:
         """Return no descriptors: nothing waits for a flush."""
-        self._check_alive()
+        self._check_not_failed()
         return (), 0
 
     def end_flush(self, position: int) -> None:
@@ -94,26 +94,26 @@ class MemoryStorage:
 
     def fail(self, why: str) -> DiskFailed:
         """Refuse every call from now on, and return the error to raise."""
-        self._failed = self._failed or why
-        return DiskFailed(self._failed)
+        self._failure_reason = self._failure_reason or why
+        return DiskFailed(self._failure_reason)
 
-    def _check_alive(self) -> None:
+    def _check_not_failed(self) -> None:
         """Raise DiskFailed if `fail` was called."""
-        if self._failed is not None:
-            raise DiskFailed(self._failed)
+        if self._failure_reason is not None:
+            raise DiskFailed(self._failure_reason)
 
     def mark(self, *, durable: bool = True) -> None:
         """Do nothing but refuse after `fail`."""
-        self._check_alive()
+        self._check_not_failed()
 
     def maintain(self) -> bool:
         """Return False: there is nothing to maintain."""
-        self._check_alive()
+        self._check_not_failed()
         return False
 
     def stats(self) -> StorageStats:
         """Return the storage statistics for the node's status."""
-        size = self._live.total_bytes + self.snapshots.total_bytes
+        size = self._live_records.total_bytes + self.snapshots.total_bytes
         return StorageStats(self.flushes.count, 0.0, 0.0, "memory", size, size, 0, "memory")
 
     def close(self) -> None:
@@ -137,7 +137,7 @@ class MemoryFiles:
     def list(self, path: str) -> list[str]:
         """Return the names in a directory, sorted."""
         if path not in self._directories:
-            raise _no_such(path)
+            raise _file_not_found_error(path)
         # Of a copy, since a thread may name or delete a snapshot meanwhile.
         return sorted(name.removeprefix(f"{path}/") for name in [*self._files] if name.rpartition("/")[0] == path)
 
@@ -148,7 +148,7 @@ class MemoryFiles:
                 raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), path)
             self._files[path] = bytearray()
         if path not in self._files:
-            raise _no_such(path)
+            raise _file_not_found_error(path)
         handle = self._next_handle
         self._next_handle += 1
         self._handles[handle] = self._files[path]
@@ -187,13 +187,13 @@ class MemoryFiles:
     def rename(self, source: str, target: str) -> None:
         """Give a file another name, replacing a file that had it."""
         if source not in self._files:
-            raise _no_such(source)
+            raise _file_not_found_error(source)
         self._files[target] = self._files.pop(source)
 
     def unlink(self, path: str) -> None:
         """Remove a file. Raises FileNotFoundError if there is none."""
         if self._files.pop(path, None) is None:
-            raise _no_such(path)
+            raise _file_not_found_error(path)
 
     def sync_directory(self, path: str) -> None:
         """Do nothing: names count as durable when they are made."""
@@ -213,6 +213,6 @@ class MemoryFiles:
         return "memory"
 
 
-def _no_such(path: str) -> FileNotFoundError:
+def _file_not_found_error(path: str) -> FileNotFoundError:
     """Return the error that the system raises for a missing file."""
     return FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)

@@ -11,7 +11,7 @@ from aegis_replication.errors import AegisError, InvalidArgument
 from aegis_replication.storage.files import RealFiles
 
 # These may resolve to a regular file, but the owner of the descriptor would never see its replacement.
-_DESCRIPTORS: Final = ("/dev/stdin", "/dev/stdout", "/dev/stderr", "/dev/fd/", "/proc/self/fd/")
+_DESCRIPTOR_PATHS: Final = ("/dev/stdin", "/dev/stdout", "/dev/stderr", "/dev/fd/", "/proc/self/fd/")
 
 
 def resolve_output(path: str | os.PathLike[str], error: type[AegisError] = InvalidArgument) -> str:
@@ -27,7 +27,7 @@ def resolve_output(path: str | os.PathLike[str], error: type[AegisError] = Inval
         raise error(f"{path}: {failure.strerror}: give a writable path") from None
     if stat.S_ISDIR(mode) or not os.path.basename(path):
         raise error(f"{path} is a directory: give the path of a file")
-    if not stat.S_ISREG(mode) or os.path.abspath(path).startswith(_DESCRIPTORS):
+    if not stat.S_ISREG(mode) or os.path.abspath(path).startswith(_DESCRIPTOR_PATHS):
         raise error(f"{path} is a pipe, socket or device: give a regular file")
     return os.path.realpath(path)
 

@@ -16,7 +16,7 @@ from aegis_replication.storage.segments import RECORDS_START, SegmentFiles
 RECORD_OVERHEAD_BYTES: Final = HEADER_BYTES + ALIGNMENT
 """The most that a record takes beside its body."""
 
-_VALUE_BYTES: Final = 512  # the most that a record of the log itself takes, beside a configuration in it
+_METADATA_RECORD_BYTES_MAX: Final = 512  # the most that a record of the log itself takes, beside a configuration in it
 
 
 class Preallocation:
@@ -26,7 +26,7 @@ class Preallocation:
     free space.
     """
 
-    __slots__ = ("_segments", "full", "is_slow", "jobs", "ready", "segment_bytes")
+    __slots__ = ("_segments", "full", "is_disk_slow", "jobs", "ready", "segment_bytes")
 
     def __init__(self, segments: SegmentFiles) -> None:
         self._segments = segments
@@ -37,10 +37,10 @@ class Preallocation:
         # The reason for which the disk counts as full, for display; "" while it doesn't.
         self.full = ""
         # Whether the disk is slow enough for background flushes. The next segment is then not filled with zeros.
-        self.is_slow = False
+        self.is_disk_slow = False
         self.jobs = SegmentJobs()
 
-    def left_bytes(self, rest_bytes: int) -> int | None:
+    def bytes_left_when_full(self, rest_bytes: int) -> int | None:
         """Return how many bytes may be written on a full disk without using the reserve; None if it isn't full.
 
         `rest_bytes` is what the current segment has left. While the reserve is in use the result is 0: the rest is
@@ -52,7 +52,7 @@ class Preallocation:
             return 0
         return max(rest_bytes, self.segment_bytes if self.ready else 0)
 
-    def note_full(self, error: OSError) -> DiskFull:
+    def mark_disk_full(self, error: OSError) -> DiskFull:
         """Count the disk as full, and return the DiskFull to raise. Raises `error` itself if it says anything else."""
         if not is_full(error):
             raise error
@@ -72,9 +72,9 @@ class Preallocation:
         sizes: list[int] = []
         for write in writes:
             if write.snapshot is not None:
-                sizes.append(_VALUE_BYTES + len(write.snapshot.configuration))
+                sizes.append(_METADATA_RECORD_BYTES_MAX + len(write.snapshot.configuration))
             entries = write.entries + write.repairs
-            sizes += [_VALUE_BYTES, *[len(entry.frame) + RECORD_OVERHEAD_BYTES for entry in entries]]
+            sizes += [_METADATA_RECORD_BYTES_MAX, *[len(entry.frame) + RECORD_OVERHEAD_BYTES for entry in entries]]
         if offset + sum(sizes) <= limit and limit - RECORDS_START <= self.segment_bytes:
             return
         capacity = self.segment_bytes - HEADER_BYTES
@@ -104,13 +104,13 @@ class Preallocation:
         try:
             self._segments.prepare_now(following)
         except OSError as error:
-            full = self.note_full(error)
+            full = self.mark_disk_full(error)
             if not self._segments.has_reserve:
                 raise full from error
             try:
                 self._segments.use_reserve(following)
             except OSError as refused:  # some file systems never write in place, and need space even for the reserve
-                raise self.note_full(refused) from refused
+                raise self.mark_disk_full(refused) from refused
         self.ready.append(following)
 
     def prepare_ahead(self, current: int, used_bytes: int) -> bool:
@@ -125,14 +125,14 @@ class Preallocation:
                 segments.make_reserve()
             elif self.ready or segments.filled_bytes > used_bytes * 5 // 4:
                 return False
-            elif self.is_slow:
+            elif self.is_disk_slow:
                 if used_bytes < self.segment_bytes // 2:
                     return False
                 self.jobs.run(lambda: self._allocate(current + 1))
             elif segments.prepare_step(current + 1):
                 self.ready.append(current + 1)
         except OSError as error:
-            raise self.note_full(error) from error
+            raise self.mark_disk_full(error) from error
         return True
 
     def _allocate(self, segment: int) -> None:
@@ -140,12 +140,12 @@ class Preallocation:
         try:
             self._segments.prepare_now(segment)
         except OSError as error:
-            raise self.note_full(error) from error
+            raise self.mark_disk_full(error) from error
         if self.jobs.is_in_background:
             self._segments.preload(segment)
         self.ready.append(segment)
 
-    def regain(self, current: int) -> None:
+    def restore_reserve(self, current: int) -> None:
         """Make the reserve and the next segment if they are missing. Raises DiskFull as long as that fails.
 
         Afterwards the disk no longer counts as full.
@@ -154,7 +154,7 @@ class Preallocation:
             if not self._segments.has_reserve:
                 self._segments.make_reserve()
         except OSError as error:
-            raise self.note_full(error) from error
+            raise self.mark_disk_full(error) from error
         if not self.ready:
             self._allocate(current + 1)
         self.full = ""

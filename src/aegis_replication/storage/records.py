@@ -39,14 +39,14 @@ CARRIED: Final = 1  # flag: an older entry that was rewritten; it replaces no ot
 
 # magic, segment, offset, type, flags, reserved, flushed before, body bytes, previous record's checksum, body's checksum
 FIELDS = Layout("<IIIBBHQIII")
-_CHECKSUM = Layout("<I")
+_CHECKSUM_LAYOUT = Layout("<I")
 FIELDS_BYTES: Final = FIELDS.size
-HEADER_BYTES: Final = FIELDS_BYTES + _CHECKSUM.size
+HEADER_BYTES: Final = FIELDS_BYTES + _CHECKSUM_LAYOUT.size
 # The header's checksum also covers this much of the body. So an entry's term, index and checksum are known if only its
 # payload is damaged.
 COVERED_BYTES: Final = FRAME_HEADER_BYTES
 
-_PATTERN = Layout("<II")
+_SEARCH_PATTERN_LAYOUT = Layout("<II")
 _PADDING = tuple(bytes(count) for count in range(ALIGNMENT))
 
 
@@ -142,7 +142,7 @@ def pack_header(
         body_checksum,
     )
     checksum = crc32(body[:COVERED_BYTES], crc32(fields, seed))
-    return fields + _CHECKSUM.pack(checksum), checksum
+    return fields + _CHECKSUM_LAYOUT.pack(checksum), checksum
 
 
 def padding(body_bytes: int) -> bytes:
@@ -167,7 +167,7 @@ def read_header(seed: int, segment: int, data: bytes, offset: int) -> Header | N
     body = offset + HEADER_BYTES
     fields = data[offset : offset + FIELDS.size]
     checksum = crc32(data[body : body + min(body_bytes, COVERED_BYTES)], crc32(fields, seed))
-    if checksum != _CHECKSUM.unpack_from(data, offset + FIELDS.size)[0] or body + body_bytes > len(data):
+    if checksum != _CHECKSUM_LAYOUT.unpack_from(data, offset + FIELDS.size)[0] or body + body_bytes > len(data):
         return None
     return Header(of_segment, of_offset, type_, flags, flushed_before, body_bytes, previous, body_checksum, checksum)
 
@@ -200,7 +200,7 @@ def body_fault(header: Header, data: bytes) -> tuple[str, str] | None:
 
 def later_headers(seed: int, segment: int, data: bytes, offset: int) -> list[Header]:
     """Return all headers at or after `offset` that stand where they were written, whatever lies between them."""
-    pattern = _PATTERN.pack(MAGIC, segment)
+    pattern = _SEARCH_PATTERN_LAYOUT.pack(MAGIC, segment)
     found: list[Header] = []
     # A segment mostly ends in megabytes of zeros. One byte is looked for in them many times as fast as the pattern.
     end = data.rfind(pattern[:1], offset) + len(pattern)

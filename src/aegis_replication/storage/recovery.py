@@ -78,7 +78,7 @@ class Chain:
 
     def __init__(self, segments: Sequence[int], load: Load, seed: int, path_of: Callable[[int], str]) -> None:
         """`segments` are ids, ascending without a gap. `seed` is that of the directory's checksums."""
-        self._segments, self._load, self._seed, self._path_of = segments, load, seed, path_of
+        self._segments, self._load_segment, self._seed, self._segment_path = segments, load, seed, path_of
         # Where the next record belongs.
         self.end: Position = position_of(segments[0], RECORDS_START)
         # Checksum and type of the last record; None and 0 if there is none.
@@ -87,52 +87,52 @@ class Chain:
         # What was expected at `end`, and what was found there.
         self.fault = ("", "")
         # Headers after `end` that were written for the place where they stand.
-        self.leftovers: list[Header] = []
+        self.leftover_headers: list[Header] = []
         # Records before `end` that aren't as they were written, and of which enough is known to continue.
         self.damage: list[Damage] = []
         # The position up to which the log was flushed when the last record was written.
-        self._flushed: Position = 0
+        self._flushed_position: Position = 0
         # The highest such position that any record after the present one is known to name.
-        self._flushed_at_last: Position = 0
+        self._proven_flushed_position: Position = 0
 
     def __iter__(self) -> Iterator[ChainRecord]:
         """Yield the records in order. Raises CorruptRecord if the log continues in a segment that doesn't exist."""
         for count, segment in enumerate(self._segments, start=1):
-            data = self._load(segment)
+            data = self._load_segment(segment)
             offset = RECORDS_START
             while offset == RECORDS_START or self.last_type != RecordType.END:
-                header = self._read_whole(segment, data, offset)
+                header = self._read_intact_record(segment, data, offset)
                 if header is not None:
                     start = offset + HEADER_BYTES
                     record = ChainRecord(header, data[start : start + header.body_bytes])
                 else:
                     later = self._segments[count:]
-                    rescued = self._rescue(segment, data, offset, later)
+                    rescued = self._reconstruct_record(segment, data, offset, later)
                     if rescued is None:
                         self.end = position_of(segment, offset)
-                        self.leftovers = self._headers_after(segment, data, offset, later)
+                        self.leftover_headers = self._headers_after(segment, data, offset, later)
                         return
                     record = rescued
                     header = record.header
                 yield record
                 self.previous, self.last_type, offset = header.checksum, header.type, header.end
-                self._flushed = header.flushed_before
+                self._flushed_position = header.flushed_before
         # A segment's end is written only after the next one has its name.
         segment = self._segments[-1]
         raise CorruptRecord(
-            self._path_of(segment + 1), 0, f"the segment in which the log goes on after {segment}", "no such file"
+            self._segment_path(segment + 1), 0, f"the segment in which the log goes on after {segment}", "no such file"
         )
 
     def _headers_after(self, segment: int, data: bytes, offset: int, later: Sequence[int]) -> list[Header]:
         """Return the headers at and after `offset`, and in the segments `later`, that stand where they were written."""
         found = later_headers(self._seed, segment, data, offset)
         for behind in later:
-            found += later_headers(self._seed, behind, self._load(behind), RECORDS_START)
+            found += later_headers(self._seed, behind, self._load_segment(behind), RECORDS_START)
         return found
 
     # --- damaged records ---
 
-    def _rescue(self, segment: int, data: bytes, offset: int, later: Sequence[int]) -> ChainRecord | None:
+    def _reconstruct_record(self, segment: int, data: bytes, offset: int, later: Sequence[int]) -> ChainRecord | None:
         """Return the damaged record at `offset` as it was written; None if it can't be known, or was never whole.
 
         The records around it tell what it was. Of an entry it is enough if the head is known: term, index and checksum.
@@ -147,12 +147,12 @@ class Chain:
             raw, position = data[offset:end], position_of(segment, offset)
             if following is None:
                 return None
-            repaired = repair_header(self._seed, position, raw, self.previous, self._flushed, following)
+            repaired = repair_header(self._seed, position, raw, self.previous, self._flushed_position, following)
             if repaired is None:
                 return None
             record = repaired
         body = record.data[HEADER_BYTES : HEADER_BYTES + record.header.body_bytes]
-        kind = _kind_of(record)
+        kind = _entry_kind_of(record)
         if not record.is_whole and kind in (None, Kind.CONFIGURATION):
             if kind is not None:  # see docs/internals/why-it-is-safe.md, "A damaged configuration"
                 head = decode_head(body)
@@ -160,17 +160,17 @@ class Chain:
             return None
         is_changed = record.data != data[offset : offset + len(record.data)]
         corrected = record.data if is_changed and record.is_sure else None
-        self.damage.append(Damage(self._path_of(segment), offset, *fault, record.is_whole, corrected))
+        self.damage.append(Damage(self._segment_path(segment), offset, *fault, record.is_whole, corrected))
         return ChainRecord(record.header, body, is_damaged=not record.is_whole)
 
     def _was_flushed(self, segment: int, data: bytes, offset: int, later: Sequence[int]) -> bool:
         """Return whether a later record proves that `offset` was flushed. If not, the bytes are a torn write."""
         position = position_of(segment, offset)
-        if position >= self._flushed_at_last:
+        if position >= self._proven_flushed_position:
             headers = self._headers_after(segment, data, offset, later)
             if proof_of_flush(position, headers) is None:
                 return False
-            self._flushed_at_last = max(header.flushed_before for header in headers)
+            self._proven_flushed_position = max(header.flushed_before for header in headers)
         return True
 
     def _next_header(self, segment: int, data: bytes, offset: int, later: Sequence[int]) -> tuple[Header | None, int]:
@@ -178,10 +178,10 @@ class Chain:
         in_segment = later_headers(self._seed, segment, data, offset + 1)
         if in_segment:
             return in_segment[0], in_segment[0].offset
-        first = read_header(self._seed, later[0], self._load(later[0]), RECORDS_START) if later else None
+        first = read_header(self._seed, later[0], self._load_segment(later[0]), RECORDS_START) if later else None
         return first, offset + END_BYTES
 
-    def _read_whole(self, segment: int, data: bytes, offset: int) -> Header | None:
+    def _read_intact_record(self, segment: int, data: bytes, offset: int) -> Header | None:
         """Return the header of the whole record at `offset`. If there is none, None, and `fault` says what is wrong."""
         header = read_header(self._seed, segment, data, offset)
         if header is None:
@@ -201,7 +201,7 @@ class Chain:
         return header
 
 
-def _kind_of(record: RepairedRecord) -> int | None:
+def _entry_kind_of(record: RepairedRecord) -> int | None:
     """Return the kind of an entry whose head is right; None for other records."""
     is_frame = record.header.type == RecordType.FRAME
     return read_frame_header(record.data, HEADER_BYTES).kind if is_frame else None
@@ -314,7 +314,7 @@ class Replay:
         records.base, records.snapshot = EntryId(body.term, body.index), body.snapshot
         records.base_place = (record.position, record.size)
 
-    def check_whole(self, path_of: Callable[[int], str]) -> None:
+    def check_no_gaps(self, path_of: Callable[[int], str]) -> None:
         """Raise CorruptRecord if a group lacks an entry between its base and its last one."""
         for group, records in sorted(self.groups.items()):
             for index in range(records.base.index + 1, records.highest + 1):
@@ -345,7 +345,7 @@ def replay(chain: Chain, path_of: Callable[[int], str]) -> Replay:
         except IncompatibleVersion as error:
             raise IncompatibleVersion(f"{path} at byte {offset}: {error}: open it with a newer release") from None
         found.apply(record, value)
-    witness = proof_of_flush(chain.end, chain.leftovers)
+    witness = proof_of_flush(chain.end, chain.leftover_headers)
     if witness is not None:
         expected, what = chain.fault
         raise CorruptRecord(

@@ -25,17 +25,17 @@ from aegis_replication.storage.records import (
 )
 from aegis_replication.storage.wal import Wal
 
-_CARRY_STEP_BYTES: Final = 1024 * 1024
+_CARRY_FORWARD_STEP_BYTES: Final = 1024 * 1024
 # Segments that may lie idle beside twice the needed bytes before records are carried forward. With the segment that is
 # written next, the reserve and one that waits to be used again the log stays under twice the needed bytes plus four.
-_IDLE_SEGMENTS: Final = 1
-_FREE_KEPT: Final = 1
+_IDLE_SEGMENTS_MAX: Final = 1
+_FREE_SEGMENTS_KEPT: Final = 1
 _SPARE_SEGMENTS: Final = 4
 # While the log exceeds its bound, recycling handles this many bytes for each byte that the groups write.
 _CATCH_UP_FACTOR: Final = 8
 
 
-class _Announcement(NamedTuple):
+class _FirstSegmentRecord(NamedTuple):
     """A FIRST record, which says that the segments below `first` are obsolete."""
 
     first: int
@@ -43,25 +43,25 @@ class _Announcement(NamedTuple):
     is_confirmed: bool = False  # whether a later record shows that the FIRST record was flushed
 
 
-class _Carrying:
+class _CarryForwardJob:
     """The records still to be carried forward from the oldest segment, which is open for reading."""
 
-    __slots__ = ("handle", "needed", "segment")
+    __slots__ = ("handle", "needed_records", "segment")
 
     def __init__(self, handle: int, segment: int, needed: deque[NeededRecord]) -> None:
-        self.handle, self.segment, self.needed = handle, segment, needed
+        self.handle, self.segment, self.needed_records = handle, segment, needed
 
 
 class Recycler:
     """Maintains a log in small steps: a segment is ready before the writer needs it, and old segments are freed."""
 
-    __slots__ = ("_announced", "_carrying", "_files", "_jobs", "_last_end", "_wal")
+    __slots__ = ("_first_segment_record", "_carry_forward_job", "_files", "_jobs", "_last_end", "_wal")
 
     def __init__(self, files: Files, wal: Wal) -> None:
         self._files, self._wal, self._jobs = files, wal, wal.preallocation.jobs
         # None while nothing is carried forward.
-        self._carrying: _Carrying | None = None
-        self._announced = _Announcement(0, 0)
+        self._carry_forward_job: _CarryForwardJob | None = None
+        self._first_segment_record = _FirstSegmentRecord(0, 0)
         # The end of the log after the last step; 0 before the first step.
         self._last_end: Position = 0
 
@@ -74,12 +74,12 @@ class Recycler:
         wal = self._wal
         wal.check_alive()
         end = wal.end
-        with wal.using_disk("prepare the log's next segment"):
+        with wal.disk_error_guard("prepare the log's next segment"):
             try:
                 if self._jobs.is_running():
                     return True
                 has_worked = self._do_next_job()
-                if has_worked and self._exceeds_bound():
+                if has_worked and self._has_too_many_segments():
                     self._catch_up(self._last_end or end, end)
             except DiskFull:
                 has_worked = False
@@ -93,7 +93,7 @@ class Recycler:
         full disk, the job is to check for free space.
         """
         wal = self._wal
-        if self._jobs.is_in_background and self._exceeds_bound() and self._free_oldest():
+        if self._jobs.is_in_background and self._has_too_many_segments() and self._free_oldest():
             return True
         has_prepared = not wal.preallocation.full and wal.preallocation.prepare_ahead(wal.current.id, wal.used_bytes)
         # Under heavy load, filling the next segment is due at every step, and must not starve the other jobs.
@@ -102,7 +102,7 @@ class Recycler:
         if self._free_oldest() or self._carry_forward():
             return True
         if not wal.preallocation.full:
-            return wal.segments.drop_free(_FREE_KEPT) or has_prepared
+            return wal.segments.remove_surplus_free_file(_FREE_SEGMENTS_KEPT) or has_prepared
         wal.regain_space()
         return True
 
@@ -112,20 +112,20 @@ class Recycler:
         size = wal.segments.segment_bytes
         written = (segment_of(end) - segment_of(start)) * size + offset_of(end) - offset_of(start)
         budget = _CATCH_UP_FACTOR * written
-        for _ in range(0, budget, min(size, _CARRY_STEP_BYTES)):
-            if self._carrying is None:
-                self._begin_carrying()
-            if self._carrying is None:
+        for _ in range(0, budget, min(size, _CARRY_FORWARD_STEP_BYTES)):
+            if self._carry_forward_job is None:
+                self._begin_carry_forward()
+            if self._carry_forward_job is None:
                 break
-            self._carry(self._carrying)
+            self._carry_forward_step(self._carry_forward_job)
         if self._jobs.is_in_background:  # each job frees several segments instead
             return
         for _ in range(0, budget, size):
             self._free_oldest()
             if not wal.preallocation.full:
-                wal.segments.drop_free(_FREE_KEPT)
+                wal.segments.remove_surplus_free_file(_FREE_SEGMENTS_KEPT)
 
-    def _exceeds_bound(self) -> bool:
+    def _has_too_many_segments(self) -> bool:
         """Return whether the log has more files than its needed records justify."""
         return self._wal.segment_count > self._permitted_segments(_SPARE_SEGMENTS)
 
@@ -133,12 +133,12 @@ class Recycler:
         """Return how many segments fit into twice the needed bytes, plus `spare`."""
         return 2 * self._wal.live.total_bytes // self._wal.segments.segment_bytes + spare
 
-    def _first_needed(self) -> int:
+    def _first_needed_segment(self) -> int:
         """Return the oldest segment that has needed records, or is being read or written."""
-        if self._carrying is not None:
-            return self._carrying.segment
+        if self._carry_forward_job is not None:
+            return self._carry_forward_job.segment
         wal = self._wal
-        return next(filter(wal.live.by_segment.get, wal.segment_ids), wal.current.id)
+        return next(filter(wal.live.bytes_by_segment.get, wal.segment_ids), wal.current.id)
 
     # --- freeing ---
 
@@ -146,43 +146,45 @@ class Recycler:
         """Free the oldest segment, or several in the background. Returns False if it is needed or waits for a flush."""
         wal = self._wal
         oldest = wal.segment_ids[0]
-        if oldest == self._first_needed() or not self._announce(oldest):
+        if oldest == self._first_needed_segment() or not self._log_segment_obsolete(oldest):
             return False
         if self._jobs.is_in_background:
-            obsolete = [wal.segment_ids.popleft() for _ in range(oldest, self._announced.first)[:_CATCH_UP_FACTOR]]
-            self._jobs.run(lambda: self._free_all(obsolete))
+            obsolete = [
+                wal.segment_ids.popleft() for _ in range(oldest, self._first_segment_record.first)[:_CATCH_UP_FACTOR]
+            ]
+            self._jobs.run(lambda: self._free_segments(obsolete))
         else:
             wal.segments.free_segment(oldest)
             wal.segment_ids.popleft()
         return True
 
-    def _free_all(self, obsolete: list[int]) -> None:
+    def _free_segments(self, obsolete: list[int]) -> None:
         """Free segments, and delete the files that are not kept for reuse. May be called in another thread."""
         for segment in obsolete:
             self._wal.segments.free_segment(segment)
-            self._wal.segments.drop_free(_FREE_KEPT)
+            self._wal.segments.remove_surplus_free_file(_FREE_SEGMENTS_KEPT)
 
-    def _announce(self, oldest: int) -> bool:
+    def _log_segment_obsolete(self, oldest: int) -> bool:
         """Log that segment `oldest` is obsolete, and return whether that is durable yet. A later call continues.
 
         A FIRST record is flushed with everything carried forward. Then a second record is flushed, whose header
         confirms the first flush. Without the confirmation, a damaged carried record could pass for an unfinished write.
         """
         wal = self._wal
-        if self._announced.first <= oldest:
-            first = self._first_needed()
+        if self._first_segment_record.first <= oldest:
+            first = self._first_needed_segment()
             wal.append_value(RecordType.FIRST, FirstBody(first))
-            self._announced = _Announcement(first, wal.end)
-        first, end, is_confirmed = self._announced
+            self._first_segment_record = _FirstSegmentRecord(first, wal.end)
+        first, end, is_confirmed = self._first_segment_record
         if not is_confirmed:
             if not self._flush_to(end):
                 return False
-            if wal.flushed_to == wal.end:
+            if wal.flushed_position == wal.end:
                 wal.append_record(RecordType.MARK, b"", 0)
             else:  # a mark would claim that the later writes are flushed, too
                 wal.append_value(RecordType.FIRST, FirstBody(first))
-            self._announced = _Announcement(first, wal.end, is_confirmed=True)
-        return self._flush_to(self._announced.end)
+            self._first_segment_record = _FirstSegmentRecord(first, wal.end, is_confirmed=True)
+        return self._flush_to(self._first_segment_record.end)
 
     def _flush_to(self, end: Position) -> bool:
         """Flush the log up to `end`, or leave that to a background flush. Returns whether `end` is durable.
@@ -190,52 +192,52 @@ class Recycler:
         If a background flush fails, only the helper process may get the error, so a concurrent flush proves nothing.
         """
         wal, start_flush = self._wal, self._jobs.start_flush
-        if wal.flushed_to < end:
-            wal.write_gathered(durable=start_flush is None and not wal.is_flushing_in_background)
+        if wal.flushed_position < end:
+            wal.write_buffered(durable=start_flush is None and not wal.is_flushing_in_background)
             if start_flush is not None:
                 start_flush()
-        return wal.flushed_to >= end
+        return wal.flushed_position >= end
 
     # --- carrying forward ---
 
     def _carry_forward(self) -> bool:
         """Begin or continue to carry records forward. Returns False if neither is due."""
-        if self._carrying is None:
-            return self._begin_carrying()
-        self._carry(self._carrying)
+        if self._carry_forward_job is None:
+            return self._begin_carry_forward()
+        self._carry_forward_step(self._carry_forward_job)
         return True
 
-    def _begin_carrying(self) -> bool:
+    def _begin_carry_forward(self) -> bool:
         """If most of the log is obsolete, open the oldest needed segment. Returns whether it was opened."""
         wal = self._wal
-        oldest = self._first_needed()
-        is_sparse = wal.current.id - oldest + 1 > self._permitted_segments(_IDLE_SEGMENTS)
+        oldest = self._first_needed_segment()
+        is_sparse = wal.current.id - oldest + 1 > self._permitted_segments(_IDLE_SEGMENTS_MAX)
         # On a full disk, the last records of a segment may not be written yet, and can't be read.
-        if not is_sparse or segment_of(wal.written_to) <= oldest or wal.live.has_damage_in(oldest):
+        if not is_sparse or segment_of(wal.written_position) <= oldest or wal.live.has_damage_in(oldest):
             return False
         handle = self._files.open(wal.segments.path_of(oldest), "read")
-        self._carrying = _Carrying(handle, oldest, deque(wal.live.needed_in(oldest)))
+        self._carry_forward_job = _CarryForwardJob(handle, oldest, deque(wal.live.needed_in_segment(oldest)))
         return True
 
-    def _carry(self, carrying: _Carrying) -> None:
+    def _carry_forward_step(self, carrying: _CarryForwardJob) -> None:
         """Rewrite some of the oldest segment's needed records at the log's end."""
         oldest, carried = carrying.segment, 0
-        while carrying.needed and carried < _CARRY_STEP_BYTES:
-            group, type_, index = carrying.needed.popleft()
+        while carrying.needed_records and carried < _CARRY_FORWARD_STEP_BYTES:
+            group, type_, index = carrying.needed_records.popleft()
             records = self._wal.live.groups.get(group)
             if records is None:  # the group has left this node meanwhile
                 continue
             if type_ == RecordType.HARD_STATE:
-                carried += self._carry_hard_state(oldest, group, records)
+                carried += self._rewrite_hard_state(oldest, group, records)
             elif type_ == RecordType.BASE:
-                carried += self._carry_base(oldest, group, records)
+                carried += self._rewrite_base(oldest, group, records)
             else:
-                carried += self._carry_entry(carrying.handle, oldest, group, records, index)
-        self._wal.write_gathered(durable=False)
-        if not carrying.needed:
+                carried += self._rewrite_entry(carrying.handle, oldest, group, records, index)
+        self._wal.write_buffered(durable=False)
+        if not carrying.needed_records:
             self.stop()
 
-    def _carry_hard_state(self, oldest: int, group: GroupId, records: GroupRecords) -> int:
+    def _rewrite_hard_state(self, oldest: int, group: GroupId, records: GroupRecords) -> int:
         """Rewrite the hard state if it is still stored in segment `oldest`. Returns how many bytes that took."""
         position, size = records.hard_place
         state = records.hard_state
@@ -245,7 +247,7 @@ class Recycler:
         self._wal.live.place_hard_state(records, state, *place)
         return size
 
-    def _carry_base(self, oldest: int, group: GroupId, records: GroupRecords) -> int:
+    def _rewrite_base(self, oldest: int, group: GroupId, records: GroupRecords) -> int:
         """Rewrite the base if it is still stored in segment `oldest`. Returns how many bytes that took."""
         position, size = records.base_place
         if segment_of(position) != oldest:
@@ -255,7 +257,7 @@ class Recycler:
         self._wal.live.place_base(records, body, *self._wal.append_value(RecordType.BASE, body))
         return size
 
-    def _carry_entry(self, handle: int, oldest: int, group: GroupId, records: GroupRecords, index: LogIndex) -> int:
+    def _rewrite_entry(self, handle: int, oldest: int, group: GroupId, records: GroupRecords, index: LogIndex) -> int:
         """Rewrite an entry if it is needed and is still stored in segment `oldest`. Returns how many bytes that took.
 
         The log fails if the entry turns out to be damaged: only a start can have it repaired by other members.
@@ -263,7 +265,7 @@ class Recycler:
         at = index - records.base.index - 1
         if not 0 <= at < len(records.places) or segment_of(records.places[at]) != oldest:
             return 0
-        wal, position, size = self._wal, records.places[at], records.sizes[at]
+        wal, position, size = self._wal, records.places[at], records.entry_sizes[at]
         data = self._files.pread(handle, size, offset_of(position))
         after = HEADER_BYTES + FRAME_HEADER_BYTES + read_frame_header(data, HEADER_BYTES).payload_bytes
         frame = data[HEADER_BYTES:after]
@@ -283,6 +285,6 @@ class Recycler:
 
     def stop(self) -> None:
         """Close the segment that records are carried out of."""
-        if self._carrying is not None:
-            self._files.close(self._carrying.handle)
-            self._carrying = None
+        if self._carry_forward_job is not None:
+            self._files.close(self._carry_forward_job.handle)
+            self._carry_forward_job = None

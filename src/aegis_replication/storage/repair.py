@@ -29,7 +29,7 @@ from aegis_replication.storage.records import (
     segment_of,
 )
 
-_LENGTH_AT: Final = range(24, 28)  # where the fields say how long the body is
+_LENGTH_FIELD_OFFSETS: Final = range(24, 28)  # where the fields say how long the body is
 
 
 class Damage(NamedTuple):
@@ -70,7 +70,7 @@ def write_repaired(files: Files, damage: Sequence[Damage]) -> list[str]:
 def repair_padding(header: Header, raw: bytes) -> RepairedRecord:
     """Return a record whose header is right. It is whole if only the zeros after its body were wrong."""
     body = raw[HEADER_BYTES : HEADER_BYTES + header.body_bytes]
-    is_whole = _is_right(header, body)
+    is_whole = _body_matches_header(header, body)
     return RepairedRecord(header, join_record(raw[:HEADER_BYTES], body) if is_whole else raw, is_whole)
 
 
@@ -102,24 +102,24 @@ def repair_header(
     for guess in guesses:
         header = _matching_header(seed, guess, body, len(raw), after.previous)
         if header is not None:
-            is_whole = _is_right(header, bytes(body[: header.body_bytes]))
+            is_whole = _body_matches_header(header, bytes(body[: header.body_bytes]))
             if is_whole or header.type == RecordType.FRAME:
-                return _repaired(guess, header, body, is_whole=is_whole)
+                return _build_repaired_record(guess, header, body, is_whole=is_whole)
     # A single flipped bit is corrected. Two or three can't be mistaken for one, since fewer than five flipped bits
     # always change a checksum over so few bytes. Any other changed byte may fit by chance, so it only tells which entry
     # this is. If that is wrong, no other member has such an entry, and this one is never repaired.
     fitting: RepairedRecord | None = None
-    for changed, rest, is_bit in _with_one_byte_changed(seed, fields, body, after.previous):
+    for changed, rest, is_bit in _single_byte_corrections(seed, fields, body, after.previous):
         header = _matching_header(seed, changed, rest, len(raw), after.previous)
-        if header is not None and _is_right(header, bytes(rest[: header.body_bytes])):
+        if header is not None and _body_matches_header(header, bytes(rest[: header.body_bytes])):
             if is_bit:
-                return _repaired(bytes(changed), header, rest, is_whole=True)
+                return _build_repaired_record(bytes(changed), header, rest, is_whole=True)
             if header.type == RecordType.FRAME:
-                fitting = _repaired(bytes(changed), header, rest, is_whole=False)._replace(is_sure=False)
+                fitting = _build_repaired_record(bytes(changed), header, rest, is_whole=False)._replace(is_sure=False)
     return fitting
 
 
-def _with_one_byte_changed(
+def _single_byte_corrections(
     seed: int, fields: bytearray, body: bytearray, checksum: int
 ) -> Iterator[tuple[bytearray, bytearray, bool]]:
     """Yield (fields, body, whether a single bit was flipped) for each change of one byte that leads to `checksum`.
@@ -132,7 +132,7 @@ def _with_one_byte_changed(
         original = fields[at]
         for value in range(256):
             fields[at] = value
-            if at in _LENGTH_AT or crc32(covered, crc32(fields, seed)) == checksum:
+            if at in _LENGTH_FIELD_OFFSETS or crc32(covered, crc32(fields, seed)) == checksum:
                 yield fields, body, (original ^ value).bit_count() == 1
         fields[at] = original
     before = crc32(fields, seed)
@@ -157,13 +157,13 @@ def _matching_header(
     return Header(segment, offset, type_, flags, flushed_before, body_bytes, previous, body_checksum, checksum)
 
 
-def _repaired(fields: bytes, header: Header, body: bytearray, *, is_whole: bool) -> RepairedRecord:
+def _build_repaired_record(fields: bytes, header: Header, body: bytearray, *, is_whole: bool) -> RepairedRecord:
     """Join a record from guessed fields and its body."""
     head = fields + header.checksum.to_bytes(4, "little")
     return RepairedRecord(header, join_record(head, bytes(body[: header.body_bytes])), is_whole)
 
 
-def _is_right(header: Header, body: bytes) -> bool:
+def _body_matches_header(header: Header, body: bytes) -> bool:
     """Return whether `body` matches the header."""
     at_start = header._replace(offset=0)
     return body_fault(at_start, bytes(HEADER_BYTES) + body) is None

@@ -50,11 +50,11 @@ class SegmentJobs:
             job()
             return
         try:
-            self._thread = self.start_thread(partial(self._keep_error, job))
+            self._thread = self.start_thread(partial(self._run_and_capture_error, job))
         except RuntimeError:  # the process may start no more threads
             job()
 
-    def _keep_error(self, job: Callable[[], None]) -> None:
+    def _run_and_capture_error(self, job: Callable[[], None]) -> None:
         """Run `job`, and keep its error for `wait`."""
         try:
             job()

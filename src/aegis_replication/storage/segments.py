@@ -33,32 +33,34 @@ RECORDS_START: Final = 4096
 FILL_STEP_BYTES: Final = 256 * 1024
 _PRELOAD_STEP_BYTES: Final = 2 * 1024 * 1024
 _MAGIC: Final = b"AEGISWAL"
-_FIELDS = Layout("<8sHHIIQ")  # magic, format version, bytes of the name, segment id, segment bytes, incarnation
-_CHECKSUM = Layout("<I")
+_HEADER_LAYOUT = Layout("<8sHHIIQ")  # magic, format version, bytes of the name, segment id, segment bytes, incarnation
+_CHECKSUM_LAYOUT = Layout("<I")
 _PAGE_BYTES: Final = 4096  # an unreadable place is looked for page by page
 _HEADER_BYTES: Final = 512  # one sector, so that it is written whole or not at all
 _ZEROS = bytes(FILL_STEP_BYTES)
-_NAME = re.compile(r"(\d{10})\.(wal|free)")
+_FILE_NAME_PATTERN = re.compile(r"(\d{10})\.(wal|free)")
 _FILL_NAME: Final = "fill.tmp"
-_RESERVE_NAME: Final = "reserve"
+_RESERVE_FILE_NAME: Final = "reserve"
 
 
 class Segment:
     """A segment that is open for writing."""
 
-    __slots__ = ("durable", "id", "plain", "size")
+    __slots__ = ("durable", "id", "buffered_handle", "size")
 
     def __init__(self, id_: int, size: int, plain: int, durable: int) -> None:
         self.id, self.size = id_, size
         # A handle whose writes need a flush, and one whose writes are durable on return; -1 when closed.
-        self.plain, self.durable = plain, durable
+        self.buffered_handle, self.durable = plain, durable
 
 
 def pack_segment_header(identity: Identity, segment: int, size: int) -> bytes:
     """Return the first sector of a segment. It holds its id, its size, and whose it is."""
     name = msgspec.msgpack.encode((identity.cluster, identity.node))
-    fields = _FIELDS.pack(_MAGIC, identity.format_version, len(name), segment, size, identity.log_incarnation) + name
-    header = fields + _CHECKSUM.pack(crc32(fields))
+    fields = (
+        _HEADER_LAYOUT.pack(_MAGIC, identity.format_version, len(name), segment, size, identity.log_incarnation) + name
+    )
+    header = fields + _CHECKSUM_LAYOUT.pack(crc32(fields))
     if len(header) > _HEADER_BYTES:
         raise InvalidArgument(
             f"cluster name {identity.cluster!r} is too long for a segment's header: use 64 characters"
@@ -73,24 +75,24 @@ def read_segment_header(path: str, data: bytes) -> tuple[Identity, int, int]:
     """
     if len(data) < _HEADER_BYTES:
         raise CorruptRecord(path, 0, f"a segment header of {_HEADER_BYTES} bytes", f"{len(data)} bytes")
-    magic, version, name_bytes, segment, size, incarnation = _FIELDS.unpack_from(data)
+    magic, version, name_bytes, segment, size, incarnation = _HEADER_LAYOUT.unpack_from(data)
     if magic != _MAGIC:
         raise CorruptRecord(path, 0, f"a segment header beginning with {_MAGIC!r}", f"{data[:8]!r}")
-    after = _FIELDS.size + name_bytes
+    after = _HEADER_LAYOUT.size + name_bytes
     checksum = crc32(data[:after])
-    if after + _CHECKSUM.size > _HEADER_BYTES or checksum != _CHECKSUM.unpack_from(data, after)[0]:
+    if after + _CHECKSUM_LAYOUT.size > _HEADER_BYTES or checksum != _CHECKSUM_LAYOUT.unpack_from(data, after)[0]:
         raise CorruptRecord(path, 0, "a segment header with a valid checksum", f"checksum {checksum:08x}")
-    if any(data[after + _CHECKSUM.size :]):
-        raise CorruptRecord(path, after + _CHECKSUM.size, "zero bytes after the segment's header", "others")
+    if any(data[after + _CHECKSUM_LAYOUT.size :]):
+        raise CorruptRecord(path, after + _CHECKSUM_LAYOUT.size, "zero bytes after the segment's header", "others")
     if version > FORMAT_VERSION:
         raise IncompatibleVersion(
             f"{path} has format {version}, but this release supports 1 to {FORMAT_VERSION}: open it with a newer "
             "release"
         )
     try:
-        cluster, node = msgspec.msgpack.decode(data[_FIELDS.size : after], type=tuple[str, str])
+        cluster, node = msgspec.msgpack.decode(data[_HEADER_LAYOUT.size : after], type=tuple[str, str])
     except UNDECODABLE as error:
-        raise CorruptRecord(path, _FIELDS.size, "the names of cluster and node", str(error)) from None
+        raise CorruptRecord(path, _HEADER_LAYOUT.size, "the names of cluster and node", str(error)) from None
     return Identity(cluster, node, incarnation, version), segment, size
 
 
@@ -99,9 +101,9 @@ class SegmentFiles:
 
     __slots__ = (
         "_files",
-        "_filled",
-        "_filling",
-        "_free",
+        "_zero_filled_bytes",
+        "_zero_fill_handle",
+        "_free_files",
         "damage",
         "has_reserve",
         "identity",
@@ -118,9 +120,9 @@ class SegmentFiles:
             )
         self._files, self.path, self.identity, self.segment_bytes = files, path, identity, segment_bytes
         # Names of the free files, oldest first.
-        self._free: deque[str] = deque()
+        self._free_files: deque[str] = deque()
         # Handle of the file that is being filled, or -1, and how many of its bytes are written.
-        self._filling, self._filled = -1, 0
+        self._zero_fill_handle, self._zero_filled_bytes = -1, 0
         # Segments whose header is damaged, and known from their first record.
         self.damage: dict[int, Damage] = {}
         # Whether space for one more segment is reserved.
@@ -129,7 +131,7 @@ class SegmentFiles:
     @property
     def free_count(self) -> int:
         """The number of free files."""
-        return len(self._free)
+        return len(self._free_files)
 
     def path_of(self, segment: int) -> str:
         """Return the path of a segment that is part of the log."""
@@ -142,14 +144,14 @@ class SegmentFiles:
         """
         segments = []
         for name in self._files.list(self.path):
-            match = _NAME.fullmatch(name)
+            match = _FILE_NAME_PATTERN.fullmatch(name)
             if match is None:
-                if name == _RESERVE_NAME and self._is_segment_long(f"{self.path}/{name}"):
+                if name == _RESERVE_FILE_NAME and self._has_segment_size(f"{self.path}/{name}"):
                     self.has_reserve = True
-                elif name in (_FILL_NAME, _RESERVE_NAME) and not read_only:
+                elif name in (_FILL_NAME, _RESERVE_FILE_NAME) and not read_only:
                     self._files.unlink(f"{self.path}/{name}")
             elif match[2] == "free":
-                self._free.append(name)
+                self._free_files.append(name)
             else:
                 segments.append(int(match[1]))
         for segment, following in pairwise(segments):
@@ -159,7 +161,7 @@ class SegmentFiles:
             self._files.sync_directory(self.path)
         return segments
 
-    def _is_segment_long(self, path: str) -> bool:
+    def _has_segment_size(self, path: str) -> bool:
         """Return whether the file has the size of a new segment."""
         handle = self._files.open(path, "read")
         try:
@@ -178,7 +180,7 @@ class SegmentFiles:
             if written:
                 return False
             self._files.unlink(self.path_of(segment))
-        return not self._free
+        return not self._free_files
 
     def load(self, segment: int, *, read_only: bool = False) -> bytes:
         """Return the content of a segment, with its header checked.
@@ -248,51 +250,51 @@ class SegmentFiles:
 
     def close(self, segment: Segment) -> None:
         """Close both handles of a segment."""
-        for handle in (segment.plain, segment.durable):
+        for handle in (segment.buffered_handle, segment.durable):
             if handle >= 0:
                 self._files.close(handle)
-        segment.plain = segment.durable = -1
+        segment.buffered_handle = segment.durable = -1
 
     # --- the next segment ---
 
     @property
     def filled_bytes(self) -> int:
         """How many bytes of the next segment are filled; 0 if none is being filled."""
-        return self._filled if self._filling >= 0 else 0
+        return self._zero_filled_bytes if self._zero_fill_handle >= 0 else 0
 
     def prepare_step(self, segment: int) -> bool:
         """Do one step towards a new segment, a flush of at most FILL_STEP_BYTES. Returns whether it is ready now."""
-        if self._filling < 0:
-            while self._free:
-                name = self._free[0]
-                if self._reuse(name, segment):
+        if self._zero_fill_handle < 0:
+            while self._free_files:
+                name = self._free_files[0]
+                if self._reuse_free_file(name, segment):
                     return True
-            self._filling, self._filled = self._files.open(f"{self.path}/{_FILL_NAME}", "create"), 0
-        step = min(FILL_STEP_BYTES, self.segment_bytes - self._filled)
+            self._zero_fill_handle, self._zero_filled_bytes = self._files.open(f"{self.path}/{_FILL_NAME}", "create"), 0
+        step = min(FILL_STEP_BYTES, self.segment_bytes - self._zero_filled_bytes)
         try:
-            self._files.pwritev(self._filling, (_ZEROS[:step],), self._filled)
-            self._filled += step
-            if self._filled < self.segment_bytes:
-                self._files.sync(self._filling)
+            self._files.pwritev(self._zero_fill_handle, (_ZEROS[:step],), self._zero_filled_bytes)
+            self._zero_filled_bytes += step
+            if self._zero_filled_bytes < self.segment_bytes:
+                self._files.sync(self._zero_fill_handle)
                 return False
         except OSError:
-            self._drop_filling()
+            self._abort_zero_fill()
             raise
-        self._finish_filling(segment)
+        self._finish_zero_fill(segment)
         return True
 
     def prepare_now(self, segment: int) -> None:
         """Create a segment immediately for a waiting write. Its space is allocated but not zero-filled."""
-        if self._filling < 0 and self._free and self.prepare_step(segment):
+        if self._zero_fill_handle < 0 and self._free_files and self.prepare_step(segment):
             return
-        if self._filling < 0:
-            self._filling, self._filled = self._files.open(f"{self.path}/{_FILL_NAME}", "create"), 0
+        if self._zero_fill_handle < 0:
+            self._zero_fill_handle, self._zero_filled_bytes = self._files.open(f"{self.path}/{_FILL_NAME}", "create"), 0
         try:
-            self._files.allocate(self._filling, self.segment_bytes)
+            self._files.allocate(self._zero_fill_handle, self.segment_bytes)
         except OSError:
-            self._drop_filling()
+            self._abort_zero_fill()
             raise
-        self._finish_filling(segment)
+        self._finish_zero_fill(segment)
 
     def preload(self, segment: int) -> None:
         """Read a segment into the page cache. A write to part of an uncached page would wait for the disk."""
@@ -304,16 +306,16 @@ class SegmentFiles:
             finally:
                 self._files.close(handle)
 
-    def _finish_filling(self, segment: int) -> None:
+    def _finish_zero_fill(self, segment: int) -> None:
         """Turn the filled file into the new segment."""
         try:
-            self._name(self._filling, f"{self.path}/{_FILL_NAME}", segment)
+            self._publish_segment(self._zero_fill_handle, f"{self.path}/{_FILL_NAME}", segment)
         except OSError:
-            self._drop_filling()
+            self._abort_zero_fill()
             raise
         self.stop()
 
-    def _drop_filling(self) -> None:
+    def _abort_zero_fill(self) -> None:
         """Remove the half-filled file, because there is no space for the rest. Others may need its space more."""
         self.stop()
         with contextlib.suppress(OSError):  # it has another name already, or the next start removes it
@@ -323,10 +325,10 @@ class SegmentFiles:
 
     def make_reserve(self) -> None:
         """Reserve space for one more segment. Raises OSError if the disk is full."""
-        path = f"{self.path}/{_RESERVE_NAME}"
-        while self._free and not self.has_reserve:
-            name = f"{self.path}/{self._free.popleft()}"
-            if self._is_segment_long(name):
+        path = f"{self.path}/{_RESERVE_FILE_NAME}"
+        while self._free_files and not self.has_reserve:
+            name = f"{self.path}/{self._free_files.popleft()}"
+            if self._has_segment_size(name):
                 self._files.rename(name, path)
                 self.has_reserve = True
             else:
@@ -347,30 +349,30 @@ class SegmentFiles:
 
     def use_reserve(self, segment: int) -> None:
         """Turn the reserve into a new segment."""
-        path = f"{self.path}/{_RESERVE_NAME}"
+        path = f"{self.path}/{_RESERVE_FILE_NAME}"
         handle = self._files.open(path, "write")
         try:
-            self._name(handle, path, segment)
+            self._publish_segment(handle, path, segment)
         finally:
             self._files.close(handle)
         self.has_reserve = False
 
-    def _reuse(self, name: str, segment: int) -> bool:
+    def _reuse_free_file(self, name: str, segment: int) -> bool:
         """Turn the oldest free file, `name`, into a new segment. False if it had another size and was removed."""
         path = f"{self.path}/{name}"
         handle = self._files.open(path, "write")
         try:
             fits = self._files.size(handle) == self.segment_bytes
             if fits:
-                self._name(handle, path, segment)
+                self._publish_segment(handle, path, segment)
         finally:
             self._files.close(handle)
-        self._free.popleft()
+        self._free_files.popleft()
         if not fits:
             self._files.unlink(path)
         return fits
 
-    def _name(self, handle: int, path: str, segment: int) -> None:
+    def _publish_segment(self, handle: int, path: str, segment: int) -> None:
         """Write the header, flush it, name the file and flush the name. So a .wal file always has its header."""
         header = pack_segment_header(self.identity, segment, self.segment_bytes)
         self._files.pwritev(handle, (header,), 0)
@@ -387,17 +389,17 @@ class SegmentFiles:
         # The name must be durable before the file gets its next header. Otherwise a crash could bring back the old name
         # with the new header.
         self._files.sync_directory(self.path)
-        self._free.append(name)
+        self._free_files.append(name)
 
-    def drop_free(self, keep: int) -> bool:
+    def remove_surplus_free_file(self, keep: int) -> bool:
         """Remove one free file if there are more than `keep`. Returns whether there were."""
-        if len(self._free) <= keep:
+        if len(self._free_files) <= keep:
             return False
-        self._files.unlink(f"{self.path}/{self._free.popleft()}")
+        self._files.unlink(f"{self.path}/{self._free_files.popleft()}")
         return True
 
     def stop(self) -> None:
         """Close the half-filled file. The next start removes it."""
-        if self._filling >= 0:
-            self._files.close(self._filling)
-            self._filling = -1
+        if self._zero_fill_handle >= 0:
+            self._files.close(self._zero_fill_handle)
+            self._zero_fill_handle = -1

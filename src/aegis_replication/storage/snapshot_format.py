@@ -27,7 +27,7 @@ TRAILER: Final = Layout("<IIQQI")
 TRAILER_BYTES: Final = TRAILER.size + CHECKSUM.size
 
 _ENCODE = msgspec.msgpack.Encoder().encode
-_META = msgspec.msgpack.Decoder(SnapshotMeta)
+_META_DECODER = msgspec.msgpack.Decoder(SnapshotMeta)
 
 
 class _Owner(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -41,7 +41,7 @@ class _Owner(msgspec.Struct, frozen=True, gc=False, array_like=True):
     cluster: str = ""  # "" in files of programs that didn't name the cluster
 
 
-_OWNER = msgspec.msgpack.Decoder(_Owner)
+_OWNER_DECODER = msgspec.msgpack.Decoder(_Owner)
 
 
 def snapshot_name(group: GroupId, snapshot: EntryId, kind: str = "snap") -> str:
@@ -68,27 +68,27 @@ def pack_head(group: GroupId, meta: SnapshotMeta, cluster: str, version: int = F
 class Framing:
     """Makes the heads of a snapshot's pieces and its trailer, for a file that begins with `head`."""
 
-    __slots__ = ("_bytes", "_pieces", "_whole")
+    __slots__ = ("_piece_bytes", "_piece_count", "_file_checksum")
 
     def __init__(self, head: bytes) -> None:
-        self._whole, self._pieces, self._bytes = crc32(head), 0, 0
+        self._file_checksum, self._piece_count, self._piece_bytes = crc32(head), 0, 0
 
     def piece_head(self, piece: bytes) -> bytes:
         """Count the next piece, and return the bytes that stand before it."""
         head = PIECE.pack(len(piece), crc32(piece))
-        self._whole = crc32(head, self._whole)
-        self._pieces += 1
-        self._bytes += len(piece)
+        self._file_checksum = crc32(head, self._file_checksum)
+        self._piece_count += 1
+        self._piece_bytes += len(piece)
         return head
 
     def trailer(self) -> bytes:
         """Return the bytes after the last piece."""
-        return seal(TRAILER.pack(0, 0, self._pieces, self._bytes, self._whole))
+        return seal(TRAILER.pack(0, 0, self._piece_count, self._piece_bytes, self._file_checksum))
 
 
 def unpack_meta(packed: bytes) -> tuple[SnapshotMeta, str]:
     """Return the meta and the cluster's name from the array in a head. Raises msgspec's errors."""
-    return _META.decode(packed), _OWNER.decode(packed).cluster
+    return _META_DECODER.decode(packed), _OWNER_DECODER.decode(packed).cluster
 
 
 def check_owner(where: str, *, group: GroupId, cluster: str, found_group: GroupId, found_cluster: str) -> None:

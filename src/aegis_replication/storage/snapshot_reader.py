@@ -33,12 +33,12 @@ class SnapshotReader:
         trailer, and IncompatibleVersion for a later format.
         """
         self._files, self.path, self._owns_file = files, path, part is None
-        self._handle, self._start, self.size = part or (files.open(path, "read"), 0, 0)
+        self._handle, self._start_offset, self.size = part or (files.open(path, "read"), 0, 0)
         try:
             if part is None:
                 self.size = files.size(self._handle)
             self.group, self.meta, self.cluster, self._head = self._read_head()
-            self.piece_count, self.piece_bytes, self._whole = self._read_trailer()
+            self.piece_count, self.piece_bytes, self._file_checksum = self._read_trailer()
         except BaseException:
             self.close()
             raise
@@ -94,15 +94,15 @@ class SnapshotReader:
             whole = crc32(head, whole)
             offset, count = offset + PIECE.size + size, count + 1
             yield piece
-        if (count, whole) != (self.piece_count, self._whole):
+        if (count, whole) != (self.piece_count, self._file_checksum):
             raise CorruptRecord(
-                self.path, end, f"{self.piece_count} pieces, {self._whole:08x}", f"{count}, {whole:08x}"
+                self.path, end, f"{self.piece_count} pieces, {self._file_checksum:08x}", f"{count}, {whole:08x}"
             )
 
     def _read(self, size: int, offset: int) -> bytes:
         """Return up to `size` bytes at `offset`. Raises CorruptRecord, as for damage, if the disk can't read them."""
         try:
-            return self._files.pread(self._handle, size, self._start + offset)
+            return self._files.pread(self._handle, size, self._start_offset + offset)
         except OSError as error:
             raise CorruptRecord(self.path, offset, "bytes that can be read", str(error)) from error
 

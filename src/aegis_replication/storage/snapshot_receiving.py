@@ -20,13 +20,13 @@ _READ_BYTES: Final = 1024 * 1024
 _DAMAGED_CHUNKS_MAX: Final = 3  # damaged chunks in a row, after which all that came before them is in doubt, too
 
 
-class _Receiving:
+class _IncomingSnapshot:
     """One snapshot that is being received."""
 
-    __slots__ = ("arrival", "damaged_chunks", "file", "has_durable_name", "meta", "total_bytes")
+    __slots__ = ("verifier", "damaged_chunks", "file", "has_durable_name", "meta", "total_bytes")
 
     def __init__(self, file: AppendedFile, meta: SnapshotMeta, total_bytes: int, arrival: Arrival) -> None:
-        self.file, self.meta, self.total_bytes, self.arrival = file, meta, total_bytes, arrival
+        self.file, self.meta, self.total_bytes, self.verifier = file, meta, total_bytes, arrival
         # Whether the directory was flushed, so that the file is found again after a power cut.
         self.has_durable_name = False
         # How many chunks were damaged since the last good one.
@@ -52,10 +52,10 @@ class FileSnapshotReceiver:
         returns the files that `remove` is to delete.
         """
         self._files, self._path, self._cluster = files, path, cluster
-        self._publish, self._enter, self._remove = publish, enter, remove
-        self._receiving: dict[GroupId, _Receiving] = {}
+        self._publish, self._set_as_newest, self._remove = publish, enter, remove
+        self._transfers: dict[GroupId, _IncomingSnapshot] = {}
         # The snapshot of each group of which an earlier process left a part. Nothing in the file is trusted unread.
-        self._parts: dict[GroupId, EntryId] = {}
+        self._partial_snapshots: dict[GroupId, EntryId] = {}
 
     def receive(self, group: GroupId, meta: SnapshotMeta, offset: int, total_bytes: int, data: bytes) -> int:
         """Write a chunk of the file that a leader sends, and return the offset that is wanted next.
@@ -65,70 +65,72 @@ class FileSnapshotReceiver:
         and is ignored otherwise. Raises WrongIdentity for a snapshot of another cluster or group, DiskFull when there
         is no space, and DiskFailed; after any of them nothing of the file is left.
         """
-        with self._all_or_nothing(group):
+        with self._abort_on_error(group):
             return self._receive(group, meta, offset, total_bytes, data)
 
     def _receive(self, group: GroupId, meta: SnapshotMeta, offset: int, total_bytes: int, data: bytes) -> int:
         """Implement `receive`, without translating disk errors."""
-        coming = self._receiving.get(group)
+        coming = self._transfers.get(group)
         if coming is None or coming.meta != meta or coming.total_bytes != total_bytes:
             if offset != 0 or total_bytes < HEAD.size + TRAILER_BYTES:
                 return 0
             coming = self._open_part(group, meta, total_bytes)
-        file, arrival = coming.file, coming.arrival
+        file, arrival = coming.file, coming.verifier
         if offset != file.size or offset + len(data) > total_bytes:
             return file.size
         is_good = arrival.take(data)
         coming.damaged_chunks = 0 if is_good else coming.damaged_chunks + 1
-        if not arrival.taken or coming.damaged_chunks > _DAMAGED_CHUNKS_MAX:
-            self._give_up(group)
+        if not arrival.received_bytes or coming.damaged_chunks > _DAMAGED_CHUNKS_MAX:
+            self._abort_transfer(group)
             return 0
-        if arrival.taken > file.size:  # the whole chunk, or the good part of it
-            file.append_unflushed([data[: arrival.taken - file.size]])
+        if arrival.received_bytes > file.size:  # the whole chunk, or the good part of it
+            file.append_unflushed([data[: arrival.received_bytes - file.size]])
         else:
-            file.continue_at(arrival.taken)
+            file.continue_at(arrival.received_bytes)
         return file.size
 
-    def _open_part(self, group: GroupId, meta: SnapshotMeta, total_bytes: int, *, is_there: bool = False) -> _Receiving:
+    def _open_part(
+        self, group: GroupId, meta: SnapshotMeta, total_bytes: int, *, is_there: bool = False
+    ) -> _IncomingSnapshot:
         """Open the file of a snapshot that is to come, a new one unless `is_there`. Gives up the group's other one."""
-        self._give_up(group)
+        self._abort_transfer(group)
         if not is_there:
-            self._remove_part(group)
+            self._remove_partial_file(group)
         where = f"the snapshot {meta.id.term}:{meta.id.index} that the leader of group {group} sends"
         arrival = Arrival(where, group, meta, total_bytes, cluster=self._cluster)
-        file = AppendedFile(self._files, self._part_path(group, meta.id), is_there=is_there)
-        coming = _Receiving(file, meta, total_bytes, arrival)
-        self._receiving[group] = coming
+        file = AppendedFile(self._files, self._partial_file_path(group, meta.id), is_there=is_there)
+        coming = _IncomingSnapshot(file, meta, total_bytes, arrival)
+        self._transfers[group] = coming
         return coming
 
-    def _part_path(self, group: GroupId, snapshot: EntryId) -> str:
+    def _partial_file_path(self, group: GroupId, snapshot: EntryId) -> str:
         """Return the path of the file in which a snapshot is received."""
         return f"{self._path}/{snapshot_name(group, snapshot, 'part')}"
 
     # --- continuing after a restart ---
 
-    def adopt_part(self, group: GroupId, snapshot: EntryId) -> bool:
+    def adopt_partial_file(self, group: GroupId, snapshot: EntryId) -> bool:
         """Remember the file that an earlier process was receiving into. False if the group has another one already."""
-        return self._parts.setdefault(group, snapshot) == snapshot
+        return self._partial_snapshots.setdefault(group, snapshot) == snapshot
 
-    def forget_part(self, group: GroupId, index: LogIndex) -> list[str]:
+    def forget_partial_file(self, group: GroupId, index: LogIndex) -> list[str]:
         """Forget the part of a snapshot up to `index` or earlier, and return its path: the file is to be removed."""
-        part = self._parts.get(group)
+        part = self._partial_snapshots.get(group)
         if part is None or part.index > index:
             return []
-        del self._parts[group]
-        return [self._part_path(group, part)]
+        del self._partial_snapshots[group]
+        return [self._partial_file_path(group, part)]
 
-    def _remove_part(self, group: GroupId) -> None:
+    def _remove_partial_file(self, group: GroupId) -> None:
         """Remove the part that an earlier process left of any snapshot of the group."""
-        part = self._parts.pop(group, None)
+        part = self._partial_snapshots.pop(group, None)
         if part is not None:
             with contextlib.suppress(OSError):  # the next start removes it then
-                self._files.unlink(self._part_path(group, part))
+                self._files.unlink(self._partial_file_path(group, part))
 
     def can_resume(self, group: GroupId, meta: SnapshotMeta) -> bool:
         """Return whether an earlier process left a partial file of this snapshot and the group has no transfer."""
-        return self._parts.get(group) == meta.id and group not in self._receiving
+        return self._partial_snapshots.get(group) == meta.id and group not in self._transfers
 
     def resume(self, group: GroupId, meta: SnapshotMeta, total_bytes: int) -> int:
         """Continue with the part that `can_resume` has found: `reopen` and `verify_reopened` in one call."""
@@ -137,18 +139,18 @@ class FileSnapshotReceiver:
 
     def reopen(self, group: GroupId, meta: SnapshotMeta, total_bytes: int) -> None:
         """Open the part that `can_resume` has found. `verify_reopened` comes next."""
-        with self._all_or_nothing(group):
+        with self._abort_on_error(group):
             self._open_part(group, meta, total_bytes, is_there=True)
-            del self._parts[group]  # from now on `_receiving` has it
+            del self._partial_snapshots[group]  # from now on `_transfers` has it
 
     def verify_reopened(self, group: GroupId) -> int:
         """Read the reopened part, cut it after its last good piece, and return its size then.
 
         May be called in another thread, while nothing is received for the group.
         """
-        coming = self._receiving[group]
-        file, arrival, total_bytes = coming.file, coming.arrival, coming.total_bytes
-        with self._all_or_nothing(group):
+        coming = self._transfers[group]
+        file, arrival, total_bytes = coming.file, coming.verifier, coming.total_bytes
+        with self._abort_on_error(group):
             self._files.forget_cached(file.handle)  # or what a failed flush didn't write could look as if it were there
             offset, end = 0, self._files.size(file.handle)
             while offset < end <= total_bytes:
@@ -156,17 +158,17 @@ class FileSnapshotReceiver:
                 offset += len(data)
                 if not data or not arrival.take(data):
                     break
-            arrival.begin_at_verified()
+            arrival.rewind_to_verified()
             file.continue_at(arrival.verified)
             if not arrival.verified:
-                self._give_up(group)
+                self._abort_transfer(group)
             return arrival.verified
 
     # --- flushing and keeping ---
 
     def unflushed_bytes(self, group: GroupId) -> int:
         """Return how many received bytes of the group's snapshot wait for a flush."""
-        coming = self._receiving.get(group)
+        coming = self._transfers.get(group)
         return coming.file.unflushed_bytes if coming is not None else 0
 
     def flush(self, group: GroupId) -> None:
@@ -174,9 +176,9 @@ class FileSnapshotReceiver:
 
         May be called in another thread, while nothing more is received for the group.
         """
-        coming = self._receiving.get(group)
+        coming = self._transfers.get(group)
         if coming is not None:
-            with self._all_or_nothing(group):
+            with self._abort_on_error(group):
                 coming.file.sync()
                 if not coming.has_durable_name:
                     self._files.sync_directory(self._path)
@@ -185,24 +187,24 @@ class FileSnapshotReceiver:
     def keep(self, group: GroupId) -> None:
         """Make the whole snapshot the group's newest, durably, and delete older ones."""
         self.publish(group)
-        self._remove(self.enter(group))
+        self._remove(self.set_as_newest(group))
 
     def publish(self, group: GroupId) -> None:
         """Flush the whole snapshot and name it, durably. May be called in another thread; `enter` comes next."""
-        coming = self._receiving[group]
-        assert coming.arrival.is_whole, f"{coming.file.path} is not whole: {coming.arrival.verified} bytes are good"
-        with self._all_or_nothing(group):
+        coming = self._transfers[group]
+        assert coming.verifier.is_whole, f"{coming.file.path} is not whole: {coming.verifier.verified} bytes are good"
+        with self._abort_on_error(group):
             self._publish(group, coming.meta, coming.file)
 
-    def enter(self, group: GroupId) -> list[str]:
+    def set_as_newest(self, group: GroupId) -> list[str]:
         """Make the snapshot that `publish` has named the group's newest; returns the files to `remove`."""
-        coming = self._receiving.pop(group)
-        return self._enter(group, coming.meta, coming.file.size)
+        coming = self._transfers.pop(group)
+        return self._set_as_newest(group, coming.meta, coming.file.size)
 
     # --- giving up ---
 
     @contextlib.contextmanager
-    def _all_or_nothing(self, group: GroupId) -> Iterator[None]:
+    def _abort_on_error(self, group: GroupId) -> Iterator[None]:
         """Remove the group's part after an error in the block. An OSError becomes DiskFull or DiskFailed.
 
         After an error, bytes that weren't flushed may be gone, and a full disk needs the space.
@@ -210,30 +212,30 @@ class FileSnapshotReceiver:
         try:
             yield
         except OSError as error:
-            coming = self._receiving.get(group)
+            coming = self._transfers.get(group)
             what = f"{coming.file.path if coming else self._path}: the leader's snapshot can't be stored: {error}"
-            self._give_up(group)
+            self._abort_transfer(group)
             if is_full(error):
                 raise DiskFull(f"{what}. Free space on this disk; the leader then sends it again") from error
             raise DiskFailed(what) from error
         except WrongIdentity:
-            self._give_up(group)
+            self._abort_transfer(group)
             raise
 
-    def _give_up(self, group: GroupId) -> None:
+    def _abort_transfer(self, group: GroupId) -> None:
         """End the transfer in progress, if there is one, and remove its file."""
-        coming = self._receiving.pop(group, None)
+        coming = self._transfers.pop(group, None)
         if coming is not None:
             coming.file.drop()
 
     def forget(self, group: GroupId) -> None:
         """End a group's transfer, and forget what an earlier process left of one. The caller deletes the files."""
-        self._parts.pop(group, None)
-        if coming := self._receiving.pop(group, None):
+        self._partial_snapshots.pop(group, None)
+        if coming := self._transfers.pop(group, None):
             coming.file.close()
 
     def close(self) -> None:
         """Close the files of unfinished transfers. The next process can continue with them."""
-        for coming in self._receiving.values():
+        for coming in self._transfers.values():
             coming.file.close()
-        self._receiving.clear()
+        self._transfers.clear()

@@ -68,7 +68,7 @@ class AppendedFile:
 class FileSnapshotWriter:
     """Writes a snapshot of this node's state. `flush` and `publish` may be called in another thread."""
 
-    __slots__ = ("_enter", "_file", "_framing", "_publish", "_remove")
+    __slots__ = ("_set_as_newest", "_file", "_framing", "_publish", "_remove")
 
     def __init__(
         self,
@@ -83,7 +83,7 @@ class FileSnapshotWriter:
         `publish` makes the complete file durable under its name. `enter` makes a file of the given size the group's
         newest snapshot, and returns the files that `remove` is to delete.
         """
-        self._file, self._publish, self._enter, self._remove = file, publish, enter, remove
+        self._file, self._publish, self._set_as_newest, self._remove = file, publish, enter, remove
         self._file.append([head])
         self._framing = Framing(head)
 
@@ -104,7 +104,7 @@ class FileSnapshotWriter:
     def finish(self) -> int:
         """Publish the snapshot, enter it and delete older ones. Returns its size in bytes."""
         size_bytes = self.publish()
-        self._remove(self.enter())
+        self._remove(self.set_as_newest())
         return size_bytes
 
     def publish(self) -> int:
@@ -114,9 +114,9 @@ class FileSnapshotWriter:
             self._publish(self._file)
         return self._file.size
 
-    def enter(self) -> Sequence[str]:
+    def set_as_newest(self) -> Sequence[str]:
         """Make the published snapshot the group's newest. Returns the files that aren't needed any more."""
-        return self._enter(self._file.size)
+        return self._set_as_newest(self._file.size)
 
     def abort(self) -> None:
         """Remove what was written."""

@@ -31,10 +31,10 @@ from aegis_replication.storage.snapshot_reader import SnapshotReader
 from aegis_replication.storage.snapshot_receiving import FileSnapshotReceiver
 from aegis_replication.storage.snapshot_writing import AppendedFile, FileSnapshotWriter, writing_snapshot
 
-_NAME = re.compile(r"(\d{1,10})-(\d{1,20})-(\d{1,20})\.(snap|tmp|part)")
+_FILE_NAME_PATTERN = re.compile(r"(\d{1,10})-(\d{1,20})-(\d{1,20})\.(snap|tmp|part)")
 
 
-def _age(snapshot: EntryId) -> tuple[LogIndex, Term]:
+def _recency_sort_key(snapshot: EntryId) -> tuple[LogIndex, Term]:
     """Return the key by which snapshots of a group are sorted, the newest last."""
     return snapshot.index, snapshot.term
 
@@ -73,13 +73,13 @@ class FileSnapshots:
         # Whether each group's newest snapshot is a checkpoint.
         self._checkpoints: dict[GroupId, bool] = {}
         # Damaged snapshots of groups that have no whole one. Their files are kept until there is one.
-        self._damaged: dict[GroupId, set[EntryId]] = {}
+        self._damaged_snapshots: dict[GroupId, set[EntryId]] = {}
         # The snapshot that is being sent to followers, and how far its file was verified while it was read.
-        self._sent: dict[GroupId, tuple[EntryId, Arrival]] = {}
+        self._outgoing_snapshots: dict[GroupId, tuple[EntryId, Arrival]] = {}
         # Messages about damaged snapshots that are not needed.
         self.notes: list[str] = []
         self.receiver = FileSnapshotReceiver(
-            files, path, cluster=cluster, publish=self.publish, enter=self.enter, remove=self.remove
+            files, path, cluster=cluster, publish=self.publish, enter=self.set_as_newest, remove=self.remove
         )
 
     # --- at the start ---
@@ -90,10 +90,10 @@ class FileSnapshots:
         Raises CorruptRecord if the head of one is damaged, and WrongIdentity if it is of another cluster or group.
         """
         for group, ids in sorted(self._list_snapshots().items()):
-            self._use_as_newest(group, max(ids, key=_age))
+            self._use_as_newest(group, max(ids, key=_recency_sort_key))
         return dict(self._newest)
 
-    def find_whole(
+    def find_newest_intact(
         self, logs: Mapping[GroupId, tuple[LogIndex, LogIndex]], gone: Container[GroupId] = ()
     ) -> dict[GroupId, SnapshotMeta]:
         """Find the newest snapshot of each group that isn't damaged, and return its meta.
@@ -109,7 +109,7 @@ class FileSnapshots:
             if group in gone:
                 continue
             begins_after, last = logs.get(group, (0, 0))
-            usable = sorted((id_ for id_ in ids if id_.index >= begins_after), key=_age, reverse=True)
+            usable = sorted((id_ for id_ in ids if id_.index >= begins_after), key=_recency_sort_key, reverse=True)
             is_in_log = begins_after == 0 and bool(usable) and last >= usable[0].index
             damage: CorruptRecord | None = None
             for snapshot in usable:
@@ -119,7 +119,7 @@ class FileSnapshots:
                         deque(self.pieces(group, snapshot), maxlen=0)
                     break
                 except CorruptRecord as error:
-                    self._note_damage(group, snapshot)
+                    self._mark_damaged(group, snapshot)
                     damage = damage or error
             if damage is None:
                 continue
@@ -141,9 +141,9 @@ class FileSnapshots:
         self._newest[group], self._sizes[group] = reader.meta, reader.size
         self._checkpoints[group] = reader.is_checkpoint
 
-    def _note_damage(self, group: GroupId, snapshot: EntryId) -> None:
+    def _mark_damaged(self, group: GroupId, snapshot: EntryId) -> None:
         """Stop using a damaged snapshot. Its file is kept until there is a whole one: the state may be nowhere else."""
-        self._damaged.setdefault(group, set()).add(snapshot)
+        self._damaged_snapshots.setdefault(group, set()).add(snapshot)
         newest = self._newest.get(group)
         if newest is not None and newest.id == snapshot:
             del self._newest[group]
@@ -151,35 +151,38 @@ class FileSnapshots:
 
     def damaged_index(self, group: GroupId) -> LogIndex:
         """Return the last entry of the group's newest snapshot that was found damaged; 0 if none was."""
-        return max((snapshot.index for snapshot in self._damaged.get(group, ())), default=0)
+        return max((snapshot.index for snapshot in self._damaged_snapshots.get(group, ())), default=0)
 
     def _list_snapshots(self) -> dict[GroupId, list[EntryId]]:
         """Return the complete snapshots of each group, by their names."""
         found: dict[GroupId, list[EntryId]] = {}
         for name in self._files.list(self.path):
-            match = _NAME.fullmatch(name)
+            match = _FILE_NAME_PATTERN.fullmatch(name)
             if match is not None and match[4] == "snap":
                 found.setdefault(int(match[1]), []).append(EntryId(int(match[2]), int(match[3])))
         return found
 
     def groups(self) -> list[GroupId]:
         """Return the groups that have a file here, complete or not."""
-        return sorted({int(match[1]) for match in map(_NAME.fullmatch, self._files.list(self.path)) if match})
+        return sorted(
+            {int(match[1]) for match in map(_FILE_NAME_PATTERN.fullmatch, self._files.list(self.path)) if match}
+        )
 
     def remove_leftovers(self) -> None:
         """Make the names durable that were found, and remove older snapshots and what a crash left half written.
 
-        Call it after `find` or `find_whole`. A part that was being received is kept if it is newer than the snapshot.
+        Call it after `find` or `find_newest_intact`. A part that was being received is kept if it is newer than the
+        snapshot.
         """
         self._files.sync_directory(self.path)
         for name in self._files.list(self.path):
-            match = _NAME.fullmatch(name)
+            match = _FILE_NAME_PATTERN.fullmatch(name)
             if match is None or match[4] == "snap":
                 continue
             group, part = int(match[1]), EntryId(int(match[2]), int(match[3]))
             newest = self._newest.get(group)
             is_wanted = match[4] == "part" and (newest is None or newest.index < part.index)
-            if not is_wanted or not self.receiver.adopt_part(group, part):
+            if not is_wanted or not self.receiver.adopt_partial_file(group, part):
                 self._files.unlink(f"{self.path}/{name}")
         for group, ids in sorted(self._list_snapshots().items()):
             if group in self._newest:
@@ -191,7 +194,7 @@ class FileSnapshots:
 
     def _remove_older(self, group: GroupId, snapshots: Iterable[EntryId]) -> None:
         """Remove the files of all `snapshots` but the newest. A damaged catalog stays, for `damaged_index`."""
-        kept = self._damaged.get(group, ()) if group == CATALOG_GROUP else ()
+        kept = self._damaged_snapshots.get(group, ()) if group == CATALOG_GROUP else ()
         for snapshot in snapshots:
             if snapshot != self._newest[group].id and snapshot not in kept:
                 with contextlib.suppress(FileNotFoundError):
@@ -209,7 +212,7 @@ class FileSnapshots:
         path = self.path_of(group, meta.id, "tmp")
         with writing_snapshot(path):
             head = pack_head(group, meta, self.cluster, FORMAT_CHECKPOINT if is_checkpoint else FORMAT_VERSION)
-            enter = partial(self.enter, group, meta, is_checkpoint=is_checkpoint)
+            enter = partial(self.set_as_newest, group, meta, is_checkpoint=is_checkpoint)
             file = AppendedFile(self._files, path)
             try:
                 return FileSnapshotWriter(file, head, partial(self.publish, group, meta), enter, self.remove)
@@ -224,16 +227,18 @@ class FileSnapshots:
         self._files.rename(file.path, self.path_of(group, meta.id))
         self._files.sync_directory(self.path)
 
-    def enter(self, group: GroupId, meta: SnapshotMeta, size_bytes: int, *, is_checkpoint: bool = False) -> list[str]:
+    def set_as_newest(
+        self, group: GroupId, meta: SnapshotMeta, size_bytes: int, *, is_checkpoint: bool = False
+    ) -> list[str]:
         """Make a published file the group's newest, unless a newer one came first. Returns the files to `remove`."""
         before = self._newest.get(group)
         if before is not None and before.index > meta.index:
             return [self.path_of(group, meta.id)]
         self._newest[group], self._sizes[group] = meta, size_bytes
         self._checkpoints[group] = is_checkpoint
-        older = {*self._damaged.pop(group, ()), *([before.id] if before is not None else [])}
+        older = {*self._damaged_snapshots.pop(group, ()), *([before.id] if before is not None else [])}
         paths = [self.path_of(group, snapshot) for snapshot in sorted(older - {meta.id})]
-        return paths + self.receiver.forget_part(group, meta.index)
+        return paths + self.receiver.forget_partial_file(group, meta.index)
 
     def remove(self, paths: Iterable[str]) -> None:
         """Delete the files that `enter` has returned. May be called in another thread."""
@@ -249,7 +254,7 @@ class FileSnapshots:
         """Return the newest snapshot of each group for which that is a checkpoint of the disk store."""
         return {group: meta for group, meta in self._newest.items() if self._checkpoints[group]}
 
-    def retire(self, group: GroupId) -> list[str]:
+    def retire_newest(self, group: GroupId) -> list[str]:
         """Stop using the group's newest snapshot. Returns the files to `remove`."""
         newest = self._newest.get(group)
         self.forget(group)
@@ -272,7 +277,7 @@ class FileSnapshots:
                 raise StorageError(f"{path}: no such snapshot: a newer one has replaced it") from None
             raise CorruptRecord(path, 0, f"the snapshot that the log of group {group} needs", "no such file") from None
         except CorruptRecord:
-            self._note_damage(group, snapshot)
+            self._mark_damaged(group, snapshot)
             raise
 
     # --- a group that has left this node ---
@@ -284,14 +289,14 @@ class FileSnapshots:
 
     def forget(self, group: GroupId) -> None:
         """Stop using a group's snapshots, and end the transfer of one. `delete_all` comes next."""
-        for table in (self._newest, self._sizes, self._damaged, self._sent):
+        for table in (self._newest, self._sizes, self._damaged_snapshots, self._outgoing_snapshots):
             table.pop(group, None)
         self.receiver.forget(group)
 
     def delete_all(self, group: GroupId) -> None:
         """Delete all files of a forgotten group durably. May be called in another thread. Raises DiskFailed."""
         try:
-            for match in map(_NAME.fullmatch, self._files.list(self.path)):
+            for match in map(_FILE_NAME_PATTERN.fullmatch, self._files.list(self.path)):
                 if match and int(match[1]) == group:
                     self._files.unlink(f"{self.path}/{match[0]}")
             self._files.sync_directory(self.path)
@@ -319,19 +324,21 @@ class FileSnapshots:
         except OSError as error:
             if error.errno in (errno.EMFILE, errno.ENFILE):
                 raise StorageError(f"{path}: can't be opened now: {error}") from error
-            self._note_damage(group, snapshot)
+            self._mark_damaged(group, snapshot)
             raise CorruptRecord(path, offset, "bytes that can be read", str(error)) from error
         finally:
             if handle >= 0:
                 self._files.close(handle)
         if offset == 0:
-            self._sent[group] = snapshot, Arrival(path, group, newest, total, cluster=self.cluster)
+            self._outgoing_snapshots[group] = snapshot, Arrival(path, group, newest, total, cluster=self.cluster)
         # After a restart the first read may be from the middle. Then nothing is verified: the follower does that.
-        sent, arrival = self._sent.get(group, (None, None))
+        sent, arrival = self._outgoing_snapshots.get(group, (None, None))
         if arrival is None or sent != snapshot:
             return data, total
-        if offset <= arrival.taken < offset + len(data) and not arrival.take(data[arrival.taken - offset :]):
-            self._note_damage(group, snapshot)
+        if offset <= arrival.received_bytes < offset + len(data) and not arrival.take(
+            data[arrival.received_bytes - offset :]
+        ):
+            self._mark_damaged(group, snapshot)
             raise CorruptRecord(path, arrival.verified, "what was written there", "something else")
         return data, total
 

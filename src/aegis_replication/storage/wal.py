@@ -50,18 +50,18 @@ class Wal:
         "_buffers_start",
         "_failure",
         "_files",
-        "_flushed",
+        "_flushed_position",
         "_is_flushing_in_background",
-        "_is_gathered",
+        "_is_last_write_buffered",
         "_last_checksum",
         "_last_type",
         "_limit",
         "_offset",
         "_seed",
-        "_to_close",
-        "_unflushed",
+        "_segments_to_close",
+        "_unflushed_segments",
         "_unwritten",
-        "_writing",
+        "_write_error_guard",
         "current",
         "live",
         "preallocation",
@@ -70,7 +70,7 @@ class Wal:
     )
 
     def __init__(self, files: Files, path: str, identity: Identity, segment_bytes: int) -> None:
-        """`path` is the directory of the segments. Nothing can be written before `append_after` was called."""
+        """`path` is the directory of the segments. Nothing can be written before `resume_after_chain` was called."""
         self._files = files
         self.segments = SegmentFiles(files, path, identity, segment_bytes)
         self._seed = checksum_seed(identity.log_incarnation)
@@ -94,16 +94,16 @@ class Wal:
         # Gathered bytes that come before these, oldest first: (segment, offset, bytes).
         self._unwritten: list[tuple[Segment, int, list[bytes]]] = []
         # Whether the records of the last `write` were gathered and found no space. The same call is expected again.
-        self._is_gathered = False
+        self._is_last_write_buffered = False
         # Everything before this position is durable. Never decreases. Invariant: flushed <= end.
-        self._flushed: Position = 0
+        self._flushed_position: Position = 0
         # Segments with writes that wait for a flush, and the position up to which each was written.
-        self._unflushed: dict[Segment, Position] = {}
+        self._unflushed_segments: dict[Segment, Position] = {}
         # Whether the helper process flushes handles of this log. They stay open until `end_flush`.
         self._is_flushing_in_background = False
         # Segments that are full and flushed, and can be closed once no background flush is running.
-        self._to_close: list[Segment] = []
-        self._writing = self.using_disk("write the log")
+        self._segments_to_close: list[Segment] = []
+        self._write_error_guard = self.disk_error_guard("write the log")
 
     # --- state ---
 
@@ -123,7 +123,7 @@ class Wal:
         return position_of(self.current.id, self._offset)
 
     @property
-    def written_to(self) -> Position:
+    def written_position(self) -> Position:
         """The position up to which the log was written to the system. Later records may be waiting for space."""
         for segment, start, _ in self._unwritten:
             return position_of(segment.id, start)
@@ -135,9 +135,9 @@ class Wal:
         return self._offset
 
     @property
-    def flushed_to(self) -> Position:
+    def flushed_position(self) -> Position:
         """The position up to which the log is durable."""
-        return self._flushed
+        return self._flushed_position
 
     @property
     def segment_count(self) -> int:
@@ -154,16 +154,16 @@ class Wal:
     @property
     def free_bytes(self) -> int | None:
         """How many bytes of entries may still be written while the disk is full; None if it isn't full."""
-        return self.preallocation.left_bytes(self._limit - self._offset) if self.preallocation.full else None
+        return self.preallocation.bytes_left_when_full(self._limit - self._offset) if self.preallocation.full else None
 
-    def append_after(self, chain: Chain, segments: Sequence[int]) -> None:
+    def resume_after_chain(self, chain: Chain, segments: Sequence[int]) -> None:
         """Have the next record follow the last one of `chain`. `segments` are the ids of all segments, ascending."""
         current = segment_of(chain.end)
         self.segment_ids = deque(segment for segment in segments if segment <= current)
         self.preallocation.ready = deque(segment for segment in segments if segment > current)
         self._enter_segment(self.segments.open(current), offset_of(chain.end))
         self._last_checksum, self._last_type = chain.previous or 0, chain.last_type
-        self._flushed = chain.end
+        self._flushed_position = chain.end
 
     # --- writing ---
 
@@ -174,14 +174,14 @@ class Wal:
         LimitExceeded, with nothing written, for an entry that is larger than a segment.
         """
         self.check_alive()
-        with self._writing:
-            if not self._is_gathered:
+        with self._write_error_guard:
+            if not self._is_last_write_buffered:
                 self.preallocation.prepare(writes, self.current.id, self._offset, self._limit)
                 for write in writes:
                     self._append(write)
-                self._is_gathered = True
-            self.write_gathered(durable=durable)
-            self._is_gathered = False
+                self._is_last_write_buffered = True
+            self.write_buffered(durable=durable)
+            self._is_last_write_buffered = False
 
     def _append(self, write: LogWrite) -> None:
         """Gather the records of one group's write, and note where each will stand."""
@@ -221,7 +221,7 @@ class Wal:
             self._enter_next_segment()
         position = self.current.id << 32 | self._offset
         header, self._last_checksum = pack_header(
-            self._seed, position, type_, flags, self._flushed, self._last_checksum, body, body_checksum
+            self._seed, position, type_, flags, self._flushed_position, self._last_checksum, body, body_checksum
         )
         self._last_type = type_
         self._buffers += (header, body, bytes(size - HEADER_BYTES - body_bytes))
@@ -247,7 +247,7 @@ class Wal:
         self.current, self._offset, self._buffers_start = segment, offset, offset
         self._limit = segment.size - END_BYTES
 
-    def write_gathered(self, *, durable: bool) -> None:
+    def write_buffered(self, *, durable: bool) -> None:
         """Write the gathered records, with one call for each segment, and flush everything if `durable`.
 
         A write through a segment's durable handle makes only its own bytes durable. So that handle is used only if no
@@ -262,65 +262,65 @@ class Wal:
             self._buffers, self._buffers_start = [], self._offset
         while unwritten:
             segment, start, buffers = unwritten[0]
-            is_plain = not durable or len(unwritten) > 1 or segment in self._unflushed
+            is_plain = not durable or len(unwritten) > 1 or segment in self._unflushed_segments
             try:
-                self._files.pwritev(segment.plain if is_plain else segment.durable, buffers, start)
+                self._files.pwritev(segment.buffered_handle if is_plain else segment.durable, buffers, start)
             except OSError as error:
-                raise self.preallocation.note_full(error) from error
+                raise self.preallocation.mark_disk_full(error) from error
             if is_plain:
-                self._unflushed[segment] = position_of(segment.id, start + sum(map(len, buffers)))
+                self._unflushed_segments[segment] = position_of(segment.id, start + sum(map(len, buffers)))
             del unwritten[0]
-        if durable and (self._unflushed or self._to_close):
+        if durable and (self._unflushed_segments or self._segments_to_close):
             self._sync()
         elif durable:  # all was written through durable handles
-            self._flushed = self.current.id << 32 | self._offset
+            self._flushed_position = self.current.id << 32 | self._offset
 
     def _sync(self) -> None:
         """Flush every segment with writes that wait for it."""
-        for segment in self._unflushed:
+        for segment in self._unflushed_segments:
             # The system reports a failed write once to each open file, and a helper that died in its flush may have
             # taken that report with it. So the other handle is asked, not the one that the helper had.
             self._files.sync(segment.durable)
-        self._note_flushed(self.end)
+        self._mark_flushed(self.end)
 
     # --- flushing, and errors ---
 
     def flush(self) -> None:
         """Make everything durable that was written so far."""
         self.check_alive()
-        with self.using_disk("flush the log"):
-            self.write_gathered(durable=True)
+        with self.disk_error_guard("flush the log"):
+            self.write_buffered(durable=True)
 
     def begin_flush(self) -> tuple[list[int], Position]:
         """Return the handles that somebody else is to flush, and the position to pass to `end_flush` afterwards."""
         self.check_alive()
-        self._is_flushing_in_background = bool(self._unflushed)
-        return [segment.plain for segment in self._unflushed], self.written_to
+        self._is_flushing_in_background = bool(self._unflushed_segments)
+        return [segment.buffered_handle for segment in self._unflushed_segments], self.written_position
 
     def end_flush(self, position: Position) -> None:
         """Note that the flush begun with `position` has succeeded."""
         self._is_flushing_in_background = False
-        self._note_flushed(position)
+        self._mark_flushed(position)
 
-    def _note_flushed(self, position: Position) -> None:
+    def _mark_flushed(self, position: Position) -> None:
         """Note that everything before `position` is durable, and close segments that are no longer used."""
-        self._flushed = max(self._flushed, position)
-        for segment in [segment for segment, written in self._unflushed.items() if written <= position]:
-            del self._unflushed[segment]
+        self._flushed_position = max(self._flushed_position, position)
+        for segment in [segment for segment, written in self._unflushed_segments.items() if written <= position]:
+            del self._unflushed_segments[segment]
             if segment is not self.current:
-                self._to_close.append(segment)
-        while self._to_close and not self._is_flushing_in_background:
-            self.segments.close(self._to_close.pop())
+                self._segments_to_close.append(segment)
+        while self._segments_to_close and not self._is_flushing_in_background:
+            self.segments.close(self._segments_to_close.pop())
 
     def regain_space(self) -> None:
         """Write the records that wait for space, then create the reserve and the next segment if they are missing.
 
         Raises DiskFull if there is no space for one of these. Otherwise the disk no longer counts as full.
         """
-        self.write_gathered(durable=False)
-        self.preallocation.regain(self.current.id)
+        self.write_buffered(durable=False)
+        self.preallocation.restore_reserve(self.current.id)
 
-    def mark(self, *, durable: bool = True) -> None:
+    def write_mark(self, *, durable: bool = True) -> None:
         """Write a mark, unless the last record is one. It shows that everything before it was flushed.
 
         It is durable on return if `durable`, and after the next flush otherwise.
@@ -328,11 +328,11 @@ class Wal:
         self.check_alive()
         if self._last_type == RecordType.MARK and not self._unwritten:
             return
-        with self._writing:
-            self.write_gathered(durable=durable)
+        with self._write_error_guard:
+            self.write_buffered(durable=durable)
             if self._last_type != RecordType.MARK:
                 self.append_record(RecordType.MARK, b"", 0)
-                self.write_gathered(durable=durable)
+                self.write_buffered(durable=durable)
 
     def fail(self, why: str) -> DiskFailed:
         """Refuse every call from now on, and return the error to raise. Only the first reason counts."""
@@ -344,7 +344,7 @@ class Wal:
         if self._failure is not None:
             raise DiskFailed(self._failure)
 
-    def using_disk(self, what: str) -> DiskUse:
+    def disk_error_guard(self, what: str) -> DiskUse:
         """Return a context manager for a block that uses the disk. Any error of the disk in it ends the log."""
         return DiskUse(self.fail, self.segments.path, what)
 
@@ -354,7 +354,7 @@ class Wal:
             self.preallocation.jobs.wait()
         self.segments.stop()
         if self.segment_ids:
-            for segment in {*self._unflushed, *self._to_close, self.current}:
+            for segment in {*self._unflushed_segments, *self._segments_to_close, self.current}:
                 self.segments.close(segment)
-        self._unflushed.clear()
-        self._to_close.clear()
+        self._unflushed_segments.clear()
+        self._segments_to_close.clear()

@@ -52,7 +52,7 @@ def find_log(segments: SegmentFiles) -> FoundLog:
     first = replayed.first_segment
     if ids[0] > first:
         raise CorruptRecord(segments.path_of(first), 0, f"segment {first}, the log's first", "no such file")
-    replayed.check_whole(segments.path_of)
+    replayed.check_no_gaps(segments.path_of)
     return FoundLog(ids, chain, replayed.groups, replayed.gone - replayed.groups.keys())
 
 
@@ -62,10 +62,10 @@ def resume_log(files: Files, wal: Wal, found: FoundLog, snapshots: Mapping[Group
     A snapshot can be newer than the log says, if the node stopped between naming its file and writing that to the log.
     It is written to the log now.
     """
-    with wal.using_disk("cut off the unfinished last write"):
+    with wal.disk_error_guard("cut off the unfinished last write"):
         notes = write_repaired(files, [*wal.segments.damage.values(), *found.chain.damage])
         cut_unfinished_write(files, wal.segments, found.chain)
-        wal.append_after(found.chain, found.segments)
+        wal.resume_after_chain(found.chain, found.segments)
     groups = {group: _enter_group(wal.live, group, records) for group, records in sorted(found.groups.items())}
     for group, records in wal.live.groups.items():
         on_disk, named = snapshots.get(group), records.snapshot
@@ -89,7 +89,7 @@ def cut_unfinished_write(files: Files, segments: SegmentFiles, chain: Chain) -> 
     """
     first, start = segment_of(chain.end), offset_of(chain.end)
     ends: dict[int, int] = {}
-    for header in chain.leftovers:
+    for header in chain.leftover_headers:
         ends[header.segment] = max(ends.get(header.segment, 0), header.end)
     for segment, end in sorted(ends.items()):
         begin = start if segment == first else RECORDS_START

@@ -15,7 +15,7 @@ from aegis_replication._core.consensus.cluster_settings import DefaultLevel
 from aegis_replication._server import local
 from aegis_replication._server.assembly import MachineLike
 from aegis_replication._server.node import Node
-from aegis_replication._server.node.event_streams import BUFFER, EventStream
+from aegis_replication._server.node.event_streams import BUFFERED_EVENTS_DEFAULT, EventStream
 from aegis_replication._server.offline.restoring import Restored
 from aegis_replication.config.arguments import ConfigLike
 from aegis_replication.config.options import RaftOptions
@@ -55,7 +55,7 @@ class Database(Client):
         """The "host:port" of the node's HTTP port for probes and metrics; "" unless `http` was given."""
         return self._thread.call_function(lambda: self._inner.http_address)
 
-    def events(self, *, buffer: int = BUFFER, shards: bool = False) -> EventStream:
+    def events(self, *, buffer: int = BUFFERED_EVENTS_DEFAULT, shards: bool = False) -> EventStream:
         """Return an iterator over the node's future events, which are defined in aegis_replication.events.
 
             for event in db.events():

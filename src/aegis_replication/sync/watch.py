@@ -5,7 +5,7 @@ import sys
 from collections.abc import ItemsView, Iterator, Mapping, ValuesView
 from typing import Any, Self
 
-from aegis_replication._base.forks import belongs_to_parent
+from aegis_replication._base.forks import used_after_fork_error
 from aegis_replication._client.arguments import Text
 from aegis_replication._client.coordination import mirror, watch
 from aegis_replication._client.coordination.statements import tracked
@@ -93,5 +93,5 @@ class Mirror(Twin[mirror.Mirror], Mapping[Any, bytes]):
     def _own(self) -> mirror.Mirror:
         """Return the async mirror. Raises InvalidArgument in a forked child, where nothing updates it."""
         if self._process != os.getpid():
-            raise belongs_to_parent(self._process)
+            raise used_after_fork_error(self._process)
         return self._inner

@@ -7,7 +7,7 @@ Names are imported at their first use, and only those of gRPC need the extra "gr
 from importlib import import_module
 from typing import Any
 
-_HOMES = {
+_MODULE_BY_EXPORT = {
     "PeerTransport": "base",
     "PeerHandler": "base",
     "ClientPort": "base",
@@ -21,12 +21,12 @@ _HOMES = {
     "GrpcClientPort": "grpc.ports",
 }
 
-__all__ = [*_HOMES]
+__all__ = [*_MODULE_BY_EXPORT]
 
 
 def __getattr__(name: str) -> Any:
-    if name not in _HOMES:
+    if name not in _MODULE_BY_EXPORT:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     if name.startswith("Grpc"):
         import_module(f"{__name__}.kinds").require_grpc(name)
-    return getattr(import_module(f"{__name__}.{_HOMES[name]}"), name)
+    return getattr(import_module(f"{__name__}.{_MODULE_BY_EXPORT[name]}"), name)

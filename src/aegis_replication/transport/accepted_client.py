@@ -41,12 +41,12 @@ DEAD_SECONDS: Final = 30.0  # without a sign of the client's machine, after whic
 SMALL_REQUEST_BYTES: Final = 256 * 1024  # at most, of requests that hold no values
 
 _HEAD_BYTES: Final = REQUEST_START.size
-_SMALLEST: Final = _HEAD_BYTES - LENGTH.size  # length of a request without a body
+_REQUEST_LENGTH_MIN: Final = _HEAD_BYTES - LENGTH.size  # length of a request without a body
 _NIL: Final = msgspec.msgpack.encode(None)
-_TOO_MUCH: Final = msgspec.msgpack.encode(
+_TOO_MANY_REPLIES_BODY: Final = msgspec.msgpack.encode(
     "too many unread replies on this connection: read them, then send this request again"
 )
-_TOLD_BYTES_MAX: Final = 256  # a reply no longer than this sentence is sent in any case
+_ALWAYS_SENT_REPLY_BYTES: Final = 256  # a reply no longer than this sentence is sent in any case
 
 
 class PortLimits(msgspec.Struct, frozen=True):
@@ -111,18 +111,18 @@ class AcceptedClient(WatchedProtocol):
     """The server side of one client connection."""
 
     __slots__ = (
-        "_in_flight",
+        "_requests_in_flight",
         "_is_closing",
         "_is_read_paused",
         "_is_write_paused",
-        "_large",
-        "_needed",
-        "_number",
+        "_large_requests",
+        "_needed_bytes",
+        "_connection_number",
         "_packet_bytes_max",
-        "_packet_seconds",
+        "_partial_packet_seconds",
         "_port",
         "_queued_bytes",
-        "_rest",
+        "_partial_packet",
         "_sizes_max",
         "_stalled_seconds",
         "certified",
@@ -138,17 +138,17 @@ class AcceptedClient(WatchedProtocol):
         self.certified: Certified | None = None  # by the caller's certificate, once the handshake is complete
         self.features = 0  # of the client's handshake
         self._port = port
-        self._number = 0  # 0 until the handshake is complete
+        self._connection_number = 0  # 0 until the handshake is complete
         self._is_closing = False  # further input is ignored
-        self._rest = bytearray()  # the start of a packet that isn't complete yet
-        self._needed = 0  # how long `_rest` must be before it can hold a whole packet
+        self._partial_packet = bytearray()  # the start of a packet that isn't complete yet
+        self._needed_bytes = 0  # how long `_partial_packet` must be before it can hold a whole packet
         self._packet_bytes_max = port.own.limits.request_bytes
         self._sizes_max = _sizes_by_kind(self._packet_bytes_max)
-        self._in_flight = 0  # requests handed over and not yet answered
-        self._large = ClientShare(port.large, self)
+        self._requests_in_flight = 0  # requests handed over and not yet answered
+        self._large_requests = ClientShare(port.large, self)
         self._is_write_paused = False  # the client doesn't take its replies
         self._is_read_paused = False
-        self._packet_seconds = 0  # since the packet in `_rest` began
+        self._partial_packet_seconds = 0  # since the packet in `_partial_packet` began
         self._stalled_seconds = 0  # without a reply taken, while some wait
         self._queued_bytes = 0  # replies that waited a second ago, while the client takes none
 
@@ -170,23 +170,23 @@ class AcceptedClient(WatchedProtocol):
 
     def connection_lost(self, error: Exception | None) -> None:
         """Tell the port and the node that the client has gone."""
-        self._stop_taking()
+        self._stop_taking_requests()
         self._port.on_ended(self)
 
     def close(self) -> None:
         """Send buffered data, then close. Further input is ignored."""
-        self._stop_taking()
+        self._stop_taking_requests()
         self.transport.close()
 
-    def _stop_taking(self) -> None:
+    def _stop_taking_requests(self) -> None:
         """Take no more requests, and let the port and the node forget this client."""
         if self._is_closing:
             return
         self._is_closing = True
-        self._rest.clear()
-        self._large.end()
-        if self._number:
-            self._port.on_closing(self._number)
+        self._partial_packet.clear()
+        self._large_requests.end()
+        if self._connection_number:
+            self._port.on_closing(self._connection_number)
 
     def check_deadlines(self) -> None:
         """End the connection if a deadline has passed. To be called once a second: the calls are counted, no clock."""
@@ -196,10 +196,10 @@ class AcceptedClient(WatchedProtocol):
             if self._stalled_seconds > limits.handshake:
                 self.transport.abort()  # it doesn't take the last bytes
             return
-        quiet_seconds = self.count_check()
-        if not self._number:
-            self._packet_seconds += 1
-            if self._packet_seconds >= limits.handshake or self.surplus:
+        quiet_seconds = self.count_silent_checks()
+        if not self._connection_number:
+            self._partial_packet_seconds += 1
+            if self._partial_packet_seconds >= limits.handshake or self.surplus:
                 self._abort("late", f"no handshake within {limits.handshake} s")
         elif self._is_write_paused:
             queued = self.transport.get_write_buffer_size()
@@ -207,20 +207,20 @@ class AcceptedClient(WatchedProtocol):
             self._queued_bytes = queued
             if self._stalled_seconds >= limits.stalled:
                 self._abort("stalled", f"has not read its replies for {limits.stalled} s")
-        elif self._rest and not self._is_read_paused:
-            self._packet_seconds += 1
-            if self._packet_seconds >= limits.packet:
+        elif self._partial_packet and not self._is_read_paused:
+            self._partial_packet_seconds += 1
+            if self._partial_packet_seconds >= limits.packet:
                 self._abort("late", f"a packet that isn't complete after {limits.packet} s")
-            elif self._large.arriving and self._packet_seconds > 1:
-                self._large.keep_only(len(self._rest))
-        elif quiet_seconds >= limits.idle and not self._in_flight:
+            elif self._large_requests.arriving and self._partial_packet_seconds > 1:
+                self._large_requests.shrink_reservation(len(self._partial_packet))
+        elif quiet_seconds >= limits.idle and not self._requests_in_flight:
             self._abort("late", f"idle for {limits.idle} s")
 
     def _abort(self, count: str, text: str) -> None:
         """Close at once, and count it."""
         self._port.counts[count] += 1
-        self._port.report.log_seldom(count, f"closed {self.remote}: {text}", logging.INFO)
-        self._stop_taking()
+        self._port.report.log_rate_limited(count, f"closed {self.remote}: {text}", logging.INFO)
+        self._stop_taking_requests()
         self.transport.abort()
 
     # --- requests in ---
@@ -232,17 +232,17 @@ class AcceptedClient(WatchedProtocol):
 
     def data_received(self, data: bytes) -> None:
         """Take the client's handshake, and then hand all whole requests of one read to the node at once."""
-        self.has_read = True
+        self.had_activity = True
         if self._is_closing:
             return
-        if self._large.arriving:
-            self._port.large.on_bytes(len(data))
-        if self._rest or not self._number:
-            rest = self._rest
+        if self._large_requests.arriving:
+            self._port.large.on_bytes_read(len(data))
+        if self._partial_packet or not self._connection_number:
+            rest = self._partial_packet
             rest += data
-            if not self._number and not self._shake_hands():
+            if not self._connection_number and not self._shake_hands():
                 return
-            if len(rest) < self._needed or not rest:
+            if len(rest) < self._needed_bytes or not rest:
                 return
             data = bytes(rest)
             rest.clear()
@@ -253,12 +253,12 @@ class AcceptedClient(WatchedProtocol):
         position, end, error = 0, len(data), None
         while end - position >= _HEAD_BYTES:
             size, kind, group, request = unpack(data, position)
-            if not _SMALLEST <= size <= limit_of(kind, 0):
-                if kind == PING and size == _SMALLEST:
+            if not _REQUEST_LENGTH_MIN <= size <= limit_of(kind, 0):
+                if kind == PING and size == _REQUEST_LENGTH_MIN:
                     self.transport.write(encode_reply(request, OK, _NIL))
                     position += _HEAD_BYTES
                     continue
-                error = self._refuse_head(size, kind, request)
+                error = self._explain_bad_head(size, kind, request)
                 break
             after = position + 4 + size
             if after > end:
@@ -266,32 +266,34 @@ class AcceptedClient(WatchedProtocol):
             requests.append(make(Request, (kind, group, request, data[position + _HEAD_BYTES : after])))
             position = after
         if position:
-            self._packet_seconds = 0
+            self._partial_packet_seconds = 0
         if position < end and not error:
-            error = self._keep_rest(data, position)
-        if position > LARGE_BYTES or (self._rest and self._needed > LARGE_BYTES):
-            self._large.on_requests(requests, self._needed if self._rest and self._needed > LARGE_BYTES else 0)
+            error = self._buffer_partial_packet(data, position)
+        if position > LARGE_BYTES or (self._partial_packet and self._needed_bytes > LARGE_BYTES):
+            self._large_requests.on_requests(
+                requests, self._needed_bytes if self._partial_packet and self._needed_bytes > LARGE_BYTES else 0
+            )
         if requests:
-            self._in_flight += len(requests)
-            self._port.on_read(self._number, requests)
-            if self._in_flight > self._port.limits.requests_in_flight:
-                self.pause_or_resume()
+            self._requests_in_flight += len(requests)
+            self._port.on_read(self._connection_number, requests)
+            if self._requests_in_flight > self._port.limits.requests_in_flight:
+                self.update_backpressure()
         if error and not self._is_closing:
             self._on_malformed(error)
 
-    def _keep_rest(self, data: bytes, position: int) -> Exception | None:
+    def _buffer_partial_packet(self, data: bytes, position: int) -> Exception | None:
         """Keep the start of a packet. Returns an error instead if its length can't be that of a request."""
-        self._needed = _HEAD_BYTES
+        self._needed_bytes = _HEAD_BYTES
         if len(data) - position >= LENGTH.size:
             (size,) = LENGTH.unpack_from(data, position)
-            if not _SMALLEST <= size <= self._packet_bytes_max:
-                return self._refuse_head(size, PING, None)
+            if not _REQUEST_LENGTH_MIN <= size <= self._packet_bytes_max:
+                return self._explain_bad_head(size, PING, None)
             if len(data) - position >= _HEAD_BYTES:  # otherwise its kind is still to be checked
-                self._needed = LENGTH.size + size
-        self._rest += memoryview(data)[position:]
+                self._needed_bytes = LENGTH.size + size
+        self._partial_packet += memoryview(data)[position:]
         return None
 
-    def _refuse_head(self, size: int, kind: int, request: int | None) -> Exception:
+    def _explain_bad_head(self, size: int, kind: int, request: int | None) -> Exception:
         """Return why a packet's head can't be that of a request. A client whose request is too large is told so."""
         if size > (limit := self._sizes_max.get(kind, self._packet_bytes_max)):
             error = LimitExceeded("a request", size, limit)
@@ -305,7 +307,7 @@ class AcceptedClient(WatchedProtocol):
         """Answer the handshake once it is complete. Returns whether requests may follow."""
         port = self._port
         try:
-            hello = take_hello(self._rest)
+            hello = take_hello(self._partial_packet)
         except SpeaksHttp2 as error:
             self._on_http2(error)
             return False
@@ -331,20 +333,20 @@ class AcceptedClient(WatchedProtocol):
             reason = reason or ONLY_GRPC
         if reason:
             port.counts["refused"] += not self.surplus
-            port.report.log_change("refused", f"refused {quoted(hello.role)} from {self.remote}: {reason}")
+            port.report.log_if_changed("refused", f"refused {quoted(hello.role)} from {self.remote}: {reason}")
             code = REFUSED_WHEN_FULL if self.surplus else REFUSED_FOR_GOOD
             self.transport.write(encode_refusal(port.own, Refusal(code, reason)))
             self.close()
             return False
         self.features = hello.features
         self.transport.write(encode_hello(port.own))
-        self._packet_seconds = self._needed = 0
-        self._number = port.on_accepted(self)
+        self._partial_packet_seconds = self._needed_bytes = 0
+        self._connection_number = port.on_accepted(self)
         return True
 
     def _on_http2(self, error: SpeaksHttp2) -> None:
         """Leave the connection to the port's gRPC server, or tell the caller that there is none and let it close."""
-        self._stop_taking()
+        self._stop_taking_requests()
         if is_grpc(self.transport):
             self._on_malformed(error)
         elif self._port.take_http2(self.transport, error.received):
@@ -356,23 +358,23 @@ class AcceptedClient(WatchedProtocol):
     def _on_malformed(self, error: Exception) -> None:
         """Close a connection that sent malformed data."""
         self._port.counts["garbage"] += 1
-        self._port.report.log_seldom("garbage", f"closed {self.remote}: {error}")
+        self._port.report.log_rate_limited("garbage", f"closed {self.remote}: {error}")
         self.close()
 
     # --- replies out ---
 
     def reply(self, packets: bytes, count: int) -> None:
         """Send `count` joined reply packets. The requests that they answer are no longer in flight."""
-        if self._large.unanswered:
-            self._large.on_replies(packets)
+        if self._large_requests.unanswered_sizes:
+            self._large_requests.on_replies(packets)
         if self._is_write_paused or len(packets) > self._port.limits.reply_bytes_max:
-            packets = self._fit_replies(packets)
+            packets = self._limit_replies_to_buffer(packets)
         self.transport.write(packets)
-        self._in_flight -= count
+        self._requests_in_flight -= count
         if self._is_read_paused:
-            self.pause_or_resume()
+            self.update_backpressure()
 
-    def _fit_replies(self, packets: bytes) -> bytes:
+    def _limit_replies_to_buffer(self, packets: bytes) -> bytes:
         """Return the replies that fit the buffer. Each other one is replaced by a request to retry.
 
         Closing the connection instead would have the client ask for all of them again, for ever.
@@ -382,8 +384,8 @@ class AcceptedClient(WatchedProtocol):
             return packets
         sent = []
         for packet in split_packets(packets, len(packets))[0]:
-            if len(packet) > free_bytes and len(packet) > _TOLD_BYTES_MAX:
-                packet = encode_reply(decode_reply(packet)[0], UNKNOWN, _TOO_MUCH)[LENGTH.size :]
+            if len(packet) > free_bytes and len(packet) > _ALWAYS_SENT_REPLY_BYTES:
+                packet = encode_reply(decode_reply(packet)[0], UNKNOWN, _TOO_MANY_REPLIES_BODY)[LENGTH.size :]
             sent += [LENGTH.pack(len(packet)), packet]
             free_bytes -= len(packet)
         return b"".join(sent)
@@ -397,22 +399,22 @@ class AcceptedClient(WatchedProtocol):
         """Note that the client doesn't take its replies."""
         self._is_write_paused = True
         self._stalled_seconds = self._queued_bytes = 0
-        self.pause_or_resume()
+        self.update_backpressure()
 
     def resume_writing(self) -> None:
         """Note that the client takes its replies again."""
         self._is_write_paused = False
-        self.pause_or_resume()
+        self.update_backpressure()
 
-    def pause_or_resume(self) -> None:
+    def update_backpressure(self) -> None:
         """Apply backpressure while the client has too much in flight, waits for its turn or reads no replies."""
         if self._is_closing:
             return
         limit = self._port.limits.requests_in_flight
-        must_wait = self._is_write_paused or self._large.must_wait
-        if not self._is_read_paused and (must_wait or self._in_flight > limit):
+        must_wait = self._is_write_paused or self._large_requests.must_wait
+        if not self._is_read_paused and (must_wait or self._requests_in_flight > limit):
             self._is_read_paused = True
             self.transport.pause_reading()
-        elif self._is_read_paused and not must_wait and self._in_flight <= limit // 2:
+        elif self._is_read_paused and not must_wait and self._requests_in_flight <= limit // 2:
             self._is_read_paused = False
             self.transport.resume_reading()

@@ -124,7 +124,7 @@ class AcceptedPeer(WatchedProtocol):
         self._port.on_ended(self)
         self.transport.abort()
 
-    def is_alive_elsewhere(self, hello: Hello) -> bool:
+    def is_duplicate_of_live_peer(self, hello: Hello) -> bool:
         """Return whether the process behind this connection lives, and `hello` is from another one of the same name."""
         return hello.process != self.hello.process and self.silent_checks < 2 and not self.transport.is_closing()
 
@@ -133,7 +133,7 @@ class AcceptedPeer(WatchedProtocol):
 
         A caller has 5 s for its handshake. Afterwards it sends keepalives at least.
         """
-        silent_checks = self.count_check()
+        silent_checks = self.count_silent_checks()
         if self._is_closing:
             if silent_checks > PEER_SILENCE_MAX:
                 self.abort()  # it doesn't take the last bytes
@@ -154,8 +154,8 @@ class AcceptedPeer(WatchedProtocol):
                 if not self._shake_hands(data):
                     return
                 data = b""  # what came after the handshake is in the buffer
-            self.has_read = True
-            self._take(self._packets.take(data, PIECE_BYTES))
+            self.had_activity = True
+            self._dispatch_packets(self._packets.take(data, PIECE_BYTES))
         except SpeaksHttp2 as error:
             self._on_http2(error)
         except MALFORMED as error:
@@ -174,7 +174,7 @@ class AcceptedPeer(WatchedProtocol):
         else:
             self.transport.write(http2_refusal())
 
-    def _take(self, packets: list[bytes]) -> None:
+    def _dispatch_packets(self, packets: list[bytes]) -> None:
         """Answer keepalives, and hand the messages to the node together, up to the first malformed packet."""
         self._port.counts["received"] += len(packets)
         messages: list[bytes] = []
@@ -186,18 +186,18 @@ class AcceptedPeer(WatchedProtocol):
                 if kind in MESSAGE_KINDS:
                     messages.append(packet)
                 elif kind == PIECE:
-                    messages += self._take_piece(packet)
+                    messages += self._reassemble_piece(packet)
                 elif kind == ALIVE:
-                    self._answer_alive()
+                    self._answer_keepalive()
                 else:
                     raise ProtocolError(f"packet kind {kind} is not valid between peers")
         finally:
             if self._port.reader is not None:
                 self._port.reader.on_peer_read(self.peer, messages)
             else:
-                self._pass_each(messages)
+                self._deliver_one_by_one(messages)
 
-    def _pass_each(self, messages: list[bytes]) -> None:
+    def _deliver_one_by_one(self, messages: list[bytes]) -> None:
         """Hand messages to a handler that takes one at a time, until this connection is closed."""
         for packet in messages:
             if not self._is_closing:
@@ -205,7 +205,7 @@ class AcceptedPeer(WatchedProtocol):
 
     def _shake_hands(self, data: bytes) -> bool:
         """Answer the handshake once it is complete. Returns whether packets may follow."""
-        hello = self._packets.take_hello(data)
+        hello = self._packets.parse_hello(data)
         if hello is None:
             return False
         port = self._port
@@ -229,7 +229,7 @@ class AcceptedPeer(WatchedProtocol):
         port.on_accepted(self, hello)
         return not self._is_closing
 
-    def _take_piece(self, packet: bytes) -> list[bytes]:
+    def _reassemble_piece(self, packet: bytes) -> list[bytes]:
         """Add one more piece to a large packet. Return that packet if it is complete, and otherwise no packets."""
         if len(packet) < 3 or packet[1] > 1:
             raise ProtocolError("an empty fragment of a packet")
@@ -244,7 +244,7 @@ class AcceptedPeer(WatchedProtocol):
         self._pieces = bytearray()
         return [bytes(pieces)]
 
-    def _answer_alive(self) -> None:
+    def _answer_keepalive(self) -> None:
         """Answer a keepalive, unless too many answers wait already."""
         if self.transport.get_write_buffer_size() < ANSWER_BYTES_MAX:
             self.transport.write(ALIVE_PACKET)

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 from aegis_replication.errors import ConfigError
 
-_IN_NO_NAME: Final = re.compile(r"[\s/\\@,;=*?#\"'“”]")
+_INVALID_HOST_CHARACTERS: Final = re.compile(r"[\s/\\@,;=*?#\"'“”]")
 """Characters that may surround or separate addresses, but never occur in a host name."""
 
 
@@ -33,7 +33,7 @@ def parse_address(text: str, *, what: str, any_port: bool = False) -> Address:
         host = host[1:-1]
     port = int(port_text) if port_text.isascii() and port_text.isdecimal() and len(port_text) <= 5 else -1
     is_name = host != "" if bracketed else all(0 < len(label) < 64 for label in host.removesuffix(".").split("."))
-    is_name = is_name and not _IN_NO_NAME.search(host)
+    is_name = is_name and not _INVALID_HOST_CHARACTERS.search(host)
     if not colon or not is_name or (":" in host and not bracketed) or not (0 if any_port else 1) <= port <= 65535:
         raise ConfigError(f"{what} = {text!r}: must be host:port, such as '127.0.0.1:7001' or '[::1]:7001'")
     return Address(host, port)

@@ -14,7 +14,7 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Final, Literal, NamedTuple, Self
 
-from aegis_replication._base.ids import node_id
+from aegis_replication._base.ids import parse_node_id
 from aegis_replication.errors import ConfigError, InvalidArgument, StorageError
 from aegis_replication.transport.credential_files import read_pem
 from aegis_replication.transport.tls import AUTHORITY_FILE, NAME, NAME_RULE, UNITS, Credentials, Tls, ssl_reason
@@ -32,10 +32,10 @@ except ModuleNotFoundError:
 
 Role = Literal["node", "client"]
 
-_DAYS_MAX: Final = 36_500
+_LIFETIME_DAYS_MAX: Final = 36_500
 _CLOCK_SKEW: Final = timedelta(hours=1)  # a certificate is valid so much earlier, for machines whose clocks are behind
-_LOOPBACK: Final = ("localhost", "127.0.0.1", "::1")
-_HOST: Final = re.compile(r"(\*\.)?[A-Za-z0-9_-]{1,63}(\.[A-Za-z0-9_-]{1,63})*")
+_LOOPBACK_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
+_HOST_PATTERN: Final = re.compile(r"(\*\.)?[A-Za-z0-9_-]{1,63}(\.[A-Za-z0-9_-]{1,63})*")
 
 
 class Issued(NamedTuple):
@@ -82,20 +82,20 @@ class Authority:
             raise InvalidArgument(f"{directory} already holds a CA: use it, or give another directory")
         key, now = ec.generate_private_key(ec.SECP256R1()), datetime.fromtimestamp(time.time(), UTC)
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"aegis authority {secrets.token_hex(4)}")])
-        builder = _begin(subject, key, now, now + _lifetime(days), is_authority=True).issuer_name(subject)
-        _save(cert, builder.sign(key, hashes.SHA256()), key)
+        builder = _certificate_builder(subject, key, now, now + _lifetime(days), is_authority=True).issuer_name(subject)
+        _save_certificate(cert, builder.sign(key, hashes.SHA256()), key)
         return cls(directory)
 
     def check_name(self, role: Role, name: str, *, renew: bool = False) -> Path:
         """Return the path for the certificate of `name`. Raises InvalidArgument if the name is bad or taken."""
         if role == "node":
-            node_id(name)
+            parse_node_id(name)
         if not NAME.fullmatch(name) or name.lower() == "ca":
             raise InvalidArgument(f"name {name!r}: use {NAME_RULE}, and not 'ca'")
         cert = self.directory / f"{name}.crt"
         if not renew and (os.path.lexists(cert) or os.path.lexists(cert.with_suffix(".key"))):
             raise InvalidArgument(f"{cert} or its key already exists: use --renew to replace both")
-        if (former := _read_former(cert)) and former.subject != _subject(role, name):
+        if (former := _read_existing_certificate(cert)) and former.subject != _subject(role, name):
             raise InvalidArgument(f"{cert} is not the certificate of {role} {name}: choose another name, or delete it")
         return cert
 
@@ -120,18 +120,18 @@ class Authority:
         if self.own.expires <= now:
             raise ConfigError(f"{self.own.cert} has expired: create a new CA with `aegis cert init`")
         key = ec.generate_private_key(ec.SECP256R1())
-        builder = _begin(_subject(role, name), key, now, min(now + _lifetime(days), self.own.expires))
+        builder = _certificate_builder(_subject(role, name), key, now, min(now + _lifetime(days), self.own.expires))
         purposes = [ExtendedKeyUsageOID.CLIENT_AUTH]
         if role == "node":
             purposes.append(ExtendedKeyUsageOID.SERVER_AUTH)
-            builder = builder.add_extension(_alternative_names(hosts, _read_former(cert)), critical=False)
+            builder = builder.add_extension(_alternative_names(hosts, _read_existing_certificate(cert)), critical=False)
         certificate = (
             builder.issuer_name(self._subject)
             .add_extension(x509.ExtendedKeyUsage(purposes), critical=False)
             .add_extension(self._key_identifier, critical=False)
             .sign(self._key, hashes.SHA256())
         )
-        _save(cert, certificate, key, verify)
+        _save_certificate(cert, certificate, key, verify)
         return Issued(name, role, cert, cert.with_suffix(".key"), certificate.not_valid_after_utc)
 
     def _verify(self, role: Role, cert: Path) -> None:
@@ -156,8 +156,8 @@ def _key_identifier(issuer: x509.Certificate) -> x509.AuthorityKeyIdentifier:
 
 def _lifetime(days: int) -> timedelta:
     """Return `days` as a duration. Raises InvalidArgument when it is out of range."""
-    if not 1 <= days <= _DAYS_MAX:
-        raise InvalidArgument(f"days = {days}: give 1 to {_DAYS_MAX}, such as 365")
+    if not 1 <= days <= _LIFETIME_DAYS_MAX:
+        raise InvalidArgument(f"days = {days}: give 1 to {_LIFETIME_DAYS_MAX}, such as 365")
     return timedelta(days=days)
 
 
@@ -167,7 +167,7 @@ def _subject(role: Role, name: str) -> x509.Name:
     return x509.Name([unit, x509.NameAttribute(NameOID.COMMON_NAME, name)])
 
 
-def _begin(
+def _certificate_builder(
     subject: x509.Name, key: ec.EllipticCurvePrivateKey, now: datetime, end: datetime, *, is_authority: bool = False
 ) -> x509.CertificateBuilder:
     """Return a builder with the fields that all certificates have."""
@@ -198,11 +198,11 @@ def _begin(
 def _alternative_names(hosts: Sequence[str], former: x509.Certificate | None) -> x509.SubjectAlternativeName:
     """Return the host names for a node's certificate; without `hosts`, those of the `former` one are kept."""
     names: list[x509.GeneralName] = []
-    for host in (*_LOOPBACK, *hosts):
+    for host in (*_LOOPBACK_HOSTS, *hosts):
         try:
             names.append(x509.IPAddress(ip_address(host)))
         except ValueError:
-            if not _HOST.fullmatch(host):
+            if not _HOST_PATTERN.fullmatch(host):
                 raise InvalidArgument(f"host {host!r}: give a host name or an IP address, without a port") from None
             names.append(x509.DNSName(host))
     if former and not hosts:
@@ -211,7 +211,7 @@ def _alternative_names(hosts: Sequence[str], former: x509.Certificate | None) ->
     return x509.SubjectAlternativeName(dict.fromkeys(names))
 
 
-def _read_former(path: Path) -> x509.Certificate | None:
+def _read_existing_certificate(path: Path) -> x509.Certificate | None:
     """Return the certificate at `path`; None if there is none that can be read."""
     try:
         return x509.load_pem_x509_certificate(read_pem(path, "cert"))
@@ -219,7 +219,7 @@ def _read_former(path: Path) -> x509.Certificate | None:
         return None
 
 
-def _save(
+def _save_certificate(
     path: Path,
     certificate: x509.Certificate,
     key: ec.EllipticCurvePrivateKey,

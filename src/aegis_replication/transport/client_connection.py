@@ -33,8 +33,8 @@ SILENCE_MAX: Final = 3  # pings in a row without a byte of the node, after which
 PING_REQUEST: Final = 2**64 - 1  # the request number of pings; requests are numbered from below
 
 # Each part costs the nodes a round of messages, and a part with writes also a flush. Smaller parts gain less than that.
-_PART_SIZE_MIN: Final = 32
-_WRITE_PART_SIZE_MIN: Final = 128
+_FLUSH_BATCH_MIN: Final = 32
+_COMMAND_FLUSH_BATCH_MIN: Final = 128
 _PING_PACKET: Final = encode_request(PING, 0, PING_REQUEST, b"")
 _PING_REPLY_START: Final = bytes([REPLY]) + PING_REQUEST.to_bytes(8, "little")
 _REPLY_EXTRA_BYTES: Final = 64 * 1024  # that a reply adds to the largest request or value, at the most
@@ -114,13 +114,13 @@ class TcpClientConnection(WatchedProtocol):
         "_is_closed",
         "_on_lost",
         "_on_replies",
-        "_own",
+        "_own_hello",
         "_packets",
         "_part_size",
         "_reply_bytes_max",
-        "_requests",
+        "_queued_requests",
         "_timer",
-        "_unanswered",
+        "_unanswered_count",
         "_up",
         "hello",
         "is_up",
@@ -132,15 +132,15 @@ class TcpClientConnection(WatchedProtocol):
         super().__init__()
         self.is_up = False  # the handshake is complete, and the connection neither lost nor closed
         self._address = address
-        self._own = own
+        self._own_hello = own
         self._on_replies = on_replies
         self._on_lost = on_lost
         self._packets = PacketBuffer()
         self._reply_bytes_max = 0  # follows from the node's limits
         self._up: asyncio.Future[None] = asyncio.get_running_loop().create_future()  # the end of the handshake
-        self._requests: list[bytes] = []  # of this turn of the event loop
-        self._unanswered = 0  # requests that were written and have no reply yet
-        self._part_size = _PART_SIZE_MIN  # so many requests are written without waiting for the end of the turn
+        self._queued_requests: list[bytes] = []  # of this turn of the event loop
+        self._unanswered_count = 0  # requests that were written and have no reply yet
+        self._part_size = _FLUSH_BATCH_MIN  # so many requests are written without waiting for the end of the turn
         self._is_closed = False
         self._timer: asyncio.TimerHandle | None = None
 
@@ -154,11 +154,11 @@ class TcpClientConnection(WatchedProtocol):
             raise LimitExceeded("a request", len(packet) - LENGTH.size, self.hello.limits.request_bytes)
         if not self.is_up:
             return
-        requests = self._requests
+        requests = self._queued_requests
         requests.append(packet)
         if (count := len(requests)) == 1:
             asyncio.get_running_loop().call_soon(self._flush)
-        elif count >= self._part_size and (count >= _WRITE_PART_SIZE_MIN or packet[LENGTH.size] != COMMAND):
+        elif count >= self._part_size and (count >= _COMMAND_FLUSH_BATCH_MIN or packet[LENGTH.size] != COMMAND):
             self._flush()
 
     def close(self) -> None:
@@ -177,17 +177,17 @@ class TcpClientConnection(WatchedProtocol):
 
     def keep_alive(self, seconds: float) -> None:
         """Call `check_alive` every so many seconds from now on."""
-        self._timer = asyncio.get_running_loop().call_later(seconds, self._check_again, seconds)
+        self._timer = asyncio.get_running_loop().call_later(seconds, self._run_keepalive_check, seconds)
 
     def check_alive(self) -> None:
         """Ping the node if it was silent since the last check, and give it up after several such checks in a row."""
-        silent_checks = self.count_check()
+        silent_checks = self.count_silent_checks()
         if silent_checks > SILENCE_MAX:
-            self._lose(f"no keepalive reply from {self._address}")
+            self._close_as_lost(f"no keepalive reply from {self._address}")
         elif silent_checks:
             self.transport.write(_PING_PACKET)
 
-    def _check_again(self, seconds: float) -> None:
+    def _run_keepalive_check(self, seconds: float) -> None:
         """Check for keepalives, and come back after `seconds`."""
         self.check_alive()
         if not self._is_closed:
@@ -195,9 +195,9 @@ class TcpClientConnection(WatchedProtocol):
 
     def _flush(self) -> None:
         """Write the requests of this turn."""
-        requests = self._requests
+        requests = self._queued_requests
         if requests and self.is_up:
-            self._unanswered += len(requests)
+            self._unanswered_count += len(requests)
             self.transport.write(requests[0] if len(requests) == 1 else b"".join(requests))
         requests.clear()
 
@@ -208,13 +208,13 @@ class TcpClientConnection(WatchedProtocol):
         self.transport = transport = as_transport(transport)
         tune_socket(transport, dead_seconds=PING_SECONDS * SILENCE_MAX)
         transport.set_write_buffer_limits(high=0)  # otherwise uvloop delays writes until the end of the turn
-        transport.write(encode_hello(self._own))
+        transport.write(encode_hello(self._own_hello))
 
     def data_received(self, data: bytes) -> None:
         """Take the node's handshake, and then its replies."""
         if self._is_closed:
             return
-        self.has_read = True
+        self.had_activity = True
         try:
             if not self.is_up:
                 if not self._shake_hands(data):
@@ -224,27 +224,27 @@ class TcpClientConnection(WatchedProtocol):
             if any(packet.startswith(_PING_REPLY_START) for packet in packets[:1] + packets[-1:]):
                 packets = [packet for packet in packets if not packet.startswith(_PING_REPLY_START)]
         except MALFORMED as error:
-            self._lose(f"{self._address}: {error}", error)
+            self._close_as_lost(f"{self._address}: {error}", error)
             return
         if packets:
-            self._part_size = max(_PART_SIZE_MIN, self._unanswered // 2)
-            self._unanswered = max(0, self._unanswered - len(packets))
+            self._part_size = max(_FLUSH_BATCH_MIN, self._unanswered_count // 2)
+            self._unanswered_count = max(0, self._unanswered_count - len(packets))
             self._on_replies(packets)
 
     def _shake_hands(self, data: bytes) -> bool:
         """Take the node's handshake. Returns whether it is complete, and the connection good."""
-        hello = self._packets.take_hello(data)
+        hello = self._packets.parse_hello(data)
         if hello is None:
             return False
         if hello.refusal:
             # A node that is full has capacity again when other clients have left. Other refusals need an operator.
             kind = Unavailable if hello.refusal_code == REFUSED_WHEN_FULL else Refused
-            self._lose(hello.refusal, kind(f"{self._address}: {hello.refusal}"))
+            self._close_as_lost(hello.refusal, kind(f"{self._address}: {hello.refusal}"))
             return False
         if (certified := certified_of(self.transport)) and (reason := node_mismatch(certified, hello.node or "?")):
-            self._lose(reason, Refused(f"{self._address}: TLS: {reason}"))
+            self._close_as_lost(reason, Refused(f"{self._address}: TLS: {reason}"))
             return False
-        choose_version(self._own, hello)
+        choose_version(self._own_hello, hello)
         limits = hello.limits
         self._reply_bytes_max = max(limits.request_bytes, limits.value_bytes, limits.packet_bytes) + _REPLY_EXTRA_BYTES
         self.hello = hello
@@ -258,9 +258,9 @@ class TcpClientConnection(WatchedProtocol):
         if isinstance(error, StreamCut) and self.is_up:  # calls are sent again, so no error would show it
             LOG.warning("%s: %s", self._address, error)
         refusal = Refused(f"{self._address}: {error}") if isinstance(error, Refused) else None
-        self._lose(f"{self._address} closed the connection" + (f": {error}" if error else ""), refusal)
+        self._close_as_lost(f"{self._address} closed the connection" + (f": {error}" if error else ""), refusal)
 
-    def _lose(self, reason: str, error: Exception | None = None) -> None:
+    def _close_as_lost(self, reason: str, error: Exception | None = None) -> None:
         """End the connection, and tell whoever waits for the handshake or for replies."""
         if self._is_closed:
             return
@@ -281,6 +281,6 @@ class TcpClientConnection(WatchedProtocol):
         """Note that the connection has ended, and drop queued data."""
         self._is_closed = True
         self.is_up = False
-        self._requests.clear()
+        self._queued_requests.clear()
         if self._timer is not None:
             self._timer.cancel()

@@ -8,18 +8,18 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, Literal, TypeAlias
 
-from aegis_replication._base.decoding import MARK, shown_encoding
+from aegis_replication._base.decoding import BOM, detect_encoding
 from aegis_replication.errors import ConfigError
 
 PemKind: TypeAlias = Literal["ca", "cert", "key"]
 
 _PEM_BYTES_MAX: Final = 1024 * 1024
-_DESCRIPTORS: Final = Path("/proc/self/fd")
+_PROC_FD_DIRECTORY: Final = Path("/proc/self/fd")
 
 
 def decode_text(content: bytes) -> str:
     """Decode UTF-8, UTF-16 or UTF-32, and drop all byte order marks: concatenated files have several."""
-    return content.decode(shown_encoding(content), "replace").replace(MARK, "")
+    return content.decode(detect_encoding(content), "replace").replace(BOM, "")
 
 
 def check_private(mode: int, place: str) -> None:
@@ -63,12 +63,17 @@ def openssl_path(path: Path, what: PemKind) -> Iterator[Path]:
     to memory, which only Linux supports.
     """
     converted, original = read_pem(path, what), path.read_bytes()
-    if sys.platform == "linux" and converted != original and hasattr(os, "memfd_create") and _DESCRIPTORS.is_dir():
+    if (
+        sys.platform == "linux"
+        and converted != original
+        and hasattr(os, "memfd_create")
+        and _PROC_FD_DIRECTORY.is_dir()
+    ):
         with open(os.memfd_create(what), "wb") as copy:
             copy.write(converted)
             copy.flush()
-            yield _DESCRIPTORS / str(copy.fileno())
-    elif shown_encoding(original) != "utf-8":
-        raise ConfigError(f"TLS {what} {path}: is encoded as {shown_encoding(original).upper()}: save it as UTF-8")
+            yield _PROC_FD_DIRECTORY / str(copy.fileno())
+    elif detect_encoding(original) != "utf-8":
+        raise ConfigError(f"TLS {what} {path}: is encoded as {detect_encoding(original).upper()}: save it as UTF-8")
     else:
         yield path

@@ -30,23 +30,33 @@ class Link(Protocol):
     def on_hello(self, connection: "DialedPeer", hello: Hello) -> str:
         """Judge the peer's handshake. Returns why the connection is unusable; "" when packets may be sent."""
 
-    def on_answer(self, seconds: float) -> None:
+    def on_keepalive_answer(self, seconds: float) -> None:
         """Count an answer to a keepalive, which took `seconds`."""
 
     def on_lost(self, connection: "DialedPeer", reason: str) -> None:
         """Drop queued data for this connection, which has ended."""
 
-    def on_full(self, connection: "DialedPeer") -> None:
+    def on_socket_full(self, connection: "DialedPeer") -> None:
         """Send nothing more for now: the socket is full."""
 
-    def on_capacity(self, connection: "DialedPeer") -> None:
+    def on_socket_writable(self, connection: "DialedPeer") -> None:
         """Continue sending."""
 
 
 class DialedPeer(WatchedProtocol):
     """The dialing side of one peer connection."""
 
-    __slots__ = ("_asked", "_link", "_packets", "_reason", "ended", "host", "is_decided", "refusal", "was_up")
+    __slots__ = (
+        "_keepalive_send_times",
+        "_link",
+        "_packets",
+        "_close_reason",
+        "ended",
+        "host",
+        "is_decided",
+        "refusal",
+        "was_up",
+    )
 
     def __init__(self, link: Link) -> None:
         super().__init__()
@@ -58,8 +68,8 @@ class DialedPeer(WatchedProtocol):
         self._link = link
         self._packets = PacketBuffer()
         # When those keepalives were sent that have no answer yet.
-        self._asked: deque[float] = deque(maxlen=2 * PEER_SILENCE_MAX)
-        self._reason = ""  # why this node has ended the connection; "" while it hasn't
+        self._keepalive_send_times: deque[float] = deque(maxlen=2 * PEER_SILENCE_MAX)
+        self._close_reason = ""  # why this node has ended the connection; "" while it hasn't
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Set the socket's options. The handshake begins with `shake_hands`."""
@@ -80,13 +90,13 @@ class DialedPeer(WatchedProtocol):
 
     def data_received(self, data: bytes) -> None:
         """Take the peer's handshake, and then its answers to keepalives."""
-        if self._reason:
+        if self._close_reason:
             return
-        self.has_read = True
+        self.had_activity = True
         link = self._link
         try:
             if not self.was_up:
-                hello = self._packets.take_hello(data)
+                hello = self._packets.parse_hello(data)
                 if hello is None:
                     return
                 if reason := link.on_hello(self, hello):
@@ -98,26 +108,26 @@ class DialedPeer(WatchedProtocol):
             for packet in self._packets.take(data, 1):
                 if packet[0] != ALIVE:
                     raise ProtocolError(f"packet kind {packet[0]} arrived where only keepalives are expected")
-                if self._asked:
+                if self._keepalive_send_times:
                     # Not the loop's clock: uvloop's counts whole milliseconds.
-                    link.on_answer(time.monotonic() - self._asked.popleft())
+                    link.on_keepalive_answer(time.monotonic() - self._keepalive_send_times.popleft())
         except MALFORMED as error:
-            link.report.log_seldom(link.peer, f"peer={link.peer}: {error}")
+            link.report.log_rate_limited(link.peer, f"peer={link.peer}: {error}")
             self.lose(str(error))
 
     def check_alive(self, *, can_write: bool) -> None:
         """Send a keepalive, or close the connection after several consecutive checks without an answer."""
-        if self.count_check() >= PEER_SILENCE_MAX:
+        if self.count_silent_checks() >= PEER_SILENCE_MAX:
             self.lose(f"no keepalive for {PEER_SILENCE_MAX} checks")
         elif can_write:
-            self._asked.append(time.monotonic())
+            self._keepalive_send_times.append(time.monotonic())
             self.transport.write(ALIVE_PACKET)
 
     def lose(self, reason: str) -> None:
         """End the connection at once. What it still holds is thrown away."""
-        self._reason = self._reason or reason
+        self._close_reason = self._close_reason or reason
         self.transport.abort()
-        self._link.on_lost(self, self._reason)
+        self._link.on_lost(self, self._close_reason)
 
     async def end(self) -> None:
         """Send what the socket still takes, then close."""
@@ -130,15 +140,15 @@ class DialedPeer(WatchedProtocol):
         """Tell the link that the connection has ended, and whoever waits for that."""
         if isinstance(error, Refused) or (error and is_grpc(self.transport)):
             self.refusal = str(error)
-        self._link.on_lost(self, self._reason or (str(error) if error else "closed by the peer"))
+        self._link.on_lost(self, self._close_reason or (str(error) if error else "closed by the peer"))
         self.is_decided.set()
         self.ended.set()
 
     def pause_writing(self) -> None:
         """Tell the link that the socket is full."""
-        self._link.on_full(self)
+        self._link.on_socket_full(self)
 
     def resume_writing(self) -> None:
         """Tell the link that the socket takes more."""
-        self.has_read = True  # no keepalive is sent on a full socket, so its progress shows that the peer is alive
-        self._link.on_capacity(self)
+        self.had_activity = True  # no keepalive is sent on a full socket, so its progress shows that the peer is alive
+        self._link.on_socket_writable(self)

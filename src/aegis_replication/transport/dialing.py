@@ -67,7 +67,7 @@ async def connect_by(
 def no_answer(text: str, seconds: float) -> str:
     """Return a message that explains why `dial` took longer than `seconds`."""
     host = parse_address(text, what="address").host
-    if NAMES.is_waiting(host):
+    if NAMES.is_lookup_running(host):
         return f"the DNS lookup of {host} timed out after {seconds:g} s"
     return f"no answer within {seconds:g} s"
 
@@ -98,13 +98,13 @@ async def first_connected(addresses: Sequence[str], port: int, connect: Connect[
     finally:
         for attempt in attempts:
             attempt.cancel()
-            attempt.add_done_callback(_close_late)
+            attempt.add_done_callback(_close_late_connection)
     if winner is None:
         raise next((error for error in errors if isinstance(error, OSError | Retryable)), errors[0])
     return winner
 
 
-def _close_late(attempt: "asyncio.Task[T]") -> None:
+def _close_late_connection(attempt: "asyncio.Task[T]") -> None:
     """Close a connection that was made at the moment when its attempt was given up."""
     if not attempt.cancelled() and attempt.exception() is None:
         attempt.result().close()

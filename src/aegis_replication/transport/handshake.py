@@ -23,9 +23,9 @@ from aegis_replication.transport.reporting import quoted
 
 HANDSHAKE_SECONDS: Final = 5.0  # the handshake timeout
 REFUSAL_CHARACTERS_MAX: Final = 400
-_GROWTH_BYTES: Final = 64  # of a handshake: the numbers in it rise
+_HELLO_HEADROOM_BYTES: Final = 64  # of a handshake: the numbers in it rise
 
-_FIRST_BYTES: Final = bytes([HELLO]) + MAGIC
+_HELLO_PREFIX: Final = bytes([HELLO]) + MAGIC
 
 
 def take_hello(buffer: bytearray) -> Hello | None:
@@ -36,8 +36,8 @@ def take_hello(buffer: bytearray) -> Hello | None:
     if len(buffer) < LENGTH.size:
         return None
     (size,) = LENGTH.unpack_from(buffer)
-    seen = bytes(buffer[LENGTH.size : LENGTH.size + len(_FIRST_BYTES)])
-    if not len(_FIRST_BYTES) < size <= HELLO_BYTES_MAX or not _FIRST_BYTES.startswith(seen):
+    seen = bytes(buffer[LENGTH.size : LENGTH.size + len(_HELLO_PREFIX)])
+    if not len(_HELLO_PREFIX) < size <= HELLO_BYTES_MAX or not _HELLO_PREFIX.startswith(seen):
         if buffer.startswith(b"\x16\x03"):
             raise ProtocolError("the other side speaks TLS, and this one has no certificate: see --tls-cert")
         check_not_http2(buffer)
@@ -62,7 +62,7 @@ def fit_hello(own: Hello) -> Hello:
     plain = msgspec.structs.replace(own, commands=b"")
     if len(encode_hello(plain)) > HELLO_BYTES_MAX - 4 * REFUSAL_CHARACTERS_MAX:
         raise ConfigError(f"cluster = {quoted(own.cluster)}: too long for a handshake; use a shorter name")
-    return own if len(encode_hello(own)) <= HELLO_BYTES_MAX - _GROWTH_BYTES else plain
+    return own if len(encode_hello(own)) <= HELLO_BYTES_MAX - _HELLO_HEADROOM_BYTES else plain
 
 
 class Refusal(NamedTuple):

@@ -16,16 +16,16 @@ class WatchedProtocol(asyncio.Protocol):
     Checks are counted, not seconds: after a pause of this process no other side is taken for dead at once.
     """
 
-    __slots__ = ("has_read", "silent_checks", "transport")
+    __slots__ = ("had_activity", "silent_checks", "transport")
 
     transport: asyncio.Transport
 
     def __init__(self) -> None:
-        self.has_read = False  # whether the other side has sent or taken bytes since the last check
+        self.had_activity = False  # whether the other side has sent or taken bytes since the last check
         self.silent_checks = 0
 
-    def count_check(self) -> int:
+    def count_silent_checks(self) -> int:
         """Count one more check, and return how many in a row have found nothing new."""
-        self.silent_checks = 0 if self.has_read else self.silent_checks + 1
-        self.has_read = False
+        self.silent_checks = 0 if self.had_activity else self.silent_checks + 1
+        self.had_activity = False
         return self.silent_checks

@@ -123,14 +123,14 @@ def is_grpc(transport: asyncio.BaseTransport) -> bool:
 
 def http2_refusal() -> bytes:
     """Return the answer of a TCP port to a gRPC caller: the frames that end an HTTP/2 connection and say why."""
-    return _frame(_SETTINGS, b"") + _frame(_GOAWAY, _PROTOCOL_ERROR.to_bytes(8) + ONLY_TCP.encode())
+    return _http2_frame(_SETTINGS, b"") + _http2_frame(_GOAWAY, _PROTOCOL_ERROR.to_bytes(8) + ONLY_TCP.encode())
 
 
 def is_http2_answer(data: bytes | bytearray) -> bool:
     """Return whether `data` begins as every HTTP/2 server does, with its settings."""
-    return data[:1] == b"\0" and data[3:9] == _frame(_SETTINGS, b"")[3:]
+    return data[:1] == b"\0" and data[3:9] == _http2_frame(_SETTINGS, b"")[3:]
 
 
-def _frame(frame_type: int, payload: bytes) -> bytes:
+def _http2_frame(frame_type: int, payload: bytes) -> bytes:
     """Return an HTTP/2 frame that belongs to no stream."""
     return len(payload).to_bytes(3) + bytes([frame_type]) + bytes(5) + payload

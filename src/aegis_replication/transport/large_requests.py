@@ -19,7 +19,7 @@ KEEPALIVE_SECONDS: Final = 0.4  # between keepalives for clients whose large req
 class Reader(Protocol):
     """The connection interface that backpressure uses."""
 
-    def pause_or_resume(self) -> None:
+    def update_backpressure(self) -> None:
         """Stop reading or continue, as `ClientShare.must_wait` says now."""
 
     def send_keepalive(self) -> None:
@@ -31,12 +31,12 @@ class LargeRequests:
 
     __slots__ = (
         "_queue",
-        "_signs_timer",
+        "_keepalive_timer",
         "_turn_bytes",
         "arriving",
-        "awaiting",
+        "keepalive_clients",
         "bytes_max",
-        "is_resting",
+        "is_reading_paused",
         "under_way",
     )
 
@@ -44,11 +44,11 @@ class LargeRequests:
         self.bytes_max = bytes_max  # that may be in progress
         self.under_way = 0  # bytes of large requests that are read or not answered yet
         self.arriving: set[ClientShare] = set()  # whose large request is coming in
-        self.is_resting = False  # nothing more is read of these until the node has taken a turn
-        self.awaiting: set[ClientShare] = set()  # whose clients wait for an answer, and get keepalives
+        self.is_reading_paused = False  # nothing more is read of these until the node has taken a turn
+        self.keepalive_clients: set[ClientShare] = set()  # whose clients wait for an answer, and get keepalives
         self._queue: deque[tuple[ClientShare, int]] = deque()  # who waits, with the size of the next request
         self._turn_bytes = 0  # read of large requests since the last rest
-        self._signs_timer: asyncio.TimerHandle | None = None
+        self._keepalive_timer: asyncio.TimerHandle | None = None
 
     def begin(self, share: "ClientShare", size: int) -> bool:
         """Count a request of `size` bytes and return True if it may be read now. Else `share.on_turn` is called later.
@@ -70,7 +70,7 @@ class LargeRequests:
             self.under_way += size
             share.on_turn(size)
 
-    def leave(self, share: "ClientShare") -> None:
+    def remove_waiter(self, share: "ClientShare") -> None:
         """Forget a connection that waits and has ended."""
         self._queue = deque(each for each in self._queue if each[0] is not share)
         self.count(0)
@@ -79,69 +79,69 @@ class LargeRequests:
         """Return whether a request of `size` bytes may be read now."""
         return not self.under_way or self.under_way + size <= self.bytes_max
 
-    def on_bytes(self, count: int) -> None:
+    def on_bytes_read(self, count: int) -> None:
         """After many bytes, pause reading for one turn of the event loop, so that heartbeats are not delayed.
 
         One turn would read from every client whose socket is full, and some loops read each of them until it is empty.
         """
         self._turn_bytes += count
-        if self._turn_bytes >= TURN_BYTES and not self.is_resting:
-            self.is_resting = True
-            asyncio.get_running_loop().call_soon(self._end_rest)
+        if self._turn_bytes >= TURN_BYTES and not self.is_reading_paused:
+            self.is_reading_paused = True
+            asyncio.get_running_loop().call_soon(self._resume_reading)
             for share in self.arriving:
-                share.connection.pause_or_resume()
+                share.connection.update_backpressure()
 
-    def _end_rest(self) -> None:
+    def _resume_reading(self) -> None:
         """Read on, since the node has taken its turn."""
-        self.is_resting, self._turn_bytes = False, 0
+        self.is_reading_paused, self._turn_bytes = False, 0
         for share in self.arriving:
-            share.connection.pause_or_resume()
+            share.connection.update_backpressure()
 
     def send_keepalives_to(self, share: "ClientShare") -> None:
         """Send a client keepalives until its large requests are answered.
 
         Without them it would take this node for lost, look for another leader, and send everything again.
         """
-        self.awaiting.add(share)
-        if self._signs_timer is None:
-            self._signs_timer = asyncio.get_running_loop().call_later(KEEPALIVE_SECONDS, self.send_keepalives)
+        self.keepalive_clients.add(share)
+        if self._keepalive_timer is None:
+            self._keepalive_timer = asyncio.get_running_loop().call_later(KEEPALIVE_SECONDS, self.send_keepalives)
 
     def send_keepalives(self) -> None:
         """Send the keepalives that are due."""
-        self._signs_timer = None
-        awaiting, self.awaiting = self.awaiting, set()
+        self._keepalive_timer = None
+        awaiting, self.keepalive_clients = self.keepalive_clients, set()
         for share in awaiting:
-            if share.has_any:
+            if share.has_pending:
                 share.connection.send_keepalive()
                 self.send_keepalives_to(share)
 
     def stop(self) -> None:
         """Send no more keepalives."""
-        if self._signs_timer is not None:
-            self._signs_timer.cancel()
+        if self._keepalive_timer is not None:
+            self._keepalive_timer.cancel()
 
 
 class ClientShare:
     """The large requests of one client's connection."""
 
-    __slots__ = ("_all", "arriving", "connection", "is_waiting", "unanswered")
+    __slots__ = ("_port_requests", "arriving", "connection", "is_waiting", "unanswered_sizes")
 
     def __init__(self, all_requests: LargeRequests, connection: Reader) -> None:
-        self._all = all_requests
+        self._port_requests = all_requests
         self.connection = connection
-        self.unanswered: dict[int, int] = {}  # bytes of those that were read, by the request's number
+        self.unanswered_sizes: dict[int, int] = {}  # bytes of those that were read, by the request's number
         self.arriving = 0  # bytes that are counted for the one that is coming in; 0: there is none
         self.is_waiting = False  # the next one must not be read yet
 
     @property
-    def has_any(self) -> bool:
+    def has_pending(self) -> bool:
         """Whether the client waits for a large request of its own."""
-        return bool(self.unanswered or self.arriving or self.is_waiting)
+        return bool(self.unanswered_sizes or self.arriving or self.is_waiting)
 
     @property
     def must_wait(self) -> bool:
         """Whether nothing may be read from the connection now."""
-        return self.is_waiting or (bool(self.arriving) and self._all.is_resting)
+        return self.is_waiting or (bool(self.arriving) and self._port_requests.is_reading_paused)
 
     def on_requests(self, requests: Sequence[Request], following: int) -> None:
         """Count the large ones of the `requests` that were read, and read the next large one when it has its turn.
@@ -151,54 +151,54 @@ class ClientShare:
         came = 0
         for _, _, number, body in requests:
             if len(body) > LARGE_BYTES:
-                self.unanswered[number] = self.unanswered.get(number, 0) + len(body)
+                self.unanswered_sizes[number] = self.unanswered_sizes.get(number, 0) + len(body)
                 came += len(body)
-        everyone = self._all
+        everyone = self._port_requests
         everyone.count(came - self.arriving)
-        self._expect(0)
+        self._set_arriving_bytes(0)
         if following or everyone.under_way > everyone.bytes_max:
             if everyone.begin(self, following):
-                self._expect(following)
+                self._set_arriving_bytes(following)
             else:
                 self.is_waiting = True
-        self.connection.pause_or_resume()
-        if self.has_any:
+        self.connection.update_backpressure()
+        if self.has_pending:
             everyone.send_keepalives_to(self)
 
     def on_turn(self, size: int) -> None:
         """Read the next large request, of `size` bytes."""
         self.is_waiting = False
-        self._expect(size)
-        self.connection.pause_or_resume()
+        self._set_arriving_bytes(size)
+        self.connection.update_backpressure()
 
     def on_replies(self, packets: bytes) -> None:
         """Release the capacity of the large requests that these replies answer."""
         freed = position = 0
         while position < len(packets):
             size, _, request, _ = REPLY_HEAD.unpack_from(packets, position)
-            freed += self.unanswered.pop(request, 0)
+            freed += self.unanswered_sizes.pop(request, 0)
             position += LENGTH.size + size
         if freed:
-            self._all.count(-freed)
+            self._port_requests.count(-freed)
 
-    def keep_only(self, count: int) -> None:
+    def shrink_reservation(self, count: int) -> None:
         """Reserve only the `count` received bytes of a slow request, so that other requests need not wait."""
         freed = self.arriving - count
         self.arriving = count
-        self._all.count(-freed)
+        self._port_requests.count(-freed)
 
     def end(self) -> None:
         """Release all capacity, because the connection has ended."""
         if self.is_waiting:
-            self._all.leave(self)
-        self._all.count(-self.arriving - sum(self.unanswered.values()))
-        self.unanswered, self.is_waiting = {}, False
-        self._expect(0)
+            self._port_requests.remove_waiter(self)
+        self._port_requests.count(-self.arriving - sum(self.unanswered_sizes.values()))
+        self.unanswered_sizes, self.is_waiting = {}, False
+        self._set_arriving_bytes(0)
 
-    def _expect(self, size: int) -> None:
+    def _set_arriving_bytes(self, size: int) -> None:
         """Note that `size` bytes of a large request are coming in; 0: none are."""
         self.arriving = size
         if size:
-            self._all.arriving.add(self)
+            self._port_requests.arriving.add(self)
         else:
-            self._all.arriving.discard(self)
+            self._port_requests.arriving.discard(self)

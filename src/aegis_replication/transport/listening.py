@@ -7,20 +7,20 @@ import socket
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from aegis_replication._base.forks import hold_socket
+from aegis_replication._base.forks import close_socket_on_fork
 from aegis_replication.errors import ConfigError
 from aegis_replication.transport.addresses import Address, parse_address
 from aegis_replication.transport.names import NAMES
 from aegis_replication.transport.sockets import socket_error
 
 LOOKUP_SECONDS: Final = 10.0  # for the name of an address to listen at
-_ATTEMPTS: Final = 10  # to find a port that is free on all addresses, where the system chooses it
+_BIND_ATTEMPTS: Final = 10  # to find a port that is free on all addresses, where the system chooses it
 
-_NOT_HERE: Final = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
+_ADDRESS_UNAVAILABLE_ERRNOS: Final = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 """Errors of an address that this machine doesn't have, such as ::1 where IPv6 is switched off."""
 
 
-_serving: "set[Port]" = set()
+_serving_ports: "set[Port]" = set()
 """The ports of this process on which connections are taken."""
 
 
@@ -33,7 +33,7 @@ class Port:
         self._setting = setting  # "key = value", for errors
         self._sockets = sockets
         for each in sockets:
-            hold_socket(each)
+            close_socket_on_fork(each)
         self._servers: list[asyncio.Server] = []
         self._loop: asyncio.AbstractEventLoop | None = None  # on which connections are taken; None before `serve`
 
@@ -45,7 +45,7 @@ class Port:
     async def serve(self, factory: Callable[[], asyncio.Protocol], *, backlog: int) -> None:
         """Accept connections from now on. Raises ConfigError when another program listens on the same port by now."""
         self._loop = loop = asyncio.get_running_loop()
-        _serving.add(self)
+        _serving_ports.add(self)
         try:
             for each in self._sockets:
                 # Serving starts in a second step, so that `close` knows the server if that step is cancelled.
@@ -56,11 +56,11 @@ class Port:
             raise
         except OSError as error:
             self.close()
-            raise _cannot_listen(self._setting, error) from None
+            raise _listen_error(self._setting, error) from None
 
     def close(self) -> None:
         """Stop listening. Accepted connections stay open."""
-        _serving.discard(self)
+        _serving_ports.discard(self)
         for server in self._servers:
             server.close()
         for each in self._sockets[len(self._servers) :]:
@@ -73,7 +73,7 @@ async def take_port(text: str, *, what: str) -> Port:
     A port that an earlier event loop of this process has left open is closed first. Raises ConfigError when this
     process can't listen there.
     """
-    for left in [each for each in list(_serving) if each.is_abandoned]:
+    for left in [each for each in list(_serving_ports) if each.is_abandoned]:
         left.close()
     host, port = parse_address(text, what=what, any_port=True)
     setting = f"{what} = {text!r}"
@@ -86,14 +86,14 @@ async def take_port(text: str, *, what: str) -> Port:
             "machine"
         ) from None
     except OSError as error:
-        raise _cannot_listen(setting, error) from None
-    for attempts_left in reversed(range(_ATTEMPTS)):
+        raise _listen_error(setting, error) from None
+    for attempts_left in reversed(range(_BIND_ATTEMPTS)):
         try:
             return Port(setting, _bind_all(addresses, port))
         except OSError as error:
             # The port that is free on one address may be taken on the next.
             if port or error.errno != errno.EADDRINUSE or not attempts_left:
-                raise _cannot_listen(setting, error) from None
+                raise _listen_error(setting, error) from None
     raise AssertionError("the last attempt returns or raises")
 
 
@@ -107,7 +107,7 @@ async def listen(factory: Callable[[], asyncio.Protocol], where: str | Port, *, 
     return port
 
 
-def _cannot_listen(setting: str, error: OSError) -> ConfigError:
+def _listen_error(setting: str, error: OSError) -> ConfigError:
     """Return the error for a setting whose address can't be listened at."""
     is_taken = error.errno == errno.EADDRINUSE
     remedy = (
@@ -125,7 +125,7 @@ def _bind_all(addresses: Sequence[str], port: int) -> list[socket.socket]:
             try:
                 sockets.append(_bind(address, sockets[0].getsockname()[1] if sockets else port))
             except OSError as error:
-                if error.errno not in _NOT_HERE:
+                if error.errno not in _ADDRESS_UNAVAILABLE_ERRNOS:
                     raise
                 missing = error
         if missing is not None and not sockets:

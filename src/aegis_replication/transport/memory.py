@@ -16,7 +16,7 @@ from aegis_replication.transport.base import PeerHandler
 from aegis_replication.transport.reporting import LOG
 
 _HEAD_BYTES: Final = LENGTH.size + 1  # a packet's length and kind
-_URGENT_MAX: Final = 10_000  # packets that may wait for one node whatever the bytes of their sender
+_URGENT_PACKETS_MAX: Final = 10_000  # packets that may wait for one node whatever the bytes of their sender
 
 
 class MemoryNetwork:
@@ -28,7 +28,7 @@ class MemoryNetwork:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._members: dict[NodeId, MemoryPeerTransport] = {}
-        self._cuts: set[tuple[NodeId, NodeId]] = set()  # (source, target): nothing passes
+        self._blocked_links: set[tuple[NodeId, NodeId]] = set()  # (source, target): nothing passes
 
     def transport(self, own: Hello, peers: Collection[NodeId], *, queue_bytes: int = 0) -> "MemoryPeerTransport":
         """Return a transport for one node.
@@ -40,32 +40,32 @@ class MemoryNetwork:
 
     def cut(self, source: NodeId, target: NodeId, *, one_way: bool = False) -> None:
         """Block traffic from `source` to `target`, and the reverse unless `one_way`."""
-        self._cuts.add((source, target))
+        self._blocked_links.add((source, target))
         if not one_way:
-            self._cuts.add((target, source))
-        self._refresh_all()
+            self._blocked_links.add((target, source))
+        self._refresh_reachability()
 
     def isolate(self, node: NodeId) -> None:
         """Block all traffic from and to `node`."""
         for other in list(self._members):
             if other != node:
-                self._cuts |= {(node, other), (other, node)}
-        self._refresh_all()
+                self._blocked_links |= {(node, other), (other, node)}
+        self._refresh_reachability()
 
     def heal(self) -> None:
         """Unblock all traffic."""
-        self._cuts.clear()
-        self._refresh_all()
+        self._blocked_links.clear()
+        self._refresh_reachability()
 
     def close(self) -> None:
         """End all connections."""
         with self._lock:
             self._members.clear()
-        self._refresh_all()
+        self._refresh_reachability()
 
     def is_cut(self, source: NodeId, target: NodeId) -> bool:
         """Return whether traffic from `source` to `target` is blocked."""
-        return (source, target) in self._cuts
+        return (source, target) in self._blocked_links
 
     def in_reach_of(self, source: "MemoryPeerTransport") -> dict[NodeId, "MemoryPeerTransport"]:
         """Return the running, reachable peers of `source`, including those that don't list `source` as a peer."""
@@ -77,7 +77,7 @@ class MemoryNetwork:
                 for node, member in self._members.items()
                 if node in source.peers
                 and member.own.cluster == source.own.cluster
-                and (source.own.node, node) not in self._cuts
+                and (source.own.node, node) not in self._blocked_links
                 and not member.loop.is_closed()
             }
 
@@ -100,16 +100,16 @@ class MemoryNetwork:
         if old is not None and old is not transport and not old.loop.is_closed():
             LOG.warning("node=%s: replaced another node of this name in the same process", node)
             old.refresh_soon()
-        self._refresh_all()
+        self._refresh_reachability()
 
     def leave(self, transport: "MemoryPeerTransport") -> None:
         """Remove a node from the network."""
         with self._lock:
             if self._members.get(transport.own.node) is transport:
                 del self._members[transport.own.node]
-        self._refresh_all()
+        self._refresh_reachability()
 
-    def _refresh_all(self) -> None:
+    def _refresh_reachability(self) -> None:
         """Have every node see which peers it can reach now."""
         with self._lock:
             members = list(self._members.values())
@@ -142,13 +142,13 @@ class MemoryPeerTransport:
         self._network = network
         self._queue_bytes = queue_bytes or 2 * own.limits.packet_bytes
         self._handler: PeerHandler | None = None
-        self._up: dict[NodeId, MemoryPeerTransport] = {}  # the peers that can be reached
+        self._reachable_peers: dict[NodeId, MemoryPeerTransport] = {}  # the peers that can be reached
         self._lock = threading.Lock()  # for the packets that wait below: senders may be on other event loops
-        self._urgent: list[tuple[NodeId, bytes]] = []
-        self._bulk: list[tuple[NodeId, bytes]] = []
+        self._urgent_packets: list[tuple[NodeId, bytes]] = []
+        self._bulk_packets: list[tuple[NodeId, bytes]] = []
         self._waiting_bytes: Counter[NodeId] = Counter()  # by sender
         self._is_delivery_due = False
-        self._refused: dict[NodeId, str] = {}  # by peer, why this node refuses it
+        self._refusal_reasons: dict[NodeId, str] = {}  # by peer, why this node refuses it
 
     async def start(self, handler: PeerHandler) -> None:
         """Join the network, on the running event loop."""
@@ -168,7 +168,7 @@ class MemoryPeerTransport:
 
     def send(self, target: NodeId, packet: bytes, *, bulk: bool) -> None:
         """Send one length-prefixed packet. If it can't be sent, it is dropped and counted."""
-        peer = self._up.get(target)
+        peer = self._reachable_peers.get(target)
         if peer is None:
             self.counts["dropped_unreachable"] += 1
         elif len(packet) > min(peer.own.limits.packet_bytes, self.own.limits.packet_bytes):
@@ -185,14 +185,14 @@ class MemoryPeerTransport:
 
     def connected(self) -> set[NodeId]:
         """Return the peers that can be reached now."""
-        return set(self._up)
+        return set(self._reachable_peers)
 
     async def stop(self) -> None:
         """Leave the network. The handler gets no further calls."""
         if self._handler is None:
             return
         self._handler = None
-        self._up.clear()
+        self._reachable_peers.clear()
         self._network.leave(self)
 
     # --- what the other nodes call, perhaps in their threads ---
@@ -202,10 +202,10 @@ class MemoryPeerTransport:
         source = sender.own.node
         with self._lock:
             is_too_much = self._waiting_bytes[source] + len(packet) > self._queue_bytes
-            if is_too_much and (bulk or len(self._urgent) > _URGENT_MAX):
+            if is_too_much and (bulk or len(self._urgent_packets) > _URGENT_PACKETS_MAX):
                 return False
             self._waiting_bytes[source] += len(packet)
-            (self._bulk if bulk else self._urgent).append((source, packet))
+            (self._bulk_packets if bulk else self._urgent_packets).append((source, packet))
             if self._is_delivery_due:
                 return True
             self._is_delivery_due = True
@@ -213,7 +213,7 @@ class MemoryPeerTransport:
 
     def refresh_soon(self) -> None:
         """Update the set of reachable peers in this node's next turn."""
-        self._call_soon(self._refresh, is_own_thread=False)
+        self._call_soon(self._refresh_reachable_peers, is_own_thread=False)
 
     def _call_soon(self, function: Callable[[], None], *, is_own_thread: bool) -> bool:
         """Have the node's event loop call `function`. Returns False if the loop has ended without `stop`."""
@@ -228,7 +228,7 @@ class MemoryPeerTransport:
 
     # --- on the node's own event loop ---
 
-    def _refresh(self) -> None:
+    def _refresh_reachable_peers(self) -> None:
         """Find out which peers can be reached, and tell the node of those that have come, gone or refused it."""
         handler = self._handler
         if handler is None:
@@ -237,37 +237,37 @@ class MemoryPeerTransport:
         for hello in self._network.callers_of(self):  # a node that joins, or was away, learns of members this way
             if read_peer_info(hello).configuration > known and not handler.judge_peer(hello):
                 handler.on_peer_called(hello)
-        before, up = self._up, {}
+        before, up = self._reachable_peers, {}
         for node, peer in self._network.in_reach_of(self).items():
             if self.own.node not in peer.peers:
                 handler.on_peer_refused(peer.own)
-            elif self._is_welcome(peer):
+            elif self._accepts_peer(peer):
                 up[node] = peer
-        self._up = up
+        self._reachable_peers = up
         for node, peer in before.items():
-            if self._up.get(node) is not peer:
+            if self._reachable_peers.get(node) is not peer:
                 handler.on_peer_down(node)
-        for node, peer in self._up.items():
+        for node, peer in self._reachable_peers.items():
             if before.get(node) is not peer:
                 handler.on_peer_up(peer.own)
 
-    def _is_welcome(self, peer: "MemoryPeerTransport") -> bool:
+    def _accepts_peer(self, peer: "MemoryPeerTransport") -> bool:
         """Return whether this node speaks with `peer`, and log a new refusal."""
         reason = self._handler.judge_peer(peer.own) if self._handler is not None else ""
-        if reason and reason != self._refused.get(peer.own.node):
+        if reason and reason != self._refusal_reasons.get(peer.own.node):
             LOG.warning("node=%s: refused %s: %s", self.own.node, peer.own.node, reason)
-            self._refused[peer.own.node] = reason
+            self._refusal_reasons[peer.own.node] = reason
         if not reason:
-            self._refused.pop(peer.own.node, None)
+            self._refusal_reasons.pop(peer.own.node, None)
         return not reason
 
     def _deliver(self) -> None:
         """Hand the node all packets that wait, urgent ones first."""
         with self._lock:
-            packets, self._urgent, self._bulk = self._urgent + self._bulk, [], []
+            packets, self._urgent_packets, self._bulk_packets = self._urgent_packets + self._bulk_packets, [], []
             self._waiting_bytes.clear()
             self._is_delivery_due = False
         for source, packet in packets:
-            is_cut = self._network.is_cut(source, self.own.node) or source in self._refused
+            is_cut = self._network.is_cut(source, self.own.node) or source in self._refusal_reasons
             if self._handler is not None and not is_cut:
                 self._handler.on_peer_packet(source, packet[_HEAD_BYTES - 1], packet[_HEAD_BYTES:])

@@ -105,7 +105,7 @@ class MemoryClientConnection:
         "hello",
         "request_bytes_max",
         "_port",
-        "_number",
+        "_connection_number",
         "_on_replies",
         "_on_lost",
         "_requests",
@@ -119,7 +119,7 @@ class MemoryClientConnection:
         self.request_bytes_max = self.hello.limits.request_bytes
         self.features = 0  # of the client's handshake
         self._port = client_port
-        self._number = number
+        self._connection_number = number
         self._on_replies = on_replies
         self._on_lost = on_lost
         self._requests: list[Request] = []  # of this turn of the event loop
@@ -139,14 +139,14 @@ class MemoryClientConnection:
             return
         self._requests.append(Request(kind, group, request, packet[REQUEST_START.size :]))
         if len(self._requests) == 1:
-            self._loop.call_soon(self._hand_over)
+            self._loop.call_soon(self._submit_requests)
 
     def close(self) -> None:
         """Send buffered data, and end the connection. Neither `on_replies` nor `on_lost` is called any more."""
         if not self._is_closed:
-            self._hand_over()
+            self._submit_requests()
             self._is_closed = True
-            self._port.on_closed(self._number)
+            self._port.on_closed(self._connection_number)
 
     def take(self, packets: bytes) -> None:
         """Keep replies for the client until the end of this turn."""
@@ -164,11 +164,11 @@ class MemoryClientConnection:
             self._is_closed = True
             self._on_lost(reason)
 
-    def _hand_over(self) -> None:
+    def _submit_requests(self) -> None:
         """Give the port the requests of this turn."""
         if self._requests and not self._is_closed:
             requests, self._requests = self._requests, []
-            self._port.on_requests(self._number, requests)
+            self._port.on_requests(self._connection_number, requests)
 
     def _deliver(self) -> None:
         """Give the client the replies of this turn."""

@@ -21,7 +21,7 @@ FALLBACK_SECONDS: Final = 0.25  # for a lookup, when an earlier one has found ad
 LOOKUPS_MAX: Final = 256  # at a time, in this process
 KNOWN_MAX: Final = 1024  # names whose addresses are remembered
 
-_Found: TypeAlias = "tuple[str, ...] | OSError"
+_LookupResult: TypeAlias = "tuple[str, ...] | OSError"
 
 
 class _Lookup:
@@ -30,7 +30,7 @@ class _Lookup:
     __slots__ = ("is_slow", "listeners")
 
     def __init__(self) -> None:
-        self.listeners: set[Callable[[_Found], None]] = set()  # called with the answer, in the lookup's thread
+        self.listeners: set[Callable[[_LookupResult], None]] = set()  # called with the answer, in the lookup's thread
         self.is_slow = False  # a caller has timed out after FALLBACK_SECONDS
 
 
@@ -38,8 +38,8 @@ class Names:
     """The lookups of one process, at most one at a time for each name, and the addresses that the last ones found."""
 
     def __init__(self) -> None:
-        self._running: dict[str, _Lookup] = {}
-        self._known: dict[str, tuple[str, ...]] = {}
+        self._running_lookups: dict[str, _Lookup] = {}
+        self._cached_addresses: dict[str, tuple[str, ...]] = {}
 
     @property
     def _lock(self) -> threading.Lock:
@@ -56,41 +56,45 @@ class Names:
         if is_ip_address(host):
             return (host,)
         loop = asyncio.get_running_loop()
-        answer: asyncio.Future[_Found] = loop.create_future()
+        answer: asyncio.Future[_LookupResult] = loop.create_future()
 
-        def listen(found: _Found) -> None:
+        def listen(found: _LookupResult) -> None:
             """Pass the answer from the lookup's thread to the caller's event loop."""
             with contextlib.suppress(RuntimeError):  # that loop has ended
                 loop.call_soon_threadsafe(_resolve_waiter, answer, found)
 
-        with self._listening(host, listen) as (lookup, known):
+        with self._subscribe_to_lookup(host, listen) as (lookup, known):
             if known:
                 if not lookup.is_slow:
                     await asyncio.wait({answer}, timeout=FALLBACK_SECONDS)
                 if not answer.done():
                     lookup.is_slow = True
                     return known
-            return _usable(await answer, known)
+            return _addresses_or_cached(await answer, known)
 
-    def find_within(self, host: str, seconds: float) -> tuple[str, ...]:
+    def resolve_blocking(self, host: str, seconds: float) -> tuple[str, ...]:
         """Do as `find`, in a thread without an event loop. Raises TimeoutError when it takes longer than `seconds`."""
         if is_ip_address(host):
             return (host,)
-        answers: queue.SimpleQueue[_Found] = queue.SimpleQueue()
-        with self._listening(host, answers.put) as (_, known):
+        answers: queue.SimpleQueue[_LookupResult] = queue.SimpleQueue()
+        with self._subscribe_to_lookup(host, answers.put) as (_, known):
             try:
-                return _usable(answers.get(timeout=min(seconds, FALLBACK_SECONDS) if known else seconds), known)
+                return _addresses_or_cached(
+                    answers.get(timeout=min(seconds, FALLBACK_SECONDS) if known else seconds), known
+                )
             except queue.Empty:
                 if known:
                     return known
                 raise TimeoutError(f"the DNS lookup of {host} timed out after {seconds:g} s") from None
 
     @contextlib.contextmanager
-    def _listening(self, host: str, listener: Callable[[_Found], None]) -> Iterator[tuple[_Lookup, tuple[str, ...]]]:
+    def _subscribe_to_lookup(
+        self, host: str, listener: Callable[[_LookupResult], None]
+    ) -> Iterator[tuple[_Lookup, tuple[str, ...]]]:
         """Call `listener` with what the lookup of `host` finds. Gives the lookup, and the addresses found last."""
         with self._lock:
-            known = self._known.get(host, ())
-            lookup = self._running.get(host) or self._start_lookup(host)
+            known = self._cached_addresses.get(host, ())
+            lookup = self._running_lookups.get(host) or self._start_lookup(host)
             lookup.listeners.add(listener)
         try:
             yield lookup, known
@@ -98,37 +102,37 @@ class Names:
             with self._lock:
                 lookup.listeners.discard(listener)
 
-    def is_waiting(self, host: str) -> bool:
+    def is_lookup_running(self, host: str) -> bool:
         """Return whether a lookup of `host` is in progress."""
         with self._lock:
-            return host in self._running
+            return host in self._running_lookups
 
     def _start_lookup(self, host: str) -> _Lookup:
         """Begin a lookup of `host` in a new thread. Raises OSError when there are too many already."""
         lookup = _Lookup()
         # A daemon, because the end of the process must not wait for a name server.
         thread = threading.Thread(target=self._look_up, args=(host, lookup), name=f"lookup of {host}", daemon=True)
-        if len(self._running) >= LOOKUPS_MAX:
+        if len(self._running_lookups) >= LOOKUPS_MAX:
             raise OSError(errno.EAGAIN, f"{LOOKUPS_MAX} other names are being looked up")
         try:
             thread.start()
         except RuntimeError as error:  # the system gives this process no more threads
             raise OSError(errno.EAGAIN, f"can't start a thread to look up {host}: {error}") from None
-        self._running[host] = lookup
+        self._running_lookups[host] = lookup
         return lookup
 
     def _look_up(self, host: str, lookup: _Lookup) -> None:
         """Look `host` up, remember its addresses, and tell whoever waits. Runs in a thread of its own."""
-        found = _ask_system(host)
+        found = _system_lookup(host)
         with self._lock:
-            self._running.pop(host, None)
+            self._running_lookups.pop(host, None)
             if isinstance(found, tuple):
-                self._known.pop(host, None)  # the newest stands last
-                self._known[host] = found
-                if len(self._known) > KNOWN_MAX:
-                    del self._known[next(iter(self._known))]
-            elif not _is_passing(found):
-                self._known.pop(host, None)
+                self._cached_addresses.pop(host, None)  # the newest stands last
+                self._cached_addresses[host] = found
+                if len(self._cached_addresses) > KNOWN_MAX:
+                    del self._cached_addresses[next(iter(self._cached_addresses))]
+            elif not _is_temporary_failure(found):
+                self._cached_addresses.pop(host, None)
             listeners = list(lookup.listeners)
         for listener in listeners:
             listener(found)
@@ -136,17 +140,17 @@ class Names:
     def forget(self, host: str) -> None:
         """Forget the addresses of `host`."""
         with self._lock:
-            self._known.pop(host, None)
+            self._cached_addresses.pop(host, None)
 
-    def forget_threads(self) -> None:
+    def reset_after_fork(self) -> None:
         """Forget the parent's lookups in a forked process, which doesn't have their threads."""
-        self._running = {}
+        self._running_lookups = {}
 
 
 NAMES: Final = Names()
 
 if hasattr(os, "register_at_fork"):  # not on Windows
-    os.register_at_fork(after_in_child=NAMES.forget_threads)
+    os.register_at_fork(after_in_child=NAMES.reset_after_fork)
 
 
 def is_ip_address(host: str) -> bool:
@@ -158,7 +162,7 @@ def is_ip_address(host: str) -> bool:
     return True
 
 
-def _ask_system(host: str) -> _Found:
+def _system_lookup(host: str) -> _LookupResult:
     """Return the addresses of `host`, or the error, after however long that takes."""
     try:
         rows = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
@@ -166,30 +170,30 @@ def _ask_system(host: str) -> _Found:
         return error
     except UnicodeError:  # a label that is too long, or empty
         return socket.gaierror(socket.EAI_NONAME, f"{host!r} is not a valid host name")
-    return tuple(dict.fromkeys(_as_text(address) for *_, address in rows))
+    return tuple(dict.fromkeys(_format_address(address) for *_, address in rows))
 
 
-def _as_text(address: tuple[Any, ...]) -> str:
+def _format_address(address: tuple[Any, ...]) -> str:
     """Return an address of getaddrinfo as text, with its interface if it is valid on that one only."""
     scope = address[3] if len(address) == 4 else 0
     return f"{address[0]}%{scope}" if scope else str(address[0])
 
 
-def _is_passing(error: OSError) -> bool:
+def _is_temporary_failure(error: OSError) -> bool:
     """Return whether `error` means that the name server is failing, rather than that there is no such name."""
     return not isinstance(error, socket.gaierror) or error.errno in (socket.EAI_AGAIN, socket.EAI_FAIL)
 
 
-def _usable(found: _Found, known: tuple[str, ...]) -> tuple[str, ...]:
+def _addresses_or_cached(found: _LookupResult, known: tuple[str, ...]) -> tuple[str, ...]:
     """Return the addresses that were found, or those `known` before if the name server is failing."""
     if isinstance(found, tuple):
         return found
-    if known and _is_passing(found):
+    if known and _is_temporary_failure(found):
         return known
     raise found
 
 
-def _resolve_waiter(answer: "asyncio.Future[_Found]", found: _Found) -> None:
+def _resolve_waiter(answer: "asyncio.Future[_LookupResult]", found: _LookupResult) -> None:
     """Answer a caller that still waits."""
     if not answer.done():
         answer.set_result(found)

@@ -4,26 +4,26 @@
 class PeerAddresses:
     """One peer's addresses, dialed in turn until the peer answers at one of them. Either may be out of date."""
 
-    __slots__ = ("_by_cluster", "_by_settings", "now")
+    __slots__ = ("_from_cluster", "_from_settings", "now")
 
     def __init__(self, by_cluster: str, by_settings: str) -> None:
-        self._by_cluster, self._by_settings = by_cluster, by_settings or by_cluster
+        self._from_cluster, self._from_settings = by_cluster, by_settings or by_cluster
         self.now = by_cluster  # where the peer is, or is dialed next
 
     @property
     def all(self) -> tuple[str, str]:
         """Both addresses, which may be the same."""
-        return self._by_cluster, self._by_settings
+        return self._from_cluster, self._from_settings
 
     def update(self, by_cluster: str) -> bool:
         """Take the address that the cluster gives now. Returns whether the peer is to be dialed there."""
-        if by_cluster == self._by_cluster:
+        if by_cluster == self._from_cluster:
             return False
-        self._by_cluster = by_cluster
+        self._from_cluster = by_cluster
         is_elsewhere, self.now = by_cluster != self.now, by_cluster
         return is_elsewhere
 
-    def miss(self, address: str) -> None:
+    def on_dial_failed(self, address: str) -> None:
         """Dial the other address next, since the peer wasn't at `address`."""
         if address == self.now:
-            self.now = self._by_settings if address == self._by_cluster else self._by_cluster
+            self.now = self._from_settings if address == self._from_cluster else self._from_cluster

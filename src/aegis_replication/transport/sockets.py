@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Collection
 from typing import TypeVar, cast
 
-from aegis_replication._base.forks import in_children, let_go
+from aegis_replication._base.forks import call_after_fork, redirect_to_devnull
 
 T = TypeVar("T")
 
@@ -25,7 +25,7 @@ def tune_socket(transport: asyncio.Transport, *, dead_seconds: float) -> None:
     connection = transport.get_extra_info("socket")
     if connection is None:
         return
-    in_children(transport, close_copy)
+    call_after_fork(transport, close_copy)
     options = [
         (socket.IPPROTO_TCP, "TCP_NODELAY", 1),
         (socket.SOL_SOCKET, "SO_KEEPALIVE", 1),
@@ -47,7 +47,7 @@ def tune_socket(transport: asyncio.Transport, *, dead_seconds: float) -> None:
 def close_copy(transport: asyncio.BaseTransport) -> None:
     """Close a forked child's copy of a connection. The parent's connection continues."""
     if (connection := transport.get_extra_info("socket")) is not None:
-        let_go([connection.fileno()])
+        redirect_to_devnull([connection.fileno()])
 
 
 def remote_address(transport: asyncio.Transport) -> str:

@@ -89,14 +89,14 @@ class TcpClientPort:
         self.open_connections: set[AcceptedClient] = set()  # also those that shake hands still, or are turned away
         self.surplus_now = 0  # how many of these are above a limit, and wait to be told so
         self.large = LargeRequests(limits.large_request_bytes)
-        self._per_address: Counter[str] = Counter()
+        self._connections_per_address: Counter[str] = Counter()
         self._all_closed = asyncio.Event()
         self._all_closed.set()
         self.credentials = credentials
-        self._listen = listen
+        self._listen_address = listen
         self._port: Port | None = None  # while it accepts connections
         self._timer: asyncio.TimerHandle | None = None
-        self._next_number = 1
+        self._next_connection_number = 1
 
     async def start(self, handler: ClientHandler) -> None:
         """Listen. Raises ConfigError when this node can't listen at its address."""
@@ -105,9 +105,9 @@ class TcpClientPort:
         self.on_read = handler.on_client_read if isinstance(handler, ClientReadHandler) else handler.on_requests
         self.report = Reporter(f"node={self.own.node} port=clients", loop.time)
         accept = with_tls(partial(AcceptedClient, self), self.credentials, self.on_stranger)
-        self._port = await listen(accept, self._listen, what="client address", backlog=1024)
+        self._port = await listen(accept, self._listen_address, what="client address", backlog=1024)
         self.address = self._port.address
-        self._timer = loop.call_later(1.0, self._each_second, loop)
+        self._timer = loop.call_later(1.0, self._check_deadlines, loop)
 
     def set_cluster_origin(self, origin: int) -> None:
         """Report the cluster id to clients, including connected ones; 0: not known yet."""
@@ -174,29 +174,29 @@ class TcpClientPort:
         for connection in list(self.open_connections):
             connection.check_deadlines()
 
-    def _each_second(self, loop: asyncio.AbstractEventLoop) -> None:
+    def _check_deadlines(self, loop: asyncio.AbstractEventLoop) -> None:
         """Check the deadlines, and come back in a second."""
         self.check_deadlines()
-        self._timer = loop.call_later(1.0, self._each_second, loop)
+        self._timer = loop.call_later(1.0, self._check_deadlines, loop)
 
     # --- connection callbacks ---
 
     def on_connected(self, connection: AcceptedClient) -> str:
         """Count a connection. Returns why it is one too many; "" when it isn't."""
-        surplus = self._find_surplus(connection.remote)
+        surplus = self._over_limit_reason(connection.remote)
         self.open_connections.add(connection)
         self._all_closed.clear()
         if not surplus:
-            self._per_address[connection.remote] += 1
+            self._connections_per_address[connection.remote] += 1
             return ""
         self.surplus_now += 1
         self.counts["surplus"] += 1
-        self.report.log_change("surplus", f"rejected {connection.remote}: {surplus}")
+        self.report.log_if_changed("surplus", f"rejected {connection.remote}: {surplus}")
         if self.surplus_now > SURPLUS_MAX:
             connection.close()
         return surplus
 
-    def _find_surplus(self, address: str) -> str:
+    def _over_limit_reason(self, address: str) -> str:
         """Return why one more connection from `address` is too many; "" when it isn't."""
         free = descriptors_max() - DESCRIPTORS_KEPT
         fitting = max(free // 2, free - DESCRIPTORS_OF_STRANGERS) // self.descriptors_each
@@ -206,7 +206,7 @@ class TcpClientPort:
                 f"{self.own.node} has reached its limit of {connections_max} connections: use another node, or try "
                 "again later"
             )
-        if self._per_address[address] >= self.limits.connections_per_address:
+        if self._connections_per_address[address] >= self.limits.connections_per_address:
             return (
                 f"{self.own.node} has reached its limit of {self.limits.connections_per_address} connections from "
                 "your address: share connections"
@@ -220,12 +220,12 @@ class TcpClientPort:
     def on_stranger(self, text: str) -> None:
         """Count and log a caller that is refused for its transport, its TLS or its certificate."""
         self.counts["refused"] += 1
-        self.report.log_change("stranger", text)
+        self.report.log_if_changed("stranger", text)
 
     def on_accepted(self, connection: AcceptedClient) -> int:
         """Return the number of a connection whose handshake is complete."""
-        number = self._next_number
-        self._next_number += 1
+        number = self._next_connection_number
+        self._next_connection_number += 1
         self.connections[number] = connection
         self.counts["accepted"] += 1
         return number
@@ -245,6 +245,6 @@ class TcpClientPort:
         if connection.surplus:
             self.surplus_now -= 1
             return
-        self._per_address[connection.remote] -= 1
-        if not self._per_address[connection.remote]:
-            del self._per_address[connection.remote]
+        self._connections_per_address[connection.remote] -= 1
+        if not self._connections_per_address[connection.remote]:
+            del self._connections_per_address[connection.remote]

@@ -77,19 +77,19 @@ class PeerLink:
 
     __slots__ = (
         "_backoff",
-        "_bulk",
+        "_bulk_queue",
         "_bulk_bytes",
         "_connection",
         "_credentials",
-        "_cut",
+        "_bulk_sent_offset",
         "_handler",
         "_is_paused",
-        "_kind",
+        "_transport_kind",
         "_packet_bytes_max",
-        "_retry",
+        "_retry_now_event",
         "_task",
         "_transport",
-        "_urgent",
+        "_urgent_queue",
         "_urgent_bytes",
         "_wrong_hosts",
         "counts",
@@ -125,18 +125,18 @@ class PeerLink:
         self.hello: Hello | None = None  # the peer's handshake, while the link is up
         self._backoff = Backoff(random)
         self._credentials = credentials
-        self._kind = kind
+        self._transport_kind = kind
         self._handler = handler
         self._connection: DialedPeer | None = None  # perhaps still shaking hands
         self._transport: asyncio.Transport | None = None  # the connection's, only while the link is up
         self._is_paused = False  # the socket is full: packets wait in the two queues
-        self._urgent: deque[bytes] = deque()
+        self._urgent_queue: deque[bytes] = deque()
         self._urgent_bytes = 0
-        self._bulk: deque[bytes] = deque()
+        self._bulk_queue: deque[bytes] = deque()
         self._bulk_bytes = 0
-        self._cut = 0  # how much of the first bulk packet has been sent in pieces
+        self._bulk_sent_offset = 0  # how much of the first bulk packet has been sent in pieces
         self._packet_bytes_max = 0  # what the peer takes
-        self._retry = asyncio.Event()  # dial now, without waiting for the backoff's end
+        self._retry_now_event = asyncio.Event()  # dial now, without waiting for the backoff's end
         self._task: asyncio.Task[None] | None = None
         # IP addresses where something else than the peer answered since the link was up last, the latest at the end.
         self._wrong_hosts: list[str] = []
@@ -152,14 +152,14 @@ class PeerLink:
         if len(packet) > PIECE_BYTES:
             if len(packet) > self._packet_bytes_max:
                 self.counts.dropped_too_large += 1
-                self.report.log_change(
+                self.report.log_if_changed(
                     self.peer,
                     f"peer={self.peer}: a packet of {len(packet):,} bytes was dropped, because the peer accepts at "
                     f"most {self._packet_bytes_max:,}: set the same value limit on all nodes",
                 )
                 return
             bulk = True  # only bulk packets can be cut, and only they are ever that large
-        elif not self._is_paused:  # then nothing waits: `_send_waiting` stops only at a full socket
+        elif not self._is_paused:  # then nothing waits: `_send_queued` stops only at a full socket
             self.counts.sent += 1
             transport.write(packet)
             return
@@ -167,17 +167,17 @@ class PeerLink:
             if self._bulk_bytes + len(packet) > self.queue_bytes_max:
                 self.counts.dropped_full += 1
                 return
-            self._bulk.append(packet)
+            self._bulk_queue.append(packet)
             self._bulk_bytes += len(packet)
         else:
             if self._urgent_bytes + len(packet) > URGENT_BYTES_MAX:
                 self.counts.dropped_full += 1
                 return
-            self._urgent.append(packet)
+            self._urgent_queue.append(packet)
             self._urgent_bytes += len(packet)
         self.counts.sent += 1
         if not self._is_paused:
-            self._send_waiting(transport)
+            self._send_queued(transport)
 
     def send_all(self, packets: Sequence[tuple[bytes, bool]]) -> None:
         """Send packets, each given with whether it is bulk: in one write if they are small and fit the socket."""
@@ -192,37 +192,39 @@ class PeerLink:
     @property
     def queued_bytes(self) -> int:
         """How many bytes wait for this peer."""
-        return self._bulk_bytes - self._cut + self._urgent_bytes
+        return self._bulk_bytes - self._bulk_sent_offset + self._urgent_bytes
 
-    def _send_waiting(self, transport: asyncio.Transport) -> None:
+    def _send_queued(self, transport: asyncio.Transport) -> None:
         """Write what waits until the socket is full: all that is urgent, then bulk by 256 KiB at most."""
         while not self._is_paused and self._transport is transport:
-            if self._urgent:
-                packets = b"".join(self._urgent)
-                self._urgent.clear()
+            if self._urgent_queue:
+                packets = b"".join(self._urgent_queue)
+                self._urgent_queue.clear()
                 self._urgent_bytes = 0
                 transport.write(packets)
-            elif self._bulk:
+            elif self._bulk_queue:
                 transport.write(self._next_bulk())
             else:
                 return
 
     def _next_bulk(self) -> bytes:
         """Remove and return the next bulk bytes: several packets, or one piece of a large packet."""
-        packet = self._bulk[0]
+        packet = self._bulk_queue[0]
         if len(packet) > PIECE_BYTES:
-            first = max(self._cut, LENGTH.size)  # the packet's own length isn't needed: the last piece ends it
+            first = max(
+                self._bulk_sent_offset, LENGTH.size
+            )  # the packet's own length isn't needed: the last piece ends it
             after = min(first + PIECE_BYTES - _PIECE_HEAD_BYTES, len(packet))
             is_last = after == len(packet)
-            self._cut = 0 if is_last else after
+            self._bulk_sent_offset = 0 if is_last else after
             if is_last:
-                self._bulk.popleft()
+                self._bulk_queue.popleft()
                 self._bulk_bytes -= len(packet)
             head = LENGTH.pack(after - first + _PIECE_HEAD_BYTES) + bytes([PIECE, is_last])
             return b"".join((head, memoryview(packet)[first:after]))
         packets, size = [], 0
-        while self._bulk and size + len(self._bulk[0]) <= PIECE_BYTES:
-            packets.append(self._bulk.popleft())
+        while self._bulk_queue and size + len(self._bulk_queue[0]) <= PIECE_BYTES:
+            packets.append(self._bulk_queue.popleft())
             size += len(packets[-1])
         self._bulk_bytes -= size
         return b"".join(packets)
@@ -248,18 +250,18 @@ class PeerLink:
     def retry_now(self) -> None:
         """Dial at once if the link is down: the peer has just called, so it is there."""
         if self._transport is None:
-            self._retry.set()
+            self._retry_now_event.set()
 
     def update(self, address: str) -> None:
         """Reconnect if the cluster gives another address for the peer, or if this node refuses it now."""
         if self.where.update(address):
             self.reconnect(f"moved to {address}")
-        elif self.hello is not None and (reason := self._find_mismatch(self.hello)):
+        elif self.hello is not None and (reason := self._find_hello_mismatch(self.hello)):
             self.reconnect(reason)
 
     def reconnect(self, reason: str) -> None:
         """End this connection and dial a new one."""
-        self._retry.set()
+        self._retry_now_event.set()
         if self._connection is not None:
             self._connection.lose(reason)
 
@@ -274,11 +276,11 @@ class PeerLink:
     async def _keep_connected(self) -> None:
         """Dial the peer whenever there is no connection, with growing pauses."""
         while True:
-            self._retry.clear()
+            self._retry_now_event.clear()
             if await self._connect_once() >= BACKOFF_MAX_SECONDS:  # keep backing off if connections are short-lived
                 self._backoff.reset()
-            await wait_for_event(self._retry, self._backoff.next_seconds())
-            if self._retry.is_set():
+            await wait_for_event(self._retry_now_event, self._backoff.next_seconds())
+            if self._retry_now_event.is_set():
                 self._backoff.reset()
 
     async def _connect_once(self) -> float:
@@ -286,7 +288,7 @@ class PeerLink:
         address = self.where.now
         seconds = await self._connect(address)
         if not seconds:
-            self.where.miss(address)
+            self.where.on_dial_failed(address)
         return seconds
 
     async def _connect(self, address: str) -> float:
@@ -296,7 +298,7 @@ class PeerLink:
         async def connect(host: str, _port: int) -> DialedPeer:
             """Connect to one IP address of the peer."""
             factory = partial(DialedPeer, self)
-            connection = await connect_by(self._kind, factory, address, host, self._credentials, self.peer)
+            connection = await connect_by(self._transport_kind, factory, address, host, self._credentials, self.peer)
             connection.host = host
             return connection
 
@@ -329,9 +331,9 @@ class PeerLink:
 
     def _log(self, text: str, level: int = logging.WARNING) -> None:
         """Log a change of the link's state, with the peer's name."""
-        self.report.log_change(self._subject(self.where.now), f"peer={self.peer}: {text}", level)
+        self.report.log_if_changed(self._log_subject(self.where.now), f"peer={self.peer}: {text}", level)
 
-    def _subject(self, address: str) -> str:
+    def _log_subject(self, address: str) -> str:
         """Return the subject of log lines about `address`.
 
         With one subject for both, two addresses that are dialed in turn would be logged as a change each time.
@@ -351,12 +353,12 @@ class PeerLink:
                 self._handler.on_peer_refused(hello)
             self._log(f"{self.where.now} refused this node: {hello.refusal[:512]!r}")
             return "refused"
-        if reason := self._find_mismatch(hello):
+        if reason := self._find_hello_mismatch(hello):
             self._log(f"closed the connection to {self.where.now}: {reason}")
             return reason
         for address in self.where.all:
-            self.report.forget(self._subject(address))
-        over = "" if self._kind == "tcp" else " over gRPC" if is_grpc(connection.transport) else " over TCP"
+            self.report.forget(self._log_subject(address))
+        over = "" if self._transport_kind == "tcp" else " over gRPC" if is_grpc(connection.transport) else " over TCP"
         self.report.log(f"peer={self.peer}: connected to {self.where.now}{over}")
         self._packet_bytes_max = min(hello.limits.packet_bytes, self.own.limits.packet_bytes)
         self._transport = connection.transport
@@ -364,7 +366,7 @@ class PeerLink:
         self._handler.on_peer_up(hello)
         return ""
 
-    def _find_mismatch(self, hello: Hello) -> str:
+    def _find_hello_mismatch(self, hello: Hello) -> str:
         """Return why whoever sent `hello` is not the peer, or refused by this node; "" when all is well."""
         own = self.own
         if hello.role != "peer":
@@ -379,7 +381,7 @@ class PeerLink:
             return str(error)
         return self._handler.judge_peer(hello)
 
-    def on_answer(self, seconds: float) -> None:
+    def on_keepalive_answer(self, seconds: float) -> None:
         """Count an answer to a keepalive, which took `seconds`."""
         self.counts.round_trips.observe(seconds)
 
@@ -397,18 +399,18 @@ class PeerLink:
         """Note that the link is down, and drop queued data for it."""
         self._connection = self._transport = self.hello = None
         self._is_paused = False
-        self._urgent.clear()
-        self._bulk.clear()
-        self._urgent_bytes = self._bulk_bytes = self._cut = 0
+        self._urgent_queue.clear()
+        self._bulk_queue.clear()
+        self._urgent_bytes = self._bulk_bytes = self._bulk_sent_offset = 0
 
-    def on_full(self, connection: DialedPeer) -> None:
+    def on_socket_full(self, connection: DialedPeer) -> None:
         """Send nothing more for now: the socket is full."""
         if connection is self._connection:
             self._is_paused = True
 
-    def on_capacity(self, connection: DialedPeer) -> None:
+    def on_socket_writable(self, connection: DialedPeer) -> None:
         """Continue sending."""
         if connection is self._connection:
             self._is_paused = False
             if self._transport is not None:
-                self._send_waiting(self._transport)
+                self._send_queued(self._transport)

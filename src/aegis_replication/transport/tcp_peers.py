@@ -92,14 +92,14 @@ class TcpPeerTransport:
         self._queue_bytes = queue_bytes or 2 * own.limits.packet_bytes
         self.credentials = credentials
         self._links: dict[NodeId, PeerLink] = {}
-        self._listen = listen
+        self._listen_address = listen
         self._port: Port | None = None  # while it accepts connections
         self._timer: asyncio.TimerHandle | None = None
-        self._stopping: set[asyncio.Task[None]] = set()
+        self._stopping_tasks: set[asyncio.Task[None]] = set()
         self._peers: dict[NodeId, str] = {}
         for peer, address in peers.items():
             parse_address(address, what=f"address of peer {peer}")
-        self._given = dict(peers)  # the peers' addresses by the settings of this start
+        self._configured_addresses = dict(peers)  # the peers' addresses by the settings of this start
         self.set_peers(peers)
 
     async def start(self, handler: PeerHandler) -> None:
@@ -108,10 +108,10 @@ class TcpPeerTransport:
         self.handler, self.reader = handler, handler if isinstance(handler, PeerReadHandler) else None
         self.report = Reporter(f"node={self.own.node} port=peers", loop.time)
         accept = with_tls(partial(AcceptedPeer, self), self.credentials, self.on_stranger, port="peers")
-        self._port = await listen(accept, self._listen, what="peer address", backlog=128)
+        self._port = await listen(accept, self._listen_address, what="peer address", backlog=128)
         self.address = self._port.address
-        self._follow_peers()
-        self._timer = loop.call_later(PEER_CHECK_SECONDS, self._check_often, loop)
+        self._sync_links_with_peers()
+        self._timer = loop.call_later(PEER_CHECK_SECONDS, self._check_connections, loop)
 
     def set_introduction(self, introduction: PeerInfo) -> None:
         """Set the peer info that later handshakes send."""
@@ -125,21 +125,23 @@ class TcpPeerTransport:
         If an address is unknown or unreachable, the address given at the start is tried. If a peer has no address, or a
         malformed one, its connections are accepted but it isn't dialed. A malformed address is logged.
         """
-        self._peers = {peer: at or self._given.get(peer, "") for peer, at in peers.items() if peer != self.own.node}
+        self._peers = {
+            peer: at or self._configured_addresses.get(peer, "") for peer, at in peers.items() if peer != self.own.node
+        }
         if self._port is not None:
-            self._follow_peers()
+            self._sync_links_with_peers()
 
-    def _follow_peers(self) -> None:
+    def _sync_links_with_peers(self) -> None:
         """Disconnect removed peers, and dial the current ones."""
-        wanted = {peer: at for peer, at in self._peers.items() if at and self._is_address(peer, at)}
+        wanted = {peer: at for peer, at in self._peers.items() if at and self._is_valid_address(peer, at)}
         for peer, connection in list(self.accepted.items()):
             if peer not in self._peers or self.find_refusal(connection.hello):  # the node may know more than before
                 connection.close()
         for peer in self._links.keys() - wanted.keys():
             was_up = self._links[peer].hello is not None
             task = asyncio.get_running_loop().create_task(self._links.pop(peer).stop())
-            self._stopping.add(task)
-            task.add_done_callback(self._stopping.discard)
+            self._stopping_tasks.add(task)
+            task.add_done_callback(self._stopping_tasks.discard)
             if was_up:
                 self.handler.on_peer_down(peer)
         for peer, address in wanted.items():
@@ -149,12 +151,12 @@ class TcpPeerTransport:
                 self._links[peer] = link = self._make_link(peer, address)
                 link.start()
 
-    def _is_address(self, peer: NodeId, address: str) -> bool:
+    def _is_valid_address(self, peer: NodeId, address: str) -> bool:
         """Return whether `address` can be dialed. A malformed address from a peer must not stop this node."""
         try:
             parse_address(address, what=f"address of peer {peer}")
         except ConfigError as error:
-            self.report.log_change(peer, f"peer={peer}: {error}")
+            self.report.log_if_changed(peer, f"peer={peer}: {error}")
             return False
         return True
 
@@ -170,7 +172,7 @@ class TcpPeerTransport:
             queue_bytes_max=self._queue_bytes,
             credentials=self.credentials,
             kind=self.kind,
-            given=self._given.get(peer, ""),
+            given=self._configured_addresses.get(peer, ""),
         )
 
     def send(self, target: NodeId, packet: bytes, *, bulk: bool) -> None:
@@ -216,7 +218,7 @@ class TcpPeerTransport:
         self._port = None
         for connection in [*self.accepted.values(), *self.unidentified]:
             connection.close()
-        await asyncio.gather(*(link.stop() for link in self._links.values()), *self._stopping)
+        await asyncio.gather(*(link.stop() for link in self._links.values()), *self._stopping_tasks)
         self._links.clear()
         if self.closing:
             self._all_closed.clear()
@@ -239,10 +241,10 @@ class TcpPeerTransport:
         for connection in [*self.accepted.values(), *self.unidentified, *self.closing]:
             connection.check_alive()
 
-    def _check_often(self, loop: asyncio.AbstractEventLoop) -> None:
+    def _check_connections(self, loop: asyncio.AbstractEventLoop) -> None:
         """Check all connections, and come back in half a second."""
         self.check_alive()
-        self._timer = loop.call_later(PEER_CHECK_SECONDS, self._check_often, loop)
+        self._timer = loop.call_later(PEER_CHECK_SECONDS, self._check_connections, loop)
 
     def on_connected(self, connection: AcceptedPeer) -> None:
         """Wait for the handshake of a new connection. If too many handshakes are pending, close one connection.
@@ -259,7 +261,7 @@ class TcpPeerTransport:
         """Return why the caller is refused; None if it is accepted."""
         if reason := peer_mismatch(self.own, hello):
             return Refusal(REFUSED_FOR_GOOD, reason)
-        if (other := self.accepted.get(hello.node)) is not None and other.is_alive_elsewhere(hello):
+        if (other := self.accepted.get(hello.node)) is not None and other.is_duplicate_of_live_peer(hello):
             where = other.hello.peer_address or other.remote
             return Refusal(REFUSED_AS_SECOND, f"another process runs as {hello.node}, at {where}{SECOND_PROCESS}")
         if reason := self.handler.judge_peer(hello):
@@ -270,7 +272,7 @@ class TcpPeerTransport:
         """Count a caller that is refused, and log why."""
         self.counts["refused"] += 1
         subject = f"refused {hello.node}" if hello.node in self._peers else "refused"
-        self.report.log_change(subject, f"refused {quoted(hello.node)} from {connection.remote}: {reason}")
+        self.report.log_if_changed(subject, f"refused {quoted(hello.node)} from {connection.remote}: {reason}")
 
     def take_http2(self, transport: asyncio.Transport, first: bytes) -> bool:
         """Return False: this port serves no gRPC."""
@@ -279,7 +281,7 @@ class TcpPeerTransport:
     def on_stranger(self, text: str) -> None:
         """Count and log a caller that is refused for its TLS or its certificate."""
         self.counts["refused"] += 1
-        self.report.log_change("stranger", text)
+        self.report.log_if_changed("stranger", text)
 
     def on_accepted(self, connection: AcceptedPeer, hello: Hello) -> None:
         """Make this the peer's only incoming connection, and ensure that the outgoing link is established."""
@@ -299,29 +301,29 @@ class TcpPeerTransport:
 
     def on_closing(self, connection: AcceptedPeer) -> None:
         """Take nothing more from this connection. Its last bytes are on their way."""
-        self._forget(connection)
+        self._forget_connection(connection)
         self.closing.add(connection)
 
     def on_late(self, connection: AcceptedPeer, text: str) -> None:
         """End a connection whose deadline has passed."""
         self.counts["late"] += 1
-        self.report.log_seldom("late", f"closed {connection.remote}: {text}", logging.INFO)
+        self.report.log_rate_limited("late", f"closed {connection.remote}: {text}", logging.INFO)
         connection.abort()
 
     def on_malformed(self, connection: AcceptedPeer, error: Exception) -> None:
         """End a connection that sent malformed data."""
         self.counts["garbage"] += 1
-        self.report.log_seldom("garbage", f"closed {connection.remote}: {error}")
+        self.report.log_rate_limited("garbage", f"closed {connection.remote}: {error}")
         connection.abort()
 
     def on_ended(self, connection: AcceptedPeer) -> None:
         """Forget a connection."""
-        self._forget(connection)
+        self._forget_connection(connection)
         self.closing.discard(connection)
         if not self.closing:
             self._all_closed.set()
 
-    def _forget(self, connection: AcceptedPeer) -> None:
+    def _forget_connection(self, connection: AcceptedPeer) -> None:
         """Stop tracking a connection."""
         self.unidentified.pop(connection, None)
         if self.accepted.get(connection.peer) is connection:

@@ -30,8 +30,12 @@ Subject: TypeAlias = Iterable[Iterable[tuple[str, str]]]
 
 PortKind: TypeAlias = Literal["peers", "clients", "http"]
 
-_VERSIONS: Final = {"1.2": ssl.TLSVersion.TLSv1_2, "1.3": ssl.TLSVersion.TLSv1_3}
-_CHOICES: Final = {"mode": ("prefer", "require"), "client_cert": ("optional", "require"), "version_min": (*_VERSIONS,)}
+_TLS_VERSIONS: Final = {"1.2": ssl.TLSVersion.TLSv1_2, "1.3": ssl.TLSVersion.TLSv1_3}
+_SETTING_CHOICES: Final = {
+    "mode": ("prefer", "require"),
+    "client_cert": ("optional", "require"),
+    "version_min": (*_TLS_VERSIONS,),
+}
 _RETRY_SECONDS: Final = 1.0  # between two attempts to load the same unusable files
 
 
@@ -62,7 +66,7 @@ class Tls(msgspec.Struct, frozen=True):
             path = getattr(self, name)
             if not isinstance(path, str | os.PathLike) or re.search("\0|-----BEGIN", str(path)):
                 raise ConfigError(f"TLS {name}: give the path of a PEM file, not its content")
-        for name, choices in _CHOICES.items():
+        for name, choices in _SETTING_CHOICES.items():
             if getattr(self, name) not in choices:
                 raise ConfigError(f"TLS {name} = {getattr(self, name)!r}: must be {' or '.join(map(repr, choices))}")
         if not self.cert and (self.key or not self.ca):
@@ -135,7 +139,7 @@ class Credentials:
     Raises ConfigError when the files can't be used, or if the other nodes would refuse the certificate of `node`.
     """
 
-    __slots__ = ("_ca", "_cert", "_key", "_loaded", "_retry_at", "_stamps", "failure", "node", "tls")
+    __slots__ = ("_ca", "_cert", "_key", "_loaded", "_retry_at", "_file_signatures", "failure", "node", "tls")
 
     def __init__(self, tls: Tls, node: NodeId = "") -> None:
         if not isinstance(tls, Tls):
@@ -148,7 +152,7 @@ class Credentials:
         self._key = Path(tls.key or cert.parent / f"{cert.stem}.key").absolute()
         self._ca = Path(tls.ca or cert.parent / AUTHORITY_FILE).absolute()
         self._retry_at = 0.0
-        self._stamps = self._read_stamps()
+        self._file_signatures = self._read_file_signatures()
         self._loaded = self._load()
 
     @property
@@ -162,9 +166,9 @@ class Credentials:
         While the files can't be used, such as between the exchange of a key and that of its certificate, the last good
         ones stay in use.
         """
-        stamps = self._read_stamps()
-        if stamps != self._stamps or (self.failure and time.monotonic() >= self._retry_at):
-            self._stamps, self._retry_at = stamps, time.monotonic() + _RETRY_SECONDS
+        stamps = self._read_file_signatures()
+        if stamps != self._file_signatures or (self.failure and time.monotonic() >= self._retry_at):
+            self._file_signatures, self._retry_at = stamps, time.monotonic() + _RETRY_SECONDS
             prefix = f"node={self.node}: " if self.node else ""
             try:
                 loaded = self._load()
@@ -173,14 +177,14 @@ class Credentials:
                     LOG.warning("%skeeps its previous certificates: %s", prefix, error)
                 self.failure = str(error)
             else:
-                if stamps == self._read_stamps():  # otherwise its parts may be of different moments
+                if stamps == self._read_file_signatures():  # otherwise its parts may be of different moments
                     self._loaded, self.failure = loaded, ""
                     LOG.info("%sreloaded its certificates", prefix)
         return self._loaded
 
     def reload(self) -> None:
         """Load the files now, even if they seem unchanged, and log the outcome."""
-        self._stamps, self.failure = [()], ""  # no file has this stamp
+        self._file_signatures, self.failure = [()], ""  # no file has this stamp
         self.current()
 
     def peer_refusal(self, node: NodeId, certified: Certified | None, *, is_encrypted: bool) -> str:
@@ -209,9 +213,9 @@ class Credentials:
     def verify_chain(self, *, as_server: bool) -> None:
         """Raise ssl.SSLError unless the local certificate is valid for a client, and with `as_server` for a server."""
         dialing = self._make_context(ssl.CERT_REQUIRED if as_server else ssl.CERT_NONE, is_server=False)
-        _shake_hands(dialing, self._make_context(ssl.CERT_REQUIRED, is_server=True))
+        _handshake_in_memory(dialing, self._make_context(ssl.CERT_REQUIRED, is_server=True))
 
-    def _read_stamps(self) -> list[tuple[int, ...]]:
+    def _read_file_signatures(self) -> list[tuple[int, ...]]:
         """Return values that change whenever one of the files does."""
         stamps: list[tuple[int, ...]] = []
         for path in (self._ca, self._cert, self._key) if self.tls.cert else (self._ca,):
@@ -230,9 +234,12 @@ class Credentials:
                 "clients": self._make_context(ssl.CERT_OPTIONAL, is_server=True),
                 "http": self._make_context(ssl.CERT_OPTIONAL, is_server=True, alpn="http/1.1"),
             }
-            own = self._verify_own(loaded)
+            own = self._verify_own_certificate(loaded)
             authorities = [*loaded.dialing.get_ca_certs(), *self._read_intermediates()] or [own]
-            loaded.expiries = {"node": _expiry(own), "authority": min(map(_expiry, authorities))}
+            loaded.expiries = {
+                "node": _expiry_unix_seconds(own),
+                "authority": min(map(_expiry_unix_seconds, authorities)),
+            }
         return loaded
 
     def _read_intermediates(self) -> list[Any]:
@@ -246,7 +253,7 @@ class Credentials:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname = False  # name and role are checked instead, which hold at any address
         context.verify_mode = verify_mode
-        context.minimum_version = _VERSIONS[self.tls.version_min]
+        context.minimum_version = _TLS_VERSIONS[self.tls.version_min]
         context.options |= ssl.OP_NO_RENEGOTIATION | ssl.OP_NO_TICKET
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # an intermediate authority is trusted without its root
         context.set_alpn_protocols([alpn])  # a TCP port needs "h2" too, to tell a gRPC caller why it is refused
@@ -265,10 +272,10 @@ class Credentials:
         _load_authorities(context, self._ca, "ca")
         return context
 
-    def _verify_own(self, loaded: Loaded) -> dict[str, Any]:
+    def _verify_own_certificate(self, loaded: Loaded) -> dict[str, Any]:
         """Return the node's certificate, verified by a handshake with itself as peers would. Raises ConfigError."""
         try:
-            own = _shake_hands(loaded.dialing, loaded.accepting["peers"])
+            own = _handshake_in_memory(loaded.dialing, loaded.accepting["peers"])
         except ssl.SSLError as error:
             raise ConfigError(
                 f"TLS cert {self._cert}: is not a valid node certificate under the CA {self._ca} "
@@ -294,7 +301,7 @@ def _load_authorities(context: ssl.SSLContext, path: Path, what: Literal["ca", "
         raise ConfigError(f"TLS {what} {path}: is damaged: copy it again") from None
 
 
-def _shake_hands(dialing: ssl.SSLContext, accepting: ssl.SSLContext) -> dict[str, Any]:
+def _handshake_in_memory(dialing: ssl.SSLContext, accepting: ssl.SSLContext) -> dict[str, Any]:
     """Run a handshake in memory, and return the dialing side's certificate. Raises ssl.SSLError."""
     there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
     caller, called = dialing.wrap_bio(back, there), accepting.wrap_bio(there, back, server_side=True)
@@ -304,6 +311,6 @@ def _shake_hands(dialing: ssl.SSLContext, accepting: ssl.SSLContext) -> dict[str
     return called.getpeercert() or {}
 
 
-def _expiry(certificate: dict[str, Any]) -> int:
+def _expiry_unix_seconds(certificate: dict[str, Any]) -> int:
     """Return when a certificate, as `ssl` gives it, expires, in Unix seconds."""
     return ssl.cert_time_to_seconds(certificate["notAfter"])

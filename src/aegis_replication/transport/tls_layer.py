@@ -26,8 +26,8 @@ STEPS_PER_TURN: Final = 2  # of one port's handshakes; each computes for up to a
 _RECORD_BYTES: Final = 16 * 1024  # the most that one TLS record holds
 _SLICE_BYTES: Final = 64 * 1024  # given to OpenSSL at a time: its buffers never shrink
 # The start of a TLS handshake. As the length of a plain handshake it would be far above the limit.
-_TLS_STARTS: Final = (b"\x16\x03\x01", b"\x16\x03\x02", b"\x16\x03\x03")
-_NO_TLS: Final = "no response to the TLS handshake; the node may have been started without --tls-cert"
+_TLS_RECORD_PREFIXES: Final = (b"\x16\x03\x01", b"\x16\x03\x02", b"\x16\x03\x03")
+_NO_TLS_MESSAGE: Final = "no response to the TLS handshake; the node may have been started without --tls-cert"
 
 P = TypeVar("P", bound=asyncio.Protocol)
 
@@ -65,7 +65,7 @@ async def open_connection(
     if credentials is not None:
         context = credentials.current().dialing
         transport, layer = await loop.create_connection(
-            lambda: _Dialed(factory, context, node, server_name), host, port
+            lambda: _DialedTlsLayer(factory, context, node, server_name), host, port
         )
         try:
             await layer.is_decided.wait()
@@ -77,7 +77,7 @@ async def open_connection(
         if layer.failure or layer.was_answered:
             raise layer.failure or ConnectionError("closed during the TLS handshake")
         if credentials.is_required:
-            raise ConnectionError(_NO_TLS)
+            raise ConnectionError(_NO_TLS_MESSAGE)
     return (await loop.create_connection(factory, host, port))[1]
 
 
@@ -88,10 +88,10 @@ def wrap_blocking(
     try:
         wrapped = credentials.current().dialing.wrap_socket(plain, server_hostname=_sni(server_name))
     except (ssl.SSLEOFError, ssl.SSLZeroReturnError, ConnectionResetError):
-        raise ConnectionError(_NO_TLS) from None
+        raise ConnectionError(_NO_TLS_MESSAGE) from None
     except ssl.SSLError as error:
         raise explain_failure(error) from None
-    certified, subject_error = _read_peer(wrapped)
+    certified, subject_error = _read_peer_identity(wrapped)
     if reason := subject_error or node_mismatch(certified):
         wrapped.close()
         raise Refused(f"TLS: {reason}")
@@ -125,44 +125,44 @@ class _Acceptor:
         port: PortKind,
     ) -> None:
         self.on_refused = on_refused
-        self._factory, self._credentials, self._port = factory, credentials, port
-        self._unfinished: dict[_Accepted, None] = {}  # the oldest first
-        self._waiting: dict[_Accepted, None] = {}  # those of them with bytes for a next step
+        self._factory, self._credentials, self._port_kind = factory, credentials, port
+        self._unfinished_handshakes: dict[_AcceptedTlsLayer, None] = {}  # the oldest first
+        self._ready_handshakes: dict[_AcceptedTlsLayer, None] = {}  # those of them with bytes for a next step
         self._is_scheduled = False
 
     def __call__(self) -> asyncio.Protocol:
         """Return the protocol for a new connection."""
-        return _Accepted(self._factory(), self)
+        return _AcceptedTlsLayer(self._factory(), self)
 
     def context(self) -> ssl.SSLContext:
         """Return the context for a new handshake."""
-        return self._credentials.current().accepting[self._port]
+        return self._credentials.current().accepting[self._port_kind]
 
-    def enqueue(self, layer: "_Accepted") -> None:
+    def enqueue(self, layer: "_AcceptedTlsLayer") -> None:
         """Take the next step of a handshake soon. Hundreds in one turn of the event loop would cost an election."""
-        self._unfinished[layer] = self._waiting[layer] = None
-        if len(self._unfinished) > HANDSHAKES_MAX:
-            next(iter(self._unfinished)).drop(f"more than {HANDSHAKES_MAX} unfinished TLS handshakes")
+        self._unfinished_handshakes[layer] = self._ready_handshakes[layer] = None
+        if len(self._unfinished_handshakes) > HANDSHAKES_MAX:
+            next(iter(self._unfinished_handshakes)).drop(f"more than {HANDSHAKES_MAX} unfinished TLS handshakes")
         if not self._is_scheduled:
             self._is_scheduled = True
-            asyncio.get_running_loop().call_soon(self._take_steps)
+            asyncio.get_running_loop().call_soon(self._advance_handshakes)
 
-    def forget(self, layer: "_Accepted") -> None:
+    def forget(self, layer: "_AcceptedTlsLayer") -> None:
         """Forget a connection that has ended, or completed its handshake."""
-        self._unfinished.pop(layer, None)
-        self._waiting.pop(layer, None)
+        self._unfinished_handshakes.pop(layer, None)
+        self._ready_handshakes.pop(layer, None)
 
-    def _take_steps(self) -> None:
+    def _advance_handshakes(self) -> None:
         """Advance the handshakes that have waited longest, and come back in the next turn."""
-        self._is_scheduled = bool(self._waiting)
+        self._is_scheduled = bool(self._ready_handshakes)
         if self._is_scheduled:
-            asyncio.get_running_loop().call_soon(self._take_steps)
-        for layer in list(islice(self._waiting, STEPS_PER_TURN)):
-            self._waiting.pop(layer, None)
-            layer.take_step()
+            asyncio.get_running_loop().call_soon(self._advance_handshakes)
+        for layer in list(islice(self._ready_handshakes, STEPS_PER_TURN)):
+            self._ready_handshakes.pop(layer, None)
+            layer.advance_handshake()
 
 
-class _Layer(asyncio.Protocol, asyncio.Transport):
+class _TlsLayer(asyncio.Protocol, asyncio.Transport):
     """The protocol of a socket's transport, and the transport of `protocol`. Flow control passes straight through."""
 
     protocol: asyncio.Protocol
@@ -184,7 +184,7 @@ class _Layer(asyncio.Protocol, asyncio.Transport):
             return False
         finally:
             self._flush()
-        self.certified, self.subject_error = _read_peer(self._tls)
+        self.certified, self.subject_error = _read_peer_identity(self._tls)
         return True
 
     def _flush(self) -> None:
@@ -293,7 +293,7 @@ class _Layer(asyncio.Protocol, asyncio.Transport):
         return self.protocol.eof_received()
 
 
-class _Dialed(_Layer):
+class _DialedTlsLayer(_TlsLayer):
     """A connection to a node. Its protocol is made, and can send, only when the node's certificate is good."""
 
     def __init__(
@@ -340,7 +340,7 @@ class _Dialed(_Layer):
         self.protocol.connection_lost(self.failure or error)
 
 
-class _Accepted(_Layer):
+class _AcceptedTlsLayer(_TlsLayer):
     """A caller's connection. Its first three bytes decide whether it is TLS or plain."""
 
     def __init__(self, protocol: asyncio.Protocol, acceptor: _Acceptor) -> None:
@@ -348,9 +348,9 @@ class _Accepted(_Layer):
         self.protocol = protocol
         self._acceptor = acceptor
         self._is_plain = False
-        self._start = b""  # the caller's first three bytes
+        self._first_bytes = b""  # the caller's first three bytes
         self._handshake_bytes = 0
-        self._early = b""  # written by the protocol before it could be sent: a refusal at most
+        self._early_writes = b""  # written by the protocol before it could be sent: a refusal at most
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Hand the connection to the protocol, which counts it and keeps its deadlines."""
@@ -362,13 +362,13 @@ class _Accepted(_Layer):
         if self.is_encrypted:
             self._decrypt(data)
             return
-        if len(self._start) < 3:
-            data = self._start + data
-            self._start = data[:3]
+        if len(self._first_bytes) < 3:
+            data = self._first_bytes + data
+            self._first_bytes = data[:3]
             if len(data) < 3:
                 return
-            self._is_plain = self._start not in _TLS_STARTS
-            self._send_early()
+            self._is_plain = self._first_bytes not in _TLS_RECORD_PREFIXES
+            self._send_early_writes()
         if self._is_plain:
             self.protocol.data_received(data)
             return
@@ -379,7 +379,7 @@ class _Accepted(_Layer):
             self._incoming.write(data)
             self._acceptor.enqueue(self)
 
-    def take_step(self) -> None:
+    def advance_handshake(self) -> None:
         """Advance the handshake with the bytes that have come."""
         if self._socket.is_closing():
             return
@@ -392,7 +392,7 @@ class _Accepted(_Layer):
             self._refuse(explain_failure(error))
         if self.is_encrypted:
             self._acceptor.forget(self)
-            self._send_early()
+            self._send_early_writes()
             self._decrypt(b"")
 
     def drop(self, reason: str) -> None:
@@ -412,13 +412,13 @@ class _Accepted(_Layer):
         if self.is_encrypted:
             super().write(data)
         elif not self._is_plain:
-            self._early += data
+            self._early_writes += data
         elif not self._socket.is_closing():
             self._socket.write(data)
 
-    def _send_early(self) -> None:
+    def _send_early_writes(self) -> None:
         """Write again what the protocol wrote too early."""
-        early, self._early = self._early, b""
+        early, self._early_writes = self._early_writes, b""
         if early:
             self.write(early)
 
@@ -434,7 +434,7 @@ def _sni(host: str) -> str | None:
     return None if not host or is_ip_address(host) else host.removesuffix(".")
 
 
-def _read_peer(tls: ssl.SSLObject | ssl.SSLSocket) -> tuple[Certified | None, str]:
+def _read_peer_identity(tls: ssl.SSLObject | ssl.SSLSocket) -> tuple[Certified | None, str]:
     """Return `parse_subject` of the other side's verified certificate; None and "" if there is no certificate."""
     try:
         certificate: dict[str, Any] = tls.getpeercert() or {}

@@ -4,7 +4,7 @@ import enum
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Self
 
-from aegis_replication._base.arguments import several, whole_number
+from aegis_replication._base.arguments import as_whole_number, several
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.vector_clock.codec import COUNT_MAX, actor_id, count, from_json, pack, to_json, unpack
 
@@ -33,13 +33,13 @@ class VectorClock:
     concurrent clocks. Hashing a clock makes it immutable; its copies are mutable.
     """
 
-    __slots__ = ("_counts", "_is_key")
+    __slots__ = ("_counts", "_is_frozen")
 
     def __init__(self, counts: Mapping[str, int] | Iterable[tuple[str, int]] = ()) -> None:
         # Invariant: no count is 0, so that equal clocks are equal dicts.
         self._counts: dict[str, int] = {}
         # Set by __hash__ and never cleared.
-        self._is_key = False
+        self._is_frozen = False
         for node, events in counts_of(counts).items():
             self.set(node, events)
 
@@ -197,7 +197,7 @@ class VectorClock:
         return iter(sorted(self._counts))
 
     def __contains__(self, node: object) -> bool:
-        number = whole_number(node)
+        number = as_whole_number(node)
         return (node if number is None else str(number)) in self._counts
 
     def __eq__(self, other: object) -> bool:
@@ -216,14 +216,14 @@ class VectorClock:
         return self != other and self.descends_from(other)
 
     def __hash__(self) -> int:
-        self._is_key = True  # freeze, because the hash of a key must not change
+        self._is_frozen = True  # freeze, because the hash of a key must not change
         return hash(frozenset(self._counts.items()))
 
     def __repr__(self) -> str:
         return f"VectorClock({self.to_dict()!r})"
 
     def _require_mutable(self) -> None:
-        if self._is_key:
+        if self._is_frozen:
             raise InvalidArgument(
                 f"{self!r} is immutable because it was hashed, as a set or dict key is: change a copy()"
             )

@@ -5,7 +5,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from aegis_replication._base.arguments import plain_value, whole_number
+from aegis_replication._base.arguments import as_builtin_value, as_whole_number
 from aegis_replication.errors import IncompatibleVersion, InvalidArgument, UndecodableBytes
 
 FORMAT_VERSION: Final = 1
@@ -38,10 +38,10 @@ def open_envelope(encoded: bytes) -> tuple[str, Any]:
         raise UndecodableBytes(
             f"not the bytes of a clock or a replicated type ({error}): truncated or damaged"
         ) from None
-    return _opened(envelope)
+    return _split_envelope(envelope)
 
 
-def _opened(envelope: Any) -> tuple[str, Any]:
+def _split_envelope(envelope: Any) -> tuple[str, Any]:
     if type(envelope) is list and envelope and type(envelope[0]) is int:
         version = envelope[0]
         if version > FORMAT_VERSION:
@@ -80,10 +80,10 @@ def from_json(kind: str, text: str, read: Callable[[Any], T]) -> T:
 
 def actor_id(value: object) -> str:
     """Return a validated actor or node id: 1 to 200 characters, or a non-negative integer converted to str."""
-    text = plain_value(value)
+    text = as_builtin_value(value)
     if type(text) is str and 0 < len(text) <= 200 and (text.isascii() or is_unicode(text)):
         return text
-    number = whole_number(value)
+    number = as_whole_number(value)
     if number is not None and number >= 0:
         return str(number)
     raise InvalidArgument(f"actor id {value!r}: give a string of 1 to 200 characters, such as 'n1', or a whole number")
@@ -91,7 +91,7 @@ def actor_id(value: object) -> str:
 
 def count(value: object, what: str = "count", least: int = 0) -> int:
     """Return `value` as an integer from `least` to COUNT_MAX, or raise InvalidArgument."""
-    number = value if type(value) is int else whole_number(value)
+    number = value if type(value) is int else as_whole_number(value)
     if number is not None and least <= number <= COUNT_MAX:
         return number
     raise InvalidArgument(f"{what} {value!r}: give a whole number from {least} to 2**63 - 1")

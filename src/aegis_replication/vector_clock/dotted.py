@@ -37,21 +37,21 @@ class DottedVersionVectorSet:
 
     def update(self, value: Any, *, context: VectorClock, server: str) -> "DottedVersionVectorSet":
         """Return the set after a write at `server` by a client that had read `context`."""
-        entries, server = self._discarding(context), actor_id(server)
+        entries, server = self._entries_after_discard(context), actor_id(server)
         highest, values = entries.get(server, (0, ()))
         entries[server] = (highest + 1, (value, *values))
         return DottedVersionVectorSet(entries)
 
     def discard(self, context: VectorClock) -> "DottedVersionVectorSet":
         """Return the set without the values that `context` covers. Concurrent values remain."""
-        return DottedVersionVectorSet(self._discarding(context))
+        return DottedVersionVectorSet(self._entries_after_discard(context))
 
     def sync(self, *others: "DottedVersionVectorSet") -> "DottedVersionVectorSet":
         """Return the merge of this set and `others`. Merging is commutative, associative and idempotent."""
         entries = dict(self._entries)
         for other in others:
             for server, theirs in other._entries.items():
-                entries[server] = _merged(entries.get(server, (0, ())), theirs)
+                entries[server] = _merge_entries(entries.get(server, (0, ())), theirs)
         return DottedVersionVectorSet(entries)
 
     merge = sync
@@ -95,7 +95,7 @@ class DottedVersionVectorSet:
 
         Raises UnencodableValue if a value would not round-trip.
         """
-        return pack("DottedVersionVectorSet", self._body(BYTES))
+        return pack("DottedVersionVectorSet", self._to_body(BYTES))
 
     @classmethod
     def from_bytes(cls, encoded: bytes) -> Self:
@@ -104,7 +104,7 @@ class DottedVersionVectorSet:
 
     def to_json(self) -> str:
         """Return the JSON encoding. Raises UnencodableValue if JSON can't represent a value."""
-        return to_json(self._body(JSON))
+        return to_json(self._to_body(JSON))
 
     @classmethod
     def from_json(cls, text: str) -> Self:
@@ -120,7 +120,7 @@ class DottedVersionVectorSet:
     def __repr__(self) -> str:
         return f"DottedVersionVectorSet({dict(sorted(self._entries.items()))!r})"
 
-    def _body(self, carrier: Carrier) -> list[Any]:
+    def _to_body(self, carrier: Carrier) -> list[Any]:
         places = itertools.count()
         return [
             [server, highest, [carried(value, carrier, f"values()[{next(places)}]") for value in values]]
@@ -138,15 +138,15 @@ class DottedVersionVectorSet:
             entries[server] = highest, [carried(value, carrier, f"a value of {server!r}") for value in values]
         return cls(entries)
 
-    def _discarding(self, context: VectorClock) -> dict[str, tuple[int, tuple[Any, ...]]]:
+    def _entries_after_discard(self, context: VectorClock) -> dict[str, tuple[int, tuple[Any, ...]]]:
         """Return the entries without the values that `context` covers, and with its events added to the history."""
         entries = dict(self._entries)
         for server in context:
-            entries[server] = _merged(entries.get(server, (0, ())), (context.get(server), ()))
+            entries[server] = _merge_entries(entries.get(server, (0, ())), (context.get(server), ()))
         return entries
 
 
-def _merged(one: tuple[int, tuple[Any, ...]], other: tuple[int, tuple[Any, ...]]) -> tuple[int, tuple[Any, ...]]:
+def _merge_entries(one: tuple[int, tuple[Any, ...]], other: tuple[int, tuple[Any, ...]]) -> tuple[int, tuple[Any, ...]]:
     """Merge one server's entries, each a contiguous range of counts. Keep the values that neither has superseded."""
     (highest, values), (lower, lower_values) = (one, other) if one[0] >= other[0] else (other, one)
     # The lower side has dropped everything up to here, so of the higher side's values only those above survive.

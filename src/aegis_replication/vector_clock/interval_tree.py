@@ -2,7 +2,7 @@
 
 from typing import Any, Self, TypeAlias
 
-from aegis_replication._base.arguments import whole_number
+from aegis_replication._base.arguments import as_whole_number
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.vector_clock.clock import Ordering
 from aegis_replication.vector_clock.codec import COUNT_MAX, from_json, pack, to_json, unpack
@@ -36,7 +36,7 @@ class IntervalTreeClock:
 
         Raises InvalidArgument after 200 successive forks without a join.
         """
-        left, right = _split(self.identity)
+        left, right = _split_identity(self.identity)
         if _depth(left) > DEPTH_MAX:
             raise InvalidArgument(
                 f"this stamp was forked {DEPTH_MAX} times in a row: join stamps that are no longer needed, or fork "
@@ -59,7 +59,9 @@ class IntervalTreeClock:
 
     def join(self, other: "IntervalTreeClock") -> "IntervalTreeClock":
         """Return the union of both histories and identities. Raises InvalidArgument if the identities overlap."""
-        return IntervalTreeClock(_sum(self.identity, other.identity), _joined(self.events, other.events))
+        return IntervalTreeClock(
+            _sum_identities(self.identity, other.identity), _join_events(self.events, other.events)
+        )
 
     def leq(self, other: "IntervalTreeClock") -> bool:
         """Return whether `other` includes all events of this stamp."""
@@ -108,14 +110,14 @@ class IntervalTreeClock:
 
 
 def _checked_identity(identity: Any, depth: int) -> Identity:
-    if (number := whole_number(identity)) in (0, 1):
+    if (number := as_whole_number(identity)) in (0, 1):
         return number
     if isinstance(identity, list | tuple) and len(identity) == 2 and depth:
-        return _normal_identity(_checked_identity(identity[0], depth - 1), _checked_identity(identity[1], depth - 1))
+        return _normalize_identity(_checked_identity(identity[0], depth - 1), _checked_identity(identity[1], depth - 1))
     raise InvalidArgument(f"identity {identity!r}: expected 0, 1 or a pair of identities, at most {DEPTH_MAX} deep")
 
 
-def _normal_identity(left: Identity, right: Identity) -> Identity:
+def _normalize_identity(left: Identity, right: Identity) -> Identity:
     return left if left == right and left in (0, 1) else (left, right)
 
 
@@ -123,45 +125,45 @@ def _depth(identity: Identity) -> int:
     return 1 + max(map(_depth, identity)) if isinstance(identity, tuple) else 0
 
 
-def _split(identity: Identity) -> tuple[Identity, Identity]:
+def _split_identity(identity: Identity) -> tuple[Identity, Identity]:
     match identity:
         case 0:
             return 0, 0
         case 1:
             return (1, 0), (0, 1)
         case (0, right):
-            first, second = _split(right)
+            first, second = _split_identity(right)
             return (0, first), (0, second)
         case (left, 0):
-            first, second = _split(left)
+            first, second = _split_identity(left)
             return (first, 0), (second, 0)
     left, right = identity
     return (left, 0), (0, right)
 
 
-def _sum(one: Identity, other: Identity) -> Identity:
+def _sum_identities(one: Identity, other: Identity) -> Identity:
     if one == 0 or other == 0:
         return other if one == 0 else one
     if one == 1 or other == 1:
         raise InvalidArgument("two stamps own the same part of [0, 1): one was copied, or used after being forked")
-    return _normal_identity(_sum(one[0], other[0]), _sum(one[1], other[1]))
+    return _normalize_identity(_sum_identities(one[0], other[0]), _sum_identities(one[1], other[1]))
 
 
 # --- events (§5.3) --------------------------------------------------------------------------------------------------
 
 
 def _checked_events(events: Any, depth: int) -> Events:
-    number = whole_number(events)
+    number = as_whole_number(events)
     if number is not None and 0 <= number <= COUNT_MAX:
         return number
     if isinstance(events, list | tuple) and len(events) == 3 and depth:
-        base = whole_number(events[0])
+        base = as_whole_number(events[0])
         if base is not None and base >= 0:
-            return _normal(base, _checked_events(events[1], depth - 1), _checked_events(events[2], depth - 1))
+            return _normalize_events(base, _checked_events(events[1], depth - 1), _checked_events(events[2], depth - 1))
     raise InvalidArgument(f"events {events!r}: expected n or (n, left, right), at most {DEPTH_MAX} deep")
 
 
-def _base(events: Events) -> int:
+def _base_count(events: Events) -> int:
     return events if isinstance(events, int) else int(events[0])
 
 
@@ -169,23 +171,23 @@ def _lift(events: Events, by: int) -> Events:
     return events + by if isinstance(events, int) else (events[0] + by, events[1], events[2])
 
 
-def _normal(base: int, left: Events, right: Events) -> Events:
+def _normalize_events(base: int, left: Events, right: Events) -> Events:
     if isinstance(left, int) and left == right:
         return base + left
-    lower = min(_base(left), _base(right))
+    lower = min(_base_count(left), _base_count(right))
     return (base + lower, _lift(left, -lower), _lift(right, -lower))
 
 
-def _lowest(events: Events) -> int:
-    return _base(events)  # in normal form one half always starts at 0
+def _min_count(events: Events) -> int:
+    return _base_count(events)  # in normal form one half always starts at 0
 
 
-def _highest(events: Events) -> int:
-    return events if isinstance(events, int) else int(events[0]) + max(_highest(events[1]), _highest(events[2]))
+def _max_count(events: Events) -> int:
+    return events if isinstance(events, int) else int(events[0]) + max(_max_count(events[1]), _max_count(events[2]))
 
 
 def _leq(one: Events, one_base: int, other: Events, other_base: int) -> bool:
-    one_base, other_base = one_base + _base(one), other_base + _base(other)
+    one_base, other_base = one_base + _base_count(one), other_base + _base_count(other)
     if one_base > other_base:
         return False
     if isinstance(one, int):
@@ -194,15 +196,17 @@ def _leq(one: Events, one_base: int, other: Events, other_base: int) -> bool:
     return _leq(one[1], one_base, left, other_base) and _leq(one[2], one_base, right, other_base)
 
 
-def _joined(one: Events, other: Events) -> Events:
+def _join_events(one: Events, other: Events) -> Events:
     if isinstance(one, int) and isinstance(other, int):
         return max(one, other)
-    if _base(one) > _base(other):
+    if _base_count(one) > _base_count(other):
         one, other = other, one
-    rise = _base(other) - _base(one)
+    rise = _base_count(other) - _base_count(one)
     left, right = (0, 0) if isinstance(one, int) else one[1:]
     other_left, other_right = (0, 0) if isinstance(other, int) else other[1:]
-    return _normal(_base(one), _joined(left, _lift(other_left, rise)), _joined(right, _lift(other_right, rise)))
+    return _normalize_events(
+        _base_count(one), _join_events(left, _lift(other_left, rise)), _join_events(right, _lift(other_right, rise))
+    )
 
 
 def _fill(identity: Identity, events: Events) -> Events:
@@ -210,15 +214,15 @@ def _fill(identity: Identity, events: Events) -> Events:
     if identity == 0 or isinstance(events, int):
         return events
     if identity == 1:
-        return _highest(events)
+        return _max_count(events)
     base, left, right = events
     if identity[0] == 1:
         right = _fill(identity[1], right)
-        return _normal(base, max(_highest(left), _lowest(right)), right)
+        return _normalize_events(base, max(_max_count(left), _min_count(right)), right)
     if identity[1] == 1:
         left = _fill(identity[0], left)
-        return _normal(base, left, max(_highest(right), _lowest(left)))
-    return _normal(base, _fill(identity[0], left), _fill(identity[1], right))
+        return _normalize_events(base, left, max(_max_count(right), _min_count(left)))
+    return _normalize_events(base, _fill(identity[0], left), _fill(identity[1], right))
 
 
 def _grow(identity: Identity, events: Events) -> tuple[Events, int]:

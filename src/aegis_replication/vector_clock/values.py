@@ -6,13 +6,13 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from aegis_replication._base.arguments import plain_value, real_number, whole_number
+from aegis_replication._base.arguments import as_builtin_value, as_real_number, as_whole_number
 from aegis_replication.errors import UnencodableValue
 from aegis_replication.vector_clock.codec import is_unicode
 
 DEPTH_MAX: Final = 64
-_SCALARS: Final = (type(None), bool, int, float, str, bytes)
-_PLAIN: Final = frozenset({*_SCALARS, list, dict, tuple})
+_SCALAR_TYPES: Final = (type(None), bool, int, float, str, bytes)
+_PLAIN_TYPES: Final = frozenset({*_SCALAR_TYPES, list, dict, tuple})
 
 
 class Carrier(NamedTuple):
@@ -38,7 +38,7 @@ def carried(value: Any, carrier: Carrier, path: str, depth: int = DEPTH_MAX) -> 
     if kind is list and depth:
         return [carried(each, carrier, f"{path}[{at}]", depth - 1) for at, each in enumerate(value)]
     if kind is dict and depth:
-        checked = {_key(key, carrier, path): each for key, each in value.items()}
+        checked = {_checked_dict_key(key, carrier, path): each for key, each in value.items()}
         return {
             key: carried(checked[key], carrier, f"{path}[{key!r}]", depth - 1)
             for key in sorted(checked, key=msgspec.msgpack.encode)
@@ -50,17 +50,17 @@ def carried(value: Any, carrier: Carrier, path: str, depth: int = DEPTH_MAX) -> 
 
 def plain_scalar(value: Any) -> Any:
     """Convert a scalar of another library, such as NumPy, to the equal built-in. Return other values unchanged."""
-    if type(value) in _PLAIN or isinstance(value, Enum):  # converting an enum member would lose its name
+    if type(value) in _PLAIN_TYPES or isinstance(value, Enum):  # converting an enum member would lose its name
         return value
-    if (whole := whole_number(value)) is not None:
+    if (whole := as_whole_number(value)) is not None:
         return whole
-    real = real_number(value)
-    return real if real is not None and real == value else plain_value(value)
+    real = as_real_number(value)
+    return real if real is not None and real == value else as_builtin_value(value)
 
 
-def _key(key: Any, carrier: Carrier, path: str) -> Any:
+def _checked_dict_key(key: Any, carrier: Carrier, path: str) -> Any:
     key = plain_scalar(key)
-    if type(key) is not str and type(key) in _SCALARS and not carrier.has_scalar_keys:
+    if type(key) is not str and type(key) in _SCALAR_TYPES and not carrier.has_scalar_keys:
         raise UnencodableValue(
             path, carrier.name, f"the key {key!r} would be decoded as text: use text keys, or to_bytes()"
         )
@@ -84,7 +84,7 @@ def _unencodable_reason(value: Any, carrier: Carrier) -> str | None:
         )
     if kind is bytes:
         return None if carrier.has_bytes else "bytes are not supported: use text, such as base64"
-    if kind in _SCALARS:
+    if kind in _SCALAR_TYPES:
         return None
     if kind is tuple:
         return "a tuple would be decoded as a list: use a list"

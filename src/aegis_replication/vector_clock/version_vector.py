@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Self, TypeAlias
 
-from aegis_replication._base.arguments import several, whole_number
+from aegis_replication._base.arguments import as_whole_number, several
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.vector_clock import runs as run_sets
 from aegis_replication.vector_clock.clock import Ordering, VectorClock, counts_of
@@ -13,7 +13,7 @@ from aegis_replication.vector_clock.runs import Runs
 Dot: TypeAlias = tuple[str, int]
 """One event: the actor's name and its count, which starts at 1."""
 
-_NONE: tuple[()] = ()
+_EMPTY: tuple[()] = ()
 
 
 class VersionVector:
@@ -23,18 +23,18 @@ class VersionVector:
     immutable; its copies are mutable.
     """
 
-    __slots__ = ("_prefix", "_beyond", "_is_key")
+    __slots__ = ("_prefix", "_beyond", "_is_frozen")
 
     def __init__(
-        self, prefix: Mapping[str, int] | Iterable[tuple[str, int]] = _NONE, dots: Iterable[Dot] = _NONE
+        self, prefix: Mapping[str, int] | Iterable[tuple[str, int]] = _EMPTY, dots: Iterable[Dot] = _EMPTY
     ) -> None:
         # Actor -> n: 1..n are all seen. Invariant: no n is 0.
         self._prefix: dict[str, int] = {}
         # Actor -> the runs after its prefix. Invariant: no list is empty, and its first run starts above prefix + 1.
         self._beyond: dict[str, Runs] = {}
         # Set by __hash__ and never cleared.
-        self._is_key = False
-        if prefix is _NONE and dots is _NONE:  # fast path for copy(): validation costs more than copying
+        self._is_frozen = False
+        if prefix is _EMPTY and dots is _EMPTY:  # fast path for copy(): validation costs more than copying
             return
         for actor, last in counts_of(prefix).items():
             if count(last):
@@ -51,7 +51,7 @@ class VersionVector:
 
     def mint(self, actor: str, count: int = 1) -> Dot:
         """Add `count` consecutive dots and return the first. A fast form of `event` for a validated actor id."""
-        if self._is_key or actor in self._beyond:
+        if self._is_frozen or actor in self._beyond:
             number = self.highest(actor) + 1
             self.add_run(actor, number, number + count - 1)
             return (actor, number)
@@ -107,11 +107,11 @@ class VersionVector:
 
     def minus(self, other: "VersionVector") -> "VersionVector":
         """Return the dots that this vector has and `other` lacks."""
-        return self._each(lambda actor, seen: run_sets.difference(seen, other.runs(actor)))
+        return self._map_runs(lambda actor, seen: run_sets.difference(seen, other.runs(actor)))
 
     def meet(self, other: "VersionVector") -> "VersionVector":
         """Return the intersection of both vectors."""
-        return self._each(lambda actor, seen: run_sets.intersection(seen, other.runs(actor)))
+        return self._map_runs(lambda actor, seen: run_sets.intersection(seen, other.runs(actor)))
 
     def without(self, dots: Iterable[Dot]) -> "VersionVector":
         """Return a copy without the given dots."""
@@ -148,18 +148,18 @@ class VersionVector:
 
     def runs(self, actor: str) -> Runs:
         """Return the actor's dots as sorted, inclusive runs (first, last)."""
-        actor = _name(actor)
+        actor = _actor_as_str(actor)
         last = self._prefix.get(actor, 0)
         beyond = self._beyond.get(actor, [])
         return [(1, last), *beyond] if last else [*beyond]
 
     def prefix(self, actor: str) -> int:
         """Return the highest n such that the actor's dots 1..n are all present."""
-        return self._prefix.get(_name(actor), 0)
+        return self._prefix.get(_actor_as_str(actor), 0)
 
     def highest(self, actor: str) -> int:
         """Return the number of the actor's highest dot, or 0 if it has none."""
-        actor = _name(actor)
+        actor = _actor_as_str(actor)
         beyond = self._beyond.get(actor)
         return beyond[-1][1] if beyond else self._prefix.get(actor, 0)
 
@@ -257,7 +257,7 @@ class VersionVector:
 
     def __contains__(self, dot: Dot) -> bool:
         actor, number = dot
-        actor = _name(actor)
+        actor = _actor_as_str(actor)
         if number <= self._prefix.get(actor, 0):
             return number > 0
         beyond = self._beyond.get(actor)
@@ -290,7 +290,7 @@ class VersionVector:
         return self != other and self.covers(other)
 
     def __hash__(self) -> int:
-        self._is_key = True  # freeze, because the hash of a key must not change
+        self._is_frozen = True  # freeze, because the hash of a key must not change
         return hash(self.to_bytes())
 
     def __repr__(self) -> str:
@@ -301,7 +301,7 @@ class VersionVector:
         )
         return f"VersionVector({seen})"
 
-    def _each(self, operation: Any) -> "VersionVector":
+    def _map_runs(self, operation: Any) -> "VersionVector":
         result = VersionVector()
         for actor in self._prefix.keys() | self._beyond.keys():
             result._replace(actor, operation(actor, self.runs(actor)))
@@ -318,15 +318,15 @@ class VersionVector:
             self._beyond[actor] = merged
 
     def _require_mutable(self) -> None:
-        if self._is_key:
+        if self._is_frozen:
             raise InvalidArgument(
                 f"{self!r} is immutable because it was hashed, as a set or dict key is: change a copy()"
             )
 
 
-def _name(actor: str | int) -> str:
+def _actor_as_str(actor: str | int) -> str:
     """Convert an integer actor id to the equivalent str."""
     if type(actor) is str:
         return actor
-    number = whole_number(actor)
+    number = as_whole_number(actor)
     return actor if number is None else str(number)  # type: ignore[return-value]  # an invalid id matches nothing

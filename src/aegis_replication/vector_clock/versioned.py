@@ -44,7 +44,7 @@ class VersionedValue(msgspec.Struct, frozen=True):
 
         Raises UnencodableValue if a value would not round-trip.
         """
-        return pack("VersionedValue", self._body(BYTES))
+        return pack("VersionedValue", self._to_body(BYTES))
 
     @classmethod
     def from_bytes(cls, encoded: bytes) -> Self:
@@ -53,7 +53,7 @@ class VersionedValue(msgspec.Struct, frozen=True):
 
     def to_json(self) -> str:
         """Return the JSON encoding. Raises UnencodableValue if JSON can't represent a value."""
-        return to_json(self._body(JSON))
+        return to_json(self._to_body(JSON))
 
     @classmethod
     def from_json(cls, text: str) -> Self:
@@ -63,7 +63,7 @@ class VersionedValue(msgspec.Struct, frozen=True):
     def __hash__(self) -> int:
         return hash((self.clock, self.timestamp_ms))  # the value may be a list
 
-    def _body(self, carrier: Carrier) -> list[Any]:
+    def _to_body(self, carrier: Carrier) -> list[Any]:
         return [carried(self.value, carrier, "value"), self.clock.to_dict(), self.timestamp_ms]
 
     @classmethod

@@ -7,7 +7,7 @@ from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication._core.replica.spec import ReplicaLimits
 from aegis_replication.errors import CommandFailed, InvariantBroken, LimitExceeded, OutcomeUnknown, Unavailable
 from aegis_replication.simulation import Cluster, DiskSpeed
-from aegis_replication.simulation.faults.snapshot_transfers import paced_transfer_ms
+from aegis_replication.simulation.faults.snapshot_transfers import rate_limited_transfer_ms
 
 SMALL_SNAPSHOTS = RaftConfig(snapshot_threshold=10, trailing_entries=0)
 
@@ -104,9 +104,9 @@ def test_rate_limited_snapshot_finishes_within_liveness_allowance() -> None:
     with pytest.raises(InvariantBroken, match="liveness"):
         cluster.recover(within_ms=1_000)
 
-    cluster.recover(within_ms=paced_transfer_ms(cluster))
+    cluster.recover(within_ms=rate_limited_transfer_ms(cluster))
 
-    assert paced_transfer_ms(cluster) == 0
+    assert rate_limited_transfer_ms(cluster) == 0
 
 
 def test_snapshot_replaces_isolated_leaders_longer_uncommitted_log() -> None:

@@ -199,7 +199,7 @@ def test_damaged_entry_compacted_on_leader_is_repaired_in_idle_cluster() -> None
     cluster.run(200)
     host.disk.full = False
     forgotten = cluster.hosts[leader].replica(1).raft.log.base.index
-    path, offset, _ = BitRot(cluster, Random(1))._entries(host, 1)[forgotten - 2]
+    path, offset, _ = BitRot(cluster, Random(1))._locate_entry_payloads(host, 1)[forgotten - 2]
     cluster.crash(node, losing="nothing")
     cluster.crash(next(each for each in cluster.nodes if each not in (leader, node)))
     host.disk.flip(path, offset, 1)

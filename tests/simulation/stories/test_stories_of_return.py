@@ -70,7 +70,7 @@ def test_node_restored_from_older_disk_catches_up_without_reads() -> None:
     cluster.stop(node)
     copy = cluster.hosts[node].disk.copy()
     cluster.start(node)
-    remember = cluster.watch.copied(node)
+    remember = cluster.watch.on_disk_copied(node)
     for number in range(30):
         cluster.put(f"k{number}", "1")
 

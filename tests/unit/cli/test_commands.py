@@ -16,7 +16,7 @@ from rich.console import Console
 from aegis_replication import __version__
 from aegis_replication.cli import exit_codes
 from aegis_replication.cli.help_text import HelpText
-from aegis_replication.cli.main import _COMMANDS, TOO_MANY_FILES, main, make_app
+from aegis_replication.cli.main import _COMMANDS, TOO_MANY_FILES_TEXT, main, make_app
 from aegis_replication.errors import (
     AegisError,
     ConfigError,
@@ -259,7 +259,7 @@ def test_each_kind_of_error_has_its_exit_code(error, code):
         (KeyboardInterrupt(), 130, "interrupted"),
         (BrokenPipeError(), 141, ""),
         (ExceptionGroup("x", [ExceptionGroup("y", [Unavailable("nobody leads")])]), 3, "aegis: nobody leads"),
-        (OSError(errno.EMFILE, "Too many open files", "some.py"), 1, f"aegis: {TOO_MANY_FILES}"),
+        (OSError(errno.EMFILE, "Too many open files", "some.py"), 1, f"aegis: {TOO_MANY_FILES_TEXT}"),
         (
             AssertionError("3 > 2"),
             1,

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from aegis_replication.cli.output import as_word
+from aegis_replication.cli.output import shell_quote
 
 SCRIPT = """
 import sys
@@ -38,6 +38,8 @@ def test_failure_to_print_the_report_does_not_fail_the_command(output: str, read
 @pytest.mark.skipif(shutil.which("bash") is None, reason="needs bash")
 @pytest.mark.parametrize("name", [b"n1", b"my data", b"it's $HOME", b"odd\xff\n\\'1"])
 def test_paths_in_suggested_commands_are_shell_quoted(name: bytes) -> None:
-    typed = subprocess.run(["bash", "-c", f"printf %s {as_word(os.fsdecode(name))}"], capture_output=True, check=True)
+    typed = subprocess.run(
+        ["bash", "-c", f"printf %s {shell_quote(os.fsdecode(name))}"], capture_output=True, check=True
+    )
 
     assert typed.stdout == name

@@ -3,7 +3,7 @@
 import pytest
 
 from aegis_replication.cli import exit_codes
-from aegis_replication.cli.ring import bar
+from aegis_replication.cli.ring import render_bar
 from aegis_replication.hash import ALGORITHMS, HashRing
 
 
@@ -104,9 +104,9 @@ def test_help_shows_examples(aegis, command):
 
 
 def test_bar_marks_the_expected_share():
-    assert bar(1.0, 0.5, width=8) == "███|████"
-    assert bar(0.25, 1.0, width=8) == "██     |"
-    assert bar(0.0, 0.0, width=8) == "|"
+    assert render_bar(1.0, 0.5, width=8) == "███|████"
+    assert render_bar(0.25, 1.0, width=8) == "██     |"
+    assert render_bar(0.0, 0.0, width=8) == "|"
 
 
 def test_node_lists_tolerate_case_spacing_and_separator_variants(aegis):

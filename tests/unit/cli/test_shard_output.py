@@ -5,7 +5,7 @@ from msgspec.structs import replace
 from aegis_replication._core.protocol.management import MoveRow, NodeRow, ShardOverview, ShardRow
 from aegis_replication._core.protocol.status import parse_status
 from aegis_replication._server.observability.rows import node_row
-from aegis_replication._server.observability.shard_map import steps_of
+from aegis_replication._server.observability.shard_map import move_steps
 from aegis_replication._server.observability.shard_status import shard_metrics, shard_problems
 from aegis_replication._server.observability.survey import SurveyedNode
 from aegis_replication.cli.shard_output import print_map
@@ -46,7 +46,7 @@ def test_shard_map_with_many_nodes_lists_replicas_by_name(capsys):
 def test_each_planned_step_starts_from_the_previous_placement():
     planned = (Move(2, ("n4", "n2", "n3"), ""), Move(2, ("n2", "n4", "n3"), ""))
 
-    steps = steps_of(replace(WELL, planned=planned))
+    steps = move_steps(replace(WELL, planned=planned))
 
     assert [(step.what, *step.sources, *step.targets) for step in steps] == [
         ("replica", "n1", "n4"),

@@ -269,6 +269,6 @@ def test_discovered_addresses_must_belong_to_the_first_nodes_cluster(monkeypatch
 
     monkeypatch.setattr(status, "ask_status", ask)
 
-    status.ask_all(["h:1"], timeout=1)
+    status.fetch_all_statuses(["h:1"], timeout=1)
 
     assert asked == {"h:1": "", "h:2": "orders"}

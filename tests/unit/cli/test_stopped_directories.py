@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from aegis_replication._server.local import LocalCluster
-from aegis_replication._tools.demo.copies import compare_copies
+from aegis_replication._tools.demo.copies import compare_replicas
 from aegis_replication.cli import exit_codes
 
 pytestmark = pytest.mark.usefixtures("small_segments")
@@ -120,7 +120,7 @@ def test_path_that_is_not_a_data_directory_gives_a_one_line_error(aegis, tmp_pat
 
 
 def test_compare_copies_finds_replicas_of_one_cluster_equal(written):
-    copies = compare_copies({node: written / node for node in ("n1", "n2", "n3")})
+    copies = compare_replicas({node: written / node for node in ("n1", "n2", "n3")})
 
     assert copies.equal, copies
     assert len(copies.digests) == 3
@@ -133,7 +133,7 @@ def test_compare_copies_detects_a_missing_write(written, directory):
     start = data.index(MARKER)
     segment.write_bytes(data[:start] + bytes(len(data) - start))
 
-    copies = compare_copies({"n1": directory, "n2": written / "n2", "n3": written / "n3"})
+    copies = compare_replicas({"n1": directory, "n2": written / "n2", "n3": written / "n3"})
 
     assert copies.reached["n1"] < copies.index
     assert not copies.equal

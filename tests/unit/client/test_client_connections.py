@@ -8,7 +8,7 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication import sync
-from aegis_replication._base.loop_thread import background
+from aegis_replication._base.loop_thread import background_thread
 from aegis_replication._client.rpc.local_ports import LocalDialer
 from aegis_replication.cluster import Cluster
 from aegis_replication.errors import Refused, Unavailable
@@ -92,7 +92,9 @@ def test_another_event_loop_can_close_a_client(first_loop: str) -> None:
         return [link.connection for link in db._exchange.all_links()]
 
     with sync.open(listen=listen), asyncio.Runner() as runner:
-        connections = {"closed": asyncio.run, "stopped": runner.run, "running": background().call}[first_loop](use())
+        connections = {"closed": asyncio.run, "stopped": runner.run, "running": background_thread().call}[first_loop](
+            use()
+        )
 
         asyncio.run(db.close())
 

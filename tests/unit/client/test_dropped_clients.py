@@ -9,7 +9,7 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication import sync
-from aegis_replication._base.loop_thread import background
+from aegis_replication._base.loop_thread import background_thread
 from tests.support.leaks import nothing_left
 
 # How each kind of handle is made, and how it is used.
@@ -58,6 +58,6 @@ def test_finalizers_may_run_on_the_thread_of_the_event_loop() -> None:
 
     unfinished = [items()]
     next(unfinished[0])
-    background().call_function(unfinished.clear)
+    background_thread().call_function(unfinished.clear)
 
     assert db.wait_failed() is None

@@ -29,7 +29,7 @@ class Gateway:
     def __init__(self, cluster):
         self.cluster, self.db = cluster, cluster.client()
         # Inside the nodes' program, a client without a token would be an admin.
-        self.api = Api(backend.Backends(lambda token: cluster.client(token=token or "-" * 40, timeout=2), 1), ())
+        self.api = Api(backend.BackendPool(lambda token: cluster.client(token=token or "-" * 40, timeout=2), 1), ())
 
     async def __call__(self, name, /, token="", **fields):
         try:
@@ -132,8 +132,8 @@ async def test_revision_is_split_across_responses_only_if_fragments_are_requeste
 
 @in_virtual_time
 async def test_unread_watch_stream_has_bounded_memory_and_loses_no_events(call, monkeypatch):
-    monkeypatch.setattr(feeds, "HELD_BYTES_MAX", 9000)
-    offers = record_calls(monkeypatch, feeds.Subscription, "offer")
+    monkeypatch.setattr(feeds, "BUFFERED_BYTES_MAX", 9000)
+    offers = record_calls(monkeypatch, feeds.Subscription, "offer_changes")
     slow, quick = await call.watch(*[ALL] * 20), await call.watch(ALL)
 
     for _ in range(10):
@@ -150,7 +150,7 @@ async def test_large_change_for_many_watches_of_a_stream_is_read_once(call, monk
     watcher = await call.watch(*[ALL] * 20)
     reads = record_calls(monkeypatch, backend.Backend, "read")
 
-    await call.db.put("k", bytes(feeds.HELD_BYTES_MAX // 10))
+    await call.db.put("k", bytes(feeds.BUFFERED_BYTES_MAX // 10))
 
     assert events_of([await watcher.responses.get() for _ in range(20)]) == [(id, b"k", 2) for id in range(20)]
     assert not reads
@@ -249,7 +249,7 @@ async def test_shared_watch_feeds_enforce_each_users_permissions(call, monkeypat
 def test_each_watch_gets_complete_revisions_in_order_before_progress_reports(seed, monkeypatch):
     random, keys = Random(seed), [bytes(each) for length in (1, 2, 3) for each in product(b"ab", repeat=length)]
     monkeypatch.setattr(feeds, "EXACT_FEEDS_MAX", random.choice([2, 4, 64]))
-    monkeypatch.setattr(feeds, "HELD_BYTES_MAX", random.choice([1, 2000, 10**6]))
+    monkeypatch.setattr(feeds, "BUFFERED_BYTES_MAX", random.choice([1, 2000, 10**6]))
     monkeypatch.setattr(feeds, "REPLY_BYTES_MAX", random.choice([1, 10**6]))
     monkeypatch.setattr(queries, "SCANNED_ROWS_MAX", random.choice([2, 1000]))
     history, requests = [], {}
@@ -307,7 +307,7 @@ def test_each_watch_gets_complete_revisions_in_order_before_progress_reports(see
 @in_virtual_time
 async def test_stream_limits_its_watches_and_reports_compaction_and_progress(call, monkeypatch):
     monkeypatch.setattr(watches, "WATCHES_MAX", 1)
-    monkeypatch.setattr(watches, "PROGRESS_SECONDS", 1)
+    monkeypatch.setattr(watches, "PROGRESS_INTERVAL_SECONDS", 1)
     quiet = await call.watch({"key": b"quiet", "progress_notify": True}, ALL)
     for _ in range(3):
         await call("Put", key=b"k")
@@ -366,7 +366,7 @@ async def test_token_that_cannot_be_sent_is_ignored_until_the_cluster_has_users(
             raise Refused("the token would cross the network unencrypted")
         return call.cluster.client(token=token or "-" * 40)
 
-    call.api = Api(backend.Backends(connect, 1), ())
+    call.api = Api(backend.BackendPool(connect, 1), ())
     for token in ("Basic YTpi", "u" * 40):
         assert not (await call("AuthStatus", token)).enabled
 
@@ -385,7 +385,7 @@ async def test_without_a_majority_a_gateway_is_live_but_not_ready(call, monkeypa
     await asyncio.sleep(5)
 
     paths = "/livez", "/readyz?exclude=linearizable_read", "/readyz"
-    responses = [await health.probe(call.api, make_mocked_request("GET", path)) for path in paths]
+    responses = [await health.answer_probe(call.api, make_mocked_request("GET", path)) for path in paths]
 
     assert [each.status for each in responses] == [200, 200, 503]
     assert "[-]linearizable_read failed" in responses[2].text

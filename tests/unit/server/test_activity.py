@@ -3,7 +3,7 @@
 import msgspec
 
 from aegis_replication._core.replica.proposal_counts import ProposalCounts
-from aegis_replication._server.observability.activity import SLOTS, ClusterActivity, NodeActivity, Point
+from aegis_replication._server.observability.activity import SLOT_COUNT, ActivityPoint, ClusterActivity, NodeActivity
 
 
 def commit(replica: ProposalCounts, count: int, seconds: float = 0.002) -> None:
@@ -47,7 +47,7 @@ def test_samples_stay_even_after_a_stall_and_bounded_after_a_clock_jump():
     node.sample(1006, 0, [replica])
     assert rates(node) == [(500, 2.0), (501, 2.0), (502, 2.0)]
     node.sample(1e9, 0, [replica])
-    assert len(rates(node)) == SLOTS + 1
+    assert len(rates(node)) == SLOT_COUNT + 1
     node.sample(1008, 0, [replica])
     assert rates(node) == []
 
@@ -59,7 +59,7 @@ def test_cluster_rates_sum_over_nodes_with_different_clocks():
     cluster.add("n2", report_of(5000, 5020, seconds=0.02), 1021)
 
     points = cluster.points(["n1", "n2"], 1021)
-    assert points == [None] * (SLOTS - 10) + [Point(100.0, 200.0, 2.5, 24.7, [])] * 10
+    assert points == [None] * (SLOT_COUNT - 10) + [ActivityPoint(100.0, 200.0, 2.5, 24.7, [])] * 10
 
 
 def test_earlier_samples_are_marked_missing_for_restarted_but_not_new_nodes():
@@ -81,4 +81,4 @@ def test_samples_of_a_dead_node_stay_until_they_leave_the_window():
     before, after = cluster.points(["n1", "n2"], 1023)[-2:]
     assert (before.writes_per_second, before.missing) == (100.0, [])
     assert (after.writes_per_second, after.missing) == (50.0, ["n1"])
-    assert cluster.points(["n1", "n2"], 2000) == [None] * SLOTS
+    assert cluster.points(["n1", "n2"], 2000) == [None] * SLOT_COUNT

@@ -7,7 +7,7 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication._core.protocol.status import parse_status
-from aegis_replication._server.observability.diagnosis import _collection_held_up
+from aegis_replication._server.observability.diagnosis import _describe_gc_blockers
 from aegis_replication._server.observability.survey import SurveyedNode
 from tests.support.stored_shards import _quick_disks  # noqa: F401
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
@@ -80,7 +80,7 @@ def test_offline_learner_blocks_tombstone_collection_until_removed():
             report = (await db.status())[0].report
             assert report["objects"]["tombstones"] == 1
             node = SurveyedNode("n1", "", parse_status(report))
-            assert "garbage collection of objects waits for n2" in _collection_held_up([node])
+            assert "garbage collection of objects waits for n2" in _describe_gc_blockers([node])
             await db.remove_node("n2")
             await asyncio.sleep(3)
 

@@ -116,7 +116,7 @@ async def test_settings_change_requires_valid_values_admin_role_and_new_format()
 
 @virtual
 async def test_settings_change_asks_to_upgrade_an_older_leader(monkeypatch):
-    monkeypatch.setattr(admin, "_REQUESTS", msgspec.msgpack.Decoder(admin.Members | admin.Transfer))
+    monkeypatch.setattr(admin, "_REQUEST_DECODER", msgspec.msgpack.Decoder(admin.Members | admin.Transfer))
 
     async with aegis.open() as db:
         with pytest.raises(ChangeRefused, match="upgrade it first"):

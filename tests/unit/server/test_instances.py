@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 import aegis_replication as aegis
-from aegis_replication._server.offline.recovering import recover_alone
+from aegis_replication._server.offline.recovering import recover_as_sole_voter
 from aegis_replication._server.offline.recovering_shards import recover_shards
 from aegis_replication.cluster import Cluster
 from aegis_replication.errors import (
@@ -231,7 +231,7 @@ def test_recovery_does_not_need_the_replicated_classes(tmp_path, shards):
         if shards:
             recover_shards([tmp_path / "n3"], now_ms=0, random=Random(1))
         else:
-            recover_alone(tmp_path / "n3", now_ms=0, random=Random(1), segment_bytes=256 * 1024)
+            recover_as_sole_voter(tmp_path / "n3", now_ms=0, random=Random(1), segment_bytes=256 * 1024)
 
         for balance in (2, 3):
             async with aegis.open(tmp_path / "n3", cluster="local", node_id="n3", machines=BOTH) as db:

@@ -11,7 +11,7 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication._client.transactions.resolution import TransactionResolver
-from aegis_replication._server.offline.recovering import recover_alone
+from aegis_replication._server.offline.recovering import recover_as_sole_voter
 from aegis_replication._server.offline.recovering_shards import recover_shards
 from aegis_replication.cluster import Cluster
 from tests.support.stored_shards import KEYS, _quick_disks, at_rest, machines_in, restore, started, unnoted_splits  # noqa: F401
@@ -113,7 +113,7 @@ def test_recovered_node_reuses_no_version_of_the_writes_that_it_missed(tmp_path,
         if shards:
             recover_shards([tmp_path / "n3"], now_ms=0, random=Random(1))
         else:
-            recover_alone(tmp_path / "n3", now_ms=0, random=Random(1), segment_bytes=256 * 1024)
+            recover_as_sole_voter(tmp_path / "n3", now_ms=0, random=Random(1), segment_bytes=256 * 1024)
 
         async with started(tmp_path, "n3") as db:
             assert min(await write(db)) > max(lost)

@@ -13,7 +13,7 @@ from aegis_replication.shard.map import token_of
 from aegis_replication.simulation.instances.scenario import Wallet
 from aegis_replication.simulation.store_engine import SimulatedEngine
 from aegis_replication.state_machine._instances.messages import CallInstance, DeleteInstance
-from aegis_replication.state_machine._instances.table import Residency
+from aegis_replication.state_machine._instances.table import ResidencyLimits
 from aegis_replication.state_machine._user import member_programs
 from aegis_replication.state_machine._user.instance_classes import ClassRunner
 from aegis_replication.state_machine._user.member_programs import MemberPrograms, describe_commands
@@ -44,8 +44,8 @@ def worked(**options):
 
 def test_residency_affects_neither_results_nor_digests():
     rows, residents, mixed = (
-        Lab(Wallet, residency=Residency()),
-        Lab(Wallet, residency=Residency(small_bytes=0)),
+        Lab(Wallet, residency=ResidencyLimits()),
+        Lab(Wallet, residency=ResidencyLimits(small_bytes=0)),
         Lab(Wallet),
     )
 
@@ -68,7 +68,7 @@ def test_point_in_time_snapshot_restores_an_equal_replica():
 
 
 def test_a_command_on_a_large_instance_does_not_encode_it():
-    lab = Lab(Notes, residency=Residency())
+    lab = Lab(Notes, residency=ResidencyLimits())
     lab.call(b"k", Notes.write, "long", "x" * 2000)
 
     with patch.multiple(ClassRunner, encode_row=None, decode_row=None, encode_parts=None):
@@ -170,7 +170,7 @@ def version(number):
 
 def test_rows_written_by_different_class_versions_compare_equal():
     old, new = version(1), version(2)
-    early, late = Lab(new, residency=Residency()), Lab(old, residency=Residency())
+    early, late = Lab(new, residency=ResidencyLimits()), Lab(old, residency=ResidencyLimits())
     for lab in (early, late):
         lab.call(b"k", old.add, 5)
     assert member_programs.state_format(early.machine) != member_programs.state_format(late.machine)
@@ -183,7 +183,7 @@ def test_rows_written_by_different_class_versions_compare_equal():
 
 
 def test_unreadable_instance_data_raises_incompatible_version():
-    lab = Lab(cart := version(2), residency=Residency())
+    lab = Lab(cart := version(2), residency=ResidencyLimits())
     lab.call(b"k", cart.add, 5)
 
     with pytest.raises(IncompatibleVersion, match="instances of Cart, and this node has no class Cart"):
@@ -199,8 +199,8 @@ def test_unreadable_instance_data_raises_incompatible_version():
 def logged(own, other, command):
     """Return `command` as a leader with the class `own` logs it while a member has the class `other`."""
     programs = MemberPrograms(Lab(own).machine)
-    programs.note_program("n2", describe_commands(Lab(other).machine))
-    return programs.complete_for_instance(encode_command(b"", 0, 0, command), command, "n1")
+    programs.record_member_program("n2", describe_commands(Lab(other).machine))
+    return programs.fill_in_instance_defaults(encode_command(b"", 0, 0, command), command, "n1")
 
 
 def test_leader_fills_defaults_and_rejects_calls_unknown_to_a_member():

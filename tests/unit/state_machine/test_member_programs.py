@@ -46,7 +46,7 @@ def shop(receive: Callable[..., Any]) -> type[StateMachine]:
 def logged(newer: type[StateMachine], older: type[StateMachine] | None, *arguments: Any) -> list[Any]:
     """Return the call that a leader with the class `newer` logs when a member has `older` (None if it is unknown)."""
     leader = MemberPrograms(machine_for(newer))
-    leader.note_program("n2", describe_commands(machine_for(older)) if older is not None else b"")
+    leader.record_member_program("n2", describe_commands(machine_for(older)) if older is not None else b"")
     asked = encode_command(NO_SESSION, 0, 0, call(newer.receive, *arguments))  # type: ignore[attr-defined]
     found: list[Any] = msgspec.msgpack.decode(leader.complete(asked))[3]
     return found
@@ -143,10 +143,10 @@ def test_argument_types_must_be_compatible_on_all_members(newer: Any, older: Any
 def test_outdated_leader_names_itself_in_upgrade_error() -> None:
     newer = shop(with_default)
     leader = MemberPrograms(machine_for(shop(plain)))
-    leader.note_program("n2", describe_commands(machine_for(newer)))
+    leader.record_member_program("n2", describe_commands(machine_for(newer)))
     asked = encode_command(NO_SESSION, 0, 0, call(newer.receive, "tea", 1, "ada"))  # type: ignore[attr-defined]
 
-    told = leader.explain_unknown(asked, "n1")
+    told = leader.explain_unknown_command(asked, "n1")
 
     assert (
         told
@@ -158,12 +158,12 @@ def test_key_value_command_unknown_to_a_member_is_rejected() -> None:
     """A later release may have more key-value commands than this one."""
     leader = MemberPrograms(machine_for())
     asked = encode_command(NO_SESSION, 0, 0, Put(b"k", b"v"))
-    leader.note_program("n2", describe_commands(machine_for()))
+    leader.record_member_program("n2", describe_commands(machine_for()))
     same = leader.complete(asked)
 
     without_put = machine_for()
     del without_put.inner.handlers[Put]  # type: ignore[attr-defined]
-    leader.note_program("n3", describe_commands(without_put))
+    leader.record_member_program("n3", describe_commands(without_put))
 
     assert same == asked
     with pytest.raises(InvalidCommand, match="n3 runs a version whose key-value has no command Put"):
@@ -176,7 +176,7 @@ def test_refusal_names_the_first_member_by_name_that_lacks_the_command():
     leader, without_put = MemberPrograms(machine_for()), machine_for()
     del without_put.inner.handlers[Put]
     for node in ("n3", "n2"):
-        leader.note_program(node, describe_commands(without_put))
+        leader.record_member_program(node, describe_commands(without_put))
 
     with pytest.raises(InvalidCommand, match="n2 runs a version"):
         leader.complete(encode_command(NO_SESSION, 0, 0, Put(b"k", b"v")))
@@ -186,7 +186,7 @@ def test_refusal_names_the_first_member_by_name_that_lacks_the_command():
 def test_malformed_program_description_is_ignored(description: bytes) -> None:
     leader = MemberPrograms(machine_for())
 
-    leader.note_program("n2", description)
+    leader.record_member_program("n2", description)
 
     asked = encode_command(NO_SESSION, 0, 0, Put(b"k", b"v"))
     assert leader.complete(asked) == asked
@@ -216,20 +216,20 @@ def test_single_member_with_wrong_machine_does_not_block_commands() -> None:
     for each in (leader, mistaken):
         each.set_members(members)
 
-    leader.note_program("n3", describe_commands(machine_for(shop(plain))))
+    leader.record_member_program("n3", describe_commands(machine_for(shop(plain))))
     with pytest.raises(InvalidCommand, match="n3 replicates Shop, and the leader key-value: start all nodes with the"):
         leader.complete(puts)  # n2 isn't known yet
-    leader.note_program("n2", describe_commands(machine_for()))
-    mistaken.note_program("n1", describe_commands(machine_for()))
+    leader.record_member_program("n2", describe_commands(machine_for()))
+    mistaken.record_member_program("n1", describe_commands(machine_for()))
 
     assert leader.complete(puts) == puts
-    assert leader.find_own_mistake() == ""
-    assert mistaken.find_own_mistake() == ""  # n2 may have the same machine
-    mistaken.note_program("n2", describe_commands(machine_for()))
-    assert mistaken.find_own_mistake().startswith("doesn't lead: n1 replicates key-value, and this node Shop")
+    assert leader.explain_own_wrong_machine() == ""
+    assert mistaken.explain_own_wrong_machine() == ""  # n2 may have the same machine
+    mistaken.record_member_program("n2", describe_commands(machine_for()))
+    assert mistaken.explain_own_wrong_machine().startswith("doesn't lead: n1 replicates key-value, and this node Shop")
     with pytest.raises(InvalidCommand, match="n1 replicates key-value, and the leader Shop"):
         mistaken.complete(receives)
-    assert mistaken.explain_unknown(puts, "n3") == (
+    assert mistaken.explain_unknown_command(puts, "n3") == (
         "n1 replicates key-value, and n3, which leads, Shop: start all nodes with the same state machine"
     )
-    assert mistaken.explain_unknown(msgspec.msgpack.encode((NO_SESSION, 0, 0, [["no name"]])), "n3") == ""
+    assert mistaken.explain_unknown_command(msgspec.msgpack.encode((NO_SESSION, 0, 0, [["no name"]])), "n3") == ""

@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from aegis_replication._client.sharding.layouts import Layout
-from aegis_replication._core.auth.permissions import _lacking_for_keys
+from aegis_replication._core.auth.permissions import _missing_role_for_keys
 from aegis_replication._core.auth.rights import Rights
 from aegis_replication._core.auth.rules import Role
 from aegis_replication._core.sharding.catalog_machine import shard_machine
@@ -88,7 +88,7 @@ def test_locks_cover_all_keys_of_a_command(held, wanted, is_blocked):
 def test_permissions_cover_all_keys_of_a_command():
     rights = Rights("shop", [Role("read", b"r"), Role("write", b"w")])
 
-    lacking = [_lacking_for_keys(rights, Copy(*keys)) for keys in ((b"r", b"w"), (b"x", b"w"), (b"w", b"r"))]
+    lacking = [_missing_role_for_keys(rights, Copy(*keys)) for keys in ((b"r", b"w"), (b"x", b"w"), (b"w", b"r"))]
 
     assert lacking == ["", "read on 'x'", "write on 'r'"]
 

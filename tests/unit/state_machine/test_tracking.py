@@ -82,7 +82,7 @@ def test_history_indexes_and_snapshots_stay_consistent_with_items(seed):
         revision, items = inner.revision, dict(inner.store.items())
         assert mirror == {key: item[:2] for key, item in items.items()} == states.setdefault(revision, dict(mirror))
         assert sorted(inner.tracked.due_keys(2**62)) == [key for key, item in items.items() if any(item[5:])]
-        leased = [key for lease in inner.tracked.leases.since(1) for key in inner.tracked.keys_of(lease.id)]
+        leased = [key for lease in inner.tracked.leases.since(1) for key in inner.tracked.keys_of_lease(lease.id)]
         assert sorted(leased) == [key for key, item in items.items() if any(item[4:5])]
     assert group.machine.digest() == restarted.machine.digest()
     for at, state in states.items():

@@ -154,16 +154,21 @@ def test_random_transactions_agree_with_the_model(seed, monkeypatch):
 
 
 MISTAKES = {
-    "compares see own writes": (TxnPlan, "_holds", "{}", "(yield from self._own_writes(compare))"),
-    "one key satisfies a range compare": (TxnPlan, "_holds", "bool(holds)", "not holds"),
-    "an absent value compares": (TxnPlan, "_holds", "int) and", "bytes) or"),
+    "compares see own writes": (TxnPlan, "_compare_holds", "{}", "(yield from self._own_writes(compare))"),
+    "one key satisfies a range compare": (TxnPlan, "_compare_holds", "bool(holds)", "not holds"),
+    "an absent value compares": (TxnPlan, "_compare_holds", "int) and", "bytes) or"),
     "reads miss own writes": (TxnPlan, "_own_writes", "overlay[key] = item", "pass"),
-    "the past is the last change": (TxnPlan, "_past", " and key not in overlay", ""),
+    "the past is the last change": (TxnPlan, "_past_overlay", " and key not in overlay", ""),
     "the floor is readable": (TxnPlan, "_is_past", "floor + 1", "floor"),
     "counts ignore the overlay": (TxnPlan, "_count", "overlay.items()", "()"),
     "leases are not checked": (TxnPlan, "_write", "if lease and", "if False and"),
     "reads raise the revision": (TxnPlan, "_revision", "bool(self.operations)", "1"),
-    "ties are reversed": (Selector, "_prune", "read = self._read", "read = self._read; self._pairs.reverse()"),
+    "ties are reversed": (
+        Selector,
+        "_sort_and_truncate",
+        "read = self._read",
+        "read = self._read; self._pairs.reverse()",
+    ),
 }
 
 

@@ -13,7 +13,7 @@ from aegis_replication._core.sharding.shard_machine import Split
 from aegis_replication.errors import IncompatibleVersion, InvalidCommand
 from aegis_replication.log import Kind, make_entry
 from aegis_replication.state_machine._instances.messages import CallInstance
-from aegis_replication.state_machine._instances.table import Residency
+from aegis_replication.state_machine._instances.table import ResidencyLimits
 from aegis_replication.state_machine._user.api import call
 from aegis_replication.state_machine._user.machine import machine_for
 from aegis_replication.state_machine._user.member_programs import MemberPrograms, describe_commands
@@ -95,7 +95,7 @@ def versions(record, place):
 def logged(leader, asked, member=None):
     """Return a call as a leader with the class `leader` logs it, beside a member with the class `member`."""
     programs = MemberPrograms(machine_for(leader))
-    programs.note_program("n2", describe_commands(machine_for(member or leader)))
+    programs.record_member_program("n2", describe_commands(machine_for(member or leader)))
     return programs.complete(encode_command(NO_SESSION, 0, 0, asked))
 
 
@@ -109,7 +109,7 @@ def applied(cls, command):
 def test_an_older_class_refuses_state_with_an_unknown_field(record, place):
     old, new, value = versions(record, place)
     single = applied(new, logged(new, call(new.put, value)))
-    in_row, resident = Lab(new, residency=Residency()), Lab(new, residency=Residency(small_bytes=0))
+    in_row, resident = Lab(new, residency=ResidencyLimits()), Lab(new, residency=ResidencyLimits(small_bytes=0))
     for lab in (in_row, resident):
         lab.call(b"k", new.put, value)
 
@@ -153,7 +153,7 @@ def test_older_class_rejects_argument_with_unknown_field(record, place):
 
 def test_a_split_by_an_older_class_keeps_an_unknown_field():
     old, new, value = versions("dataclass", "alone")
-    newer = Lab(new, residency=Residency())
+    newer = Lab(new, residency=ResidencyLimits())
     newer.call(b"k", new.put, value)
     older = Lab(old, pieces=newer.freeze())
 

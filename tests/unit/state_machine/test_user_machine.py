@@ -9,7 +9,7 @@ from typing import Any, Literal
 import msgspec
 import pytest
 
-from aegis_replication._base.arguments import plain_value
+from aegis_replication._base.arguments import as_builtin_value
 from aegis_replication.errors import InvalidArgument, InvalidCommand
 from aegis_replication.state_machine._user.api import StateMachine, call, command
 from aegis_replication.state_machine.base import FAILED, Failure
@@ -56,8 +56,8 @@ def test_third_party_strings_and_booleans_become_builtin_types(node: Node) -> No
 
     numpy = pytest.importorskip("numpy")
     assert call(Store.add, numpy.str_("x"), 7) == call(Store.add, "x", 7)
-    assert [plain_value(numpy.bool_(True)), plain_value(numpy.bytes_(b"x"))] == [True, b"x"]
-    assert type(plain_value(numpy.bool_(True))) is bool
+    assert [as_builtin_value(numpy.bool_(True)), as_builtin_value(numpy.bytes_(b"x"))] == [True, b"x"]
+    assert type(as_builtin_value(numpy.bool_(True))) is bool
 
 
 def test_validation_error_does_not_mistake_argument_text_for_a_path() -> None:

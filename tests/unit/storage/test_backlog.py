@@ -60,11 +60,11 @@ def test_retry_keeps_remaining_writes_queued_when_disk_fills_again() -> None:
 def test_no_flush_mark_is_written_while_writes_are_pending() -> None:
     disk = Disk(capacity=0)
     backlog = backlog_on(disk)
-    assert not backlog.space_change()
+    assert not backlog.poll_space_change()
 
     backlog.write(writes(1))
 
-    assert not backlog.mark()
+    assert not backlog.write_mark()
     disk.capacity = 1
     assert len(list(backlog.retry())) == 1
-    assert backlog.mark()
+    assert backlog.write_mark()

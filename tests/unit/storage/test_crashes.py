@@ -337,11 +337,11 @@ def test_relying_on_o_dsync_for_earlier_writes_is_detected(monkeypatch: pytest.M
         unwritten, self._unwritten = [*self._unwritten, (self.current, self._buffers_start, self._buffers)], []
         self._buffers, self._buffers_start = [], self._offset
         for segment, start, buffers in filter(lambda each: each[2], unwritten):
-            self._files.pwritev(segment.durable if durable else segment.plain, buffers, start)
+            self._files.pwritev(segment.durable if durable else segment.buffered_handle, buffers, start)
         if durable:
-            self._note_flushed(self.end)
+            self._mark_flushed(self.end)
 
-    monkeypatch.setattr(Wal, "write_gathered", write_gathered)
+    monkeypatch.setattr(Wal, "write_buffered", write_gathered)
 
     violations_of("durable handle")
 
@@ -351,9 +351,9 @@ def test_overstated_flush_position_is_detected(monkeypatch: pytest.MonkeyPatch) 
     append_record = Wal.append_record
 
     def boast(self: Wal, *arguments: Any) -> Any:
-        self._flushed, honest = self.end, self._flushed
+        self._flushed_position, honest = self.end, self._flushed_position
         place = append_record(self, *arguments)
-        self._flushed = honest
+        self._flushed_position = honest
         return place
 
     monkeypatch.setattr(Wal, "append_record", boast)
@@ -363,7 +363,7 @@ def test_overstated_flush_position_is_detected(monkeypatch: pytest.MonkeyPatch) 
 
 @pytest.mark.long
 def test_freeing_segment_before_flushing_relocated_records_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Recycler, "_announce", lambda recycler, oldest: True)
+    monkeypatch.setattr(Recycler, "_log_segment_obsolete", lambda recycler, oldest: True)
 
     violations_of("freed too early")
 
@@ -376,7 +376,7 @@ def test_renaming_segment_before_flushing_its_header_is_detected(monkeypatch: py
         self._files.sync_directory(self.path)
         self._files.pwritev(handle, (pack_segment_header(self.identity, segment, self.segment_bytes),), 0)
 
-    monkeypatch.setattr(SegmentFiles, "_name", name)
+    monkeypatch.setattr(SegmentFiles, "_publish_segment", name)
 
     violations_of("header after name")
 

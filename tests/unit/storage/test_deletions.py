@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from aegis_replication.shard.map import token_of
-from aegis_replication.state_machine._references import reference_in
+from aegis_replication.state_machine._references import decode_reference
 from aegis_replication.state_machine.base import finish
 from aegis_replication.storage._disk_store import gaps, reclaiming, rocks_scans
 from aegis_replication.storage._disk_store.disk_store import DiskStore
@@ -44,7 +44,7 @@ class Node:
         piece, *_ = self.store.checkpoint(lambda: chain(*[store.freeze(100) for store in stores]))
         self.engine.flush()
         self.state.space.on_checkpoint_durable(1)
-        return reference_in(piece)
+        return decode_reference(piece)
 
     def idle(self):
         for _ in range(30):

@@ -59,7 +59,7 @@ def test_join_flag_persists_across_restarts(tmp_path: Path) -> None:
 
 def test_directory_with_new_incarnation_keeps_data_and_accepts_writes(tmp_path: Path) -> None:
     make(tmp_path / "data")
-    write_identity(RealFiles(), str(tmp_path / "data"), IDENTITY.renewed(42))
+    write_identity(RealFiles(), str(tmp_path / "data"), IDENTITY.with_new_incarnation(42))
 
     storage = DirectoryStorage.open(tmp_path / "data", segment_bytes=SEGMENT)
 
@@ -75,7 +75,7 @@ def test_directory_with_new_incarnation_keeps_data_and_accepts_writes(tmp_path: 
 def test_older_release_reports_renewed_directory_as_incompatible_version(tmp_path, monkeypatch) -> None:
     make(tmp_path / "data")
     make(tmp_path / "other")
-    write_identity(RealFiles(), str(tmp_path / "data"), IDENTITY.renewed(42))
+    write_identity(RealFiles(), str(tmp_path / "data"), IDENTITY.with_new_incarnation(42))
     monkeypatch.setattr("aegis_replication.storage.directory.FORMAT_VERSION", 1)  # as the one before was
 
     with pytest.raises(
@@ -369,7 +369,7 @@ def test_messages_with_non_utf8_paths_can_be_encoded(tmp_path: Path) -> None:
     storage = DirectoryStorage.open(path, IDENTITY, segment_bytes=SEGMENT)
     storage.recover()
 
-    full = storage._wal.preallocation.note_full(OSError(errno.ENOSPC, "no space left"))
+    full = storage._wal.preallocation.mark_disk_full(OSError(errno.ENOSPC, "no space left"))
     damage = CorruptRecord(str(path), 1, "this", "that")
 
     for text in (str(full), storage.stats().full, damage.what, str(damage)):

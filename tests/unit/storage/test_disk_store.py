@@ -13,7 +13,7 @@ from aegis_replication.errors import CorruptRecord
 from aegis_replication.log import FORMAT_COORDINATION, Kind, make_entry
 from aegis_replication.shard.map import SPLIT_KEY_BYTES_MAX, token_of
 from aegis_replication.simulation.store_engine import SimulatedEngine
-from aegis_replication.state_machine._references import reference_in
+from aegis_replication.state_machine._references import decode_reference
 from aegis_replication.state_machine.base import STEP_KEYS, finish
 from aegis_replication.state_machine.commands import Batch, Delete, DeleteRange, Put
 from aegis_replication.state_machine.key_value import KeyValueMachine
@@ -47,7 +47,7 @@ class Lab:
         self.engine.flush()
         self.space.on_checkpoint_durable(group)
         self.space.collect_garbage()
-        return reference_in(piece)
+        return decode_reference(piece)
 
 
 def filled(store, value=b"old"):
@@ -124,7 +124,7 @@ def test_refused_writes_stay_readable_and_stall_the_replica_until_the_engine_rec
     assert store.checkpoint(lambda: store.freeze(100)) is None
     assert_holds(store, dict.fromkeys(KEYS[1:], item))
     lab.engine.is_overloaded = False
-    lab.space.probe()
+    lab.space.probe_writable()
     assert not store.is_stalled
     assert lab.checkpoint(store).keys == len(KEYS) - 1
 
@@ -197,7 +197,9 @@ def test_disk_and_memory_snapshots_match_after_repeated_splits(strategy, monkeyp
         on_disk.restore(checkpoint)
 
         assert len(checkpoint) <= 7
-        assert [piece for each in checkpoint for piece in lab.space.expand(each)] == list(in_memory.freeze())
+        assert [piece for each in checkpoint for piece in lab.space.expand_checkpoint_piece(each)] == list(
+            in_memory.freeze()
+        )
         assert (list(on_disk.freeze()), on_disk.digest()) == (list(in_memory.freeze()), in_memory.digest())
 
 

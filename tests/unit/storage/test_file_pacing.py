@@ -52,4 +52,4 @@ def test_only_the_newest_files_stay_open(tmp_path, flushed_sizes):
             (tmp_path / f"{number}.sst").touch()
             pacer.step()
 
-        assert list(pacer._open) == ["2.sst", "3.sst"]
+        assert list(pacer._descriptors_by_name) == ["2.sst", "3.sst"]

@@ -124,7 +124,7 @@ def helper() -> Iterator[HelperProcess]:
     process = HelperProcess(find_python())
     while not process.has_answered:
         wait_readable(process)
-        process.finished()
+        process.read_finished_flushes()
     yield process
     process.close()
 
@@ -141,12 +141,12 @@ def test_a_helper_flushes_several_files_and_answers_in_order(helper: HelperProce
         for file in files:
             file.write(b"bytes")
             file.flush()
-        numbers = [helper.request([file.fileno() for file in files[: count + 1]]) for count in range(3)]
+        numbers = [helper.request_flush([file.fileno() for file in files[: count + 1]]) for count in range(3)]
 
         answers: list[tuple[int, int]] = []
         while len(answers) < 3:
             wait_readable(helper)
-            answers += helper.finished()
+            answers += helper.read_finished_flushes()
 
     assert answers == [(number, 0) for number in numbers]
     assert numbers == [1, 2, 3]
@@ -156,9 +156,9 @@ def test_a_helper_flushes_several_files_and_answers_in_order(helper: HelperProce
 def test_helper_reports_flush_errors(helper: HelperProcess) -> None:
     reading, writing = os.pipe()  # a pipe can't be flushed
 
-    number = helper.request([writing])
+    number = helper.request_flush([writing])
     wait_readable(helper)
-    answers = helper.finished()
+    answers = helper.read_finished_flushes()
 
     assert [answer[0] for answer in answers] == [number]
     assert answers[0][1] != 0
@@ -172,24 +172,24 @@ def test_helper_reports_emfile_when_it_cannot_receive_descriptor(helper: HelperP
     import resource
 
     with (tmp_path / "f").open("wb") as file:
-        helper.request([file.fileno()])
+        helper.request_flush([file.fileno()])
         wait_readable(helper)
-        assert helper.finished() == [(1, 0)]
+        assert helper.read_finished_flushes() == [(1, 0)]
         resource.prlimit(helper.pid, resource.RLIMIT_NOFILE, (3, 3))  # standard input, output and error
 
-        helper.request([file.fileno()])
+        helper.request_flush([file.fileno()])
         wait_readable(helper)
 
-        assert helper.finished() == [(2, errno.EMFILE)]
+        assert helper.read_finished_flushes() == [(2, errno.EMFILE)]
 
 
 @aside_only
 def test_helper_does_not_leak_descriptors(helper: HelperProcess, tmp_path: Path) -> None:
     with (tmp_path / "f").open("wb") as file:
         for _ in range(100):
-            helper.request([file.fileno()])
+            helper.request_flush([file.fileno()])
             wait_readable(helper)
-            helper.finished()
+            helper.read_finished_flushes()
     if sys.platform == "linux":
         assert len(os.listdir(f"/proc/{helper.pid}/fd")) < 8
 
@@ -199,7 +199,7 @@ def test_helper_death_during_flush_raises_flush_helper_error(helper: HelperProce
     with (tmp_path / "f").open("wb") as file:
         os.kill(helper.pid, signal.SIGKILL)
         with contextlib.suppress(FlushHelperError):  # it may be dead already
-            helper.request([file.fileno()])
+            helper.request_flush([file.fileno()])
         wait_readable(helper)
         with pytest.raises(FlushHelperError, match="has exited"):
             take_until_it_fails(helper)
@@ -208,35 +208,35 @@ def test_helper_death_during_flush_raises_flush_helper_error(helper: HelperProce
 @aside_only
 def test_helper_replies_are_delivered_before_its_exit_is_reported(helper: HelperProcess, tmp_path: Path) -> None:
     with (tmp_path / "f").open("wb") as file:
-        number = helper.request([file.fileno()])
+        number = helper.request_flush([file.fileno()])
         wait_readable(helper)
         os.kill(helper.pid, signal.SIGKILL)
         helper._process.wait()
 
-    assert helper.finished() == [(number, 0)]
+    assert helper.read_finished_flushes() == [(number, 0)]
     with pytest.raises(FlushHelperError, match="has exited"):
-        helper.finished()
+        helper.read_finished_flushes()
 
 
 def take_until_it_fails(helper: HelperProcess) -> None:
     while True:
         wait_readable(helper)
-        helper.finished()
+        helper.read_finished_flushes()
 
 
 @aside_only
 def test_helper_ignores_sigint_and_sigterm(helper: HelperProcess, tmp_path: Path) -> None:
     with (tmp_path / "f").open("wb") as file:
-        helper.request([file.fileno()])
+        helper.request_flush([file.fileno()])
         wait_readable(helper)
-        helper.finished()  # it has started, so its handlers are in place
+        helper.read_finished_flushes()  # it has started, so its handlers are in place
 
         os.kill(helper.pid, signal.SIGINT)
         os.kill(helper.pid, signal.SIGTERM)
-        number = helper.request([file.fileno()])
+        number = helper.request_flush([file.fileno()])
         wait_readable(helper)
 
-        assert helper.finished() == [(number, 0)]
+        assert helper.read_finished_flushes() == [(number, 0)]
 
 
 @aside_only
@@ -305,7 +305,7 @@ class SlowDisk:
 
     @property
     def is_flushed(self) -> bool:
-        return self.storage._wal.flushed_to == self.storage._wal.end
+        return self.storage._wal.flushed_position == self.storage._wal.end
 
 
 @pytest.fixture
@@ -336,7 +336,7 @@ async def test_background_flush_makes_earlier_writes_durable(disk: SlowDisk) -> 
         disk.flusher.start(ended.set_result)
         storage.write([entry_write(index) for index in range(first + 10, first + 20)], durable=False)
         assert await ended is None
-        assert position <= storage._wal.flushed_to < storage._wal.end
+        assert position <= storage._wal.flushed_position < storage._wal.end
     storage.mark()
     nothing: asyncio.Future[DiskFailed | None] = loop.create_future()
     disk.flusher.start(nothing.set_result)
@@ -461,7 +461,7 @@ async def test_a_helper_that_died_idle_is_replaced_after_a_pause(
     disk: SlowDisk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(flush, "_PAUSE_SECONDS", 0.0)
-    disk.flusher._pause_seconds = 0.0
+    disk.flusher._helper_backoff_seconds = 0.0
     disk.stall()
     first = disk.helped()
     os.kill(first.pid, signal.SIGKILL)

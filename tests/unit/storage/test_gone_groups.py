@@ -54,7 +54,7 @@ def test_removing_a_group_frees_space_on_full_disk(lab: Lab) -> None:
 def test_group_removed_during_recycling_stays_removed(lab: Lab) -> None:
     lab.start()
     lab.write(lab.vote(3, group=2), lab.append(1, 5, group=2), lab.append(1, 300, size=1000), forgotten(lab, 299))
-    while lab.storage._recycler._carrying is None:
+    while lab.storage._recycler._carry_forward_job is None:
         assert lab.storage.maintain()
 
     lab.write(GONE)

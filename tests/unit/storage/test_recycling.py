@@ -40,7 +40,7 @@ def test_mutant_that_skips_relocating_the_vote_loses_it(lab: Lab, monkeypatch: p
         of.hard_place = (0, 0)  # type: ignore[attr-defined]
         return 0
 
-    monkeypatch.setattr(Recycler, "_carry_hard_state", forget)
+    monkeypatch.setattr(Recycler, "_rewrite_hard_state", forget)
     keep_one_group_quiet(lab)
 
     assert lab.restart()[5].hard_state == HardState(), "the mutant shows no difference"
@@ -188,20 +188,20 @@ def test_live_record_accounting_matches_after_restart(lab: Lab) -> None:
             lab.write(forgotten(lab, start + 4, group, term=first))
         lab.maintain()
         live = lab.storage._wal.live
-        assert sum(live.by_segment.values()) == live.total_bytes
+        assert sum(live.bytes_by_segment.values()) == live.total_bytes
         assert live.total_bytes == needed_bytes(live), f"after {first}"
 
     before = lab.storage._wal.live
     lab.restart()
 
     after = lab.storage._wal.live
-    assert (after.total_bytes, after.by_segment) == (before.total_bytes, before.by_segment)
+    assert (after.total_bytes, after.bytes_by_segment) == (before.total_bytes, before.bytes_by_segment)
     for group, of in before.groups.items():
         assert (of.places, of.terms, of.base) == (after.of(group).places, after.of(group).terms, after.of(group).base)
 
 
 def needed_bytes(live: LiveRecords) -> int:
-    return sum(of.hard_place[1] + of.base_place[1] + sum(of.sizes) for of in live.groups.values())
+    return sum(of.hard_place[1] + of.base_place[1] + sum(of.entry_sizes) for of in live.groups.values())
 
 
 def test_next_segment_is_preallocated_incrementally() -> None:

@@ -282,7 +282,7 @@ def test_mutant_that_trusts_unconfirmed_repair_recovers_wrong_data(monkeypatch: 
 
 def test_corrupt_log_is_rejected_when_repair_is_disabled(monkeypatch: pytest.MonkeyPatch) -> None:
     lab, _, end = small_log()
-    with instead(Chain, "_rescue", lambda *arguments: None).applied():
+    with instead(Chain, "_reconstruct_record", lambda *arguments: None).applied():
         for files, what in list(damaged_copies(lab, end, lambda: 4))[::17]:
             with pytest.raises(StorageError, match="damaged at byte"):
                 Lab(memory=files).start()

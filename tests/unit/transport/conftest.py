@@ -11,7 +11,7 @@ import pytest
 
 from aegis_replication._base.ids import NodeId
 from aegis_replication._core.protocol.wire import Hello, Limits, Request, encode_hello
-from aegis_replication._server.assembly import port_makers
+from aegis_replication._server.assembly import port_factories
 from aegis_replication.transport.dialing import connect_by
 from aegis_replication.transport.handshake import take_hello
 from aegis_replication.transport.kinds import TransportKind, wait_streams_closed
@@ -145,7 +145,7 @@ class Sandbox:
         """Start the peer transport of node n1. It lists n2, which exists only if the test plays it."""
         own = options.pop("own", self.own())
         known = {"n2": NOBODY} if peers is None else peers
-        transport = port_makers(self.kind)[0](own, known, listen="127.0.0.1:0", random=Random(7), **options)
+        transport = port_factories(self.kind)[0](own, known, listen="127.0.0.1:0", random=Random(7), **options)
         await transport.start(self.heard)
         transport._timer.cancel()  # tests check for signs of life themselves: a busy machine must not end a connection
         self._closing.append(transport.stop)
@@ -153,7 +153,7 @@ class Sandbox:
 
     async def clients_port(self, **options: Any) -> TcpClientPort:
         """Start the client port of node n1."""
-        client_port = port_makers(self.kind)[1](
+        client_port = port_factories(self.kind)[1](
             self.own(), listen="127.0.0.1:0", peer_address="127.0.0.1:6666", **options
         )
         await client_port.start(self.heard)

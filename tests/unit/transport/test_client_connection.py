@@ -228,7 +228,7 @@ async def test_ping_replies_keep_connection_open_and_are_not_delivered(sandbox: 
     for _ in range(3 * SILENCE_MAX):
         connection.check_alive()
         connection.check_alive()
-        await until(lambda: connection.has_read)
+        await until(lambda: connection.had_activity)
 
     assert ear.lost == []
     assert ear.replies == []

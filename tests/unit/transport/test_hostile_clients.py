@@ -243,7 +243,7 @@ async def test_slowly_trickled_packet_times_out(sandbox: Any, until: Any) -> Non
     whole = encode_request(COMMAND, 0, 1, bytes(1000))
     for sent in range(10):
         await client.send(whole[sent : sent + 1])
-        await until(lambda sent=sent: len(protocol._rest) == sent + 1)
+        await until(lambda sent=sent: len(protocol._partial_packet) == sent + 1)
         port.check_deadlines()
 
     assert await client.read_to_end() == b""
@@ -259,7 +259,7 @@ async def test_packet_deadline_restarts_with_each_packet(sandbox: Any, until: An
     whole = encode_request(COMMAND, 0, 1, bytes(50))
     for number in range(5):
         await client.send(whole[-30:] + whole[:-30] if number else whole[:-30])
-        await until(lambda number=number: len(sandbox.heard.requests) == number and protocol._rest)
+        await until(lambda number=number: len(sandbox.heard.requests) == number and protocol._partial_packet)
         for _ in range(6):
             port.check_deadlines()
 

@@ -33,7 +33,7 @@ async def test_large_request_waits_for_capacity_while_small_ones_pass(sandbox: A
     put(clients[0], encode_request(COMMAND, 1, 10, LARGE))
     await until(lambda: numbers(sandbox) == [10])
     put(clients[1], encode_request(COMMAND, 1, 11, LARGE))
-    await until(lambda: len(port.large.awaiting) == 2)
+    await until(lambda: len(port.large.keepalive_clients) == 2)
     put(clients[2], encode_request(COMMAND, 1, 12, b"small"))
     await until(lambda: numbers(sandbox) == [10, 12])
     answer(sandbox, port, 10)
@@ -61,7 +61,7 @@ async def test_client_stalled_mid_request_does_not_block_others(sandbox: Any, un
     put(stalled, encode_request(COMMAND, 1, 1, LARGE)[:1000])
     await until(lambda: port.large.under_way)
     put(other, encode_request(COMMAND, 1, 2, LARGE))
-    await until(lambda: len(port.large.awaiting) == 2)
+    await until(lambda: len(port.large.keepalive_clients) == 2)
 
     port.check_deadlines()
     port.check_deadlines()
@@ -75,7 +75,7 @@ async def test_disconnected_client_releases_its_capacity(sandbox: Any, until: An
     put(clients[0], encode_request(COMMAND, 1, 1, LARGE))
     await until(lambda: numbers(sandbox) == [1])
     put(clients[1], encode_request(COMMAND, 1, 2, LARGE))
-    await until(lambda: len(port.large.awaiting) == 2)
+    await until(lambda: len(port.large.keepalive_clients) == 2)
 
     clients[0].close()
 
@@ -106,7 +106,7 @@ async def test_reading_large_requests_yields_to_the_event_loop(sandbox: Any, unt
         put(client, packet[:1000])
     await until(lambda: len(port.large.arriving) == 2)
 
-    port.large.on_bytes(TURN_BYTES)
+    port.large.on_bytes_read(TURN_BYTES)
     during = [share.connection.transport.is_reading() for share in port.large.arriving]
     for client, packet in zip(clients, packets, strict=True):
         put(client, packet[1000:])

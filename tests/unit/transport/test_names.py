@@ -48,7 +48,7 @@ async def test_cached_addresses_are_used_while_dns_hangs(name_server: Any) -> No
     name_server.silent.add("n1.test")
 
     assert await names.find("n1.test") == ("127.0.0.1",)
-    assert names.is_waiting("n1.test")
+    assert names.is_lookup_running("n1.test")
 
 
 async def test_cached_addresses_survive_temporary_dns_errors_but_not_nxdomain(
@@ -90,7 +90,7 @@ async def test_pending_lookup_is_restarted_after_fork(name_server: Any, until: A
     caller = asyncio.ensure_future(names.find("n1.test"))
     await until(lambda: name_server.asked)
 
-    names.forget_threads()  # as in the child, where the thread that looks the name up is missing
+    names.reset_after_fork()  # as in the child, where the thread that looks the name up is missing
     name_server.silent.clear()
     name_server.addresses["n1.test"] = ["127.0.0.1"]
 
@@ -100,7 +100,7 @@ async def test_pending_lookup_is_restarted_after_fork(name_server: Any, until: A
 
 async def test_connect_timeout_covers_hung_dns_lookup(name_server: Any, until: Any) -> None:
     name_server.silent.add("n3.test")
-    await until(lambda: not NAMES.is_waiting("n3.test"))  # the lookup of an earlier test would be shared
+    await until(lambda: not NAMES.is_lookup_running("n3.test"))  # the lookup of an earlier test would be shared
 
     with pytest.raises(Unavailable, match=r"the DNS lookup of n3\.test timed out after 0\.05 s"):
         await connect("n3.test:7480", timeout=0.05)

@@ -255,7 +255,7 @@ async def test_silent_link_is_closed_without_affecting_other_peers(sandbox: Any,
     for checks in range(1, PEER_SILENCE_MAX + 2):
         transport.check_alive()
         if checks <= PEER_SILENCE_MAX:
-            await until(lambda: transport._links["n3"]._connection.has_read)
+            await until(lambda: transport._links["n3"]._connection.had_activity)
 
     assert sandbox.heard.down == ["n2"]
     assert transport.connected() == {"n3"}

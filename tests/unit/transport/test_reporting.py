@@ -28,7 +28,7 @@ def test_repeated_problem_is_logged_once_a_minute(clock: Clock, caplog: pytest.L
     reporter = Reporter("node=n1", clock)
 
     for _ in range(119):
-        reporter.log_change("n2", "unreachable")
+        reporter.log_if_changed("n2", "unreachable")
         clock.now += 1
 
     assert [record.message for record in caplog.records] == ["node=n1: unreachable"] * 2
@@ -37,10 +37,10 @@ def test_repeated_problem_is_logged_once_a_minute(clock: Clock, caplog: pytest.L
 def test_resolved_problem_is_logged_again_when_it_recurs(clock: Clock, caplog: pytest.LogCaptureFixture) -> None:
     reporter = Reporter("node=n1", clock)
 
-    reporter.log_change("n2", "unreachable")
+    reporter.log_if_changed("n2", "unreachable")
     reporter.forget("n2")
-    reporter.log_change("n2", "unreachable")
-    reporter.log_change("n3", "unreachable")
+    reporter.log_if_changed("n2", "unreachable")
+    reporter.log_if_changed("n3", "unreachable")
 
     assert len(caplog.records) == 3
 
@@ -52,9 +52,9 @@ def test_varying_messages_are_logged_once_a_second_with_suppressed_count(
     reporter = Reporter("node=n1", clock)
 
     for number in range(100):
-        reporter.log_seldom("garbage", f"nonsense {number}", logging.INFO)
+        reporter.log_rate_limited("garbage", f"nonsense {number}", logging.INFO)
     clock.now += 1
-    reporter.log_seldom("garbage", "nonsense again")
+    reporter.log_rate_limited("garbage", "nonsense again")
 
     assert [record.message for record in caplog.records] == [
         "node=n1: nonsense 0",

@@ -5,7 +5,7 @@ import re
 from collections.abc import Callable
 from typing import Final, TypeAlias
 
-from aegis_replication._base.ids import NodeId, node_id
+from aegis_replication._base.ids import NodeId, parse_node_id
 from aegis_replication._client.arguments import seconds_until
 from aegis_replication._client.base import ClientBase
 from aegis_replication._client.rpc.timeouts import RETRY_SECONDS
@@ -107,7 +107,7 @@ class MembersClient(ClientBase):
         """
         deadline = self._deadline(timeout)
         _check_address(address, node)
-        change = AddLearner(node_id(node), address, incarnation, promote=voter)
+        change = AddLearner(parse_node_id(node), address, incarnation, promote=voter)
         members = decode_members(await self._administer(change, deadline))
         if not voter or not wait:
             return members
@@ -163,7 +163,7 @@ class MembersClient(ClientBase):
         deadline = self._deadline(timeout)
         _check_address(address, new)
         await self._hand_over_objects(old, deadline)
-        members = decode_members(await self._administer(Replace(old, node_id(new), address), deadline))
+        members = decode_members(await self._administer(Replace(old, parse_node_id(new), address), deadline))
         if not wait:
             return members
         return await self._wait_for_role(new, "voter", deadline, on_progress, f"{new} was added to replace {old}")

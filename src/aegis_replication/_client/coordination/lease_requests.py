@@ -11,7 +11,7 @@ from aegis_replication._client.arguments import key_range
 from aegis_replication._client.sharding.topology import Topology
 from aegis_replication.errors import InvalidCommand, PermissionDenied
 from aegis_replication.shard.map import Shard
-from aegis_replication.state_machine._coordination.items import OVERDUE_MS
+from aegis_replication.state_machine._coordination.items import OVERDUE_EXPIRES_MS
 from aegis_replication.state_machine.commands import KeyValue
 from aegis_replication.state_machine.coordination import (
     Grant,
@@ -96,7 +96,7 @@ async def scan_unleased(
         pages = (await topology.each(partial(topology.ask, query=Select(cursor, end)), (cursor, end))).values()
         cursor = min((page.cursor for page in pages if page.cursor is not None), default=None)
         for key, item in sorted(pair for page in pages for pair in page.items):
-            if (cursor is None or key < cursor) and not item.lease and item.expires_ms != OVERDUE_MS:
+            if (cursor is None or key < cursor) and not item.lease and item.expires_ms != OVERDUE_EXPIRES_MS:
                 yield KeyValue(key, item.value, item.version), item.expires_ms
 
 

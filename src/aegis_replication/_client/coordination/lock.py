@@ -8,7 +8,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-from aegis_replication._base.arguments import real_number
+from aegis_replication._base.arguments import as_real_number
 from aegis_replication._client.coordination.contention import Contenders, read_pages
 from aegis_replication._client.coordination.lease import Lease
 from aegis_replication._client.coordination.statements import Statement, tracked
@@ -82,7 +82,7 @@ class Lock:
         contended: deque[bytes],
     ) -> None:
         """`contended` holds the prefixes of the locks that had waiters when this client last acquired them."""
-        self._seconds = None if timeout is None else real_number(timeout)
+        self._seconds = None if timeout is None else as_real_number(timeout)
         if timeout is not None and (self._seconds is None or not self._seconds >= 0):
             raise InvalidArgument(f"timeout = {timeout!r}: give seconds, 0 to try once, or None to wait indefinitely")
         self._recipe, self._value, self._make_lease, self._write = recipe, value, make_lease, write

@@ -122,7 +122,7 @@ class ObjectHandle(ObjectMethods[K_co]):
         if method == methods.DELETE and level != "one":
             await self._reach(what, "gathered", level, {}, deadline)
         call = methods.encode_call(methods.Call(self._path, method, args, kwargs))
-        needs = {} if method in methods.COUNTING else self._calls.known(self.name, self._root)
+        needs = {} if method in methods.COUNTER_METHODS else self._calls.known(self.name, self._root)
         answer = await self._calls.update(
             what, partial(Update, self.name, self._root, call, needs), self._node, deadline
         )
@@ -154,8 +154,8 @@ class ObjectHandle(ObjectMethods[K_co]):
         return partial(self.change, method)
 
     def __dir__(self) -> list[str]:
-        queries = [method for method in methods.QUERIES if methods.is_query(self._kind, method)]
-        return [*methods.CHANGES[self._kind], *queries, "changes", methods.DELETE]
+        queries = [method for method in methods.QUERY_METHODS if methods.is_query(self._kind, method)]
+        return [*methods.MUTATING_METHODS[self._kind], *queries, "changes", methods.DELETE]
 
     def __repr__(self) -> str:
         return f"<{self._kind} {self.name!r}{''.join(f'[{key!r}]' for key, _ in self._path)}>"

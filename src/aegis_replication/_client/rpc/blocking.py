@@ -55,7 +55,7 @@ class Connection:
             if is_grpc:
                 self.socket, self._stream = _open_bridge(without_scheme(address), credentials, timeout)
             else:
-                self.socket = self._connect(NAMES.find_within(host.strip("[]"), timeout), int(port))
+                self.socket = self._connect(NAMES.resolve_blocking(host.strip("[]"), timeout), int(port))
                 self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         except OSError as error:
             raise Unavailable(f"no node responds at {address} ({error}): is it running there?") from None

@@ -10,7 +10,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from typing import Any, Final, TypeVar, cast
 
-from aegis_replication._base.forks import belongs_to_parent, in_children
+from aegis_replication._base.forks import call_after_fork, used_after_fork_error
 from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP, GroupId
 from aegis_replication._client.arguments import seconds_until
 from aegis_replication._client.rpc.address_book import AddressBook
@@ -82,11 +82,11 @@ class Exchange:
         self._after_ended: dict[Callable[[], None], None] = {}  # each is called once, after the next calls have ended
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due = 0.0
-        in_children(self, Exchange._on_forked)
+        call_after_fork(self, Exchange._on_forked)
 
     def _on_forked(self) -> None:
         """Refuse all calls in a forked child: the connections belong to its parent."""
-        self._refusal = partial(belongs_to_parent, os.getppid())
+        self._refusal = partial(used_after_fork_error, os.getppid())
         self.has_loop = False
 
     def new_child(self) -> "Exchange":

@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from aegis_replication._base.arguments import real_number
+from aegis_replication._base.arguments import as_real_number
 from aegis_replication._base.ids import NodeId
 from aegis_replication._client.arguments import ANY, LEADER, STALENESS_SECONDS_MAX, seconds_until
 from aegis_replication._client.rpc.calls import ShardSplit
@@ -56,7 +56,7 @@ def read_options(consistency: str | None, replica: str, max_staleness: float | N
         )
     if max_staleness is None:
         return ReadOptions(0)
-    seconds = real_number(max_staleness)
+    seconds = as_real_number(max_staleness)
     if seconds is None or not 0.001 <= seconds <= STALENESS_SECONDS_MAX:
         raise InvalidArgument(
             f"max_staleness = {max_staleness!r}: give seconds, 0.001 to {STALENESS_SECONDS_MAX:,.0f}, such as 1.0"

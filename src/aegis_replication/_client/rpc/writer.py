@@ -58,9 +58,9 @@ class Writer:
         return call
 
     def _send(self, call: Call) -> None:
-        """Give a write the next sequence of the session, and send it. A Reservation only takes the sequence."""
+        """Give a write the next sequence of the session, and send it. A ReservedSequence only takes the sequence."""
         session = self._session
-        if type(call.request) is Reservation:
+        if type(call.request) is ReservedSequence:
             call.request.place = session, session.take_sequence()
             self._exchange.end(call)
             call.future.set_result(b"")
@@ -152,7 +152,7 @@ class Writer:
             self._exchange.fail(call, OutcomeUnknown(call.what, why))
             return
         if type(call.request) is Commit:  # under another sequence it could commit what has been settled as abandoned
-            self._exchange.fail(call, ReservationLost(f"{call.what}: this client's session has expired"))
+            self._exchange.fail(call, SequenceLost(f"{call.what}: this client's session has expired"))
             return
         session.on_answered(call.sequence)
         call.session = None
@@ -166,11 +166,11 @@ def _notify_session_expired(call: Call) -> None:
     call.session.on_expired(call)
 
 
-class ReservationLost(Unavailable):
+class SequenceLost(Unavailable):
     """The session of a reserved sequence has expired. The command that was sent under it had no effect."""
 
 
-class Reservation:
+class ReservedSequence:
     """A sequence that is taken before its command is known. If unused, it is given up at the end of a `with` block."""
 
     __slots__ = ("_writer", "place")

@@ -24,7 +24,7 @@ from aegis_replication._client.transactions.tickets import Ticket
 from aegis_replication._client.transactions.transaction import COMMIT
 from aegis_replication._client.transactions.unresolved import UnsettledTransactions, find_unsettled
 from aegis_replication._core.transactions.commands import TransactionId, primary_of
-from aegis_replication._core.transactions.coordinator import Part, divide
+from aegis_replication._core.transactions.coordinator import Part, split_by_shard
 from aegis_replication.errors import AegisError, NotEverywhere, OutcomeUnknown, Unavailable
 from aegis_replication.shard.map import Shard
 from aegis_replication.state_machine._instances.messages import QueryInstance
@@ -88,7 +88,7 @@ class ShardedRouter:
             return await self._delete_range(command, _ALL_TOKENS, consistency, layout, seconds)
         if isinstance(command, Batch):
             command.check_length()
-            parts = divide(command, layout.ids_of_batch_item)
+            parts = split_by_shard(command, layout.ids_of_batch_item)
             if len(parts) > 1:
                 return await self._commit(command, parts, consistency, name or "batch", layout, deadline_in(seconds))
             shard = next(iter(parts or layout.groups))
@@ -125,7 +125,7 @@ class ShardedRouter:
                         if seconds_until(deadline) <= PAUSE_MAX_SECONDS:
                             raise Unavailable(f"{name}: timed out, and wrote nothing; {conflict}") from None
                         await asyncio.sleep(PAUSE_MAX_SECONDS)
-                    parts = divide(
+                    parts = split_by_shard(
                         Batch((*batch.operations, *ticket.priorities()), batch.conditions), layout.ids_of_batch_item
                     )
         finally:

@@ -13,7 +13,7 @@ from aegis_replication._client.rpc.calls import Call
 from aegis_replication._client.rpc.groups import Group
 from aegis_replication._client.rpc.interruptions import known_outcome, report_interrupted
 from aegis_replication._client.rpc.links import ignore_error
-from aegis_replication._client.rpc.writer import Reservation, ReservationLost, Writer
+from aegis_replication._client.rpc.writer import ReservedSequence, SequenceLost, Writer
 from aegis_replication._client.transactions.resolution import TransactionResolver
 from aegis_replication._core.transactions.commands import Commit, Prepare, Vote
 from aegis_replication._core.transactions.coordinator import Coordinator, Part
@@ -109,7 +109,7 @@ class Commits:
     ) -> BatchResult | None:
         """Make one attempt, and return the batch's result; None if the attempt had no effect and may be repeated."""
         writer = groups[coordinator.anchor].commit_writer
-        with Reservation(writer) as reservation:
+        with ReservedSequence(writer) as reservation:
             coordinator.begin(*await reservation.take(seconds_until(deadline), name))
             try:
                 while commands := coordinator.next_round():
@@ -124,7 +124,7 @@ class Commits:
                         coordinator.on_vote(coordinator.anchor, _VOTE.decode(answer))
                     else:
                         await self._prepare(groups, coordinator, commands, deadline, name)
-            except ReservationLost:
+            except SequenceLost:
                 return None
             except OutcomeUnknown as error:
                 raise _batch_outcome_unknown(error, coordinator) from None

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
-from aegis_replication._base.forks import in_children, keep_inherited
+from aegis_replication._base.forks import call_after_fork, keep_inherited
 from aegis_replication._client.transactions.drivers import Session, open_session
 from aegis_replication._client.transactions.resources import checked_name
 from aegis_replication.errors import InvalidArgument
@@ -33,13 +33,13 @@ class DbApiResource:
             )
         self._connect = connect
         self._sessions: dict[str, Session] = {}  # by xid; a method that uses a session takes it out
-        in_children(self, DbApiResource._on_forked)
+        call_after_fork(self, DbApiResource._on_forked)
 
     def _on_forked(self) -> None:
         """Keep a forked child from using or closing the parent's connections."""
         keep_inherited(self._sessions)
         self._sessions = {}
-        in_children(self, DbApiResource._on_forked)
+        call_after_fork(self, DbApiResource._on_forked)
 
     async def begin(self, xid: str) -> Any:
         """Return a new connection on which the transaction `xid` has begun."""

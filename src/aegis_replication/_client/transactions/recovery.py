@@ -6,7 +6,7 @@ from math import inf
 
 import msgspec
 
-from aegis_replication._base.arguments import real_number
+from aegis_replication._base.arguments import as_real_number
 from aegis_replication._client.transactions.decisions import DecisionLog, LogKeys
 from aegis_replication._client.transactions.resources import DoubtfulXid, Resource, ResourceCalls, Xid
 from aegis_replication.errors import AegisError, InvalidArgument
@@ -40,7 +40,7 @@ class Recovery:
     __slots__ = ("_doubtful", "_grace", "_keys", "_reachable", "_report")
 
     def __init__(self, keys: LogKeys, resources: Iterable[Resource], grace: float) -> None:
-        seconds = real_number(grace)
+        seconds = as_real_number(grace)
         if seconds is None or not 0 <= seconds < inf:
             raise InvalidArgument(f"grace = {grace!r}: give seconds, 0 or more")
         if not isinstance(resources, Iterable):

@@ -13,7 +13,7 @@ from aegis_replication._client.arguments import seconds_until
 from aegis_replication._client.rpc.groups import Group
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.transactions.commands import Forget, Resolution, Resolve, TransactionId
-from aegis_replication._core.transactions.resolution import Step, ask_primary, commands_for, steps_after
+from aegis_replication._core.transactions.resolution import Step, commands_for, decide_step, steps_after
 from aegis_replication.errors import AegisError
 from aegis_replication.state_machine.commands import NO_SESSION, encode_command
 
@@ -65,7 +65,7 @@ class TransactionResolver:
 
     async def resolve(self, transaction: TransactionId, shards: Sequence[GroupId], deadline: float) -> bool | None:
         """Resolve a transaction in `shards`, and return whether it committed; None if it was already resolved."""
-        for command, result in await self.complete([ask_primary(transaction, shard) for shard in shards], deadline):
+        for command, result in await self.complete([decide_step(transaction, shard) for shard in shards], deadline):
             # A missing record proves an abort only if a shard still held locks afterwards.
             if isinstance(command, Resolve) and (result or command.items[0][1]):
                 return command.items[0][1]

@@ -14,13 +14,13 @@ from aegis_replication._client.rpc.groups import Group
 from aegis_replication._client.rpc.links import ignore_error
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.transactions.commands import ABORT_AFTER_MS_MAX
-from aegis_replication._core.transactions.reservations import POLL_MS, Reserve, Standing
+from aegis_replication._core.transactions.reservations import POLL_MS, ReservationStatus, Reserve
 from aegis_replication.errors import AegisError
 from aegis_replication.state_machine.commands import KeyValue, Priority
 from aegis_replication.state_machine.message import NO_KEYS, Footprint
 
 _RELEASE_SECONDS: Final = 1.0
-_STANDING: Final = msgspec.msgpack.Decoder(Standing)
+_STANDING: Final = msgspec.msgpack.Decoder(ReservationStatus)
 
 
 class Ticket:

@@ -10,7 +10,7 @@ from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import Caller, Reply, reply_refused, reply_results, reply_with
 from aegis_replication.errors import ChangePending, ChangeRefused
 
-SPREAD_MS: Final = 1_000.0
+PROPAGATION_WAIT_MS: Final = 1_000.0
 """For how long the answer to a change waits for connected members beyond the majority. Each checks its own clients."""
 
 
@@ -36,7 +36,7 @@ class AccessChanges:
         except (ChangePending, ChangeRefused) as error:
             replies.append(reply_refused(caller, error))
         else:
-            self.waiting.append((raft.configuration_index, now_ms + SPREAD_MS, caller))
+            self.waiting.append((raft.configuration_index, now_ms + PROPAGATION_WAIT_MS, caller))
 
     def poll(self, now_ms: float, replies: list[Reply]) -> bool:
         """Answer the committed changes that all connected members hold, or that have waited SPREAD_MS for them.

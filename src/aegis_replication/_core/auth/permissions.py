@@ -23,12 +23,12 @@ from aegis_replication.state_machine.coordination import (
 )
 from aegis_replication.state_machine.message import NO_KEYS, Message
 
-_SHOWN_BYTES: Final = 60
-_ADMIN: Final = "admin on the whole cluster"
+_QUOTED_KEY_BYTES_MAX: Final = 60
+_CLUSTER_ADMIN_TEXT: Final = "admin on the whole cluster"
 
-_KEY_COMMAND: Final = msgspec.msgpack.Decoder(SessionCommand[AnyCommand | None])
-_OWN_COMMAND: Final = msgspec.msgpack.Decoder(SessionCommand[msgspec.Raw])
-_KEY_QUERY: Final = msgspec.msgpack.Decoder(AnyQuery)
+_KEY_COMMAND_DECODER: Final = msgspec.msgpack.Decoder(SessionCommand[AnyCommand | None])
+_USER_COMMAND_DECODER: Final = msgspec.msgpack.Decoder(SessionCommand[msgspec.Raw])
+_KEY_QUERY_DECODER: Final = msgspec.msgpack.Decoder(AnyQuery)
 
 
 class _ObjectRequest(msgspec.Struct, array_like=True):
@@ -38,7 +38,7 @@ class _ObjectRequest(msgspec.Struct, array_like=True):
     name: str
 
 
-_OBJECT_REQUEST: Final = msgspec.msgpack.Decoder(_ObjectRequest)
+_OBJECT_REQUEST_DECODER: Final = msgspec.msgpack.Decoder(_ObjectRequest)
 
 
 class Denial(NamedTuple):
@@ -49,7 +49,7 @@ class Denial(NamedTuple):
     is_failure: bool = True  # False: honest clients meet it too, and go on by themselves
 
 
-def is_description(kind: int, body: bytes) -> bool:
+def is_topology_request(kind: int, body: bytes) -> bool:
     """Return whether a request only reads the topology (nodes, members or shards), which every client needs."""
     try:
         if kind == wire.ADMIN:
@@ -64,11 +64,11 @@ def is_description(kind: int, body: bytes) -> bool:
 class Permissions:
     """The authorization checks of one cluster. `has_keys` is false if the cluster replicates a user's own machine."""
 
-    __slots__ = ("_has_keys", "_head_bytes")
+    __slots__ = ("_has_keys", "_generation_prefix_bytes")
 
     def __init__(self, *, has_keys: bool, is_sharded: bool) -> None:
         self._has_keys = has_keys
-        self._head_bytes = wire.GENERATION.size if is_sharded else 0
+        self._generation_prefix_bytes = wire.GENERATION.size if is_sharded else 0
 
     def check(self, rights: Rights, kind: int, body: bytes) -> Denial | None:
         """Return the denial of a user's request, or None if the request is allowed."""
@@ -78,70 +78,70 @@ class Permissions:
             if isinstance(rights, NodeRights) and kind == wire.ADMIN and rights.allows_without_role(decode_admin(body)):
                 return None
             if kind == wire.COMMAND:
-                return self._check_command(rights, body[self._head_bytes :])
+                return self._check_command(rights, body[self._generation_prefix_bytes :])
             if self._has_keys and kind in (wire.QUERY, wire.READ):
-                query = body[self._head_bytes :]
+                query = body[self._generation_prefix_bytes :]
                 return _check_query(rights, query if kind == wire.QUERY else wire.decode_read(query)[1])
-            lacking = self._lacking_role(rights, kind, body)
+            lacking = self._missing_role(rights, kind, body)
         except (*UNDECODABLE, InvalidArgument, ProtocolError):
-            lacking = f"{_ADMIN}, which a malformed or unknown request needs"
-        return _denied(rights, lacking) if lacking else None
+            lacking = f"{_CLUSTER_ADMIN_TEXT}, which a malformed or unknown request needs"
+        return _denial_for(rights, lacking) if lacking else None
 
-    def _lacking_role(self, rights: Rights, kind: int, body: bytes) -> str:
+    def _missing_role(self, rights: Rights, kind: int, body: bytes) -> str:
         """Return the role that a user lacks for a request other than a command; "" if it lacks none."""
         if kind in (wire.QUERY, wire.READ):
             return "" if rights.read.has(b"") else "read without a prefix"
         if kind in wire.OBJECT_KINDS:
-            request = _OBJECT_REQUEST.decode(body)
+            request = _OBJECT_REQUEST_DECODER.decode(body)
             if request.tag not in ("open", "update", "query", "wait", "list"):
-                return _ADMIN
+                return _CLUSTER_ADMIN_TEXT
             name = request.name.encode()
             level, allowed = ("write", rights.write) if kind == wire.OBJECT_UPDATE else ("read", rights.read)
-            return "" if allowed.has(name) else f"{level} on {_shown(name)}"
+            return "" if allowed.has(name) else f"{level} on {_quote_key(name)}"
         if kind == wire.RESERVE:
-            return _lacking_for_keys(rights, decode_reserve(body)) if rights.read.prefixes else "read on any keys"
+            return _missing_role_for_keys(rights, decode_reserve(body)) if rights.read.prefixes else "read on any keys"
         if kind == wire.ACCESS:
             change = decode_access(body).change
             if isinstance(change, GrantRole | RevokeRole) and (prefix := change.role.prefix):
-                return "" if rights.admin.has(prefix) else f"admin on {_shown(prefix)}"
-            return "" if change is None and rights.admin.prefixes else _ADMIN
-        return "" if is_description(kind, body) else _ADMIN
+                return "" if rights.admin.has(prefix) else f"admin on {_quote_key(prefix)}"
+            return "" if change is None and rights.admin.prefixes else _CLUSTER_ADMIN_TEXT
+        return "" if is_topology_request(kind, body) else _CLUSTER_ADMIN_TEXT
 
     def _check_command(self, rights: Rights, body: bytes) -> Denial | None:
         """Check a command's keys, session and transactions, and return the denial if there is one."""
         if not self._has_keys:
-            session, sequence, _, _ = _OWN_COMMAND.decode(body)
+            session, sequence, _, _ = _USER_COMMAND_DECODER.decode(body)
             if not rights.write.has(b""):
-                return _denied(rights, "write without a prefix")
+                return _denial_for(rights, "write without a prefix")
             return _check_session(rights, session, sequence)
-        session, sequence, _, command = _KEY_COMMAND.decode(body)
+        session, sequence, _, command = _KEY_COMMAND_DECODER.decode(body)
         if type(command) is Put and rights.write.has(command.key):
             return _check_session(rights, session, sequence)
         if isinstance(command, HistoryCommand):
-            return _denied(rights, _ADMIN)
+            return _denial_for(rights, _CLUSTER_ADMIN_TEXT)
         if isinstance(command, LeaseCommand):
             if not rights.write.prefixes:
-                return _denied(rights, "write on any keys")
+                return _denial_for(rights, "write on any keys")
             return _check_session(rights, session, sequence) or _check_owner(rights, command.owner)
         # Readers may open sessions: their transactions are validated by batches of conditions.
-        if lacking := _lacking_for_keys(rights, command) if rights.read.prefixes else "write on any keys":
-            return _denied(rights, lacking)
+        if lacking := _missing_role_for_keys(rights, command) if rights.read.prefixes else "write on any keys":
+            return _denial_for(rights, lacking)
         return _check_session(rights, session, sequence) or _check_transactions(rights, command)
 
 
 def _check_query(rights: Rights, query: bytes) -> Denial | None:
     """Return the denial of a key-value query, or None if it is allowed."""
-    asked = _KEY_QUERY.decode(query)
+    asked = _KEY_QUERY_DECODER.decode(query)
     if type(asked) is Get and rights.read.has(asked.key):
         return None
     if type(asked) is Leases:
         return _check_owner(rights, asked.owner)
     if type(asked) is LeaseKeys:
-        return _denied(rights, _ADMIN)
+        return _denial_for(rights, _CLUSTER_ADMIN_TEXT)
     if type(asked) is Unsettled and not rights.read.has(b""):  # its result names locked keys
-        return _denied(rights, "read without a prefix")
-    lacking = _lacking_for_keys(rights, asked)
-    return _denied(rights, lacking) if lacking else None
+        return _denial_for(rights, "read without a prefix")
+    lacking = _missing_role_for_keys(rights, asked)
+    return _denial_for(rights, lacking) if lacking else None
 
 
 def _check_owner(rights: Rights, owner: bytes) -> Denial | None:
@@ -155,7 +155,7 @@ def _check_owner(rights: Rights, owner: bytes) -> Denial | None:
     return Denial(wire.DENIED, (why, rights.session_prefix), False)
 
 
-def _lacking_for_keys(rights: Rights, asked: Message | Reserve | None) -> str:
+def _missing_role_for_keys(rights: Rights, asked: Message | Reserve | None) -> str:
     """Return the role that a user lacks for the keys and ranges of a command or query; "" if it lacks none."""
     touched = NO_KEYS if asked is None else asked.footprint()  # None opens a session
     for level, allowed, keys, spans in (
@@ -163,10 +163,12 @@ def _lacking_for_keys(rights: Rights, asked: Message | Reserve | None) -> str:
         ("read", rights.read, touched.read, touched.scanned),
     ):
         if forbidden := [key for key in keys if not allowed.has(key)]:
-            return f"{level} on {_shown(min(forbidden))}"
+            return f"{level} on {_quote_key(min(forbidden))}"
         for start, end in spans:
             if not allowed.has_range(start, end):
-                return f"{level} on all keys from {_shown(start)} to {'the last' if end is None else _shown(end)}"
+                return (
+                    f"{level} on all keys from {_quote_key(start)} to {'the last' if end is None else _quote_key(end)}"
+                )
     return ""
 
 
@@ -192,17 +194,17 @@ def _check_transactions(rights: Rights, command: Any) -> Denial | None:
     if isinstance(command, Prepare | Commit) and not is_own(command.transaction):
         return Denial(wire.OK, Vote("abandoned"), False)  # it may be from before the first user, and is tried again
     if isinstance(command, Resolution) and not all(is_own(transaction) for transaction, _ in command.items):
-        return _denied(rights, f"{_ADMIN}, which is needed to resolve other users' transactions")
+        return _denial_for(rights, f"{_CLUSTER_ADMIN_TEXT}, which is needed to resolve other users' transactions")
     return None
 
 
-def _denied(rights: Rights, role: str) -> Denial:
+def _denial_for(rights: Rights, role: str) -> Denial:
     """Return the denial for a user who lacks `role`."""
     if isinstance(rights, NodeRights):
         return Denial(wire.DENIED, (rights.explain_denial(), b""))
     return Denial(wire.DENIED, (f"user {rights.user} lacks the role {role}: an admin can grant it", b""))
 
 
-def _shown(key: bytes) -> str:
+def _quote_key(key: bytes) -> str:
     """Return an escaped and quoted prefix of a key, for error messages."""
-    return repr(key[:_SHOWN_BYTES])[1:]
+    return repr(key[:_QUOTED_KEY_BYTES_MAX])[1:]

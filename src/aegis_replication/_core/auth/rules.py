@@ -19,9 +19,9 @@ RULES_BYTES_MAX: Final = 128 * 1024
 
 PREFIX_BYTES_MAX: Final = 1024
 _CHANGES_KEPT: Final = 64
-_NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.@-]{0,63}")
-_TOKEN: Final = re.compile(r"[\s\ufeff]*([!-~]{32,256})\s*")
-_TOKEN_ID: Final = re.compile(r"[0-9a-f]{12}")
+_NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.@-]{0,63}")
+_TOKEN_PATTERN: Final = re.compile(r"[\s\ufeff]*([!-~]{32,256})\s*")
+_TOKEN_ID_PATTERN: Final = re.compile(r"[0-9a-f]{12}")
 
 Level: TypeAlias = Literal["read", "write", "admin"]
 """The levels of roles. Each includes those before it."""
@@ -29,11 +29,11 @@ Level: TypeAlias = Literal["read", "write", "admin"]
 Digest: TypeAlias = Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
 
 
-class _Value(msgspec.Struct, frozen=True, array_like=True):
+class _ArrayStruct(msgspec.Struct, frozen=True, array_like=True):
     """The base of values that are encoded as arrays, on the wire and on disk."""
 
 
-class Role(_Value, frozen=True):
+class Role(_ArrayStruct, frozen=True):
     """The right to read, write or administer the keys that begin with `prefix`."""
 
     level: Level
@@ -47,7 +47,7 @@ CLUSTER_ADMIN: Final = Role("admin")
 """The role that may do everything."""
 
 
-class User(_Value, frozen=True):
+class User(_ArrayStruct, frozen=True):
     """A user as admins see it. Returned by `Client.users`."""
 
     name: str
@@ -55,14 +55,14 @@ class User(_Value, frozen=True):
     token_ids: tuple[str, ...]  # the oldest first
 
 
-class Account(_Value, frozen=True):
+class Account(_ArrayStruct, frozen=True):
     """The roles of one user, and the digests of its tokens."""
 
     roles: tuple[Role, ...] = ()
     digests: tuple[Digest, ...] = ()
 
 
-class Rules(_Value, frozen=True):
+class Rules(_ArrayStruct, frozen=True):
     """The accounts of a cluster by user name. If there are none, access is unrestricted."""
 
     accounts: dict[str, Account] = {}
@@ -77,7 +77,7 @@ def token_bytes(token: str, what: str = "the token") -> bytes:
 
     If `token` is malformed, raises InvalidArgument, which names `what` and never shows the token.
     """
-    if type(token) is not str or not (found := _TOKEN.fullmatch(token)):
+    if type(token) is not str or not (found := _TOKEN_PATTERN.fullmatch(token)):
         raise InvalidArgument(
             f"{what} is not a token: give 32 to 256 ASCII characters without spaces, as `aegis auth token add` prints"
         )
@@ -97,62 +97,62 @@ def token_id(digest: bytes) -> str:
 # --- requests -------------------------------------------------------------------------------------------------------
 
 
-class AddUser(_Value, frozen=True, tag="add user"):
+class AddUser(_ArrayStruct, frozen=True, tag="add user"):
     """Define a user."""
 
     user: str
     account: Account
 
 
-class RemoveUser(_Value, frozen=True, tag="remove user"):
+class RemoveUser(_ArrayStruct, frozen=True, tag="remove user"):
     """Remove a user with its roles and tokens."""
 
     user: str
 
 
-class AddToken(_Value, frozen=True, tag="add token"):
+class AddToken(_ArrayStruct, frozen=True, tag="add token"):
     """Add a token to a user."""
 
     user: str
     digest: Digest
 
 
-class RevokeToken(_Value, frozen=True, tag="revoke token"):
+class RevokeToken(_ArrayStruct, frozen=True, tag="revoke token"):
     """Revoke one of a user's tokens."""
 
     user: str
     id: str
 
 
-class GrantRole(_Value, frozen=True, tag="grant role"):
+class GrantRole(_ArrayStruct, frozen=True, tag="grant role"):
     """Grant a role to a user."""
 
     user: str
     role: Role
 
 
-class RevokeRole(_Value, frozen=True, tag="revoke role"):
+class RevokeRole(_ArrayStruct, frozen=True, tag="revoke role"):
     """Revoke a role from a user."""
 
     user: str
     role: Role
 
 
-class RemoveAllUsers(_Value, frozen=True, tag="remove all users"):
+class RemoveAllUsers(_ArrayStruct, frozen=True, tag="remove all users"):
     """Remove all users, which turns access control off."""
 
 
 AccessChange: TypeAlias = AddUser | RemoveUser | AddToken | RevokeToken | GrantRole | RevokeRole | RemoveAllUsers
 
 
-class AccessRequest(_Value, frozen=True):
+class AccessRequest(_ArrayStruct, frozen=True):
     """The body of an ACCESS request. Without a change it only lists the users."""
 
     change: AccessChange | None = None
     id: int = 0  # random; the same in each attempt
 
 
-class AccessReply(_Value, frozen=True):
+class AccessReply(_ArrayStruct, frozen=True):
     """The answer to an ACCESS request."""
 
     users: tuple[User, ...]
@@ -174,11 +174,11 @@ def decode_access(body: bytes) -> AccessRequest:
 
 def check_change(change: AccessChange) -> None:
     """Raise InvalidArgument for an invalid name, id or role. The message omits the value, which may be a token."""
-    if not isinstance(change, RemoveAllUsers) and not _matches(_NAME, change.user):
+    if not isinstance(change, RemoveAllUsers) and not _matches(_NAME_PATTERN, change.user):
         raise InvalidArgument(
             "invalid user name: use up to 64 letters, digits, '_', '.', '@' or '-', starting with a letter or digit"
         )
-    if isinstance(change, RevokeToken) and not _matches(_TOKEN_ID, change.id):
+    if isinstance(change, RevokeToken) and not _matches(_TOKEN_ID_PATTERN, change.id):
         raise InvalidArgument("invalid token id: give the 12 characters that `aegis auth token list` prints")
     roles = (change.role,) if isinstance(change, GrantRole | RevokeRole) else ()
     for role in change.account.roles if isinstance(change, AddUser) else roles:

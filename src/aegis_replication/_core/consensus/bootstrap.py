@@ -20,14 +20,14 @@ class Bootstrap:
     """The bootstrap state of a node that started with a new directory, shared by all its groups."""
 
     __slots__ = (
-        "_heard",
+        "_reported_nodes",
         "_is_initial_voter",
-        "_ticked_ms",
+        "_last_tick_ms",
         "_until_ms",
-        "_waiting",
+        "_unreported_voters",
         "holders",
         "is_alone",
-        "is_over",
+        "is_finished",
         "is_refused",
     )
 
@@ -38,41 +38,41 @@ class Bootstrap:
         `until_ms` the node stops waiting for replies or, if alone, for incoming connections.
         """
         # Initial voters that have not yet reported whether their directory is new.
-        self._waiting = set(others)
+        self._unreported_voters = set(others)
         self._until_ms = until_ms
-        self._ticked_ms = inf  # when `tick` was called last
+        self._last_tick_ms = inf  # when `tick` was called last
         # Nodes that have reported. Only the first report of each counts.
-        self._heard: set[NodeId] = set()
+        self._reported_nodes: set[NodeId] = set()
         self.is_alone = is_alone
-        self._is_initial_voter = is_alone or bool(self._waiting)
+        self._is_initial_voter = is_alone or bool(self._unreported_voters)
         # Nodes that hold entries of this cluster: it began without this node, or before this directory was made.
         self.holders: set[NodeId] = set()
         # Whether this node has taken entries from a leader, or made some. Then it is a member like any other.
-        self.is_over = False
+        self.is_finished = False
         # Whether a member has refused this node: it knows another directory under this name, or no such member.
         self.is_refused = False
 
     def tick(self, now_ms: float, longest_ms: float) -> None:
         """Advance the clock. Time beyond `longest_ms` per step extends the deadline: the process wasn't listening."""
-        self._until_ms += max(0.0, now_ms - self._ticked_ms - longest_ms)
-        self._ticked_ms = now_ms
+        self._until_ms += max(0.0, now_ms - self._last_tick_ms - longest_ms)
+        self._last_tick_ms = now_ms
 
-    def note_log(self, node: NodeId, has_log: bool) -> None:
+    def record_peer_log(self, node: NodeId, has_log: bool) -> None:
         """Record whether `node`, an initial voter or any other connecting node, holds entries of this cluster.
 
         Only its first report counts, because later it may hold entries from the current bootstrap.
         """
-        if self.is_over or not self._is_initial_voter or node in self._heard:
+        if self.is_finished or not self._is_initial_voter or node in self._reported_nodes:
             return
-        self._heard.add(node)
-        self._waiting.discard(node)
+        self._reported_nodes.add(node)
+        self._unreported_voters.discard(node)
         if has_log:
             self.holders.add(node)
 
     @property
     def refusal(self) -> str:
         """The reason why this node refuses to bootstrap, or "" if it may bootstrap or is still waiting."""
-        if self.is_over or not self.holders:
+        if self.is_finished or not self.holders:
             return ""
         return (
             f"its data directory is new, but {', '.join(sorted(self.holders))} already had entries of this cluster: "
@@ -80,13 +80,13 @@ class Bootstrap:
             "it again; if the wrong one is mounted, stop the node and mount the right one"
         )
 
-    def may_begin(self, now_ms: float) -> bool:
+    def may_bootstrap(self, now_ms: float) -> bool:
         """Return whether this node may campaign or vote in the first election."""
-        return self.is_over or (not self.holders and self.has_asked(now_ms))
+        return self.is_finished or (not self.holders and self.has_all_reports(now_ms))
 
-    def has_asked(self, now_ms: float) -> bool:
+    def has_all_reports(self, now_ms: float) -> bool:
         """Return whether all other initial voters have reported their logs, or the wait has timed out."""
-        return now_ms >= self._until_ms or not (self._waiting or self.is_alone)
+        return now_ms >= self._until_ms or not (self._unreported_voters or self.is_alone)
 
     def may_elect(self, last_index: LogIndex, now_ms: float, *, is_known: bool) -> bool:
         """Return whether this node may vote for a candidate, possibly itself, whose log ends at `last_index`.
@@ -97,4 +97,4 @@ class Bootstrap:
         """
         if self.is_refused and not is_known:
             return False
-        return self.may_begin(now_ms) or (last_index > 1 and self.has_asked(now_ms))
+        return self.may_bootstrap(now_ms) or (last_index > 1 and self.has_all_reports(now_ms))

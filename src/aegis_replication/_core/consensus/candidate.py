@@ -29,7 +29,7 @@ class Campaign(Role):
         # Whether each voter has granted its vote, as far as it has answered. An answer that comes twice counts once.
         self.votes: dict[NodeId, bool] = {}
 
-    def electorate(self) -> list[NodeId]:
+    def other_voters(self) -> list[NodeId]:
         """The other voters, of both halves of a joint configuration."""
         configuration = self.state.configuration
         return sorted({*configuration.voters, *configuration.outgoing} - {self.state.node})
@@ -45,7 +45,7 @@ class Campaign(Role):
             self.votes[voter] = granted
         return self.outcome()
 
-    def score(self) -> str:
+    def vote_summary(self) -> str:
         """The current vote count, for the log."""
         configuration = self.state.configuration
         voters = {*configuration.voters, *configuration.outgoing}
@@ -63,7 +63,7 @@ class Campaign(Role):
             return None
         if not voting.may_lead(state):
             return to_follower(None, "is no longer a voter")
-        why = f"no majority in time: {self.score()}"
+        why = f"no majority in time: {self.vote_summary()}"
         return to_pre_candidate(why) if state.config.pre_vote else to_candidate(why)
 
 
@@ -78,7 +78,7 @@ class PreCandidate(Campaign):
         """Request a pre-vote from all voters. A sole voter wins immediately."""
         state = self.state
         request = RequestVote(state.term + 1, state.log.last, pre=True)
-        for voter in self.electorate():
+        for voter in self.other_voters():
             state.send(voter, request)
         return self._decide(self.count(state.node, True))
 
@@ -94,8 +94,8 @@ class PreCandidate(Campaign):
         if outcome is None:
             return None
         if outcome:
-            return to_candidate(f"would win with {self.score()}")
-        return to_follower(None, f"would not win: {self.score()}")
+            return to_candidate(f"would win with {self.vote_summary()}")
+        return to_follower(None, f"would not win: {self.vote_summary()}")
 
     handlers: ClassVar[dict[type, Handler]] = {
         AppendEntries: Campaign.on_leader,
@@ -120,7 +120,7 @@ class Candidate(Campaign):
         state = self.state
         state.enter_term(state.term + 1, vote=state.node)
         request = RequestVote(state.term, state.log.last, force=transition.force)
-        for voter in self.electorate():
+        for voter in self.other_voters():
             state.reply(voter, request)
         state.reply(state.node, VoteReply(state.term, True))
         return None
@@ -133,8 +133,8 @@ class Candidate(Campaign):
         if outcome is None:
             return None
         if outcome:
-            return to_leader(f"won election with {self.score()}")
-        return to_follower(None, f"lost election with {self.score()}")
+            return to_leader(f"won election with {self.vote_summary()}")
+        return to_follower(None, f"lost election with {self.vote_summary()}")
 
     handlers: ClassVar[dict[type, Handler]] = {
         AppendEntries: Campaign.on_leader,

@@ -9,7 +9,7 @@ from typing import Any, TypeAlias
 
 import msgspec
 
-from aegis_replication._base.ids import NodeId, node_id
+from aegis_replication._base.ids import NodeId, parse_node_id
 from aegis_replication._core.consensus.configuration import Configuration
 from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication.errors import InvalidArgument, MemberExists, UnknownMember, WouldLoseQuorum
@@ -25,8 +25,8 @@ REMOVED_MAX = 1000
 
 ADDRESS_CHARACTERS_MAX = 300
 
-_PORT = r"(?!0+$)(?:[0-9]{1,4}|[0-5][0-9]{4}|6[0-4][0-9]{3}|65[0-4][0-9]{2}|655[0-2][0-9]|6553[0-5])"
-_ADDRESS = re.compile(r"(?:[^\s:\[\]]+|\[[0-9a-fA-F:.%]+\]):" + _PORT)
+_PORT_PATTERN = r"(?!0+$)(?:[0-9]{1,4}|[0-5][0-9]{4}|6[0-4][0-9]{3}|65[0-4][0-9]{2}|655[0-2][0-9]|6553[0-5])"
+_ADDRESS_PATTERN = re.compile(r"(?:[^\s:\[\]]+|\[[0-9a-fA-F:.%]+\]):" + _PORT_PATTERN)
 
 
 class AddLearner(msgspec.Struct, frozen=True, gc=False, array_like=True, tag="add"):
@@ -85,8 +85,8 @@ def apply_change(configuration: Configuration, change: MemberChange, *, joint: b
     UnknownMember, MemberExists, WouldLoseQuorum or InvalidArgument.
     """
     assert not configuration.is_joint, f"a change of a joint configuration: {configuration}"
-    draft = _Draft(configuration)
-    _APPLY[type(change)](draft, change)
+    draft = _ConfigurationDraft(configuration)
+    _CHANGE_HANDLERS[type(change)](draft, change)
     draft.check_size()
     made = draft.finish(joint=joint)
     return configuration if made == configuration else made
@@ -94,7 +94,7 @@ def apply_change(configuration: Configuration, change: MemberChange, *, joint: b
 
 def promote_learner(configuration: Configuration, node: NodeId) -> Configuration:
     """Return the configuration in which learner `node` is a voter, and the voter that it replaces is removed."""
-    draft = _Draft(configuration)
+    draft = _ConfigurationDraft(configuration)
     old = draft.promotions.get(node, "")
     _promote(draft, Promote(node))
     if old:
@@ -104,7 +104,7 @@ def promote_learner(configuration: Configuration, node: NodeId) -> Configuration
 
 def leave_joint(configuration: Configuration) -> Configuration:
     """Return the new half of a joint configuration (§6: C-new)."""
-    return _Draft(configuration).finish(joint=False)
+    return _ConfigurationDraft(configuration).finish(joint=False)
 
 
 def add_peer_infos(configuration: Configuration, peer_infos: dict[NodeId, PeerInfo], leader: NodeId) -> Configuration:
@@ -114,7 +114,7 @@ def add_peer_infos(configuration: Configuration, peer_infos: dict[NodeId, PeerIn
     only once, to the incarnation of the first `leader`.
     """
     assert not configuration.is_joint, f"peer info added to a joint configuration: {configuration}"
-    draft = _Draft(configuration)
+    draft = _ConfigurationDraft(configuration)
     for node, told in peer_infos.items():
         if node in configuration.members:
             if told.incarnation and node not in draft.incarnations:
@@ -145,10 +145,10 @@ def raise_format(configuration: Configuration, peer_infos: Mapping[NodeId, PeerI
 
 def is_address(text: str) -> bool:
     """Return whether `text` has the form host:port, such as 10.0.0.4:7481 or [::1]:7481. All nodes must agree."""
-    return len(text) <= ADDRESS_CHARACTERS_MAX and _ADDRESS.fullmatch(text) is not None
+    return len(text) <= ADDRESS_CHARACTERS_MAX and _ADDRESS_PATTERN.fullmatch(text) is not None
 
 
-class _Draft:
+class _ConfigurationDraft:
     """The mutable fields of a configuration during a change. All other fields are taken from `old`."""
 
     __slots__ = ("addresses", "incarnations", "learners", "old", "origin", "promotions", "voters")
@@ -215,9 +215,9 @@ class _Draft:
             self.addresses[node] = address
 
 
-def _add(draft: _Draft, change: AddLearner) -> None:
+def _add(draft: _ConfigurationDraft, change: AddLearner) -> None:
     """Add a learner. If the node is already a member, update it from the request."""
-    node = node_id(change.node)
+    node = parse_node_id(change.node)
     known = draft.incarnations.get(node, 0)
     if node in draft.voters:
         if change.incarnation and known and change.incarnation != known:
@@ -237,7 +237,7 @@ def _add(draft: _Draft, change: AddLearner) -> None:
         draft.promotions.setdefault(node, "")
 
 
-def _promote(draft: _Draft, change: Promote) -> None:
+def _promote(draft: _ConfigurationDraft, change: Promote) -> None:
     """Make a learner a voter."""
     if change.node in draft.voters:
         return
@@ -248,7 +248,7 @@ def _promote(draft: _Draft, change: Promote) -> None:
     draft.voters.add(change.node)
 
 
-def _demote(draft: _Draft, change: Demote) -> None:
+def _demote(draft: _ConfigurationDraft, change: Demote) -> None:
     """Demote a voter to a learner, or cancel the pending promotion of a learner."""
     if change.node in draft.learners:
         draft.promotions.pop(change.node, None)
@@ -259,7 +259,7 @@ def _demote(draft: _Draft, change: Demote) -> None:
     draft.learners.add(change.node)
 
 
-def _remove(draft: _Draft, change: Remove) -> None:
+def _remove(draft: _ConfigurationDraft, change: Remove) -> None:
     """Remove a member. A learner that was to replace it becomes an additional voter instead."""
     draft.voters.discard(change.node)
     draft.learners.discard(change.node)
@@ -268,9 +268,9 @@ def _remove(draft: _Draft, change: Remove) -> None:
             draft.promotions[learner] = ""
 
 
-def _replace(draft: _Draft, change: Replace) -> None:
+def _replace(draft: _ConfigurationDraft, change: Replace) -> None:
     """Add a learner that takes a voter's place once it has caught up."""
-    old, new = change.old, node_id(change.new)
+    old, new = change.old, parse_node_id(change.new)
     if old == new:
         raise InvalidArgument(
             f"{old} can't replace itself: give the new node another name, or remove {old} and add it again"
@@ -295,14 +295,14 @@ def _replace(draft: _Draft, change: Replace) -> None:
     draft.promotions[new] = old
 
 
-def _set_address(draft: _Draft, change: SetAddress) -> None:
+def _set_address(draft: _ConfigurationDraft, change: SetAddress) -> None:
     """Change a member's address."""
     if change.node not in draft.members:
         raise UnknownMember(f"{change.node} is not a member: it has no address to change")
     draft.set_address(change.node, change.address)
 
 
-_APPLY: dict[type, Any] = {
+_CHANGE_HANDLERS: dict[type, Any] = {
     AddLearner: _add,
     Promote: _promote,
     Demote: _demote,

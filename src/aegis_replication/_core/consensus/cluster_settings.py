@@ -48,13 +48,13 @@ def merged(*layers: ClusterSettings | None) -> ClusterSettings:
     return result
 
 
-def updated(current: ClusterSettings | None, changes: ClusterSettings) -> ClusterSettings | None:
+def update_settings(current: ClusterSettings | None, changes: ClusterSettings) -> ClusterSettings | None:
     """Return `current` with `changes` and the next version, or `current` itself if nothing changes."""
     before, after = merged(current), merged(msgspec.structs.replace(changes, version=0), current)
     return current if after == before else msgspec.structs.replace(after, version=before.version + 1)
 
 
-def adopted(
+def adopt_majority_settings(
     current: ClusterSettings | None, explicit: Sequence[ClusterSettings], voters: int
 ) -> ClusterSettings | None:
     """Return `current`, with each unset value filled in if a majority of `voters` has set it explicitly.
@@ -65,4 +65,4 @@ def adopted(
     for name in SETTING_NAMES:
         values = [getattr(each, name) for each in explicit]
         common[name] = next((value for value in values if 2 * values.count(value) > voters), None)
-    return updated(current, merged(current, ClusterSettings(**common)))
+    return update_settings(current, merged(current, ClusterSettings(**common)))

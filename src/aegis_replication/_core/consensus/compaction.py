@@ -16,10 +16,10 @@ def compact(state: ReplicaState, meta: SnapshotMeta, keep_entries_from: LogIndex
     if meta.index < log.base.index:
         return  # a leader's newer snapshot came in between
     log.compact(max(min(keep_entries_from - 1, meta.index), log.last_damaged(meta.index)))
-    state.keep_snapshot(meta, log.first)
+    state.record_snapshot(meta, log.first)
 
 
-def is_contradicted(log: ReplicatedLog, meta: SnapshotMeta) -> bool:
+def conflicts_with_committed(log: ReplicatedLog, meta: SnapshotMeta) -> bool:
     """Return whether the last entry of a leader's snapshot conflicts with a committed entry of this log."""
     return log.base.index < meta.index <= log.committed and log.term_at(meta.index) != meta.term
 
@@ -43,5 +43,5 @@ def install(state: ReplicaState, source: NodeId, meta: SnapshotMeta) -> bool:
             state.configurations.reset(EntryId(meta.term, meta.configuration_index), configuration)
         state.on_state_replaced(meta.index, source)
         state.forget_configurations(meta.index)
-        state.keep_snapshot(meta, log.first, reset=not is_held)
+        state.record_snapshot(meta, log.first, reset=not is_held)
     return is_newer

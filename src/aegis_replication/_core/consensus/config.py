@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping
 from datetime import timedelta
 from typing import Annotated, Any, Final, NamedTuple, TypeAlias, get_type_hints
 
-from aegis_replication._base.ids import GroupId, NodeId, node_id
+from aegis_replication._base.ids import GroupId, NodeId, parse_node_id
 from aegis_replication._core.consensus.configuration import Configuration, make_configuration
 from aegis_replication.errors import ConfigError, IncompatibleVersion, InvalidArgument
 from aegis_replication.log import FORMAT_HIGHEST, FORMAT_LOWEST
@@ -165,7 +165,7 @@ class RaftConfig:
     ) -> None:
         values: dict[str, Any] = {**locals()}  # each argument, by its name
         del values["self"]
-        heartbeat = _milliseconds("heartbeat_interval", heartbeat_interval, 50)
+        heartbeat = _parse_duration_ms("heartbeat_interval", heartbeat_interval, 50)
         low, high = _election_timeout(election_timeout, election_timeout_min, election_timeout_max)
         if low <= heartbeat:
             raise ConfigError(
@@ -177,8 +177,8 @@ class RaftConfig:
                 f"election_timeout_max = {high:g} ms: must be at least election_timeout_min ({low:g} ms); "
                 f"try {2 * low:g}"
             )
-        own = _name("node_id", node_id)
-        others, addresses = _peers(peers)
+        own = _parse_node_id("node_id", node_id)
+        others, addresses = _parse_peers(peers)
         values |= {
             "node_id": own,
             "peers": tuple(sorted(others - {own})),
@@ -186,16 +186,16 @@ class RaftConfig:
             "election_timeout_min_ms": low,
             "election_timeout_max_ms": high,
             "heartbeat_interval_ms": heartbeat,
-            "format_highest": _format(format_highest),
+            "format_highest": _checked_format(format_highest),
         }
         if inflight_bytes_max is None:
-            values["inflight_bytes_max"] = 2 * _count("append_bytes_max", append_bytes_max)
+            values["inflight_bytes_max"] = 2 * _checked_count("append_bytes_max", append_bytes_max)
         for name, kind in _ATTRIBUTES.items():
             value = values[name]
             if kind is int:
-                _count(name, value)
+                _checked_count(name, value)
             elif kind is bool:
-                _check_switch(name, value)
+                _check_bool(name, value)
             object.__setattr__(self, name, value)
 
     @property
@@ -256,25 +256,25 @@ class RaftConfig:
         return f"RaftConfig({', '.join(f'{name}={value!r}' for name, value in self._arguments().items())})"
 
 
-def _name(key: str, value: int | str) -> NodeId:
+def _parse_node_id(key: str, value: int | str) -> NodeId:
     """Convert `value` to a node id. Raises ConfigError, which names `key`."""
     try:
-        return node_id(value)
+        return parse_node_id(value)
     except InvalidArgument as error:
         raise ConfigError(f"{key} = {value!r}: {error}") from None
 
 
-def _peers(peers: Any) -> tuple[set[NodeId], dict[NodeId, str]]:
+def _parse_peers(peers: Any) -> tuple[set[NodeId], dict[NodeId, str]]:
     """Return the ids and addresses in `peers`, a list or a mapping. Raises ConfigError."""
     if isinstance(peers, str | bytes) or not isinstance(peers, Iterable):
         raise ConfigError(f"peers = {peers!r}: must be a list of ids or a mapping of ids to 'host:port'; try [2, 3]")
     if not isinstance(peers, Mapping):
-        return {_name("peers", peer) for peer in peers}, {}
+        return {_parse_node_id("peers", peer) for peer in peers}, {}
     addresses = {}
     for peer, address in peers.items():
         if not isinstance(address, str):
             raise ConfigError(f"peers[{peer!r}] = {address!r}: must be an address; try '127.0.0.1:7101'")
-        addresses[_name("peers", peer)] = address
+        addresses[_parse_node_id("peers", peer)] = address
     return set(addresses), {peer: address for peer, address in sorted(addresses.items()) if address}
 
 
@@ -284,20 +284,24 @@ def _election_timeout(both: Any, least: Duration | None, most: Duration | None) 
     high: Duration
     if both is None:
         low = 150 if least is None else least
-        high = (300 if least is None else 2 * _milliseconds("election_timeout_min", low, 150)) if most is None else most
+        high = (
+            (300 if least is None else 2 * _parse_duration_ms("election_timeout_min", low, 150))
+            if most is None
+            else most
+        )
     elif isinstance(both, tuple | list):
         if len(both) != 2:
             raise ConfigError(f"election_timeout = {both!r}: must be one duration or (min, max) in ms; try (150, 300)")
         low, high = both
     else:
         low = both
-        high = 2 * _milliseconds("election_timeout", both, 150)
+        high = 2 * _parse_duration_ms("election_timeout", both, 150)
     low = low if least is None else least
     high = high if most is None else most
-    return _milliseconds("election_timeout_min", low, 150), _milliseconds("election_timeout_max", high, 300)
+    return _parse_duration_ms("election_timeout_min", low, 150), _parse_duration_ms("election_timeout_max", high, 300)
 
 
-def _milliseconds(key: str, value: Any, good: float) -> float:
+def _parse_duration_ms(key: str, value: Any, good: float) -> float:
     """Convert a duration to ms. Raises ConfigError, which names `key` and suggests `good`."""
     if isinstance(value, timedelta):
         value = value / timedelta(milliseconds=1)
@@ -308,7 +312,7 @@ def _milliseconds(key: str, value: Any, good: float) -> float:
     return float(value)
 
 
-def _count(name: str, value: Any) -> int:
+def _checked_count(name: str, value: Any) -> int:
     """Return `value` if it is within the bounds of the attribute `name`. Raises ConfigError."""
     setting, good = SETTINGS[name], DEFAULTS[name]
     if isinstance(value, bool) or not isinstance(value, int):
@@ -318,7 +322,7 @@ def _count(name: str, value: Any) -> int:
     return value
 
 
-def _format(value: Any) -> int:
+def _checked_format(value: Any) -> int:
     """Return `value` if it is a supported entry format. Raises ConfigError."""
     if isinstance(value, bool) or not isinstance(value, int) or not FORMAT_LOWEST <= value <= FORMAT_HIGHEST:
         known = f"this release supports formats {FORMAT_LOWEST} to {FORMAT_HIGHEST}"
@@ -326,7 +330,7 @@ def _format(value: Any) -> int:
     return value
 
 
-def _check_switch(name: str, value: Any) -> None:
+def _check_bool(name: str, value: Any) -> None:
     """Raise ConfigError unless `value` is true or false."""
     if not isinstance(value, bool):
         raise ConfigError(f"{name} = {value!r}: must be true or false; try true")

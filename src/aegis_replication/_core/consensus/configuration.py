@@ -183,7 +183,7 @@ class ConfigurationStack:
                 break
         return False
 
-    def uncommitted(self, committed: LogIndex) -> int:
+    def count_uncommitted(self, committed: LogIndex) -> int:
         """Return the number of configurations after entry `committed`."""
         return sum(at.index > committed for at, _ in self._held)
 
@@ -192,7 +192,7 @@ class ConfigurationStack:
         earlier = [configuration for at, configuration in self._held if at.index < index]
         return earlier[-1] if earlier else self._held[0][1]
 
-    def knows(self, node: NodeId, incarnation: int) -> bool:
+    def matches_incarnation(self, node: NodeId, incarnation: int) -> bool:
         """Return whether the newest configuration that includes `node` refers to the data directory `incarnation`.
 
         A leader's configuration that names no directory matches any, so that a node with an unknown directory can be

@@ -14,11 +14,11 @@ from aegis_replication._core.consensus.leader_lease import NEVER, LeaderLease
 from aegis_replication._core.consensus.messages import ReadIndexReply
 from aegis_replication._core.consensus.progress import Progress
 from aegis_replication._core.consensus.quorum import jointly_committed
-from aegis_replication._core.consensus.reads import Question, ReadQueue
+from aegis_replication._core.consensus.reads import FollowerRead, ReadQueue
 from aegis_replication._core.consensus.replica_state import ReplicaState
 
 
-class Contact:
+class HeartbeatRounds:
     """The rounds, waiting reads and lease of one leader in one term."""
 
     __slots__ = ("_matches", "_state", "first_own", "lease", "reads", "responders", "round", "rounds")
@@ -72,11 +72,11 @@ class Contact:
         if self.responders is None and answered == self.round:
             self.responders = {node for node, round_ in self.rounds.items() if round_ == answered}
         for ticket, index in self.reads.confirm(answered):
-            if isinstance(ticket, Question):
+            if isinstance(ticket, FollowerRead):
                 state.reply(ticket.follower, ReadIndexReply(state.term, ticket.number, index))
             else:
                 state.output.reads.append((ticket, index))
-        state.freshness.prove(*self.reads.proof)
+        state.freshness.add_proof(*self.reads.freshness_proof)
         if configuration.lease_ms:
             # Only voters count whose disk holds the configuration that says so: any other forgets it when it restarts.
             since = state.configurations.index

@@ -20,10 +20,10 @@ class PersistentState:
 
     __slots__ = (
         "_hard_state_write",
-        "_promises",
+        "_held_messages",
         "_snapshot_point",
         "_write_number",
-        "_writes",
+        "_pending_writes",
         "group",
         "last_write_ms",
         "log",
@@ -51,14 +51,14 @@ class PersistentState:
         # Number of the last write handed out.
         self._write_number = 0
         # Writes handed out and not yet durable, oldest first: (number, when).
-        self._writes: deque[tuple[int, float]] = deque()
+        self._pending_writes: deque[tuple[int, float]] = deque()
         # How long the latest write took to become durable.
         self.last_write_ms = 0.0
         # The write that holds the present term, vote and origin: the next one while they are still to be handed out;
         # 0 once they are durable.
         self._hard_state_write = 0
         # Messages of this term that may leave once a write is durable: (its number, to whom, what).
-        self._promises: deque[tuple[int, NodeId, Message]] = deque()
+        self._held_messages: deque[tuple[int, NodeId, Message]] = deque()
         # A snapshot point to be written: (meta, first entry to keep, whether nothing of the old log survives).
         self._snapshot_point: tuple[SnapshotMeta, LogIndex, bool] | None = None
 
@@ -71,7 +71,7 @@ class PersistentState:
         to commit entries that this node is about to overwrite.
         """
         assert term > self.term, f"term would go from {self.term} to {term}"
-        self._promises.clear()
+        self._held_messages.clear()
         self.term = term
         self.voted_for = vote
         self._hard_state_write = self._write_number + 1
@@ -88,7 +88,7 @@ class PersistentState:
         self.origin = origin
         self._hard_state_write = self._write_number + 1
 
-    def keep_snapshot(self, meta: SnapshotMeta, keep_from: LogIndex, *, reset: bool = False) -> None:
+    def record_snapshot(self, meta: SnapshotMeta, keep_from: LogIndex, *, reset: bool = False) -> None:
         """Persist that a durable snapshot replaces the log before `keep_from`, or all of it if `reset`."""
         if self._snapshot_point is not None:
             reset = reset or self._snapshot_point[2]
@@ -107,12 +107,12 @@ class PersistentState:
         else:
             self.output.messages.append((target, message))
 
-    def promise(self, target: NodeId, message: Message) -> None:
+    def send_when_durable(self, target: NodeId, message: Message) -> None:
         """Send a message as soon as all changes so far, including entries and snapshots, are durable."""
         number = self._hard_state_write
         if self.log.has_unwritten or self._snapshot_point is not None:
             number = self._write_number + 1
-        elif self._writes:
+        elif self._pending_writes:
             number = max(number, self._write_number)
         self._send_after(number, target, message)
 
@@ -123,8 +123,8 @@ class PersistentState:
         """
         if not number:
             self.output.messages.append((target, message))
-        elif not self._promises or self._promises[-1] != (number, target, message):
-            self._promises.append((number, target, message))
+        elif not self._held_messages or self._held_messages[-1] != (number, target, message):
+            self._held_messages.append((number, target, message))
 
     # --- writes ---
 
@@ -137,7 +137,7 @@ class PersistentState:
         if not (is_hard_state_new or point is not None or log.has_unwritten):
             return None
         self._write_number = next_number
-        self._writes.append((next_number, self.now_ms))
+        self._pending_writes.append((next_number, self.now_ms))
         hard_state = HardState(self.term, self.voted_for, self.origin) if is_hard_state_new else None
         entries = log.take_unwritten(next_number)
         repairs = log.take_repairs(next_number) if log.damage.stages else ()
@@ -152,14 +152,14 @@ class PersistentState:
         assert number <= self._write_number, (
             f"write {number} is durable, the last one handed out is {self._write_number}"
         )
-        writes = self._writes
+        writes = self._pending_writes
         while writes and writes[0][0] <= number:
             self.last_write_ms = self.now_ms - writes.popleft()[1]
         self.log.on_written(number)
         if self._hard_state_write and self._hard_state_write <= number:
             self._hard_state_write = 0
         to_self: list[Message] = []
-        promises = self._promises
+        promises = self._held_messages
         while promises and promises[0][0] <= number:
             _, target, message = promises.popleft()
             if target == self.node:
@@ -171,7 +171,7 @@ class PersistentState:
     @property
     def is_writing(self) -> bool:
         """Whether the host has taken a write that isn't durable yet."""
-        return bool(self._writes)
+        return bool(self._pending_writes)
 
     @property
     def is_term_durable(self) -> bool:
@@ -181,4 +181,4 @@ class PersistentState:
     @property
     def unfinished_write_ms(self) -> float:
         """Return the age of the oldest unfinished write, or 0 if there is none."""
-        return self.now_ms - self._writes[0][1] if self._writes else 0.0
+        return self.now_ms - self._pending_writes[0][1] if self._pending_writes else 0.0

@@ -97,9 +97,9 @@ class Follower(Role):
             self._refuse(source, message.previous)
             return
         if not state.origin and message.previous.index:
-            state.note_origin()
+            state.adopt_cluster_id()
         if entries:
-            if not self._adopt(message):
+            if not self._append_checked(message):
                 return
             verified = entries[-1].index
         else:
@@ -135,7 +135,7 @@ class Follower(Role):
         self.heard_ms = state.heard_ms = state.now_ms
         self.deadline_ms = state.draw_election_deadline()
         if self.asked:
-            self._ask_again()
+            self._resend_read_requests()
         return True
 
     def _acknowledge(self, leader: NodeId) -> None:
@@ -152,7 +152,7 @@ class Follower(Role):
         hint = self.state.log.last_at_most(previous.index, previous.term)
         self.state.reply(leader, AppendReply(self.state.term, self.round, 0, previous.index, hint))
 
-    def _adopt(self, message: AppendEntries) -> bool:
+    def _append_checked(self, message: AppendEntries) -> bool:
         """Append the entries and apply their configurations. If they are invalid, change nothing and return False."""
         state = self.state
         log = state.log
@@ -167,7 +167,7 @@ class Follower(Role):
             if entry.index >= log.base.index and log.term_at(entry.index) != entry.term:
                 state.on_contradiction(entry.index, state.leader)
                 return False
-        state.contradiction = ""
+        state.log_conflict = ""
         if log.damage.stages:
             for entry in message.entries:
                 if log.repair(entry):
@@ -195,7 +195,7 @@ class Follower(Role):
         if not self._follow(source):
             return
         state, meta = self.state, message.meta
-        if not _is_possible(meta, message.term):
+        if not _is_valid_snapshot(meta, message.term):
             state.drop_message()
             return
         state.config.check_format(decode_configuration(meta.configuration).format, state.group)
@@ -221,7 +221,7 @@ class Follower(Role):
         self.verified = max(self.verified, log.committed)
         if state.leader is not None:
             installed = min(log.committed, log.durable) if log.is_damaged else log.committed
-            state.promise(state.leader, SnapshotReply(state.term, snapshot, installed=installed))
+            state.send_when_durable(state.leader, SnapshotReply(state.term, snapshot, installed=installed))
 
     # --- reads ---
 
@@ -233,7 +233,7 @@ class Follower(Role):
         self.asked[number] = (ticket, state.now_ms, state.now_ms)
         state.reply(state.leader, ReadIndex(state.term, number))
 
-    def _ask_again(self) -> None:
+    def _resend_read_requests(self) -> None:
         """Resend unanswered ReadIndex requests. Any reply is newer than the first request, and so is valid."""
         state = self.state
         assert state.leader is not None, "asks nobody"
@@ -250,7 +250,7 @@ class Follower(Role):
         if asked is None:
             return  # an answer that came twice, or to a question from before a restart
         ticket, first_ms, _ = asked
-        state.freshness.prove(first_ms, message.index)
+        state.freshness.add_proof(first_ms, message.index)
         state.output.reads.append((ticket, message.index))
 
     def leave(self) -> str:
@@ -280,7 +280,7 @@ class Follower(Role):
         if source != state.leader:
             state.drop_message()
             return None
-        if not voting.may_lead(state) or state.is_full:
+        if not voting.may_lead(state) or state.is_disk_full:
             state.send(source, message)  # it could take no writes: the leader is to go on at once
             return None
         return to_candidate(f"leader {source} transferred leadership", force=True)
@@ -289,8 +289,8 @@ class Follower(Role):
         """Start a pre-vote, because an election timeout has passed without a leader or a granted vote (§5.2)."""
         state = self.state
         why = f"lost contact with leader {state.leader}" if state.leader is not None else "no known leader"
-        if voting.holds_votes(state):  # also from itself
-            self.deadline_ms = voting.draw_held_deadline(state)
+        if voting.withholds_votes(state):  # also from itself
+            self.deadline_ms = voting.draw_deadline_after_lease(state)
             return None
         if not voting.may_lead(state):
             self.deadline_ms = state.draw_election_deadline()
@@ -300,7 +300,7 @@ class Follower(Role):
                 state.note_change(why + lost)
                 self.owes_acknowledgement = False
             return None
-        if state.is_full and not self._has_deferred:
+        if state.is_disk_full and not self._has_deferred:
             self._has_deferred = True
             self.deadline_ms = state.now_ms + state.config.election_timeout_max_ms
             return None
@@ -315,11 +315,11 @@ class Follower(Role):
         if peer != state.leader:
             return
         self.heard_ms = float("-inf")
-        if state.config.pre_vote and voting.may_lead(state) and not state.is_full:
+        if state.config.pre_vote and voting.may_lead(state) and not state.is_disk_full:
             configuration = state.configuration
             others = sorted({*configuration.voters, *configuration.outgoing, state.node} - {peer})
             slot = (others.index(state.node) + state.random.random()) / len(others)
-            earliest_ms = max(state.now_ms, voting.votes_held_until_ms(state))
+            earliest_ms = max(state.now_ms, voting.votes_withheld_until_ms(state))
             self.deadline_ms = min(self.deadline_ms, earliest_ms + slot * state.config.heartbeat_interval_ms)
 
     def has_fresh_leader(self) -> bool:
@@ -353,7 +353,7 @@ def _check_entries(previous: EntryId, entries: Sequence[Entry], term: int) -> li
     return configurations
 
 
-def _is_possible(meta: SnapshotMeta, term: int) -> bool:
+def _is_valid_snapshot(meta: SnapshotMeta, term: int) -> bool:
     """Return whether a leader of `term` could have this snapshot."""
     try:
         decode_configuration(meta.configuration)

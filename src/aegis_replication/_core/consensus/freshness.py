@@ -8,7 +8,7 @@ from collections import deque
 from typing import Final
 
 from aegis_replication._base.ids import LogIndex, Term
-from aegis_replication._core.consensus.leader_lease import CLOCK_ERROR, NEVER
+from aegis_replication._core.consensus.leader_lease import CLOCK_DRIFT_MAX, NEVER
 from aegis_replication.log import EntryId
 
 _PROOFS_MAX: Final = 64
@@ -18,20 +18,20 @@ _PROOFS_MAX: Final = 64
 class Freshness:
     """The freshness proofs of one replica that no other proof supersedes."""
 
-    __slots__ = ("_applied_since_ms", "_first_leader", "_may_show", "_proofs", "_started_at")
+    __slots__ = ("_applied_since_ms", "_first_leader", "_may_serve_stale", "_proofs", "_last_index_at_start")
 
     def __init__(self, started_at: LogIndex) -> None:
-        self._started_at = started_at  # where the log ended when this process began
+        self._last_index_at_start = started_at  # where the log ended when this process began
         # The first leader of this process: its term, and how far it had committed then.
         self._first_leader: tuple[Term, LogIndex] | None = None
-        # Whether `may_show` has been true. It stays true, then.
-        self._may_show = False
+        # Whether `may_serve_stale` has been true. It stays true, then.
+        self._may_serve_stale = False
         # Proofs whose entries aren't applied yet, oldest first, both fields rising: (since_ms, index).
         self._proofs: deque[tuple[float, LogIndex]] = deque(maxlen=_PROOFS_MAX)
         # `since_ms` of the best proof whose entries are applied.
         self._applied_since_ms = NEVER
 
-    def prove(self, since_ms: float, index: LogIndex) -> None:
+    def add_proof(self, since_ms: float, index: LogIndex) -> None:
         """Add a proof that every write acknowledged before `since_ms` is in the entries up to `index`.
 
         A proof that is weaker than an earlier one is ignored.
@@ -52,21 +52,21 @@ class Freshness:
         proofs = self._proofs
         while proofs and proofs[0][1] <= applied:
             self._applied_since_ms = proofs.popleft()[0]
-        return self._applied_since_ms + age_ms * (1 - CLOCK_ERROR)
+        return self._applied_since_ms + age_ms * (1 - CLOCK_DRIFT_MAX)
 
     def on_leader(self, term: Term, committed: LogIndex) -> None:
         """Record the term and commit index of the first leader that this process sees. Later calls are ignored."""
         if self._first_leader is None:
             self._first_leader = (term, committed)
 
-    def may_show(self, applied: EntryId) -> bool:
+    def may_serve_stale(self, applied: EntryId) -> bool:
         """Return whether the state at `applied` may serve reads that accept any committed state.
 
         A restarted replica begins at its last snapshot, which is older than the state that it served before. A new
         member begins with an almost empty log. Both wait until they have applied their log as of the start, the first
         leader's commit index, and an entry of that leader's term, which follows all earlier committed entries.
         """
-        if not self._may_show and self._first_leader is not None:
+        if not self._may_serve_stale and self._first_leader is not None:
             term, committed = self._first_leader
-            self._may_show = applied.index >= max(self._started_at, committed) and applied.term >= term
-        return self._may_show
+            self._may_serve_stale = applied.index >= max(self._last_index_at_start, committed) and applied.term >= term
+        return self._may_serve_stale

@@ -44,7 +44,7 @@ def check(raft: Raft, since: Watermarks | None = None) -> Watermarks:
     format = raft.configurations.oldest.format
     marks = Watermarks(raft.term, raft.voted_for, log.committed, raft.applied_to, log.base.index, format)
     if since is not None:
-        _check_since(marks, since)
+        _check_monotonic(marks, since)
     return marks
 
 
@@ -68,7 +68,7 @@ def _check_log(raft: Raft) -> None:
         assert log.term_at(newest.index) == newest.term, f"configuration {newest} in force is not in the log"
 
 
-def _check_since(marks: Watermarks, since: Watermarks) -> None:
+def _check_monotonic(marks: Watermarks, since: Watermarks) -> None:
     """Assert that no watermark is lower than in `since`, and that the vote hasn't changed within a term."""
     assert marks.term >= since.term, f"term fell from {since.term} to {marks.term}"
     assert marks.committed >= since.committed, f"commit index fell from {since.committed} to {marks.committed}"
@@ -96,12 +96,14 @@ def _check_leader(raft: Raft, role: Leader) -> None:
             f"{peer}: match {progress.match}, counted as {matches[peer]}, log ends at {last_index}"
         )
         assert progress.match < progress.next <= last_index + 1, f"{peer}: {progress.match} < {progress.next}"
-        assert progress.round <= role.contact.round, f"{peer} answered round {progress.round} of {role.contact.round}"
+        assert progress.round <= role.heartbeat_rounds.round, (
+            f"{peer} answered round {progress.round} of {role.heartbeat_rounds.round}"
+        )
         assert progress.in_flight_bytes == sum(size for _, size in progress.in_flight), f"{peer}: window"
         assert progress.mode is REPLICATE or not progress.in_flight, f"{peer}: {progress.mode} in flight"
         assert progress.mode is PROBE or not progress.is_probing, f"{peer}: {progress.mode} is probing"
     _check_members(raft, role)
-    if log.committed >= role.first_own and not any(progress.lost for progress in followers.values()):
+    if log.committed >= role.first_own and not any(progress.lost_index for progress in followers.values()):
         held = max(jointly_committed(each.voters, each.outgoing, matches) for each in raft.configurations.held)
         assert log.committed <= held, f"committed {log.committed}, a majority holds {held}"
 
@@ -114,7 +116,7 @@ def _check_members(raft: Raft, role: Leader) -> None:
         f"configuration {stack.index} was appended before own entry {role.first_own} was committed"
     )
     if log.committed >= role.first_own:
-        pending = stack.uncommitted(log.committed)
+        pending = stack.count_uncommitted(log.committed)
         assert pending <= 1, f"{pending} configurations are not committed yet"
     leadership_transfer = role.leadership_transfer
     if leadership_transfer is not None and leadership_transfer.is_sent:

@@ -11,12 +11,12 @@ import msgspec
 
 from aegis_replication._base.ids import LogIndex, NodeId
 from aegis_replication._core.consensus.changes import MemberChange
-from aegis_replication._core.consensus.cluster_settings import ClusterSettings, updated
+from aegis_replication._core.consensus.cluster_settings import ClusterSettings, update_settings
 from aegis_replication._core.consensus.configuration import Configuration, decode_configuration
-from aegis_replication._core.consensus.contact import Contact
+from aegis_replication._core.consensus.contact import HeartbeatRounds
 from aegis_replication._core.consensus.leadership_transfer import (
     LeadershipTransfer,
-    Succession,
+    SuccessorChooser,
     best_target,
     check_target,
 )
@@ -32,7 +32,7 @@ from aegis_replication._core.consensus.messages import (
 )
 from aegis_replication._core.consensus.progress import SNAPSHOT, Progress
 from aegis_replication._core.consensus.quorum import is_supported, jointly_committed
-from aegis_replication._core.consensus.reads import Question
+from aegis_replication._core.consensus.reads import FollowerRead
 from aegis_replication._core.consensus.replica_state import ReplicaState
 from aegis_replication._core.consensus.replication import Replication
 from aegis_replication._core.consensus.role import Handler, Role
@@ -53,9 +53,9 @@ class Leader(Role):
         "_heartbeats_ms",
         "_is_heartbeat_due",
         "_is_refused",
-        "_is_member_step_due",
+        "_is_membership_step_due",
         "_succession",
-        "contact",
+        "heartbeat_rounds",
         "first_own",
         "leadership_transfer",
         "membership",
@@ -70,16 +70,16 @@ class Leader(Role):
         # Index of this term's first entry: the no-op. Nothing before it commits by counting.
         self.first_own: LogIndex = state.log.last_index + 1
         self.replication = Replication(state)
-        self.contact = Contact(state, self.first_own, self.replication.matches)
+        self.heartbeat_rounds = HeartbeatRounds(state, self.first_own, self.replication.matches)
         self.membership = Membership(state, self.replication.progress, self.first_own)
         # The leadership transfer in progress, during which proposals are refused.
         self.leadership_transfer: LeadershipTransfer | None = None
-        self._succession = Succession(state, self.replication.progress)
+        self._succession = SuccessorChooser(state, self.replication.progress)
         self._is_heartbeat_due = False
         # When the last two heartbeats were due and this node was awake to see it, the older one first.
         self._heartbeats_ms = (state.now_ms, state.now_ms)
         # Whether a configuration was committed, or a heartbeat has passed: then another configuration may be due.
-        self._is_member_step_due = False
+        self._is_membership_step_due = False
         # Whether a peer gives this leader no connection. Then a majority must be heard, whatever `check_quorum` says.
         self._is_refused = False
 
@@ -87,13 +87,13 @@ class Leader(Role):
         """Begin the term with a no-op, whose commit also commits the entries of earlier terms (§5.4.2, §8)."""
         self.state.leader = self.state.node
         self.state.freshness.on_leader(self.state.term, self.state.log.committed)
-        self.state.note_origin()
+        self.state.adopt_cluster_id()
         self._update_members(self.first_own)
         self.propose(NO_OP, b"")
 
     def leave(self) -> str:
         """Drop the pending reads, whose callers must retry. Return a description of them for the log."""
-        count = len(self.contact.reads)
+        count = len(self.heartbeat_rounds.reads)
         return f"; {count} waiting {'read' if count == 1 else 'reads'} dropped" if count else ""
 
     # --- proposals ---
@@ -119,19 +119,19 @@ class Leader(Role):
         assert configuration.format >= format, f"from format {format} back to {configuration.format}"
         entry = state.log.append_new(state.term, CONFIGURATION, configuration.encode(), format=format)
         state.configurations.push(entry.id, configuration)
-        self.contact.lease.start_over(self.contact.round + 1)
+        self.heartbeat_rounds.lease.start_over(self.heartbeat_rounds.round + 1)
         self._update_members(entry.index)
         return entry
 
     def _update_members(self, next_index: LogIndex) -> None:
         """Replicate to the members of all retained configurations. New members start at `next_index`."""
         self.replication.update_members(next_index)
-        self.contact.update_members(self.replication.progress)
+        self.heartbeat_rounds.update_members(self.replication.progress)
 
     def on_members_forgotten(self) -> None:
         """Stop replicating to members that an applied configuration has removed."""
-        self.replication.drop_removed(self._told_commit, self.contact.round)
-        self.contact.update_members(self.replication.progress)
+        self.replication.drop_removed(self._announced_commit, self.heartbeat_rounds.round)
+        self.heartbeat_rounds.update_members(self.replication.progress)
 
     def propose_change(self, change: MemberChange, *, joint: bool) -> Entry | None:
         """Append the first configuration of `change`. Return None if the change is already in effect (thesis §4.1)."""
@@ -160,7 +160,7 @@ class Leader(Role):
                 f"cluster settings need format {FORMAT_COORDINATION}, and the cluster writes {configuration.format}: "
                 "upgrade and start all members first (see aegis status)"
             )
-        settings = updated(configuration.settings, changes)
+        settings = update_settings(configuration.settings, changes)
         if settings is configuration.settings:
             return None
         return self._append(msgspec.structs.replace(configuration, settings=settings))
@@ -172,7 +172,7 @@ class Leader(Role):
         access = change(configuration.access)
         if access != configuration.access:
             if not configuration.access:
-                self.membership.check_enforce_access()
+                self.membership.check_access_support()
             self._append(msgspec.structs.replace(configuration, access=access))
 
     def _check_change(self) -> None:
@@ -189,7 +189,7 @@ class Leader(Role):
 
     def on_append_reply(self, source: NodeId, message: AppendReply) -> None:
         """Handle a follower's heartbeat reply, acknowledgement or rejection (Figure 2, Leaders 3 and 4)."""
-        state, contact = self.state, self.contact
+        state, contact = self.state, self.heartbeat_rounds
         progress = self.replication.progress.get(source)
         if progress is None or message.round > contact.round or message.matched > state.log.last_index:
             state.drop_message()
@@ -229,7 +229,7 @@ class Leader(Role):
 
         Only the reply to a round that began after the acknowledgement is conclusive, so this begins a round if needed.
         """
-        state, contact = self.state, self.contact
+        state, contact = self.state, self.heartbeat_rounds
         if message.round > progress.match_round:
             progress.on_lost(message.refused, state.now_ms)
             self.replication.matches[source] = 0
@@ -256,12 +256,12 @@ class Leader(Role):
             if progress.mode is SNAPSHOT:
                 progress.start_replicating(state.now_ms)
         elif progress.mode is SNAPSHOT:
-            progress.moved_ms = state.now_ms
+            progress.last_progress_ms = state.now_ms
             state.output.chunk_replies.append((source, message))
 
     def on_read_index(self, source: NodeId, message: ReadIndex) -> None:
         """Queue a follower's ReadIndex for the next round. The lease isn't used, so no clock affects the reply."""
-        self.contact.reads.add(Question(source, message.number))
+        self.heartbeat_rounds.reads.add(FollowerRead(source, message.number))
 
     def on_other_leader(self, source: NodeId, message: AppendEntries | InstallSnapshot) -> None:
         """Drop a message from another node that claims to lead this term, which has only one leader (§5.2)."""
@@ -279,7 +279,7 @@ class Leader(Role):
 
     def _on_match(self, source: NodeId, progress: Progress) -> None:
         """React to an increase of a follower's match index."""
-        self.replication.matches[source], progress.match_round = progress.match, self.contact.round
+        self.replication.matches[source], progress.match_round = progress.match, self.heartbeat_rounds.round
         if progress.mode is SNAPSHOT and progress.match >= self.state.log.base.index:
             progress.start_replicating(self.state.now_ms)  # it has got by other means what the snapshot was for
         if progress.match > self.state.log.committed:
@@ -294,11 +294,11 @@ class Leader(Role):
         if index > state.log.committed and state.log.term_at(index) == state.term:
             is_first = state.log.committed < self.first_own
             if is_first or state.log.committed < state.configurations.index <= index:
-                self._is_member_step_due = True
+                self._is_membership_step_due = True
             state.log.commit_to(index)
 
     @property
-    def _told_commit(self) -> LogIndex:
+    def _announced_commit(self) -> LogIndex:
         """Return the commit index to send to followers.
 
         A leader that is being removed withholds the commit of its removal until it has chosen a successor, because
@@ -313,8 +313,8 @@ class Leader(Role):
 
     def before_output(self) -> Transition | None:
         """Send this turn's new entries, a round for pending reads, and a heartbeat if one is due."""
-        contact = self.contact
-        if self._is_member_step_due and (transition := self._take_member_step()) is not None:
+        contact = self.heartbeat_rounds
+        if self._is_membership_step_due and (transition := self._advance_membership_change()) is not None:
             return transition
         is_heartbeat_due, self._is_heartbeat_due = self._is_heartbeat_due, False
         if is_heartbeat_due:
@@ -322,7 +322,7 @@ class Leader(Role):
         asked: Collection[NodeId] = ()
         if (is_heartbeat_due or contact.reads.waiting) and contact.begin_round_if_needed():
             asked = contact.responders or contact.rounds
-        commit = self.state.log.committed if self.leadership_transfer is None else self._told_commit
+        commit = self.state.log.committed if self.leadership_transfer is None else self._announced_commit
         self.replication.send(commit, contact.round, is_heartbeat_due=is_heartbeat_due, asked=asked)
         configuration = self.state.configurations.current
         if asked and (configuration.lease_ms or len(configuration.voters) == 1):
@@ -335,13 +335,13 @@ class Leader(Role):
         """Send a heartbeat with the next output, so that followers learn the commit index without delay."""
         self._is_heartbeat_due = True
 
-    def _take_member_step(self) -> Transition | None:
+    def _advance_membership_change(self) -> Transition | None:
         """Append the next step of a membership change, or step down if this node is no longer a voter."""
-        self._is_member_step_due = False
+        self._is_membership_step_due = False
         state = self.state
         if self.leadership_transfer is not None:
             return None
-        if self.membership.has_left_leader_out:
+        if self.membership.is_leader_removed:
             target = best_target(state, self.replication.progress)
             if target is None:
                 return to_follower(None, "is no longer a voter")
@@ -362,7 +362,7 @@ class Leader(Role):
                 return to_follower(None, "is no longer a voter")
             self._succession.on_declined(self.leadership_transfer.target)
             self.leadership_transfer = None
-        self._is_member_step_due = True
+        self._is_membership_step_due = True
         self.deadline_ms = self._next_heartbeat_ms()
         self._heartbeats_ms = self._heartbeats_ms[1], state.now_ms
         self._is_heartbeat_due = True
@@ -386,7 +386,7 @@ class Leader(Role):
         # After a pause of this process what came meanwhile is still unread: the disk's answer, and those of followers.
         asleep_ms = max(0.0, state.now_ms - self._heartbeats_ms[1] - 2 * state.config.heartbeat_interval_ms)
         stuck_ms = state.unfinished_write_ms - asleep_ms
-        if stuck_ms > DISK_STALL_TIMEOUTS * state.config.election_timeout_max_ms and not state.is_full:
+        if stuck_ms > DISK_STALL_TIMEOUTS * state.config.election_timeout_max_ms and not state.is_disk_full:
             return f"its disk has not finished a write for {stuck_ms:.0f} ms"
         if not (state.config.check_quorum or self._is_refused):
             return None
@@ -421,7 +421,7 @@ class Leader(Role):
 
     def on_peer_disconnected(self, peer: NodeId) -> None:
         """Treat the messages in flight to `peer` as lost. If reads depended on `peer`, ask the other followers."""
-        contact = self.contact
+        contact = self.heartbeat_rounds
         if contact.responders is not None and peer in contact.responders:
             contact.responders = None
             self._is_heartbeat_due |= contact.reads.is_confirming
@@ -473,11 +473,11 @@ class Leader(Role):
     def _send_timeout_now(self, leadership_transfer: LeadershipTransfer) -> None:
         """Send TimeoutNow to the transfer's target as soon as it has the whole log."""
         state = self.state
-        if leadership_transfer.may_send(
+        if leadership_transfer.may_send_timeout_now(
             self.replication.progress.get(leadership_transfer.target), state.log.last_index
         ):
             leadership_transfer.last_index = state.log.last_index
-            self.contact.lease.give_up()  # from now on another may lead at any time
+            self.heartbeat_rounds.lease.revoke()  # from now on another may lead at any time
             state.send(leadership_transfer.target, TimeoutNow(state.term))
 
     def _is_transfer_over(self, leadership_transfer: LeadershipTransfer) -> bool:

@@ -1,8 +1,8 @@
 """The leader lease: the period in which no other node can lead, allowing for clock drift (thesis §6.4.1).
 
-After hearing from a leader, a voter withholds its vote for `lease_ms` (`voting.holds_votes`). A leader that a majority
-has heard is therefore the only one for at least that long. The period counts from when the leader *sent* the message,
-because it can't know when the message arrived. Only the rates of the clocks matter, not their readings.
+After hearing from a leader, a voter withholds its vote for `lease_ms` (`voting.withholds_votes`). A leader that a
+majority has heard is therefore the only one for at least that long. The period counts from when the leader *sent* the
+message, because it can't know when the message arrived. Only the rates of the clocks matter, not their readings.
 """
 
 from collections import deque
@@ -10,10 +10,10 @@ from typing import Final
 
 from aegis_replication._base.renamed import Renamed
 
-CLOCK_ERROR: Final = 0.1
+CLOCK_DRIFT_MAX: Final = 0.1
 """No node's clock runs more than a tenth too fast or too slow: far more than quartz and its corrections ever do."""
 
-SAFE_PART: Final = (1 - CLOCK_ERROR) / (1 + CLOCK_ERROR)
+SAFE_LEASE_FRACTION: Final = (1 - CLOCK_DRIFT_MAX) / (1 + CLOCK_DRIFT_MAX)
 """The fraction of `lease_ms` that is safe with the slowest allowed leader clock and the fastest voter clocks."""
 
 NEVER: Final = float("-inf")
@@ -25,17 +25,17 @@ _ROUNDS_MAX = 1024
 class LeaderLease:
     """The lease of one leader in one term, based on the send time of the latest round that a majority answered."""
 
-    __slots__ = ("_first_round", "_rounds", "_since_ms", "is_given_up")
+    __slots__ = ("_first_round", "_rounds", "_start_ms", "is_revoked")
 
     def __init__(self) -> None:
         # Rounds sent and not yet answered by a majority, oldest first: (round, when it was sent).
         self._rounds: deque[tuple[int, float]] = deque(maxlen=_ROUNDS_MAX)
         # When the newest round was sent that a majority has answered. Only rises, unless a configuration is appended.
-        self._since_ms = NEVER
+        self._start_ms = NEVER
         # The first round that counts: earlier ones were answered under another configuration.
         self._first_round = 0
         # Whether another node was asked to take over. It may lead at any time, for the rest of this term.
-        self.is_given_up = False
+        self.is_revoked = False
 
     def on_sent(self, round_: int, now_ms: float) -> None:
         """Record that `round_` is being sent, no earlier than `now_ms`."""
@@ -47,20 +47,20 @@ class LeaderLease:
         while rounds and rounds[0][0] <= round_:
             number, sent_ms = rounds.popleft()
             if number >= self._first_round:
-                self._since_ms = sent_ms
+                self._start_ms = sent_ms
 
     def start_over(self, first_round: int) -> None:
         """Ignore the rounds before `first_round`, because a new configuration may have changed the voters."""
-        self._since_ms = NEVER
+        self._start_ms = NEVER
         self._first_round = first_round
 
-    def give_up(self) -> None:
+    def revoke(self) -> None:
         """End the lease for the rest of this term, because of a leadership transfer (thesis §3.10)."""
-        self.is_given_up = True
+        self.is_revoked = True
 
     def until_ms(self, lease_ms: float) -> float:
         """Return the local time at which a lease of `lease_ms` expires."""
-        return NEVER if self.is_given_up or not lease_ms else self._since_ms + lease_ms * SAFE_PART
+        return NEVER if self.is_revoked or not lease_ms else self._start_ms + lease_ms * SAFE_LEASE_FRACTION
 
     # Names of earlier releases.
     sent = Renamed("on_sent")

@@ -10,7 +10,7 @@ from aegis_replication._core.consensus.progress import Progress
 from aegis_replication._core.consensus.replica_state import ReplicaState
 from aegis_replication.errors import ChangeRefused, UnknownMember
 
-PAUSE = 10
+RETRY_PAUSE_TIMEOUTS = 10
 """The delay after an election or a failed transfer before an automatic transfer, in maximum election timeouts."""
 
 _DOUBLINGS_MAX = 6
@@ -36,34 +36,34 @@ class LeadershipTransfer:
         """Whether TimeoutNow was sent to the target. From then on, another node may be the leader."""
         return self.last_index > 0
 
-    def may_send(self, progress: Progress | None, last_index: LogIndex) -> bool:
+    def may_send_timeout_now(self, progress: Progress | None, last_index: LogIndex) -> bool:
         """Return whether TimeoutNow may be sent. The target needs the whole log to win its election."""
         return not self.is_sent and progress is not None and progress.match == last_index
 
 
-class Succession:
+class SuccessorChooser:
     """Chooses the target of an automatic transfer: a voter of higher priority, or any voter if the disk is full."""
 
-    __slots__ = ("_declined", "_state", "_progress", "_settled_ms")
+    __slots__ = ("_declined", "_state", "_progress", "_stable_since_ms")
 
     def __init__(self, state: ReplicaState, progress: Mapping[NodeId, Progress]) -> None:
         self._state, self._progress = state, progress
         # Those that didn't take over while this leader's disk was full: perhaps theirs are, too.
         self._declined: set[NodeId] = set()
         # Since when there has been no reason to look for a better one.
-        self._settled_ms = state.now_ms
+        self._stable_since_ms = state.now_ms
 
     def on_declined(self, target: NodeId) -> None:
         """Record that `target` failed to take over in time."""
         self._declined.add(target)
-        self._settled_ms = self._state.now_ms
+        self._stable_since_ms = self._state.now_ms
 
     def choose(self) -> NodeId | None:
         """Return the node to transfer leadership to, or None to keep it."""
         state = self._state
-        pause_ms = PAUSE * state.config.election_timeout_max_ms
-        settled_for_ms = state.now_ms - self._settled_ms
-        if state.is_full:
+        pause_ms = RETRY_PAUSE_TIMEOUTS * state.config.election_timeout_max_ms
+        settled_for_ms = state.now_ms - self._stable_since_ms
+        if state.is_disk_full:
             return self._target_for_full_disk(settled_for_ms > pause_ms)
         if settled_for_ms < pause_ms:
             return None
@@ -71,10 +71,10 @@ class Succession:
         if target is None:
             return None
         # Back off exponentially, because a transfer blocks writes and may fail or be reversed.
-        tried = state.preferred.get(target, 0)
+        tried = state.priority_transfer_attempts.get(target, 0)
         if settled_for_ms < pause_ms * 2 ** min(tried, _DOUBLINGS_MAX):
             return None
-        state.preferred[target] = tried + 1
+        state.priority_transfer_attempts[target] = tried + 1
         return target
 
     def _target_for_full_disk(self, is_settled: bool) -> NodeId | None:
@@ -88,7 +88,7 @@ class Succession:
             return target
         if is_settled:
             self._declined.clear()
-            self._settled_ms = state.now_ms
+            self._stable_since_ms = state.now_ms
         return None
 
 

@@ -13,7 +13,7 @@ from aegis_replication._core.consensus.changes import (
     promote_learner,
     raise_format,
 )
-from aegis_replication._core.consensus.cluster_settings import adopted
+from aegis_replication._core.consensus.cluster_settings import adopt_majority_settings
 from aegis_replication._core.consensus.configuration import Configuration
 from aegis_replication._core.consensus.peer_info import CHECKS_ACCESS
 from aegis_replication._core.consensus.progress import Progress
@@ -53,7 +53,7 @@ class Membership:
         return ""
 
     @property
-    def has_left_leader_out(self) -> bool:
+    def is_leader_removed(self) -> bool:
         """Return whether a committed configuration has removed the leader's vote, so it must step down (thesis §4.2.2).
 
         This takes precedence over other steps. Members that have applied the removal ignore the leader, so it might
@@ -76,15 +76,15 @@ class Membership:
         wanted = apply_change(now, change, joint=joint)
         if wanted is now:
             return None
-        if self._state.is_alone and wanted.members - now.members:
+        if self._state.refuses_new_members and wanted.members - now.members:
             raise NoPeerPort.of(self._state.node)
         for node in sorted(set(wanted.voters) - set(now.voters)):
             self._check_caught_up(node)
         self._check_quorum(wanted)
-        self._check_pace(now, wanted)
+        self._check_no_lagging_quorum(now, wanted)
         return wanted
 
-    def check_enforce_access(self) -> None:
+    def check_access_support(self) -> None:
         """Raise ChangeRefused unless every member is connected and supports access control."""
         for node in sorted(self._state.configuration.members):
             told = self._state.peer_infos.get(node)
@@ -113,14 +113,14 @@ class Membership:
             return newer
         explicit = [each.settings for node, each in state.peer_infos.items() if each.settings and node in now.voters]
         if explicit and now.format >= FORMAT_COORDINATION:
-            settings = adopted(now.settings, explicit, len(now.voters))
+            settings = adopt_majority_settings(now.settings, explicit, len(now.voters))
             if settings is not now.settings:
                 return replace(now, settings=settings)
         for node in now.promotions:
             progress = self._progress.get(node)
             if progress is not None and progress.has_caught_up:
                 wanted = promote_learner(now, node)
-                if not self._silent_majority(wanted):
+                if not self._blocking_silent_voters(wanted):
                     return wanted
         return None
 
@@ -137,14 +137,14 @@ class Membership:
 
     def _check_quorum(self, wanted: Configuration) -> None:
         """Raise WouldLoseQuorum if too few voters of `wanted` have responded recently."""
-        silent = self._silent_majority(wanted)
+        silent = self._blocking_silent_voters(wanted)
         if silent:
             raise WouldLoseQuorum(
                 f"{', '.join(silent)} did not respond recently: no majority of {', '.join(wanted.voters)} would be "
                 "reachable after the change. Start the nodes that are down, or remove them first"
             )
 
-    def _check_pace(self, now: Configuration, wanted: Configuration) -> None:
+    def _check_no_lagging_quorum(self, now: Configuration, wanted: Configuration) -> None:
         """Raise LearnerLags if the change would make every commit wait for a lagging voter."""
         here = {node for node, progress in self._progress.items() if progress.has_caught_up} | {self._state.node}
         if is_supported(now.voters, now.outgoing, here) and not is_supported(wanted.voters, wanted.outgoing, here):
@@ -153,7 +153,7 @@ class Membership:
                 "try again when it has caught up (aegis node list)"
             )
 
-    def _silent_majority(self, wanted: Configuration) -> list[NodeId]:
+    def _blocking_silent_voters(self, wanted: Configuration) -> list[NodeId]:
         """Return the unresponsive voters if a half of `wanted` has no majority without them; otherwise none."""
         state = self._state
         least = state.now_ms - state.config.election_timeout_max_ms

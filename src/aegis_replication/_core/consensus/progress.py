@@ -22,8 +22,8 @@ class Progress:
     """The leader's replication state for one follower."""
 
     __slots__ = (
-        "goal",
-        "goal_ms",
+        "catch_up_index",
+        "catch_up_start_ms",
         "has_caught_up",
         "heard_ms",
         "in_flight",
@@ -31,13 +31,13 @@ class Progress:
         "incarnation",
         "is_probing",
         "is_searching",
-        "lost",
+        "lost_index",
         "match",
         "match_round",
         "mode",
-        "moved_ms",
+        "last_progress_ms",
         "next",
-        "owed_ms",
+        "awaiting_reply_since_ms",
         "resend_after_ms",
         "round",
     )
@@ -50,7 +50,7 @@ class Progress:
         # follower that held it.
         self.match_round = 0
         # How much the follower had acknowledged when it turned out to hold less; 0: that never happened.
-        self.lost: LogIndex = 0
+        self.lost_index: LogIndex = 0
         # The next entry to send. In PROBE a guess, all else here is known.
         self.next: LogIndex = next_index
         # PROBE: whether an append is on its way. Cleared by its answer, or when that takes too long.
@@ -64,9 +64,9 @@ class Progress:
         self.heard_ms = now_ms
         # When the transfer last got on: an acknowledgement rose, a probe or the first append of a window left, a chunk
         # of a snapshot was taken.
-        self.moved_ms = now_ms
+        self.last_progress_ms = now_ms
         # Since when the follower owes an acknowledgement for what was sent; None: it owes none.
-        self.owed_ms: float | None = None
+        self.awaiting_reply_since_ms: float | None = None
         # The retransmission timeout: twice the last acknowledgement's delay, doubled after each expiry, so that a slow
         # link is not mistaken for a lossy one.
         self.resend_after_ms = 0.0
@@ -75,13 +75,13 @@ class Progress:
         # Incarnation of the follower's data directory, as the configuration has it; 0: not known yet.
         self.incarnation = 0
         # A round of catching up: where the log ended when it began, and when that was (thesis §4.2.1).
-        self.goal: LogIndex = next_index
-        self.goal_ms = now_ms
+        self.catch_up_index: LogIndex = next_index
+        self.catch_up_start_ms = now_ms
         # Whether the last round of catching up took no longer than an election timeout: a commit that has to wait for
         # this follower waits no longer than that.
         self.has_caught_up = False
 
-    def is_of_another_directory(self, incarnation: int, told: PeerInfo | None) -> bool:
+    def is_of_other_incarnation(self, incarnation: int, told: PeerInfo | None) -> bool:
         """Return whether this progress belongs to a data directory other than `incarnation` (0: unknown).
 
         `told` is the peer info from the follower's current connection.
@@ -95,23 +95,23 @@ class Progress:
 
         When a catch-up round is complete, the next one begins (thesis §4.2.1).
         """
-        is_in_time = now_ms - self.goal_ms <= timeout_ms and now_ms - self.heard_ms <= timeout_ms
-        if self.match >= self.goal:
+        is_in_time = now_ms - self.catch_up_start_ms <= timeout_ms and now_ms - self.heard_ms <= timeout_ms
+        if self.match >= self.catch_up_index:
             self.has_caught_up = is_in_time
-            self.goal, self.goal_ms = last_index, now_ms
+            self.catch_up_index, self.catch_up_start_ms = last_index, now_ms
         elif not is_in_time:
             self.has_caught_up = False
 
     def on_sent(self, last_index: LogIndex, size_bytes: int, now_ms: float) -> None:
         """Record that an append with entries up to `last_index` was sent."""
-        if self.owed_ms is None:
-            self.owed_ms = now_ms
+        if self.awaiting_reply_since_ms is None:
+            self.awaiting_reply_since_ms = now_ms
         if self.mode is PROBE:
             self.is_probing = True
-            self.moved_ms = now_ms
+            self.last_progress_ms = now_ms
             return
         if not self.in_flight:
-            self.moved_ms = now_ms
+            self.last_progress_ms = now_ms
         self.in_flight.append((last_index, size_bytes))
         self.in_flight_bytes += size_bytes
         self.next = last_index + 1
@@ -124,9 +124,9 @@ class Progress:
         is_newer = matched > self.match
         if is_newer:
             self.match = matched
-            self.moved_ms = now_ms
-            if self.owed_ms is not None:
-                self.resend_after_ms = 2.0 * (now_ms - self.owed_ms)
+            self.last_progress_ms = now_ms
+            if self.awaiting_reply_since_ms is not None:
+                self.resend_after_ms = 2.0 * (now_ms - self.awaiting_reply_since_ms)
         if self.mode is REPLICATE:
             in_flight = self.in_flight
             while in_flight and in_flight[0][0] <= matched:
@@ -134,14 +134,14 @@ class Progress:
         elif self.mode is PROBE and (is_newer or 0 < self.next - 1 <= matched):
             self.start_replicating(now_ms)
         if is_newer:
-            self.owed_ms = now_ms if self.in_flight else None
+            self.awaiting_reply_since_ms = now_ms if self.in_flight else None
         if self.next <= matched:  # while a snapshot is on its way, too: an earlier append may be acknowledged then
             self.next = matched + 1
         return is_newer
 
     def on_lost(self, refused: LogIndex, now_ms: float) -> None:
         """Restart probing, because the follower has lost entry `refused` after acknowledging it."""
-        self.lost, self.match = self.match, 0
+        self.lost_index, self.match = self.match, 0
         self.start_probing(refused + 1, now_ms)
 
     def has_reached(self, index: LogIndex) -> bool:
@@ -158,30 +158,30 @@ class Progress:
         If so, the timeout doubles, up to `most_ms`.
         """
         resend_after_ms = max(least_ms, self.resend_after_ms)
-        if now_ms - self.moved_ms < resend_after_ms:
+        if now_ms - self.last_progress_ms < resend_after_ms:
             return False
         self.resend_after_ms = min(2.0 * resend_after_ms, most_ms)
         return True
 
     def start_probing(self, next_index: LogIndex, now_ms: float, *, is_searching: bool = False) -> None:
         """Search for the last matching entry, starting at `next_index`. Messages in flight count as lost."""
-        self._switch(PROBE, now_ms)
+        self._set_mode(PROBE, now_ms)
         self.next = max(next_index, self.match + 1)
         self.is_searching = is_searching
 
     def start_replicating(self, now_ms: float) -> None:
         """Start pipelining the entries after `match`."""
-        self._switch(REPLICATE, now_ms)
+        self._set_mode(REPLICATE, now_ms)
         self.next = self.match + 1
 
     def start_snapshot(self, now_ms: float) -> None:
         """Stop sending entries until the follower has installed a snapshot, because its entries were compacted."""
-        self._switch(SNAPSHOT, now_ms)
+        self._set_mode(SNAPSHOT, now_ms)
 
-    def _switch(self, mode: Mode, now_ms: float) -> None:
+    def _set_mode(self, mode: Mode, now_ms: float) -> None:
         """Change the mode, and forget the messages in flight."""
         self.mode = mode
         self.is_probing = self.is_searching = False
         self.in_flight.clear()
         self.in_flight_bytes = 0
-        self.moved_ms = now_ms
+        self.last_progress_ms = now_ms

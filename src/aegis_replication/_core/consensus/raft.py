@@ -38,8 +38,8 @@ from aegis_replication._core.consensus.view import ReplicaView
 from aegis_replication.errors import NotLeader
 from aegis_replication.log import Entry, EntryId, RecoveredGroup, SnapshotMeta
 
-_KINDS: tuple[type[Role], ...] = (Follower, PreCandidate, Candidate, Leader)
-ROLES = {kind.name: kind for kind in _KINDS}
+_ROLE_CLASSES: tuple[type[Role], ...] = (Follower, PreCandidate, Candidate, Leader)
+ROLES = {kind.name: kind for kind in _ROLE_CLASSES}
 
 
 class Raft(ReplicaView):
@@ -93,9 +93,9 @@ class Raft(ReplicaView):
         state = self._state
         if now_ms > state.now_ms:
             state.now_ms = now_ms
-        if state.bootstrap_guard is not None and not state.bootstrap_guard.is_over:
+        if state.bootstrap_guard is not None and not state.bootstrap_guard.is_finished:
             state.bootstrap_guard.tick(state.now_ms, state.config.election_timeout_max_ms)
-            if self._first_configuration is not None and state.bootstrap_guard.may_begin(state.now_ms):
+            if self._first_configuration is not None and state.bootstrap_guard.may_bootstrap(state.now_ms):
                 self._make_first_entry()
         if state.now_ms >= self.current_role.deadline_ms:
             self._change_role(self.current_role.on_deadline())
@@ -108,7 +108,7 @@ class Raft(ReplicaView):
         Invalid messages and messages from unknown nodes are ignored, and counted in `dropped`.
         """
         state = self._state
-        if source == state.node or (source not in state.configurations.members and state.is_stranger(source)):
+        if source == state.node or (source not in state.configurations.members and state.is_unknown_peer(source)):
             state.drop_message()
             return
         if message.term != state.term and not self._compare_terms(source, message):
@@ -125,9 +125,9 @@ class Raft(ReplicaView):
         state = self._state
         state.peer_infos[node] = introduction
         if state.is_damaged:
-            self.repair.ask_one(node)
+            self.repair.request_from(node)
         if introduction.configuration > state.configurations.newest:  # also of a member: it may have been added anew
-            state.guests[node] = introduction.configuration
+            state.newer_non_members[node] = introduction.configuration
 
     def on_peer_disconnected(self, peer: NodeId) -> None:
         """Treat messages in flight to `peer` as lost, and drop its peer info: a different node may connect next."""
@@ -146,11 +146,11 @@ class Raft(ReplicaView):
 
     def listen_to_all(self) -> None:
         """Accept messages from all connected nodes: all members may have changed while this replica was down."""
-        self._state.listens_to_all = True
+        self._state.accepts_all_peers = True
 
-    def stay_alone(self) -> None:
+    def refuse_new_members(self) -> None:
         """Refuse to add members, because no other node can reach this one."""
-        self._state.is_alone = True
+        self._state.refuses_new_members = True
 
     def on_known_committed(self, entry: EntryId) -> None:
         """Record that `entry` is committed: follow no leader of an earlier term, and vote for no node that lacks it.
@@ -217,13 +217,13 @@ class Raft(ReplicaView):
         if here and not self.is_leader:
             return self.ask_leader()
         self._ticket += 1
-        self._leader_role().contact.read(self._ticket, by_lease=by_lease)
+        self._leader_role().heartbeat_rounds.read(self._ticket, by_lease=by_lease)
         return self._ticket
 
     def read_by_round(self) -> int:
         """Start a read that a majority confirms even if there is a lease, and return its ticket. Raises NotLeader."""
         self._ticket += 1
-        self._leader_role().contact.read(self._ticket, by_lease=False)
+        self._leader_role().heartbeat_rounds.read(self._ticket, by_lease=False)
         return self._ticket
 
     def ask_leader(self) -> int:
@@ -273,7 +273,7 @@ class Raft(ReplicaView):
         Returns whether the snapshot must replace the state of the state machine.
         """
         state = self._state
-        if compaction.is_contradicted(state.log, meta):
+        if compaction.conflicts_with_committed(state.log, meta):
             state.on_contradiction(meta.index, source)
             return False
         is_newer = compaction.install(state, source, meta)
@@ -327,7 +327,7 @@ class Raft(ReplicaView):
             state.applied_to = ready
             if state.configurations.has_several:
                 state.forget_configurations(ready)
-                state.forget_strangers()
+                state.forget_departed_peers()
                 if isinstance(self.current_role, Leader):
                     self.current_role.on_members_forgotten()
         state.output = Output()
@@ -348,7 +348,7 @@ class Raft(ReplicaView):
             if message.pre:
                 return True  # it names a term, nobody has entered it
             if not message.force and (
-                voting.holds_votes(state) or (state.config.check_quorum and self.current_role.has_fresh_leader())
+                voting.withholds_votes(state) or (state.config.check_quorum and self.current_role.has_fresh_leader())
             ):
                 return False  # whoever doesn't hear our leader must not unseat it (§6); a leader may have a lease
         elif isinstance(message, VoteReply):

@@ -6,14 +6,14 @@ from typing import NamedTuple, TypeAlias
 from aegis_replication._base.ids import LogIndex, NodeId
 
 
-class Question(NamedTuple):
+class FollowerRead(NamedTuple):
     """A follower's pending ReadIndex request."""
 
     follower: NodeId
     number: int
 
 
-Ticket: TypeAlias = int | Question
+Ticket: TypeAlias = int | FollowerRead
 """A read of this node's own clients, or a follower's question."""
 
 _IDLE_ROUNDS_MAX = 8
@@ -27,7 +27,7 @@ class ReadQueue:
     as when each read arrived.
     """
 
-    __slots__ = ("_questions", "_rounds", "proof", "waiting")
+    __slots__ = ("_follower_reads", "_rounds", "freshness_proof", "waiting")
 
     def __init__(self) -> None:
         # Tickets that wait for the next round.
@@ -35,16 +35,16 @@ class ReadQueue:
         # Rounds sent and not yet confirmed, oldest first: (round, commit index and time when it started, tickets).
         self._rounds: deque[tuple[int, LogIndex, float, list[Ticket]]] = deque()
         # The followers' questions among all tickets here. Followers repeat them, and one of each is enough.
-        self._questions: set[Ticket] = set()
+        self._follower_reads: set[Ticket] = set()
         # Of the last round that was confirmed: when it started, and the commit index then.
-        self.proof: tuple[float, LogIndex] = (float("-inf"), 0)
+        self.freshness_proof: tuple[float, LogIndex] = (float("-inf"), 0)
 
     def add(self, ticket: Ticket) -> None:
         """Queue a read for the next round. A duplicate ReadIndex request is ignored."""
-        if isinstance(ticket, Question):
-            if ticket in self._questions:
+        if isinstance(ticket, FollowerRead):
+            if ticket in self._follower_reads:
                 return
-            self._questions.add(ticket)
+            self._follower_reads.add(ticket)
         self.waiting.append(ticket)
 
     def start(self, round_: int, commit_index: LogIndex, now_ms: float = 0.0) -> None:
@@ -62,15 +62,15 @@ class ReadQueue:
         rounds = self._rounds
         while rounds and rounds[0][0] <= round_:
             _, index, started_ms, tickets = rounds.popleft()
-            self.proof = (started_ms, index)
+            self.freshness_proof = (started_ms, index)
             confirmed += [(ticket, index) for ticket in tickets]
-            self._questions.difference_update(tickets)
+            self._follower_reads.difference_update(tickets)
         return confirmed
 
     @property
     def has_questions(self) -> bool:
         """Whether a follower's ReadIndex request is queued or unconfirmed."""
-        return bool(self._questions)
+        return bool(self._follower_reads)
 
     @property
     def is_confirming(self) -> bool:

@@ -87,7 +87,7 @@ def recover(
         held = "" if snapshot is None else f": the snapshot up to {snapshot.id} covers them"
         state.note_change(f"entries up to {last_covered} that are damaged on this disk aren't needed{held}")
     if snapshot is not None and (is_reset or is_covered):
-        state.keep_snapshot(snapshot, log.first, reset=is_reset)
+        state.record_snapshot(snapshot, log.first, reset=is_reset)
     if state_damage:
         state.on_state_damaged(state_damage)
     if log.is_damaged:

@@ -15,33 +15,33 @@ from aegis_replication._core.consensus.replica_state import ReplicaState
 from aegis_replication._core.consensus.role import Role
 from aegis_replication.log import EntryId
 
-ASKED_AT_ONCE = 32
+ENTRIES_PER_REQUEST = 32
 """How many damaged entries one message asks for: the first ones."""
 
 FORMAT_NEEDED = 2
 """Programs that don't know this format don't know these messages either, and end a connection that brings one."""
 
-_CANNOT_BE_ASKED = f"can't serve repairs without format {FORMAT_NEEDED}: upgrade there, or remove format_highest"
+_FORMAT_TOO_OLD_MESSAGE = f"can't serve repairs without format {FORMAT_NEEDED}: upgrade there, or remove format_highest"
 
 
 class Repair:
     """The repair state of one replica: its outstanding requests, and the members that have no intact copy."""
 
-    __slots__ = ("_asked_ms", "_lacking", "_state", "_too_old")
+    __slots__ = ("_last_request_ms", "_peers_without_copy", "_state", "_unsupported_peers")
 
     def __init__(self, state: ReplicaState) -> None:
         self._state = state
         # When all were asked last.
-        self._asked_ms = float("-inf")
+        self._last_request_ms = float("-inf")
         # The members that can't help with a loss, by what they said last.
-        self._lacking: dict[Loss, set[NodeId]] = {}
+        self._peers_without_copy: dict[Loss, set[NodeId]] = {}
         # Members whose program is too old to be asked, once a line about it was logged.
-        self._too_old: set[NodeId] = set()
+        self._unsupported_peers: set[NodeId] = set()
 
     @property
     def repaired(self) -> int:
         """The number of damaged entries that have been repaired."""
-        return self._state.repaired
+        return self._state.repaired_entries
 
     @property
     def damaged(self) -> int:
@@ -59,7 +59,7 @@ class Repair:
         return bool(self._state.state_damage)
 
     @property
-    def is_hopeless(self) -> bool:
+    def is_unrepairable(self) -> bool:
         """Whether the snapshot is damaged and no other voter exists that could replace it."""
         state = self._state
         voters = {voter for each in state.configurations.held for voter in (*each.voters, *each.outgoing)}
@@ -77,24 +77,24 @@ class Repair:
     def ask(self) -> None:
         """Request the missing items from all other members, at most once every two heartbeats."""
         state = self._state
-        if state.is_damaged and state.now_ms - self._asked_ms >= 2 * state.config.heartbeat_interval_ms:
-            self._asked_ms = state.now_ms
-            for peer in self._others():
-                self.ask_one(peer)
+        if state.is_damaged and state.now_ms - self._last_request_ms >= 2 * state.config.heartbeat_interval_ms:
+            self._last_request_ms = state.now_ms
+            for peer in self._repair_sources():
+                self.request_from(peer)
 
-    def ask_one(self, peer: NodeId) -> None:
+    def request_from(self, peer: NodeId) -> None:
         """Request the missing items from `peer`, if it is connected and supports repairs."""
         state, told = self._state, self._state.peer_infos.get(peer)
         losses = self._losses()
-        if not losses or told is None or peer not in self._others():
+        if not losses or told is None or peer not in self._repair_sources():
             return
         if told.format_highest >= FORMAT_NEEDED:
-            state.send(peer, EntriesWanted(tuple(losses[:ASKED_AT_ONCE])))
-        elif peer not in self._too_old:
-            self._too_old.add(peer)
-            state.note_change(f"{peer} {_CANNOT_BE_ASKED}")
+            state.send(peer, EntriesWanted(tuple(losses[:ENTRIES_PER_REQUEST])))
+        elif peer not in self._unsupported_peers:
+            self._unsupported_peers.add(peer)
+            state.note_change(f"{peer} {_FORMAT_TOO_OLD_MESSAGE}")
 
-    def _others(self) -> list[NodeId]:
+    def _repair_sources(self) -> list[NodeId]:
         """Return the other members, and the leader even if this node's configuration doesn't include it yet."""
         state = self._state
         return sorted({*state.configurations.members, state.leader or state.node} - {state.node})
@@ -102,7 +102,7 @@ class Repair:
     def step(self, role: Role, source: NodeId, message: Message) -> None:
         """Handle a repair message, for this node's repair or a peer's, regardless of role and term."""
         if isinstance(message, EntriesWanted):
-            _send_whole(role, source, message)
+            _send_intact_entries(role, source, message)
         elif isinstance(message, EntriesLacked):
             self._on_lacked(source, message)
         elif isinstance(message, EntryFound) and self._state.log.repair(message.entry):
@@ -113,18 +113,18 @@ class Repair:
         losses = self._losses()
         for loss in message.wanted:
             if loss in losses:
-                self._lacking.setdefault(loss, set()).add(source)
+                self._peers_without_copy.setdefault(loss, set()).add(source)
 
     def describe(self) -> str:
         """Describe the damage and the members that could repair it. Return "" if nothing is damaged."""
         if not self._state.is_damaged:
-            return self._state.contradiction
+            return self._state.log_conflict
         losses = self._losses()
         if not losses:
             return "the damaged data was received intact, and is being written"
         first, more = losses[0], f" (and {len(losses) - 1} more)" if len(losses) > 1 else ""
         said = f"{'the state up to entry' if first.is_state else 'entry'} {first.index}{more} is damaged on this disk"
-        others, lacking = self._others(), self._lacking.get(first, set())
+        others, lacking = self._repair_sources(), self._peers_without_copy.get(first, set())
         if not others:
             return f"{said}, and there is no other member that could hold it"
         if lacking.issuperset(others):
@@ -133,11 +133,11 @@ class Repair:
         without = f"; {', '.join(sorted(lacking))} can't help" if lacking else ""
         told = self._state.peer_infos
         old = [other for other in silent if other in told and told[other].format_highest < FORMAT_NEEDED]
-        until = f"; {', '.join(old)} {_CANNOT_BE_ASKED}" if old else ""
+        until = f"; {', '.join(old)} {_FORMAT_TOO_OLD_MESSAGE}" if old else ""
         return f"{said}: waiting for {', '.join(silent)}{without}{until}"
 
 
-def _send_whole(role: Role, source: NodeId, message: EntriesWanted) -> None:
+def _send_intact_entries(role: Role, source: NodeId, message: EntriesWanted) -> None:
     """Send `source` the requested entries that are intact here, up to the size of one append.
 
     A lost state is replaced by the next leader. For that, a node replies only if it has lost its own state too.

@@ -32,21 +32,21 @@ class ReplicaState(PersistentState):
         "applied_to",
         "config",
         "configurations",
-        "contradiction",
-        "dropped",
+        "log_conflict",
+        "dropped_messages",
         "bootstrap_guard",
         "freshness",
-        "guests",
+        "newer_non_members",
         "heard_ms",
         "peer_infos",
-        "is_alone",
+        "refuses_new_members",
         "is_halted",
         "known_committed",
         "leader",
-        "listens_to_all",
-        "preferred",
+        "accepts_all_peers",
+        "priority_transfer_attempts",
         "random",
-        "repaired",
+        "repaired_entries",
         "role_name",
         "free_bytes",
         "started_ms",
@@ -81,28 +81,28 @@ class ReplicaState(PersistentState):
         # How old what is applied here can be.
         self.freshness = Freshness(log.last_index)
         # The number of leadership transfers attempted to each node because of its higher priority.
-        self.preferred: dict[NodeId, int] = {}
+        self.priority_transfer_attempts: dict[NodeId, int] = {}
         # The latest peer info of each node, including this one.
         self.peer_infos: dict[NodeId, PeerInfo] = {}
         # Nodes that aren't members here and have a later configuration, and which: listened to until that is here.
-        self.guests: dict[NodeId, EntryId] = {}
+        self.newer_non_members: dict[NodeId, EntryId] = {}
         # Whether another group says who belongs to the cluster, so that no node is a stranger here.
-        self.listens_to_all = False
+        self.accepts_all_peers = False
         # Whether this node has no transport by which another node could reach it.
-        self.is_alone = False
+        self.refuses_new_members = False
         # An entry that is committed, whether or not this log holds it. No log that ends before it gets this vote.
         self.known_committed = NOTHING
         # The bootstrap guard, or None if this node needs none.
         self.bootstrap_guard: Bootstrap | None = None
         # Messages from peers that made no sense and were dropped.
-        self.dropped = 0
+        self.dropped_messages = 0
         # What is wrong with the snapshot, on this disk, that the log begins after; "" while nothing is. Until a leader
         # has sent another one, nothing is applied.
         self.state_damage = ""
         # How many damaged entries have come back whole.
-        self.repaired = 0
+        self.repaired_entries = 0
         # Why this node can follow nobody: what is committed here is not what its leader has; "" while it can.
-        self.contradiction = ""
+        self.log_conflict = ""
         # Whether the machine can apply nothing: its state is still being loaded, or this program lacks a command.
         self.is_halted = False
         # How many bytes of entries this node's full disk still takes; None: it isn't full.
@@ -125,28 +125,28 @@ class ReplicaState(PersistentState):
         told = self.peer_infos.get(node)
         return 1 if told is None else told.priority
 
-    def is_stranger(self, node: NodeId) -> bool:
+    def is_unknown_peer(self, node: NodeId) -> bool:
         """Return whether messages from `node` are dropped, because it is neither a member nor a guest.
 
         A replica without a configuration accepts messages from every node that its host admits.
         """
         stack = self.configurations
         members = stack.members
-        if node in members or not members or self.listens_to_all:
+        if node in members or not members or self.accepts_all_peers:
             return False
-        return self.guests.get(node, NOTHING) <= stack.newest
+        return self.newer_non_members.get(node, NOTHING) <= stack.newest
 
-    def forget_strangers(self) -> None:
+    def forget_departed_peers(self) -> None:
         """Drop the peer info of nodes that have left, since another node may be added under the same name."""
-        for node in [node for node in self.peer_infos if self.is_stranger(node) and node != self.node]:
+        for node in [node for node in self.peer_infos if self.is_unknown_peer(node) and node != self.node]:
             del self.peer_infos[node]
 
     def forget_configurations(self, applied: LogIndex) -> None:
         """Drop the configurations that precede the one in force at `applied`."""
         self.configurations.forget_before(applied)
-        self.note_origin()
+        self.adopt_cluster_id()
 
-    def note_origin(self) -> None:
+    def adopt_cluster_id(self) -> None:
         """Adopt the leader's cluster id if none is known yet.
 
         The applied configuration is used only if the leader announces no id, since old entries may predate a recovery.
@@ -158,7 +158,7 @@ class ReplicaState(PersistentState):
 
     def drop_message(self) -> None:
         """Count an invalid message from a peer, which is otherwise ignored."""
-        self.dropped += 1
+        self.dropped_messages += 1
 
     # --- time ---
 
@@ -189,7 +189,7 @@ class ReplicaState(PersistentState):
     # --- what is wrong with this node's disk ---
 
     @property
-    def is_full(self) -> bool:
+    def is_disk_full(self) -> bool:
         """Whether this node's disk is full. If so, it leads only as a last resort, and accepts few entries."""
         return self.free_bytes is not None
 
@@ -223,19 +223,19 @@ class ReplicaState(PersistentState):
 
     def on_entry_repaired(self, index: LogIndex, source: NodeId | None) -> None:
         """Record that `source` has sent an intact copy of entry `index`, which counts once it is durable."""
-        self.repaired += 1
+        self.repaired_entries += 1
         missing = self.log.missing()
         self.note_change(f"received an intact copy of damaged entry {index} from {source}; {len(missing)} are missing")
 
     def on_contradiction(self, index: LogIndex, source: NodeId | None) -> None:
         """Reject the leader `source`, whose entry at `index` conflicts with the one committed here."""
         self.drop_message()
-        if not self.contradiction:
-            self.contradiction = (
+        if not self.log_conflict:
+            self.log_conflict = (
                 f"its committed entry {index} differs from that of leader {source}: its directory predates a "
                 "recovery, or belongs to another cluster. Remove the node, and add it again with an empty directory"
             )
-            self.note_change(self.contradiction)
+            self.note_change(self.log_conflict)
 
     # --- the host's log ---
 

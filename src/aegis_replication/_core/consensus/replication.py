@@ -43,7 +43,7 @@ class Replication:
             if progress is not None and peer not in configuration.members:
                 continue  # it is leaving, and gets what is left to say
             # Under another data directory it holds nothing of what it acknowledged.
-            if progress is None or progress.is_of_another_directory(incarnation, state.peer_infos.get(peer)):
+            if progress is None or progress.is_of_other_incarnation(incarnation, state.peer_infos.get(peer)):
                 progress = self.progress[peer] = Progress(next_index, state.now_ms)
                 self.matches[peer] = 0
             progress.incarnation = incarnation
@@ -112,7 +112,7 @@ class Replication:
 
     def _request_snapshot(self, peer: NodeId, progress: Progress) -> None:
         """Start a snapshot transfer to `peer`, if it is reachable, because its entries were compacted (§7)."""
-        if self.is_heard(progress):
+        if self.is_responsive(progress):
             progress.start_snapshot(self._state.now_ms)
             self._state.output.snapshot_targets.append(peer)
 
@@ -146,7 +146,7 @@ class Replication:
         """Treat messages in flight to `peer` as lost, and probe its log when it responds again."""
         if (progress := self.progress.get(peer)) is not None:
             progress.start_probing(progress.match + 1, self._state.now_ms)
-            progress.is_probing, progress.resend_after_ms, progress.owed_ms = True, 0.0, None
+            progress.is_probing, progress.resend_after_ms, progress.awaiting_reply_since_ms = True, 0.0, None
 
     def on_heartbeat(self) -> None:
         """Expire overdue messages in flight, and check which followers have caught up."""
@@ -163,26 +163,26 @@ class Replication:
         if progress.mode is PROBE:
             # The follower is there and doesn't answer: question or answer was lost, or the link is slow.
             # One whose disk is damaged or full takes no entries for a while, and is asked again soon.
-            if progress.heard_ms > progress.moved_ms and progress.has_timed_out(
+            if progress.heard_ms > progress.last_progress_ms and progress.has_timed_out(
                 state.now_ms, config.heartbeat_interval_ms, config.election_timeout_max_ms
             ):
                 progress.is_probing = progress.is_searching = False
         elif progress.mode is REPLICATE:
             if progress.in_flight and progress.has_timed_out(state.now_ms, config.election_timeout_min_ms, most_ms):
                 progress.start_probing(progress.match + 1, state.now_ms)
-        elif state.now_ms - progress.moved_ms >= most_ms:
-            if not self.is_heard(progress):
+        elif state.now_ms - progress.last_progress_ms >= most_ms:
+            if not self.is_responsive(progress):
                 progress.start_probing(progress.match + 1, state.now_ms)
             else:
-                progress.moved_ms = state.now_ms
+                progress.last_progress_ms = state.now_ms
                 state.output.snapshot_targets.append(peer)
 
     # --- who is there ---
 
-    def is_heard(self, progress: Progress) -> bool:
+    def is_responsive(self, progress: Progress) -> bool:
         """Whether the follower was heard within the maximum election timeout."""
         return self._state.now_ms - progress.heard_ms < self._state.config.election_timeout_max_ms
 
-    def heard_matches(self) -> dict[NodeId, LogIndex]:
+    def responsive_matches(self) -> dict[NodeId, LogIndex]:
         """Return the match index of each follower that has responded recently."""
-        return {peer: progress.match for peer, progress in self.progress.items() if self.is_heard(progress)}
+        return {peer: progress.match for peer, progress in self.progress.items() if self.is_responsive(progress)}

@@ -78,7 +78,7 @@ class ReplicaView:
     @property
     def dropped(self) -> int:
         """The number of peer messages that were dropped as invalid."""
-        return self._state.dropped
+        return self._state.dropped_messages
 
     # --- log ---
 
@@ -128,7 +128,7 @@ class ReplicaView:
         """
         state = self._state
         stack = state.configurations
-        guests = [node for node, entry in state.guests.items() if entry > stack.newest]
+        guests = [node for node, entry in state.newer_non_members.items() if entry > stack.newest]
         addresses = dict(stack.current.addresses)
         addresses.update({node: told.peer_address for node, told in state.peer_infos.items() if told.peer_address})
         return {node: addresses.get(node, "") for node in sorted({*stack.members, *guests} - {state.node})}
@@ -138,7 +138,7 @@ class ReplicaView:
     @property
     def lease_until_ms(self) -> float:
         """The time, by this node's clock, until which no other replica can lead; in the past if there is no lease."""
-        return self.current_role.contact.lease_until_ms if isinstance(self.current_role, Leader) else NEVER
+        return self.current_role.heartbeat_rounds.lease_until_ms if isinstance(self.current_role, Leader) else NEVER
 
     def fresh_until_ms(self, age_ms: float, applied: LogIndex) -> float:
         """Return until when the state at `applied` has every write that was acknowledged more than `age_ms` earlier."""
@@ -147,7 +147,7 @@ class ReplicaView:
     def may_show(self, applied: LogIndex) -> bool:
         """Return whether the state at `applied` may serve a read that accepts any committed state; see Freshness."""
         term = self._state.log.term_at(applied)
-        return term is not None and self._state.freshness.may_show(EntryId(term, applied))
+        return term is not None and self._state.freshness.may_serve_stale(EntryId(term, applied))
 
     # The names of earlier releases.
     handover = leadership_transfer

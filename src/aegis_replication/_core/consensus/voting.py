@@ -11,7 +11,7 @@ from aegis_replication._core.consensus.messages import RequestVote, VoteReply
 from aegis_replication._core.consensus.replica_state import ReplicaState
 from aegis_replication.log import EntryId
 
-LAST_RESORT: Final = 10
+LAST_RESORT_TIMEOUTS: Final = 10
 """After how many maximum election timeouts without a leader a node of priority 0 stands for election, too."""
 
 
@@ -35,13 +35,13 @@ def _is_last_resort(state: ReplicaState) -> bool:
     if configuration.voters == (state.node,) and not configuration.is_joint:
         return True
     silent_ms = state.now_ms - max(state.heard_ms, state.started_ms)
-    return silent_ms >= LAST_RESORT * state.config.election_timeout_max_ms
+    return silent_ms >= LAST_RESORT_TIMEOUTS * state.config.election_timeout_max_ms
 
 
 def _may_elect(state: ReplicaState, last_index: LogIndex) -> bool:
     """Return whether the bootstrap guard allows a vote for a candidate whose log ends at `last_index`."""
     own = state.peer_infos.get(state.node)
-    is_known = own is not None and state.configurations.knows(state.node, own.incarnation)
+    is_known = own is not None and state.configurations.matches_incarnation(state.node, own.incarnation)
     return state.bootstrap_guard is None or state.bootstrap_guard.may_elect(last_index, state.now_ms, is_known=is_known)
 
 
@@ -56,7 +56,7 @@ def answer_pre_vote(state: ReplicaState, source: NodeId, message: RequestVote, *
     A refusal carries this node's term, so that a candidate with an older term catches up.
     """
     granted = (
-        (message.force or not (is_leader_fresh or holds_votes(state)))
+        (message.force or not (is_leader_fresh or withholds_votes(state)))
         and would_vote(state, message.last)
         and (message.term > state.term or (message.term == state.term and state.voted_for in (None, source)))
     )
@@ -69,7 +69,7 @@ def answer_vote(state: ReplicaState, source: NodeId, message: RequestVote) -> bo
     The same candidate is granted the vote again, because the first reply may have been lost (Figure 2).
     """
     granted = state.voted_for in (None, source) and would_vote(state, message.last)
-    if holds_votes(state) and not message.force:
+    if withholds_votes(state) and not message.force:
         granted = False
     if granted:
         state.vote_for(source)
@@ -80,7 +80,7 @@ def answer_vote(state: ReplicaState, source: NodeId, message: RequestVote) -> bo
 # --- votes held back for a leader's lease ---------------------------------------------------------------------------
 
 
-def votes_held_until_ms(state: ReplicaState) -> float:
+def votes_withheld_until_ms(state: ReplicaState) -> float:
     """Return until when this node withholds votes for a lease, except in a leadership transfer (thesis §6.4.1).
 
     The longest lease of all retained configurations applies, because the newest one may never be committed. A restarted
@@ -92,11 +92,11 @@ def votes_held_until_ms(state: ReplicaState) -> float:
     return max(state.heard_ms + lease_ms, state.started_ms + max(lease_ms, state.config.election_timeout_max_ms))
 
 
-def holds_votes(state: ReplicaState) -> bool:
+def withholds_votes(state: ReplicaState) -> bool:
     """Return whether this node currently withholds its vote for a leader's lease."""
-    return state.now_ms < votes_held_until_ms(state)
+    return state.now_ms < votes_withheld_until_ms(state)
 
 
-def draw_held_deadline(state: ReplicaState) -> float:
+def draw_deadline_after_lease(state: ReplicaState) -> float:
     """Return a random election deadline shortly after votes stop being withheld."""
-    return votes_held_until_ms(state) + state.config.heartbeat_interval_ms * state.random.random()
+    return votes_withheld_until_ms(state) + state.config.heartbeat_interval_ms * state.random.random()

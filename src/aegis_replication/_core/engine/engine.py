@@ -19,7 +19,7 @@ from aegis_replication._core.consensus.recovery import is_unused
 from aegis_replication._core.engine.recorder import Recorder
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import reply_with
-from aegis_replication._core.replica.comparison import DigestPace
+from aegis_replication._core.replica.comparison import DigestRateLimiter
 from aegis_replication._core.replica.effects import Effects
 from aegis_replication._core.replica.events import (
     ChunkRead,
@@ -39,7 +39,7 @@ from aegis_replication._core.replica.events import (
     Ticked,
 )
 from aegis_replication._core.replica.replica import Replica
-from aegis_replication._core.replica.snapshot_sending import Pace
+from aegis_replication._core.replica.snapshot_sending import SnapshotRateLimiter
 from aegis_replication._core.replica.spec import GroupSpec
 from aegis_replication._core.replica.stamps import SteadyWallClock
 from aegis_replication.errors import CorruptRecord
@@ -59,16 +59,16 @@ class ReplicationEngine:
     """All replicas of one node. A host calls `handle` for each event, then `take_effects` until there are none."""
 
     __slots__ = (
-        "_digest_pace",
+        "_digest_rate_limiter",
         "_dirty",
         "_effects",
         "_handlers",
         "_others_due_ms",
         "_own_peer_info",
-        "_pace",
+        "_snapshot_rate_limiter",
         "_random",
-        "_refusers",
-        "_told",
+        "_refusing_peers",
+        "_published_peers",
         "_value_bytes",
         "_wall_clock",
         "addresses",
@@ -96,8 +96,10 @@ class ReplicationEngine:
         self.bootstrap_guard = _bootstrap_guard(node, groups, now_ms)
         self._random = random
         self._value_bytes: int | None = None  # None: each machine keeps the limit that it was made with
-        self._pace = Pace(min(spec.config.snapshot_bytes_per_second for spec in groups.values()))
-        self._digest_pace = DigestPace()
+        self._snapshot_rate_limiter = SnapshotRateLimiter(
+            min(spec.config.snapshot_bytes_per_second for spec in groups.values())
+        )
+        self._digest_rate_limiter = DigestRateLimiter()
         self.replicas = {
             group: self._make_replica(group, groups[group], self.bootstrap_guard) for group in sorted(groups)
         }
@@ -114,12 +116,12 @@ class ReplicationEngine:
         if any(spec.open_store for spec in groups.values()):
             self._own_peer_info = msgspec.structs.replace(own, features=own.features | USES_DISK_STORE)
         # The peer addresses and own peer info last reported to the host.
-        self._told: tuple[dict[NodeId, str], PeerInfo] = ({}, PeerInfo())
+        self._published_peers: tuple[dict[NodeId, str], PeerInfo] = ({}, PeerInfo())
         # Made when the node first meets an object, from a seed that the host draws anew for each process.
         self.objects: ObjectService | None = None
         self.objects_seed = 0
         # The peers that know a later configuration and refuse this node.
-        self._refusers: set[NodeId] = set()
+        self._refusing_peers: set[NodeId] = set()
         self.recorder = Recorder(remember)
         self._effects = Effects()
         self._wall_clock = SteadyWallClock()
@@ -152,8 +154,8 @@ class ReplicationEngine:
             random=self._random,
             now_ms=self.now_ms,
             addresses=self.addresses,
-            pace=self._pace,
-            digest_pace=self._digest_pace,
+            pace=self._snapshot_rate_limiter,
+            digest_pace=self._digest_rate_limiter,
             founding=bootstrap_guard,
         )
 
@@ -197,7 +199,7 @@ class ReplicationEngine:
             return "it is being replaced"
         if self.node not in known.voters and self.node not in known.learners:
             return "it is being removed"
-        if raft.leader is None and not self._refusers.isdisjoint(known.members):
+        if raft.leader is None and not self._refusing_peers.isdisjoint(known.members):
             return "its peers refuse it, as if it was removed; `aegis crdt export --consistency one` saves its objects"
         return ""
 
@@ -248,7 +250,7 @@ class ReplicationEngine:
                 self.origin = origin
                 has_new_members = True
             if has_new_members:
-                self._tell_peers(effects)
+                self._publish_peer_addresses(effects)
         if self.objects is not None:
             self.objects.collect(effects)
         return effects
@@ -275,15 +277,15 @@ class ReplicationEngine:
         """Record that this node holds data, so that no group keeps waiting for the other initial voters."""
         self.has_log = True
         if self.bootstrap_guard is not None:
-            self.bootstrap_guard.is_over = True
+            self.bootstrap_guard.is_finished = True
 
-    def _tell_peers(self, effects: Effects) -> None:
+    def _publish_peer_addresses(self, effects: Effects) -> None:
         """Send the host the peer addresses if they, or this node's peer info, have changed."""
         self.home.has_new_members = False
         peers, peer_info = self.peer_addresses, self.peer_info
         # The peer info includes the newest configuration, so that peers that were offline learn of it.
-        if (peers, peer_info) != self._told:
-            self._told, effects.peer_addresses = (peers, peer_info), peers
+        if (peers, peer_info) != self._published_peers:
+            self._published_peers, effects.peer_addresses = (peers, peer_info), peers
             for gone in self.addresses.keys() - peers.keys():
                 del self.addresses[gone]
 
@@ -420,11 +422,11 @@ class ReplicationEngine:
         """Record a peer's refusal of this node, and whether the refusal is mutual."""
         refusal = self.peer_refusal(event.peer, event.peer_info)
         if self.bootstrap_guard is not None:
-            self.bootstrap_guard.note_log(event.peer, event.peer_info.has_log)
+            self.bootstrap_guard.record_peer_log(event.peer, event.peer_info.has_log)
             # Other settings say nothing about this node's directory.
             self.bootstrap_guard.is_refused |= refusal is None or refusal.cause is not Cause.SHARDING
         if event.peer_info.configuration > self.home.raft.configurations.newest:
-            self._refusers.add(event.peer)
+            self._refusing_peers.add(event.peer)
         # Where the two refuse each other, operators see this node's reason.
         self.note_refusal(event.peer, refusal)
         for replica in self.replicas.values():
@@ -432,9 +434,9 @@ class ReplicationEngine:
 
     def _on_peer_connected(self, event: PeerConnected) -> None:
         """Pass a connected peer's info to all replicas."""
-        self._refusers.discard(event.peer)
+        self._refusing_peers.discard(event.peer)
         if self.bootstrap_guard is not None:
-            self.bootstrap_guard.note_log(event.peer, event.peer_info.has_log)
+            self.bootstrap_guard.record_peer_log(event.peer, event.peer_info.has_log)
         if event.peer_info.client_address:
             self.addresses[event.peer] = event.peer_info.client_address
         for replica in self._all_replicas():

@@ -18,12 +18,12 @@ class Recorder:
         """Add an event, and drop the oldest one if there are more than `limit`."""
         self._events.append((now_ms, event))
 
-    def story(self, width: int = 200) -> list[str]:
+    def format_lines(self, width: int = 200) -> list[str]:
         """Return one line for each event, oldest first, each cut to `width` characters after the time."""
-        return [f"{now_ms:12.1f} ms  {_brief(event, width)}" for now_ms, event in self._events]
+        return [f"{now_ms:12.1f} ms  {_format_event(event, width)}" for now_ms, event in self._events]
 
 
-def _brief(event: Event, width: int) -> str:
+def _format_event(event: Event, width: int) -> str:
     """Return the event as text of at most `width` characters."""
     text = repr(event)
     return text if len(text) <= width else f"{text[: width - 3]}..."

@@ -14,9 +14,9 @@ from aegis_replication._core.replica.effects import Effects, SnapshotRequest
 from aegis_replication._core.replica.events import Event, Persisted, Requested, Ticked
 from aegis_replication.log import LogWrite
 
-_PASSES: Final = 4  # over the effects in one turn: a write, its flush, the commit and the replies need three
+_EFFECT_PASSES_MAX: Final = 4  # over the effects in one turn: a write, its flush, the commit and the replies need three
 _TURN_MS: Final = 10.0  # after which a turn leaves further work to the next one, so that heartbeats are not delayed
-_REQUESTS_AT_ONCE: Final = 256  # between two looks at the clock
+_REQUESTS_PER_CLOCK_CHECK: Final = 256  # between two looks at the clock
 
 
 class Host(Protocol):
@@ -81,14 +81,14 @@ class Turn:
             return
         requests, self.from_clients = self.from_clients, []
         handle = self.engine.handle
-        for first in range(0, len(requests), _REQUESTS_AT_ONCE):
-            for request in requests[first : first + _REQUESTS_AT_ONCE]:
+        for first in range(0, len(requests), _REQUESTS_PER_CLOCK_CHECK):
+            for request in requests[first : first + _REQUESTS_PER_CLOCK_CHECK]:
                 handle(request)
             if self._host.now_ms() > until_ms:
-                self.from_clients = requests[first + _REQUESTS_AT_ONCE :] + self.from_clients
+                self.from_clients = requests[first + _REQUESTS_PER_CLOCK_CHECK :] + self.from_clients
                 return
 
-    def send_back(self, why: str) -> None:
+    def redirect_pending_requests(self, why: str) -> None:
         """Ask clients to resend all pending reads, and all requests that the engine hasn't received yet."""
         replies = []
         for request in self.from_clients:
@@ -100,13 +100,13 @@ class Turn:
             replies += [reply_with(caller, wire.DROPPED, why) for caller in replica.reads.drop_all()]
         self._host.send_replies(replies)
 
-    def carry_out(self) -> None:
+    def execute_effects(self) -> None:
         """Execute the effects: send messages, flush once for all groups, then release what waited for the flush.
 
         The messages travel while the disk works (thesis §10.2.1).
         """
         engine, host = self.engine, self._host
-        for _ in range(_PASSES):
+        for _ in range(_EFFECT_PASSES_MAX):
             effects = engine.take_effects()
             if not (effects.messages or effects.writes or effects.replies or effects):  # the usual ones first
                 return

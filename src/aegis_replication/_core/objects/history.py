@@ -6,7 +6,7 @@ from itertools import islice
 from aegis_replication._core.objects.records import Run
 
 
-class _Tail:
+class _ActorChanges:
     """Consecutive changes of one actor, numbered from `first` on."""
 
     __slots__ = ("changes", "first")
@@ -23,15 +23,15 @@ class History:
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
-        self._tails: dict[str, _Tail] = {}
-        self._order: deque[_Tail] = deque()  # the tail of each change, oldest first
+        self._tails: dict[str, _ActorChanges] = {}
+        self._order: deque[_ActorChanges] = deque()  # the tail of each change, oldest first
         self.size_bytes = 0
 
     def add(self, actor: str, number: int, change: bytes) -> None:
         """Add a change. If it leaves a gap in its actor's sequence, as after a copy, drop the earlier ones."""
         tail = self._tails.get(actor)
         if tail is None or tail.first + len(tail.changes) != number:
-            tail = self._tails[actor] = _Tail(number)
+            tail = self._tails[actor] = _ActorChanges(number)
         tail.changes.append(change)
         self._order.append(tail)
         self.size_bytes += len(change)
@@ -42,10 +42,10 @@ class History:
 
     def bytes_from(self, actor: str, first: int) -> int:
         """Return the size of an actor's changes from number `first` on; 0 if that one isn't kept."""
-        run = self.run_from(actor, first, self.size_bytes)
+        run = self.changes_from(actor, first, self.size_bytes)
         return sum(map(len, run.changes)) if run else 0
 
-    def run_from(self, actor: str, first: int, size_bytes: int) -> Run | None:
+    def changes_from(self, actor: str, first: int, size_bytes: int) -> Run | None:
         """Return about `size_bytes` of an actor's changes from number `first` on; None if that one isn't kept."""
         tail = self._tails.get(actor)
         if tail is None or not 0 <= first - tail.first < len(tail.changes):

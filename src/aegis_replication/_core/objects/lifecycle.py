@@ -6,7 +6,7 @@ import msgspec
 
 from aegis_replication._core.objects.version_vectors import Number, Versions, advance, covers
 
-COLLECTOR: Final = "~"
+COLLECTOR_ACTOR: Final = "~"
 """The prefix of the actor under which a process collects garbage. Such changes don't make an object exist."""
 
 _Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0)]
@@ -37,10 +37,12 @@ class Lifecycle(msgspec.Struct, frozen=True, array_like=True, tag=1):
     def writers(self, marks: Versions) -> list[str]:
         """Return the actors with an update that no delete has observed. The object exists if there is one."""
         deleted = self.deleted
-        return [each for each, last in marks.items() if last > deleted.get(each, 0) and not each.startswith(COLLECTOR)]
+        return [
+            each for each, last in marks.items() if last > deleted.get(each, 0) and not each.startswith(COLLECTOR_ACTOR)
+        ]
 
 
-NEW: Final = Lifecycle()
+EMPTY_LIFECYCLE: Final = Lifecycle()
 """The lifecycle of an object that was never deleted or collected."""
 
 
@@ -48,7 +50,7 @@ class Control(msgspec.Struct, frozen=True, array_like=True):
     """The lifecycle part of a change: a deletion, a garbage collection, or the re-creation of an object."""
 
     needs: Versions = {}  # the change is merged only after these
-    lifecycle: Lifecycle = NEW
+    lifecycle: Lifecycle = EMPTY_LIFECYCLE
     forget: list[str] = []  # actors that the object drops, unless they have changed it beyond `needs`
     retired: list[str] = []  # actors that the change takes to have ended at `needs`
 

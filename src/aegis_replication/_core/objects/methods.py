@@ -16,7 +16,7 @@ CALL_BYTES_MAX: Final = 256 * 1024
 PATH_STEPS_MAX: Final = 16
 _STEPS_PER_COST: Final = 16  # of `Replica.prepare`
 
-CHANGES: Final = {
+MUTATING_METHODS: Final = {
     "GCounter": ("increment",),
     "PNCounter": ("increment", "decrement"),
     "ResettableCounter": ("increment", "decrement", "reset"),
@@ -38,7 +38,7 @@ CHANGES: Final = {
 }
 """The types that objects can have, each with the methods that change it."""
 
-QUERIES: Final = {
+QUERY_METHODS: Final = {
     **{name: name for name in ("value", "read", "digest", "get", "keys", "items", "elements", "count", "is_removed")},
     **{name: name for name in ("kinds", "is_set", "timestamp", "has_conflict", "value_count")},
     "contains": "__contains__",
@@ -46,18 +46,18 @@ QUERIES: Final = {
 }
 """The methods and properties that read, where a type has them: as clients call them, and as the types do."""
 
-LOOKUPS: Final = ("get", "contains", "is_removed")
+LOOKUP_METHODS: Final = ("get", "contains", "is_removed")
 """The reads that look at one element or key."""
 
-COUNTING: Final = ("increment", "decrement")
+COUNTER_METHODS: Final = ("increment", "decrement")
 """The changes whose effect doesn't depend on what the node has seen."""
 
 DELETE: Final = "delete_object"
 """The method that deletes a whole object of any type."""
 
-_CLEARING: Final = (("ORSet", "clear"), ("ResettableCounter", "reset"))
-_SHRINKING: Final = ("remove", "discard", "clear", "reset", "delete", "disable")
-_TIMESTAMP_AT: Final = {
+_CLEARING_METHODS: Final = (("ORSet", "clear"), ("ResettableCounter", "reset"))
+_SHRINKING_METHODS: Final = ("remove", "discard", "clear", "reset", "delete", "disable")
+_TIMESTAMP_ARGUMENT_INDEX: Final = {
     ("LWWRegister", "set"): 1,
     ("LWWMap", "set"): 2,
     ("LWWMap", "update"): 1,
@@ -80,7 +80,7 @@ class Call(NamedTuple):
 
     def can_grow(self, kind: str) -> bool:
         """Return whether repeating this call can grow an object of type `kind` without bound."""
-        return self.method not in _SHRINKING or (self.path[-1][1] if self.path else kind) == "RWSet"
+        return self.method not in _SHRINKING_METHODS or (self.path[-1][1] if self.path else kind) == "RWSet"
 
 
 def type_of(kind: Any) -> type[Replica]:
@@ -88,9 +88,9 @@ def type_of(kind: Any) -> type[Replica]:
     name = getattr(kind, "NAME", kind) if isinstance(kind, type) else kind
     if name == "BoundedCounter":
         raise InvalidCommand("a BoundedCounter can't be an object: keep a bounded number in a key, with cas()")
-    if not isinstance(name, str) or name not in CHANGES:
+    if not isinstance(name, str) or name not in MUTATING_METHODS:
         raise InvalidCommand(
-            f"this version doesn't support objects of type {kind!r}: choose one of {', '.join(CHANGES)}"
+            f"this version doesn't support objects of type {kind!r}: choose one of {', '.join(MUTATING_METHODS)}"
         )
     found = KINDS[name]
     assert issubclass(found, Replica), f"{name} is no replicated type"
@@ -99,9 +99,9 @@ def type_of(kind: Any) -> type[Replica]:
 
 def check_change(kind: str, method: str) -> None:
     """Raise InvalidCommand unless `method` changes objects of type `kind`."""
-    if method not in CHANGES[kind]:
+    if method not in MUTATING_METHODS[kind]:
         raise InvalidCommand(
-            f"{method!r} is not an update method of {kind} in this version: call {', '.join(CHANGES[kind])}"
+            f"{method!r} is not an update method of {kind} in this version: call {', '.join(MUTATING_METHODS[kind])}"
         )
 
 
@@ -109,7 +109,7 @@ def is_query(kind: str, method: str) -> bool:
     """Return whether `method` reads objects of type `kind`."""
     if (kind, method) == ("Bag", "elements"):  # one small update could make that list fill the node's memory
         return False
-    return method in QUERIES and hasattr(KINDS[kind], QUERIES[method])
+    return method in QUERY_METHODS and hasattr(KINDS[kind], QUERY_METHODS[method])
 
 
 def encode_call(call: Call) -> bytes:
@@ -172,8 +172,8 @@ def bulk_removal(root: Replica, call: Call) -> Steps[Delta | None]:
     store = state_of(target).store
     if (target.NAME, call.method) == ("ORMap", "remove") and len(call.args) == 1 and not call.kwargs:
         key = checked_key(call.args[0])
-        store = {(kind, key): store[kind, key] for kind in CHANGES if (kind, key) in store}
-    elif (target.NAME, call.method) not in _CLEARING or call.args or call.kwargs:
+        store = {(kind, key): store[kind, key] for kind in MUTATING_METHODS if (kind, key) in store}
+    elif (target.NAME, call.method) not in _CLEARING_METHODS or call.args or call.kwargs:
         return None
     return Delta(type(root), {}, (yield from live_dots(type(target), store)))
 
@@ -191,7 +191,7 @@ def change(root: Replica, call: Call, wall_ms: int) -> Delta:
 def _change_target(target: Replica, call: Call, wall_ms: int) -> Delta:
     """Apply a mutating call to the object at the end of its path."""
     check_change(target.NAME, call.method)
-    place = _TIMESTAMP_AT.get((target.NAME, call.method))
+    place = _TIMESTAMP_ARGUMENT_INDEX.get((target.NAME, call.method))
     if place is not None and call.args[place:] in ((), (None,)) and call.kwargs.get("timestamp") is None:
         call = call._replace(args=call.args[:place], kwargs=call.kwargs | {"timestamp": wall_ms})
     delta: Delta = _invoke(target, call.method, call)
@@ -204,7 +204,7 @@ def query(root: Replica, call: Call) -> Any:
     target = find(root, call.path)
     if not is_query(target.NAME, call.method):
         raise InvalidCommand(f"{call.method!r} is not a read method of {target.NAME} in this version: call value")
-    return _invoke(target, QUERIES[call.method], call)
+    return _invoke(target, QUERY_METHODS[call.method], call)
 
 
 def find(target: Replica, path: Path) -> Replica:

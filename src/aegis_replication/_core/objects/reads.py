@@ -11,7 +11,7 @@ from aegis_replication.crdt import Bag, ORMap, Read, Replica, _incremental, kern
 from aegis_replication.crdt._incremental import Steps, batches
 from aegis_replication.crdt.values import checked_key
 
-_OF_ALL_KEYS: Final = ("keys", "items", "elements", "length")
+_FULL_SCAN_METHODS: Final = ("keys", "items", "elements", "length")
 
 
 def answer(stored: Stored, call: methods.Call) -> Steps[bytes]:
@@ -25,7 +25,7 @@ def answer(stored: Stored, call: methods.Call) -> Steps[bytes]:
         result = Read(result, stored.read_context())
     if is_large:
         return (yield from encode_in_steps(result))
-    yield 0 if call.method in methods.LOOKUPS else stored.walking_cost
+    yield 0 if call.method in methods.LOOKUP_METHODS else stored.scan_cost
     return msgspec.msgpack.encode(pack(result))
 
 
@@ -45,7 +45,7 @@ def _query_large(root: Replica, call: methods.Call) -> Steps[Any]:
             return default
         content = yield from _incremental.field_value(target, named["kind"].NAME, checked_key(named["key"]))
         return default if content is kernel.GONE else content
-    is_whole = call.method == "value" or (call.method in _OF_ALL_KEYS and target.SHAPE is not kernel.Shape.FUN)
+    is_whole = call.method == "value" or (call.method in _FULL_SCAN_METHODS and target.SHAPE is not kernel.Shape.FUN)
     if not is_whole or call.args or call.kwargs or not methods.is_query(target.NAME, call.method):
         return (yield from _query(root, call))
     value = yield from _incremental.value(target)
@@ -54,7 +54,7 @@ def _query_large(root: Replica, call: methods.Call) -> Steps[Any]:
     if call.method == "length":
         return sum(value.values()) if isinstance(target, Bag) else len(value)
     result: list[Any] = []
-    for keys in batches((yield from _incremental.in_order(value))):
+    for keys in batches((yield from _incremental.sorted_keys(value))):
         result += [(key, value[key]) for key in keys] if call.method == "items" else keys
         yield 1
     return result

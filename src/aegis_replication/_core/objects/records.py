@@ -7,11 +7,11 @@ from typing import Final, NamedTuple, TypeAlias
 import msgspec
 from xxhash import xxh3_128_intdigest
 
-from aegis_replication._core.objects.lifecycle import NEW, Control, Horizon, Lifecycle
+from aegis_replication._core.objects.lifecycle import EMPTY_LIFECYCLE, Control, Horizon, Lifecycle
 from aegis_replication._core.objects.methods import type_of
 from aegis_replication._core.objects.version_vectors import Number, Versions
 from aegis_replication.crdt import Delta, kernel
-from aegis_replication.crdt._incremental import Steps, decode, unite
+from aegis_replication.crdt._incremental import Steps, decode, merge_stores
 from aegis_replication.errors import UNDECODABLE, UndecodableBytes
 
 Work: TypeAlias = Iterator[int]
@@ -24,7 +24,7 @@ _SLICE_BYTES: Final = 256 * 1024  # a slice is larger only if it has a single en
 
 # Begins a slice that holds a Lifecycle or a Horizon. Older clients pass it on, and older nodes refuse the copy.
 _METADATA_PREFIX: Final = b"\xc1"
-_METADATA: Final = msgspec.msgpack.Decoder(Lifecycle | Horizon)
+_METADATA_DECODER: Final = msgspec.msgpack.Decoder(Lifecycle | Horizon)
 
 
 class _Change(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
@@ -35,7 +35,7 @@ class _Change(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     control: Control | None = None
 
 
-_CHANGE: Final = msgspec.msgpack.Decoder(_Change)
+_CHANGE_DECODER: Final = msgspec.msgpack.Decoder(_Change)
 
 
 class Run(msgspec.Struct, array_like=True, tag=1):
@@ -75,7 +75,7 @@ class Copied(NamedTuple):
     state: Delta
     marks: Versions
     size_bytes: int
-    lifecycle: Lifecycle = NEW
+    lifecycle: Lifecycle = EMPTY_LIFECYCLE
 
 
 def encode_change(name: str, delta: Delta, control: Control | None = None) -> bytes:
@@ -85,20 +85,20 @@ def encode_change(name: str, delta: Delta, control: Control | None = None) -> by
 
 def decode_change(change: bytes) -> tuple[str, Delta, Control | None]:
     """Return the arguments of `encode_change`. Raises InvalidArgument or IncompatibleVersion."""
-    decoded = _open_change(change)
+    decoded = _decode_envelope(change)
     return decoded.name, Delta.from_bytes(decoded.delta), decoded.control
 
 
 def decode_large_change(change: bytes) -> Steps[tuple[str, Delta, Control | None]]:
     """Do the same as `decode_change` in short steps."""
-    decoded = _open_change(change)
+    decoded = _decode_envelope(change)
     return decoded.name, (yield from decode(decoded.delta)), decoded.control
 
 
-def _open_change(change: bytes) -> _Change:
+def _decode_envelope(change: bytes) -> _Change:
     """Decode a change, except for its delta. Raises UndecodableBytes."""
     try:
-        return _CHANGE.decode(change)
+        return _CHANGE_DECODER.decode(change)
     except UNDECODABLE as error:
         raise UndecodableBytes(f"not a change of an object: {error}") from None
 
@@ -106,7 +106,7 @@ def _open_change(change: bytes) -> _Change:
 def metadata_in(encoded: bytes) -> Lifecycle | Horizon | None:
     """Return the metadata in a slice, or None if the slice holds entries. Raises UndecodableBytes."""
     try:
-        return _METADATA.decode(encoded[1:]) if encoded.startswith(_METADATA_PREFIX) else None
+        return _METADATA_DECODER.decode(encoded[1:]) if encoded.startswith(_METADATA_PREFIX) else None
     except UNDECODABLE as error:
         raise UndecodableBytes(f"malformed metadata in a copy of objects: {error}") from None
 
@@ -127,7 +127,7 @@ def _encode_entries(state: Delta, entries: list[kernel.Store]) -> Iterator[bytes
     """Yield entries of `state` as one slice, or as several if they are large."""
     store: kernel.Store = {}
     for entry in entries:
-        unite(store, entry)
+        merge_stores(store, entry)
     encoded = Delta.of_parts(state.kind, state.parts()._replace(store=store)).to_bytes()
     if len(encoded) <= _SLICE_BYTES or len(entries) <= 1:
         yield encoded
@@ -159,7 +159,7 @@ def pieces_of(
                 piece, size_bytes = Piece(piece.position + 1, []), 0
             piece.slices.append((each.name, encoded, None))
             size_bytes += len(each.name) + len(encoded)
-        if each.lifecycle != NEW:
+        if each.lifecycle != EMPTY_LIFECYCLE:
             piece.slices.append((each.name, _METADATA_PREFIX + msgspec.msgpack.encode(each.lifecycle), None))
         piece.slices[-1] = (each.name, piece.slices[-1][1], each.marks)
     set_horizon(piece, horizon or Horizon())
@@ -202,7 +202,7 @@ def read_copy(pieces: Iterable[Piece]) -> Generator[int, None, tuple[list[Copied
             elif part.kind is not state.kind:
                 raise UndecodableBytes(f"the slices of object {name!r} have different types")
             else:
-                unite(state.store, part.store)
+                merge_stores(state.store, part.store)
             size_bytes += len(encoded)
             if marks is not None:
                 objects.append(Copied(name, state, marks, size_bytes))

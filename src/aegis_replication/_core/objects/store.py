@@ -9,7 +9,7 @@ import msgspec
 
 from aegis_replication._core.objects import methods
 from aegis_replication._core.objects.history import History
-from aegis_replication._core.objects.lifecycle import COLLECTOR, Control, Horizon, Lifecycle
+from aegis_replication._core.objects.lifecycle import COLLECTOR_ACTOR, Control, Horizon, Lifecycle
 from aegis_replication._core.objects.records import (
     BYTES_PER_COST,
     Copied,
@@ -59,19 +59,19 @@ class ObjectLimits(msgspec.Struct, frozen=True):
 class _Frozen:
     """A copy-on-write view of the objects. Each is copied when it is read, or just before it changes."""
 
-    __slots__ = ("__weakref__", "_left")
+    __slots__ = ("__weakref__", "_remaining")
 
     def __init__(self, objects: dict[ObjectId, Stored | Copied]) -> None:
-        self._left = objects
+        self._remaining = objects
 
     def keep(self, id: ObjectId) -> None:
         """Copy an object that is about to change, unless it was copied already."""
-        if id in self._left:
-            self._left[id] = _copied(id, self._left[id])
+        if id in self._remaining:
+            self._remaining[id] = _copied(id, self._remaining[id])
 
     def __iter__(self) -> Iterator[Copied]:
-        while self._left:
-            yield _copied(*self._left.popitem())
+        while self._remaining:
+            yield _copied(*self._remaining.popitem())
 
 
 def _copied(id: ObjectId, held: Stored | Copied) -> Copied:
@@ -123,7 +123,7 @@ class ObjectStore:
         if found and (name, kind) not in self.deleted:
             return found
         found = found or self._empty(kind)
-        for other in methods.CHANGES:
+        for other in methods.MUTATING_METHODS:
             if (name, other) in self.objects and (name, other) not in self.deleted:
                 raise WrongObjectType(f"object {name!r} has type {other}, not {kind}: use that type, or another name")
         return found
@@ -135,7 +135,7 @@ class ObjectStore:
             state_of(replica).context.add_run(self.actor, 1, self._purged_dots)
         return Stored(replica)
 
-    def marks_of(self, id: ObjectId) -> Versions:
+    def versions_of(self, id: ObjectId) -> Versions:
         """Return each actor's last change of an object."""
         return self.objects[id].marks if id in self.objects else {}
 
@@ -176,19 +176,19 @@ class ObjectStore:
             yield len(delta.context) // 16
         if delta.is_empty:
             return None
-        control = self._start_over(stored, delta, dead_dots) if dead_dots else None
+        control = self._recreate_after_delete(stored, delta, dead_dots) if dead_dots else None
         change = encode_change(name, delta, control)
-        self._note(id, stored, self.actor, self.seen.get(self.actor, 0) + 1, change, control)
+        self._record_change(id, stored, self.actor, self.seen.get(self.actor, 0) + 1, change, control)
         return change
 
-    def _start_over(self, stored: Stored, delta: Delta, dead_dots: int) -> Control:
+    def _recreate_after_delete(self, stored: Stored, delta: Delta, dead_dots: int) -> Control:
         """Make this process's first update after a delete independent of the tombstone, which peers may have purged.
 
         The delta removes the process's earlier dots once more. For a counter, the result resets its baseline.
         That repeats a part of the delete, so peers must merge the delete, or the collection that purged it, first.
         """
         delta.context.add_run(self.actor, 1, dead_dots)
-        needs = {actor: number for actor, number in self.horizon.floor.items() if actor.startswith(COLLECTOR)}
+        needs = {actor: number for actor, number in self.horizon.floor.items() if actor.startswith(COLLECTOR_ACTOR)}
         advance(needs, stored.marks)
         baselines = {self.actor: (dead_dots + 1, 0, 0)} if delta.kind.NAME in RUNNING_TOTALS else {}
         return Control(needs, Lifecycle(baselines=baselines))
@@ -202,7 +202,7 @@ class ObjectStore:
         baselines = {actor: (last, *total) for (actor, last), total in stored.totals().items()}
         control = Control(stored.marks, Lifecycle(stored.marks | {self.actor: number}, baselines))
         change = encode_change(id[0], Delta(type(stored.replica), {}, stored.replica.context()), control)
-        yield from self.learn(self.actor, number, change)
+        yield from self.merge_change(self.actor, number, change)
         return change
 
     def check_upgraded(self, what: str) -> None:
@@ -214,7 +214,7 @@ class ObjectStore:
         """Return whether `number` is the next change of `actor` that the store lacks."""
         return number == self.seen.get(actor, 0) + 1
 
-    def learn(self, actor: str, number: int, change: bytes) -> Steps[Stored | None]:
+    def merge_change(self, actor: str, number: int, change: bytes) -> Steps[Stored | None]:
         """Merge an actor's next change and return its object, or None if other changes must be merged first.
 
         An AegisError leaves the store unchanged.
@@ -223,25 +223,25 @@ class ObjectStore:
         name, delta, control = (yield from decode_large_change(change)) if is_large else decode_change(change)
         if control and not self._is_ready(control):
             return None
-        id, is_fold = (name, delta.kind.NAME), actor.startswith(COLLECTOR) and bool(delta.store)
+        id, is_fold = (name, delta.kind.NAME), actor.startswith(COLLECTOR_ACTOR) and bool(delta.store)
         stored = self.objects.get(id) or self._empty(id[1])
         self._before_change(id)
         if not control or delta.context:
             yield from stored.merge(delta, len(change), may_fold=is_fold)
         if is_fold:
             self.horizon.folds[actor] = number
-        self._note(id, stored, actor, number, change, control)
+        self._record_change(id, stored, actor, number, change, control)
         return stored
 
     def _is_ready(self, control: Control) -> bool:
         """Return whether the store has all changes that `control` builds on."""
         return covers(self.seen, control.needs)
 
-    def after_learning(self, stored: Stored, change: bytes) -> Work:
+    def merge_cost(self, stored: Stored, change: bytes) -> Work:
         """Yield the cost of a merged change. Merging into a map traverses it, so the map's size counts."""
         yield 1 + len(change) // BYTES_PER_COST
         if stored.replica.NAME == "ORMap":
-            yield stored.walking_cost
+            yield stored.scan_cost
         if self._is_size_stale(stored):
             yield from self.measure(stored)
 
@@ -252,7 +252,7 @@ class ObjectStore:
             for frozen in self._frozen:
                 frozen.keep(id)
 
-    def _note(
+    def _record_change(
         self, id: ObjectId, stored: Stored, actor: str, number: int, change: bytes, control: Control | None
     ) -> None:
         """Record one more change of an object."""
@@ -260,7 +260,7 @@ class ObjectStore:
         self.seen[actor] = stored.marks[actor] = number
         stored.changed_bytes += max(1, len(change) - len(id[0]) - _ENVELOPE_BYTES)
         self.history.add(actor, number, change)
-        if not actor.startswith(COLLECTOR):
+        if not actor.startswith(COLLECTOR_ACTOR):
             self.unswept[id] = None
         if control:
             self._apply(stored, control)
@@ -347,4 +347,4 @@ class ObjectStore:
         yield from stored.merge_copy(copied, self.horizon, horizon)
         self.objects[id], self.unswept[id] = stored, None
         self._classify(id, stored)
-        yield stored.walking_cost
+        yield stored.scan_cost

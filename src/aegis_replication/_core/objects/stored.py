@@ -3,7 +3,7 @@
 from collections.abc import Collection, Iterable
 from typing import Final
 
-from aegis_replication._core.objects.lifecycle import COLLECTOR, NEW, Horizon, Lifecycle
+from aegis_replication._core.objects.lifecycle import COLLECTOR_ACTOR, EMPTY_LIFECYCLE, Horizon, Lifecycle
 from aegis_replication._core.objects.methods import Call
 from aegis_replication._core.objects.records import Copied, Work
 from aegis_replication._core.objects.version_vectors import Versions, advance
@@ -19,7 +19,14 @@ RUNNING_TOTALS: Final = ("GCounter", "PNCounter")
 LARGE_BYTES: Final = 16 * 1024  # a larger object is merged and read in steps
 _WALKED_BYTES_PER_COST: Final = 4096
 _GENERATION: Final = "(generation)"  # the actor under which a read context carries `Lifecycle.generation`
-_FENCED: Final = ("ResettableCounter", "Bag", "RWSet", "ORMap", "List", "Text")  # collection affects their contexts
+_GENERATION_FENCED_TYPES: Final = (
+    "ResettableCounter",
+    "Bag",
+    "RWSet",
+    "ORMap",
+    "List",
+    "Text",
+)  # collection affects their contexts
 
 
 class Stored:
@@ -30,7 +37,7 @@ class Stored:
     def __init__(self, replica: Replica) -> None:
         self.replica = replica
         self.marks: Versions = {}  # each actor's last change of it
-        self.lifecycle = NEW
+        self.lifecycle = EMPTY_LIFECYCLE
         self.size_bytes = 0  # when it was last measured
         self.changed_bytes = 0  # of the entries in its changes since then
 
@@ -40,19 +47,19 @@ class Stored:
         return self.size_bytes + self.changed_bytes
 
     @property
-    def walking_cost(self) -> int:
+    def scan_cost(self) -> int:
         """The cost of visiting all entries."""
         return 1 + self.likely_bytes // _WALKED_BYTES_PER_COST
 
     @property
     def exists(self) -> bool:
         """Whether the object has an update that no delete has observed."""
-        return bool(self.marks if self.lifecycle is NEW else self.lifecycle.writers(self.marks))
+        return bool(self.marks if self.lifecycle is EMPTY_LIFECYCLE else self.lifecycle.writers(self.marks))
 
     @property
     def is_purged(self) -> bool:
         """Whether the object has forgotten all updates and deletes."""
-        return all(actor.startswith(COLLECTOR) for actor in self.marks)
+        return all(actor.startswith(COLLECTOR_ACTOR) for actor in self.marks)
 
     def has_updates_of(self, actor: str) -> bool:
         """Return whether `actor` has a change that is neither deleted nor forgotten."""
@@ -74,7 +81,7 @@ class Stored:
     def merge_copy(self, copied: Copied, own: Horizon, other: Horizon) -> Work:
         """Merge the object of another store. What either store has forgotten stays removed."""
         mine, theirs = state_of(self.replica).context, copied.state.context
-        known_here, known_there = _below(own.floor, copied.marks), _below(other.floor, self.marks)
+        known_here, known_there = _actors_below(own.floor, copied.marks), _actors_below(other.floor, self.marks)
         forgotten = (known_here - self.marks.keys()) | (known_there - copied.marks.keys())
         unused = [
             actor
@@ -82,8 +89,8 @@ class Stored:
             if (actor in own.retired or actor in other.retired) and not (mine.highest(actor) and theirs.highest(actor))
         ]
         if known_here or known_there:
-            self.replica = with_context(self.replica, _part_of(theirs, known_here).merge(mine))
-            theirs.merge(_part_of(mine, known_there))
+            self.replica = with_context(self.replica, _dots_of_actors(theirs, known_here).merge(mine))
+            theirs.merge(_dots_of_actors(mine, known_there))
         may_fold = bool(self.lifecycle.fence or copied.lifecycle.fence)
         yield from self.merge(copied.state, copied.size_bytes, may_fold=may_fold)
         advance(self.marks, copied.marks)
@@ -94,7 +101,7 @@ class Stored:
 
     def note(self, lifecycle: Lifecycle) -> None:
         """Merge `lifecycle` into the object's own."""
-        if lifecycle != NEW or self.lifecycle is not NEW:
+        if lifecycle != EMPTY_LIFECYCLE or self.lifecycle is not EMPTY_LIFECYCLE:
             self.lifecycle = self.lifecycle.join(lifecycle, self.marks)
 
     def forget(self, actors: Iterable[str], ended: Collection[str]) -> None:
@@ -103,7 +110,7 @@ class Stored:
             self.marks.pop(actor, None)
         if ended:
             context = state_of(self.replica).context
-            self.replica = with_context(self.replica, _part_of(context, set(context.actors).difference(ended)))
+            self.replica = with_context(self.replica, _dots_of_actors(context, set(context.actors).difference(ended)))
 
     # --- counters ---
 
@@ -140,7 +147,7 @@ class Stored:
     def read_context(self) -> CausalContext:
         """Return the context for a client. It omits the actors that other nodes may have forgotten."""
         context = state_of(self.replica).context
-        shown = _part_of(context, filter(self.has_updates_of, context.actors))
+        shown = _dots_of_actors(context, filter(self.has_updates_of, context.actors))
         if self.lifecycle.generation:
             shown.add_run(_GENERATION, 1, self.lifecycle.generation)
         return shown
@@ -151,19 +158,19 @@ class Stored:
         if not isinstance(read, CausalContext):
             return call
         kind = call.path[-1][1] if call.path else self.replica.NAME
-        if kind in _FENCED and read.highest(_GENERATION) < self.lifecycle.fence:
+        if kind in _GENERATION_FENCED_TYPES and read.highest(_GENERATION) < self.lifecycle.fence:
             raise ContextTooOld("the read context is older than the last garbage collection: read again")
         kept = [each for each in read.actors if each in self.marks or each not in horizon.retired]
-        context = _part_of(read, set(kept) - {_GENERATION})
-        context.merge(_part_of(own, [actor for actor in own.actors if not self.has_updates_of(actor)]))
+        context = _dots_of_actors(read, set(kept) - {_GENERATION})
+        context.merge(_dots_of_actors(own, [actor for actor in own.actors if not self.has_updates_of(actor)]))
         return call._replace(kwargs=call.kwargs | {"context": context})
 
 
-def _below(floor: Versions, marks: Versions) -> set[str]:
+def _actors_below(floor: Versions, marks: Versions) -> set[str]:
     """Return the actors in `marks` whose changes are all within `floor`."""
     return {actor for actor, last in marks.items() if last <= floor.get(actor, 0)}
 
 
-def _part_of(context: CausalContext, actors: Iterable[str]) -> CausalContext:
+def _dots_of_actors(context: CausalContext, actors: Iterable[str]) -> CausalContext:
     """Return the dots of `actors` in `context`."""
     return CausalContext.of_runs((actor, *run) for actor in sorted(actors) for run in context.runs(actor))

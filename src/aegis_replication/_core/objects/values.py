@@ -33,7 +33,7 @@ def pack(value: Any, depth: int = _RESULT_DEPTH_MAX) -> Any:
         return [_LONG, hex(value)] if is_long else value
     if not depth:
         raise InvalidArgument("a value is nested too deeply, or contains itself: flatten it")
-    tag, parts = _take_apart(value)
+    tag, parts = _decompose(value)
     return [tag, *[each if type(each) is str else pack(each, depth - 1) for each in parts]]
 
 
@@ -41,7 +41,7 @@ def encode_in_steps(value: Any) -> Steps[bytes]:
     """Return `pack(value)` as msgpack, with a bounded amount of work in each step."""
     if not isinstance(value, list | tuple | set | dict | Read):
         return msgspec.msgpack.encode(pack(value))
-    tag, parts = _take_apart(value)
+    tag, parts = _decompose(value)
     body, length = bytearray((tag,)), 1
     for batch in batches(parts):
         for each in batch:
@@ -51,7 +51,7 @@ def encode_in_steps(value: Any) -> Steps[bytes]:
     return (bytes((0x90 + length,)) if length < 16 else b"\xdd" + length.to_bytes(4)) + body  # an array's header
 
 
-def _take_apart(value: Any) -> tuple[int, Iterable[Any]]:
+def _decompose(value: Any) -> tuple[int, Iterable[Any]]:
     """Return the tag and the components of a non-scalar value."""
     match value:
         case HybridTimestamp():
@@ -86,29 +86,29 @@ def unpack(packed: Any, depth: int = _RESULT_DEPTH_MAX) -> Any:
         return (list, tuple, set)[tag](parts)
     if tag == _DICT:
         return dict(zip(parts[::2], parts[1::2], strict=True))
-    if tag not in _MAKERS:
+    if tag not in _CONSTRUCTORS:
         raise ValueError(f"a value of the unknown form {tag!r}")
-    return _MAKERS[tag](*parts)
+    return _CONSTRUCTORS[tag](*parts)
 
 
-def _stamp(physical_ms: int, logical: int) -> HybridTimestamp:
+def _unpack_timestamp(physical_ms: int, logical: int) -> HybridTimestamp:
     """Return a hybrid clock's stamp. Raises ValueError unless every replica can read it back."""
     if not (type(physical_ms) is type(logical) is int and 0 <= physical_ms < 2**63 and 0 <= logical <= _LOGICAL_MAX):
         raise ValueError(f"the timestamp ({physical_ms!r}, {logical!r}) is out of range")
     return HybridTimestamp(physical_ms, logical)
 
 
-def _long(text: str) -> int:
+def _unpack_big_int(text: str) -> int:
     """Return an integer of more than 64 bits. Raises ValueError if it exceeds any sum that a counter can reach."""
     if len(text) > _LONG_CHARACTERS_MAX:
         raise ValueError("a number is far too large")
     return int(text, 16)
 
 
-_MAKERS: Final[dict[int, Any]] = {
+_CONSTRUCTORS: Final[dict[int, Any]] = {
     _CONTEXT: CausalContext.from_bytes,
-    _STAMP: _stamp,
+    _STAMP: _unpack_timestamp,
     _KIND: kind_named,
     _READ: Read,
-    _LONG: _long,
+    _LONG: _unpack_big_int,
 }

@@ -102,8 +102,8 @@ class MemberList(msgspec.Struct, frozen=True):
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_REQUESTS: "msgspec.msgpack.Decoder[Any]" = msgspec.msgpack.Decoder(AdminRequest)
-_LISTS: "msgspec.msgpack.Decoder[MemberList]" = msgspec.msgpack.Decoder(MemberList)
+_REQUEST_DECODER: "msgspec.msgpack.Decoder[Any]" = msgspec.msgpack.Decoder(AdminRequest)
+_MEMBER_LIST_DECODER: "msgspec.msgpack.Decoder[MemberList]" = msgspec.msgpack.Decoder(MemberList)
 
 
 def encode_admin(request: AdminRequest) -> bytes:
@@ -114,7 +114,7 @@ def encode_admin(request: AdminRequest) -> bytes:
 def decode_admin(body: bytes) -> AdminRequest:
     """Decode the body of an ADMIN request. Raises InvalidArgument if it is malformed."""
     try:
-        request: AdminRequest = _REQUESTS.decode(body)
+        request: AdminRequest = _REQUEST_DECODER.decode(body)
     except UNDECODABLE as error:
         raise InvalidArgument(f"not a request about members: {error}") from None
     return request
@@ -128,7 +128,7 @@ def encode_members(members: MemberList) -> bytes:
 def decode_members(body: bytes) -> MemberList:
     """Decode the member list in a reply. Raises ProtocolError if it is malformed."""
     try:
-        return _LISTS.decode(body)
+        return _MEMBER_LIST_DECODER.decode(body)
     except UNDECODABLE as error:
         raise ProtocolError(f"malformed list of members: {error}") from None
 

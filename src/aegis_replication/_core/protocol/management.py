@@ -150,7 +150,7 @@ class ShardOverview(msgspec.Struct, frozen=True):
         )
 
 
-_REQUESTS: "msgspec.msgpack.Decoder[Any]" = msgspec.msgpack.Decoder(ManagementRequest)
+_REQUEST_DECODER: "msgspec.msgpack.Decoder[Any]" = msgspec.msgpack.Decoder(ManagementRequest)
 
 
 def encode_management(request: ManagementRequest) -> bytes:
@@ -161,7 +161,7 @@ def encode_management(request: ManagementRequest) -> bytes:
 def decode_management(body: bytes) -> ManagementRequest:
     """Decode the body of a MANAGE request. Raises InvalidArgument if it is malformed."""
     try:
-        request: ManagementRequest = _REQUESTS.decode(body)
+        request: ManagementRequest = _REQUEST_DECODER.decode(body)
     except UNDECODABLE as error:
         raise InvalidArgument(f"not a request about shards: {error}") from None
     return request

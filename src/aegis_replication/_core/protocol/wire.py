@@ -115,9 +115,9 @@ def _add(kind: RequestKind) -> int:
     return kind.number
 
 
-_OBJECTS: Final = Feature(SERVES_OBJECTS, "objects")
-_RESERVATIONS: Final = Feature(RESERVES_KEYS, "reservations")
-_USERS: Final = Feature(CHECKS_ACCESS, "users")
+_OBJECTS_FEATURE: Final = Feature(SERVES_OBJECTS, "objects")
+_RESERVATIONS_FEATURE: Final = Feature(RESERVES_KEYS, "reservations")
+_USERS_FEATURE: Final = Feature(CHECKS_ACCESS, "users")
 
 COMMAND = _add(RequestKind(16, "a write", "machine", large=True, mutates=True))
 QUERY = _add(RequestKind(17, "a read", "machine", large=True))
@@ -127,12 +127,14 @@ READ = _add(RequestKind(21, "a read", "machine", large=True))
 BACKUP = _add(RequestKind(22, "a backup", "home", audited=True))
 ROUTES = _add(RequestKind(23, "a request for routes", "sharding", public=True))
 MANAGE = _add(RequestKind(24, "an order", "sharding", audited=True, mutates=True))
-OBJECT_UPDATE = _add(RequestKind(25, "an update of an object", "objects", large=True, mutates=True, feature=_OBJECTS))
-OBJECT_QUERY = _add(RequestKind(26, "a read of objects", "objects", large=True, feature=_OBJECTS))
-LOGIN = _add(RequestKind(27, "a login", "node", feature=_USERS))
-ACCESS = _add(RequestKind(28, "a request about users", "home", audited=True, mutates=True, feature=_USERS))
+OBJECT_UPDATE = _add(
+    RequestKind(25, "an update of an object", "objects", large=True, mutates=True, feature=_OBJECTS_FEATURE)
+)
+OBJECT_QUERY = _add(RequestKind(26, "a read of objects", "objects", large=True, feature=_OBJECTS_FEATURE))
+LOGIN = _add(RequestKind(27, "a login", "node", feature=_USERS_FEATURE))
+ACCESS = _add(RequestKind(28, "a request about users", "home", audited=True, mutates=True, feature=_USERS_FEATURE))
 SHARD_BACKUP = _add(RequestKind(29, "a backup", "sharding", audited=True))
-RESERVE = _add(RequestKind(31, "a reservation", "group", large=True, feature=_RESERVATIONS))
+RESERVE = _add(RequestKind(31, "a reservation", "group", large=True, feature=_RESERVATIONS_FEATURE))
 
 WITH_ACTIVITY: Final = b"activity"
 """The body of a STATUS request that also asks for the status page's samples. Earlier releases ignore any body."""
@@ -246,7 +248,7 @@ def decode_hello(kind: int, body: bytes) -> Hello:
         raise ProtocolError(f"malformed handshake: {error}") from None
 
 
-def is_refused_as_second(hello: Hello) -> bool:
+def is_refused_as_duplicate(hello: Hello) -> bool:
     """Return whether `hello` refuses this node only because another process uses its node id."""
     if hello.refusal_code == REFUSED_UNTOLD:
         return SECOND_PROCESS in hello.refusal
@@ -321,11 +323,11 @@ def choose_version(mine: Hello, theirs: Hello) -> int:
 # --- peers ----------------------------------------------------------------------------------------------------------
 
 _GROUP = Layout("<I")  # its number
-_APPEND = Layout("<IQQQQQI")  # group, term, previous term, previous index, commit, round, entry count
+_APPEND_HEADER = Layout("<IQQQQQI")  # group, term, previous term, previous index, commit, round, entry count
 _APPEND_PACKET = Layout("<IBIQQQQQI")
 _FRAME_LENGTH = Layout(f"<{FRAME_HEADER_BYTES - 8}xI")  # of the payload: the last field before a frame's checksum
-_FOUND = Layout("<IBI")  # length, kind, group
-_INSTALL = Layout("<IBIQQQI")  # length, kind, group, term, offset, total bytes, meta bytes
+_ENTRY_FOUND_HEADER = Layout("<IBI")  # length, kind, group
+_INSTALL_HEADER = Layout("<IBIQQQI")  # length, kind, group, term, offset, total bytes, meta bytes
 
 _ENCODER = msgspec.msgpack.Encoder()
 
@@ -343,7 +345,7 @@ def _small_encoder(kind: int) -> Callable[[GroupId, Any], bytes]:
 
 def _encode_append(group: GroupId, message: AppendEntries) -> bytes:
     """Return the packet of an append. Entries are sent as the frames that they have in the log."""
-    term, previous, size = message.term, message.previous, _APPEND.size + 1
+    term, previous, size = message.term, message.previous, _APPEND_HEADER.size + 1
     if not message.entries:
         return _APPEND_PACKET.pack(size, APPEND, group, term, *previous, message.commit, message.round, 0)
     frames = [entry.frame for entry in message.entries]
@@ -355,15 +357,17 @@ def _encode_append(group: GroupId, message: AppendEntries) -> bytes:
 def _encode_install(group: GroupId, message: InstallSnapshot) -> bytes:
     """Return the packet of a snapshot's chunk."""
     meta = _ENCODER.encode(message.meta)
-    size = _INSTALL.size - LENGTH.size + len(meta) + len(message.data)
-    head = _INSTALL.pack(size, INSTALL_SNAPSHOT, group, message.term, message.offset, message.total_bytes, len(meta))
+    size = _INSTALL_HEADER.size - LENGTH.size + len(meta) + len(message.data)
+    head = _INSTALL_HEADER.pack(
+        size, INSTALL_SNAPSHOT, group, message.term, message.offset, message.total_bytes, len(meta)
+    )
     return b"".join((head, meta, message.data))
 
 
 def _encode_found(group: GroupId, message: EntryFound) -> bytes:
     """Return the packet of an EntryFound, which repairs another node's log."""
     frame = message.entry.frame
-    return _FOUND.pack(_FOUND.size - LENGTH.size + len(frame), ENTRY_FOUND, group) + frame
+    return _ENTRY_FOUND_HEADER.pack(_ENTRY_FOUND_HEADER.size - LENGTH.size + len(frame), ENTRY_FOUND, group) + frame
 
 
 _ENCODERS: dict[type, Callable[[GroupId, Any], bytes]] = {
@@ -401,9 +405,9 @@ def is_bulk(message: PeerMessage) -> bool:
 
 def _decode_append(body: bytes) -> tuple[GroupId, Message]:
     """Decode an AppendEntries packet. Its entries must be consecutive."""
-    group, term, previous_term, previous_index, commit, round_, count = _APPEND.unpack_from(body)
+    group, term, previous_term, previous_index, commit, round_, count = _APPEND_HEADER.unpack_from(body)
     entries: list[Entry] = []
-    offset, end = _APPEND.size, len(body)
+    offset, end = _APPEND_HEADER.size, len(body)
     index = previous_index
     for _ in range(count):
         after = offset + FRAME_HEADER_BYTES

@@ -87,7 +87,7 @@ class Checkpoints(Snapshots):
         exported = self._exported
         return exported if exported is not None and exported.index >= self._raft.log.base.index else None
 
-    def request_sendable(self) -> bool:
+    def request_full_snapshot(self) -> bool:
         """Make the next `save` an export, unless one is in progress. Returns whether `save` should be called."""
         self._is_export_wanted = self._exporting is None
         return self._is_export_wanted

@@ -31,7 +31,7 @@ _SMOOTHING: Final = 0.1
 """Weight of the newest commit in the running mean of how long commits take."""
 
 
-class _Waiting(msgspec.Struct, frozen=True):
+class _ProposedEntry(msgspec.Struct, frozen=True):
     """The callers of the commands in one proposed entry that isn't applied yet."""
 
     term: Term
@@ -51,7 +51,7 @@ class Commands:
         "_raft",
         "_snapshots",
         "_stamp_clock",
-        "_waiting",
+        "_proposed_entries",
         "applied",
         "halted",
         "held_until",
@@ -84,7 +84,7 @@ class Commands:
         self.waits: LockWaits | None = None
         self._stamp_clock = StampClock(raft.log.last_stamp, now_ms)
         # Entries proposed in this term as leader and not applied yet, by index.
-        self._waiting: dict[LogIndex, _Waiting] = {}
+        self._proposed_entries: dict[LogIndex, _ProposedEntry] = {}
         # Running mean of the time from proposing an entry to applying it.
         self._commit_ms = 0.0
         # Number of the last write that the host was given, until it is durable; then 0.
@@ -116,7 +116,7 @@ class Commands:
             return False  # commands accumulate during a flush, a pause, a leadership transfer or a split
         if self._raft.configurations.current.needs_lift:
             return False
-        waiting = self._waiting
+        waiting = self._proposed_entries
         return not waiting or (self._commit_ms > _QUICK_COMMIT_MS and len(waiting) < _ENTRIES_IN_FLIGHT_MAX)
 
     def propose(self, now_ms: float, wall_ms: int) -> None:
@@ -131,10 +131,10 @@ class Commands:
             payload = self._machine.join(commands)
             size_bytes += len(payload)
             entry = self._raft.propose(Kind.COMMANDS, payload, count=len(commands), stamp=self._stamp(now_ms, wall_ms))
-            self._waiting[entry.index] = _Waiting(entry.term, callers, now_ms)
+            self._proposed_entries[entry.index] = _ProposedEntry(entry.term, callers, now_ms)
             self.proposals.proposed += len(commands)
 
-    def propose_alone(self, command: bytes, now_ms: float, wall_ms: int) -> None:
+    def propose_exclusive(self, command: bytes, now_ms: float, wall_ms: int) -> None:
         """Append a leader-only command. No other command is proposed until it is applied."""
         payload, stamp = self._machine.join([command]), self._stamp(now_ms, wall_ms)
         self.held_until = self._raft.propose(Kind.COMMANDS, payload, count=1, stamp=stamp).index
@@ -157,11 +157,11 @@ class Commands:
     def abandon_entries(self, effects: Effects) -> None:
         """Tell the callers of all proposed entries that the outcome is unknown, after a loss of leadership."""
         why = "the leader stepped down before the request completed"
-        for waiting in self._waiting.values():
+        for waiting in self._proposed_entries.values():
             self.proposals.failed += len(waiting.callers)
             effects.replies.extend(reply_with(caller, wire.UNKNOWN, why) for caller in waiting.callers)
-        self._waiting = {}
-        self.intake.taken = 0
+        self._proposed_entries = {}
+        self.intake.accepted_count = 0
 
     # --- on every replica: out of the log ---
 
@@ -188,7 +188,7 @@ class Commands:
                     self.halt(error)
                     return
             unapplied.popleft()
-            waiting = self._waiting.pop(entry.index, None) if self._waiting else None
+            waiting = self._proposed_entries.pop(entry.index, None) if self._proposed_entries else None
             if results and waiting is not None and waiting.term == entry.term:
                 if self.waits is None:
                     reply_results(waiting.callers, results, effects.replies)
@@ -202,12 +202,12 @@ class Commands:
             if unapplied and (self._comparison.stops_at(entry.index) or self._snapshots.is_planned_at(entry.index)):
                 break
 
-    def _finish_waiting(self, waiting: _Waiting, entry: Entry, now_ms: float, effects: Effects) -> None:
+    def _finish_waiting(self, waiting: _ProposedEntry, entry: Entry, now_ms: float, effects: Effects) -> None:
         """Finish the commands that were proposed at the index of `entry`, which was just applied.
 
         If a later leader has overwritten their entry, their callers are told that they were not applied.
         """
-        self.intake.taken -= len(waiting.callers)
+        self.intake.accepted_count -= len(waiting.callers)
         if waiting.term == entry.term:
             took_ms = now_ms - waiting.proposed_ms
             self._commit_ms += _SMOOTHING * (took_ms - self._commit_ms)

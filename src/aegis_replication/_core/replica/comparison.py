@@ -50,11 +50,11 @@ DISK_STEP_COST: Final = 8
 DISK_WRITE_SLOWDOWN: Final = 4
 """A further factor for a step on the disk store while writes are in progress. It must be below TIMEOUT_INTERVALS."""
 
-NAMED_MAX: Final = 16
+REPORTED_NODES_MAX: Final = 16
 """How many differing replicas one message names, so that it stays small."""
 
 
-class DigestPace:
+class DigestRateLimiter:
     """The rate limiter for the digests of all replicas of a node, so that they don't delay requests and heartbeats."""
 
     __slots__ = ("_free_ms",)
@@ -79,7 +79,7 @@ class StateComparison:
     __slots__ = (
         "_applied",
         "_applied_ms",
-        "_asker",
+        "_requester",
         "_began_ms",
         "_last_warning",
         "_current",
@@ -93,15 +93,17 @@ class StateComparison:
         "_raft",
         "_rested_ms",
         "_step_cost",
-        "_summed",
+        "_hasher",
         "advance_ms",
-        "compared",
+        "last_compared_index",
         "differing",
         "resume_ms",
-        "wanted",
+        "requested_index",
     )
 
-    def __init__(self, raft: Raft, machine: Machine, every_ms: float, pace: DigestPace, step_cost: int = 1) -> None:
+    def __init__(
+        self, raft: Raft, machine: Machine, every_ms: float, pace: DigestRateLimiter, step_cost: int = 1
+    ) -> None:
         # When the next step of the digest may run; infinite unless the digest waits for a reserved step.
         self._pace, self._step_cost, self.resume_ms = pace, step_cost, inf
         # When the pause after this replica's last digest ends. If it becomes the leader, it starts none before.
@@ -112,11 +114,11 @@ class StateComparison:
         self._applied: LogIndex = 0
         self._applied_ms = -inf
         # The entry after which the state is to be digested, and the leader that asked for it; 0: none is wanted.
-        self.wanted: LogIndex = 0
-        self._asker: NodeId = raft.node
+        self.requested_index: LogIndex = 0
+        self._requester: NodeId = raft.node
         # What is left of the copy that is being digested, the digest so far, and when it was begun.
         self._pieces: Iterator[bytes] | None = None
-        self._summed = xxhash.xxh3_128()
+        self._hasher = xxhash.xxh3_128()
         self._began_ms = 0.0
         # When this leader starts the next comparison, and the one under way. While another node leads: inf, and None.
         self._due_ms = inf
@@ -126,17 +128,17 @@ class StateComparison:
         # The last problem with the state that was logged; each is logged once.
         self._last_warning = ""
         # The last entry at which this replica's state was digested.
-        self.compared: LogIndex = 0
+        self.last_compared_index: LogIndex = 0
         # `advance` has nothing to do before this time, unless the replica's role changes.
         self.advance_ms = -inf
 
     def stops_at(self, index: LogIndex) -> bool:
         """Whether the state after entry `index` must be copied before the next entry is applied."""
-        return index == self.wanted and self._pieces is None
+        return index == self.requested_index and self._pieces is None
 
     def has_work(self, applied: LogIndex) -> bool:
         """Whether work is ready for another turn, given that the machine has applied entry `applied`."""
-        return self.resume_ms == inf and (self._pieces is not None or 0 < self.wanted <= applied)
+        return self.resume_ms == inf and (self._pieces is not None or 0 < self.requested_index <= applied)
 
     def on_message(self, source: NodeId, message: ComparisonMessage, effects: Effects) -> None:
         """Handle the leader's request for a digest, or a follower's digest."""
@@ -144,7 +146,7 @@ class StateComparison:
         if isinstance(message, StateWanted):
             if source == self._raft.leader:
                 if message.index:
-                    self._set_wanted(message.index, source)
+                    self._schedule_digest(message.index, source)
                 # A delayed message may name a member whose directory was replaced by a later configuration.
                 since, known = self._raft.configuration_index, self.differing
                 named = {node: index for node, index in message.differing if index >= since or node in known}
@@ -162,14 +164,14 @@ class StateComparison:
             self._warn_once(f"the initial value of {', '.join(names)} differs between replicas: {why}", effects)
         return "".join(f"{name}{others[name]}" for name in names).encode()
 
-    def _set_wanted(self, index: LogIndex, asker: NodeId) -> None:
+    def _schedule_digest(self, index: LogIndex, asker: NodeId) -> None:
         """Schedule a digest of the state after entry `index` for `asker`, and cancel any digest in progress."""
-        self.wanted, self._asker, self._pieces = index, asker, None
+        self.requested_index, self._requester, self._pieces = index, asker, None
         self.resume_ms = inf
 
     def abandon(self) -> None:
         """Stop the digest in progress without an answer."""
-        self._set_wanted(0, self._asker)
+        self._schedule_digest(0, self._requester)
 
     def advance(self, applied: LogIndex, now_ms: float, effects: Effects, *, is_whole: bool) -> None:
         """Do a bounded amount of the pending work.
@@ -186,19 +188,19 @@ class StateComparison:
             self._due_ms, self._current = inf, None
         try:
             if self._pieces is not None:
-                self._digest_some(now_ms, effects)
-            elif self.wanted and applied >= self.wanted:
-                if applied > self.wanted or not is_whole:
+                self._hash_next_pieces(now_ms, effects)
+            elif self.requested_index and applied >= self.requested_index:
+                if applied > self.requested_index or not is_whole:
                     self._answer(b"", now_ms, effects)
                 else:
-                    self._began_ms, self._summed = now_ms, xxhash.xxh3_128()
+                    self._began_ms, self._hasher = now_ms, xxhash.xxh3_128()
                     self._pieces = comparable_pieces(self._machine)
         except CorruptRecord:  # the disk store reports its own damage
             self._answer(b"", now_ms, effects)
         except Exception as error:  # raised by a user's own machine, which may carry out its commands all the same
             self._answer(b"", now_ms, effects)
             self._warn_once(f"the state can't be compared with that of other replicas: {error!r}", effects)
-        is_active = self.wanted or self.differing or self._current is not None
+        is_active = self.requested_index or self.differing or self._current is not None
         self.advance_ms = -inf if is_active else self._due_ms
 
     def _forget_non_members(self, effects: Effects) -> None:
@@ -207,7 +209,7 @@ class StateComparison:
         if not self.differing.keys() <= members:
             self._set_differing({node: index for node, index in self.differing.items() if node in members}, effects)
 
-    def _digest_some(self, now_ms: float, effects: Effects) -> None:
+    def _hash_next_pieces(self, now_ms: float, effects: Effects) -> None:
         """Hash the next pieces of the frozen state, up to one turn's limit. After the last piece, send the digest."""
         assert self._pieces is not None, "no state is being digested"
         if self.resume_ms == inf:
@@ -223,15 +225,15 @@ class StateComparison:
         self.resume_ms = inf
         count = size = 0
         for piece in islice(self._pieces, TURN_PIECES):
-            self._summed.update(piece)
+            self._hasher.update(piece)
             count, size = count + 1, size + len(piece)
             if size >= TURN_BYTES:
                 break
         self._pace.refund(1.0 - cost * min(max(count / TURN_PIECES, size / TURN_BYTES), 1.0))
         self._rested_ms = now_ms + SHARE * (now_ms - self._began_ms) / self._step_cost
         if not count:
-            self.compared = self.wanted
-            self._answer(self._summed.digest(), now_ms, effects)
+            self.last_compared_index = self.requested_index
+            self._answer(self._hasher.digest(), now_ms, effects)
 
     def _warn_once(self, text: str, effects: Effects) -> None:
         """Log a problem, unless it was the last one logged."""
@@ -246,8 +248,8 @@ class StateComparison:
 
     def _answer(self, digest: bytes, now_ms: float, effects: Effects) -> None:
         """Send the requested digest to the leader; b"" if this replica can't compute it."""
-        index, asker = self.wanted, self._asker
-        self.wanted, self._pieces, self.resume_ms = 0, None, inf
+        index, asker = self.requested_index, self._requester
+        self.requested_index, self._pieces, self.resume_ms = 0, None, inf
         if asker != self._raft.node:
             answer = StateDigest(index, self._format, digest, self._initial_values)
             effects.messages.append((asker, self._raft.group, answer))
@@ -267,13 +269,13 @@ class StateComparison:
         connected = self._raft.peer_infos
         if self._current is not None:
             self._current.forget_removed(self._raft.configuration.members)
-            if self._current.is_over(connected, now_ms):
+            if self._current.is_finished(connected, now_ms):
                 ended, self._current = self._current, None
                 self._due_ms = now_ms + ended.pause_ms
                 before = self.differing.keys()
                 self._set_differing(ended.find_differing(self._raft.configuration.members, self.differing), effects)
                 if self.differing.keys() != before:
-                    self._ask(0, ended.asked, effects)
+                    self._request_digests(0, ended.asked, effects)
         elif now_ms >= self._due_ms:
             self._due_ms = now_ms + self._every_ms
             able = {node for node, told in connected.items() if told.features & COMPARES_STATES}
@@ -285,12 +287,12 @@ class StateComparison:
         """Request a digest at the last log entry from all replicas. None of them can have applied a later entry."""
         index = self._raft.log.last_index
         self._current = Comparison(index, frozenset(asked))
-        self._set_wanted(index, self._raft.node)
-        self._ask(index, asked, effects)
+        self._schedule_digest(index, self._raft.node)
+        self._request_digests(index, asked, effects)
 
-    def _ask(self, index: LogIndex, nodes: Iterable[NodeId], effects: Effects) -> None:
+    def _request_digests(self, index: LogIndex, nodes: Iterable[NodeId], effects: Effects) -> None:
         """Ask `nodes` for digests after entry `index` (0: for none), and tell them which replicas differ."""
-        wanted = StateWanted(index, tuple(sorted(self.differing.items())[:NAMED_MAX]))
+        wanted = StateWanted(index, tuple(sorted(self.differing.items())[:REPORTED_NODES_MAX]))
         effects.messages += [(node, self._raft.group, wanted) for node in sorted(nodes)]
 
     # --- what is known ---
@@ -345,7 +347,7 @@ class Comparison:
             self.answers.pop(node, None)
         self.asked &= members
 
-    def is_over(self, connected: Container[NodeId], now_ms: float) -> bool:
+    def is_finished(self, connected: Container[NodeId], now_ms: float) -> bool:
         """Return whether all connected nodes have answered, or the comparison has timed out."""
         waiting = [node for node in self.asked if node in connected and node not in self.answers]
         return self.until_ms != inf and (not waiting or now_ms >= self.until_ms)

@@ -28,7 +28,7 @@ class Intake:
         "has_cached_capacity",
         "refused",
         "size_bytes",
-        "taken",
+        "accepted_count",
     )
 
     def __init__(self, raft: Raft, limits: ReplicaLimits) -> None:
@@ -38,7 +38,7 @@ class Intake:
         self.callers: list[Caller] = []
         self.size_bytes = 0
         # How many commands have no answer yet: those here, and those in entries.
-        self.taken = 0
+        self.accepted_count = 0
         # The number of commands rejected by backpressure since this replica started.
         self.refused = 0
         # What `size_bytes` may rise to. It is measured once a turn, when the first command comes.
@@ -47,16 +47,16 @@ class Intake:
 
     def add(self, command: bytes, caller: Caller, applied: LogIndex) -> str:
         """Queue a command for the next entry and return "". If backpressure rejects it, return the reason."""
-        if self.taken >= self._limits.waiting_commands:
-            return self._refuse(f"{self.taken:,} commands are already pending")
+        if self.accepted_count >= self._limits.waiting_commands:
+            return self._refuse(f"{self.accepted_count:,} commands are already pending")
         size_bytes = self.size_bytes + len(command)
         fits = self.has_cached_capacity and size_bytes <= self._full_bytes
-        if not fits and (reason := self._shortage(len(command), applied)):
+        if not fits and (reason := self._exceeded_limit(len(command), applied)):
             return self._refuse(reason)
         self.commands.append(command)
         self.callers.append(caller)
         self.size_bytes = size_bytes
-        self.taken += 1
+        self.accepted_count += 1
         return ""
 
     def add_reserved(self, command: bytes, caller: Caller, applied: LogIndex) -> str:
@@ -64,14 +64,14 @@ class Intake:
         log, config = self._raft.log, self._raft.config
         pending_bytes = self.size_bytes + log.bytes_between(applied, log.last_index)
         if (
-            self.taken >= self._limits.waiting_commands + _RESERVED_COMMANDS
+            self.accepted_count >= self._limits.waiting_commands + _RESERVED_COMMANDS
             or pending_bytes >= config.max_uncommitted_bytes + config.max_unapplied_bytes + _RESERVED_BYTES
         ):
-            return self._refuse(f"{self.taken:,} commands of {pending_bytes:,} bytes are pending")
+            return self._refuse(f"{self.accepted_count:,} commands of {pending_bytes:,} bytes are pending")
         self.commands.append(command)
         self.callers.append(caller)
         self.size_bytes += len(command)
-        self.taken += 1
+        self.accepted_count += 1
         return ""
 
     def _refuse(self, reason: str) -> str:
@@ -79,7 +79,7 @@ class Intake:
         self.refused += 1
         return f"{reason}: try again later"
 
-    def _shortage(self, size_bytes: int, applied: LogIndex) -> str:
+    def _exceeded_limit(self, size_bytes: int, applied: LogIndex) -> str:
         """Recompute the capacity. Return "" if a command of `size_bytes` fits, otherwise the limit that it exceeds.
 
         A command larger than the total capacity is accepted if nothing else is pending.
@@ -118,6 +118,6 @@ class Intake:
     def drop_all(self) -> list[Caller]:
         """Drop all queued commands, and return their callers."""
         callers = self.callers
-        self.taken -= len(callers)
+        self.accepted_count -= len(callers)
         self.commands, self.callers, self.size_bytes = [], [], 0
         return callers

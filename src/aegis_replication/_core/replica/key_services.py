@@ -91,7 +91,7 @@ class KeyServices:
         """Queue a client's command for the log, keep it waiting, or refuse it. May raise InvalidCommand."""
         replica, message = self._replica, command.body
         if type(message) in (CallInstance, DeleteInstance):
-            body = replica.programs.complete_for_instance(body, message, replica.node)
+            body = replica.programs.fill_in_instance_defaults(body, message, replica.node)
         if message is not None and message.format_lowest > FORMAT_LOWEST:
             refusal = format_refusal(replica.raft, message)
             if refusal or (message.needs_tracking and (refusal := self.ticker.admit(message))):
@@ -111,7 +111,7 @@ class KeyServices:
                 for waiter in queue.take_ready(effects.replies):
                     self._resume(waiter, effects.replies)
                 self.due_ms = min(self.due_ms, queue.due_ms)
-        if self.machine.tracked or self.ticker.pending or self.watches.early:
+        if self.machine.tracked or self.ticker.pending or self.watches.awaiting_tracking:
             self._advance_tracking(effects)
 
     def _resume(self, waiter: Waiter, replies: list[Reply]) -> None:
@@ -130,7 +130,7 @@ class KeyServices:
         # Nothing is due in the middle of an entry. If a store stalls there, a past deadline would make the node spin.
         if self._replica.commands.unfinished_entry is None:
             ticker.advance()
-            if watches.early and (queries := watches.take_tracked()):
+            if watches.awaiting_tracking and (queries := watches.take_tracked()):
                 reads.confirm_by_round(queries)
             if watches.polls.parked and (queries := watches.take_polls()):
                 reads.serve_next(queries, effects)

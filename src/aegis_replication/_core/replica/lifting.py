@@ -27,7 +27,7 @@ def lift_revision(
         return False
     if (key_value := key_value_of(machine)) is not None:
         revision, lifted = key_value.revision, wall_ms * 1_000
-        commands.propose_alone(encode_command(NO_SESSION, 0, 0, Lift(lifted)), now_ms, wall_ms)
+        commands.propose_exclusive(encode_command(NO_SESSION, 0, 0, Lift(lifted)), now_ms, wall_ms)
         if lifted < revision:
             why = (
                 f"the clock of {raft.node} is {(revision - lifted) / 1e6:,.3f} s behind the restored revision, so "

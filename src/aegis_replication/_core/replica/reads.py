@@ -44,8 +44,8 @@ class Reads:
 
     __slots__ = (
         "_any_replica",
-        "_asked_leader",
-        "_bounded",
+        "_awaiting_read_index",
+        "_bounded_staleness",
         "_by_round",
         "_bytes",
         "_confirming",
@@ -71,12 +71,12 @@ class Reads:
         self._leader_only: list[Query] = []
         self._any_replica: list[Query] = []
         # Reads of this turn with bounded staleness, each with its maximum age in ms.
-        self._bounded: list[tuple[int, Query]] = []
+        self._bounded_staleness: list[tuple[int, Query]] = []
         # Reads whose lease ran out before their replies left, so that a majority must confirm them.
         self._by_round: list[Query] = []
         # Reads that Raft has not confirmed yet: of this leader, and of this follower, which asks its leader.
         self._confirming: dict[Ticket, list[Query]] = {}
-        self._asked_leader: dict[Ticket, list[Query]] = {}
+        self._awaiting_read_index: dict[Ticket, list[Query]] = {}
         # Confirmed reads, each group with the index of the entry that must be applied before they are answered.
         self.ready: deque[tuple[LogIndex, list[Query]]] = deque()
         # The same for lease reads. The middle element is the time at which the read lease ends.
@@ -112,7 +112,7 @@ class Reads:
             if age_ms == wire.ANY_AGE_MS and self.waits is not None:
                 query = IGNORING_LOCKS + query
             if age_ms:
-                self._bounded.append((age_ms, (caller, query)))
+                self._bounded_staleness.append((age_ms, (caller, query)))
             else:
                 self._any_replica.append((caller, query))
         self.is_waiting = True
@@ -163,14 +163,14 @@ class Reads:
             self.count -= 1
             self._bytes -= len(query)
 
-    def ask_raft(self, applied: LogIndex, now_ms: float, effects: Effects) -> list[Caller]:
+    def request_confirmation(self, applied: LogIndex, now_ms: float, effects: Effects) -> list[Caller]:
         """Ask Raft to confirm this turn's reads, and answer those for which the state is fresh enough.
 
         Return the callers that can't be served, because this replica isn't the leader or knows none.
         """
         raft, confirming = self._raft, self._confirming
         self.is_waiting = False
-        if self._bounded:
+        if self._bounded_staleness:
             self._answer_fresh(applied, now_ms, effects)
         if raft.is_leader:
             if self._leader_only or self._any_replica:
@@ -185,7 +185,7 @@ class Reads:
         for_leader, self._any_replica, self._by_round = self._any_replica + self._by_round, [], []
         if for_leader:
             try:
-                self._asked_leader[raft.ask_leader()] = for_leader
+                self._awaiting_read_index[raft.ask_leader()] = for_leader
             except NotLeader:
                 lost += for_leader
         return self._forget(lost)
@@ -195,7 +195,7 @@ class Reads:
 
         The others request a read index from the leader, which also proves the state's freshness for later reads.
         """
-        bounded, self._bounded = self._bounded, []
+        bounded, self._bounded_staleness = self._bounded_staleness, []
         fresh: dict[int, list[Query]] = {}
         of_any_age: list[Query] = []
         for age_ms, query in bounded:
@@ -214,7 +214,7 @@ class Reads:
 
     def on_output(self, output: Output, effects: Effects) -> None:
         """Accept the reads that Raft has confirmed, and refuse those that it has dropped."""
-        confirming, asked_leader = self._confirming, self._asked_leader
+        confirming, asked_leader = self._confirming, self._awaiting_read_index
         for ticket, index in output.reads:
             queries = confirming.pop(ticket, None) or asked_leader.pop(ticket, None)
             if queries:
@@ -276,10 +276,10 @@ class Reads:
             else:
                 if type(result) is GeneratorType:
                     result, left_bytes = self._continue_later((caller, body), until_ms, result), 0
-                if waits is not None and is_locked(result) and waits.keep_read(caller, body, until_ms):
+                if waits is not None and is_locked(result) and waits.queue_read(caller, body, until_ms):
                     result = PARKED
                 elif type(result) in REVIEWED_RESULTS and self.watches is not None:
-                    result = self.watches.review(caller, body, result)
+                    result = self.watches.complete_or_park(caller, body, result)
                     left_bytes -= _SCANNED_ROW_BYTES * self.watches.take_scanned_rows()
                 if result is PARKED:
                     waiting.append(served + len(waiting))
@@ -321,16 +321,16 @@ class Reads:
 
     def drop_all(self) -> list[Caller]:
         """Remove all reads, parked polls included, and return their callers."""
-        lists = [self._leader_only, self._any_replica, self._by_round, [query for _, query in self._bounded]]
-        lists += [*self._confirming.values(), *self._asked_leader.values()]
+        lists = [self._leader_only, self._any_replica, self._by_round, [query for _, query in self._bounded_staleness]]
+        lists += [*self._confirming.values(), *self._awaiting_read_index.values()]
         lists += [queries for _, queries in self.ready] + [queries for _, _, queries in self.leased]
-        self._leader_only, self._any_replica, self._by_round, self._bounded = [], [], [], []
-        self._confirming, self._asked_leader, self.ready, self.leased = {}, {}, deque(), deque()
+        self._leader_only, self._any_replica, self._by_round, self._bounded_staleness = [], [], [], []
+        self._confirming, self._awaiting_read_index, self.ready, self.leased = {}, {}, deque(), deque()
         parked = [] if self.watches is None else self.watches.drop_all()
         unfinished, self.unfinished = [query[0] for query, _, _ in self.unfinished], deque()
         return unfinished + [caller for queries in lists for caller in self._forget(queries)] + parked
 
-    def give_up(self) -> list[Caller]:
+    def drop_leader_reads(self) -> list[Caller]:
         """After a loss of leadership, remove the reads that need the leader, and return their callers."""
         queries = [*self._leader_only]
         for each in self._confirming.values():

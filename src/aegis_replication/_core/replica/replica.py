@@ -18,7 +18,7 @@ from aegis_replication._core.replica.administration import Administration
 from aegis_replication._core.replica.backups import Backups
 from aegis_replication._core.replica.checkpoints import Checkpoints, install_store
 from aegis_replication._core.replica.commands import Commands
-from aegis_replication._core.replica.comparison import DISK_STEP_COST, DigestPace, StateComparison
+from aegis_replication._core.replica.comparison import DISK_STEP_COST, DigestRateLimiter, StateComparison
 from aegis_replication._core.replica.effects import ConfigurationChanged, Effects, RoleChanged
 from aegis_replication._core.replica.events import Requested, SnapshotSaved
 from aegis_replication._core.replica.key_services import KeyServices
@@ -27,7 +27,7 @@ from aegis_replication._core.replica.reads import Reads
 from aegis_replication._core.replica.restoring import MachineStart, restore_machine
 from aegis_replication._core.replica.services import Service
 from aegis_replication._core.replica.snapshot_flow import SnapshotFlow
-from aegis_replication._core.replica.snapshot_sending import Pace, SnapshotSending
+from aegis_replication._core.replica.snapshot_sending import SnapshotRateLimiter, SnapshotSending
 from aegis_replication._core.replica.snapshots import Snapshots
 from aegis_replication._core.replica.spec import GroupSpec
 from aegis_replication.errors import (
@@ -38,7 +38,7 @@ from aegis_replication.errors import (
     InvalidCommand,
 )
 from aegis_replication.log import NOTHING
-from aegis_replication.state_machine._user.member_programs import MIXED_PYTHON, MemberPrograms, minor_version
+from aegis_replication.state_machine._user.member_programs import MIXED_PYTHON_WARNING, MemberPrograms, minor_version
 from aegis_replication.state_machine.commands import encode_query
 from aegis_replication.state_machine.key_value import key_value_of
 
@@ -48,7 +48,7 @@ class Replica:
 
     __slots__ = (
         "_configuration",
-        "_is_mistaken",
+        "_has_machine_mismatch",
         "_led_term",
         "_members",
         "_pending_kinds",
@@ -87,8 +87,8 @@ class Replica:
         random: Random,
         now_ms: float,
         addresses: dict[NodeId, str],
-        pace: Pace,
-        digest_pace: DigestPace | None = None,
+        pace: SnapshotRateLimiter,
+        digest_pace: DigestRateLimiter | None = None,
         founding: Bootstrap | None = None,
     ) -> None:
         self.node, self.group = node, group
@@ -112,7 +112,7 @@ class Replica:
             state_damage=damage.what if damage is not None else "",
             founding=founding,
         )
-        if damage is not None and self.raft.repair.is_hopeless:
+        if damage is not None and self.raft.repair.is_unrepairable:
             raise damage
         if start.restoring is not None:
             self.raft.wait_for_state()
@@ -130,7 +130,7 @@ class Replica:
         self._members: frozenset[NodeId] | None = None
         self.programs = MemberPrograms(self.machine)
         # Whether most members replicate another machine, so that this replica doesn't lead.
-        self._is_mistaken = False
+        self._has_machine_mismatch = False
         # The other version of Python on each node that was warned of.
         self._warned_pythons: dict[NodeId, str] = {}
         self.on_introduction(node, spec.peer_info)
@@ -143,7 +143,7 @@ class Replica:
         else:
             self.snapshots = Checkpoints(group, self.raft, spec.recovered, self.store)
             command_limits, step_cost = spec.limits.on_disk(), DISK_STEP_COST
-        digest_pace = digest_pace or DigestPace()
+        digest_pace = digest_pace or DigestRateLimiter()
         self.comparison = StateComparison(self.raft, self.machine, spec.limits.compare_every_ms, digest_pace, step_cost)
         self.sending = SnapshotSending(group, pace, spec.limits.chunk_bytes)
         self.commands = Commands(
@@ -233,7 +233,7 @@ class Replica:
             effects.replies.append(self.not_leader(caller))
             return
         restoring = self.snapshot_flow.restoring
-        if restoring is not None and restoring.is_start:
+        if restoring is not None and restoring.is_initial_load:
             what = f"node {self.node} is starting ({self.loading}): try again, or use another node"
             effects.replies.append(reply_with(caller, wire.OVERLOADED, what))
             return
@@ -257,7 +257,7 @@ class Replica:
         try:
             command = self.machine.check(body)
         except InvalidCommand as error:
-            raise InvalidCommand(self.programs.explain_unknown(body, self.node) or str(error)) from None
+            raise InvalidCommand(self.programs.explain_unknown_command(body, self.node) or str(error)) from None
         body = self.programs.complete(body)
         if self.full:
             self.proposals.refused += 1
@@ -296,17 +296,17 @@ class Replica:
         self.raft.on_introduction(node, introduction)
         self.has_new_members = True
         if node != self.node and node in self.raft.configuration.members:
-            self.programs.note_program(node, introduction.commands)
+            self.programs.record_member_program(node, introduction.commands)
             self._compare_machines()
 
     def _compare_machines(self) -> None:
         """Decline leadership while most members replicate a different state machine than this node."""
-        mistake = self.programs.find_own_mistake()
-        if mistake and not self._is_mistaken:
+        mistake = self.programs.explain_own_wrong_machine()
+        if mistake and not self._has_machine_mismatch:
             self.raft.halt(mistake, since="replicates another state machine than most members")
-        elif self._is_mistaken and not mistake and not self.halted and self.snapshot_flow.restoring is None:
+        elif self._has_machine_mismatch and not mistake and not self.halted and self.snapshot_flow.restoring is None:
             self.raft.resume_candidacy()
-        self._is_mistaken = bool(mistake)
+        self._has_machine_mismatch = bool(mistake)
 
     def compare_python(self, peer: NodeId, python: str, effects: Effects) -> None:
         """Warn operators if `peer` runs a user's commands on another minor version of Python; once for each version."""
@@ -315,7 +315,7 @@ class Replica:
         if is_mixed and self.programs.user_classes and self._warned_pythons.get(peer) != python:
             self._warned_pythons[peer] = python
             classes = ", ".join(self.programs.user_classes)
-            why = f"{peer} runs {classes} on Python {python}, {self.node} on {own}: {MIXED_PYTHON}"
+            why = f"{peer} runs {classes} on Python {python}, {self.node} on {own}: {MIXED_PYTHON_WARNING}"
             raft = self.raft
             effects.changes.append(RoleChanged(self.group, raft.term, raft.role, raft.leader, why, is_alarming=True))
 
@@ -369,7 +369,7 @@ class Replica:
             return
         if self.raft.log.committed:
             self.raft.wait_for_state()
-            self.snapshot_flow.lose_state(damage)
+            self.snapshot_flow.discard_damaged_state(damage)
             self.comparison.abandon()
             self.close(effects)
         self.snapshots.discard_state()
@@ -386,12 +386,12 @@ class Replica:
         if self.intake.commands or self.intake.has_cached_capacity:
             self._propose_commands()
         if reads.is_waiting and commands.unfinished_entry is None:
-            for caller in reads.ask_raft(commands.applied, self.now_ms, effects):
+            for caller in reads.request_confirmation(commands.applied, self.now_ms, effects):
                 effects.replies.append(self.not_leader(caller))
         output = raft.take_output()
         # If leadership is lost, callers are told so before the rest of the output is used: another leader decides now.
         if output.changes:
-            self._note_role_changes(output, effects)
+            self._report_role_changes(output, effects)
         # Committed entries are queued before snapshots are dealt with, as none may be taken while some aren't applied.
         if output.committed:
             commands.unapplied += output.committed
@@ -414,16 +414,16 @@ class Replica:
             self._poll_services(effects)
         configurations = raft.configurations
         if configurations.members is not self._members or configurations.current is not self._configuration:
-            self._note_members(effects)
+            self._report_members(effects)
         if self.key_services is not None:
             self.key_services.after_apply(effects)
         if reads.count or reads.unfinished:
             self._serve_reads(output, effects)
-        if configurations.current.needs_lift and self._lift(effects):
+        if configurations.current.needs_lift and self._lift_revision(effects):
             return True
         return self._has_more()
 
-    def _lift(self, effects: Effects) -> bool:
+    def _lift_revision(self, effects: Effects) -> bool:
         """Append the revision lift if this replica can do so now, and return whether it did."""
         return lift_revision(self.raft, self.machine, self.commands, self.now_ms, self.wall_ms, effects)
 
@@ -460,9 +460,9 @@ class Replica:
             if kind in self._pending_kinds and not service.poll(self.now_ms, effects.replies):
                 self._pending_kinds.remove(kind)
         if self.backups.needs_snapshot(self.commands.applied):
-            self.snapshot_flow.save_sendable(effects)
+            self.snapshot_flow.save_full_snapshot(effects)
 
-    def _note_members(self, effects: Effects) -> None:
+    def _report_members(self, effects: Effects) -> None:
         """Tell the host of new members and of a new configuration."""
         configurations = self.raft.configurations
         if configurations.members is not self._members:  # also when the entry that removed one was applied
@@ -473,7 +473,7 @@ class Replica:
             self._configuration = configuration
             self.programs.set_members(configuration.members)
             for node in configuration.members & self.raft.peer_infos.keys() - {self.node}:
-                self.programs.note_program(node, self.raft.peer_infos[node].commands)
+                self.programs.record_member_program(node, self.raft.peer_infos[node].commands)
             self._compare_machines()
             effects.configurations.append(
                 ConfigurationChanged(self.group, self.raft.configuration_index, configuration)
@@ -501,7 +501,7 @@ class Replica:
         has_entries = (commands.unapplied and not commands.halted) or self.snapshot_flow.restoring is not None
         if (has_entries and not self.snapshots.is_stalled) or reads.unfinished:
             return True
-        if self.comparison.wanted and self.comparison.has_work(commands.applied):
+        if self.comparison.requested_index and self.comparison.has_work(commands.applied):
             return True
         if commands.unfinished_entry is None and (
             reads.is_waiting or ((reads.ready or reads.leased) and reads.can_serve(commands.applied))
@@ -511,7 +511,7 @@ class Replica:
 
     # --- leadership lost ---
 
-    def _note_role_changes(self, output: Output, effects: Effects) -> None:
+    def _report_role_changes(self, output: Output, effects: Effects) -> None:
         """Report role changes to the host, and fail the pending requests if this replica has stepped down."""
         for change in output.changes:
             changed = RoleChanged(self.group, change.term, change.role, change.leader, change.why, change.is_alarming)
@@ -530,7 +530,7 @@ class Replica:
         self.commands.refuse_waiting(self.not_leader, effects)
         replies.extend(self.not_leader(caller) for caller in redirected)
         self.commands.abandon_entries(effects)
-        replies.extend(self.not_leader(caller) for caller in self.reads.give_up())
+        replies.extend(self.not_leader(caller) for caller in self.reads.drop_leader_reads())
         if self.key_services is not None:
             replies.extend(map(self.not_leader, self.key_services.fail_pending(replies)))
         self.sending.stop()

@@ -14,10 +14,10 @@ _PIECES_AT_START: Final = 8
 """Pieces of a snapshot that are loaded before a node starts: a small state is complete from the first moment."""
 
 
-class Restoring:
+class SnapshotLoad:
     """A snapshot load in progress. The machine keeps its previous state until the last step."""
 
-    __slots__ = ("_steps", "_taken_bytes", "_total_bytes", "cleanup", "index", "installed")
+    __slots__ = ("_steps", "_loaded_bytes", "_total_bytes", "cleanup", "index", "installed")
 
     def __init__(
         self,
@@ -34,17 +34,17 @@ class Restoring:
         key_value = key_value_of(machine)
         # The steps that free a large previous state once the load is complete.
         self.cleanup = None if key_value is None else key_value.store.free_when_replaced()
-        self._taken_bytes, self._total_bytes = 0, size_bytes
+        self._loaded_bytes, self._total_bytes = 0, size_bytes
         self._steps = load_snapshot(machine, self._counted(pieces), meta)
 
     def _counted(self, pieces: Iterable[bytes]) -> Iterator[bytes]:
         """Yield `pieces`, and count their bytes."""
         for piece in pieces:
-            self._taken_bytes += len(piece)
+            self._loaded_bytes += len(piece)
             yield piece
 
     @property
-    def is_start(self) -> bool:
+    def is_initial_load(self) -> bool:
         """Whether this is the initial load at startup, before which the machine has no state to serve."""
         return self.installed is None
 
@@ -60,14 +60,14 @@ class Restoring:
     @property
     def percent(self) -> int:
         """The progress of the load in percent, at most 99."""
-        return min(100 * self._taken_bytes // self._total_bytes, 99) if self._total_bytes else 0
+        return min(100 * self._loaded_bytes // self._total_bytes, 99) if self._total_bytes else 0
 
 
 class MachineStart(NamedTuple):
     """The position of a state machine when its replica starts."""
 
     position: EntryId  # the last entry whose effect it shows, once `restoring` is done; NOTHING: none
-    restoring: Restoring | None = None  # the snapshot that it is still loading; None: its state is complete
+    restoring: SnapshotLoad | None = None  # the snapshot that it is still loading; None: its state is complete
 
 
 def restore_machine(
@@ -87,7 +87,7 @@ def restore_machine(
     own = machine.open() if isinstance(machine, DurableMachine) else NOTHING
     if snapshot is not None and own.index < snapshot.index:
         assert snapshot_pieces is not None, f"group {group}: the state of snapshot {snapshot.id} is missing"
-        restoring = Restoring(machine, snapshot_pieces, snapshot, snapshot_bytes)
+        restoring = SnapshotLoad(machine, snapshot_pieces, snapshot, snapshot_bytes)
         is_complete = restoring.advance(_PIECES_AT_START)
         return MachineStart(snapshot.id, None if is_complete else restoring)
     if own != NOTHING and (snapshot is None or own != snapshot.id):

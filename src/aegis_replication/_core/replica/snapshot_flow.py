@@ -9,7 +9,7 @@ from aegis_replication._core.consensus.replication import STALL_TIMEOUTS
 from aegis_replication._core.replica.commands import Commands
 from aegis_replication._core.replica.effects import Effects, FreeMemory, StoreChunk
 from aegis_replication._core.replica.events import ChunkRead, ChunkStored, SnapshotSaved
-from aegis_replication._core.replica.restoring import Restoring
+from aegis_replication._core.replica.restoring import SnapshotLoad
 from aegis_replication._core.replica.snapshot_sending import SnapshotSending
 from aegis_replication._core.replica.snapshots import Snapshots
 from aegis_replication.errors import CorruptRecord, IncompatibleVersion
@@ -43,7 +43,7 @@ class SnapshotFlow:
         sending: SnapshotSending,
         *,
         restore_pieces: int,
-        restoring: Restoring | None,
+        restoring: SnapshotLoad | None,
     ) -> None:
         """`restoring` is the snapshot that the node is still loading from its disk when it starts, if any."""
         self._raft, self._machine, self._commands = raft, machine, commands
@@ -87,9 +87,9 @@ class SnapshotFlow:
         ):
             self.snapshots.save(self._machine, commands.applied, effects)
 
-    def save_sendable(self, effects: Effects) -> None:
+    def save_full_snapshot(self, effects: Effects) -> None:
         """Take a snapshot for a follower or a backup, under the conditions of `save`."""
-        if self.snapshots.request_sendable():
+        if self.snapshots.request_full_snapshot():
             self.save(effects)
 
     def save_if_due(self, now_ms: float, effects: Effects) -> None:
@@ -99,7 +99,7 @@ class SnapshotFlow:
         planned for the current end of the queue.
         """
         sending = self.sending
-        is_sending = bool(sending.transfers) and sending.is_moving(now_ms - self._stall_timeout_ms)
+        is_sending = bool(sending.transfers) and sending.has_progressed(now_ms - self._stall_timeout_ms)
         snapshots = self.snapshots
         if snapshots.is_due(is_sending=is_sending):
             if snapshots.planned is None or snapshots.planned.index < self._commands.applied:
@@ -126,7 +126,7 @@ class SnapshotFlow:
         for target in dict.fromkeys((*output.snapshot_targets, *least)):
             if newest is None or newest.index < least.get(target, 0):
                 if self._commands.applied >= least.get(target, 0):
-                    self.save_sendable(effects)
+                    self.save_full_snapshot(effects)
             elif target in output.snapshot_targets or self.sending.targets().get(target) != newest:
                 self.sending.start(target, newest, now_ms)
         for source, reply in output.chunk_replies:
@@ -150,7 +150,7 @@ class SnapshotFlow:
         """Send a chunk to its follower. If the snapshot's file is gone, send the next snapshot, or take one."""
         if event.is_damaged or (not event.data and event.meta == self.snapshots.for_followers):
             self.snapshots.on_damaged(event.meta)
-            self.save_sendable(effects)
+            self.save_full_snapshot(effects)
         if not self._raft.is_leader:
             return
         newest = self.snapshots.for_followers
@@ -177,7 +177,7 @@ class SnapshotFlow:
         self._raft.wait_for_state()
         self.snapshots.on_installed(meta, event.size_bytes)
         installed = SnapshotInstalled(self._raft.group, meta.term, meta.index, event.size_bytes, event.source)
-        self.restoring = Restoring(self._machine, event.pieces, meta, event.size_bytes, installed)
+        self.restoring = SnapshotLoad(self._machine, event.pieces, meta, event.size_bytes, installed)
         self.restore(effects)
 
     def restore(self, effects: Effects) -> None:
@@ -188,12 +188,12 @@ class SnapshotFlow:
             if not restoring.advance(self._restore_pieces):
                 return
         except CorruptRecord as damage:
-            if not (restoring.is_start or self.snapshots.is_state_on_disk):
+            if not (restoring.is_initial_load or self.snapshots.is_state_on_disk):
                 raise
-            self.lose_state(damage)
+            self.discard_damaged_state(damage)
             return
         except IncompatibleVersion as error:
-            if restoring.is_start:
+            if restoring.is_initial_load:
                 raise
             self.restoring = None
             self._commands.halt(error)
@@ -208,12 +208,12 @@ class SnapshotFlow:
         if restoring.cleanup is not None:
             effects.snapshot_requests.append(FreeMemory(self._raft.group, restoring.cleanup))
 
-    def lose_state(self, damage: CorruptRecord) -> None:
+    def discard_damaged_state(self, damage: CorruptRecord) -> None:
         """Wait for a leader's snapshot to replace the damaged state. Raises `damage` if no node can send one."""
         self.restoring = self._commands.unfinished_entry = None
         self.is_state_lost = True
         self._commands.unapplied.clear()
         self.snapshots.newest = None
         self._raft.on_state_damaged(damage.what)
-        if self._raft.repair.is_hopeless:
+        if self._raft.repair.is_unrepairable:
             raise damage

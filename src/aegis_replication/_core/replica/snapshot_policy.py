@@ -41,12 +41,12 @@ def first_to_keep(raft: Raft, index: LogIndex, exported: LogIndex = 0) -> LogInd
             break
         first -= 1
     if log.held_bytes <= HELD_LOG_FACTOR * config.snapshot_log_bytes:
-        matches = [match if match + 1 >= log.first else exported for match in _heard_matches(raft).values()]
+        matches = [match if match + 1 >= log.first else exported for match in _responsive_matches(raft).values()]
         first = min([first, *(match + 1 for match in matches if match + 1 >= log.first)])
     return first
 
 
-def _heard_matches(raft: Raft) -> dict[NodeId, LogIndex]:
+def _responsive_matches(raft: Raft) -> dict[NodeId, LogIndex]:
     """Return the match index of each recently active follower, or {} if this replica is not the leader."""
     role = raft.current_role
-    return role.replication.heard_matches() if isinstance(role, Leader) else {}
+    return role.replication.responsive_matches() if isinstance(role, Leader) else {}

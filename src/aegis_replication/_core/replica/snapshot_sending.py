@@ -25,7 +25,7 @@ _REWINDS_MAX: Final = 3
 """The maximum number of rewinds without progress. The transfer then pauses until Raft requests it again."""
 
 
-class Pace:
+class SnapshotRateLimiter:
     """The rate limiter for all snapshot transfers of a node."""
 
     __slots__ = ("_bytes_per_ms", "_waiting", "ready_ms")
@@ -38,13 +38,13 @@ class Pace:
         # The transfers that are ready to send, in the order in which they take turns.
         self._waiting: dict[tuple[GroupId, NodeId], None] = {}
 
-    def bound(self, chunk_bytes: int) -> int:
+    def limit_chunk_bytes(self, chunk_bytes: int) -> int:
         """Return `chunk_bytes`, reduced at low rates so that a chunk takes at most 0.1 s."""
         if not self._bytes_per_ms:
             return chunk_bytes
         return min(chunk_bytes, max(int(100 * self._bytes_per_ms), _CHUNK_BYTES_MIN))
 
-    def may_spend(self, transfer: tuple[GroupId, NodeId], size_bytes: int, now_ms: float) -> bool:
+    def try_acquire(self, transfer: tuple[GroupId, NodeId], size_bytes: int, now_ms: float) -> bool:
         """Return whether a chunk of `size_bytes` may be sent now. If so, count it as sent."""
         if not self._bytes_per_ms:
             return True
@@ -63,7 +63,17 @@ class Pace:
 class _Transfer:
     """The transfer of one snapshot to one follower."""
 
-    __slots__ = ("acknowledged", "best", "falls", "fell_to", "is_reading", "meta", "moved_ms", "sent", "total_bytes")
+    __slots__ = (
+        "acknowledged",
+        "highest_offset",
+        "rewind_count",
+        "rewound_to",
+        "is_reading",
+        "meta",
+        "last_progress_ms",
+        "sent",
+        "total_bytes",
+    )
 
     def __init__(self, meta: SnapshotMeta, now_ms: float) -> None:
         self.meta = meta
@@ -76,17 +86,17 @@ class _Transfer:
         self.is_reading = False
         # The offset to which the transfer went back last; None: to none since it got further. The answers to chunks
         # that were on their way then name the same offset again.
-        self.fell_to: int | None = None
+        self.rewound_to: int | None = None
         # The highest offset acknowledged so far, and how often the transfer went back since.
-        self.best, self.falls = 0, 0
+        self.highest_offset, self.rewind_count = 0, 0
         # When something was sent or acknowledged last.
-        self.moved_ms = now_ms
+        self.last_progress_ms = now_ms
 
-    def fall_back(self, offset: int) -> None:
+    def rewind(self, offset: int) -> None:
         """Resume sending at `offset`."""
-        self.acknowledged = self.sent = self.fell_to = offset
+        self.acknowledged = self.sent = self.rewound_to = offset
         self.is_reading = False  # the chunk that the host may still be reading is ignored, as it has another offset
-        self.falls += 1
+        self.rewind_count += 1
 
 
 class SnapshotSending:
@@ -94,8 +104,8 @@ class SnapshotSending:
 
     __slots__ = ("_chunk_bytes", "_group", "_pace", "transfers")
 
-    def __init__(self, group: GroupId, pace: Pace, chunk_bytes: int) -> None:
-        self._group, self._pace, self._chunk_bytes = group, pace, pace.bound(chunk_bytes)
+    def __init__(self, group: GroupId, pace: SnapshotRateLimiter, chunk_bytes: int) -> None:
+        self._group, self._pace, self._chunk_bytes = group, pace, pace.limit_chunk_bytes(chunk_bytes)
         # By follower; empty when nobody is being sent a snapshot.
         self.transfers: dict[NodeId, _Transfer] = {}
 
@@ -113,16 +123,16 @@ class SnapshotSending:
         offset = reply.next_offset
         if offset > transfer.total_bytes > 0:
             return  # no such offset exists: the peer is at fault
-        transfer.moved_ms = now_ms
+        transfer.last_progress_ms = now_ms
         if offset > transfer.acknowledged:
             transfer.acknowledged = offset
             # If the first chunk was the whole file, no further answer comes that would ask for the rest again.
-            if offset > transfer.sent or (not transfer.best and transfer.sent == transfer.total_bytes):
+            if offset > transfer.sent or (not transfer.highest_offset and transfer.sent == transfer.total_bytes):
                 transfer.sent, transfer.is_reading = offset, False
-            if offset > transfer.best:
-                transfer.best, transfer.falls, transfer.fell_to = offset, 0, None
-        elif offset < transfer.sent and transfer.falls < _REWINDS_MAX and offset != transfer.fell_to:
-            transfer.fall_back(offset)  # a chunk was lost or damaged, or the follower began anew
+            if offset > transfer.highest_offset:
+                transfer.highest_offset, transfer.rewind_count, transfer.rewound_to = offset, 0, None
+        elif offset < transfer.sent and transfer.rewind_count < _REWINDS_MAX and offset != transfer.rewound_to:
+            transfer.rewind(offset)  # a chunk was lost or damaged, or the follower began anew
 
     def reads(self, now_ms: float) -> list[ReadChunk]:
         """Return the chunks that the host should read now, so that they can be sent."""
@@ -130,7 +140,7 @@ class SnapshotSending:
         for target, transfer in self.transfers.items():
             if not self._may_read(transfer):
                 self._pace.withdraw((self._group, target))
-            elif self._pace.may_spend((self._group, target), self._chunk_bytes, now_ms):
+            elif self._pace.try_acquire((self._group, target), self._chunk_bytes, now_ms):
                 transfer.is_reading = True
                 found.append(ReadChunk(self._group, target, transfer.meta, transfer.sent, self._chunk_bytes))
         return found
@@ -140,7 +150,7 @@ class SnapshotSending:
         if transfer.is_reading or transfer.sent >= transfer.total_bytes > 0:
             return False
         # Until its first answer the follower may have much of it already, or be gone.
-        chunks = WINDOW_CHUNKS if transfer.best else 1
+        chunks = WINDOW_CHUNKS if transfer.highest_offset else 1
         return transfer.sent - transfer.acknowledged <= (chunks - 1) * self._chunk_bytes
 
     def on_read(self, event: ChunkRead, now_ms: float) -> bool:
@@ -154,7 +164,7 @@ class SnapshotSending:
         transfer.is_reading = False
         transfer.total_bytes = event.total_bytes
         transfer.sent += len(event.data)
-        transfer.moved_ms = now_ms
+        transfer.last_progress_ms = now_ms
         return True
 
     @property
@@ -188,6 +198,6 @@ class SnapshotSending:
         """Return which snapshot each follower is being sent."""
         return {target: transfer.meta for target, transfer in self.transfers.items()}
 
-    def is_moving(self, since_ms: float) -> bool:
+    def has_progressed(self, since_ms: float) -> bool:
         """Whether anything was sent or acknowledged since `since_ms`."""
-        return any(transfer.moved_ms >= since_ms for transfer in self.transfers.values())
+        return any(transfer.last_progress_ms >= since_ms for transfer in self.transfers.values())

@@ -74,7 +74,7 @@ class Snapshots:
         """The snapshot to send to a follower that is behind the log."""
         return self.newest
 
-    def request_sendable(self) -> bool:
+    def request_full_snapshot(self) -> bool:
         """Note that a follower or a backup needs a newer snapshot. Returns whether `save` should be called."""
         return True
 

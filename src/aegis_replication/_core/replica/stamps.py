@@ -10,7 +10,7 @@ LEAP_MS: Final = 1_000.0
 LEAP_CONFIRM_MS: Final = 60_000.0
 """A wall clock jump that persists this long is treated as a correction, and timestamps follow it."""
 
-SLOWED: Final = 0.9
+SLEW_RATE: Final = 0.9
 """The rate, relative to real time, at which timestamps advance while they are ahead of the wall clock."""
 
 
@@ -60,6 +60,6 @@ class StampClock:
 
     def advance(self, now_ms: float, least_ms: int) -> int:
         """Return the time for a stamp: at least `least_ms`, and later than at the last call if time has passed."""
-        slowed_ms = self._ms + SLOWED * (now_ms - self._at_ms)
+        slowed_ms = self._ms + SLEW_RATE * (now_ms - self._at_ms)
         self._ms, self._at_ms = least_ms if least_ms > slowed_ms else slowed_ms, now_ms
         return int(self._ms)

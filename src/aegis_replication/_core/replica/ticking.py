@@ -114,7 +114,7 @@ class Ticker:
 
     def _tick_due_ms(self, state: TrackedState, clock: LeaseClock) -> float:
         """Return the monotonic time at which the leases or the keys with a ttl need the next Tick."""
-        replica, lease = self._replica, state.leases.earliest()
+        replica, lease = self._replica, state.leases.next_to_expire()
         due_ms = inf if lease is None else clock.tick_due_ms(lease.deadline_ms)
         if expires_ms := state.next_expiry_ms():
             key_due_ms = replica.now_ms + (expires_ms - replica.commands.stamp_ms(replica.now_ms, replica.wall_ms))

@@ -25,32 +25,34 @@ from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.txn import TxnResult
 
 REVIEWED_RESULTS: Final = frozenset((ChangePage, Selection, PastResult, LeasePage, TrackingReport, TxnResult, Failure))
-"""The types of the results that pass through `Watches.review`."""
+"""The types of the results that pass through `Watches.complete_or_park`."""
 
 PARKED: Final = object()
 """Replaces the result of a query that is answered later."""
 
-_CHANGES: Final = msgspec.msgpack.Decoder(Changes)
-_TOO_MANY: Final = Failure(
+_CHANGES_DECODER: Final = msgspec.msgpack.Decoder(Changes)
+_TOO_MANY_POLLS: Final = Failure(
     wire.OVERLOADED, "too many watches are pending on this replica: use another node, or fewer watches"
 )
-_LIFTING: Final = Failure(wire.REFUSED, "the group's history is not ready yet after a restore or recovery: try again")
+_HISTORY_NOT_READY: Final = Failure(
+    wire.REFUSED, "the group's history is not ready yet after a restore or recovery: try again"
+)
 
 
 class Watches:
     """The queries of one replica that wait for a change, or for tracking to begin."""
 
-    __slots__ = ("_early_bytes", "_replica", "_term", "_ticker", "early", "machine", "polls")
+    __slots__ = ("_awaiting_tracking_bytes", "_replica", "_term", "_ticker", "awaiting_tracking", "machine", "polls")
 
     def __init__(self, replica: ReplicaView, machine: KeyValueMachine, ticker: Ticker) -> None:
         self._replica, self.machine, self._ticker = replica, machine, ticker
         self.polls = Polls()
         self._term = 0  # in which the parked polls arrived
         # The queries that wait for a pending Track, and their total size.
-        self.early: list[tuple[Caller, bytes]] = []
-        self._early_bytes = 0
+        self.awaiting_tracking: list[tuple[Caller, bytes]] = []
+        self._awaiting_tracking_bytes = 0
 
-    def review(self, caller: Caller, body: bytes, result: Any) -> Any:
+    def complete_or_park(self, caller: Caller, body: bytes, result: Any) -> Any:
         """Return what the caller is sent for the machine's `result`, or PARKED."""
         replica, state = self._replica, self.machine.tracked
         if result is NOT_TRACKED:
@@ -58,18 +60,18 @@ class Watches:
         if type(result) is Failure and result.status != wire.COMPACTED:
             return result
         if state is not None and self._awaits_lift():
-            return _LIFTING  # the lift is about to replace the history and its id
+            return _HISTORY_NOT_READY  # the lift is about to replace the history and its id
         if type(result) is Failure:
             return result
         if state and type(result) is ChangePage and not result.changes and result.next_revision > self.machine.revision:
-            query = _CHANGES.decode(body.removeprefix(IGNORING_LOCKS))
+            query = _CHANGES_DECODER.decode(body.removeprefix(IGNORING_LOCKS))
             if query.wait_ms and replica.raft.leader is None:  # after an empty page, the client would poll in a loop
                 return Failure(wire.NOT_LEADER, replica.leader_hint())
             if query.wait_ms:
                 if not self.polls.parked:
                     self._term = replica.raft.term
                 is_parked = self.polls.park(caller, query, state.history, self.machine.revision, replica.now_ms)
-                return PARKED if is_parked else _TOO_MANY
+                return PARKED if is_parked else _TOO_MANY_POLLS
         return replace(result, header=self._update(result.header))
 
     def _awaits_lift(self) -> bool:
@@ -92,12 +94,12 @@ class Watches:
         replica = self._replica
         if not replica.raft.is_leader:
             return Failure(wire.NOT_LEADER, replica.leader_hint())
-        if len(self.early) >= POLLS_MAX or self._early_bytes >= POLL_BYTES_MAX:
-            return _TOO_MANY
+        if len(self.awaiting_tracking) >= POLLS_MAX or self._awaiting_tracking_bytes >= POLL_BYTES_MAX:
+            return _TOO_MANY_POLLS
         if failure := self._ticker.start_tracking():
             return failure
-        self.early.append((caller, body))
-        self._early_bytes += len(body)
+        self.awaiting_tracking.append((caller, body))
+        self._awaiting_tracking_bytes += len(body)
         return PARKED
 
     def take_scanned_rows(self) -> int:
@@ -109,7 +111,7 @@ class Watches:
 
     def take_tracked(self) -> list[tuple[Caller, bytes]]:
         """Remove and return the queries that waited for a Track, if it was applied or has failed."""
-        return [] if self.machine.tracked is None and self._ticker.pending else self._take_early()
+        return [] if self.machine.tracked is None and self._ticker.pending else self._take_untracked()
 
     def take_polls(self) -> list[tuple[Caller, bytes]]:
         """Remove and return the polls that are to be answered now: all of them if their leader is gone."""
@@ -120,9 +122,9 @@ class Watches:
 
     def drop_all(self) -> list[Caller]:
         """Remove all parked queries, and return their callers."""
-        return [caller for caller, _ in self._take_early() + self.polls.take_all()]
+        return [caller for caller, _ in self._take_untracked() + self.polls.take_all()]
 
-    def _take_early(self) -> list[tuple[Caller, bytes]]:
+    def _take_untracked(self) -> list[tuple[Caller, bytes]]:
         """Remove and return the queries that wait for a Track."""
-        early, self.early, self._early_bytes = self.early, [], 0
+        early, self.awaiting_tracking, self._awaiting_tracking_bytes = self.awaiting_tracking, [], 0
         return early

@@ -13,7 +13,7 @@ from aegis_replication.state_machine.commands import Put, keys_of
 _TWO_PHASE: Final = frozenset((Prepare, Commit, Decide, Resolve, Forget))
 
 
-def obstacle(command: SessionCommand[Any], shard: Shard, catalog: Catalog) -> str:
+def refusal_reason(command: SessionCommand[Any], shard: Shard, catalog: Catalog) -> str:
     """Return why `shard` can't accept a command yet, or "". Raises InvalidCommand if it never can."""
     session, sequence, _, body = command
     if type(body) in _TWO_PHASE:

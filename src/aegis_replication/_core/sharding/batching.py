@@ -16,15 +16,15 @@ _BUSY_COMMANDS: Final = 6
 _PAUSE_MS_PER_COMMAND: Final = 0.3
 _PAUSE_MS_MAX: Final = 8.0
 
-_ENOUGH_PER_SHARD: Final = 32
-_ENOUGH_BYTES: Final = 256 * 1024
+_TARGET_COMMANDS_PER_SHARD: Final = 32
+_TARGET_BYTES: Final = 256 * 1024
 """Commands for each busy shard, and bytes in all, that end a pause: waiting for more would save little."""
 
 
 class Batching:
     """The commands that one node has delayed and not yet dispatched to their shards."""
 
-    __slots__ = ("_enough", "_size_bytes", "_until_ms", "commands", "count", "due_ms")
+    __slots__ = ("_target_count", "_size_bytes", "_until_ms", "commands", "count", "due_ms")
 
     def __init__(self) -> None:
         self.commands: list[Requested] = []
@@ -33,14 +33,14 @@ class Batching:
         self.due_ms = inf
         # The pause ends at this time, or with so many commands.
         self._until_ms = -inf
-        self._enough = 0
+        self._target_count = 0
 
     def add(self, command: Requested) -> None:
         """Delay a command until `due_ms`."""
         self.commands.append(command)
         self.count += 1
         self._size_bytes += len(command.body)
-        self.due_ms = -inf if self.count >= self._enough or self._size_bytes >= _ENOUGH_BYTES else self._until_ms
+        self.due_ms = -inf if self.count >= self._target_count or self._size_bytes >= _TARGET_BYTES else self._until_ms
 
     def take(self) -> list[Requested]:
         """Remove and return all commands, in the order in which they came."""
@@ -53,4 +53,4 @@ class Batching:
         busy = [count for count in under_way if count]
         is_busy = len(busy) > 1 and sum(busy) >= _BUSY_COMMANDS
         self._until_ms = now_ms + min(_PAUSE_MS_PER_COMMAND * sum(busy), _PAUSE_MS_MAX) if is_busy else -inf
-        self._enough = _ENOUGH_PER_SHARD * len(busy)
+        self._target_count = _TARGET_COMMANDS_PER_SHARD * len(busy)

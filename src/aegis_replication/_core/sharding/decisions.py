@@ -11,13 +11,13 @@ from aegis_replication._core.sharding.node_reports import NodeReports
 from aegis_replication.shard.catalog import CATALOG_VOTERS, Catalog, CatalogNode, Placement, Sharding
 from aegis_replication.shard.planning import HOLDING, Move, NodeState, place, plan
 
-MOVES_AT_ONCE: Final = 2
+CONCURRENT_MOVES_MAX: Final = 2
 """How many shards are copied at the same time."""
 
 
-def found(sharding: Sharding, members: Configuration, node_reports: NodeReports) -> Catalog:
+def initial_catalog(sharding: Sharding, members: Configuration, node_reports: NodeReports) -> Catalog:
     """Return the first catalog of a cluster."""
-    catalog = note_nodes(Catalog(sharding=sharding), members, node_reports)
+    catalog = update_nodes(Catalog(sharding=sharding), members, node_reports)
     factor = min(sharding.replication_factor, len(catalog.nodes))
     shards = {each.id: each for each in place(sharding.strategy, sharding.shard_count, catalog.nodes, factor=factor)}
     sites = {node: row.site for node, row in catalog.nodes.items()}
@@ -33,10 +33,10 @@ def found(sharding: Sharding, members: Configuration, node_reports: NodeReports)
 # --- what has happened ----------------------------------------------------------------------------------------------
 
 
-def note_nodes(catalog: Catalog, members: Configuration, node_reports: NodeReports) -> Catalog:
+def update_nodes(catalog: Catalog, members: Configuration, node_reports: NodeReports) -> Catalog:
     """Return the catalog updated for nodes that were added, removed, lost or recovered, or have a new directory."""
     nodes, placements = {}, dict(catalog.placements)
-    may_give_up = not is_half_silent(catalog, node_reports)
+    may_give_up = not is_half_unresponsive(catalog, node_reports)
     for node in sorted(catalog.nodes.keys() - members.members):
         if catalog.held_by(node):
             nodes[node] = replace(catalog.nodes[node], wanted="up", is_removed=True)
@@ -52,13 +52,13 @@ def note_nodes(catalog: Catalog, members: Configuration, node_reports: NodeRepor
     return replace(catalog, nodes=nodes, placements=placements)
 
 
-def is_half_silent(catalog: Catalog, node_reports: NodeReports) -> bool:
+def is_half_unresponsive(catalog: Catalog, node_reports: NodeReports) -> bool:
     """Return whether at least half of the nodes in use are silent. That suggests a partition, so the manager waits."""
     in_use = [node for node, row in catalog.nodes.items() if row.state != "lost"]
     return 2 * sum(node not in node_reports.reports for node in in_use) >= len(in_use)
 
 
-def note_converged(catalog: Catalog, node_reports: NodeReports) -> Catalog:
+def complete_moves(catalog: Catalog, node_reports: NodeReports) -> Catalog:
     """Return the catalog with the moves that their shards' leaders report as done."""
     placements, copied = dict(catalog.placements), []
     for shard, placement in catalog.placements.items():
@@ -124,7 +124,7 @@ def begin_moves(catalog: Catalog, node_reports: NodeReports) -> Catalog:
     if not moves and all(node in node_reports.reports or row.state == "lost" for node, row in catalog.nodes.items()):
         return replace(catalog, is_rebalancing=False)
     first_moves = {move.shard: move for move in reversed(moves)}
-    free = MOVES_AT_ONCE - sum(_is_copying(placement, node_reports) for placement in placements.values())
+    free = CONCURRENT_MOVES_MAX - sum(_is_copying(placement, node_reports) for placement in placements.values())
     has_copies = any(set(move.voters) != set(placements[move.shard].shard.voters) for move in moves)
     for move in moves:
         placement = placements[move.shard]
@@ -132,7 +132,7 @@ def begin_moves(catalog: Catalog, node_reports: NodeReports) -> Catalog:
             # Leaders are balanced last, since each copied replica changes that part of the plan.
             if not has_copies or catalog.nodes[placement.shard.voters[0]].state != "up":
                 placements[move.shard] = placement.moved_to(move.voters, move.why)
-        elif move is first_moves[move.shard] and free > 0 and not move_obstacle(move, catalog, node_reports):
+        elif move is first_moves[move.shard] and free > 0 and not move_refusal(move, catalog, node_reports):
             placements[move.shard] = placement.moved_to(move.voters, move.why)
             free -= 1
     return replace(catalog, placements=placements)
@@ -147,7 +147,7 @@ def _is_copying(placement: Placement, node_reports: NodeReports) -> bool:
     )
 
 
-def move_obstacle(move: Move, catalog: Catalog, node_reports: NodeReports) -> str:
+def move_refusal(move: Move, catalog: Catalog, node_reports: NodeReports) -> str:
     """Return why a move can't begin now; "" if it can."""
     placement = catalog.placements[move.shard]
     before = placement.shard.voters
@@ -163,7 +163,7 @@ def move_obstacle(move: Move, catalog: Catalog, node_reports: NodeReports) -> st
     if not (placement.is_settled or is_called_off or is_repair):
         return f"shard {move.shard} is already moving"
     for node in move.voters:
-        if node not in before and (obstacle := node_reports.arrival_obstacle(node, placement, catalog)):
+        if node not in before and (obstacle := node_reports.placement_refusal(node, placement, catalog)):
             return obstacle
     if 2 * sum(node in node_reports.reports for node in move.voters) <= len(move.voters):
         return f"no majority of {', '.join(move.voters)} responds"

@@ -29,7 +29,7 @@ from aegis_replication._core.sharding import reconciliation
 from aegis_replication._core.sharding.backups import ShardBackups
 from aegis_replication._core.sharding.batching import Batching
 from aegis_replication._core.sharding.catalog_machine import catalog_of
-from aegis_replication._core.sharding.freeing import Freeing
+from aegis_replication._core.sharding.freeing import ReplicaDeletion
 from aegis_replication._core.sharding.manager import Manager
 from aegis_replication._core.sharding.replica import ShardReplica
 from aegis_replication._core.sharding.requests import ShardRequests
@@ -56,7 +56,7 @@ class ShardedEngine(ReplicationEngine):
 
     __slots__ = (
         "_applied_splits",
-        "_closed",
+        "_unopened_groups",
         "_empty_spec",
         "_batching",
         "_transfer_retry_ms",
@@ -68,7 +68,7 @@ class ShardedEngine(ReplicationEngine):
         "_requests",
         "_disk_space",
         "_period_ms",
-        "_saved",
+        "_saved_catalog",
         "_resolver",
         "backups",
         "freeing",
@@ -95,21 +95,21 @@ class ShardedEngine(ReplicationEngine):
             spec, recovered=RecoveredGroup(HardState(), NOTHING, []), snapshot_pieces=None, snapshot_bytes=0
         )
         # Shards on the disk that are neither opened nor freed yet, as the catalog isn't known.
-        self._closed = {group: each for group, each in sorted(groups.items()) if group != CATALOG_GROUP}
-        self._saved = SavedCatalog(self.home, spec.recovered.damaged_snapshot)
+        self._unopened_groups = {group: each for group, each in sorted(groups.items()) if group != CATALOG_GROUP}
+        self._saved_catalog = SavedCatalog(self.home, spec.recovered.damaged_snapshot)
         self._period_ms = spec.config.election_timeout_max_ms
         self._next_period_ms = now_ms
         # The catalog's term at the last report. A new leader gets a report at once, because its period may be shorter.
         self._reported_term = 0
-        self.freeing = Freeing(_PAUSE_PERIODS * self._period_ms)
+        self.freeing = ReplicaDeletion(_PAUSE_PERIODS * self._period_ms)
         self.manager = Manager(self.home, options.initial_sharding)
         self._requests = ShardRequests(self.home, self.manager)
         # The latest peer info of each peer, in the form passed to shards.
         self._peer_infos: dict[NodeId, PeerInfo] = {}
         # By shard: the earliest time to retry a leadership transfer to the preferred leader.
         self._transfer_retry_ms: dict[GroupId, float] = {}
-        self._resolver = Resolver(self.home, self.replicas, self._replica, self._saved, random)
-        self.backups = ShardBackups(self.replicas, self._replica, self._saved)
+        self._resolver = Resolver(self.home, self.replicas, self._replica, self._saved_catalog, random)
+        self.backups = ShardBackups(self.replicas, self._replica, self._saved_catalog)
         self._batching = Batching()
         self._disk_space = DiskSpaceChanged(None)
         self._is_leaving = False
@@ -119,12 +119,12 @@ class ShardedEngine(ReplicationEngine):
 
     def _replica_type(self, group: GroupId) -> Callable[..., Replica]:
         """Return the constructor of the replica of `group`."""
-        return Replica if group == CATALOG_GROUP else partial(ShardReplica, self._saved)
+        return Replica if group == CATALOG_GROUP else partial(ShardReplica, self._saved_catalog)
 
     @property
     def catalog(self) -> Catalog:
         """The catalog that this node acts on. Its revision never decreases, even across restarts."""
-        return self._saved.catalog
+        return self._saved_catalog.catalog
 
     def departure(self) -> str:
         """Return why this node is leaving the cluster, by the catalog or its members; "" if it stays."""
@@ -143,7 +143,7 @@ class ShardedEngine(ReplicationEngine):
         if self.now_ms >= self._batching.due_ms:
             self._dispatch_batched()
         if self.now_ms >= self._resolver.due_ms:
-            self._resolver.look(self.now_ms, self._effects)
+            self._resolver.scan(self.now_ms, self._effects)
         effects = super().take_effects()
         if self.backups.running:
             self.backups.advance(self.now_ms, effects.replies)
@@ -155,7 +155,7 @@ class ShardedEngine(ReplicationEngine):
         """Dispatch the batched commands to their shards."""
         for event in self._batching.take():
             self._requests.on_shard_request(event, self._replica(event.group), self._effects)
-        self._batching.begin_pause([replica.intake.taken for replica in self.replicas.values()], self.now_ms)
+        self._batching.begin_pause([replica.intake.accepted_count for replica in self.replicas.values()], self.now_ms)
 
     # --- following the catalog ---
 
@@ -175,7 +175,7 @@ class ShardedEngine(ReplicationEngine):
             if self._applied_splits != (splits := catalog_of(self.home.machine).splits):
                 self._applied_splits = splits
                 self._announce_commit(self.home)
-            if is_revised := self._saved.advance(effects):
+            if is_revised := self._saved_catalog.advance(effects):
                 self._requests.set_catalog(self.catalog)
                 self._update_settings()
             if is_revised or self.now_ms >= self._next_period_ms:
@@ -202,7 +202,7 @@ class ShardedEngine(ReplicationEngine):
             if shard in self.catalog.placements:
                 replica.raft.set_config(config)
 
-    def _is_named(self) -> bool:
+    def _is_in_catalog(self) -> bool:
         """Return whether the catalog names this data directory. A new one must not inherit the old one's replicas."""
         row = self.catalog.nodes.get(self.node)
         return row is not None and row.incarnation == self._own_peer_info.incarnation
@@ -210,10 +210,10 @@ class ShardedEngine(ReplicationEngine):
     def _follow_catalog(self, effects: Effects) -> None:
         """Free replicas that have moved away, open those placed on this node, and reconcile those that lead."""
         self.freeing.end_pauses(self.now_ms)
-        if not self._is_named():
+        if not self._is_in_catalog():
             return
         held = self.catalog.held_by(self.node)
-        for shard in sorted({*self.replicas, *self._closed} - {CATALOG_GROUP, *held}):
+        for shard in sorted({*self.replicas, *self._unopened_groups} - {CATALOG_GROUP, *held}):
             self._free(shard, effects)
         for shard in held:
             placement = self.catalog.placements[shard]
@@ -234,7 +234,7 @@ class ShardedEngine(ReplicationEngine):
     def _open(self, placement: Placement, effects: Effects) -> None:
         """Open the replica of a shard: the one on the disk, or an empty one."""
         shard = placement.shard.id
-        spec = self._closed.pop(shard, None) or replace(self._empty_spec, machine=self._options.make_machine())
+        spec = self._unopened_groups.pop(shard, None) or replace(self._empty_spec, machine=self._options.make_machine())
         replica = self.replicas[shard] = self._make_replica(shard, shard_spec(spec, placement, self.catalog), None)
         replica.raft.listen_to_all()
         for peer, peer_info in self._peer_infos.items():
@@ -247,7 +247,7 @@ class ShardedEngine(ReplicationEngine):
         """Close the replica of a shard that has moved away, and start deleting its data."""
         if replica := self.replicas.pop(shard, None):
             replica.close(effects)
-        for table in (self._closed, self._dirty, self._transfer_retry_ms):
+        for table in (self._unopened_groups, self._dirty, self._transfer_retry_ms):
             table.pop(shard, None)
         self.freeing.begin(shard, effects, replica.state.free_memory() if isinstance(replica, ShardReplica) else ())
 
@@ -269,7 +269,7 @@ class ShardedEngine(ReplicationEngine):
             self._own_peer_info.incarnation,
             self.catalog.revision,
             {shard: replica.report() for shard, replica in self.replicas.items() if isinstance(replica, ShardReplica)},
-            (*self.freeing.until_ms, *self._closed),
+            (*self.freeing.until_ms, *self._unopened_groups),
             self._options.site,
             may_lead=self.home.raft.config.priority > 0,
             is_full=bool(self.home.full),

@@ -11,7 +11,7 @@ _LAST_WRITE = 0
 """The number of the write that ends a group. A replica numbers its own writes from 1."""
 
 
-class Freeing:
+class ReplicaDeletion:
     """The shards that this node is deleting. None of them is reopened in the meantime.
 
     This keeps late disk completions and messages of a closed replica from reaching a new one.

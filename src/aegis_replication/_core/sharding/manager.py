@@ -69,7 +69,7 @@ class Manager:
         before = self._node_reports.reports.get(node)
         self._node_reports.add(node, report)
         is_moving = any(each.split or not each.is_settled for each in self._catalog.placements.values())
-        if splits.has_unnoted_split(self._catalog, report):  # writes to that shard wait for the next revision
+        if splits.has_unrecorded_split(self._catalog, report):  # writes to that shard wait for the next revision
             self._due_ms = home.now_ms
         elif is_moving or before is None or before.revision != report.revision:
             self._due_ms = min(self._due_ms, home.now_ms + home.raft.config.heartbeat_interval_ms / 2)
@@ -86,7 +86,7 @@ class Manager:
     def check_member_change(self, request: AdminRequest) -> None:
         """Raise WouldLoseQuorum if a request removes a node that a shard needs; ChangePending if that is unknown."""
         members = self._home.raft.configuration
-        if nodes := orders.cut_off_by(request, members):
+        if nodes := orders.nodes_losing_replicas(request, members):
             if not self._may_decide():
                 raise ChangePending("the catalog's leader is new or busy: try again shortly")
             staying = members.members.difference(nodes, members.promotions.values())
@@ -101,7 +101,7 @@ class Manager:
         """Answer requests, and take the next step if one is due. Returns whether the catalog's Raft has work."""
         home, raft = self._home, self._home.raft
         if (term := raft.term if raft.is_leader else 0) != self._term or (self._requests and not term):
-            self._start_over(term, effects)
+            self._reset_for_new_term(term, effects)
         if not term:
             return False
         self._node_reports.tick(home.now_ms, raft.configuration.members)
@@ -115,9 +115,9 @@ class Manager:
         if self._unanswered:
             reply_results([self._unanswered.pop()], [self._describe(catalog)], effects.replies)
         # What has happened is committed first, so that nodes learn of it before anything is placed on them.
-        noted = splits.note_splits(catalog, self._node_reports)
-        noted = decisions.note_leaders(decisions.note_converged(noted, self._node_reports), self._node_reports)
-        noted = decisions.note_nodes(noted, raft.configuration, self._node_reports)
+        noted = splits.record_splits(catalog, self._node_reports)
+        noted = decisions.note_leaders(decisions.complete_moves(noted, self._node_reports), self._node_reports)
+        noted = decisions.update_nodes(noted, raft.configuration, self._node_reports)
         if self._revise(noted, effects) or self._answer_requests(effects):
             return True
         self._due_ms = home.now_ms + self._node_reports.period_ms
@@ -130,7 +130,7 @@ class Manager:
         is_applied = self._home.applied == raft.log.last_index
         return raft.may_propose and self._term == raft.term and is_applied and self._node_reports.is_complete
 
-    def _start_over(self, term: int, effects: Effects) -> None:
+    def _reset_for_new_term(self, term: int, effects: Effects) -> None:
         """Drop the reports of an earlier term, and redirect the waiting callers to the next leader."""
         callers = [*self._unanswered, *(caller for _, caller in self._requests)]
         effects.replies.extend(map(self._home.not_leader, callers))
@@ -143,7 +143,7 @@ class Manager:
         raft = self._home.raft
         if self._initial_sharding is not None:
             return self._revise(
-                decisions.found(self._initial_sharding, raft.configuration, self._node_reports), effects
+                decisions.initial_catalog(self._initial_sharding, raft.configuration, self._node_reports), effects
             )
         if self._home.now_ms < self._due_ms:
             return False
@@ -159,7 +159,7 @@ class Manager:
         while self._requests:
             request, caller = self._requests.popleft()
             try:
-                changed = orders.carry_out(request, self._catalog, self._node_reports)
+                changed = orders.apply_request(request, self._catalog, self._node_reports)
             except InvalidArgument as error:
                 effects.replies.append(reply_invalid(caller, error))
             except (ChangePending, ChangeRefused) as error:

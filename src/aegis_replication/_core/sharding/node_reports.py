@@ -78,7 +78,7 @@ class NodeReports:
         """Return the settled voters that answer and hold the shard."""
         return tuple(node for node in placement.settled_voters if self.replica(node, placement.shard.id))
 
-    def arrival_obstacle(self, node: NodeId, placement: Placement, catalog: Catalog) -> str:
+    def placement_refusal(self, node: NodeId, placement: Placement, catalog: Catalog) -> str:
         """Return why the shard can't be placed on `node` now, or "".
 
         A node that hasn't yet seen the shard move away would later free the replica that the shard then depends on.

@@ -17,7 +17,7 @@ from aegis_replication._core.protocol.management import (
     SetReplicationFactor,
     SplitShard,
 )
-from aegis_replication._core.sharding.decisions import move_obstacle
+from aegis_replication._core.sharding.decisions import move_refusal
 from aegis_replication._core.sharding.node_reports import NodeReports
 from aegis_replication._core.sharding.splits import order_split
 from aegis_replication.errors import ChangePending, ChangeRefused, InvalidArgument, UnknownMember, WouldLoseQuorum
@@ -27,7 +27,7 @@ from aegis_replication.shard.planning import HOLDING, Move, crowding
 _REPLACE_AFTER_MS_MIN: Final = 1000
 
 
-def carry_out(request: ManagementRequest, catalog: Catalog, node_reports: NodeReports) -> Catalog:
+def apply_request(request: ManagementRequest, catalog: Catalog, node_reports: NodeReports) -> Catalog:
     """Return the catalog after a request. Raises InvalidArgument, ChangeRefused or ChangePending."""
     if isinstance(request, SetNodeState):
         return _set_node_state(request, catalog)
@@ -99,7 +99,7 @@ def _move_replica(request: MoveReplica, catalog: Catalog, node_reports: NodeRepo
     sites = {node: row.site for node, row in catalog.nodes.items()}
     if crowding(move.voters, sites) > crowding(before, sites):
         raise ChangeRefused(f"{target} shares its host or zone with a replica of shard {shard}: choose another node")
-    if obstacle := move_obstacle(move, catalog, node_reports):
+    if obstacle := move_refusal(move, catalog, node_reports):
         raise ChangePending(f"shard {shard} can't move now: {obstacle}; try again later")
     return replace(catalog, placements=catalog.placements | {shard: placement.moved_to(move.voters, move.why)})
 
@@ -138,7 +138,7 @@ def check_factor(factor: int, catalog: Catalog, node_reports: NodeReports) -> No
         )
 
 
-def cut_off_by(request: AdminRequest, members: Configuration) -> list[NodeId]:
+def nodes_losing_replicas(request: AdminRequest, members: Configuration) -> list[NodeId]:
     """Return the nodes whose replicas a request abandons, by removing them or changing a learner's directory."""
     change = request.change if isinstance(request, Jointly) else request
     if isinstance(change, Remove):

@@ -6,7 +6,7 @@ from typing import Final
 from aegis_replication._base.ids import NodeId
 from aegis_replication._core.protocol.management import MoveRow, NodeRow, ShardOverview, ShardRow
 from aegis_replication._core.sharding import splits
-from aegis_replication._core.sharding.decisions import MOVES_AT_ONCE, is_half_silent, plan_moves
+from aegis_replication._core.sharding.decisions import CONCURRENT_MOVES_MAX, is_half_unresponsive, plan_moves
 from aegis_replication._core.sharding.node_reports import NodeReports
 from aegis_replication.shard.catalog import SHARDS_MAX, Catalog, Placement
 from aegis_replication.shard.planning import HOLDING, Move
@@ -24,7 +24,7 @@ def describe(catalog: Catalog, node_reports: NodeReports, bytes_per_second: int)
     planned = plan_moves(catalog, node_reports)
     left_bytes = [row.size_bytes - row.copied_bytes for row in moving]
     left_bytes += [shards[move.shard].size_bytes for move in _copying(planned, catalog)]
-    changes_s = len(left_bytes) / MOVES_AT_ONCE * _MOVE_PERIODS * node_reports.period_ms / 1000.0
+    changes_s = len(left_bytes) / CONCURRENT_MOVES_MAX * _MOVE_PERIODS * node_reports.period_ms / 1000.0
     rows = tuple(shards.values())
     return ShardOverview(
         revision=catalog.revision,
@@ -95,7 +95,7 @@ def _notes(catalog: Catalog, node_reports: NodeReports) -> Iterator[str]:
             yield f"the disk of {node} is full, so no replica moves there: free some space, or decommission the node"
     if len(catalog.placements) >= SHARDS_MAX and any(splits.oversized(catalog, node_reports)):
         yield f"shards grow beyond split_bytes, since a cluster has at most {SHARDS_MAX}"
-    if is_half_silent(catalog, node_reports):
+    if is_half_unresponsive(catalog, node_reports):
         yield "half or more of the nodes are unreachable, so none is replaced: start them, or decommission them"
     else:
         for node in silent:

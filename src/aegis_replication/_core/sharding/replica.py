@@ -25,7 +25,7 @@ from aegis_replication.state_machine._coordination.trimmed import Trimmed
 from aegis_replication.state_machine.base import SessionCommand
 from aegis_replication.state_machine.commands import encode_command
 
-_SPLITS: Final = "the shard is splitting: send again"
+_SPLITTING_MESSAGE: Final = "the shard is splitting: send again"
 _UNFLUSHED_BYTES_MAX: Final = 512 * 1024  # before a split
 
 
@@ -105,9 +105,9 @@ class ShardReplica(Replica):
         elif event.kind != wire.COMMAND:
             effects.replies.append(reply_with(caller, *WAS_SPLIT))
         else:
-            self._take_outdated(body, caller, effects)
+            self._refuse_outdated(body, caller, effects)
 
-    def _take_outdated(self, command: bytes, caller: Caller, effects: Effects) -> None:
+    def _refuse_outdated(self, command: bytes, caller: Caller, effects: Effects) -> None:
         """Refuse a command of an earlier generation through the log, since an earlier attempt may be applied."""
         if not self.raft.is_leader:
             effects.replies.append(self.not_leader(caller))
@@ -126,12 +126,12 @@ class ShardReplica(Replica):
         if self._split_off is not None:  # the catalog may not know that yet
             shard = msgspec.structs.replace(shard, end=self._split_off.at)
         is_draining = self._splitter is not None and self._splitter.is_draining
-        if why := admission.obstacle(command, shard, catalog):
+        if why := admission.refusal_reason(command, shard, catalog):
             replies.append(reply_with(caller, wire.REFUSED, why))
         elif not is_draining or type(asked) is not Prepare or asked.transaction in self.state.intents.prepared:
             return False
         elif asked.may_wait:
-            replies.append(reply_with(caller, wire.REFUSED, _SPLITS))
+            replies.append(reply_with(caller, wire.REFUSED, _SPLITTING_MESSAGE))
         else:  # its transaction may hold a lock in a higher shard, for which a prepared one waits
             reply_results([caller], [Vote("locked")], replies)
         return True
@@ -141,7 +141,7 @@ class ShardReplica(Replica):
     def collect(self, effects: Effects) -> bool:
         """Do the work of `Replica.collect`, and then the next step of a split."""
         if self.state.generation != self._generation or self.state.split_off is not self._split_off:
-            self._note_split(effects)
+            self._handle_split(effects)
         if self.raft.is_leader or self._splitter is not None:
             self._note_leadership()
         has_more = super().collect(effects)
@@ -172,7 +172,7 @@ class ShardReplica(Replica):
             (floor, trimmed), self._trimmed = self._trimmed, None
             if tracked.history.floor == floor:  # otherwise, the keys are from a leader's later snapshot
                 tracked.history.trimmed = trimmed
-        self._note_split(effects)
+        self._handle_split(effects)
 
     def _drop_released(self, effects: Effects) -> None:
         """Take a snapshot to remove the released keys from the disk, unless the newest one already omits them."""
@@ -184,13 +184,13 @@ class ShardReplica(Replica):
                 self.snapshot_flow.save(effects)
         self._released_at = 0
 
-    def _note_split(self, effects: Effects) -> None:
+    def _handle_split(self, effects: Effects) -> None:
         """After a split, ask all waiting callers to retry. After a release, record its entry."""
         state = self.state
         if state.generation != self._generation:
             self._generation, self._splitter, self.has_split = state.generation, None, True
-            self._send_back_commands(effects)
-            self._send_back_reads(effects)
+            self._refuse_pending_commands(effects)
+            self._refuse_pending_reads(effects)
         if state.split_off is None and self._split_off is not None:
             self._released_at = self.applied
         self._split_off = state.split_off
@@ -200,16 +200,16 @@ class ShardReplica(Replica):
         if self.snapshots.applied_bytes > _UNFLUSHED_BYTES_MAX:
             self.snapshots.request_checkpoint()
 
-    def _send_back_commands(self, effects: Effects) -> None:
+    def _refuse_pending_commands(self, effects: Effects) -> None:
         """Refuse the commands that are in no entry yet, and all requests that wait for locks."""
-        self.commands.refuse_waiting(_send_again, effects)
-        effects.replies.extend(map(_send_again, self.key_services.fail_pending(effects.replies)))
+        self.commands.refuse_waiting(_reply_retry, effects)
+        effects.replies.extend(map(_reply_retry, self.key_services.fail_pending(effects.replies)))
 
-    def _send_back_reads(self, effects: Effects) -> None:
+    def _refuse_pending_reads(self, effects: Effects) -> None:
         """Refuse the pending reads, including those whose replies still depend on a lease and could be served again."""
         leased = [caller for each in effects.leased if each.group == self.group for caller, _ in each.queries]
         effects.leased = [each for each in effects.leased if each.group != self.group]
-        effects.replies.extend(map(_send_again, [*leased, *self.reads.drop_all()]))
+        effects.replies.extend(map(_reply_retry, [*leased, *self.reads.drop_all()]))
 
     # --- the beginning of a shard that is split off ---
 
@@ -244,6 +244,6 @@ class ShardReplica(Replica):
         super().on_snapshot_failed(effects, is_export=is_export)
 
 
-def _send_again(caller: Caller) -> Reply:
+def _reply_retry(caller: Caller) -> Reply:
     """Reply that a request was interrupted by a split, and had no effect."""
-    return reply_with(caller, wire.DROPPED, _SPLITS)
+    return reply_with(caller, wire.DROPPED, _SPLITTING_MESSAGE)

@@ -32,7 +32,7 @@ PENDING_MAX: Final = 1_024
 _CONNECTION: Final = -(2**62)
 """The connection number that identifies the resolver's own requests."""
 
-_RESOLUTION: Final = msgspec.msgpack.Decoder(Resolution)
+_RESOLUTION_DECODER: Final = msgspec.msgpack.Decoder(Resolution)
 
 
 class Resolver:
@@ -64,9 +64,9 @@ class Resolver:
             for replica in replicas:
                 if waits := _waits_if_unresolved(replica):
                     self.due_ms = now_ms + CHECK_MS
-                    waits.note_ages(now_ms)
+                    waits.update_ages(now_ms)
 
-    def look(self, now_ms: float, effects: Effects) -> None:
+    def scan(self, now_ms: float, effects: Effects) -> None:
         """Update the ages of all unresolved transactions, and send the first step for those that are overdue."""
         steps: list[resolution.Step] = []
         self.due_ms = inf
@@ -74,7 +74,7 @@ class Resolver:
             if (waits := _waits_if_unresolved(replica)) is None:
                 continue
             self.due_ms = now_ms + CHECK_MS
-            waits.note_ages(now_ms)
+            waits.update_ages(now_ms)
             if waits.waiters:
                 self._touch(shard)
             if replica.raft.is_leader:
@@ -118,7 +118,7 @@ class Resolver:
     def _propose(self, replica: Replica, encoded: bytes, effects: Effects) -> None:
         """Submit a resolution command to a leader replica, unless the same command is already pending there."""
         try:
-            command = _RESOLUTION.decode(encoded)
+            command = _RESOLUTION_DECODER.decode(encoded)
         except UNDECODABLE:
             return
         if len(self.pending) < PENDING_MAX and (replica.group, command) not in self.pending.values():
@@ -140,8 +140,8 @@ def _overdue(shard: GroupId, waits: LockWaits) -> Iterator[resolution.Step]:
     for transaction, intent in waits.intents.prepared.items():
         grace_ms = 0.0 if transaction in awaited else GRACE_MS
         if waits.age_ms(transaction) >= intent.prepare.abort_after_ms + grace_ms:
-            yield resolution.ask_primary(transaction, shard)
+            yield resolution.decide_step(transaction, shard)
     for transaction, record in waits.intents.records.items():
         if waits.age_ms(transaction) < ABORT_AFTER_MS + GRACE_MS:
             break  # the others are younger
-        yield from (resolution.tell(transaction, other, is_committed=True) for other in record.untold)
+        yield from (resolution.resolve_step(transaction, other, is_committed=True) for other in record.untold)

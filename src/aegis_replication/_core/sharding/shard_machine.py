@@ -18,7 +18,7 @@ from aegis_replication.log import FORMAT_COORDINATION, FORMAT_COUNTED_SPLITS, FO
 from aegis_replication.shard.map import Strategy, token_of
 from aegis_replication.state_machine._coordination.snapshots import freeze_tracked
 from aegis_replication.state_machine._instances.state import is_head
-from aegis_replication.state_machine._references import Totals, reference_in
+from aegis_replication.state_machine._references import RowTotals, decode_reference
 from aegis_replication.state_machine._snapshot_formats import SnapshotFormat
 from aegis_replication.state_machine.base import OUTDATED, STEP_KEYS, Failure, Machine, Steps
 from aegis_replication.state_machine.key_value import key_value_of
@@ -38,8 +38,8 @@ _RUNS: Final = 1_024
 """A large state is measured in at least this many runs of keys."""
 
 _encode = msgspec.msgpack.Encoder().encode
-_HEAD: Final = msgspec.msgpack.Decoder(tuple[str, int, int, int])  # kind, format, generation, pieces split off
-_INHERITANCE: Final = msgspec.msgpack.Decoder(tuple[bytes, int, bool])  # at, entry_format, needs_lift
+_HEAD_DECODER: Final = msgspec.msgpack.Decoder(tuple[str, int, int, int])  # kind, format, generation, pieces split off
+_INHERITANCE_DECODER: Final = msgspec.msgpack.Decoder(tuple[bytes, int, bool])  # at, entry_format, needs_lift
 
 
 class Split(Message, frozen=True, tag=13):
@@ -70,7 +70,7 @@ class CountedSplit(Split, frozen=True, tag=27):
     The totals must be those of the state immediately before this command.
     """
 
-    totals: Totals
+    totals: RowTotals
 
     result = bool
     format_lowest = FORMAT_COUNTED_SPLITS
@@ -165,7 +165,7 @@ class ShardState(Participant):
         super().begin(entry)
         self._entry_format = entry.format
 
-    def weigh(self) -> Iterator[tuple[bytes, int, int]]:
+    def measure_key_runs(self) -> Iterator[tuple[bytes, int, int]]:
         """Yield runs of keys: the first key, how many there are, and their bytes with values. Writes may go on."""
         for store in self._stores():
             start, length = b"", min(max(len(store) // _RUNS, 1), STEP_KEYS)
@@ -216,7 +216,7 @@ class ShardState(Participant):
         """Remove the history of the keys that leave. Return it as snapshot pieces, with a copy of all leases."""
         pieces: list[bytes] = []
         if self.tracked is not None:
-            rows = yield from self.tracked.history.extract(cut.moves)
+            rows = yield from self.tracked.history.extract_moved_rows(cut.moves)
             for piece in freeze_tracked(self.tracked, self.now_ms, rows):
                 pieces.append(piece)
                 yield STEP_KEYS
@@ -254,7 +254,7 @@ class ShardState(Participant):
         """Replace the state with the one that `freeze` wrote, in bounded steps (`base.restore_in_steps`)."""
         stream = iter(pieces)
         first = next(stream, b"")
-        kind, format_version, generation, count = _HEAD.decode(first)
+        kind, format_version, generation, count = _HEAD_DECODER.decode(first)
         if kind != self.kind or format_version not in _FORMATS:
             stream, format_version, generation, count = chain([first], stream), 0, 1, 0
         kept: list[bytes] = []
@@ -281,7 +281,7 @@ def shard_state_of(machine: Machine) -> ShardState:
 
 def _pieces_in(piece: bytes) -> int:
     """Return how many pieces of a full snapshot `piece` stands for."""
-    reference = reference_in(piece)
+    reference = decode_reference(piece)
     return 1 if reference is None else reference.pieces
 
 
@@ -289,7 +289,7 @@ def _read_split_off(format_version: int, generation: int, pieces: list[bytes]) -
     """Return the SplitOff in the pieces that `SplitOff.freeze` wrote after the head."""
     if format_version == SnapshotFormat.GENERATION:
         return SplitOff(pieces[0], generation, tuple(pieces[1:]))
-    at, entry_format, needs_lift = _INHERITANCE.decode(pieces[0])
+    at, entry_format, needs_lift = _INHERITANCE_DECODER.decode(pieces[0])
     return SplitOff(
         at, generation, tuple(pieces[1:]), entry_format, needs_lift, format_version == SnapshotFormat.DELIMITED
     )

@@ -12,17 +12,17 @@ _TURN_KEYS: Final = 1_000
 class Sizing:
     """One pass over a shard's keys, about a thousand per step. Writes continue, so the results are estimates."""
 
-    __slots__ = ("_runs", "_strategy", "_weights", "is_done", "middle", "order", "size_bytes", "smaller_bytes")
+    __slots__ = ("_runs", "_strategy", "_weights", "is_done", "split_token", "order", "size_bytes", "smaller_bytes")
 
     def __init__(self, state: ShardState, strategy: Strategy, order: int) -> None:
-        self._runs, self._strategy = state.weigh(), strategy
+        self._runs, self._strategy = state.measure_key_runs(), strategy
         self.order = order  # the number of the order to split for which it was begun; 0: none
         # The bytes of each run of keys count for the token of its first key.
         self._weights: Counter[bytes] = Counter()
         self.is_done = False
         self.size_bytes = 0
         # The best token to split at, and the bytes of the smaller part; None and 0 if all keys share one token.
-        self.middle: bytes | None = None
+        self.split_token: bytes | None = None
         self.smaller_bytes = 0
 
     def advance(self) -> None:
@@ -35,7 +35,7 @@ class Sizing:
         self.is_done, self.size_bytes, before = True, self._weights.total(), 0
         for token, size_bytes in sorted(self._weights.items()):
             if (smaller_bytes := min(before, self.size_bytes - before)) > self.smaller_bytes:
-                self.middle, self.smaller_bytes = token, smaller_bytes
+                self.split_token, self.smaller_bytes = token, smaller_bytes
             before += size_bytes
         self._weights.clear()
 

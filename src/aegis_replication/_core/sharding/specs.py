@@ -36,7 +36,7 @@ class ShardOptions(msgspec.Struct, frozen=True):
 
 def shard_spec(spec: GroupSpec, placement: Placement, catalog: Catalog) -> GroupSpec:
     """Return the spec of one shard's replica, derived from the node-wide `spec`."""
-    read_bytes = _share(spec.limits.waiting_read_bytes, spec.config.node_id, catalog)
+    read_bytes = _budget_share(spec.limits.waiting_read_bytes, spec.config.node_id, catalog)
     return replace(
         spec,
         config=shard_config(spec.config, catalog),
@@ -58,7 +58,7 @@ def shard_config(config: RaftConfig, catalog: Catalog) -> RaftConfig:
         heartbeat_interval=stretch * config.heartbeat_interval_ms,
         election_timeout_min=stretch * config.election_timeout_min_ms,
         election_timeout_max=stretch * config.election_timeout_max_ms,
-        **{name: _share(getattr(config, name), config.node_id, catalog) for name in _BUDGETS},
+        **{name: _budget_share(getattr(config, name), config.node_id, catalog) for name in _BUDGETS},
     )
 
 
@@ -68,7 +68,7 @@ def _replicas_per_node(catalog: Catalog) -> int:
     return len(catalog.placements) * catalog.sharding.replication_factor // nodes
 
 
-def _share(budget: int, node: NodeId, catalog: Catalog) -> int:
+def _budget_share(budget: int, node: NodeId, catalog: Catalog) -> int:
     """Return one shard's share of a node's budget of bytes."""
     count = max(_replicas_per_node(catalog), len(catalog.held_by(node)), 1)
     return min(budget, max(budget // count, _SHARE_BYTES_MIN))

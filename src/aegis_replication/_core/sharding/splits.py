@@ -16,11 +16,11 @@ from aegis_replication.shard.catalog import SHARDS_MAX, Catalog, Placement, Spli
 from aegis_replication.shard.map import SPLIT_KEY_BYTES_MAX, ShardMap, split_token
 from aegis_replication.shard.reports import Report
 
-SPLITS_AT_ONCE: Final = 2
+CONCURRENT_SPLITS_MAX: Final = 2
 """How many shards split for their size at the same time."""
 
 
-def note_splits(catalog: Catalog, node_reports: NodeReports) -> Catalog:
+def record_splits(catalog: Catalog, node_reports: NodeReports) -> Catalog:
     """Return the catalog with the completed splits, and without the orders for which no split point was found."""
     placements = dict(catalog.placements)
     for shard, placement in catalog.placements.items():
@@ -34,7 +34,7 @@ def note_splits(catalog: Catalog, node_reports: NodeReports) -> Catalog:
     return replace(catalog, placements=placements, splits=catalog.splits + len(placements) - len(catalog.placements))
 
 
-def has_unnoted_split(catalog: Catalog, report: Report) -> bool:
+def has_unrecorded_split(catalog: Catalog, report: Report) -> bool:
     """Return whether a node reports a split that the catalog lacks."""
     return any(
         shard in catalog.placements and told.generation > catalog.placements[shard].shard.generation
@@ -44,12 +44,12 @@ def has_unnoted_split(catalog: Catalog, report: Report) -> bool:
 
 def order_oversized(catalog: Catalog, node_reports: NodeReports) -> Catalog:
     """Return the catalog with orders to split the shards that are too large, as far as they may split now."""
-    free = SPLITS_AT_ONCE - sum(
-        2 * len(node_reports.copies(each)) > len(each.settled_voters) for each in _under_way(catalog)
+    free = CONCURRENT_SPLITS_MAX - sum(
+        2 * len(node_reports.copies(each)) > len(each.settled_voters) for each in _splits_in_progress(catalog)
     )
     for placement in oversized(catalog, node_reports):
-        if free > 0 and _has_capacity(catalog) and not _obstacle(placement, node_reports):
-            catalog, free = _ordered(catalog, placement, None), free - 1
+        if free > 0 and _has_capacity(catalog) and not _split_refusal(placement, node_reports):
+            catalog, free = _with_split_order(catalog, placement, None), free - 1
     return catalog
 
 
@@ -66,12 +66,12 @@ def splitting(catalog: Catalog, node_reports: NodeReports) -> set[GroupId]:
     due = [
         each
         for each in oversized(catalog, node_reports)
-        if _has_capacity(catalog) and not _obstacle(each, node_reports)
+        if _has_capacity(catalog) and not _split_refusal(each, node_reports)
     ]
-    return {each.parent or each.shard.id for each in (*due, *_under_way(catalog))}
+    return {each.parent or each.shard.id for each in (*due, *_splits_in_progress(catalog))}
 
 
-def _under_way(catalog: Catalog) -> list[Placement]:
+def _splits_in_progress(catalog: Catalog) -> list[Placement]:
     """Return the shards that are ordered to split, and the new ones that were split off."""
     return [placement for placement in catalog.placements.values() if placement.split or placement.parent]
 
@@ -86,9 +86,9 @@ def order_split(request: SplitShard, placement: Placement, catalog: Catalog, nod
         return catalog
     if not _has_capacity(catalog):
         raise ChangeRefused(f"shard {shard.id} can't split: a cluster has at most {SHARDS_MAX} shards")
-    if obstacle := _obstacle(placement, node_reports):
+    if obstacle := _split_refusal(placement, node_reports):
         raise ChangePending(f"shard {shard.id} can't split now: {obstacle}; try again later")
-    return _ordered(catalog, placement, at)
+    return _with_split_order(catalog, placement, at)
 
 
 def _token_within(key: bytes, placement: Placement, catalog: Catalog) -> bytes:
@@ -111,7 +111,7 @@ def _has_capacity(catalog: Catalog) -> bool:
     return sum(2 if placement.split else 1 for placement in catalog.placements.values()) < SHARDS_MAX
 
 
-def _obstacle(placement: Placement, node_reports: NodeReports) -> str:
+def _split_refusal(placement: Placement, node_reports: NodeReports) -> str:
     """Return why a shard can't be ordered to split now; "" if it can."""
     if placement.split is not None:
         return "it is already splitting"
@@ -123,7 +123,7 @@ def _obstacle(placement: Placement, node_reports: NodeReports) -> str:
     return f"the disk of {full[0]} is full" if full else ""
 
 
-def _ordered(catalog: Catalog, placement: Placement, at: bytes | None) -> Catalog:
+def _with_split_order(catalog: Catalog, placement: Placement, at: bytes | None) -> Catalog:
     """Return the catalog with the order to split one shard."""
     ordered = replace(placement, split=SplitOrder(catalog.revision, at))
     return replace(catalog, placements=catalog.placements | {placement.shard.id: ordered})

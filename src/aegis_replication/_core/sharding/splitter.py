@@ -9,7 +9,7 @@ from aegis_replication._core.sharding.shard_machine import CountedSplit, Release
 from aegis_replication._core.sharding.sizing import Sizing
 from aegis_replication._core.transactions.lock_waits import STUCK_MS
 from aegis_replication.shard.catalog import Catalog, SplitOrder
-from aegis_replication.state_machine._references import Totals
+from aegis_replication.state_machine._references import RowTotals
 from aegis_replication.state_machine.commands import NO_SESSION, encode_command
 
 _REMEASURE_SHARE: Final = 8
@@ -27,7 +27,7 @@ class Splitter:
         # By how much the shard may have grown since the last sizing began, up to the entry `_counted`.
         self._written_bytes, self._counted = replica.size_bytes, replica.applied
         # The token of the next split, and the running count of the rows that it moves.
-        self._count: tuple[bytes, Iterator[Totals | None]] | None = None
+        self._count: tuple[bytes, Iterator[RowTotals | None]] | None = None
         # Whether a split waits for the prepared transactions to end, so that no new one may prepare.
         self.is_draining = False
 
@@ -39,7 +39,7 @@ class Splitter:
     def failed_order(self) -> int:
         """The number of the order for which no split point exists, or 0."""
         sizing = self._sizing
-        return sizing.order if sizing is not None and sizing.is_done and sizing.middle is None else 0
+        return sizing.order if sizing is not None and sizing.is_done and sizing.split_token is None else 0
 
     def advance(self, catalog: Catalog) -> bool:
         """Take the next step, and return whether one was taken. No earlier Split or Release may be unapplied."""
@@ -51,7 +51,7 @@ class Splitter:
         if replica.raft.configurations.current.needs_lift:
             return False  # a new shard would inherit the revision from before the lift
         if state.split_off is not None:
-            return is_handed_over(replica, catalog) and self._propose(Release())
+            return are_children_durable(replica, catalog) and self._propose(Release())
         order = placement.split
         if self._measure(order, catalog):
             return True
@@ -62,7 +62,7 @@ class Splitter:
         ):
             self._count = None
             return False
-        at = order.at or (self._sizing.middle if self._sizing else None)
+        at = order.at or (self._sizing.split_token if self._sizing else None)
         if at is None:
             return False
         split = self._prepare(Split(catalog.sharding.strategy, at))
@@ -114,10 +114,10 @@ class Splitter:
     def _propose(self, command: Split | Release) -> bool:
         """Append a command, and return True."""
         replica = self._replica
-        replica.commands.propose_alone(encode_command(NO_SESSION, 0, 0, command), replica.now_ms, replica.wall_ms)
+        replica.commands.propose_exclusive(encode_command(NO_SESSION, 0, 0, command), replica.now_ms, replica.wall_ms)
         return True
 
 
-def is_handed_over(replica: Replica, catalog: Catalog) -> bool:
+def are_children_durable(replica: Replica, catalog: Catalog) -> bool:
     """Return whether every shard that was split off from this one is durable on a majority of its replicas."""
     return all(placement.parent != replica.group for placement in catalog.placements.values())

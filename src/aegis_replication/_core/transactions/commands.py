@@ -23,7 +23,7 @@ ITEMS_MAX: Final = 1_000
 """The most items of one Decide, Resolve or Forget, and the most rows of each kind that Unsettled returns."""
 
 _ID: Final = struct.Struct(f">I{SESSION_BYTES}sQ")
-_FEW: Final = msgspec.Meta(max_length=ITEMS_MAX)
+_ITEM_LIMIT: Final = msgspec.Meta(max_length=ITEMS_MAX)
 
 TransactionId: TypeAlias = Annotated[bytes, msgspec.Meta(min_length=_ID.size, max_length=_ID.size)]
 """Identifies a transaction by its Commit: the primary shard, which decides it, a session there, and a sequence."""
@@ -131,7 +131,7 @@ class Defer(Message, frozen=True, tag=53):
 class Resolve(Message, frozen=True, tag=10):
     """Unlock transactions, and write those that are committed (True). Result: how many were still prepared."""
 
-    items: Annotated[tuple[tuple[TransactionId, bool], ...], _FEW]
+    items: Annotated[tuple[tuple[TransactionId, bool], ...], _ITEM_LIMIT]
 
     result = int
 
@@ -146,7 +146,7 @@ class Resolve(Message, frozen=True, tag=10):
 class Forget(Message, frozen=True, tag=11):
     """Remove shards that have resolved a transaction from its commit record. Result: None."""
 
-    items: Annotated[tuple[tuple[TransactionId, GroupId], ...], _FEW]
+    items: Annotated[tuple[tuple[TransactionId, GroupId], ...], _ITEM_LIMIT]
 
     result = None
 
@@ -164,7 +164,7 @@ class Decide(Message, frozen=True, tag=12):
     Result: for each, whether its commit is on record. For a shard that still holds its locks, that is its outcome.
     """
 
-    items: Annotated[tuple[tuple[TransactionId, GroupId], ...], _FEW]
+    items: Annotated[tuple[tuple[TransactionId, GroupId], ...], _ITEM_LIMIT]
 
     result = list[bool]
 

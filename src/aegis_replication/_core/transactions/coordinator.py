@@ -16,7 +16,7 @@ from aegis_replication._core.transactions.commands import (
     Vote,
     transaction_id,
 )
-from aegis_replication._core.transactions.resolution import Step, ask_primary, tell
+from aegis_replication._core.transactions.resolution import Step, decide_step, resolve_step
 from aegis_replication.state_machine.commands import Batch, BatchResult, Condition, Operation
 
 
@@ -27,7 +27,9 @@ class Part(NamedTuple):
     positions: list[int]  # of its conditions and operations in the whole batch, where conditions count first
 
 
-def divide(batch: Batch, shards_of: Callable[[Condition | Operation], Sequence[GroupId]]) -> dict[GroupId, Part]:
+def split_by_shard(
+    batch: Batch, shards_of: Callable[[Condition | Operation], Sequence[GroupId]]
+) -> dict[GroupId, Part]:
     """Return the part of each shard that a batch touches."""
     found: dict[GroupId, tuple[list[Any], list[Any], list[int]]] = {}
     pieces: tuple[Any, ...] = (*batch.conditions, *batch.operations)
@@ -52,7 +54,7 @@ class Coordinator:
     """
 
     __slots__ = (
-        "_asked",
+        "_contacted_shards",
         "_is_in_order",
         "_others",
         "_parts",
@@ -71,25 +73,25 @@ class Coordinator:
         self._is_in_order = len(self._others) == 1
         # Of the present attempt: its id, the shards that were sent a command, and their answers.
         self.transaction = b""
-        self._asked: list[GroupId] = []
+        self._contacted_shards: list[GroupId] = []
         self._votes: dict[GroupId, Vote] = {}
         self._prepared = 0  # the number of votes "prepared"
 
     def begin(self, session: SessionId, sequence: int) -> None:
         """Begin an attempt. Its Commit must be sent under this unused sequence of an open session at the primary."""
         self.transaction = transaction_id(self.anchor, session, sequence)
-        self._asked, self._votes, self._prepared = [], {}, 0
+        self._contacted_shards, self._votes, self._prepared = [], {}, 0
 
     def next_round(self) -> Mapping[GroupId, Prepare | Commit]:
         """Return the commands to send now, by shard; none unless every shard asked so far has voted "prepared"."""
-        if self._prepared != len(self._asked):
+        if self._prepared != len(self._contacted_shards):
             return {}
-        left = self._others[len(self._asked) :]
+        left = self._others[len(self._contacted_shards) :]
         if not left:
-            self._asked.append(self.anchor)
+            self._contacted_shards.append(self.anchor)
             return {self.anchor: Commit(self.transaction, self._parts[self.anchor].batch, tuple(self._others))}
         shards = left[:1] if self._is_in_order else left
-        self._asked += shards
+        self._contacted_shards += shards
         return {
             shard: Prepare(self.transaction, self._parts[shard].batch, self._is_in_order, self._abort_after_ms)
             for shard in shards
@@ -108,7 +110,7 @@ class Coordinator:
     @property
     def is_in_doubt(self) -> bool:
         """Whether the Commit was sent and has no vote. Only the primary shard can tell the outcome then."""
-        return self.anchor in self._asked and self.anchor not in self._votes
+        return self.anchor in self._contacted_shards and self.anchor not in self._votes
 
     @property
     def is_committed(self) -> bool:
@@ -125,10 +127,12 @@ class Coordinator:
     def end(self) -> list[Step]:
         """Return the steps that release the locks of this attempt. No further round of it may be sent."""
         if self.is_in_doubt:
-            return [ask_primary(self.transaction, shard) for shard in self._others]
+            return [decide_step(self.transaction, shard) for shard in self._others]
         votes = self._votes
-        holding = [shard for shard in self._asked if shard not in votes or votes[shard].verdict == "prepared"]
-        return [tell(self.transaction, shard, is_committed=self.is_committed) for shard in holding]
+        holding = [
+            shard for shard in self._contacted_shards if shard not in votes or votes[shard].verdict == "prepared"
+        ]
+        return [resolve_step(self.transaction, shard, is_committed=self.is_committed) for shard in holding]
 
     def result(self) -> BatchResult | None:
         """Return the result of the whole batch; None if this attempt has neither committed nor failed a condition."""

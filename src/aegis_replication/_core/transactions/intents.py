@@ -49,7 +49,7 @@ class Intents:
             self._writers[key] = transaction
         for key in locks.read:
             self._readers.setdefault(key, set()).add(transaction)
-        if locks.cleared or locks.scanned:
+        if locks.cleared or locks.read_ranges:
             self._ranges[transaction] = locks
 
     def release(self, transaction: TransactionId) -> Intent:
@@ -74,7 +74,7 @@ class Intents:
 
     def holder(self, wanted: LockSet) -> TransactionId | None:
         """Return a transaction whose locks conflict with `wanted`, the same on all replicas; None if there is none."""
-        for transaction, held in (self.locks if wanted.scanned or wanted.cleared else self._ranges).items():
+        for transaction, held in (self.locks if wanted.read_ranges or wanted.cleared else self._ranges).items():
             if held.conflicts(wanted):
                 return transaction
         writers, readers = self._writers, self._readers

@@ -31,16 +31,16 @@ PREPARE_WAIT_MS: Final = 500.0
 """A Prepare that has waited for so long goes back to its client instead of into the log. Otherwise each Prepare that a
 dead client has left in the queue would lock the key for another second."""
 
-_SEND_AGAIN: Final = "other transactions are waiting for these keys: try again"
-_COMMANDS: Final = msgspec.msgpack.Decoder(list[msgspec.Raw])
-_COMMAND: Final = msgspec.msgpack.Decoder(SessionCommand[AnyCommand | None])
-_QUERY: Final = msgspec.msgpack.Decoder(AnyQuery)
-_NOTABLE: Final = frozenset((Failure, Vote))
+_RETRY_MESSAGE: Final = "other transactions are waiting for these keys: try again"
+_BATCH_DECODER: Final = msgspec.msgpack.Decoder(list[msgspec.Raw])
+_COMMAND_DECODER: Final = msgspec.msgpack.Decoder(SessionCommand[AnyCommand | None])
+_QUERY_DECODER: Final = msgspec.msgpack.Decoder(AnyQuery)
+_INSPECTED_RESULT_TYPES: Final = frozenset((Failure, Vote))
 
 
 def decode_command(body: bytes) -> SessionCommand[Any]:
     """Decode the command of a waiter."""
-    return _COMMAND.decode(body)
+    return _COMMAND_DECODER.decode(body)
 
 
 class Waiter(msgspec.Struct, gc=False):
@@ -53,7 +53,7 @@ class Waiter(msgspec.Struct, gc=False):
     is_prepare: bool = False
     lease_ms: float = inf  # for a read: when its read lease ends
     holder: TransactionId | None = None  # the transaction that blocked the request at the last check
-    since_ms: float = inf  # when `note_ages` first saw it
+    since_ms: float = inf  # when `update_ages` first saw it
 
 
 class LockWaits:
@@ -69,7 +69,7 @@ class LockWaits:
         "_since_ms",
         "_size_bytes",
         "_stuck",
-        "_wanted",
+        "_requested_locks",
         "due_ms",
         "intents",
         "votes",
@@ -82,11 +82,11 @@ class LockWaits:
         self.due_ms = inf  # no timer is needed: the resolver wakes a replica that has waiters
         self.waiters: list[Waiter] = []
         # What all waiters touch, and the bytes of their requests.
-        self._wanted = LockSet()
+        self._requested_locks = LockSet()
         self._size_bytes = 0
         # `intents.releases` when the waiters were last looked at; None: they must be looked at in any case.
         self._releases: int | None = None
-        # When `note_ages` first saw each transaction. Followers note it, too: a new leader doesn't wait again.
+        # When `update_ages` first saw each transaction. Followers note it, too: a new leader doesn't wait again.
         self._since_ms: dict[TransactionId, float] = {}
         self._now_ms = 0.0
         self._stuck: set[TransactionId] = set()
@@ -96,7 +96,7 @@ class LockWaits:
 
     # --- ages ---
 
-    def note_ages(self, now_ms: float) -> None:
+    def update_ages(self, now_ms: float) -> None:
         """Record which transactions are unresolved, and which of their locks are stuck."""
         intents, known, self._now_ms = self.intents, self._since_ms, now_ms
         self._since_ms = {each: known.get(each, now_ms) for each in (*intents.prepared, *intents.records)}
@@ -107,7 +107,7 @@ class LockWaits:
             self._releases = None
 
     def age_ms(self, transaction: TransactionId) -> float:
-        """Return how long a transaction had been unresolved on this replica at the last `note_ages`."""
+        """Return how long a transaction had been unresolved on this replica at the last `update_ages`."""
         return self._now_ms - self._since_ms.get(transaction, self._now_ms)
 
     def oldest_lock(self) -> tuple[TransactionId | None, float]:
@@ -119,21 +119,21 @@ class LockWaits:
 
     def answer(self, entry: Entry, callers: Sequence[Caller], results: Sequence[Any], replies: list[Reply]) -> None:
         """Reply to the callers of an applied entry, except those whose commands were blocked by a lock and can wait."""
-        if _NOTABLE.isdisjoint(map(type, results)):
+        if _INSPECTED_RESULT_TYPES.isdisjoint(map(type, results)):
             reply_results(callers, results, replies)
             return
-        for caller, result, command in zip(callers, results, _COMMANDS.decode(entry.payload), strict=True):
+        for caller, result, command in zip(callers, results, _BATCH_DECODER.decode(entry.payload), strict=True):
             if type(result) is Vote:
                 self.votes[result.verdict] += 1
             elif is_locked(result):
-                asked: Any = _COMMAND.decode(command).body
+                asked: Any = _COMMAND_DECODER.decode(command).body
                 if self._add(Waiter(caller, bytes(command), locks_of(asked), is_prepare=type(asked) is Prepare)):
                     continue
             reply_results((caller,), (result,), replies)
 
-    def keep_read(self, caller: Caller, query: bytes, lease_ms: float) -> bool:
+    def queue_read(self, caller: Caller, query: bytes, lease_ms: float) -> bool:
         """Queue a confirmed read that is blocked by a lock. Return False if it must be refused instead."""
-        return self._add(Waiter(caller, query, locks_of(_QUERY.decode(query)), is_read=True, lease_ms=lease_ms))
+        return self._add(Waiter(caller, query, locks_of(_QUERY_DECODER.decode(query)), is_read=True, lease_ms=lease_ms))
 
     def hold_back(self, command: SessionCommand[Any], body: bytes, caller: Caller, replies: list[Reply]) -> bool:
         """Queue or answer a new command if it is a Prepare that would overtake a waiter; returns whether it is."""
@@ -141,13 +141,13 @@ class LockWaits:
         if not self.waiters or type(asked) is not Prepare or asked.transaction in self.intents.prepared:
             return False
         locks = locks_of(asked)
-        if not locks.conflicts(self._wanted):
+        if not locks.conflicts(self._requested_locks):
             return False
         if not asked.may_wait:
             self.votes["locked"] += 1
             reply_results((caller,), (Vote("locked"),), replies)
         elif not self._add(Waiter(caller, body, locks, is_prepare=True)):
-            replies.append(reply_with(caller, wire.REFUSED, _SEND_AGAIN))
+            replies.append(reply_with(caller, wire.REFUSED, _RETRY_MESSAGE))
         return True
 
     def _add(self, waiter: Waiter) -> bool:
@@ -164,7 +164,7 @@ class LockWaits:
     def _queue(self, waiter: Waiter) -> None:
         """Put a waiter at the end of the queue."""
         self.waiters.append(waiter)
-        self._wanted.add(waiter.locks)
+        self._requested_locks.add(waiter.locks)
         self._size_bytes += len(waiter.body)
 
     # --- resuming ---
@@ -178,16 +178,18 @@ class LockWaits:
         for waiter in self.take_all():
             if waiter.holder not in intents.prepared:
                 waiter.holder = intents.holder(waiter.locks)
-            is_blocked = waiter.holder is not None or (waiter.is_prepare and waiter.locks.conflicts(self._wanted))
+            is_blocked = waiter.holder is not None or (
+                waiter.is_prepare and waiter.locks.conflicts(self._requested_locks)
+            )
             if is_blocked and waiter.holder not in self._stuck:
                 self._queue(waiter)
             elif waiter.is_prepare and self._now_ms - waiter.since_ms >= PREPARE_WAIT_MS:
-                replies.append(reply_with(waiter.caller, wire.REFUSED, _SEND_AGAIN))
+                replies.append(reply_with(waiter.caller, wire.REFUSED, _RETRY_MESSAGE))
             else:
                 ready.append(waiter)
         return ready
 
     def take_all(self) -> list[Waiter]:
         """Remove and return all waiters."""
-        waiters, self.waiters, self._wanted, self._size_bytes = self.waiters, [], LockSet(), 0
+        waiters, self.waiters, self._requested_locks, self._size_bytes = self.waiters, [], LockSet(), 0
         return waiters

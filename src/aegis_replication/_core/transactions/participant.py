@@ -43,17 +43,17 @@ UNSETTLED_MAX: Final = 20_000
 """The most prepared transactions of a shard, and the most records. Replicated state depends on it: never change it."""
 
 _LOCKED: Final = "locked by transaction "
-_CROWDED: Final = Failure(REFUSED, "too many transactions are unsettled in this shard: see `aegis tx list`")
+_TOO_MANY_UNRESOLVED: Final = Failure(REFUSED, "too many transactions are unsettled in this shard: see `aegis tx list`")
 _EXPIRING: Final = Failure(REFUSED, "a key of this transaction expires as soon as it is unlocked: send again")
 _DUE_KEYS_EXAMINED: Final = 100  # for a range lock. Replicated state depends on it: never change it.
 _KEYS_SHOWN: Final = 10
 _KEY_BYTES_SHOWN: Final = 100
 
 _encode = msgspec.msgpack.Encoder().encode
-_QUERY: Final = msgspec.msgpack.Decoder(AnyQuery)
-_HEAD: Final = msgspec.msgpack.Decoder(tuple[str, int, int, int])  # kind, format, intents, pieces of records
-_INTENT: Final = msgspec.msgpack.Decoder(Intent)
-_RECORDS: Final = msgspec.msgpack.Decoder(list[tuple[bytes, Record]])
+_QUERY_DECODER: Final = msgspec.msgpack.Decoder(AnyQuery)
+_HEAD_DECODER: Final = msgspec.msgpack.Decoder(tuple[str, int, int, int])  # kind, format, intents, pieces of records
+_INTENT_DECODER: Final = msgspec.msgpack.Decoder(Intent)
+_RECORDS_DECODER: Final = msgspec.msgpack.Decoder(list[tuple[bytes, Record]])
 
 
 class Participant(KeyValueMachine):
@@ -63,7 +63,7 @@ class Participant(KeyValueMachine):
     the sessions around this machine.
     """
 
-    __slots__ = ("_close", "_obeying", "intents")
+    __slots__ = ("_close", "_lock_checking_handlers", "intents")
 
     def __init__(
         self,
@@ -74,7 +74,7 @@ class Participant(KeyValueMachine):
         super().__init__(limits, store)
         self._close = close
         self.intents = Intents()
-        self._obeying = dict.fromkeys(self._writes, self._write_unless_locked)
+        self._lock_checking_handlers = dict.fromkeys(self._handlers_by_write_type, self._write_unless_locked)
         self._handlers |= {
             Prepare: self._prepare,
             Commit: self._commit,
@@ -94,23 +94,23 @@ class Participant(KeyValueMachine):
 
     # --- plain commands and queries ---
 
-    def _choose_handlers(self) -> None:
+    def _update_handlers_in_place(self) -> None:
         """Make plain writes check locks only while any exist. The table changes in place, within an entry."""
-        self._handlers.update(self._obeying if self.intents.prepared else self._writes)
+        self._handlers.update(self._lock_checking_handlers if self.intents.prepared else self._handlers_by_write_type)
 
     def _write_unless_locked(self, command: Message) -> Any:
         """Apply a plain write, or refuse it."""
-        return self._refusal_of(command) or self._writes[type(command)](command)
+        return self._refusal_of(command) or self._handlers_by_write_type[type(command)](command)
 
     def query(self, query: bytes) -> Any:
         """Return the answer to an encoded query, or a Failure. Changes nothing."""
         try:
-            asked = _QUERY.decode(query)
+            asked = _QUERY_DECODER.decode(query)
         except UNDECODABLE:
             return super().query(query.removeprefix(IGNORING_LOCKS))
         if self.intents.prepared and asked.obeys_locks and (refusal := self._refusal_of(asked)):
             return refusal
-        return self._answer(asked)
+        return self._answer_query(asked)
 
     def _refusal_of(self, asked: Message) -> Failure | None:
         """Return the refusal of a command or query that conflicts with a lock, or None."""
@@ -133,33 +133,33 @@ class Participant(KeyValueMachine):
         if command.transaction in self.intents.prepared:
             return Failure(INVALID, f"transaction {format_id(command.transaction)} is prepared here already")
         if len(self.intents.prepared) >= UNSETTLED_MAX:
-            return _CROWDED
+            return _TOO_MANY_UNRESOLVED
         footprint = command.part.footprint()
         locks = LockSet(footprint)
         if self.intents.may_block(footprint) and (refusal := self._refusal(locks)):
             return refusal if command.may_wait else Vote("locked")
         # Overlapping readers could keep a due key alive.
-        if self.tracked is not None and any(map(self.is_key_locked, self._due_among(locks))):
+        if self.tracked is not None and any(map(self.is_key_locked, self._expired_keys_in(locks))):
             return _EXPIRING if command.may_wait else Vote("locked")
         version = self._revision + 1
-        result = yield from self._batch(command.part, is_trial=True)
+        result = yield from self._apply_batch(command.part, is_trial=True)
         if type(result) is Failure:
             return result
         if not result:
             return Vote("changed", (), result.failed)
         self.intents.hold(Intent(command, version, self.now_ms), locks)
         if len(self.intents.prepared) == 1:
-            self._choose_handlers()
+            self._update_handlers_in_place()
         yield len(result.results)
         return Vote("prepared", result.results)
 
     def _commit(self, command: Commit) -> Steps:
         """Apply the primary shard's part, which commits the whole transaction, and record that."""
         if len(self.intents.records) >= UNSETTLED_MAX:
-            return _CROWDED
+            return _TOO_MANY_UNRESOLVED
         if self.intents.prepared and (refusal := self._refusal_of(command)):
             return refusal
-        result = yield from self._batch(command.part)
+        result = yield from self._apply_batch(command.part)
         if type(result) is Failure:
             return result
         if not result:
@@ -178,19 +178,19 @@ class Participant(KeyValueMachine):
             intent = self.intents.release(transaction)
             if is_committed:
                 yield from self._transact(intent.prepare.part.operations, intent.version, is_decided=True)
-            if self.tracked is not None and (due := self._due_among(locks)):
+            if self.tracked is not None and (due := self._expired_keys_in(locks)):
                 yield from self.remove_keys([key for key in due if not self.is_key_locked(key)], EXPIRY)
             yield len(intent.prepare.part.operations)
-        self._choose_handlers()
+        self._update_handlers_in_place()
         return before - len(self.intents.prepared)
 
-    def _due_among(self, locks: LockSet) -> list[bytes]:
+    def _expired_keys_in(self, locks: LockSet) -> list[bytes]:
         """Return the keys under `locks` whose expiry has been reached, in key order."""
         if self.tracked is None or not 0 < self.tracked.next_expiry_ms() <= self.now_ms:
             return []
         keys = locks.read | locks.written
-        if locks.scanned:
-            keys.update(filter(locks.is_scanning, islice(self.tracked.due_keys(self.now_ms), _DUE_KEYS_EXAMINED)))
+        if locks.read_ranges:
+            keys.update(filter(locks.is_in_read_range, islice(self.tracked.due_keys(self.now_ms), _DUE_KEYS_EXAMINED)))
         return sorted(key for key in keys if 0 < expiry_of(self.store.get(key))[1] <= self.now_ms)
 
     def _forget(self, command: Forget) -> None:
@@ -214,12 +214,12 @@ class Participant(KeyValueMachine):
     def _unsettled(self, query: Unsettled) -> list[UnsettledPart]:
         """Return the oldest prepared transactions and records, or those of one transaction."""
         intents, rows = self.intents, []
-        for transaction in _chosen(intents.prepared, query.only):
+        for transaction in _select_transactions(intents.prepared, query.only):
             held = intents.locks[transaction]
-            keys = [*held.written, *held.read, *(start + b"..." for start, _ in held.cleared + held.scanned)]
+            keys = [*held.written, *held.read, *(start + b"..." for start, _ in held.cleared + held.read_ranges)]
             shown = tuple(key[:_KEY_BYTES_SHOWN] for key in nsmallest(_KEYS_SHOWN, keys))
             rows.append(UnsettledPart(transaction, intents.prepared[transaction].since_ms, (), len(keys), shown))
-        for transaction in _chosen(intents.records, query.only):
+        for transaction in _select_transactions(intents.records, query.only):
             record = intents.records[transaction]
             rows.append(UnsettledPart(transaction, record.since_ms, record.untold))
         return rows
@@ -239,21 +239,21 @@ class Participant(KeyValueMachine):
         """Replace the state with the one that `freeze` wrote, in bounded steps (`base.restore_in_steps`)."""
         stream = iter(pieces)
         first = next(stream, b"")
-        kind, format_version, intent_count, part_count = _HEAD.decode(first)
+        kind, format_version, intent_count, part_count = _HEAD_DECODER.decode(first)
         intents: list[Intent] = []
         records: dict[TransactionId, Record] = {}
         if (kind, format_version) == (self.kind, SnapshotFormat.INTENTS):
             for _ in range(intent_count):
-                intents.append(_INTENT.decode(next(stream, b"")))
+                intents.append(_INTENT_DECODER.decode(next(stream, b"")))
                 yield
             for _ in range(part_count):
-                records.update(_RECORDS.decode(next(stream, b"")))
+                records.update(_RECORDS_DECODER.decode(next(stream, b"")))
                 yield
         else:
             stream = chain([first], stream)
         yield from super().restore_in_steps(stream)
         self.intents.replace(intents, records)
-        self._choose_handlers()
+        self._update_handlers_in_place()
 
 
 def is_locked(result: Any) -> bool:
@@ -261,6 +261,6 @@ def is_locked(result: Any) -> bool:
     return type(result) is Failure and result.status == REFUSED and result.detail.startswith(_LOCKED)
 
 
-def _chosen(transactions: Iterable[TransactionId], only: TransactionId | None) -> Iterator[TransactionId]:
+def _select_transactions(transactions: Iterable[TransactionId], only: TransactionId | None) -> Iterator[TransactionId]:
     """Return the first of `transactions`, or `only` if it is among them."""
     return islice((each for each in transactions if only in (None, each)), ITEMS_MAX)

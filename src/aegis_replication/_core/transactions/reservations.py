@@ -51,7 +51,7 @@ class Reserve(StrictArray, frozen=True):
         return self.keys
 
 
-class Standing(msgspec.Struct, frozen=True, array_like=True):
+class ReservationStatus(msgspec.Struct, frozen=True, array_like=True):
     """The reply to a Reserve. If `since_us` is 0, the leader keeps no reservation."""
 
     since_us: int = 0
@@ -59,13 +59,13 @@ class Standing(msgspec.Struct, frozen=True, array_like=True):
     values: tuple[Item | None, ...] = ()  # of all keys that are read, or none. Leadership is not confirmed for them.
 
 
-_RESERVE: Final = msgspec.msgpack.Decoder(Reserve)
+_RESERVE_DECODER: Final = msgspec.msgpack.Decoder(Reserve)
 
 
 def decode_reserve(body: bytes) -> Reserve:
     """Return the request in `body`. Raises InvalidArgument if it is malformed."""
     try:
-        return _RESERVE.decode(body)
+        return _RESERVE_DECODER.decode(body)
     except UNDECODABLE as error:
         raise InvalidArgument(f"not a reservation: {error}") from None
 
@@ -135,7 +135,7 @@ class Reservations:
         self._due_ms = now_ms
         is_full = len(self._by_owner) >= WAITERS_MAX or self._size_bytes >= WAITING_BYTES_MAX
         if not request.hold_ms or is_full or self._leader.raft.configuration.format < Defer.format_lowest:
-            replies.append(reply_with(caller, wire.OK, Standing()))
+            replies.append(reply_with(caller, wire.OK, ReservationStatus()))
             return
         self._clock_us = max(self._clock_us, min(request.since_us, 1000 * self._leader.wall_ms + _SKEW_US_MAX))
         age, locks = (request.since_us or self._stamp(), request.owner), LockSet(request.keys)
@@ -174,7 +174,9 @@ class Reservations:
             self._due_ms = min([now_ms + POLL_MS, *[each.due_ms for each in self._by_owner.values()]])
         for each in self.active.values():
             if each.caller is not None and each.barrier <= self._leader.applied:
-                replies.append(reply_with(each.caller, wire.OK, Standing(each.age[0], True, self._values(each.read))))
+                replies.append(
+                    reply_with(each.caller, wire.OK, ReservationStatus(each.age[0], True, self._values(each.read)))
+                )
                 each.caller, each.due_ms = None, now_ms + each.hold_ms
         return bool(self._by_owner)
 
@@ -200,7 +202,7 @@ class Reservations:
     def _blocker(self, write: _Write) -> _Reservation | None:
         """Return an active reservation that is older than `write` and covers a key that it writes, or None."""
         older = (each for each in self.active.values() if each.age < write.age)
-        return next((each for each in older if write.locks.disturbs(each.locks)), None)
+        return next((each for each in older if write.locks.writes_overlap(each.locks)), None)
 
     def _delay(self, write: _Write, blocker: _Reservation, replies: list[Reply]) -> None:
         """Queue a write. If the queue is full or the wait is long, refuse it, so that a timeout can name the key."""
@@ -219,7 +221,7 @@ class Reservations:
             self.active.pop(owner, None)
             self._size_bytes -= removed.size_bytes
             if removed.caller is not None:
-                replies.append(reply_with(removed.caller, wire.OK, Standing(removed.age[0])))
+                replies.append(reply_with(removed.caller, wire.OK, ReservationStatus(removed.age[0])))
 
     def _expire(self, now_ms: float, replies: list[Reply]) -> None:
         """Answer the requests that have waited for POLL_MS, and drop the reservations that have lapsed."""
@@ -229,7 +231,7 @@ class Reservations:
             elif each.age[1] in self.active:
                 each.barrier = 0  # the disk is slow, or the expected entry was never appended
             else:
-                replies.append(reply_with(each.caller, wire.OK, Standing(each.age[0])))
+                replies.append(reply_with(each.caller, wire.OK, ReservationStatus(each.age[0])))
                 each.caller, each.due_ms = None, now_ms + POLL_MS
 
     def _resume_writes(self, replies: list[Reply]) -> None:

@@ -27,12 +27,12 @@ class Step(NamedTuple):
     item: tuple[TransactionId, Any]
 
 
-def ask_primary(transaction: TransactionId, shard: GroupId) -> Step:
+def decide_step(transaction: TransactionId, shard: GroupId) -> Step:
     """Return the first step in resolving a transaction of unknown outcome that `shard` may have prepared."""
     return Step(primary_of(transaction), Decide, (transaction, shard))
 
 
-def tell(transaction: TransactionId, shard: GroupId, *, is_committed: bool) -> Step:
+def resolve_step(transaction: TransactionId, shard: GroupId, *, is_committed: bool) -> Step:
     """Return the step that tells `shard` the outcome of a transaction."""
     return Step(shard, Resolve, (transaction, is_committed))
 
@@ -40,7 +40,7 @@ def tell(transaction: TransactionId, shard: GroupId, *, is_committed: bool) -> S
 def steps_after(shard: GroupId, command: Resolution, result: Any) -> list[Step]:
     """Return the steps that follow once `shard` has applied `command` with this result."""
     if isinstance(command, Decide):
-        return [tell(*item, is_committed=found) for item, found in zip(command.items, result, strict=True)]
+        return [resolve_step(*item, is_committed=found) for item, found in zip(command.items, result, strict=True)]
     if isinstance(command, Resolve):
         return [Step(primary_of(each), Forget, (each, shard)) for each, is_committed in command.items if is_committed]
     return []

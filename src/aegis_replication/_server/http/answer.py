@@ -7,8 +7,8 @@ import msgspec
 
 from aegis_replication.transport.tls import Certified
 
-JSON = "application/json"
-TEXT = "text/plain; charset=utf-8"
+JSON_CONTENT_TYPE = "application/json"
+TEXT_CONTENT_TYPE = "text/plain; charset=utf-8"
 
 
 class Request(msgspec.Struct, frozen=True):
@@ -31,23 +31,23 @@ class Request(msgspec.Struct, frozen=True):
         return f"Request({self.method!r}, {self.path!r})"
 
 
-class Answer(msgspec.Struct, frozen=True):
+class HttpResponse(msgspec.Struct, frozen=True):
     """A whole HTTP response."""
 
     status: int
     body: bytes
-    content_type: str = JSON
+    content_type: str = JSON_CONTENT_TYPE
     headers: tuple[tuple[str, str], ...] = ()
 
 
-Page: TypeAlias = Callable[[Request], Answer | Awaitable[Answer]]
+Page: TypeAlias = Callable[[Request], HttpResponse | Awaitable[HttpResponse]]
 
 
-def as_json(value: Any, status: int = 200) -> Answer:
+def json_response(value: Any, status: int = 200) -> HttpResponse:
     """Return `value` as indented JSON."""
-    return Answer(status, msgspec.json.format(msgspec.json.encode(value), indent=2) + b"\n")
+    return HttpResponse(status, msgspec.json.format(msgspec.json.encode(value), indent=2) + b"\n")
 
 
-def error(status: int, why: str, *headers: tuple[str, str]) -> Answer:
+def error(status: int, why: str, *headers: tuple[str, str]) -> HttpResponse:
     """Return an answer that says in one sentence what was wrong, and what to do."""
-    return Answer(status, msgspec.json.encode({"error": why}) + b"\n", headers=headers)
+    return HttpResponse(status, msgspec.json.encode({"error": why}) + b"\n", headers=headers)

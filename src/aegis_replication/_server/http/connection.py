@@ -8,7 +8,7 @@ from typing import Final, Protocol
 import h11
 import msgspec
 
-from aegis_replication._server.http.answer import Answer, Request, error
+from aegis_replication._server.http.answer import HttpResponse, Request, error
 from aegis_replication.transport.reporting import Reporter
 from aegis_replication.transport.sockets import as_transport, remote_address
 from aegis_replication.transport.tls_layer import certified_of, is_encrypted, subject_error_of
@@ -40,7 +40,7 @@ class Port(Protocol):
     def limits(self) -> HttpLimits:
         """The port's resource limits."""
 
-    async def answer(self, request: Request) -> Answer:
+    async def answer(self, request: Request) -> HttpResponse:
         """Return the answer to a request."""
 
     def count_refusal(self, reason: str) -> None:
@@ -53,22 +53,22 @@ class Port(Protocol):
 class HttpConnection:
     """One caller. `start` begins a task that runs until the connection is closed."""
 
-    __slots__ = ("_http", "_is_head", "_port", "_reader", "_writer", "remote", "task")
+    __slots__ = ("_h11", "_is_head_request", "_port", "_reader", "_writer", "remote", "task")
 
     task: asyncio.Task[None]
 
     def __init__(self, port: Port, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._port, self._reader, self._writer = port, reader, writer
-        self._http = h11.Connection(h11.SERVER, max_incomplete_event_size=port.limits.head_bytes)
-        self._is_head = False  # a HEAD request
+        self._h11 = h11.Connection(h11.SERVER, max_incomplete_event_size=port.limits.head_bytes)
+        self._is_head_request = False  # a HEAD request
         self.remote = remote_address(as_transport(writer.transport))
         writer.transport.set_write_buffer_limits(high=0)  # so `drain` returns when the system has all bytes
 
-    def start(self, refusal: Answer | None) -> None:
+    def start(self, refusal: HttpResponse | None) -> None:
         """Answer requests, or send `refusal` and close."""
         self.task = asyncio.get_running_loop().create_task(self._run(refusal))
 
-    async def _run(self, refusal: Answer | None) -> None:
+    async def _run(self, refusal: HttpResponse | None) -> None:
         """Serve the caller, or turn it away, and close the connection."""
         try:
             if refusal is not None:
@@ -89,29 +89,31 @@ class HttpConnection:
             try:
                 request = await self._next_request(limits.head_seconds if is_first else limits.idle_seconds)
             except TimeoutError:
-                if is_first or self._has_begun:
-                    self._refuse("late", f"the request headers didn't arrive within {limits.head_seconds:g} s")
-                    await self._give_up(
+                if is_first or self._has_partial_request:
+                    self._record_refusal("late", f"the request headers didn't arrive within {limits.head_seconds:g} s")
+                    await self._send_final_response(
                         error(408, f"send the request line and headers within {limits.head_seconds:g} s")
                     )
                 return
             except h11.RemoteProtocolError as malformed:
-                self._refuse("garbage", "not an HTTP/1.1 request")  # h11's text quotes the line, which may hold a token
-                await self._give_up(self._explain(malformed))
+                self._record_refusal(
+                    "garbage", "not an HTTP/1.1 request"
+                )  # h11's text quotes the line, which may hold a token
+                await self._send_final_response(self._bad_request_response(malformed))
                 return
             if request is None:
                 return
             await self._send(await self._port.answer(request))
-            if self._http.our_state is not h11.DONE or self._http.their_state is not h11.DONE:
+            if self._h11.our_state is not h11.DONE or self._h11.their_state is not h11.DONE:
                 await self._linger()
                 return
-            self._http.start_next_cycle()
-            is_first = self._is_head = False
+            self._h11.start_next_cycle()
+            is_first = self._is_head_request = False
 
     @property
-    def _has_begun(self) -> bool:
+    def _has_partial_request(self) -> bool:
         """Whether a request has begun that isn't complete."""
-        return bool(self._http.trailing_data[0])
+        return bool(self._h11.trailing_data[0])
 
     async def _next_request(self, timeout_seconds: float) -> Request | None:
         """Return the next request as soon as its head is complete; None when the caller has left.
@@ -122,18 +124,18 @@ class HttpConnection:
         until = asyncio.get_running_loop().time() + timeout_seconds
         had_begun = False
         while True:
-            event = self._http.next_event()
+            event = self._h11.next_event()
             if isinstance(event, h11.Request):
                 return self._read_head(event)
             if event is not h11.NEED_DATA:
                 return None
-            if self._has_begun and not had_begun:
+            if self._has_partial_request and not had_begun:
                 had_begun = True
                 until = min(until, asyncio.get_running_loop().time() + self._port.limits.head_seconds)
             async with asyncio.timeout_at(until):
                 data = await self._reader.read(_READ_BYTES)
-            self._http.receive_data(data)
-            if not data and not self._has_begun:
+            self._h11.receive_data(data)
+            if not data and not self._has_partial_request:
                 return None
 
     def _read_head(self, event: h11.Request) -> Request:
@@ -141,8 +143,8 @@ class HttpConnection:
         headers = {name: value.decode("latin-1") for name, value in event.headers}
         has_body = headers.get(b"content-length", "0") != "0" or b"transfer-encoding" in headers
         if not has_body:
-            self._http.next_event()  # the end of the request
-        self._is_head = event.method == b"HEAD"
+            self._h11.next_event()  # the end of the request
+        self._is_head_request = event.method == b"HEAD"
         target = event.target.decode("latin-1")
         if "://" in target:  # an absolute URL, as sent to proxies
             target = "/" + target.partition("://")[2].partition("/")[2]
@@ -162,25 +164,25 @@ class HttpConnection:
             subject_error_of(self._writer.transport),
         )
 
-    def _explain(self, malformed: h11.RemoteProtocolError) -> Answer:
+    def _bad_request_response(self, malformed: h11.RemoteProtocolError) -> HttpResponse:
         """Return an answer that tells the caller why its bytes are no request."""
         status = malformed.error_status_hint
         if status == 431:
             return error(431, f"the request line and headers must not exceed {self._port.limits.head_bytes} bytes")
         return error(status, f"not an HTTP/1.1 request: {malformed}")
 
-    def _refuse(self, reason: str, text: str) -> None:
+    def _record_refusal(self, reason: str, text: str) -> None:
         """Count and log a connection that is about to be closed."""
         self._port.count_refusal(reason)
-        self._port.report.log_seldom(reason, f"closed {self.remote}: {text}", logging.INFO)
+        self._port.report.log_rate_limited(reason, f"closed {self.remote}: {text}", logging.INFO)
 
-    async def _give_up(self, answer: Answer) -> None:
+    async def _send_final_response(self, answer: HttpResponse) -> None:
         """Send a last answer, if one can still be sent."""
-        if self._http.our_state in (h11.IDLE, h11.SEND_RESPONSE):
+        if self._h11.our_state in (h11.IDLE, h11.SEND_RESPONSE):
             await self._send(answer)
             await self._linger()
 
-    async def _send(self, answer: Answer) -> None:
+    async def _send(self, answer: HttpResponse) -> None:
         """Send an answer. Raises TimeoutError when the caller doesn't take it, and OSError when it has left."""
         headers = [
             ("Date", formatdate(usegmt=True)),
@@ -190,13 +192,13 @@ class HttpConnection:
             ("X-Content-Type-Options", "nosniff"),
             *answer.headers,
         ]
-        if self._http.their_state is not h11.DONE:  # what the caller still sends isn't read
+        if self._h11.their_state is not h11.DONE:  # what the caller still sends isn't read
             headers.append(("Connection", "close"))
         response = h11.Response(status_code=answer.status, headers=headers)
-        packets = [self._http.send(response)]
-        if not self._is_head:
-            packets.append(self._http.send(h11.Data(data=answer.body)))
-        packets.append(self._http.send(h11.EndOfMessage()))
+        packets = [self._h11.send(response)]
+        if not self._is_head_request:
+            packets.append(self._h11.send(h11.Data(data=answer.body)))
+        packets.append(self._h11.send(h11.EndOfMessage()))
         if self._writer.transport.is_closing():  # uvloop raises RuntimeError for a write to a closed one
             raise ConnectionResetError("the client disconnected before the response")
         self._writer.write(b"".join(packets))
@@ -204,7 +206,7 @@ class HttpConnection:
             async with asyncio.timeout(self._port.limits.write_seconds):
                 await self._writer.drain()
         except TimeoutError:
-            self._refuse("stalled", "the client doesn't read responses")
+            self._record_refusal("stalled", "the client doesn't read responses")
             raise
 
     async def _linger(self) -> None:

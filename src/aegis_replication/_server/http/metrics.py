@@ -18,10 +18,10 @@ from prometheus_client.openmetrics.exposition import generate_latest as generate
 from prometheus_client.registry import Collector
 
 from aegis_replication._base.histogram import Histogram
-from aegis_replication._server.http.answer import Answer, Page, Request
+from aegis_replication._server.http.answer import HttpResponse, Page, Request
 from aegis_replication._server.observability.metrics import METRICS, Metric, MetricSample
 
-TEXT: Final = "text/plain; version=0.0.4; charset=utf-8"
+PROMETHEUS_CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 OPEN_METRICS: Final = "application/openmetrics-text; version=1.0.0; charset=utf-8"
 
 Source: TypeAlias = Callable[[], Iterable[MetricSample]]
@@ -34,11 +34,11 @@ def metrics_page(sources: Sequence[Source]) -> Page:
     registry.register(_Collector(sources))
     ProcessCollector(registry=registry)
 
-    def page(request: Request) -> Answer:
+    def page(request: Request) -> HttpResponse:
         """Return the metrics in the format that the caller asks for."""
         if "application/openmetrics-text" in request.accept:
-            return Answer(200, generate_open_metrics(registry), OPEN_METRICS)  # type: ignore[no-untyped-call]
-        return Answer(200, generate_latest(registry), TEXT)
+            return HttpResponse(200, generate_open_metrics(registry), OPEN_METRICS)  # type: ignore[no-untyped-call]
+        return HttpResponse(200, generate_latest(registry), PROMETHEUS_CONTENT_TYPE)
 
     return page
 
@@ -58,11 +58,11 @@ class _Collector(Collector):
         for metric in METRICS:
             samples = found.pop(metric.name, None)
             if samples:
-                yield _family(metric, samples)
+                yield _metric_family(metric, samples)
         assert not found, f"samples of unknown metrics: {', '.join(found)}"
 
 
-def _family(metric: Metric, samples: Iterable[MetricSample]) -> Family:
+def _metric_family(metric: Metric, samples: Iterable[MetricSample]) -> Family:
     """Return the samples of one metric as a Prometheus metric family."""
     name, about, labels, unit = metric.name, metric.about, metric.labels, metric.unit
     if metric.kind == "histogram":

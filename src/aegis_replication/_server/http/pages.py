@@ -6,12 +6,12 @@ from typing import Protocol
 from aegis_replication._base.ids import NodeId
 from aegis_replication._core.protocol.management import ShardOverview
 from aegis_replication._core.protocol.status import StatusReport
-from aegis_replication._server.http.answer import TEXT, Answer, Page, Request, as_json, error
-from aegis_replication._server.observability.rows import own_summary
+from aegis_replication._server.http.answer import TEXT_CONTENT_TYPE, HttpResponse, Page, Request, error, json_response
+from aegis_replication._server.observability.rows import single_node_summary
 from aegis_replication._server.observability.versions import versions
 
 
-class Observed(Protocol):
+class ObservedNode(Protocol):
     """The node interface that pages use. All calls are read-only and non-blocking."""
 
     id: NodeId
@@ -33,45 +33,45 @@ class Observed(Protocol):
         """Return the cluster's shards and moves; None unless the node leads a catalog."""
 
 
-def pages(node: Observed, metrics: Page) -> dict[str, Page]:
+def pages(node: ObservedNode, metrics: Page) -> dict[str, Page]:
     """Return the node's pages by path."""
     return {
         "/metrics": metrics,
-        "/livez": lambda request: _verdict(request, node.id, "alive", node.liveness()),
-        "/readyz": lambda request: _verdict(request, node.id, "ready", node.readiness()),
-        "/version": lambda request: as_json(versions()),
+        "/livez": lambda request: _probe_response(request, node.id, "alive", node.liveness()),
+        "/readyz": lambda request: _probe_response(request, node.id, "ready", node.readiness()),
+        "/version": lambda request: json_response(versions()),
         "/v1/status": lambda request: _status(node),
     }
 
 
-def waiting_pages(node: NodeId, why: str, metrics: Page) -> dict[str, Page]:
+def startup_pages(node: NodeId, why: str, metrics: Page) -> dict[str, Page]:
     """Return the pages of a process whose node can't be made yet, for the reason `why`: alive, and not ready."""
     return {
         "/metrics": metrics,
-        "/livez": lambda request: _verdict(request, node, "alive", {}),
-        "/readyz": lambda request: _verdict(request, node, "ready", {"running": why}),
-        "/version": lambda request: as_json(versions()),
+        "/livez": lambda request: _probe_response(request, node, "alive", {}),
+        "/readyz": lambda request: _probe_response(request, node, "ready", {"running": why}),
+        "/version": lambda request: json_response(versions()),
         "/v1/status": lambda request: error(503, f"{node} {why}: see its log"),
     }
 
 
-def _status(node: Observed) -> Answer:
+def _status(node: ObservedNode) -> HttpResponse:
     """Return the node's status, or 503 before the node has started."""
     if not node.has_started:
         return error(503, f"{node.id} has not started yet: try again shortly")
-    return as_json(own_summary(node.status_report(), node.shard_overview()))
+    return json_response(single_node_summary(node.status_report(), node.shard_overview()))
 
 
-def _verdict(request: Request, node: NodeId, what: str, checks: Mapping[str, str]) -> Answer:
+def _probe_response(request: Request, node: NodeId, what: str, checks: Mapping[str, str]) -> HttpResponse:
     """Return 200 if all checks pass, else 503 with the reasons."""
     reasons = {name: why for name, why in checks.items() if why}
     status = 503 if reasons else 200
     if "verbose" in [each.partition("=")[0] for each in request.query.split("&")]:
-        return Answer(status, _in_lines(request.path, checks).encode(), TEXT)
-    return as_json({"node": node, what: not reasons, "reasons": reasons}, status)
+        return HttpResponse(status, _format_kubernetes_checks(request.path, checks).encode(), TEXT_CONTENT_TYPE)
+    return json_response({"node": node, what: not reasons, "reasons": reasons}, status)
 
 
-def _in_lines(path: str, checks: Mapping[str, str]) -> str:
+def _format_kubernetes_checks(path: str, checks: Mapping[str, str]) -> str:
     """Return the checks in the form that Kubernetes's own programs use, which its tools can read."""
     lines = [f"[-]{name} failed: {why}" if why else f"[+]{name} ok" for name, why in checks.items()]
     verdict = "failed" if any(checks.values()) else "passed"

@@ -25,7 +25,7 @@ def peer_metrics(peers: TcpPeerTransport) -> Iterator[MetricSample]:
     for reason in ("refused", "garbage", "late"):
         yield MetricSample("aegis_peer_connections_closed_total", getattr(seen, reason), (reason,))
     if peers.credentials:
-        yield _count_plain(peers.accepted.values(), "peers")
+        yield _plaintext_connections_sample(peers.accepted.values(), "peers")
 
 
 def client_metrics(port: TcpClientPort) -> Iterator[MetricSample]:
@@ -35,7 +35,7 @@ def client_metrics(port: TcpClientPort) -> Iterator[MetricSample]:
     for reason in ("refused", "surplus", "garbage", "late", "stalled"):
         yield MetricSample("aegis_door_connections_closed_total", getattr(seen, reason), ("clients", reason))
     if port.credentials:
-        yield _count_plain(port.connections.values(), "clients")
+        yield _plaintext_connections_sample(port.connections.values(), "clients")
 
 
 def http_metrics(port: HttpPort) -> Iterator[MetricSample]:
@@ -55,7 +55,7 @@ def tls_metrics(credentials: Credentials) -> Iterator[MetricSample]:
     yield MetricSample("aegis_tls_reload_failed", int(bool(credentials.failure)))
 
 
-def _count_plain(connections: Iterable[WatchedProtocol], door: str) -> MetricSample:
+def _plaintext_connections_sample(connections: Iterable[WatchedProtocol], door: str) -> MetricSample:
     """Return a sample that counts the connections that a node would refuse if it required TLS."""
     return MetricSample(
         "aegis_tls_plain_connections", sum(not is_encrypted(each.transport) for each in connections), (door,)

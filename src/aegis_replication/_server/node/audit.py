@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from aegis_replication._base.ids import NodeId
-from aegis_replication._core.auth.permissions import is_description
+from aegis_replication._core.auth.permissions import is_topology_request
 from aegis_replication._core.auth.rules import decode_access, describe_change
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.admin import decode_admin
@@ -18,31 +18,31 @@ log = logging.getLogger("aegis.audit")
 
 AUDITED_KINDS: Final = frozenset(kind.number for kind in wire.REQUESTS.values() if kind.audited)
 
-_CHARACTERS_MAX: Final = 4500  # of a request; the longest prefix fits, escaped
+_REQUEST_CHARACTERS_MAX: Final = 4500  # of a request; the longest prefix fits, escaped
 _OUTCOMES: Final = {wire.OK: "done", wire.UNKNOWN: "unknown"}
 
 
 class Audit:
     """Logs the admin requests that a node accepts, with the requesting user."""
 
-    __slots__ = ("_node", "unanswered")
+    __slots__ = ("_node", "pending_requests")
 
     def __init__(self, node: NodeId) -> None:
         self._node = node
         # The user, address and text of each admin request. Bounded like the requests that wait in the engine.
-        self.unanswered: dict[Caller, tuple[str, str, str]] = {}
+        self.pending_requests: dict[Caller, tuple[str, str, str]] = {}
 
     def on_request(self, connection: int, request: wire.Request, user: str, address: str) -> None:
         """Log an admin request before it runs, so that a crash leaves no change unlogged."""
-        if order := _describe(request.kind, request.body)[:_CHARACTERS_MAX]:
-            self.unanswered[connection, request.number] = user, address, order
+        if order := _describe_request(request.kind, request.body)[:_REQUEST_CHARACTERS_MAX]:
+            self.pending_requests[connection, request.number] = user, address, order
             self._log("asked", user, address, order)
 
     def on_replies(self, replies: Sequence[Reply]) -> None:
         """Log the outcomes of the admin requests that `replies` answer."""
         for connection, packet in replies:
             _, _, number, status = wire.REPLY_HEAD.unpack_from(packet)
-            if asked := self.unanswered.pop((connection, number), None):
+            if asked := self.pending_requests.pop((connection, number), None):
                 self._log(_OUTCOMES.get(status, "refused"), *asked)
 
     def _log(self, state: str, user: str, address: str, order: str) -> None:
@@ -50,7 +50,7 @@ class Audit:
         log.info("node=%s user=%s address=%s state=%s: %s", self._node, user, address, state, order)
 
 
-def _describe(kind: int, body: bytes) -> str:
+def _describe_request(kind: int, body: bytes) -> str:
     """Return the audit log's text for a request; "" for a read, a dry run or a malformed request.
 
     A kind without a case here is logged by its label alone, because its body may hold secrets.
@@ -65,7 +65,7 @@ def _describe(kind: int, body: bytes) -> str:
             return "begin a backup" if isinstance(decode_backup_request(body), Pause) else ""
         if kind in (wire.ADMIN, wire.MANAGE):
             order = decode_admin(body) if kind == wire.ADMIN else decode_management(body)
-            return "" if is_description(kind, body) or getattr(order, "is_dry_run", False) else ascii(order)
+            return "" if is_topology_request(kind, body) or getattr(order, "is_dry_run", False) else ascii(order)
         return wire.REQUESTS[kind].label
     except InvalidArgument:
         return ""

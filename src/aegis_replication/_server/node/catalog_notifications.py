@@ -8,11 +8,11 @@ from aegis_replication.config.sharding import ShardSettings
 
 log = logging.getLogger("aegis.node")
 
-DECOMMISSIONED: Final = (
+DECOMMISSIONED_TEXT: Final = (
     "is decommissioned: its replicas have moved to other nodes. Stop it; its directory can be deleted"
 )
 
-STAYS_UNSHARDED: Final = (
+STAYS_UNSHARDED_TEXT: Final = (
     "the cluster was bootstrapped without shards, so the sharding settings have no effect. To shard the data, create "
     "a new cluster and copy the data with `aegis export` and `aegis import`"
 )
@@ -21,22 +21,22 @@ STAYS_UNSHARDED: Final = (
 class CatalogNotifications:
     """Logs each notification once. The node calls `check` after each turn."""
 
-    __slots__ = ("_engine", "_has_compared", "_settings", "_was_decommissioned")
+    __slots__ = ("_engine", "_has_compared_settings", "_settings", "_was_decommissioned")
 
     def __init__(self, engine: ShardedEngine, settings: ShardSettings) -> None:
         self._engine, self._settings = engine, settings
-        self._has_compared = self._was_decommissioned = False
+        self._has_compared_settings = self._was_decommissioned = False
 
     def check(self) -> None:
         """Compare the node's settings with the first catalog that it knows, and say when the node is decommissioned."""
         engine = self._engine
-        if not self._has_compared and engine.catalog.revision:
-            self._has_compared = True
+        if not self._has_compared_settings and engine.catalog.revision:
+            self._has_compared_settings = True
             for difference in self._settings.differences(engine.catalog.sharding):
                 log.warning("node=%s: %s", engine.node, difference)
         if not self._was_decommissioned and is_decommissioned(engine):
             self._was_decommissioned = True
-            log.warning("node=%s: %s", engine.node, DECOMMISSIONED)
+            log.warning("node=%s: %s", engine.node, DECOMMISSIONED_TEXT)
 
 
 def is_decommissioned(engine: ShardedEngine) -> bool:

@@ -27,22 +27,22 @@ class RequestHandler(Protocol):
 class PortHandler:
     """Forwards one port's events to the node, with node-wide connection ids."""
 
-    __slots__ = ("_count", "_node", "_position")
+    __slots__ = ("_port_count", "_node", "_port_index")
 
     def __init__(self, node: RequestHandler, position: int, count: int) -> None:
-        self._node, self._position, self._count = node, position, count
+        self._node, self._port_index, self._port_count = node, position, count
 
     def on_requests(self, connection: int, requests: Sequence[wire.Request]) -> None:
         """Hand the requests of one read to the node."""
-        self._node.on_requests(connection * self._count + self._position, requests)
+        self._node.on_requests(connection * self._port_count + self._port_index, requests)
 
     def on_client_read(self, connection: int, requests: Sequence[wire.Request]) -> None:
         """Hand the requests of one read to the node, which may reply within this call."""
-        self._node.on_requests(connection * self._count + self._position, requests, may_run_turn=True)
+        self._node.on_requests(connection * self._port_count + self._port_index, requests, may_run_turn=True)
 
     def on_client_gone(self, connection: int) -> None:
         """Tell the node that a client has gone."""
-        self._node.on_client_gone(connection * self._count + self._position)
+        self._node.on_client_gone(connection * self._port_count + self._port_index)
 
 
 def origin_of(client_ports: Sequence[ClientPort], connection: ConnectionNumber) -> Origin:

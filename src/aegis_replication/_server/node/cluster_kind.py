@@ -14,9 +14,9 @@ from aegis_replication.transport.tls import Credentials
 
 log = logging.getLogger("aegis.node")
 
-_ATTEMPT_SECONDS: Final = 3.0  # in the first round; doubled in each later one, since the cluster may be distant
-_ATTEMPT_SECONDS_MAX: Final = 12.0
-_PAUSE_SECONDS: Final = 0.5
+_ATTEMPT_TIMEOUT_SECONDS: Final = 3.0  # in the first round; doubled in each later one, since the cluster may be distant
+_ATTEMPT_TIMEOUT_SECONDS_MAX: Final = 12.0
+_RETRY_PAUSE_SECONDS: Final = 0.5
 
 
 async def greet_cluster(
@@ -32,7 +32,7 @@ async def greet_cluster(
     """
     hello = wire.Hello("client", wire.PROTOCOL_LOWEST, wire.PROTOCOL_HIGHEST, cluster=cluster)
     logged: list[str] = []
-    seconds = _ATTEMPT_SECONDS
+    seconds = _ATTEMPT_TIMEOUT_SECONDS
     while True:
         errors = []
         for address in addresses:
@@ -54,5 +54,5 @@ async def greet_cluster(
         if errors != logged:
             logged = errors
             log.warning("node=%s: not a member yet, waiting for the cluster to respond: %s", node, "; ".join(errors))
-        seconds = min(2 * seconds, _ATTEMPT_SECONDS_MAX)
-        await asyncio.sleep(_PAUSE_SECONDS)
+        seconds = min(2 * seconds, _ATTEMPT_TIMEOUT_SECONDS_MAX)
+        await asyncio.sleep(_RETRY_PAUSE_SECONDS)

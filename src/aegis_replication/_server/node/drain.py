@@ -16,7 +16,7 @@ class Drain:
         self, replicas: Callable[[], Iterable[Replica]], peers: PeerTransport, queue_event: Callable[[Event], None]
     ) -> None:
         self._replicas, self._peers, self._queue_event = replicas, peers, queue_event
-        self._ended = asyncio.Event()
+        self._transfers_ended = asyncio.Event()
         self.has_begun = False
 
     @property
@@ -31,10 +31,10 @@ class Drain:
         # Also if it leads nothing: no shard is handed to it from now on.
         self._queue_event(LeavingSoon(unreachable=frozenset(voters - self._peers.connected())))
         if self.is_leading:
-            self._ended.clear()
+            self._transfers_ended.clear()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(timeout_seconds):
-                    await self._ended.wait()
+                    await self._transfers_ended.wait()
         return not self.is_leading
 
     def end_if_transferred(self) -> None:
@@ -45,4 +45,4 @@ class Drain:
 
     def end(self) -> None:
         """Wake `run` whatever the state of the transfers, because the node stops."""
-        self._ended.set()
+        self._transfers_ended.set()

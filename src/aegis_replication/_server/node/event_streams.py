@@ -24,7 +24,7 @@ from aegis_replication.events import (
     SnapshotMade,
 )
 
-BUFFER: Final = 256
+BUFFERED_EVENTS_DEFAULT: Final = 256
 """How many unread events a stream keeps by default. When one more comes, the oldest is dropped."""
 
 
@@ -37,10 +37,10 @@ class EventStream:
 
     def __init__(self, buffer: int, *, shards: bool = False) -> None:
         """With `shards` the stream also gets the routine events of single shards."""
-        self._buffer, self._has_shards = buffer, shards
+        self._buffer_size, self._has_shards = buffer, shards
         self._condition = threading.Condition()  # held for a few instructions only
         self._events: deque[NodeEvent] = deque()
-        self._missed = 0  # events dropped since the reader was last told of any
+        self._dropped_count = 0  # events dropped since the reader was last told of any
         self._is_closed = False
         self._waiter: asyncio.Future[None] | None = None  # set while a task waits for the next event
 
@@ -50,11 +50,11 @@ class EventStream:
             if self._is_closed:
                 return
             for event in events:
-                if not self._has_shards and _is_routine_of_shards(event):
+                if not self._has_shards and _is_routine_shard_event(event):
                     continue
-                if len(self._events) == self._buffer:
+                if len(self._events) == self._buffer_size:
                     self._events.popleft()
-                    self._missed += 1
+                    self._dropped_count += 1
                 self._events.append(event)
             self._wake_reader()
 
@@ -70,14 +70,14 @@ class EventStream:
         waiter, self._waiter = self._waiter, None
         if waiter is not None:
             try:
-                waiter.get_loop().call_soon_threadsafe(_end_wait, waiter)
+                waiter.get_loop().call_soon_threadsafe(_wake_waiter, waiter)
             except RuntimeError:
                 pass  # the reader's loop is closed: nobody reads any more
 
     def _next_event(self) -> NodeEvent | None:
         """Remove and return the next event; None if there is none yet."""
-        if self._missed:
-            missed, self._missed = self._missed, 0
+        if self._dropped_count:
+            missed, self._dropped_count = self._dropped_count, 0
             return EventsMissed(missed)
         return self._events.popleft() if self._events else None
 
@@ -111,7 +111,7 @@ class EventStream:
 
     def __next__(self) -> NodeEvent:
         """Wait for the next event, and block the thread meanwhile."""
-        if _is_in_loop():
+        if _is_in_event_loop():
             raise InvalidArgument("this would block the event loop: use `async for`")
         with self._condition:
             while True:
@@ -122,7 +122,7 @@ class EventStream:
                 self._condition.wait()
 
 
-def _is_routine_of_shards(event: NodeEvent) -> bool:
+def _is_routine_shard_event(event: NodeEvent) -> bool:
     """Return whether `event` is about a shard's leader or members, or about a snapshot in a sharded cluster."""
     if isinstance(event, SnapshotMade | SnapshotInstalled):
         return event.group != DATA_GROUP
@@ -132,7 +132,7 @@ def _is_routine_of_shards(event: NodeEvent) -> bool:
     )
 
 
-def _is_in_loop() -> bool:
+def _is_in_event_loop() -> bool:
     """Return whether the caller runs in an event loop."""
     try:
         asyncio.get_running_loop()
@@ -141,7 +141,7 @@ def _is_in_loop() -> bool:
     return True
 
 
-def _end_wait(waiter: "asyncio.Future[None]") -> None:
+def _wake_waiter(waiter: "asyncio.Future[None]") -> None:
     """End the wait of a task for the next event."""
     if not waiter.done():
         waiter.set_result(None)
@@ -159,7 +159,7 @@ class EventStreams:
     def subscribe(self, buffer: int, *, shards: bool = False) -> EventStream:
         """Return a stream of the events from now on. Raises InvalidArgument if `buffer` isn't a positive number."""
         if type(buffer) is not int or buffer < 1:
-            raise InvalidArgument(f"buffer = {buffer!r}: give a number of events, such as {BUFFER}")
+            raise InvalidArgument(f"buffer = {buffer!r}: give a number of events, such as {BUFFERED_EVENTS_DEFAULT}")
         stream = EventStream(buffer, shards=shards)
         if self._is_closed:
             stream.close()

@@ -10,13 +10,13 @@ from aegis_replication.transport.reporting import Reporter
 
 DELAY_FIRST_SECONDS: Final = 0.025
 DELAY_MAX_SECONDS: Final = 0.4  # after half a second, clients consider a node unresponsive and would miss the reason
-FORGIVEN_SECONDS: Final = 60.0  # without a failure, after which an address begins with the first delay again
+DELAY_RESET_SECONDS: Final = 60.0  # without a failure, after which an address begins with the first delay again
 ADDRESSES_MAX: Final = 4096
 
 Reason = Literal["unauthenticated", "denied"]
 
 
-class Failures:
+class AuthFailures:
     """The failures of one node's callers. `clock` returns seconds."""
 
     __slots__ = ("_clock", "_delays", "_report", "counts")
@@ -31,10 +31,10 @@ class Failures:
     def note(self, reason: Reason, address: str, why: str) -> float:
         """Count and log a failure of the caller at `address`, and return for how many seconds its answer must wait."""
         self.counts[reason] += 1
-        self._report.log_seldom(reason, f"{reason} request from {address}: {why}")
+        self._report.log_rate_limited(reason, f"{reason} request from {address}: {why}")
         now = self._clock()
         last, failed_at = self._delays.pop(address, (0.0, now))
-        is_repeated = last and now - failed_at < FORGIVEN_SECONDS
+        is_repeated = last and now - failed_at < DELAY_RESET_SECONDS
         delay = min(2 * last, DELAY_MAX_SECONDS) if is_repeated else DELAY_FIRST_SECONDS
         self._delays[address] = delay, now
         if len(self._delays) > ADDRESSES_MAX:

@@ -15,7 +15,7 @@ from aegis_replication._core.protocol.replies import Reply, reply_with
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._server.node.audit import AUDITED_KINDS, Audit
 from aegis_replication._server.node.client_ports import origin_of, reply_all
-from aegis_replication._server.node.failures import Failures
+from aegis_replication._server.node.failures import AuthFailures
 from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES
 from aegis_replication.transport.base import IN_PROGRAM, ClientPort, Origin
 from aegis_replication.transport.reporting import quoted
@@ -23,16 +23,16 @@ from aegis_replication.transport.reporting import quoted
 WRONG_TOKENS_MAX: Final = 3
 """How many unknown tokens one connection may show. Further ones aren't looked at."""
 
-NOT_ADMITTED: Final = (
+NOT_ADMITTED_TEXT: Final = (
     "not authenticated: present the token (AEGIS_TOKEN, --token-file, token=) or the certificate of a user of this "
     "cluster"
 )
 """The refusal of an unauthenticated caller. It does not reveal which users or tokens exist."""
 
 # No user can have these names.
-_ANYBODY: Final = Rights("(anybody)", [CLUSTER_ADMIN])
-_PROGRAM: Final = Rights("(program)", [CLUSTER_ADMIN])
-_RESCUER: Final = Rights("(rescue)", [CLUSTER_ADMIN])
+_ANONYMOUS_RIGHTS: Final = Rights("(anybody)", [CLUSTER_ADMIN])
+_IN_PROCESS_RIGHTS: Final = Rights("(program)", [CLUSTER_ADMIN])
+_RESCUE_TOKEN_RIGHTS: Final = Rights("(rescue)", [CLUSTER_ADMIN])
 
 
 class _ClientState:
@@ -60,9 +60,9 @@ class Guard:
         is_sharded = home.group == CATALOG_GROUP
         has_keys = is_sharded or home.programs.kind == KEYS_AND_VALUES
         self._permissions = Permissions(has_keys=has_keys, is_sharded=is_sharded)
-        self._rescue = {rescue_digest: _RESCUER} if rescue_digest else {}
+        self._rescue_rights_by_digest = {rescue_digest: _RESCUE_TOKEN_RIGHTS} if rescue_digest else {}
         self.audit = Audit(home.node)
-        self.failures = Failures(home.node, self._loop.time)
+        self.failures = AuthFailures(home.node, self._loop.time)
         self._configuration = Configuration()
         self.users: dict[str, Rights] = {}
         self._by_digest: dict[bytes, Rights] = {}
@@ -80,7 +80,7 @@ class Guard:
         accounts = decode_rules(now.access).accounts
         self.users = {name: Rights(name, account.roles) for name, account in accounts.items()}
         self._by_digest = {digest: self.users[name] for name, each in accounts.items() for digest in each.digests}
-        self._by_digest |= self._rescue
+        self._by_digest |= self._rescue_rights_by_digest
         for client in self._clients.values():
             client.rights = self.identify(client.origin, client.digest)
         return now.access != before.access or bool(before.members - now.members)
@@ -88,18 +88,18 @@ class Guard:
     def identify(self, origin: Origin, digest: bytes) -> Rights | None:
         """Return a caller's rights, or None if it is unauthenticated. A token overrides a certificate."""
         if not self.users:
-            return _ANYBODY
+            return _ANONYMOUS_RIGHTS
         if digest:
             return self._by_digest.get(digest)  # its duration depends on a digest, which tells nothing of any token
         if origin is IN_PROGRAM:
-            return _PROGRAM
+            return _IN_PROCESS_RIGHTS
         if origin.certified is None:
             return None
         if origin.certified.role == "node":
             return NodeRights(origin.certified.name, self._configuration)
         return self.users.get(origin.certified.name)
 
-    def admit(self, connection: ConnectionNumber, requests: Sequence[wire.Request]) -> list[wire.Request]:
+    def admit_requests(self, connection: ConnectionNumber, requests: Sequence[wire.Request]) -> list[wire.Request]:
         """Return the requests that may be executed, and answer the others."""
         client = self._clients.get(connection) or self._new_client(connection)
         check, admitted = self._permissions.check, []
@@ -110,8 +110,8 @@ class Guard:
             rights, caller = client.rights, (connection, number)
             if rights is None:
                 seconds = self.note_stranger(client.origin, client.digest)
-                why = f"{NOT_ADMITTED}; {client.origin.subject_error}".removesuffix("; ")
-                self._delay(client, reply_with(caller, wire.UNAUTHENTICATED, why), seconds)
+                why = f"{NOT_ADMITTED_TEXT}; {client.origin.subject_error}".removesuffix("; ")
+                self._delay_refusal(client, reply_with(caller, wire.UNAUTHENTICATED, why), seconds)
             elif kind == wire.LOGIN:
                 reply_all(self._client_ports, [reply_with(caller, wire.OK, rights.user)])
             elif (objection := check(rights, kind, body)) is None:
@@ -122,12 +122,12 @@ class Guard:
                 label = wire.REQUESTS[kind].label if kind in wire.REQUESTS else "an unknown request"
                 why = f"user {rights.user} lacks a role for {label}"
                 seconds = self.failures.note("denied", client.origin.address, why)
-                self._delay(client, reply_with(caller, objection.status, objection.detail), seconds)
+                self._delay_refusal(client, reply_with(caller, objection.status, objection.detail), seconds)
             else:
                 reply_all(self._client_ports, [reply_with(caller, objection.status, objection.detail)])
         return admitted
 
-    def guarded_index(self, group: GroupId) -> float:
+    def readable_snapshot_index(self, group: GroupId) -> float:
         """Return the last entry of `group` whose snapshot clients may read.
 
         A node that joins or lags gets a snapshot's file before the rules that protect it.
@@ -165,7 +165,7 @@ class Guard:
             why = origin.subject_error or "it presented neither a token nor a certificate"
         return self.failures.note("unauthenticated", origin.address, why)
 
-    def _delay(self, client: _ClientState, refusal: Reply, seconds: float) -> None:
+    def _delay_refusal(self, client: _ClientState, refusal: Reply, seconds: float) -> None:
         """Send a refusal after `seconds`, or together with those that wait already."""
         if not client.delayed:
             self._loop.call_later(seconds, self._send_delayed, client)

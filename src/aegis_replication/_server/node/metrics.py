@@ -99,7 +99,7 @@ def _replica_metrics(replica: Replica, labels: tuple[str, ...]) -> Iterator[Metr
     yield MetricSample("aegis_raft_proposal_duration_seconds", proposals.durations, labels)
     yield MetricSample("aegis_raft_messages_dropped_total", raft.dropped, labels)
     yield MetricSample("aegis_state_differing_replicas", len(replica.comparison.differing), labels)
-    yield MetricSample("aegis_state_compared_index", replica.comparison.compared, labels)
+    yield MetricSample("aegis_state_compared_index", replica.comparison.last_compared_index, labels)
     yield MetricSample(
         "aegis_snapshot_index", replica.snapshots.newest.index if replica.snapshots.newest else 0, labels
     )

@@ -30,10 +30,10 @@ from aegis_replication._core.replica.events import (
 )
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding.engine import ShardedEngine
-from aegis_replication._server.node.catalog_notifications import STAYS_UNSHARDED, CatalogNotifications
+from aegis_replication._server.node.catalog_notifications import STAYS_UNSHARDED_TEXT, CatalogNotifications
 from aegis_replication._server.node.client_ports import PortHandler, reply_all
 from aegis_replication._server.node.drain import Drain
-from aegis_replication._server.node.event_streams import BUFFER, EventStream
+from aegis_replication._server.node.event_streams import BUFFERED_EVENTS_DEFAULT, EventStream
 from aegis_replication._server.node.guard import Guard
 from aegis_replication._server.node.notifications import Notifications
 from aegis_replication._server.node.probes import NOT_RUNNING, Checks, Phase, Readiness, liveness_checks, node_status
@@ -41,10 +41,10 @@ from aegis_replication._server.node.settings import NodeSettings
 from aegis_replication._server.node.startup import (
     NodeOptions,
     close_machines,
-    differing_peers,
     load_objects,
     make_engine,
     open_store,
+    peer_mismatch_warning,
 )
 from aegis_replication._server.node.turn_host import TurnHost
 from aegis_replication._server.observability.activity import NodeActivity
@@ -63,8 +63,8 @@ log = logging.getLogger("aegis.node")
 
 _LONG_TURN_MS: Final = 2.0
 _ABOUT_ACCESS: Final = frozenset((wire.LOGIN, wire.ACCESS))  # the guard sees these also while there are no users
-_PROGRESS_SECONDS: Final = 2.0  # between two log lines about a state that is being loaded
-_WARNING_SECONDS: Final = 60.0  # minimum interval between warnings of a stalled event loop
+_PROGRESS_LOG_INTERVAL_SECONDS: Final = 2.0  # between two log lines about a state that is being loaded
+_STALL_WARNING_GAP_SECONDS: Final = 60.0  # minimum interval between warnings of a stalled event loop
 _REFUSAL_CHARACTERS_MAX: Final = 512  # kept of what a peer gives as its reason
 
 EXPECTED_FAILURES: Final = (CorruptRecord, DiskFailed, IncompatibleVersion, MemoryError)
@@ -111,17 +111,17 @@ class Node:
         self._snapshot_work: SnapshotWork
         self._backup_work: BackupWork
         self._started_at = 0.0  # on the node's clock, in seconds
-        self._failed: asyncio.Future[BaseException]  # the reason, as soon as the node has to stop by itself
+        self._failure_future: asyncio.Future[BaseException]  # the reason, as soon as the node has to stop by itself
 
         self._followed: Configuration | None = None  # the configuration whose settings and access rules are enforced
-        self._loaded: asyncio.Future[None] | None = None  # set while `start` waits for the machines' states
-        self._stopping: asyncio.Task[None] | None = None
+        self._machines_loaded: asyncio.Future[None] | None = None  # set while `start` waits for the machines' states
+        self._stop_task: asyncio.Task[None] | None = None
         self._drain = Drain(lambda: self.engine.replicas.values(), peers, lambda event: self._driver.queue_event(event))
         self._readiness = Readiness()
         self._activity = NodeActivity()
         self._catalog_notifications: CatalogNotifications | None = None  # on a node of a sharded cluster
-        self._refusals: dict[NodeId, str] = {}  # by peer: why it refuses connections with this node
-        self._next_warning_at = 0.0  # when the log may warn again that the event loop stalled
+        self._peer_refusal_reasons: dict[NodeId, str] = {}  # by peer: why it refuses connections with this node
+        self._next_stall_warning_at = 0.0  # when the log may warn again that the event loop stalled
         self.turns = 0
         self.slow_turns = 0  # turns that began later than half a heartbeat interval after they were due
         self.protocol_errors = 0  # packets from peers that couldn't be decoded
@@ -134,7 +134,7 @@ class Node:
         The event loop is free meanwhile. Raises StorageError or ConfigError before anything is changed.
         """
         self._loop = asyncio.get_running_loop()
-        self._failed = self._loop.create_future()
+        self._failure_future = self._loop.create_future()
         self._driver = TurnDriver(
             self.storage,
             self._loop,
@@ -154,7 +154,9 @@ class Node:
             observer=self.notifications,
             clock=now_seconds,
         )
-        self._backup_work = BackupWork(self.storage, self._loop, self._snapshot_work.sendable, clock=now_seconds)
+        self._backup_work = BackupWork(
+            self.storage, self._loop, self._snapshot_work.sendable_snapshots, clock=now_seconds
+        )
         self._phase = Phase.READING
         with ThreadPoolExecutor(1, "aegis-recovery") as reader:  # nobody else uses the storage until it is done
             recovered = await self._loop.run_in_executor(reader, self.storage.recover)
@@ -163,12 +165,12 @@ class Node:
             log.warning("%s", note)
         self.engine = make_engine(self.options, self.storage, self._machines, recovered, self._random)
         if self.options.is_alone:
-            self.engine.home.raft.stay_alone()
+            self.engine.home.raft.refuse_new_members()
         load_objects(self.engine, self.storage, recovered)
         if isinstance(self.engine, ShardedEngine):
             self._catalog_notifications = CatalogNotifications(self.engine, self.options.shards)
         elif self.options.shards.given:
-            log.warning("node=%s: %s", self.id, STAYS_UNSHARDED)
+            log.warning("node=%s: %s", self.id, STAYS_UNSHARDED_TEXT)
         self.guard = Guard(self.engine.home, self.client_ports, self.options.rescue_digest)
         self._settings = NodeSettings(self.options, self.engine, self.client_ports)
         self._host = TurnHost(
@@ -181,7 +183,7 @@ class Node:
             snapshot_work=self._snapshot_work,
         )
         self._driver.open(Turn(self.engine, self._host))
-        if self.options.checks_peers and (difference := differing_peers(self.options.config, [self.engine.home])):
+        if self.options.checks_peers and (difference := peer_mismatch_warning(self.options.config, [self.engine.home])):
             log.warning("node=%s: %s", self.id, difference)
         self._started_at = now_seconds()
         self.sample_activity()  # the baseline
@@ -196,12 +198,12 @@ class Node:
             for position, client_port in enumerate(self.client_ports):
                 await client_port.start(PortHandler(self, position, len(self.client_ports)))
             self._driver.scheduler.schedule()
-            await self._wait_for_states()
+            await self._wait_until_loaded()
         except BaseException:  # mostly an address that is in use: close what is open already
             await self.stop()
             raise
 
-    async def _wait_for_states(self) -> None:
+    async def _wait_until_loaded(self) -> None:
         """Wait until the machines have loaded their states.
 
         Meanwhile the node votes and stores entries, and clients are told to ask again.
@@ -210,14 +212,14 @@ class Node:
             log.info(
                 "node=%s: loading its state; it can vote now, and will serve clients once the state is loaded", self.id
             )
-            self._loaded = self._loop.create_future()
+            self._machines_loaded = self._loop.create_future()
             try:
-                while not (await asyncio.wait([self._loaded], timeout=_PROGRESS_SECONDS))[0]:
+                while not (await asyncio.wait([self._machines_loaded], timeout=_PROGRESS_LOG_INTERVAL_SECONDS))[0]:
                     for replica in [each for each in self.engine.replicas.values() if each.loading][:1]:
                         log.info("node=%s group=%d: %s", self.id, replica.group, replica.loading)
-                self._loaded.result()
+                self._machines_loaded.result()
             finally:
-                self._loaded = None
+                self._machines_loaded = None
 
     @property
     def _is_loading(self) -> bool:
@@ -233,9 +235,9 @@ class Node:
         """
         if self._phase is Phase.RUNNING:
             self._phase, self._driver.scheduler.is_open = Phase.STOPPED, False
-            self._stopping = self._loop.create_task(self._stop())
-        if self._stopping is not None:
-            await asyncio.shield(self._stopping)
+            self._stop_task = self._loop.create_task(self._stop())
+        if self._stop_task is not None:
+            await asyncio.shield(self._stop_task)
 
     async def _stop(self) -> None:
         """Close all components, each before those that it depends on."""
@@ -279,30 +281,30 @@ class Node:
     @property
     def failure(self) -> BaseException | None:
         """Why the node had to stop by itself; None if it didn't."""
-        return self._failed.result() if self.has_started and self._failed.done() else None
+        return self._failure_future.result() if self.has_started and self._failure_future.done() else None
 
     def on_failed(self, call: Callable[[BaseException], None]) -> None:
         """Call `call` with the reason as soon as the node has to stop by itself. `start` must have been called."""
-        self._failed.add_done_callback(lambda failed: call(failed.result()))
+        self._failure_future.add_done_callback(lambda failed: call(failed.result()))
 
     async def wait_failed(self) -> BaseException:
         """Wait until the node has to stop by itself, and return the reason."""
-        return await asyncio.shield(self._failed)
+        return await asyncio.shield(self._failure_future)
 
     def _fail(self, error: BaseException) -> None:
         """Stop because of `error`, and write it to the log. Nothing more is written, sent or acknowledged."""
-        if self._failed.done():
+        if self._failure_future.done():
             return
         self._driver.scheduler.is_open = False
-        if self._loaded is not None and not self._loaded.done():
-            self._failed.set_result(error)
-            self._loaded.set_exception(error)  # `start` raises it, and stops
+        if self._machines_loaded is not None and not self._machines_loaded.done():
+            self._failure_future.set_result(error)
+            self._machines_loaded.set_exception(error)  # `start` raises it, and stops
             return
         is_bug = not isinstance(error, EXPECTED_FAILURES)
         log.critical("node=%s: stopped after a failure: %s", self.id, error, exc_info=is_bug)
-        for line in self.engine.recorder.story():
+        for line in self.engine.recorder.format_lines():
             log.error("story %s", line)
-        self._failed.set_result(error)
+        self._failure_future.set_result(error)
         self._loop.create_task(self.stop())
 
     # --- events from peers and clients ---
@@ -340,9 +342,9 @@ class Node:
 
     def on_peer_refused(self, hello: wire.Hello) -> None:
         """Note that the sender of `hello` refuses connections with this node."""
-        self._refusals[hello.node] = hello.refusal[:_REFUSAL_CHARACTERS_MAX]
+        self._peer_refusal_reasons[hello.node] = hello.refusal[:_REFUSAL_CHARACTERS_MAX]
         # "Another process runs as this node" says nothing about this node's directory, and passes by itself.
-        if not wire.is_refused_as_second(hello):
+        if not wire.is_refused_as_duplicate(hello):
             self._driver.queue_peer_event(PeerRefused(hello.node, wire.read_peer_info(hello)))
 
     def on_peer_called(self, hello: wire.Hello) -> None:
@@ -351,7 +353,7 @@ class Node:
 
     def on_peer_up(self, hello: wire.Hello) -> None:
         """Note that this node has connected to the sender of `hello`."""
-        self._refusals.pop(hello.node, None)
+        self._peer_refusal_reasons.pop(hello.node, None)
         self.on_peer_called(hello)
 
     def on_peer_down(self, peer: NodeId) -> None:
@@ -366,16 +368,16 @@ class Node:
         """
         self.notifications.requests += len(requests)
         is_guarded = bool(self.guard.users)
-        for kind, group, number, body in self.guard.admit(connection, requests) if is_guarded else requests:
+        for kind, group, number, body in self.guard.admit_requests(connection, requests) if is_guarded else requests:
             if kind in _ABOUT_ACCESS and not is_guarded:
-                self.guard.admit(connection, [wire.Request(kind, group, number, body)])
+                self.guard.admit_requests(connection, [wire.Request(kind, group, number, body)])
                 if kind == wire.LOGIN:
                     continue
             if kind == wire.STATUS:
                 status = _encode(self.status_report(with_activity=body == wire.WITH_ACTIVITY))
                 reply_all(self.client_ports, [(connection, wire.encode_reply(number, wire.OK, status))])
             elif kind == wire.BACKUP and body:
-                chunk = self._backup_work.answer(group, number, body, self.guard.guarded_index(group))
+                chunk = self._backup_work.answer(group, number, body, self.guard.readable_snapshot_index(group))
                 reply_all(self.client_ports, [(connection, chunk)])
             else:
                 self._driver.turn.from_clients.append(Requested(connection, number, kind, group, body))
@@ -395,7 +397,7 @@ class Node:
     def _on_snapshot_answer(self, event: Event) -> None:
         """Handle `event` in the next turn. If it says that a shard is freed, forget what was noted of that shard."""
         if isinstance(event, SnapshotsDropped):
-            self.notifications.on_freed(event.group)
+            self.notifications.on_shard_freed(event.group)
             self._readiness.forget(event.group)
         self._driver.queue_event(event)
 
@@ -408,43 +410,43 @@ class Node:
         started_ms = now_seconds() * 1000.0
         turn.take_events(started_ms, time.time_ns() // 1_000_000)
         if configurations.current is not self._followed:  # a follower's changes with events, a leader's with requests
-            self._follow_rules()
+            self._apply_settings_and_access()
         if turn.from_clients:
             driver.take_requests(started_ms)
             if configurations.current is not self._followed:
-                self._follow_rules()
+                self._apply_settings_and_access()
         driver.finish_turn()
         if self._drain.has_begun:
             self._drain.end_if_transferred()
         if self._catalog_notifications is not None:
             self._catalog_notifications.check()
-        if self._loaded is not None and not self._loaded.done() and not self._is_loading:
-            self._loaded.set_result(None)
+        if self._machines_loaded is not None and not self._machines_loaded.done() and not self._is_loading:
+            self._machines_loaded.set_result(None)
         if self.options.transport_iterations and now_ms() - started_ms > _LONG_TURN_MS:
             self._driver.scheduler.iterations_to_skip = self.options.transport_iterations
 
-    def _follow_rules(self) -> None:
+    def _apply_settings_and_access(self) -> None:
         """Enforce the newest settings and access rules. Reads that wait for this node must pass the new rules, too."""
         self._followed = self.engine.home.raft.configuration
-        if self._settings.replicated is not self._followed.settings:
+        if self._settings.cluster_settings is not self._followed.settings:
             self._settings.apply()
         if self.guard.follow_rules():
-            self._driver.turn.send_back("the access rules have changed: try again")
+            self._driver.turn.redirect_pending_requests("the access rules have changed: try again")
 
     def _record_loop_lag(self, late_ms: float) -> None:
         """Record how late the node's timer fired."""
         self.notifications.loop_lag.observe(max(late_ms, 0.0) / 1000.0)
         if late_ms > self.options.config.heartbeat_interval_ms / 2:
             self.slow_turns += 1
-            self._warn_of_election(late_ms)
+            self._warn_of_stalled_loop(late_ms)
 
-    def _warn_of_election(self, late_ms: float) -> None:
+    def _warn_of_stalled_loop(self, late_ms: float) -> None:
         """Warn that the event loop stalled for so long that the other voters may elect a new leader."""
         config, now = self.options.config, now_seconds()
         timeout_ms = config.election_timeout_min_ms - config.heartbeat_interval_ms
         has_others = any(len(replica.raft.configuration.voters) > 1 for replica in self.engine.replicas.values())
-        if has_others and late_ms > timeout_ms and now >= self._next_warning_at:
-            self._next_warning_at = now + _WARNING_SECONDS
+        if has_others and late_ms > timeout_ms and now >= self._next_stall_warning_at:
+            self._next_stall_warning_at = now + _STALL_WARNING_GAP_SECONDS
             log.warning(
                 "node=%s: the event loop stalled for %.0f ms: an election may follow. Move blocking code to a thread, "
                 "give the machine more CPU, or raise election_timeout (%d stalls so far)",
@@ -477,7 +479,7 @@ class Node:
         """Call `observer` with every RoleChanged from now on."""
         self.notifications.observers.append(observer)
 
-    def events(self, *, buffer: int = BUFFER, shards: bool = False) -> EventStream:
+    def events(self, *, buffer: int = BUFFERED_EVENTS_DEFAULT, shards: bool = False) -> EventStream:
         """Return a stream of what changes on this node from now on: values of `aegis_replication.events`.
 
         Read it with `async for`, or with plain `for` in a thread without an event loop. It ends when the node stops.
@@ -498,7 +500,7 @@ class Node:
         return liveness_checks(
             failure=self.failure,
             overdue_seconds=self._driver.timer.overdue_seconds,
-            flush_seconds=self._driver.log_work.flush_seconds,
+            flush_seconds=self._driver.log_work.flush_elapsed_seconds,
         )
 
     def readiness(self) -> Checks:
@@ -526,7 +528,7 @@ class Node:
             self.peer_transport,
             loop=self._loop,
             uptime_seconds=now_seconds() - self._started_at,
-            refused_by=self._refusals,
+            refused_by=self._peer_refusal_reasons,
         )
         age_seconds = None if self.engine.bootstrap_guard is None else report.uptime_s
         return msgspec.structs.replace(
@@ -534,7 +536,7 @@ class Node:
             turns=self.turns,
             slow_turns=self.slow_turns,
             protocol_errors=self.protocol_errors,
-            elections=self.notifications.all_elections,
+            elections=self.notifications.total_elections,
             activity=self._activity.report(time.time(), age_seconds) if with_activity else msgspec.UNSET,
         )
 

@@ -5,7 +5,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
-from aegis_replication._base.histogram import LONG_SECONDS, Histogram
+from aegis_replication._base.histogram import LONG_BUCKETS_SECONDS, Histogram
 from aegis_replication._base.ids import CATALOG_GROUP, FIRST_SHARD, GroupId, NodeId
 from aegis_replication._core.replica.effects import ConfigurationChanged, Effects, RoleChanged, SaveSnapshot, StoreChunk
 from aegis_replication._server.node.event_streams import EventStreams
@@ -23,8 +23,8 @@ class Notifications:
         "_leaders",
         "_members",
         "_node",
-        "_without_members",
-        "all_elections",
+        "_no_members_text",
+        "total_elections",
         "elections",
         "leader_changes",
         "loop_lag",
@@ -39,7 +39,7 @@ class Notifications:
     def __init__(self, node: NodeId, *, joins: bool = False) -> None:
         """`joins` is true if the node's directory was created to join a cluster, not to bootstrap one."""
         self._node = node
-        self._without_members = (
+        self._no_members_text = (
             "waiting to be added to a cluster"
             if joins
             else "has no members yet: it will bootstrap a cluster unless members of an existing one contact it"
@@ -49,7 +49,7 @@ class Notifications:
         # By group: in how many elections this node was a candidate, and how often it has seen a new leader.
         self.elections: Counter[GroupId] = Counter()
         self.leader_changes: Counter[GroupId] = Counter()
-        self.all_elections = 0  # also in shards that are freed
+        self.total_elections = 0  # also in shards that are freed
         self._leaders: dict[GroupId, NodeId] = {}
         # By group: what was last reported of its members.
         self._members: dict[GroupId, tuple[Any, ...]] = {}
@@ -58,7 +58,7 @@ class Notifications:
         # By how many seconds the event loop was late each time the node's timer was due.
         self.loop_lag = Histogram()
         # How many seconds it took to save each snapshot of this node's own state, and how many couldn't be saved.
-        self.snapshot_durations = Histogram(LONG_SECONDS)
+        self.snapshot_durations = Histogram(LONG_BUCKETS_SECONDS)
         self.snapshot_failures = 0
         self._last_unsaved: tuple[GroupId, EntryId] | None = None  # the snapshot whose failure was logged last
 
@@ -74,10 +74,10 @@ class Notifications:
         if effects.events:
             for event in effects.events:
                 if isinstance(event, ClockLeapt):
-                    self._log_clock_leap(event)
+                    self._log_clock_jump(event)
             self.streams.tell(effects.events)
 
-    def _log_clock_leap(self, event: ClockLeapt) -> None:
+    def _log_clock_jump(self, event: ClockLeapt) -> None:
         """Warn that this machine's wall clock was set to another time."""
         log.warning(
             "node=%s: this machine's clock was set %s by %.0f s; %s",
@@ -93,12 +93,12 @@ class Notifications:
         """Count elections and new leaders, and log the change of role."""
         if change.role == "candidate":
             self.elections[change.group] += 1
-            self.all_elections += 1
+            self.total_elections += 1
         if change.leader is not None and change.leader != self._leaders.get(change.group):
             self.leader_changes[change.group] += 1
             self._leaders[change.group] = change.leader
         log.log(
-            logging.WARNING if change.is_alarming else _routine_level(change.group),
+            logging.WARNING if change.is_alarming else _routine_log_level(change.group),
             "group=%d node=%s term=%d role=%s leader=%s: %s",
             change.group,
             self._node,
@@ -120,7 +120,7 @@ class Notifications:
         if before is not None and before[0] != named:  # the members at a node's start are no event for programs
             self.streams.tell([MembersChanged(change.group, change.index, *named)])
         log.log(
-            _routine_level(change.group),
+            _routine_log_level(change.group),
             "group=%d node=%s index=%d voters=%s outgoing=%s learners=%s lease_ms=%d: %s",
             change.group,
             self._node,
@@ -129,7 +129,7 @@ class Notifications:
             ",".join(members.outgoing),
             ",".join(members.learners),
             members.lease_ms,
-            "current membership" if members.members else self._without_members,
+            "current membership" if members.members else self._no_members_text,
         )
 
     def on_snapshot_saved(self, request: SaveSnapshot, size_bytes: int, seconds: float) -> None:
@@ -163,7 +163,7 @@ class Notifications:
             what,
         )
 
-    def on_freed(self, shard: GroupId) -> None:
+    def on_shard_freed(self, shard: GroupId) -> None:
         """Log that the disk holds nothing of a shard any more, and forget the shard."""
         log.info("group=%d node=%s: deleted its replica: the shard has moved to another node", shard, self._node)
         for table in (self.elections, self.leader_changes, self._leaders, self._members):
@@ -171,6 +171,6 @@ class Notifications:
         self.streams.forget(shard)
 
 
-def _routine_level(group: GroupId) -> int:
+def _routine_log_level(group: GroupId) -> int:
     """Return the level of lines about roles and members. Shards are many, and the catalog's leader logs their moves."""
     return logging.DEBUG if group >= FIRST_SHARD else logging.INFO

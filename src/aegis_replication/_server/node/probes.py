@@ -22,7 +22,7 @@ from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding.engine import ShardedEngine
 from aegis_replication._core.transactions.commands import format_id, primary_of
 from aegis_replication._core.transactions.lock_waits import LockWaits
-from aegis_replication._server.node.catalog_notifications import DECOMMISSIONED, is_decommissioned
+from aegis_replication._server.node.catalog_notifications import DECOMMISSIONED_TEXT, is_decommissioned
 from aegis_replication._server.node.startup import NodeOptions
 from aegis_replication.storage.base import Storage
 from aegis_replication.transport.base import PeerTransport
@@ -30,7 +30,7 @@ from aegis_replication.transport.base import PeerTransport
 Checks: TypeAlias = dict[str, str]
 """The checks of a probe by name, in order. The value says what is wrong, and is "" if the check passed."""
 
-OVERDUE_SECONDS_MAX: Final = 10.0
+TIMER_OVERDUE_SECONDS_MAX: Final = 10.0
 """The event loop of a node counts as stuck when its next turn is overdue for longer."""
 
 FLUSH_SECONDS_MAX: Final = 30.0
@@ -61,7 +61,7 @@ def liveness_checks(*, failure: BaseException | None, overdue_seconds: float, fl
     """
     if failure is not None:
         return {"failed": f"stopped after a failure: {failure}"}
-    is_stuck, is_hanging = overdue_seconds > OVERDUE_SECONDS_MAX, flush_seconds > FLUSH_SECONDS_MAX
+    is_stuck, is_hanging = overdue_seconds > TIMER_OVERDUE_SECONDS_MAX, flush_seconds > FLUSH_SECONDS_MAX
     return {
         "failed": "",
         "turn": f"its event loop has been stalled for {overdue_seconds:.0f} s" if is_stuck else "",
@@ -72,35 +72,37 @@ def liveness_checks(*, failure: BaseException | None, overdue_seconds: float, fl
 class Readiness:
     """Checks whether clients should be sent to a node, and remembers which replicas have caught up since its start."""
 
-    __slots__ = ("_targets",)
+    __slots__ = ("_catch_up_indexes",)
 
     def __init__(self) -> None:
         # By group: the index that the replica has to apply before it counts as caught up, from the moment at which it
         # is known. 0 once the replica has applied it: a replica that falls behind later stays ready.
-        self._targets: dict[GroupId, LogIndex] = {}
+        self._catch_up_indexes: dict[GroupId, LogIndex] = {}
 
     def forget(self, shard: GroupId) -> None:
         """Forget a freed shard. If it comes back, it has to catch up again."""
-        self._targets.pop(shard, None)
+        self._catch_up_indexes.pop(shard, None)
 
     def check_node(self, engine: ReplicationEngine, *, is_draining: bool) -> Checks:
         """Return whether a running node is ready for clients: the first failure of each check among its replicas."""
         if not isinstance(engine, ShardedEngine):
             return self._check_replicas([*engine.replicas.values()], is_draining)
-        serving = [each for each in engine.replicas.values() if each is engine.home or self._counts(each, engine)]
+        serving = [
+            each for each in engine.replicas.values() if each is engine.home or self._affects_readiness(each, engine)
+        ]
         checks = self._check_replicas(serving, is_draining)
         checks["shards"] = "" if engine.catalog.revision else "has not received the shard map yet"
         if is_decommissioned(engine):
-            checks["member"] = DECOMMISSIONED
+            checks["member"] = DECOMMISSIONED_TEXT
         return checks
 
-    def _counts(self, replica: Replica, engine: ShardedEngine) -> bool:
+    def _affects_readiness(self, replica: Replica, engine: ShardedEngine) -> bool:
         """Return whether a shard's replica affects readiness. One that is moving in or out does not."""
         wanted = engine.catalog.placements[replica.group].shard.voters
         if engine.node not in wanted or engine.node not in replica.raft.configuration.members:
             return False
         restoring = replica.snapshot_flow.restoring
-        return bool(replica.halted) or (restoring is not None and restoring.is_start) or not self._lag(replica)
+        return bool(replica.halted) or (restoring is not None and restoring.is_initial_load) or not self._lag(replica)
 
     def _check_replicas(self, replicas: Sequence[Replica], is_draining: bool) -> Checks:
         """Return the first failure of each check among `replicas`."""
@@ -122,7 +124,7 @@ class Readiness:
         if raft.leader is None:
             problem = f"knows no leader of group {group} (it is a {raft.role} in term {raft.term})"
             return {"member": "", "leader": problem}
-        return {"member": "", "leader": "", "room": _lack_of_space(replica), "applied": self._lag(replica)}
+        return {"member": "", "leader": "", "room": _describe_full_disk(replica), "applied": self._lag(replica)}
 
     def _lag(self, replica: Replica) -> str:
         """Say how far a replica is behind what was committed when its node started; "" once it has applied that."""
@@ -132,19 +134,19 @@ class Readiness:
         # If an entry of the current term is known to be committed, all that was committed earlier stands before it
         # (Raft §5.4). If the node held that entry when it started, the leader is still the same, and has said how far
         # it has committed.
-        if group not in self._targets and raft.log.term_at(raft.log.committed) == raft.term:
+        if group not in self._catch_up_indexes and raft.log.term_at(raft.log.committed) == raft.term:
             told = raft.current_role.told_commit if isinstance(raft.current_role, Follower) else 0
-            self._targets[group] = max(raft.log.committed, told)
-        target = self._targets.get(group)
+            self._catch_up_indexes[group] = max(raft.log.committed, told)
+        target = self._catch_up_indexes.get(group)
         if target is None:
             return f"does not know the commit index of group {group} yet"
         if replica.applied < target:
             return f"has applied {replica.applied} of {target} entries of group {group} since its start"
-        self._targets[group] = 0
+        self._catch_up_indexes[group] = 0
         return ""
 
 
-def _lack_of_space(replica: Replica) -> str:
+def _describe_full_disk(replica: Replica) -> str:
     """Say why a follower with a full disk can't answer reads that must see the newest writes; "" while it can."""
     role = replica.raft.current_role
     if not replica.full or not isinstance(role, Follower) or role.told_commit <= replica.applied:
@@ -211,7 +213,7 @@ def _replica_status(replica: Replica) -> GroupStatus:
         repaired_entries=raft.repair.repaired,
         repair=raft.repair.describe() or replica.halted,
         states_differ=replica.comparison.describe(),
-        compared_index=replica.comparison.compared,
+        compared_index=replica.comparison.last_compared_index,
         snapshot_index=replica.snapshots.newest.index if replica.snapshots.newest else 0,
         log_bytes_in_memory=raft.log.held_bytes,
         log_entries_in_memory=len(raft.log),

@@ -17,23 +17,23 @@ log = logging.getLogger("aegis.node")
 class NodeSettings:
     """Applies the settings to a node's machines and client ports. Like members, they take effect when appended."""
 
-    __slots__ = ("_effective", "_engine", "_explicit", "_options", "_ports", "replicated")
+    __slots__ = ("_effective_settings", "_engine", "_explicit_settings", "_options", "_ports", "cluster_settings")
 
     def __init__(self, options: NodeOptions, engine: ReplicationEngine, ports: Sequence[ClientPort]) -> None:
         self._options, self._engine = options, engine
         self._ports = [port for port in ports if isinstance(port, ReportsSettings)]
-        self._explicit = merged(options.peer_info.settings, ClusterSettings(options.consistency_level))
-        self._effective = DEFAULT_SETTINGS
-        self.replicated: ClusterSettings | None = None  # the cluster's settings at the last `apply`
+        self._explicit_settings = merged(options.peer_info.settings, ClusterSettings(options.consistency_level))
+        self._effective_settings = DEFAULT_SETTINGS
+        self.cluster_settings: ClusterSettings | None = None  # the cluster's settings at the last `apply`
         self.apply()
 
     def apply(self) -> None:
         """Apply the settings of the current configuration."""
-        self.replicated = self._engine.home.raft.configuration.settings
-        before, now = self._effective, merged(self._explicit, self.replicated, DEFAULT_SETTINGS)
+        self.cluster_settings = self._engine.home.raft.configuration.settings
+        before, now = self._effective_settings, merged(self._explicit_settings, self.cluster_settings, DEFAULT_SETTINGS)
         if now == before:
             return
-        self._effective = now
+        self._effective_settings = now
         if now.value_bytes != before.value_bytes:
             self._engine.set_value_limit(now.value_bytes)
         for port in self._ports:
@@ -47,14 +47,16 @@ class NodeSettings:
 
     def add_to(self, report: StatusReport) -> StatusReport:
         """Return `report` with the node's settings and the cluster's."""
-        config, cluster = self._options.config, merged(self.replicated, DEFAULT_SETTINGS)
+        config, cluster = self._options.config, merged(self.cluster_settings, DEFAULT_SETTINGS)
         return replace(
             report,
-            consistency_level=self._effective.consistency_level,
+            consistency_level=self._effective_settings.consistency_level,
             cluster_settings={name: getattr(cluster, name) for name in SETTING_NAMES},
-            explicit_settings={name: value for name in SETTING_NAMES if (value := getattr(self._explicit, name))},
+            explicit_settings={
+                name: value for name in SETTING_NAMES if (value := getattr(self._explicit_settings, name))
+            },
             settings={
-                **{name: getattr(self._effective, name) for name in SETTING_NAMES},
+                **{name: getattr(self._effective_settings, name) for name in SETTING_NAMES},
                 "election_timeout_min": config.election_timeout_min_ms,
                 "election_timeout_max": config.election_timeout_max_ms,
                 "heartbeat_interval": config.heartbeat_interval_ms,

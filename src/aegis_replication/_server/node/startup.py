@@ -135,7 +135,7 @@ def group_spec(
         raise ConfigError(options.bootstrap_error)
     # Names only: were addresses among them, two spellings of one host would make two different first entries.
     bootstrap = None if identity.joins else Configuration(config.voters)
-    if bootstrap is not None and _holds_only_other_bootstrap(recovered, bootstrap):
+    if bootstrap is not None and _holds_only_stale_bootstrap(recovered, bootstrap):
         recovered = RecoveredGroup(HardState(), NOTHING, [])
     return _stored_spec(options, storage, group, machine, recovered, bootstrap)
 
@@ -171,7 +171,7 @@ def _stored_spec(
     )
 
 
-def _holds_only_other_bootstrap(recovered: RecoveredGroup, bootstrap: Configuration) -> bool:
+def _holds_only_stale_bootstrap(recovered: RecoveredGroup, bootstrap: Configuration) -> bool:
     """Return whether the disk holds only the first entry of a start with other peers, after which nobody was elected.
 
     Such a start left nothing worth keeping, and may be repeated with corrected peers.
@@ -180,7 +180,7 @@ def _holds_only_other_bootstrap(recovered: RecoveredGroup, bootstrap: Configurat
     return is_first and any(entry.payload != bootstrap.encode() for entry in recovered.entries)
 
 
-def differing_peers(config: RaftConfig, replicas: Iterable[Replica]) -> str:
+def peer_mismatch_warning(config: RaftConfig, replicas: Iterable[Replica]) -> str:
     """Return a warning if the peers that a node was started with aren't the members that its directory knows, or "".
 
     The list of peers bootstraps the cluster at the first start. After that it only says where to call the others. A

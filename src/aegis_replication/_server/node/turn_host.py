@@ -79,7 +79,7 @@ class TurnHost:
 
     def send_replies(self, replies: Sequence[tuple[int, bytes]]) -> None:
         """Send replies, given as (connection, packet), with one write to each connection."""
-        if self._audit.unanswered:
+        if self._audit.pending_requests:
             self._audit.on_replies(replies)
         reply_all(self._client_ports, replies)
 

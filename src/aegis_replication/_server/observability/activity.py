@@ -6,17 +6,17 @@ from typing import Any, Final
 
 import msgspec
 
-from aegis_replication._base.histogram import SHORT_SECONDS
+from aegis_replication._base.histogram import SHORT_BUCKETS_SECONDS
 from aegis_replication._base.ids import NodeId
 from aegis_replication._core.replica.proposal_counts import ProposalCounts
 
 SLOT_SECONDS: Final = 2
 """The sampling interval. Slots are numbered by the wall clock, so that the samples of all nodes line up."""
 
-SLOTS: Final = 150
+SLOT_COUNT: Final = 150
 
-_BUCKETS: Final = len(SHORT_SECONDS) + 1
-_SKEW_SLOTS: Final = 1  # a larger difference between two nodes' clocks is corrected
+_LATENCY_BUCKET_COUNT: Final = len(SHORT_BUCKETS_SECONDS) + 1
+_CLOCK_SKEW_SLOTS_MAX: Final = 1  # a larger difference between two nodes' clocks is corrected
 _SAMPLING_DELAY_SECONDS: Final = 0.5  # allowed for a node to sample the slot that has just ended
 
 
@@ -37,7 +37,7 @@ class Report(msgspec.Struct, frozen=True):
     first_slot: int  # the node didn't exist before this slot; 0 for a restarted node, whose earlier samples are lost
 
 
-class Point(msgspec.Struct, frozen=True):
+class ActivityPoint(msgspec.Struct, frozen=True):
     """The activity of a cluster in one slot."""
 
     writes_per_second: float
@@ -55,14 +55,14 @@ def slot_of(wall_seconds: float) -> int:
 class NodeActivity:
     """The recent samples of one node."""
 
-    __slots__ = ("_counts", "_requests", "_sampled_at", "_samples")
+    __slots__ = ("_last_proposal_counts", "_last_request_count", "_sampled_at", "_samples")
 
     def __init__(self) -> None:
-        self._samples: deque[Sample] = deque(maxlen=SLOTS + 1)  # the newest may not be shown yet
+        self._samples: deque[Sample] = deque(maxlen=SLOT_COUNT + 1)  # the newest may not be shown yet
         self._sampled_at: float | None = None
         # The counters at the last sample. Replicas come and go, so each is compared with its own earlier values.
-        self._requests = 0
-        self._counts: dict[ProposalCounts, tuple[int, ...]] = {}
+        self._last_request_count = 0
+        self._last_proposal_counts: dict[ProposalCounts, tuple[int, ...]] = {}
 
     def sample(self, wall_seconds: float, requests: int, replicas: Iterable[ProposalCounts]) -> None:
         """Record the counters' increase for the slots that have ended since the last call."""
@@ -73,16 +73,16 @@ class NodeActivity:
         if before is None or wall_seconds < before:  # the first call, or the clock was set back
             self._samples.clear()
         else:
-            zeros = (0,) * (1 + _BUCKETS)
+            zeros = (0,) * (1 + _LATENCY_BUCKET_COUNT)
             increases = [0] * len(zeros)
             for replica, now in counts.items():
-                if now != (old := self._counts.get(replica, zeros)):
+                if now != (old := self._last_proposal_counts.get(replica, zeros)):
                     increases = [total + new - was for total, new, was in zip(increases, now, old)]
             seconds = wall_seconds - before
-            rates = increases[0] / seconds, (requests - self._requests) / seconds
-            for slot in range(slot_of(before), slot_of(wall_seconds))[-SLOTS:]:  # several after a stall
+            rates = increases[0] / seconds, (requests - self._last_request_count) / seconds
+            for slot in range(slot_of(before), slot_of(wall_seconds))[-SLOT_COUNT:]:  # several after a stall
                 self._samples.append(Sample(slot, *rates, increases[1:]))
-        self._sampled_at, self._requests, self._counts = wall_seconds, requests, counts
+        self._sampled_at, self._last_request_count, self._last_proposal_counts = wall_seconds, requests, counts
 
     def report(self, wall_seconds: float, age_seconds: float | None = None) -> Report:
         """Return the samples. `age_seconds` is the uptime of a node that started with a new data directory."""
@@ -103,28 +103,28 @@ class ClusterActivity:
         """Merge the Report of a node, or its plain values, which has just arrived."""
         parsed = msgspec.convert(report, Report)
         skew = slot_of(wall_seconds) - parsed.slot
-        shift = skew if abs(skew) > _SKEW_SLOTS else 0
+        shift = skew if abs(skew) > _CLOCK_SKEW_SLOTS_MAX else 0
         self._first_slots[node] = parsed.first_slot and parsed.first_slot + shift
         for sample in parsed.samples:
             self._samples.setdefault(sample.slot + shift, {})[node] = sample
 
-    def points(self, nodes: Sequence[NodeId], wall_seconds: float) -> list[Point | None]:
+    def points(self, nodes: Sequence[NodeId], wall_seconds: float) -> list[ActivityPoint | None]:
         """Return a point for each of the last SLOTS slots, oldest first; None for a slot without samples."""
         end = slot_of(wall_seconds - _SAMPLING_DELAY_SECONDS)
-        window = range(end - SLOTS, end)
+        window = range(end - SLOT_COUNT, end)
         self._samples = {slot: samples for slot, samples in self._samples.items() if slot in window}
         self._first_slots = {node: self._first_slots.get(node, 0) for node in nodes}
         points = {
-            slot: _point(samples, [node for node in nodes if slot >= self._first_slots[node]])
+            slot: _sum_samples(samples, [node for node in nodes if slot >= self._first_slots[node]])
             for slot, samples in self._samples.items()
         }
         return [points.get(slot) for slot in window]
 
 
-def _point(samples: Mapping[NodeId, Sample], nodes: Sequence[NodeId]) -> Point:
+def _sum_samples(samples: Mapping[NodeId, Sample], nodes: Sequence[NodeId]) -> ActivityPoint:
     """Return the sum of the samples of one slot."""
     latencies = [sum(bucket) for bucket in zip(*(sample.latencies for sample in samples.values()))]
-    return Point(
+    return ActivityPoint(
         round(sum(sample.writes_per_second for sample in samples.values()), 1),
         round(sum(sample.requests_per_second for sample in samples.values()), 1),
         _quantile_ms(latencies, 0.5),
@@ -138,7 +138,7 @@ def _quantile_ms(counts: Sequence[int], quantile: float) -> float | None:
     rank, lower = quantile * sum(counts), 0.0
     if not rank:
         return None
-    for upper, count in zip(SHORT_SECONDS, counts):
+    for upper, count in zip(SHORT_BUCKETS_SECONDS, counts):
         if rank <= count:
             return round(1000.0 * (lower + (upper - lower) * rank / count), 3)
         rank, lower = rank - count, upper

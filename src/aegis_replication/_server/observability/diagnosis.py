@@ -13,8 +13,8 @@ from aegis_replication._server.observability.problems import (
     RECOVER,
     START_NODES,
     Problem,
-    rejoin,
-    restart_or_remove,
+    rejoin_remedies,
+    silent_member_remedies,
 )
 from aegis_replication._server.observability.rows import (
     describe_divergence,
@@ -26,7 +26,7 @@ from aegis_replication._server.observability.rows import (
 from aegis_replication._server.observability.setting_differences import setting_differences
 from aegis_replication._server.observability.shard_status import shard_metrics, shard_problems
 from aegis_replication._server.observability.survey import SurveyedNode
-from aegis_replication.state_machine._user.member_programs import MIXED_PYTHON, minor_version
+from aegis_replication.state_machine._user.member_programs import MIXED_PYTHON_WARNING, minor_version
 from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES
 
 _NO_CATALOG_LEADER: Final = (
@@ -53,7 +53,7 @@ def diagnose(nodes: list[SurveyedNode], shards: ShardOverview | Exception | None
     """
     leader, is_sharded = leader_of(nodes), _is_sharded(nodes)
     overview = shards if isinstance(shards, ShardOverview) else None
-    nodes, locked_out = _by_leader(nodes, leader)
+    nodes, locked_out = _reconcile_with_leader(nodes, leader)
     last_index = None if leader is None else _home_on(nodes, leader).last_index
     rows = [node_row(node, last_index) for node in nodes]
     problems = [*_node_problems(nodes, is_sharded, leader), *_group_problems(nodes, leader, locked_out)]
@@ -67,9 +67,9 @@ def diagnose(nodes: list[SurveyedNode], shards: ShardOverview | Exception | None
         *(overview.notes if overview else ()),
         *dict.fromkeys(each for node in nodes for each in describe_interventions(node.report)),
         *differences,
-        _held_back(nodes),
-        _collection_held_up(nodes),
-        "" if is_sharded else _mixed_python(nodes),
+        _describe_format_blockers(nodes),
+        _describe_gc_blockers(nodes),
+        "" if is_sharded else _mixed_python_warning(nodes),
     )
     return Diagnosis(leader, rows, is_sharded, overview, problems, differences, [note for note in notes if note])
 
@@ -113,13 +113,15 @@ def _node_problems(nodes: list[SurveyedNode], is_sharded: bool, leader: str | No
     """Yield the problems of single nodes and their replicas."""
     for node in nodes:
         if node.error:
-            remedies = restart_or_remove(node.name, is_sharded=is_sharded, has_leader=leader is not None)
+            remedies = silent_member_remedies(node.name, is_sharded=is_sharded, has_leader=leader is not None)
             yield Problem(_unreachable_message(node), () if node.name == "?" else remedies)
-    yield from (Problem(f"{node.name}: {text}", rejoin(node.name)) for node in nodes if (text := node.report.founding))
+    yield from (
+        Problem(f"{node.name}: {text}", rejoin_remedies(node.name)) for node in nodes if (text := node.report.founding)
+    )
     yield from (Problem(f"{node.name}: {text}") for node in nodes if (text := describe_repairs(node.report)))
     yield from (Problem(f"{node.name}: {text}", (FREE_SPACE,)) for node in nodes if (text := node.report.disk.full))
     divergences = dict.fromkeys(describe_divergence(node.report) for node in nodes)
-    yield from (Problem(text, rejoin()) for text in divergences if text)
+    yield from (Problem(text, rejoin_remedies()) for text in divergences if text)
 
 
 def _group_problems(nodes: list[SurveyedNode], leader: str | None, locked_out: list[str]) -> Iterator[Problem]:
@@ -135,7 +137,7 @@ def _group_problems(nodes: list[SurveyedNode], leader: str | None, locked_out: l
         yield from (Problem(f"{node.name} is refused by {by}: {why}") for by, why in node.report.refused_by.items())
 
 
-def _by_leader(nodes: list[SurveyedNode], leader: str | None) -> tuple[list[SurveyedNode], list[str]]:
+def _reconcile_with_leader(nodes: list[SurveyedNode], leader: str | None) -> tuple[list[SurveyedNode], list[str]]:
     """Leave out silent nodes that are no members. Return the rest, and the voters that don't know that they are."""
     if leader is None:
         return nodes, []
@@ -163,7 +165,7 @@ def _follower_problems(nodes: list[SurveyedNode], leader: str, locked_out: list[
                 f"{name} considers itself a voter, but {leader} doesn't: it was removed while it was down, predates a "
                 "recovery, or belongs to another cluster. Stop it, and empty its directory before it joins again"
             )
-            yield Problem(text, rejoin(name)[1:])
+            yield Problem(text, rejoin_remedies(name)[1:])
         elif name in members and name not in locked_out and group.leader != leader:
             yield Problem(
                 f"{name} doesn't follow {leader}: it is a {group.role} in term {group.term}; check its log for "
@@ -178,20 +180,20 @@ def _has_majority(nodes: list[SurveyedNode], leader: str) -> bool:
     return 2 * sum((voter, own.term, leader) in said for voter in own.voters) > len(own.voters)
 
 
-def _held_back(nodes: list[SurveyedNode]) -> str:
+def _describe_format_blockers(nodes: list[SurveyedNode]) -> str:
     """Return a sentence with the members that hold back a newer format; "" if there are none."""
     supported = {node.name: node.report.home.format_highest for node in nodes if not node.error}
     written = max((node.report.home.format for node in nodes), default=0)
     if max(supported.values(), default=0) <= written:
         return ""
     behind = [f"{name} supports up to {highest}" for name, highest in supported.items() if highest <= written]
-    behind += [f"{_named(node)} is unreachable" for node in nodes if node.error]
+    behind += [f"{_display_name(node)} is unreachable" for node in nodes if node.error]
     if not behind:
         return ""
     return f"the cluster uses format {written} until all members support {written + 1}: {', '.join(behind)}"
 
 
-def _collection_held_up(nodes: list[SurveyedNode]) -> str:
+def _describe_gc_blockers(nodes: list[SurveyedNode]) -> str:
     """Return a sentence with the members that hold up the garbage collection of objects; "" if there are none."""
     statuses = [node.report.objects for node in nodes if node.report.objects is not msgspec.UNSET]
     absent = {member for objects in statuses for member in objects.collection_waits_for}
@@ -200,21 +202,21 @@ def _collection_held_up(nodes: list[SurveyedNode]) -> str:
     return f"garbage collection of objects waits for {', '.join(sorted(absent))}: reconnect or remove absent members"
 
 
-def _mixed_python(nodes: list[SurveyedNode]) -> str:
+def _mixed_python_warning(nodes: list[SurveyedNode]) -> str:
     """Return a warning if a replicated class runs on several minor versions of Python; else ""."""
     reports = [node.report for node in nodes if node.report.home.machine != KEYS_AND_VALUES]
     running = {report.node: report.python for report in reports if report.python}
     if len({minor_version(version) for version in running.values()}) < 2:
         return ""
     named = ", ".join(f"{node} on {version}" for node, version in running.items())
-    return f"a replicated class runs on several versions of Python ({named}): {MIXED_PYTHON}"
+    return f"a replicated class runs on several versions of Python ({named}): {MIXED_PYTHON_WARNING}"
 
 
 def _unreachable_message(node: SurveyedNode) -> str:
     """Return why a node gave no answer, with its address once."""
     where = "" if node.address == "?" or node.address in str(node.error) else f" at {node.address}"
-    return f"{_named(node)}{where}: {node.error}"
+    return f"{_display_name(node)}{where}: {node.error}"
 
 
-def _named(node: SurveyedNode) -> str:
+def _display_name(node: SurveyedNode) -> str:
     return "a node with an unknown name" if node.name == "?" else node.name

@@ -14,21 +14,27 @@ from aegis_replication._server.observability.writing import LineWriter, printabl
 LogFormat = Literal["text", "json"]
 LogLevel = Literal["debug", "info", "warning", "error"]
 
-_OWN: Final = ("time", "level", "logger", "message", "exception")  # reserved: a message's fields cannot replace these
-_NUMBERS: Final = frozenset(("group", "term", "index", "size_bytes", "lease_ms", "elapsed_ms"))
+_RESERVED_FIELDS: Final = (
+    "time",
+    "level",
+    "logger",
+    "message",
+    "exception",
+)  # reserved: a message's fields cannot replace these
+_NUMERIC_FIELDS: Final = frozenset(("group", "term", "index", "size_bytes", "lease_ms", "elapsed_ms"))
 
 
 def configure_logging(stream: TextIO, level: LogLevel, log_format: LogFormat) -> LineWriter:
     """Send this process's log records of at least `level` to `stream`. Return the writer, for other output."""
-    formatter = JsonLines() if log_format == "json" else TextLines()
-    writer = LineWriter(stream.fileno(), lambda count: formatter.format(_dropped(count)))
+    formatter = JsonFormatter() if log_format == "json" else TextFormatter()
+    writer = LineWriter(stream.fileno(), lambda count: formatter.format(_dropped_lines_record(count)))
     handler = _Handler(writer)
     handler.setFormatter(formatter)
     logging.basicConfig(handlers=[handler], level=level.upper())
     return writer
 
 
-def _dropped(count: int) -> logging.LogRecord:
+def _dropped_lines_record(count: int) -> logging.LogRecord:
     text = "%d log lines were dropped: the log reader was too slow, or the disk was full"
     return logging.LogRecord("aegis.node", logging.WARNING, __file__, 0, text, (count,), None)
 
@@ -52,7 +58,7 @@ class _Handler(logging.Handler):
         self._writer.flush()
 
 
-class TextLines(logging.Formatter):
+class TextFormatter(logging.Formatter):
     """One line: time, level, logger, message. A traceback follows on lines that begin with "  | "."""
 
     def format(self, record: logging.LogRecord) -> str:
@@ -65,7 +71,7 @@ class TextLines(logging.Formatter):
         return line
 
 
-class JsonLines(logging.Formatter):
+class JsonFormatter(logging.Formatter):
     """One JSON object a line: time (UTC), level, logger, the message's own fields, and the rest of the message."""
 
     def format(self, record: logging.LogRecord) -> str:
@@ -89,7 +95,7 @@ def split_fields(message: str) -> tuple[dict[str, str | int], str]:
     fields: dict[str, str | int] = {}
     for word in head.split(" "):
         name, equals, value = word.partition("=")
-        if not (colon and equals and name.isidentifier()) or name in _OWN or name in fields:
+        if not (colon and equals and name.isidentifier()) or name in _RESERVED_FIELDS or name in fields:
             return {}, message
-        fields[name] = int(value) if name in _NUMBERS and value.isascii() and value.isdigit() else value
+        fields[name] = int(value) if name in _NUMERIC_FIELDS and value.isascii() and value.isdigit() else value
     return fields, text

@@ -28,14 +28,14 @@ RECOVER: Final = Remedy("If a majority is lost permanently, inspect the survivor
 FREE_SPACE: Final = Remedy("Free space on the node's disk; writes then resume", "df -h DIR")
 
 
-def restart_or_remove(node: NodeId, *, is_sharded: bool, has_leader: bool = True) -> tuple[Remedy, ...]:
+def silent_member_remedies(node: NodeId, *, is_sharded: bool, has_leader: bool = True) -> tuple[Remedy, ...]:
     """Return the remedies for a member that doesn't answer. Removing a member needs a leader."""
     start = Remedy(f"Start {node} with its usual options", f"aegis node start --name {node} --data DIR")
     remove = Remedy(f"If {node} won't return", f"aegis node {'decommission' if is_sharded else 'remove'} {node}")
     return (start, remove) if has_leader else (start,)
 
 
-def rejoin(node: NodeId = "NAME") -> tuple[Remedy, ...]:
+def rejoin_remedies(node: NodeId = "NAME") -> tuple[Remedy, ...]:
     """Return the steps that give a node a new copy of the data."""
     return (
         Remedy("Remove the node, then stop it", f"aegis node remove {node}"),

@@ -11,19 +11,19 @@ from aegis_replication._core.protocol.status import GroupStatus, StatusReport
 from aegis_replication._server.observability.survey import SurveyedNode
 
 
-def summary(leader: str | None, problems: Sequence[str], rows: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+def cluster_summary(leader: str | None, problems: Sequence[str], rows: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     """Return the status of a cluster: who leads, what is wrong, and a row for each node."""
     return {"leader": leader, "healthy": not problems, "troubles": problems, "nodes": rows}
 
 
-def own_summary(report: StatusReport, overview: ShardOverview | None = None) -> dict[str, Any]:
+def single_node_summary(report: StatusReport, overview: ShardOverview | None = None) -> dict[str, Any]:
     """Return the status of the cluster as one node knows it, with a row for that node alone.
 
     A node of a sharded cluster adds "shards": the `overview`, which only the catalog's leader has.
     """
     row = node_row(SurveyedNode(report.node, "", report))
     shards = {"shards": msgspec.to_builtins(overview)} if report.is_sharded else {}
-    return summary(report.home.leader, own_problems(report, overview), [row]) | shards
+    return cluster_summary(report.home.leader, own_problems(report, overview), [row]) | shards
 
 
 def own_problems(report: StatusReport, overview: ShardOverview | None) -> list[str]:

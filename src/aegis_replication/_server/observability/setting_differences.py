@@ -7,7 +7,7 @@ from aegis_replication._core.consensus.cluster_settings import SETTING_NAMES
 from aegis_replication._core.protocol.status import StatusReport
 from aegis_replication.log import FORMAT_COORDINATION
 
-_TIMEOUTS = ("election_timeout_min", "election_timeout_max", "heartbeat_interval")
+_TIMEOUT_SETTINGS = ("election_timeout_min", "election_timeout_max", "heartbeat_interval")
 _HEARTBEATS_PER_TIMEOUT = 3
 
 
@@ -19,7 +19,7 @@ def setting_differences(reports: Sequence[StatusReport], leader: str | None) -> 
         yield from _cluster_differences(reporting, leader)
     else:  # the cluster has no settings yet, and the nodes must keep theirs
         yield from _mutual_differences(settings, SETTING_NAMES, "{}")
-    yield from _mutual_differences(settings, _TIMEOUTS, "{:g} ms")
+    yield from _mutual_differences(settings, _TIMEOUT_SETTINGS, "{:g} ms")
     yield from _heartbeat_warnings(settings)
 
 

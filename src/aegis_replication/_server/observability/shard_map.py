@@ -20,7 +20,7 @@ class Step(msgspec.Struct, frozen=True):
     why: str
 
 
-def steps_of(overview: ShardOverview) -> list[Step]:
+def move_steps(overview: ShardOverview) -> list[Step]:
     """Return the moves that are under way, then the planned ones."""
     steps = [
         Step(row.shard, "replica", row.sources, row.targets, row.size_bytes, row.copied_bytes, row.why)
@@ -40,7 +40,7 @@ def steps_of(overview: ShardOverview) -> list[Step]:
     return steps
 
 
-def replica_mark(node: NodeId, shard: ShardRow, move: MoveRow | None) -> str:
+def replica_state(node: NodeId, shard: ShardRow, move: MoveRow | None) -> str:
     """Return the state of the replica of `shard` on `node`.
 
     The marks are "L" leader, "o" follower, "!" missing, "+" arriving, "-" leaving, and "." if there should be none.

@@ -6,17 +6,17 @@ from typing import Any
 from aegis_replication._base.ids import FIRST_SHARD, GroupId
 from aegis_replication._core.protocol.management import NodeRow, ShardOverview
 from aegis_replication._core.protocol.status import GroupStatus
-from aegis_replication._server.observability.problems import SHOW_SHARDS, START_NODES, Problem, restart_or_remove
+from aegis_replication._server.observability.problems import SHOW_SHARDS, START_NODES, Problem, silent_member_remedies
 from aegis_replication._server.observability.shard_map import named_shards
 from aegis_replication._server.observability.survey import SurveyedNode
 
 
 def shard_metrics(nodes: Sequence[SurveyedNode], overview: ShardOverview | None) -> Iterator[dict[str, Any]]:
     """Yield for each node its state, how many shards it holds and leads, and how many entries they lag in all."""
-    leaders = _leaders(nodes)
-    states = {row.node: _state(row) for row in overview.nodes} if overview else {}
+    leaders = _leader_statuses(nodes)
+    states = {row.node: _node_state(row) for row in overview.nodes} if overview else {}
     for node in nodes:
-        replicas = _replicas(node)
+        replicas = _replica_statuses(node)
         lags = (leaders.get(shard, each).last_index - each.applied_index for shard, each in replicas.items())
         metrics = {
             "replicas": len(replicas),
@@ -28,8 +28,8 @@ def shard_metrics(nodes: Sequence[SurveyedNode], overview: ShardOverview | None)
 
 def shard_problems(nodes: Sequence[SurveyedNode], overview: ShardOverview | None) -> Iterator[Problem]:
     """Yield each kind of shard problem. Without `overview`, only the nodes' reports are used."""
-    leaders, rows = _leaders(nodes), overview.shards if overview else ()
-    known = {row.id for row in rows}.union(*map(_replicas, nodes))
+    leaders, rows = _leader_statuses(nodes), overview.shards if overview else ()
+    known = {row.id for row in rows}.union(*map(_replica_statuses, nodes))
     # Leadership may be transferred between two requests, so a shard is leaderless only if both sources agree.
     if leaderless := known - leaders.keys() - {row.id for row in rows if row.leader}:
         text = f"no leader for {named_shards(leaderless)}: requests for their keys are blocked"
@@ -46,12 +46,12 @@ def shard_problems(nodes: Sequence[SurveyedNode], overview: ShardOverview | None
             yield Problem(
                 f"{row.node} is lost, and its replicas were rebuilt on other nodes: start it, or run  aegis node "
                 f"decommission {row.node}",
-                restart_or_remove(row.node, is_sharded=True),
+                silent_member_remedies(row.node, is_sharded=True),
             )
     for node in nodes if overview.is_at_rest else ():
         apart = [
             shard
-            for shard, replica in _replicas(node).items()
+            for shard, replica in _replica_statuses(node).items()
             if replica.leader is None and shard in leaders and node.name in leaders[shard].voters
         ]
         if apart:
@@ -59,17 +59,17 @@ def shard_problems(nodes: Sequence[SurveyedNode], overview: ShardOverview | None
             yield Problem(text)
 
 
-def _state(row: NodeRow) -> str:
+def _node_state(row: NodeRow) -> str:
     """Return a node's state in the catalog; "silent" for one that should be up and doesn't answer."""
     return "silent" if row.state == "up" and not row.is_answering else row.state
 
 
-def _replicas(node: SurveyedNode) -> dict[GroupId, GroupStatus]:
+def _replica_statuses(node: SurveyedNode) -> dict[GroupId, GroupStatus]:
     """Return a node's status for each of its shards."""
     return {group: replica for group, replica in node.report.replicas.items() if group >= FIRST_SHARD}
 
 
-def _leaders(nodes: Sequence[SurveyedNode]) -> dict[GroupId, GroupStatus]:
+def _leader_statuses(nodes: Sequence[SurveyedNode]) -> dict[GroupId, GroupStatus]:
     """Return each shard's status as reported by its leader with the highest term."""
-    claims = [(shard, each) for node in nodes for shard, each in _replicas(node).items() if each.is_leader]
+    claims = [(shard, each) for node in nodes for shard, each in _replica_statuses(node).items() if each.is_leader]
     return dict(sorted(claims, key=lambda claim: claim[1].term))

@@ -18,31 +18,31 @@ class SurveyedNode(msgspec.Struct):
     error: Exception | None = None
 
 
-class Survey:
+class StatusSurvey:
     """Collects statuses in rounds: ask the addresses in `waiting` and `add` the answers, until none is waiting."""
 
     def __init__(self, addresses: Iterable[str], cluster: str = "") -> None:
         self.waiting = list(addresses)
         self.cluster = cluster  # the name to ask for: another cluster may have taken over an advertised address
         self._answers: dict[str, StatusReport | Exception] = {}  # by address asked
-        self._names: dict[str, str] = {}  # by advertised address
+        self._names_by_address: dict[str, str] = {}  # by advertised address
 
     def add(self, answers: Iterable[StatusReport | Exception]) -> None:
         """Record the status or the error for each waiting address, in order."""
         for address, answer in zip(self.waiting, answers):
             self._answers[address] = answer
             if isinstance(answer, StatusReport):
-                self._names.update({at: name for name, at in answer.addresses.items() if at})
+                self._names_by_address.update({at: name for name, at in answer.addresses.items() if at})
                 self.cluster = self.cluster or answer.cluster
         known = {answer.client_address for answer in self._answers.values() if isinstance(answer, StatusReport)}
-        self.waiting = [at for at in sorted(self._names) if at not in self._answers and at not in known]
+        self.waiting = [at for at in sorted(self._names_by_address) if at not in self._answers and at not in known]
 
     def nodes(self) -> list[SurveyedNode]:
         """Return each node once, ordered by name."""
         found: dict[str, SurveyedNode] = {}  # by name, or by address if the name is unknown
         for address, answer in self._answers.items():
             report, error = (answer, None) if isinstance(answer, StatusReport) else (StatusReport(), answer)
-            name = report.node or self._names.get(address)
+            name = report.node or self._names_by_address.get(address)
             found.setdefault(name or address, SurveyedNode(name or "?", address, report, error))
         _add_silent_members(found)
         return [found[key] for key in sorted(found, key=lambda key: (found[key].name, key))]

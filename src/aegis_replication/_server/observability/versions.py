@@ -9,7 +9,7 @@ from aegis_replication import __version__, log
 from aegis_replication._core.protocol import wire
 from aegis_replication.storage.base import FORMAT_VERSION
 
-PARTS: Final = ("msgspec", "xxhash", "uvloop")
+DEPENDENCIES: Final = ("msgspec", "xxhash", "uvloop")
 
 
 def versions() -> dict[str, Any]:
@@ -23,11 +23,11 @@ def versions() -> dict[str, Any]:
         "protocol_highest": wire.PROTOCOL_HIGHEST,
         "frame_format": log.FORMAT_HIGHEST,
         "directory_format": FORMAT_VERSION,
-        **{part: _installed(part) for part in PARTS},
+        **{part: _installed_version(part) for part in DEPENDENCIES},
     }
 
 
-def _installed(package: str) -> str | None:
+def _installed_version(package: str) -> str | None:
     """Return the version of an installed package; None if it isn't installed."""
     try:
         return version_of(package)

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final, TextIO
 
-LINES_MAX: Final = 10_000
+QUEUED_LINES_MAX: Final = 10_000
 """How many lines wait for a reader; more are dropped and counted."""
 
 _TIMEOUT_MS: Final = 1000
@@ -25,17 +25,17 @@ def printable(text: str) -> str:
     return "".join(each if each.isprintable() else _escape(each, "surrogatepass")[0].decode("ascii") for each in text)
 
 
-def tell(line: str) -> None:
+def print_stderr(line: str) -> None:
     """Write one escaped line to standard error. If the stream is closed, full or unread, drop the line."""
     stream = sys.stderr
     try:
-        if stream is not None and _takes_text(stream):
+        if stream is not None and _wait_writable(stream):
             print(printable(line), file=stream, flush=True)
     except (OSError, ValueError):
         pass
 
 
-def _takes_text(stream: TextIO) -> bool:
+def _wait_writable(stream: TextIO) -> bool:
     """Return whether the stream becomes writable within a second."""
     if not hasattr(select, "poll"):
         return True
@@ -55,46 +55,46 @@ class LineWriter:
     """
 
     def __init__(self, descriptor: int, note: Callable[[int], str]) -> None:
-        self._descriptor, self._note = descriptor, note
-        self._changed = threading.Condition()  # held for a few instructions only
+        self._descriptor, self._format_dropped_notice = descriptor, note
+        self._condition = threading.Condition()  # held for a few instructions only
         self._lines: deque[str] = deque()
-        self._dropped = 0
+        self._dropped_count = 0
         self._is_writing = False
-        self._is_cut = False  # whether the last write ended within a line
+        self._has_partial_line = False  # whether the last write ended within a line
         threading.Thread(target=self._run, name="aegis-lines", daemon=True).start()
 
     def put(self, line: str) -> None:
         """Queue a line without blocking."""
-        with self._changed:
-            if len(self._lines) >= LINES_MAX:
-                self._dropped += 1
+        with self._condition:
+            if len(self._lines) >= QUEUED_LINES_MAX:
+                self._dropped_count += 1
                 return
             self._lines.append(line)
-            self._changed.notify_all()
+            self._condition.notify_all()
 
     def flush(self, seconds: float = _TIMEOUT_MS / 1000) -> None:
         """Wait until all lines are written or the timeout expires."""
-        with self._changed:
-            self._changed.wait_for(lambda: not (self._lines or self._is_writing), seconds)
+        with self._condition:
+            self._condition.wait_for(lambda: not (self._lines or self._is_writing), seconds)
 
     def _run(self) -> None:
         while True:
-            with self._changed:
+            with self._condition:
                 self._is_writing = False
-                self._changed.notify_all()
-                self._changed.wait_for(lambda: self._lines)
+                self._condition.notify_all()
+                self._condition.wait_for(lambda: self._lines)
                 lines, self._is_writing = list(self._lines), True
                 self._lines.clear()
-                dropped, self._dropped = self._dropped, 0
+                dropped, self._dropped_count = self._dropped_count, 0
             dropped += self._write(lines)
-            if dropped and self._write([self._note(dropped)]):
-                with self._changed:
-                    self._dropped += dropped
+            if dropped and self._write([self._format_dropped_notice(dropped)]):
+                with self._condition:
+                    self._dropped_count += dropped
 
     def _write(self, lines: list[str]) -> int:
         """Write the lines, and return how many could not be written."""
         data = "".join([f"{line}\n" for line in lines]).encode("utf-8", "backslashreplace")
-        if self._is_cut:
+        if self._has_partial_line:
             data = b"\n" + data
         while data:
             try:
@@ -104,6 +104,6 @@ class LineWriter:
             except OSError:
                 return min(data.count(b"\n"), len(lines))
             else:
-                self._is_cut = data[written - 1 : written] != b"\n"
+                self._has_partial_line = data[written - 1 : written] != b"\n"
                 data = data[written:]
         return 0

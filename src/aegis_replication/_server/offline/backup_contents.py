@@ -55,10 +55,10 @@ def read_contents(backup: BackupReader) -> BackupContents:
         if state.tracked is not None:  # a lease may be known to several shards
             leases.update(lease.id for lease in state.tracked.leases.snapshot())
     users = list_users(decode_configuration(backup.meta.configuration).access)
-    return BackupContents(store.row_count, instances, objects_in(backup), len(leases), len(users))
+    return BackupContents(store.row_count, instances, count_backup_objects(backup), len(leases), len(users))
 
 
-def objects_in(backup: BackupReader) -> int:
+def count_backup_objects(backup: BackupReader) -> int:
     """Return the number of CRDT objects in a backup. Raises CorruptRecord."""
     if not backup.head.has_objects:
         return 0

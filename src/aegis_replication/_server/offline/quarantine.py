@@ -22,7 +22,7 @@ from aegis_replication.storage.directory import (
 )
 from aegis_replication.storage.files import Files, RealFiles
 
-QUARANTINE_NAME = "set-aside-"
+QUARANTINE_DIRECTORY_PREFIX = "set-aside-"
 
 
 class Quarantined(msgspec.Struct, frozen=True):
@@ -53,9 +53,9 @@ def quarantine(
             )
         lock = take_lock(files, root)
         try:
-            whose = _owner_of(files, root)
+            whose = _read_identity(files, root)
             parts = [name for name in (LOG_NAME, SNAPSHOTS_NAME, STORE_NAME, EXPORTS_NAME) if name in names]
-            aside = f"{root}/{_begun(files, root, names) or QUARANTINE_NAME + stamp}"
+            aside = f"{root}/{_find_unfinished_quarantine(files, root, names) or QUARANTINE_DIRECTORY_PREFIX + stamp}"
             # The log's oldest segment comes first: no node starts on a log without it, whatever else was moved.
             left = [f"{part}/{name}" for part in parts for name in sorted(files.list(f"{root}/{part}"))]
             left.append(IDENTITY_NAME)
@@ -77,7 +77,7 @@ def _move(files: Files, source: str, target: str) -> None:
     files.sync_directory(source.rpartition("/")[0])
 
 
-def _owner_of(files: Files, root: str) -> Identity:
+def _read_identity(files: Files, root: str) -> Identity:
     """Return the directory's identity; with "?" for both names if the identity file is damaged."""
     try:
         found = read_identity(files, root)
@@ -86,9 +86,9 @@ def _owner_of(files: Files, root: str) -> Identity:
     return found or Identity("?", "?", 0)
 
 
-def _begun(files: Files, root: str, names: list[str]) -> str | None:
+def _find_unfinished_quarantine(files: Files, root: str, names: list[str]) -> str | None:
     """Return the name of the directory to which an interrupted call was moving files; None if there is none."""
     for name in reversed(names):
-        if name.startswith(QUARANTINE_NAME) and IDENTITY_NAME not in files.list(f"{root}/{name}"):
+        if name.startswith(QUARANTINE_DIRECTORY_PREFIX) and IDENTITY_NAME not in files.list(f"{root}/{name}"):
             return name
     return None

@@ -47,7 +47,7 @@ class Survivor(msgspec.Struct, frozen=True):
         return EntryId(self.last_term, self.last_index)
 
     @property
-    def lost(self) -> tuple[NodeId, ...]:
+    def lost_voters(self) -> tuple[NodeId, ...]:
         """The other voters."""
         return tuple(voter for voter in self.voters if voter != self.node)
 
@@ -99,12 +99,12 @@ def read_survivor(
     )
 
 
-def best_of(survivors: Iterable[Survivor]) -> Survivor:
+def best_survivor(survivors: Iterable[Survivor]) -> Survivor:
     """Return the survivor with the newest log. Entries that only others have were never committed (§5.4.1)."""
     return max(survivors, key=lambda each: each.last)
 
 
-def recover_alone(
+def recover_as_sole_voter(
     directory: str | os.PathLike[str],
     *,
     now_ms: int,
@@ -125,7 +125,7 @@ def recover_alone(
     try:
         found = storage.recover()[group]
         old, last = configuration_of(found), last_entry(found)
-        identity = storage.identity.renewed(random.getrandbits(64))
+        identity = storage.identity.with_new_incarnation(random.getrandbits(64))
         # The new incarnation is written first. If the process ends after that, the old cluster refuses the node, and
         # the call can be made again.
         with storage_errors(storage.path):

@@ -53,7 +53,7 @@ def plan_recovery(directories: Paths) -> ShardRecovery:
     Raises DirectoryInUse while a node runs on one, StorageError for a damaged one, and InvalidArgument or ChangeRefused
     if they don't belong together.
     """
-    with _inspecting(directories) as survivors:
+    with _open_survivors(directories) as survivors:
         return _plan(survivors)
 
 
@@ -71,9 +71,9 @@ def recover_shards(
     interruption the same call may be made again. Raises what `plan_recovery` raises, and ChangeRefused if another shard
     is missing, or no group needs a recovery.
     """
-    with _inspecting(directories) as survivors:
+    with _open_survivors(directories) as survivors:
         plan = _plan(survivors)
-        _check(plan, abandon)
+        _check_recovery_plan(plan, abandon)
         confirm(plan)
     with ExitStack() as stack:
         opened = [stack.enter_context(closing(DirectoryStorage.open(path))) for path in directories]
@@ -81,13 +81,13 @@ def recover_shards(
             [Directory(at.path, at.identity, at.recover(), partial(full_pieces, at.snapshots)) for at in opened]
         )
         last = survivors.holders(CATALOG_GROUP)[0].last(CATALOG_GROUP)
-        note = Intervention("recovered", ", ".join(plan.nodes), now_ms, *last, _detail(plan))
-        _rewrite({each.identity.node: each for each in opened}, survivors, note, random)
+        note = Intervention("recovered", ", ".join(plan.nodes), now_ms, *last, _describe_recovery(plan))
+        _rewrite_directories({each.identity.node: each for each in opened}, survivors, note, random)
     return plan
 
 
 @contextmanager
-def _inspecting(directories: Paths) -> Iterator[Survivors]:
+def _open_survivors(directories: Paths) -> Iterator[Survivors]:
     """Yield what the directories hold. No node can start on them meanwhile."""
     with ExitStack() as stack:
         yield Survivors([read_directory(stack.enter_context(Inspection(path))) for path in directories])
@@ -97,10 +97,10 @@ def _plan(survivors: Survivors) -> ShardRecovery:
     """Return the recovery plan for these survivors."""
     nodes = tuple(sorted(each.identity.node for each in survivors.directories))
     removed = tuple(sorted(survivors.members.members.difference(nodes)))
-    return ShardRecovery(survivors.directories[0].identity.cluster, nodes, removed, tuple(survivors.survey()))
+    return ShardRecovery(survivors.directories[0].identity.cluster, nodes, removed, tuple(survivors.surviving_groups()))
 
 
-def _check(plan: ShardRecovery, abandon: Collection[GroupId]) -> None:
+def _check_recovery_plan(plan: ShardRecovery, abandon: Collection[GroupId]) -> None:
     """Raise InvalidArgument or ChangeRefused if a recovery isn't needed, or would lose a shard unasked."""
     if wrong := sorted(set(abandon).difference(each.group for each in plan.groups[1:] if not each.keys)):
         raise InvalidArgument(f"--abandon {wrong[0]}: that shard has a surviving replica or doesn't exist: omit it")
@@ -117,7 +117,7 @@ def _check(plan: ShardRecovery, abandon: Collection[GroupId]) -> None:
         )
 
 
-def _detail(plan: ShardRecovery) -> str:
+def _describe_recovery(plan: ShardRecovery) -> str:
     """Return the description of the recovery for `aegis status`."""
     facts = {
         "without": plan.removed,
@@ -127,7 +127,7 @@ def _detail(plan: ShardRecovery) -> str:
     return "; ".join(f"{what} {', '.join(map(str, names))}" for what, names in facts.items() if names)
 
 
-def _rewrite(
+def _rewrite_directories(
     storages: dict[NodeId, DirectoryStorage], survivors: Survivors, note: Intervention, random: Random
 ) -> None:
     """Write the new incarnations, then the shards, then the catalog.
@@ -137,21 +137,21 @@ def _rewrite(
     new = ShardBootstrap({node: random.getrandbits(64) for node in storages}, random.getrandbits(64))
     for node, storage in storages.items():
         with storage_errors(storage.path):
-            write_identity(RealFiles(), storage.path, storage.identity.renewed(new.incarnations[node]))
+            write_identity(RealFiles(), storage.path, storage.identity.with_new_incarnation(new.incarnations[node]))
     for shard in survivors.states.shards.values():
         holders = survivors.holders(survivors.source(shard.id)) or survivors.directories
         voters = tuple(each.identity.node for each in holders[: survivors.catalog.sharding.replication_factor])
-        meta = new.add_shard(replace(shard, voters=voters), _next_meta(survivors, shard.id))
+        meta = new.add_shard(replace(shard, voters=voters), _next_snapshot_meta(survivors, shard.id))
         machine = survivors.states.state(shard)
         for node in voters:
             _replace_group(storages[node], shard.id, meta, machine.freeze(), new.origin)
-    meta, machine = _next_meta(survivors, CATALOG_GROUP), survivors.replay(CATALOG_GROUP)
+    meta, machine = _next_snapshot_meta(survivors, CATALOG_GROUP), survivors.replay(CATALOG_GROUP)
     meta, pieces = new.catalog(machine, meta, note, survivors.members.addresses)
     for storage in storages.values():
         _replace_group(storage, CATALOG_GROUP, meta, pieces, new.origin)
 
 
-def _next_meta(survivors: Survivors, group: GroupId) -> SnapshotMeta:
+def _next_snapshot_meta(survivors: Survivors, group: GroupId) -> SnapshotMeta:
     """Return the meta of a snapshot that is later than all that any survivor has seen of `group`."""
     copies = [each.groups[group] for each in survivors.directories if group in each.groups]
     term = 1 + max((each.hard_state.term for each in copies), default=0)

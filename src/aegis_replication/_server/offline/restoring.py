@@ -10,7 +10,7 @@ import msgspec
 import xxhash
 
 from aegis_replication._base.arguments import several
-from aegis_replication._base.ids import CATALOG_GROUP, OWN_GROUP, GroupId, NodeId, node_id
+from aegis_replication._base.ids import CATALOG_GROUP, OWN_GROUP, GroupId, NodeId, parse_node_id
 from aegis_replication._core.consensus.changes import MEMBERS_MAX
 from aegis_replication._core.consensus.configuration import Intervention, decode_configuration, make_configuration
 from aegis_replication._core.sharding.catalog_machine import catalog_machine, catalog_of
@@ -30,7 +30,7 @@ OnProgress: TypeAlias = Callable[[int, int], None]
 
 _Snapshots: TypeAlias = dict[GroupId, tuple[SnapshotMeta, Iterable[bytes]]]
 
-_ALWAYS_THERE = frozenset(("lost+found",))  # a directory that is a file system of its own has this
+_IGNORED_DIRECTORY_ENTRIES = frozenset(("lost+found",))  # a directory that is a file system of its own has this
 
 
 class Restored(msgspec.Struct, frozen=True):
@@ -70,7 +70,7 @@ def restore(
 
     Raises StorageError when something is in `directory`, CorruptRecord when the backup is damaged, WrongIdentity.
     """
-    root, name, files = os.fspath(directory), node_id(node), files or RealFiles()
+    root, name, files = os.fspath(directory), parse_node_id(node), files or RealFiles()
     if not cluster:
         raise InvalidArgument("cluster = '': give the new cluster a name, such as 'orders-restored'")
     _check_empty(files, root)
@@ -89,9 +89,9 @@ def restore(
         head = backup.head
         identity = Identity(cluster, name, random.getrandbits(64), FORMAT_SHARDED if head.shards else FORMAT_FIRST)
         if head.shards:
-            first = _share(backup, identity, founders, now_ms)
+            first = _snapshots_for_voter(backup, identity, founders, now_ms)
         else:
-            first = {head.group: (_first_meta(backup, identity, now_ms), backup.pieces())}
+            first = {head.group: (_first_snapshot_meta(backup, identity, now_ms), backup.pieces())}
         shards, contents = tuple(sorted(first.keys() - {head.group})), read_contents(backup)
         if head.has_objects:
             identity = identity.with_objects()
@@ -116,7 +116,7 @@ def restore(
 
 def _initial_voters(backup: BackupReader, node: NodeId, nodes: Iterable[int | str]) -> list[NodeId]:
     """Return the initial voters of the new cluster, in order. Raises InvalidArgument."""
-    names = sorted(map(node_id, several("nodes", nodes))) or [node]
+    names = sorted(map(parse_node_id, several("nodes", nodes))) or [node]
     if node not in names or not len(set(names)) == len(names) <= MEMBERS_MAX:
         raise InvalidArgument(f"nodes = {','.join(names)}: give up to {MEMBERS_MAX} distinct names, including {node}")
     if len(names) > 1 and not backup.head.shards:
@@ -126,7 +126,7 @@ def _initial_voters(backup: BackupReader, node: NodeId, nodes: Iterable[int | st
     return names
 
 
-def _share(backup: BackupReader, identity: Identity, founders: list[NodeId], now_ms: int) -> _Snapshots:
+def _snapshots_for_voter(backup: BackupReader, identity: Identity, founders: list[NodeId], now_ms: int) -> _Snapshots:
     """Return the first snapshots of one initial voter of a sharded cluster: the new catalog, and its shards."""
     head, machine = backup.head, catalog_machine()
     if len(founders) == 1:
@@ -149,17 +149,17 @@ def _share(backup: BackupReader, identity: Identity, founders: list[NodeId], now
         meta = new.add_shard(msgspec.structs.replace(shard, voters=voters), backup.parts[shard.id].meta)
         if identity.node in voters:
             first[shard.id] = meta, backup.pieces(shard.id)
-    first[CATALOG_GROUP] = new.catalog(machine, backup.meta, _note(head, ", ".join(founders), now_ms), {})
+    first[CATALOG_GROUP] = new.catalog(machine, backup.meta, _backup_note(head, ", ".join(founders), now_ms), {})
     return first
 
 
-def _first_meta(backup: BackupReader, identity: Identity, now_ms: int) -> SnapshotMeta:
+def _first_snapshot_meta(backup: BackupReader, identity: Identity, now_ms: int) -> SnapshotMeta:
     """Return the meta of the new cluster's first snapshot: its one voter, and a note of the backup."""
     old = decode_configuration(backup.meta.configuration)
     configuration = make_configuration(
         (identity.node,),
         incarnations={identity.node: identity.incarnation},
-        interventions=(*old.interventions, _note(backup.head, identity.node, now_ms)),
+        interventions=(*old.interventions, _backup_note(backup.head, identity.node, now_ms)),
         format=old.format,
         access=old.access,
         removed=old.removed,
@@ -171,7 +171,7 @@ def _first_meta(backup: BackupReader, identity: Identity, now_ms: int) -> Snapsh
     )
 
 
-def _note(head: BackupHead, where: str, now_ms: int) -> Intervention:
+def _backup_note(head: BackupHead, where: str, now_ms: int) -> Intervention:
     """Return the note that the new cluster keeps of its backup."""
     return Intervention("restored", where, now_ms, head.term, head.index, f"from cluster {head.cluster}")
 
@@ -179,7 +179,7 @@ def _note(head: BackupHead, where: str, now_ms: int) -> Intervention:
 def _check_empty(files: Files, root: str) -> None:
     """Raise StorageError, saying what is there, unless `root` is missing or an empty directory."""
     try:
-        names = sorted(set(files.list(root)) - _ALWAYS_THERE)
+        names = sorted(set(files.list(root)) - _IGNORED_DIRECTORY_ENTRIES)
     except FileNotFoundError:
         return
     except OSError as error:

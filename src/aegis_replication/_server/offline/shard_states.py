@@ -28,85 +28,90 @@ class ShardStates:
         # The last range comes first. In this order, no state is made from a copy that was replaced before it.
         self.shards = {shard.id: shard for shard in sorted(catalog.shards, key=lambda each: each.start, reverse=True)}
         # For each shard of which something is left: the shard whose copy holds its keys, and how many they are.
-        self.sources: dict[GroupId, GroupId] = {}
+        self.source_shards: dict[GroupId, GroupId] = {}
         self.keys: dict[GroupId, int] = {}
         # The shards whose copy lacks a split that the catalog knows, or has lost keys to one that it doesn't know.
-        self.misfits: set[GroupId] = set()
-        self._committed: set[TransactionId] = set()
-        parents = {shard for shard in held if self._examine(self.shards[shard])}
+        self.mismatched_shards: set[GroupId] = set()
+        self._committed_transactions: set[TransactionId] = set()
+        parents = {shard for shard in held if self._examine_copy(self.shards[shard])}
         for shard in self.shards.values():
-            if shard.id not in self.sources:
+            if shard.id not in self.source_shards:
                 self._find_source(shard, [each for each in self.shards.values() if each.id in parents])
 
-    def _examine(self, shard: Shard) -> bool:
+    def _examine_copy(self, shard: Shard) -> bool:
         """Note what a shard's own copy holds, and return whether that may include keys of other shards."""
         machine = self._replay(shard.id)
         state = shard_state_of(machine)
-        self._committed.update(state.intents.records)
+        self._committed_transactions.update(state.intents.records)
         # While the keys of the last split are still there, the manager notes that split by itself.
         least_generation = state.generation - (state.split_off is not None)
         if not least_generation <= shard.generation <= state.generation:
-            self.misfits.add(shard.id)
+            self.mismatched_shards.add(shard.id)
             self.shards[shard.id] = replace(shard, generation=max(shard.generation, least_generation))
         is_parent = least_generation < shard.generation
-        self.sources[shard.id], self.keys[shard.id] = shard.id, _count_keys(self._fit(machine, shard))
+        self.source_shards[shard.id], self.keys[shard.id] = (
+            shard.id,
+            _count_keys(self._align_with_catalog(machine, shard)),
+        )
         if not is_parent:
-            self.keys[shard.id] += _count_keys(_loaded(state.split_off))
+            self.keys[shard.id] += _count_keys(_machine_from_split(state.split_off))
         return is_parent
 
     def _find_source(self, shard: Shard, parents: Iterable[Shard]) -> None:
         """Look for the keys of a shard without a copy in those from which it may have been split off."""
         for parent in parents:
-            if parent.start < shard.start and (machine := self._inherit(parent.id, shard)):
-                self.sources[shard.id], self.keys[shard.id] = parent.id, _count_keys(machine)
+            if parent.start < shard.start and (machine := self._inherit_from_parent(parent.id, shard)):
+                self.source_shards[shard.id], self.keys[shard.id] = parent.id, _count_keys(machine)
                 return
 
     def state(self, shard: Shard) -> SessionMachine:
         """Return a machine with the surviving keys of a shard and no unresolvable transactions."""
-        source = self.sources.get(shard.id)
+        source = self.source_shards.get(shard.id)
         if source == shard.id:
-            return self._fit(self._replay(source), shard)
-        machine = (self._inherit(source, shard) if source else None) or shard_machine()
+            return self._align_with_catalog(self._replay(source), shard)
+        machine = (self._inherit_from_parent(source, shard) if source else None) or shard_machine()
         shard_state_of(machine).generation = shard.generation
         return machine
 
-    def _fit(self, machine: SessionMachine, shard: Shard) -> SessionMachine:
+    def _align_with_catalog(self, machine: SessionMachine, shard: Shard) -> SessionMachine:
         """Bring a shard's own copy up to its generation, and end its transactions with unknown shards."""
         state = shard_state_of(machine)
         if state.generation < shard.generation:
-            self._cut(machine, shard.end)
+            self._split_off_keys(machine, shard.end)
             state.generation = shard.generation
-        self._resolve(machine, [each for each in state.intents.prepared if primary_of(each) not in self.shards])
+        self._resolve_transactions(
+            machine, [each for each in state.intents.prepared if primary_of(each) not in self.shards]
+        )
         untold = [(each, other) for each, record in state.intents.records.items() for other in record.untold]
-        _carry_out(machine, Forget(tuple(item for item in untold if item[1] not in self.shards)))
+        _execute_command(machine, Forget(tuple(item for item in untold if item[1] not in self.shards)))
         if state.split_off is not None:
-            state.split_off = _requiring_lift(state.split_off)
+            state.split_off = _with_revision_lift(state.split_off)
         return machine
 
-    def _inherit(self, parent: GroupId, shard: Shard) -> SessionMachine | None:
+    def _inherit_from_parent(self, parent: GroupId, shard: Shard) -> SessionMachine | None:
         """Return a machine with the keys of `shard` that the copy of `parent` holds; None if it holds none."""
         whole = self._replay(parent)
         kept = shard_state_of(whole).split_off
-        for machine in (_loaded(kept), whole):
-            self._cut(machine, shard.end)
-            heir = _loaded(self._cut(machine, shard.start))
+        for machine in (_machine_from_split(kept), whole):
+            self._split_off_keys(machine, shard.end)
+            heir = _machine_from_split(self._split_off_keys(machine, shard.start))
             if _count_keys(heir) or (kept is not None and kept.at == shard.start):
                 return heir
         return None
 
-    def _cut(self, machine: SessionMachine, at: bytes | None) -> SplitOff | None:
+    def _split_off_keys(self, machine: SessionMachine, at: bytes | None) -> SplitOff | None:
         """Take the keys from the token `at` on out of a machine, and return them."""
         state = shard_state_of(machine)
         if at is None:
             return None
-        self._resolve(machine, list(state.intents.prepared))  # as happened before the real split
-        _carry_out(machine, Split(self._strategy, at))
+        self._resolve_transactions(machine, list(state.intents.prepared))  # as happened before the real split
+        _execute_command(machine, Split(self._strategy, at))
         taken, state.split_off = state.split_off, None
         return taken
 
-    def _resolve(self, machine: SessionMachine, transactions: Iterable[TransactionId]) -> None:
+    def _resolve_transactions(self, machine: SessionMachine, transactions: Iterable[TransactionId]) -> None:
         """Commit the prepared transactions whose commit is on record in some copy, and abort the others."""
-        _carry_out(machine, Resolve(tuple((each, each in self._committed) for each in transactions)))
+        _execute_command(machine, Resolve(tuple((each, each in self._committed_transactions) for each in transactions)))
 
 
 def _count_keys(machine: SessionMachine) -> int:
@@ -115,12 +120,12 @@ def _count_keys(machine: SessionMachine) -> int:
     return len(state) + sum(state.instances.counts().values())
 
 
-def _requiring_lift(split_off: SplitOff) -> SplitOff:
+def _with_revision_lift(split_off: SplitOff) -> SplitOff:
     """Return `split_off` marked for a revision lift: its shard may have taken writes on the lost nodes."""
     return replace(split_off, needs_lift=True, entry_format=max(split_off.entry_format, FORMAT_COORDINATION))
 
 
-def _loaded(split_off: SplitOff | None) -> SessionMachine:
+def _machine_from_split(split_off: SplitOff | None) -> SessionMachine:
     """Return a new machine with the keys of `split_off`, if there are any."""
     machine = shard_machine()
     if split_off is not None:
@@ -128,7 +133,7 @@ def _loaded(split_off: SplitOff | None) -> SessionMachine:
     return machine
 
 
-def _carry_out(machine: SessionMachine, command: Any) -> None:
+def _execute_command(machine: SessionMachine, command: Any) -> None:
     """Execute a command outside of any entry and session."""
     if isinstance(result := machine.inner.handlers[type(command)](command), GeneratorType):
         finish(result)

@@ -44,7 +44,7 @@ class Directory(msgspec.Struct, frozen=True):
         """Return the last entry that it holds of `group`; NOTHING if it holds none."""
         return last_entry(self.groups[group]) if group in self.groups else NOTHING
 
-    def is_known_to(self, configuration: Configuration) -> bool:
+    def matches_configuration(self, configuration: Configuration) -> bool:
         """Return whether the node's entry in `configuration` refers to this directory."""
         identity = self.identity
         return configuration.incarnations.get(identity.node, identity.incarnation) == identity.incarnation
@@ -68,7 +68,7 @@ class Survivors:
 
     def __init__(self, directories: Sequence[Directory]) -> None:
         """Raises InvalidArgument or ChangeRefused unless the directories are of different nodes of one cluster."""
-        _check_together(directories)
+        _check_same_cluster(directories)
         self.directories = directories
         self.members = self.configuration(CATALOG_GROUP)
         self.catalog = catalog_of(self.replay(CATALOG_GROUP))
@@ -112,13 +112,13 @@ class Survivors:
 
     def source(self, group: GroupId) -> GroupId:
         """Return the group whose copies hold the keys of `group`: itself, or a shard from which it was split off."""
-        return self.states.sources.get(group, group)
+        return self.states.source_shards.get(group, group)
 
-    def survey(self) -> list[GroupSurvival]:
+    def surviving_groups(self) -> list[GroupSurvival]:
         """Return what is left of the catalog and of each shard."""
-        return [self._survival(group) for group in (CATALOG_GROUP, *sorted(self.catalog.placements))]
+        return [self._group_survival(group) for group in (CATALOG_GROUP, *sorted(self.catalog.placements))]
 
-    def _survival(self, group: GroupId) -> GroupSurvival:
+    def _group_survival(self, group: GroupId) -> GroupSurvival:
         """Return what is left of one group."""
         source = self.source(group)
         holders, placement = self.holders(source), self.catalog.placements.get(group)
@@ -126,12 +126,12 @@ class Survivors:
             return GroupSurvival(group, "missing", lost=placement.holders if placement else ())
         members, last = self.configuration(source), holders[0].last(source)
         names = tuple(each.identity.node for each in holders)
-        known = {each.identity.node for each in holders if each.is_known_to(members)} & self.members.members
+        known = {each.identity.node for each in holders if each.matches_configuration(members)} & self.members.members
         halves = [half for half in (members.voters, members.outgoing) if half]
         is_complete = (
             all(2 * len(known.intersection(half)) > len(half) for half in halves)
             and source == group
-            and group not in self.states.misfits
+            and group not in self.states.mismatched_shards
             and (placement is None or last >= placement.committed)
             and not any(each.is_half_recovered for each in self.directories)  # then the old voters are forgotten
         )
@@ -140,7 +140,7 @@ class Survivors:
         return GroupSurvival(group, "complete" if is_complete else "unsure", names[0], *last, keys, names, lost)
 
 
-def _check_together(directories: Sequence[Directory]) -> None:
+def _check_same_cluster(directories: Sequence[Directory]) -> None:
     """Raise InvalidArgument or ChangeRefused unless the directories are of different members of one cluster."""
     if len(clusters := sorted({each.identity.cluster for each in directories})) > 1:
         raise InvalidArgument(f"the directories belong to different clusters: {', '.join(clusters)}")

@@ -19,12 +19,12 @@ from aegis_replication.storage.base import SnapshotHold, SnapshotStore, Storage
 
 CHUNK_BYTES: Final = 256 * 1024
 HOLDS_MAX: Final = 4  # snapshots kept for backups: each takes disk space even when a newer one has replaced it
-IDLE_SECONDS: Final = 60.0  # without a request, until a snapshot is no longer kept
+IDLE_TIMEOUT_SECONDS: Final = 60.0  # without a request, until a snapshot is no longer kept
 
 _encode = msgspec.msgpack.Encoder().encode
 
 
-class _Held:
+class _PinnedSnapshot:
     """A snapshot that is kept for backups, and when it was last asked for."""
 
     __slots__ = ("file", "used_at")
@@ -46,9 +46,9 @@ class BackupWork:
         clock: Callable[[], float] = now_seconds,
     ) -> None:
         self._chunk_bytes, self._now = chunk_bytes or CHUNK_BYTES, clock
-        self._sendable, self._loop = sendable or (lambda group: storage.snapshots), loop
-        self._origin = (storage.identity.cluster, storage.identity.node)  # told with each chunk
-        self._held: dict[tuple[GroupId, EntryId], _Held] = {}  # in the order of their last use
+        self._sendable_snapshots, self._loop = sendable or (lambda group: storage.snapshots), loop
+        self._cluster_and_node = (storage.identity.cluster, storage.identity.node)  # told with each chunk
+        self._held: dict[tuple[GroupId, EntryId], _PinnedSnapshot] = {}  # in the order of their last use
         self._timer: asyncio.TimerHandle | None = None  # runs while anything is held
 
     def answer(self, group: GroupId, request: int, body: bytes, index_max: float = inf) -> bytes:
@@ -59,38 +59,38 @@ class BackupWork:
         """
         try:
             snapshot, offset = wire.decode_backup_read(body)
-            file = self._keep(group, snapshot) if snapshot.index <= index_max else None
+            file = self._pin_snapshot(group, snapshot) if snapshot.index <= index_max else None
             found = (0, b"") if file is None else (file.size, file.read(offset, self._chunk_bytes))
         except ProtocolError as error:
             return wire.encode_reply(request, wire.INVALID, _encode(str(error)))
         except (DiskFailed, OSError) as error:
             return wire.encode_reply(request, wire.DROPPED, _encode(str(error)))
-        return wire.encode_reply(request, wire.OK, _encode((*found, *self._origin)))
+        return wire.encode_reply(request, wire.OK, _encode((*found, *self._cluster_and_node)))
 
-    def _keep(self, group: GroupId, snapshot: EntryId) -> SnapshotHold | None:
+    def _pin_snapshot(self, group: GroupId, snapshot: EntryId) -> SnapshotHold | None:
         """Return the file of a snapshot and keep it for further requests. None if this node doesn't have it."""
         held = self._held.pop((group, snapshot), None)
         if held is None:
-            file = self._sendable(group).hold(group, snapshot)
+            file = self._sendable_snapshots(group).hold(group, snapshot)
             if file is None:
                 return None
-            held = _Held(file, 0.0)
+            held = _PinnedSnapshot(file, 0.0)
             if len(self._held) >= HOLDS_MAX:
                 self._release(next(iter(self._held)))
         held.used_at = self._now()
         self._held[group, snapshot] = held
         if self._timer is None:
-            self._timer = self._loop.call_later(IDLE_SECONDS, self._release_idle)
+            self._timer = self._loop.call_later(IDLE_TIMEOUT_SECONDS, self._release_idle)
         return held.file
 
     def _release_idle(self) -> None:
         """Release the snapshots that nobody has asked for lately."""
         self._timer = None
-        idle_since = self._now() - IDLE_SECONDS
+        idle_since = self._now() - IDLE_TIMEOUT_SECONDS
         for key in [key for key, held in self._held.items() if held.used_at <= idle_since]:
             self._release(key)
         if self._held:
-            self._timer = self._loop.call_later(IDLE_SECONDS / 2, self._release_idle)
+            self._timer = self._loop.call_later(IDLE_TIMEOUT_SECONDS / 2, self._release_idle)
 
     def _release(self, key: tuple[GroupId, EntryId]) -> None:
         """Release a snapshot, so that its file is deleted once a newer one replaces it."""

@@ -21,10 +21,10 @@ from aegis_replication.storage.flush import Flusher
 
 log = logging.getLogger("aegis.node")
 
-_PAUSE_SECONDS = 0.001  # between two steps of maintenance, each of which may take as long as a flush
-_GATHER_SECONDS = 0.01  # from a write to the next step of maintenance, which then serves many writes
-_GATHER_SECONDS_MAX = 0.08  # the delay doubles up to this while the steps find nothing to do
-_FULL_PAUSE_SECONDS = 0.5  # until a full disk is checked again
+_MAINTENANCE_PAUSE_SECONDS = 0.001  # between two steps of maintenance, each of which may take as long as a flush
+_MAINTENANCE_DELAY_SECONDS = 0.01  # from a write to the next step of maintenance, which then serves many writes
+_MAINTENANCE_DELAY_SECONDS_MAX = 0.08  # the delay doubles up to this while the steps find nothing to do
+_DISK_FULL_RETRY_SECONDS = 0.5  # until a full disk is checked again
 
 
 class LogWork:
@@ -50,49 +50,49 @@ class LogWork:
         clock: Callable[[], float] = now_seconds,
     ) -> None:
         self._storage, self._loop, self._flusher, self._now = storage, loop, flusher, clock
-        self._quiet_seconds = quiet_ms / 1000.0
-        self._on_flushed, self._on_failed, self._on_capacity = on_flushed, on_failed, on_capacity
+        self._mark_delay_seconds = quiet_ms / 1000.0
+        self._on_flushed, self._on_failed, self._on_free_space_changed = on_flushed, on_failed, on_capacity
         self._backlog = Backlog(storage, self._write)
         self._last_write_at = self._now()
         # Whether the last record is a mark. A recovered log may end without one.
-        self._is_marked = False
+        self._is_mark_written = False
         self._is_maintenance_scheduled = False
-        self._gather_seconds = _GATHER_SECONDS
+        self._gather_seconds = _MAINTENANCE_DELAY_SECONDS
         self._is_open = True
         # The writes in the running background flush, or None if there is none. Empty if it covers only maintenance.
-        self._flushing: Sequence[LogWrite] | None = None
+        self._writes_being_flushed: Sequence[LogWrite] | None = None
         # What was written since that flush began. The next one covers it.
-        self._unflushed: list[LogWrite] = []
+        self._unflushed_writes: list[LogWrite] = []
         if isinstance(storage, DirectoryStorage):
             storage.start_flush = self._flush_for_maintenance
 
     def write(self, writes: Sequence[LogWrite]) -> bool:
         """Write to the log. Returns whether all is flushed; if not, `on_flushed` says so later. Raises DiskFailed."""
-        self._is_marked = False
+        self._is_mark_written = False
         if not self._is_maintenance_scheduled:
             self._schedule_after_write()
         try:
             return self._backlog.write(writes)
         finally:
-            if self._storage.room_bytes != self._backlog.reported_bytes:
+            if self._storage.room_bytes != self._backlog.reported_free_bytes:
                 self._report_free_space()
 
     def _write(self, writes: Sequence[LogWrite]) -> bool:
         """Write to the storage on behalf of the backlog. Return whether everything is flushed."""
         self._last_write_at = self._now()  # not the time of `write`: the writes may have waited for space since
-        if self._flusher.is_inline and self._flushing is None:
+        if self._flusher.is_inline and self._writes_being_flushed is None:
             self._storage.write(writes, durable=True)
             self._flusher.count_inline_flush((self._now() - self._last_write_at) * 1000.0)
             return True
         self._storage.write(writes, durable=False)
-        self._unflushed.extend(writes)
+        self._unflushed_writes.extend(writes)
         self._flush_in_background()
         return False
 
     def _report_free_space(self) -> None:
         """If the free space on a full disk has changed, log it and call `on_capacity`."""
         was_full = self._backlog.is_full
-        change = self._backlog.space_change()
+        change = self._backlog.poll_space_change()
         if change is None:
             return
         free_bytes, why_full = change
@@ -105,17 +105,17 @@ class LogWork:
             )
         elif not why_full:
             log.info("node=%s: the disk has free space again: writes resume", self._storage.identity.node)
-        self._on_capacity(DiskSpaceChanged(free_bytes, why_full))
+        self._on_free_space_changed(DiskSpaceChanged(free_bytes, why_full))
 
     def _flush_in_background(self) -> None:
         """Start a background flush of everything written so far, unless one is running."""
-        if self._flushing is None:
-            self._flushing, self._unflushed = self._unflushed, []
+        if self._writes_being_flushed is None:
+            self._writes_being_flushed, self._unflushed_writes = self._unflushed_writes, []
             self._flusher.start(self._on_flush_ended)
 
     def _flush_for_maintenance(self) -> None:
         """Start the flush that a step of maintenance waits for. Such a step isn't idle: the next follows that flush."""
-        self._gather_seconds = _GATHER_SECONDS
+        self._gather_seconds = _MAINTENANCE_DELAY_SECONDS
         self._flush_in_background()
 
     def _on_flush_ended(self, error: DiskFailed | None) -> None:
@@ -125,8 +125,8 @@ class LogWork:
         if error is not None:
             self._on_failed(error)
             return
-        flushed, self._flushing = self._flushing, None
-        if self._unflushed:
+        flushed, self._writes_being_flushed = self._writes_being_flushed, None
+        if self._unflushed_writes:
             self._flush_in_background()
         if not self._is_maintenance_scheduled:
             self._schedule_after_write()  # segments may have waited for this flush
@@ -136,18 +136,18 @@ class LogWork:
     # --- when the log is quiet ---
 
     @property
-    def mark_due(self) -> float:
+    def mark_due_at(self) -> float:
         """When `mark_when_quiet` will have a mark to write, in seconds on the node's clock; infinity if it has none.
 
         While a background flush is running, no mark is due, however long that takes. A timer would fire again and again
         for nothing.
         """
-        if self._is_marked or self._flushing is not None or self._backlog.waiting:
+        if self._is_mark_written or self._writes_being_flushed is not None or self._backlog.queued_writes:
             return inf
-        return self._last_write_at + self._quiet_seconds
+        return self._last_write_at + self._mark_delay_seconds
 
     @property
-    def flush_seconds(self) -> float:
+    def flush_elapsed_seconds(self) -> float:
         """The elapsed time of the running background flush, or 0 if there is none."""
         return self._flusher.waiting_seconds
 
@@ -156,9 +156,9 @@ class LogWork:
 
         It shows a later process that the last batch was flushed.
         """
-        if self._flushing is None and self._now() >= self.mark_due:
-            self._is_marked = True
-            if not self._backlog.mark(durable=self._flusher.is_inline):  # no space: a mark follows the next write
+        if self._writes_being_flushed is None and self._now() >= self.mark_due_at:
+            self._is_mark_written = True
+            if not self._backlog.write_mark(durable=self._flusher.is_inline):  # no space: a mark follows the next write
                 self.schedule_maintenance()
                 self._report_free_space()
             elif not self._flusher.is_inline:
@@ -175,7 +175,7 @@ class LogWork:
 
     def _schedule_after_write(self) -> None:
         """Schedule maintenance after a write or a flush. With background flushes, only idle maintenance is delayed."""
-        is_delayed = self._gather_seconds == _GATHER_SECONDS_MAX or self._flusher.is_inline
+        is_delayed = self._gather_seconds == _MAINTENANCE_DELAY_SECONDS_MAX or self._flusher.is_inline
         self.schedule_maintenance(self._gather_seconds if is_delayed else 0.0)
 
     def _maintain(self) -> None:
@@ -184,15 +184,17 @@ class LogWork:
         if not self._is_open:
             return
         try:
-            pause = _PAUSE_SECONDS if self._storage.maintain() else 0.0
+            pause = _MAINTENANCE_PAUSE_SECONDS if self._storage.maintain() else 0.0
             flushed = [write for writes, is_durable in self._backlog.retry() if is_durable for write in writes]
             self._report_free_space()
         except Exception as error:
             self._on_failed(error)
             return
-        self._gather_seconds = _GATHER_SECONDS if pause else min(2 * self._gather_seconds, _GATHER_SECONDS_MAX)
+        self._gather_seconds = (
+            _MAINTENANCE_DELAY_SECONDS if pause else min(2 * self._gather_seconds, _MAINTENANCE_DELAY_SECONDS_MAX)
+        )
         if not pause and (self._backlog or self._backlog.is_full):
-            pause = _FULL_PAUSE_SECONDS
+            pause = _DISK_FULL_RETRY_SECONDS
         if pause:
             self.schedule_maintenance(pause)
         if flushed:

@@ -12,7 +12,7 @@ from typing import Any, ClassVar, Final, Protocol, TypeVar
 
 from aegis_replication._base.clock import now_seconds
 from aegis_replication._base.ids import CATALOG_GROUP, GroupId, NodeId
-from aegis_replication._base.lifecycle import in_executor
+from aegis_replication._base.lifecycle import run_in_executor
 from aegis_replication._core.replica.effects import (
     DropSnapshots,
     FreeMemory,
@@ -41,7 +41,7 @@ Result = TypeVar("Result")
 _UNFLUSHED_BYTES_MAX: Final = 1024 * 1024  # of a snapshot: flushing more at once would delay the flushes of the log
 _WAITING_CHUNKS_MAX: Final = 16  # of one group: more than a leader's window, so that a correct leader never exceeds it
 _DISK_THREADS: Final = 6  # for a shard that is saved, two that are split off, two that arrive, and the catalog
-_DROP_PAUSE_SECONDS: Final = 10.0  # until files that couldn't be deleted are tried again
+_DELETE_RETRY_SECONDS: Final = 10.0  # until files that couldn't be deleted are tried again
 
 
 class SnapshotObserver(Protocol):
@@ -71,15 +71,15 @@ class SnapshotWork:
         unflushed_bytes_max: int = _UNFLUSHED_BYTES_MAX,
         clock: Callable[[], float] = now_seconds,
     ) -> None:
-        self._node, self._storage, self._loop, self._answer, self._observer = node, storage, loop, answer, observer
+        self._node, self._storage, self._loop, self._on_result, self._observer = node, storage, loop, answer, observer
         self._unflushed_bytes_max, self._now = unflushed_bytes_max, clock
         self._tasks: dict[asyncio.Task[None], GroupId | None] = {}
         # Held while a state is saved. Many at once would block the event loop, each with a piece between two turns.
-        self._saving = asyncio.Lock()
+        self._save_lock = asyncio.Lock()
         # By group: chunks of a leader's snapshot that wait while an earlier one is being flushed. As long as a group is
         # here, a task stores its chunks.
-        self._arrived: dict[GroupId, deque[StoreChunk]] = {}
-        self._last_complaint = ""  # why chunks can't be stored, as last logged
+        self._queued_chunks: dict[GroupId, deque[StoreChunk]] = {}
+        self._last_chunk_error = ""  # why chunks can't be stored, as last logged
         self._disk_threads = ThreadPoolExecutor(_DISK_THREADS, "aegis-snapshot")
         self._store_work: StoreWork | None = None
 
@@ -88,13 +88,13 @@ class SnapshotWork:
     ) -> None:
         """Save checkpoints and exports of a disk store from now on, and maintain it until `stop`."""
         work = self._store_work = StoreWork(self._node, state, self._in_thread, wake, delays, self._now)
-        self._start(None, work.run(on_failed))
+        self._start_task(None, work.run(on_failed))
 
     def begin(self, request: SnapshotRequest) -> None:
         """Begin to execute a request. Its answer may come before this returns, or later."""
         self._by_type[type(request)](self, request)
 
-    def _start(self, group: GroupId | None, work: Coroutine[Any, Any, None]) -> None:
+    def _start_task(self, group: GroupId | None, work: Coroutine[Any, Any, None]) -> None:
         """Run `work` as a task that ends when `group` is dropped, or at `stop`."""
         task = self._loop.create_task(work)
         self._tasks[task] = group
@@ -102,7 +102,7 @@ class SnapshotWork:
 
     async def _in_thread(self, work: Callable[..., Result], *arguments: object) -> Result:
         """Do work that waits for the disk in a thread. It must not change what the event loop reads."""
-        result = in_executor(self._disk_threads, work, *arguments)
+        result = run_in_executor(self._disk_threads, work, *arguments)
         try:
             return await asyncio.shield(result)
         except asyncio.CancelledError:  # the thread can't be cancelled, and its file must stay open until it is done
@@ -114,12 +114,12 @@ class SnapshotWork:
     def _begin_to_save(self, request: SaveSnapshot) -> None:
         """Begin to save the machine's state. The catalog never waits: it is small, and moves wait for its snapshot."""
         is_prompt = request.is_urgent or request.group == CATALOG_GROUP or request.kind == "checkpoint"
-        save = self._save if is_prompt else self._save_in_turn
-        self._start(request.group, save(request))
+        save = self._save if is_prompt else self._save_in_order
+        self._start_task(request.group, save(request))
 
-    async def _save_in_turn(self, request: SaveSnapshot) -> None:
+    async def _save_in_order(self, request: SaveSnapshot) -> None:
         """Save the machine's state after the states that were asked for before it."""
-        async with self._saving:
+        async with self._save_lock:
             await self._save(request)
 
     async def _save(self, request: SaveSnapshot) -> None:
@@ -141,7 +141,7 @@ class SnapshotWork:
                     unflushed = 0
                     await self._in_thread(writer.flush)
             size_bytes = await self._in_thread(writer.publish)
-            await self._in_thread(self._storage.snapshots.remove, writer.enter())
+            await self._in_thread(self._storage.snapshots.remove, writer.set_as_newest())
             if store_work is not None:
                 store_work.on_saved(request)
         except asyncio.CancelledError:
@@ -152,52 +152,52 @@ class SnapshotWork:
             self._observer.on_snapshot_failed(request, error)
             if writer is not None:
                 writer.abort()
-            self._answer(SnapshotFailed(request.group, is_export))
+            self._on_result(SnapshotFailed(request.group, is_export))
         else:
             self._observer.on_snapshot_saved(request, size_bytes, self._now() - began_at)
-            self._answer(SnapshotSaved(request.group, request.meta, size_bytes, is_export))
+            self._on_result(SnapshotSaved(request.group, request.meta, size_bytes, is_export))
 
-    def _begin_to_free(self, request: FreeMemory) -> None:
+    def _begin_to_free_old_state(self, request: FreeMemory) -> None:
         """Begin to free the state that a leader's snapshot has replaced."""
-        self._start(None, _run_between_turns(request.steps))
+        self._start_task(None, _run_between_turns(request.steps))
 
     # --- chunks for followers ---
 
-    def sendable(self, group: GroupId) -> SnapshotStore:
+    def sendable_snapshots(self, group: GroupId) -> SnapshotStore:
         """Return where the snapshots of `group` are that followers and backups can be sent."""
         if self._store_work is None:
             return self._storage.snapshots
         self._store_work.keep_export(group)
-        return self._store_work.state.sendable(group)
+        return self._store_work.state.sendable_snapshots(group)
 
     def _read_chunk(self, request: ReadChunk) -> None:
         """Read a chunk of this node's snapshot for a follower, and answer at once."""
         group, meta, offset = request.group, request.meta, request.offset
         try:
-            data, total = self.sendable(group).read(group, meta.id, offset, request.size_bytes)
+            data, total = self.sendable_snapshots(group).read(group, meta.id, offset, request.size_bytes)
         except CorruptRecord as error:
             log.error("group=%d node=%s: %s: taking another snapshot instead", group, self._node, error.what)
-            self._answer(ChunkRead(group, request.target, meta, offset, 0, b"", is_damaged=True))
+            self._on_result(ChunkRead(group, request.target, meta, offset, 0, b"", is_damaged=True))
         except StorageError as error:  # no answer: the engine asks again once the transfer has stalled for a while
             log.warning("group=%d node=%s: %s: %s waits", group, self._node, error, request.target)
         else:
-            self._answer(ChunkRead(group, request.target, meta, offset, total, data))
+            self._on_result(ChunkRead(group, request.target, meta, offset, total, data))
 
     # --- chunks from a leader ---
 
     def _queue_chunk(self, request: StoreChunk) -> None:
         """Have a chunk stored after those of its group that came before it. It is dropped if too many wait."""
-        waiting = self._arrived.get(request.group)
+        waiting = self._queued_chunks.get(request.group)
         if waiting is not None:
             if len(waiting) < _WAITING_CHUNKS_MAX:
                 waiting.append(request)
             return
-        self._arrived[request.group] = deque([request])
-        self._start(request.group, self._store_chunks(request.group))
+        self._queued_chunks[request.group] = deque([request])
+        self._start_task(request.group, self._store_chunks(request.group))
 
     async def _store_chunks(self, group: GroupId) -> None:
         """Store the chunks of a group that have arrived, until none is left."""
-        waiting = self._arrived[group]
+        waiting = self._queued_chunks[group]
         try:
             while waiting:
                 request = waiting.popleft()
@@ -207,7 +207,7 @@ class SnapshotWork:
                     # The log isn't affected, so the node continues. The leader sends the chunk again after a while.
                     self._log_once(group, request, error)
         finally:
-            del self._arrived[group]
+            del self._queued_chunks[group]
 
     async def _store_chunk(self, request: StoreChunk) -> None:
         """Write one chunk, and flush when enough is unflushed. The answer lets the leader send another chunk."""
@@ -224,11 +224,11 @@ class SnapshotWork:
         complete = wanted == request.total_bytes
         if complete:
             await self._in_thread(receiver.publish, group)
-            await self._in_thread(snapshots.remove, receiver.enter(group))
+            await self._in_thread(snapshots.remove, receiver.set_as_newest(group))
             self._observer.on_snapshot_received(request)
         elif receiver.unflushed_bytes(group) >= self._unflushed_bytes_max:
             await self._in_thread(receiver.flush, group)
-        self._answer(
+        self._on_result(
             ChunkStored(
                 group,
                 request.source,
@@ -236,31 +236,31 @@ class SnapshotWork:
                 wanted,
                 complete=complete,
                 meta=request.meta,
-                pieces=_just_flushed(snapshots.pieces(group, request.meta.id)) if complete else (),
+                pieces=_read_back_pieces(snapshots.pieces(group, request.meta.id)) if complete else (),
                 size_bytes=request.total_bytes,
             )
         )
 
     def _log_once(self, group: GroupId, request: StoreChunk, error: StorageError | DiskFull) -> None:
         """Log why a chunk can't be stored, unless that was logged last."""
-        if str(error) != self._last_complaint:
-            self._last_complaint = str(error)
+        if str(error) != self._last_chunk_error:
+            self._last_chunk_error = str(error)
             log.error("node=%s group=%d: %s's snapshot was rejected: %s", self._node, group, request.source, error)
 
     # --- a group that has left this node ---
 
-    def _begin_to_drop(self, request: DropSnapshots) -> None:
+    def _begin_to_delete(self, request: DropSnapshots) -> None:
         """Cancel the work on a group's snapshots, and begin to delete them."""
         cancelled = [task for task, group in self._tasks.items() if group == request.group]
         for task in cancelled:
             task.cancel()
-        self._start(request.group, self._drop(request.group, cancelled))
-        self._start(request.group, _run_between_turns(request.cleanup))
+        self._start_task(request.group, self._delete_snapshots(request.group, cancelled))
+        self._start_task(request.group, _run_between_turns(request.cleanup))
 
-    async def _drop(self, group: GroupId, cancelled: Iterable[asyncio.Task[None]]) -> None:
+    async def _delete_snapshots(self, group: GroupId, cancelled: Iterable[asyncio.Task[None]]) -> None:
         """Delete a group's snapshots once the `cancelled` tasks have ended. Tries until the disk allows it."""
         await asyncio.gather(*cancelled, return_exceptions=True)
-        self._arrived.pop(group, None)  # left by a task that was cancelled before it began
+        self._queued_chunks.pop(group, None)  # left by a task that was cancelled before it began
         self._storage.snapshots.forget(group)
         while True:
             try:
@@ -270,17 +270,17 @@ class SnapshotWork:
                 log.error(
                     "group=%d node=%s: %s. Check the disk; the operation will be retried", group, self._node, error
                 )
-                await asyncio.sleep(_DROP_PAUSE_SECONDS)
+                await asyncio.sleep(_DELETE_RETRY_SECONDS)
         if self._store_work is not None:
             self._store_work.state.drop(group)
-        self._answer(SnapshotsDropped(group))
+        self._on_result(SnapshotsDropped(group))
 
     _by_type: ClassVar[dict[type, Callable[["SnapshotWork", Any], None]]] = {
         SaveSnapshot: _begin_to_save,
         ReadChunk: _read_chunk,
         StoreChunk: _queue_chunk,
-        DropSnapshots: _begin_to_drop,
-        FreeMemory: _begin_to_free,
+        DropSnapshots: _begin_to_delete,
+        FreeMemory: _begin_to_free_old_state,
     }
 
     async def stop(self) -> None:
@@ -289,7 +289,7 @@ class SnapshotWork:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         # The caller closes the storage next.
-        await in_executor(None, self._disk_threads.shutdown)
+        await run_in_executor(None, self._disk_threads.shutdown)
 
 
 async def _run_between_turns(steps: Iterable[None]) -> None:
@@ -298,7 +298,7 @@ async def _run_between_turns(steps: Iterable[None]) -> None:
         await asyncio.sleep(0)
 
 
-def _just_flushed(pieces: Iterable[bytes]) -> Iterator[bytes]:
+def _read_back_pieces(pieces: Iterable[bytes]) -> Iterator[bytes]:
     """Yield the pieces of a snapshot that was whole when it was flushed. Raises DiskFailed if they can't be read back.
 
     The log begins after that snapshot now, so the node can't continue without it. When it is started again, it finds

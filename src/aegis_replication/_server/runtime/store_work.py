@@ -13,8 +13,8 @@ from aegis_replication.storage.base import SnapshotWriter
 
 log = logging.getLogger("aegis.node")
 
-_IDLE_SECONDS: Final = 0.05  # between two rounds of maintenance
-_BUSY_SECONDS: Final = 0.01  # the same while there is more to do, which so takes about a third of the time
+_IDLE_PAUSE_SECONDS: Final = 0.05  # between two rounds of maintenance
+_BUSY_PAUSE_SECONDS: Final = 0.01  # the same while there is more to do, which so takes about a third of the time
 
 
 class StoreDelays(NamedTuple):
@@ -38,11 +38,11 @@ class StoreWork:
         clock: Callable[[], float],
     ) -> None:
         self.state, self._delays, self._now = state, delays, clock
-        self._node, self._in_thread, self._wake = node, in_thread, wake
-        self._flushing = asyncio.Lock()
+        self._node, self._in_thread, self._wake_replicas = node, in_thread, wake
+        self._flush_lock = asyncio.Lock()
         # How many flushes have begun, the number of the last one that succeeded, and when the last one began.
-        self._begun = self._succeeded = 0
-        self._begun_at = -inf
+        self._flushes_started = self._last_successful_flush = 0
+        self._last_flush_started_at = -inf
         self._export_expires_at: dict[GroupId, float] = {}
 
     async def create(self, request: SaveSnapshot) -> SnapshotWriter:
@@ -61,14 +61,14 @@ class StoreWork:
 
     async def _flush(self, *, is_urgent: bool) -> None:
         """Return when all that the engine was given before this call is durable. Raises StorageError."""
-        needed = self._begun + 1
+        needed = self._flushes_started + 1
         if not is_urgent:
-            await asyncio.sleep(max(self._begun_at + self._delays.flush - self._now(), 0.0))
-        async with self._flushing:
-            if self._succeeded < needed:
-                self._begun, self._begun_at = self._begun + 1, self._now()
+            await asyncio.sleep(max(self._last_flush_started_at + self._delays.flush - self._now(), 0.0))
+        async with self._flush_lock:
+            if self._last_successful_flush < needed:
+                self._flushes_started, self._last_flush_started_at = self._flushes_started + 1, self._now()
                 await self._in_thread(self.state.flush)
-                self._succeeded = self._begun
+                self._last_successful_flush = self._flushes_started
 
     def keep_export(self, group: GroupId) -> None:
         """Postpone the deletion of a group's exported snapshot."""
@@ -81,7 +81,7 @@ class StoreWork:
         try:
             while True:
                 if state.needs_attention:
-                    self._wake()
+                    self._wake_replicas()
                 if not state.has_layers:
                     absorb_at = self._now() + self._delays.absorb
                 if state.engine.damage is None:
@@ -89,7 +89,7 @@ class StoreWork:
                 else:
                     has_more = await self._replace_engine()
                 await self._delete_expired_export()
-                await asyncio.sleep(_BUSY_SECONDS if has_more else _IDLE_SECONDS)
+                await asyncio.sleep(_BUSY_PAUSE_SECONDS if has_more else _IDLE_PAUSE_SECONDS)
         except Exception as error:
             on_failed(error)
 
@@ -98,17 +98,17 @@ class StoreWork:
         group = next((group for group, at in self._export_expires_at.items() if at <= self._now()), None)
         if group is not None:
             del self._export_expires_at[group]
-            await self._in_thread(self.state.exports.remove, self.state.exports.retire(group))
+            await self._in_thread(self.state.exports.remove, self.state.exports.retire_newest(group))
 
     async def _replace_engine(self) -> bool:
         """Replace the damaged engine if all replicas have discarded their rows. Returns whether it did."""
         engine = self.state.engine
         what = engine.damage and engine.damage.what
-        async with self._flushing:
+        async with self._flush_lock:
             self.state.maintain()
         if engine.damage is None:
             log.error(
                 "node=%s: %s. Moved it to %s.damaged; fetching the state from peers", self._node, what, engine.path
             )
-            self._wake()
+            self._wake_replicas()
         return engine.damage is None

@@ -103,11 +103,11 @@ class TurnDriver:
     def finish_turn(self) -> None:
         """Execute the effects, and schedule the next turn."""
         turn = self.turn
-        turn.carry_out()
+        turn.execute_effects()
         if turn.has_more:
             self.scheduler.schedule()
         # Armed a little after the mark is due: the event loop may call a little early, and would find nothing to mark.
-        due, mark_due = turn.engine.deadline_ms / 1000.0, self.log_work.mark_due + TOLERANCE_SECONDS
+        due, mark_due = turn.engine.deadline_ms / 1000.0, self.log_work.mark_due_at + TOLERANCE_SECONDS
         self.timer.arm(due if due < mark_due else mark_due)
 
     def _on_timer(self, late_ms: float) -> None:

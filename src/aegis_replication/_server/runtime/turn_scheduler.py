@@ -10,7 +10,7 @@ from typing import Final
 
 from aegis_replication._base.clock import now_seconds
 
-CALM_TURNS: Final = 8
+LIGHT_LOAD_TURNS: Final = 8
 """After a turn with several requests, turns are deferred until this many in a row have had a single request."""
 
 SAME_ITERATION_SECONDS: Final = 0.0001
@@ -21,7 +21,7 @@ class TurnScheduler:
     """Calls `take_turn` from the event loop, never recursively. An error in a turn is passed to `on_failed`."""
 
     __slots__ = (
-        "_calm_turns_needed",
+        "_light_load_turns_needed",
         "_defer_until",
         "_is_running",
         "_loop",
@@ -51,7 +51,7 @@ class TurnScheduler:
         self.is_scheduled = False  # whether the event loop will call `run`
         self.iterations_to_skip = 0  # of the event loop, before the next turn
         self._is_running = False
-        self._calm_turns_needed = 0
+        self._light_load_turns_needed = 0
         self._defer_until = 0.0  # on the node's clock, in seconds
 
     def schedule(self) -> None:
@@ -62,7 +62,7 @@ class TurnScheduler:
 
     def on_input(self) -> None:
         """Run a turn for input from a peer or the disk: at once if the load is light, otherwise later."""
-        if self._calm_turns_needed or self.is_scheduled or self._is_running or not self._may_run_at_once:
+        if self._light_load_turns_needed or self.is_scheduled or self._is_running or not self._may_run_at_once:
             self.schedule()
         else:
             self.run()
@@ -78,9 +78,9 @@ class TurnScheduler:
     def count_requests(self, count: int) -> None:
         """Record that a turn takes `count` requests, at least one."""
         if count > 1:
-            self._calm_turns_needed = CALM_TURNS
-        elif self._calm_turns_needed:
-            self._calm_turns_needed -= 1
+            self._light_load_turns_needed = LIGHT_LOAD_TURNS
+        elif self._light_load_turns_needed:
+            self._light_load_turns_needed -= 1
 
     def run(self) -> None:
         """Take a turn, unless the node has stopped."""

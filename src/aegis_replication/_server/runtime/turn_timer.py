@@ -31,7 +31,7 @@ class TurnTimer:
         now = self._now()
         # A time that passed while the node waited for a flush doesn't make the call late: that wasn't the event loop.
         self._due_seconds = max(due_seconds, now)
-        self._handle = self._loop.call_later(self._due_seconds - now, self._call)
+        self._handle = self._loop.call_later(self._due_seconds - now, self._fire)
 
     @property
     def overdue_seconds(self) -> float:
@@ -43,7 +43,7 @@ class TurnTimer:
         if self._handle is not None:
             self._handle.cancel()
 
-    def _call(self) -> None:
+    def _fire(self) -> None:
         """Report the end of the armed time to `on_due`."""
         self._handle = None
         self._on_due((self._now() - self._due_seconds) * 1000.0)

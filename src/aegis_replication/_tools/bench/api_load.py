@@ -16,7 +16,7 @@ from secrets import token_bytes
 import msgspec
 
 from aegis_replication._client.client import Client, connect
-from aegis_replication._tools.bench.load import LoadPlan, LoadResult, summarise
+from aegis_replication._tools.bench.load import LoadPlan, LoadResult, summarise_latencies
 
 
 class ApiLoad:
@@ -32,7 +32,7 @@ class ApiLoad:
         """Warm up, measure, drain, read back."""
         plan, result = self.plan, LoadResult()
         entries_before = plan.leaders.total(lambda group: group.committed_index)
-        tasks = [asyncio.create_task(self._work(number)) for number in range(plan.clients)]
+        tasks = [asyncio.create_task(self._call_until_stopped(number)) for number in range(plan.clients)]
         await asyncio.sleep(plan.warmup_seconds)
         self.latencies = array("d")
         cpu, began = time.process_time(), time.perf_counter()
@@ -42,7 +42,7 @@ class ApiLoad:
         result.ended_at = time.monotonic()
         result.generator_cpu_s = time.process_time() - cpu
         result.generator_cpu = result.generator_cpu_s / result.seconds
-        summarise(result, self.latencies)
+        summarise_latencies(result, self.latencies)
         self.stopping = True
         calls = sum(await asyncio.gather(*tasks))
         if not plan.reads:
@@ -52,7 +52,7 @@ class ApiLoad:
         await self._read_back(result)
         return result
 
-    async def _work(self, number: int) -> int:
+    async def _call_until_stopped(self, number: int) -> int:
         """Make one call after the other until the load stops, and return how many."""
         plan, client, clock = self.plan, self.client, time.perf_counter
         share = max(plan.keys // plan.clients, 1)
@@ -82,7 +82,7 @@ class ApiLoad:
                     result.keys_wrong += 1
 
 
-async def _run(plan: LoadPlan) -> LoadResult:
+async def _run_load(plan: LoadPlan) -> LoadResult:
     async with connect(
         plan.leaders.first_address, tls=plan.leaders.tls, token=plan.leaders.token, insecure=plan.leaders.insecure
     ) as client:
@@ -96,7 +96,7 @@ def main() -> None:
     """Read a plan, run it, print the result."""
     plan = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=LoadPlan)
     run = import_module("uvloop").run if find_spec("uvloop") is not None else asyncio.run
-    sys.stdout.buffer.write(msgspec.msgpack.encode(run(_run(plan))))
+    sys.stdout.buffer.write(msgspec.msgpack.encode(run(_run_load(plan))))
 
 
 if __name__ == "__main__":

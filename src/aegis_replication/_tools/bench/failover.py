@@ -25,12 +25,12 @@ from aegis_replication.shard.map import ShardMap
 from aegis_replication.storage.base import StoreKind
 from aegis_replication.transport.kinds import TransportKind
 
-How: TypeAlias = Literal["kill", "stop", "blackhole"]
+FailureKind: TypeAlias = Literal["kill", "stop", "blackhole"]
 
 WRITE_SECONDS: Final = 30.0
 CATCH_UP_SECONDS: Final = 60.0
-_PAUSE_SECONDS: Final = 0.005  # of a writer between two writes: a steady stream, far from saturation
-_CALM_SECONDS: Final = 0.5  # maximum random delay before a fault, to cover all phases of the heartbeat
+_WRITE_INTERVAL_SECONDS: Final = 0.005  # of a writer between two writes: a steady stream, far from saturation
+_FAULT_DELAY_SECONDS_MAX: Final = 0.5  # maximum random delay before a fault, to cover all phases of the heartbeat
 _POLL_SECONDS: Final = 0.05
 
 _SETTINGS: Final = {
@@ -46,7 +46,7 @@ class FailoverBench(msgspec.Struct, frozen=True, kw_only=True):
     local: int = 3
     shards: int | None = None  # None: a cluster without shards
     rounds: int = 30
-    how: How = "kill"
+    how: FailureKind = "kill"
     clients: int = 4  # connections, each with a few writers
     seed: int = 0
     loop: str = "auto"
@@ -83,8 +83,8 @@ async def run_failover(bench: FailoverBench, directory: Path, say: Callable[[str
             await stack.enter_async_context(connect(cluster.url, timeout=WRITE_SECONDS, tls=cluster.tls))
             for _ in range(bench.clients)
         ]
-        stream = _Stream(databases, _prefixes(await databases[0].shard_map()))
-        rounds = _Rounds(bench, cluster, proxy, stream, say)
+        stream = _WriteLoad(databases, _shard_key_prefixes(await databases[0].shard_map()))
+        rounds = _FailoverRounds(bench, cluster, proxy, stream, say)
         async with asyncio.TaskGroup() as group:
             writing = [group.create_task(each) for each in stream.writers()]
             try:
@@ -104,37 +104,39 @@ async def _start_proxy(cluster: LocalProcesses, stack: AsyncExitStack) -> LinkPr
     return proxy
 
 
-def _prefixes(shards: ShardMap | None) -> list[str]:
+def _shard_key_prefixes(shards: ShardMap | None) -> list[str]:
     """Return a key prefix (a hash tag) for each shard."""
     if shards is None:
         return [""]
     return [next(tag for n in count() if shards.shard_for_key(tag := f"{{{n}}}") is shard) for shard in shards]
 
 
-class _Stream:
+class _WriteLoad:
     """A continuous write load that detects when all shards accept writes again."""
 
     WRITERS = 2  # per connection
 
     def __init__(self, databases: Sequence[Client], prefixes: Sequence[str]) -> None:
-        self._databases, self._prefixes = databases, prefixes
-        self._unanswered: set[str] = set()  # the prefixes of the shards that haven't answered since that moment
-        self._since = float("inf")
-        self._answered: asyncio.Future[float]
+        self._clients, self._prefixes = databases, prefixes
+        self._unanswered_prefixes: set[str] = (
+            set()
+        )  # the prefixes of the shards that haven't answered since that moment
+        self._wait_start_time = float("inf")
+        self._all_shards_answered: asyncio.Future[float]
         self.acknowledged = 0
 
     def writers(self) -> list[Any]:
         """Return one coroutine per writer. Each runs until it is cancelled."""
         return [
             self._write(database, f"w{number}/{which}")
-            for number, database in enumerate(self._databases)
+            for number, database in enumerate(self._clients)
             for which in range(self.WRITERS)
         ]
 
     async def _write(self, database: Client, key: str) -> None:
         for prefix in cycle(self._prefixes):
             await self._put(database, prefix, key)
-            await asyncio.sleep(_PAUSE_SECONDS)
+            await asyncio.sleep(_WRITE_INTERVAL_SECONDS)
 
     async def _put(self, database: Client, prefix: str, key: str) -> None:
         began = time.monotonic()
@@ -143,34 +145,34 @@ class _Stream:
         except OutcomeUnknown:
             return
         self.acknowledged += 1
-        if began >= self._since and not self._answered.done():
-            self._unanswered.discard(prefix)
-            if not self._unanswered:
-                self._answered.set_result(time.monotonic())
+        if began >= self._wait_start_time and not self._all_shards_answered.done():
+            self._unanswered_prefixes.discard(prefix)
+            if not self._unanswered_prefixes:
+                self._all_shards_answered.set_result(time.monotonic())
 
-    async def next_answer(self, since: float) -> float:
+    async def wait_all_shards_writable(self, since: float) -> float:
         """Return when each shard had acknowledged a write that began at `since` or later."""
-        self._since, self._answered = since, asyncio.get_running_loop().create_future()
-        self._unanswered = set(self._prefixes)
+        self._wait_start_time, self._all_shards_answered = since, asyncio.get_running_loop().create_future()
+        self._unanswered_prefixes = set(self._prefixes)
         probes = [
             asyncio.ensure_future(self._put(each, prefix, f"p{n}"))
-            for n, each in enumerate(self._databases)
+            for n, each in enumerate(self._clients)
             for prefix in self._prefixes
         ]
         try:
             async with asyncio.timeout(WRITE_SECONDS):
-                answered = await self._answered
+                answered = await self._all_shards_answered
                 await asyncio.gather(*probes)
         except TimeoutError:
             raise Unavailable(f"no write was acknowledged for {WRITE_SECONDS:.0f} s after the leader failed") from None
         finally:
-            self._since = float("inf")
+            self._wait_start_time = float("inf")
             for probe in probes:
                 probe.cancel()
         return answered
 
 
-class _Rounds:
+class _FailoverRounds:
     """Runs the failover rounds and collects their results."""
 
     def __init__(
@@ -178,14 +180,14 @@ class _Rounds:
         bench: FailoverBench,
         cluster: LocalProcesses,
         proxy: LinkProxy | None,
-        stream: _Stream,
+        stream: _WriteLoad,
         say: Callable[[str], None],
     ) -> None:
-        self._bench, self._cluster, self._proxy, self._stream, self._say = bench, cluster, proxy, stream, say
+        self._bench, self._cluster, self._proxy, self._write_load, self._print_line = bench, cluster, proxy, stream, say
         self._random = Random(bench.seed)
-        self.seconds: list[float] = []
+        self.failover_seconds: list[float] = []
         self.elections = 0
-        self.not_needed = 0
+        self.needless_elections = 0
 
     async def run(self) -> None:
         """Run all rounds. Each starts with a stable leader and all nodes caught up."""
@@ -194,17 +196,17 @@ class _Rounds:
             return
         leader, term = await self._wait_caught_up()
         for number in range(1, self._bench.rounds + 1):
-            await asyncio.sleep(self._random.uniform(0.0, _CALM_SECONDS))
-            now_leader, now_term = await self._leader()
-            self.not_needed += now_term - term
+            await asyncio.sleep(self._random.uniform(0.0, _FAULT_DELAY_SECONDS_MAX))
+            now_leader, now_term = await self._wait_for_leader()
+            self.needless_elections += now_term - term
             leader, term = now_leader, now_term
-            seconds = await self._measure(leader)
-            new_leader, new_term = await self._leader(besides=leader)
+            seconds = await self._measure_failover(leader)
+            new_leader, new_term = await self._wait_for_leader(besides=leader)
             self.elections += new_term - term
-            self._say(f"  {number:3d}: {leader} gone, {new_leader} acknowledged after {seconds * 1000.0:.0f} ms")
-            await self._recover(leader)
+            self._print_line(f"  {number:3d}: {leader} gone, {new_leader} acknowledged after {seconds * 1000.0:.0f} ms")
+            await self._recover_node(leader)
             _, term = await self._wait_caught_up()
-            self.not_needed += term - new_term
+            self.needless_elections += term - new_term
 
     async def _run_on_shards(self) -> None:
         """Fail the leader of a random shard in each round. Leadership transfers don't count as elections."""
@@ -214,32 +216,34 @@ class _Rounds:
             leader = self._random.choice(overview.shards).voters[0]
             others = [name for name in cluster.nodes if name != leader]
             before = await asyncio.to_thread(cluster.terms, others)
-            await asyncio.sleep(self._random.uniform(0.0, _CALM_SECONDS))
-            seconds = await self._measure(leader)
+            await asyncio.sleep(self._random.uniform(0.0, _FAULT_DELAY_SECONDS_MAX))
+            seconds = await self._measure_failover(leader)
             after = await asyncio.to_thread(cluster.terms, others)
             elections = {row.id: after.get(row.id, 0) - before.get(row.id, 0) for row in overview.shards}
             needed = [elections.pop(row.id) for row in overview.shards if row.leader == leader]
             self.elections += sum(needed)
-            self.not_needed += sum(elections.values())
-            self._say(f"  {number:3d}: {leader} gone, which led {len(needed)}; all wrote after {seconds * 1000:.0f} ms")
-            await self._recover(leader)
+            self.needless_elections += sum(elections.values())
+            self._print_line(
+                f"  {number:3d}: {leader} gone, which led {len(needed)}; all wrote after {seconds * 1000:.0f} ms"
+            )
+            await self._recover_node(leader)
             await self._wait_caught_up()
 
-    async def _measure(self, leader: NodeId) -> float:
+    async def _measure_failover(self, leader: NodeId) -> float:
         """Fail `leader`, and return the seconds until writes are acknowledged again."""
         began = time.monotonic()
-        self._inject(leader)
-        self.seconds.append(await self._stream.next_answer(began) - began)
-        return self.seconds[-1]
+        self._fail_leader(leader)
+        self.failover_seconds.append(await self._write_load.wait_all_shards_writable(began) - began)
+        return self.failover_seconds[-1]
 
-    def _inject(self, leader: NodeId) -> None:
+    def _fail_leader(self, leader: NodeId) -> None:
         if self._proxy is not None:
             self._proxy.isolate(leader)
         else:
             number = signal.SIGKILL if self._bench.how == "kill" else signal.SIGSTOP
             os.kill(self._cluster.nodes[leader].pid, number)
 
-    async def _recover(self, leader: NodeId) -> None:
+    async def _recover_node(self, leader: NodeId) -> None:
         node = self._cluster.nodes[leader]
         if self._proxy is not None:
             self._proxy.heal()
@@ -249,11 +253,11 @@ class _Rounds:
         else:
             os.kill(node.pid, signal.SIGCONT)
 
-    async def _leader(self, besides: NodeId = "") -> tuple[NodeId, int]:
+    async def _wait_for_leader(self, besides: NodeId = "") -> tuple[NodeId, int]:
         """Wait for a leader, and return the one with the highest term, and that term."""
 
         async def leaders() -> list[tuple[int, NodeId]]:
-            groups = await self._groups(besides)
+            groups = await self._home_group_statuses(besides)
             return [(group.term, name) for name, group in groups.items() if group.is_leader]
 
         if found := await wait_until(leaders, seconds=CATCH_UP_SECONDS, interval=_POLL_SECONDS):
@@ -268,7 +272,7 @@ class _Rounds:
 
         async def agreed_leader() -> tuple[NodeId, int] | None:
             nonlocal target, groups
-            groups = await self._groups()
+            groups = await self._home_group_statuses()
             target = target if target >= 0 else max((each.committed_index for each in groups.values()), default=-1)
             leaders = {each.leader for each in groups.values()}
             terms = {each.term for each in groups.values()}
@@ -285,7 +289,7 @@ class _Rounds:
             return found
         raise Unavailable(f"the nodes have not caught up after {CATCH_UP_SECONDS:.0f} s: {groups}")
 
-    async def _groups(self, besides: NodeId = "") -> dict[NodeId, GroupStatus]:
+    async def _home_group_statuses(self, besides: NodeId = "") -> dict[NodeId, GroupStatus]:
         """Return the home group's status on each reachable node except `besides`, which may be paused."""
         asked = [name for name in self._cluster.nodes if name != besides]
         reports = await asyncio.to_thread(self._cluster.reports, asked)
@@ -293,7 +297,7 @@ class _Rounds:
 
     def metrics(self) -> dict[str, Any]:
         """Return the report. Its keys are a stable interface for scripts."""
-        ordered = sorted(self.seconds)
+        ordered = sorted(self.failover_seconds)
         if not ordered:
             raise AegisError("no round was finished")
         return {
@@ -303,11 +307,11 @@ class _Rounds:
             "rounds": len(ordered),
             "how": self._bench.how,
             "elections": self.elections,
-            "elections_not_needed": self.not_needed,
+            "elections_not_needed": self.needless_elections,
             "nodes": self._bench.local,
             "shards": self._bench.shards or 0,
             "clients": self._bench.clients,
-            "writes_acknowledged": self._stream.acknowledged,
+            "writes_acknowledged": self._write_load.acknowledged,
             "seed": self._bench.seed,
-            "runs": [round(seconds, 4) for seconds in self.seconds],
+            "runs": [round(seconds, 4) for seconds in self.failover_seconds],
         }

@@ -16,7 +16,7 @@ from aegis_replication._client.rpc.tokens import Login
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.admin import SetLease, encode_admin
 from aegis_replication._core.protocol.status import StatusReport, parse_status
-from aegis_replication._tools.bench.crowd import crowd
+from aegis_replication._tools.bench.crowd import hold_connections
 from aegis_replication._tools.bench.leaders import find_leaders
 from aegis_replication._tools.bench.load import LoadPlan, LoadResult
 from aegis_replication._tools.harness.processes import LocalProcesses, local_sharding
@@ -26,7 +26,7 @@ from aegis_replication.transport.kinds import TransportKind, with_scheme
 from aegis_replication.transport.tls import Tls
 
 _MEMORY_FILESYSTEMS = {"tmpfs", "ramfs"}
-_GENERATOR_BOUND = 0.8
+_GENERATOR_BOUND_CPU_SHARE = 0.8
 
 
 class KvBench(msgspec.Struct, frozen=True, kw_only=True):
@@ -89,12 +89,12 @@ def local_cluster(bench: KvBench, say: Callable[[str], None] = lambda _: None) -
             cluster.wait_at_rest()
         cluster.wait_caught_up()
         if bench.lease:
-            _switch_lease_on(cluster.url_of(cluster.nodes[cluster.wait_leader()]), cluster.tls)
+            _enable_read_lease(cluster.url_of(cluster.nodes[cluster.wait_leader()]), cluster.tls)
         yield cluster
         cluster.stop()
 
 
-def _switch_lease_on(address: str, tls: Tls | None) -> None:
+def _enable_read_lease(address: str, tls: Tls | None) -> None:
     body = encode_admin(SetLease(True))
     with Connection(address, tls=tls) as connection:
         status, answer = connection.ask(wire.ADMIN, body)
@@ -166,7 +166,7 @@ def measure(
         reads=bench.reads,
     )
     say(f"loading {f'{shards} shards' if shards else address} with {bench.clients} clients for {bench.seconds:g} s")
-    with crowd(address, tls, idle=bench.idle_connections, slow=bench.slow_connections):
+    with hold_connections(address, tls, idle=bench.idle_connections, slow=bench.slow_connections):
         load, cpu = _run_generator(plan, cluster, "api_load" if bench.api else "load")
         resident = {name: node.resident_bytes() for name, node in cluster.nodes.items()} if cluster else {}
     after = parse_status(ask_status(address, tls=tls, login=bench.login))
@@ -174,7 +174,7 @@ def measure(
         raise AegisError(f"{load.keys_wrong} of {load.keys_read_back} keys don't hold their last acknowledged value")
     elections = leaders.total(lambda group: group.term) - terms_before
     return {
-        **_metrics(bench, load, cpu, before, after),
+        **_build_metrics(bench, load, cpu, before, after),
         "elections": elections,
         "shards": shards,
         "transport": bench.transport,
@@ -213,7 +213,7 @@ def _run_generator(plan: LoadPlan, cluster: LocalProcesses | None, module: str) 
     return load, {name: (last[1][name] - first[1][name]) / span for name in first[1]}
 
 
-def _metrics(
+def _build_metrics(
     bench: KvBench, load: LoadResult, cpu: dict[str, float], before: StatusReport, after: StatusReport
 ) -> dict[str, Any]:
     thousands = load.operations / 1000.0 or 1.0
@@ -239,7 +239,7 @@ def _metrics(
         "server_cpu": round(cpu_seconds / load.seconds, 3),
         "generator_cpu": round(load.generator_cpu, 3),
         "generator_cpu_s_per_1000": round(load.generator_cpu_s / thousands, 5),
-        "generator_bound": load.generator_cpu > _GENERATOR_BOUND,
+        "generator_bound": load.generator_cpu > _GENERATOR_BOUND_CPU_SHARE,
         "errors": load.errors,
         "first_error": load.first_error,
         "leader": after.node,

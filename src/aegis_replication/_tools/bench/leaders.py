@@ -50,7 +50,7 @@ class Leaders(msgspec.Struct, frozen=True):
         """Return the map from keys to groups."""
         return ShardMap(self.strategy, self.shards)
 
-    def prefix(self, shard: Shard) -> bytes:
+    def request_prefix(self, shard: Shard) -> bytes:
         """Return the prefix of each command and query body sent to `shard`."""
         return wire.GENERATION.pack(shard.generation) if self.is_sharded else b""
 
@@ -82,7 +82,7 @@ def find_leaders(endpoints: Iterable[str], tls: Tls | None = None, login: Login 
         return Leaders(
             {DATA_GROUP: addresses[DATA_GROUP]}, tls_files=files, token=login.token, insecure=login.allows_remote_hosts
         )
-    routes = _ask_routes(addresses[min(addresses)], tls, login) if addresses else None
+    routes = _fetch_shard_map(addresses[min(addresses)], tls, login) if addresses else None
     if routes is None or any(shard.id not in addresses for shard in routes.shards):
         whose = " of some shards" if addresses else ""
         raise ConfigError(f"no leader{whose} among {', '.join(groups)}: give the endpoints of all nodes")
@@ -96,7 +96,7 @@ def find_leaders(endpoints: Iterable[str], tls: Tls | None = None, login: Login 
     )
 
 
-def _ask_routes(address: str, tls: Tls | None, login: Login) -> Routes | None:
+def _fetch_shard_map(address: str, tls: Tls | None, login: Login) -> Routes | None:
     """Return the shard map of the node at `address`; None if it knows none yet."""
     with Connection(address, tls=tls, login=login) as connection:
         status, answer = connection.ask(wire.ROUTES)

@@ -25,8 +25,8 @@ from aegis_replication.shard.map import Shard, ShardMap
 from aegis_replication.state_machine import commands
 
 _KEY_DIGITS = 12
-_REPLY_HEAD_BYTES = 14
-_FILL_BYTES = 1024 * 1024  # of values in one request, before reads are measured
+_REPLY_HEADER_BYTES = 14
+_PREFILL_BATCH_BYTES = 1024 * 1024  # of values in one request, before reads are measured
 _SENTINEL = 0x7A7A7A7A7A7A7A7A  # large enough that msgpack takes 8 bytes for it, as it will for every number put there
 
 
@@ -63,7 +63,7 @@ class LoadResult(msgspec.Struct):
     ended_at: float = 0.0
 
 
-def summarise(result: LoadResult, latencies: "array[float]") -> None:
+def summarise_latencies(result: LoadResult, latencies: "array[float]") -> None:
     """Put the count and the percentiles of `latencies` (seconds) into `result`."""
     ordered = sorted(latencies)
     result.operations = len(ordered)
@@ -77,7 +77,7 @@ def summarise(result: LoadResult, latencies: "array[float]") -> None:
     result.max_ms = round(ordered[-1] * 1000.0, 3)
 
 
-class _Template:
+class _RequestTemplate:
     """An encoded request and the offsets of its variable fields, which are patched in place for speed."""
 
     def __init__(self, plan: LoadPlan, session: bytes, shard: Shard) -> None:
@@ -89,52 +89,54 @@ class _Template:
             value = value_mark + token_bytes(plan.value_bytes - 8)
             body = commands.encode_command(session, _SENTINEL, _SENTINEL, commands.Put(key_mark, value))
             kind = wire.COMMAND
-        self.packet = bytearray(wire.encode_request(kind, shard.id, 0, plan.leaders.prefix(shard) + body))
-        self.request_at = self.packet.index(_U64.pack(0), wire.LENGTH.size + 5)
-        self.sequence_at = self.packet.find(_U64_BIG.pack(_SENTINEL))
-        self.floor_at = self.sequence_at + 9
-        self.key_at = self.packet.index(key_mark)
-        self.value_at = self.packet.find(value_mark)
+        self.packet = bytearray(wire.encode_request(kind, shard.id, 0, plan.leaders.request_prefix(shard) + body))
+        self.request_id_offset = self.packet.index(_U64.pack(0), wire.LENGTH.size + 5)
+        self.sequence_offset = self.packet.find(_U64_BIG_ENDIAN.pack(_SENTINEL))
+        self.floor_offset = self.sequence_offset + 9
+        self.key_offset = self.packet.index(key_mark)
+        self.value_offset = self.packet.find(value_mark)
 
 
 _U64 = Layout("<Q")
-_U64_BIG = Layout(">Q")
+_U64_BIG_ENDIAN = Layout(">Q")
 
 
-class _Link:
+class _LeaderConnection:
     """One client's connection to one leader."""
 
-    __slots__ = ("buffer", "client", "connection", "packets", "socket", "unsent")
+    __slots__ = ("receive_buffer", "client", "connection", "packets", "socket", "unsent_bytes")
 
     def __init__(self, client: "_Client", address: str, leaders: Leaders) -> None:
         self.client = client
         self.connection = Connection(address, timeout=10.0, tls=leaders.tls, login=leaders.login)
         self.socket = self.connection.socket
-        self.buffer = b""
+        self.receive_buffer = b""
         self.packets: list[bytes] = []  # requests that are made, to be sent together
-        self.unsent = b""  # bytes that didn't fit the send buffer
+        self.unsent_bytes = b""  # bytes that didn't fit the send buffer
 
 
 class _Client:
     """One client's keys, routes and pending requests. All groups share its sequence numbers."""
 
-    __slots__ = ("acknowledged", "keys", "links", "next_sequence", "oldest", "routes", "sent_at", "session")
+    __slots__ = ("acknowledged", "keys", "links", "next_sequence", "oldest_unanswered", "routes", "sent_at", "session")
 
     def __init__(self, number: int, plan: LoadPlan, shards: ShardMap) -> None:
         self.session = token_bytes(16)
         addresses = plan.leaders.addresses
-        self.links = {address: _Link(self, address, plan.leaders) for address in set(addresses.values())}
-        routes = {each.id: (self.links[addresses[each.id]], _Template(plan, self.session, each)) for each in shards}
+        self.links = {address: _LeaderConnection(self, address, plan.leaders) for address in set(addresses.values())}
+        routes = {
+            each.id: (self.links[addresses[each.id]], _RequestTemplate(plan, self.session, each)) for each in shards
+        }
         share = max(plan.keys // plan.clients, 1)
         self.keys = [f"{number * share + i:0{_KEY_DIGITS}d}".encode() for i in range(share)]
         self.routes = [routes[shards.shard_for_key(key).id] for key in self.keys]
         self.next_sequence = 1
-        self.oldest = 1  # the lowest sequence without an answer
+        self.oldest_unanswered = 1  # the lowest sequence without an answer
         self.sent_at = [0.0] * (plan.pipeline + 1)  # by sequence, modulo what can be in flight; 0: answered
         self.acknowledged: dict[bytes, int] = {}  # key -> the sequence last acknowledged for it, which begins its value
 
 
-class Load:
+class LoadGenerator:
     """The generator's loop."""
 
     def __init__(self, plan: LoadPlan) -> None:
@@ -153,7 +155,7 @@ class Load:
         gc.freeze()
         gc.disable()
         if plan.reads:
-            self._fill()
+            self._prefill_keys()
         else:
             self._open_sessions()
         entries_before = plan.leaders.total(lambda group: group.committed_index)
@@ -162,21 +164,21 @@ class Load:
             self.poll.register(link.socket, select.EPOLLIN)
         for client in self.clients:
             self._send(client)
-        self._until(time.perf_counter() + plan.warmup_seconds)
+        self._run_until(time.perf_counter() + plan.warmup_seconds)
         self.latencies = array("d")
         cpu = time.process_time()
         result.started_at = time.monotonic()
         began = time.perf_counter()
-        self._until(began + plan.seconds)
+        self._run_until(began + plan.seconds)
         result.seconds = time.perf_counter() - began
         result.ended_at = time.monotonic()
         result.generator_cpu_s = time.process_time() - cpu
         result.generator_cpu = result.generator_cpu_s / result.seconds
-        summarise(result, self.latencies)
+        summarise_latencies(result, self.latencies)
         self._drain()
         if not plan.reads:
             entries = plan.leaders.total(lambda group: group.committed_index) - entries_before
-            written = sum(client.oldest - 1 for client in self.clients) - result.errors
+            written = sum(client.oldest_unanswered - 1 for client in self.clients) - result.errors
             result.commands_per_entry = written / max(entries, 1)
             self._read_back()
         return result
@@ -184,7 +186,7 @@ class Load:
     def _open_sessions(self) -> None:
         """Open each client's session in each group. The requests to one group are under way together."""
         for shard in self.shards:
-            address, prefix = self.plan.leaders.addresses[shard.id], self.plan.leaders.prefix(shard)
+            address, prefix = self.plan.leaders.addresses[shard.id], self.plan.leaders.request_prefix(shard)
             connections = [client.links[address].connection for client in self.clients]
             for client, connection in zip(self.clients, connections, strict=True):
                 connection.send(wire.COMMAND, prefix + commands.encode_open(client.session), group=shard.id)
@@ -192,56 +194,56 @@ class Load:
                 if (status := connection.reply()[0]) != wire.OK:
                     raise SystemExit(f"{address} didn't open a session (status {status}): is it the leader?")
 
-    def _until(self, until: float) -> None:
+    def _run_until(self, until: float) -> None:
         wait, clock, links = self.poll.poll, time.perf_counter, self.links
         while clock() < until:
             for descriptor, events in wait(0.5):
                 link = links[descriptor]
-                self._serve(link, events)
+                self._handle_socket_events(link, events)
                 self._send(link.client)
 
     def _send(self, client: _Client) -> None:
         """Send requests until the client is `pipeline` ahead of its oldest one without an answer."""
-        keys, end = client.keys, client.oldest + self.plan.pipeline
+        keys, end = client.keys, client.oldest_unanswered + self.plan.pipeline
         now = time.perf_counter()
         for sequence in range(client.next_sequence, end):
             position = sequence % len(keys)
             link, template = client.routes[position]
             key, packet = keys[position], template.packet
-            _U64.pack_into(packet, template.request_at, sequence)
-            packet[template.key_at : template.key_at + _KEY_DIGITS] = key
+            _U64.pack_into(packet, template.request_id_offset, sequence)
+            packet[template.key_offset : template.key_offset + _KEY_DIGITS] = key
             if not self.plan.reads:
-                _U64_BIG.pack_into(packet, template.sequence_at, sequence)
-                _U64_BIG.pack_into(packet, template.floor_at, max(sequence - self.plan.pipeline, 0))
-                _U64.pack_into(packet, template.value_at, sequence)
+                _U64_BIG_ENDIAN.pack_into(packet, template.sequence_offset, sequence)
+                _U64_BIG_ENDIAN.pack_into(packet, template.floor_offset, max(sequence - self.plan.pipeline, 0))
+                _U64.pack_into(packet, template.value_offset, sequence)
             client.sent_at[sequence % len(client.sent_at)] = now
             link.packets.append(bytes(packet))
         client.next_sequence = end
         for link in client.links.values():
             if link.packets:
-                was_drained = not link.unsent
-                link.unsent += b"".join(link.packets)
+                was_drained = not link.unsent_bytes
+                link.unsent_bytes += b"".join(link.packets)
                 link.packets.clear()
                 if was_drained and not self._flush(link):
                     self.poll.modify(link.socket, select.EPOLLIN | select.EPOLLOUT)
 
-    def _flush(self, link: _Link) -> bool:
+    def _flush(self, link: _LeaderConnection) -> bool:
         """Send as much as the socket accepts, and return whether everything was sent."""
         try:
-            sent = link.socket.send(link.unsent)
+            sent = link.socket.send(link.unsent_bytes)
         except (BlockingIOError, ssl.SSLWantWriteError):
             return False
-        link.unsent = link.unsent[sent:]
-        return not link.unsent
+        link.unsent_bytes = link.unsent_bytes[sent:]
+        return not link.unsent_bytes
 
-    def _serve(self, link: _Link, events: int) -> None:
+    def _handle_socket_events(self, link: _LeaderConnection, events: int) -> None:
         """Send and receive what is possible now."""
         if events & select.EPOLLOUT and self._flush(link):
             self.poll.modify(link.socket, select.EPOLLIN)
         if events & ~select.EPOLLOUT:
             self._receive(link)
 
-    def _receive(self, link: _Link) -> None:
+    def _receive(self, link: _LeaderConnection) -> None:
         """Read and record the available replies."""
         try:
             client, data = link.client, link.socket.recv(1 << 16)  # malloc maps a larger buffer anew each time
@@ -251,12 +253,12 @@ class Load:
             raise SystemExit("the node reset a connection under load") from None
         if not data:
             raise SystemExit("the node closed a connection under load")
-        if link.buffer:
-            data = link.buffer + data
+        if link.receive_buffer:
+            data = link.receive_buffer + data
         now = time.perf_counter()
         position, end = 0, len(data)
         slots = len(client.sent_at)
-        while end - position >= _REPLY_HEAD_BYTES:
+        while end - position >= _REPLY_HEADER_BYTES:
             size, _, sequence, status = wire.REPLY_HEAD.unpack_from(data, position)
             after = position + 4 + size
             if after > end:
@@ -265,17 +267,17 @@ class Load:
                 position = after
                 continue
             if status != wire.OK:
-                self._note_error(status, data[position + _REPLY_HEAD_BYTES : after])
+                self._record_error(status, data[position + _REPLY_HEADER_BYTES : after])
             elif not self.plan.reads:
                 client.acknowledged[client.keys[sequence % len(client.keys)]] = sequence
             self.latencies.append(now - client.sent_at[sequence % slots])
             client.sent_at[sequence % slots] = 0.0
             position = after
-        link.buffer = data[position:]
-        while client.oldest < client.next_sequence and not client.sent_at[client.oldest % slots]:
-            client.oldest += 1
+        link.receive_buffer = data[position:]
+        while client.oldest_unanswered < client.next_sequence and not client.sent_at[client.oldest_unanswered % slots]:
+            client.oldest_unanswered += 1
 
-    def _note_error(self, status: int, body: bytes) -> None:
+    def _record_error(self, status: int, body: bytes) -> None:
         if status == wire.OUTDATED:
             raise SystemExit("a shard has split, which the load generator doesn't support: run it again, or with --api")
         if not self.result.errors:
@@ -286,26 +288,33 @@ class Load:
 
     def _drain(self) -> None:
         deadline = time.perf_counter() + 10.0
-        while any(client.oldest < client.next_sequence for client in self.clients) and time.perf_counter() < deadline:
+        while (
+            any(client.oldest_unanswered < client.next_sequence for client in self.clients)
+            and time.perf_counter() < deadline
+        ):
             for descriptor, events in self.poll.poll(0.2):
-                self._serve(self.links[descriptor], events)
+                self._handle_socket_events(self.links[descriptor], events)
 
-    def _fill(self) -> None:
+    def _prefill_keys(self) -> None:
         """Give every key a value before it is read."""
         value = token_bytes(self.plan.value_bytes)
-        at_once = min(max(_FILL_BYTES // self.plan.value_bytes, 1), 1000)
-        for connection, shard, keys in self._parts((key for client in self.clients for key in client.keys), at_once):
+        at_once = min(max(_PREFILL_BATCH_BYTES // self.plan.value_bytes, 1), 1000)
+        for connection, shard, keys in self._key_batches(
+            (key for client in self.clients for key in client.keys), at_once
+        ):
             command = commands.encode_command(b"", 1, 1, commands.batch([commands.Put(key, value) for key in keys]))
-            status, answer = connection.ask(wire.COMMAND, self.plan.leaders.prefix(shard) + command, group=shard.id)
+            status, answer = connection.ask(
+                wire.COMMAND, self.plan.leaders.request_prefix(shard) + command, group=shard.id
+            )
             if status != wire.OK:
                 raise SystemExit(f"the keys can't be filled: status {status}: {answer}")
 
     def _read_back(self) -> None:
         """Count the keys that hold neither their last acknowledged value nor a later one that was sent."""
         writers = {key: client for client in self.clients for key in client.acknowledged}
-        for connection, shard, keys in self._parts(writers, 200):
+        for connection, shard, keys in self._key_batches(writers, 200):
             query = commands.encode_query(commands.GetMany(tuple(keys)))
-            status, answer = connection.ask(wire.QUERY, self.plan.leaders.prefix(shard) + query, group=shard.id)
+            status, answer = connection.ask(wire.QUERY, self.plan.leaders.request_prefix(shard) + query, group=shard.id)
             if status != wire.OK:
                 raise SystemExit(f"the keys can't be read back: status {status}: {answer}")
             for key, item in zip(keys, answer):  # an answer with large values ends early
@@ -314,7 +323,7 @@ class Load:
                 if not writers[key].acknowledged[key] <= found < writers[key].next_sequence:
                     self.result.keys_wrong += 1
 
-    def _parts(self, keys: Iterable[bytes], size: int) -> Iterator[tuple[Connection, Shard, list[bytes]]]:
+    def _key_batches(self, keys: Iterable[bytes], size: int) -> Iterator[tuple[Connection, Shard, list[bytes]]]:
         """Yield the keys in parts of one shard and at most `size`, each with a connection to the shard's leader."""
         by_shard: dict[Shard, list[bytes]] = {}
         for key in keys:
@@ -335,7 +344,7 @@ def main() -> None:
     plan = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=LoadPlan)
     if plan.value_bytes < 8:
         raise SystemExit("a value of fewer than 8 bytes can't identify its write: use --value-bytes 8 or more")
-    sys.stdout.buffer.write(msgspec.msgpack.encode(Load(plan).run()))
+    sys.stdout.buffer.write(msgspec.msgpack.encode(LoadGenerator(plan).run()))
 
 
 if __name__ == "__main__":

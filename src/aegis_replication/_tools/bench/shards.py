@@ -21,7 +21,7 @@ def run_shards(bench: KvBench, say: Callable[[str], None], *, is_idle: bool) -> 
     began = time.monotonic()
     with local_cluster(bench, say) as cluster:
         start_s = time.monotonic() - began
-        cores, metrics = (_leave_idle if is_idle else _load)(bench, cluster, say)
+        cores, metrics = (_measure_idle if is_idle else _measure_under_load)(bench, cluster, say)
         return {
             "cpu_percent": round(100 * mean(cores.values()), 2),
             "cpu_percent_by_node": {name: round(100 * share, 2) for name, share in cores.items()},
@@ -34,7 +34,7 @@ def run_shards(bench: KvBench, say: Callable[[str], None], *, is_idle: bool) -> 
         }
 
 
-def _leave_idle(
+def _measure_idle(
     bench: KvBench, cluster: LocalProcesses, say: Callable[[str], None]
 ) -> tuple[dict[str, float], dict[str, Any]]:
     """Leave the nodes idle. Return each node's CPU use in cores, and further metrics."""
@@ -49,7 +49,7 @@ def _leave_idle(
     return cores, {"seconds": round(seconds, 3), "elections": leaders.total(lambda group: group.term) - terms}
 
 
-def _load(
+def _measure_under_load(
     bench: KvBench, cluster: LocalProcesses, say: Callable[[str], None]
 ) -> tuple[dict[str, float], dict[str, Any]]:
     """Write to all shards. Return each node's CPU use in cores, and further metrics."""

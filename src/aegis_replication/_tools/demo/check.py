@@ -11,25 +11,25 @@ import msgspec
 
 from aegis_replication._base.ids import DATA_GROUP, GroupId, LogIndex, NodeId
 from aegis_replication._client.client import Client, connect
-from aegis_replication._tools.demo.copies import Copies, compare_groups
+from aegis_replication._tools.demo.copies import ReplicaComparison, compare_groups
 from aegis_replication._tools.demo.leader_monitor import LeaderMonitor, Leadership
 from aegis_replication._tools.demo.progress import Progress
 from aegis_replication._tools.demo.records import Record, unicode_records
-from aegis_replication._tools.demo.shard_check import Counters, NodeChanges, ShardMetrics, ShardTrial
+from aegis_replication._tools.demo.shard_check import NodeChanges, RebalanceCheck, ShardCounters, ShardMetrics
 from aegis_replication._tools.harness.polling import wait_until
 from aegis_replication._tools.harness.processes import LocalProcesses
 from aegis_replication.errors import AegisError, Unavailable
 
-_IN_FLIGHT = 256  # puts under way at once, each one's answer awaited
-_READ_AT_ONCE = 500  # keys per linearizable read
+_PUTS_IN_FLIGHT = 256  # puts under way at once, each one's answer awaited
+_KEYS_PER_READ = 500  # keys per linearizable read
 _READS_IN_FLIGHT = 4
 _JOIN_AT, _KILL_AT, _START_AT = 0.2, 0.4, 0.6
 _PUT_TIMEOUT_S = 30.0
 _CATCH_UP_TIMEOUT_S = 60.0
-_SHOW_SECONDS = 0.1
+_PROGRESS_INTERVAL_SECONDS = 0.1
 
 
-class Proof(msgspec.Struct):
+class CheckResult(msgspec.Struct):
     """The result of the check. The field names are the report's keys, a stable interface for scripts."""
 
     records: int = 0
@@ -73,10 +73,10 @@ class Proof(msgspec.Struct):
         )
 
 
-async def prove(cluster: LocalProcesses, progress: Progress, changes: NodeChanges | None = None) -> Proof:
+async def run_check(cluster: LocalProcesses, progress: Progress, changes: NodeChanges | None = None) -> CheckResult:
     """Start `cluster`, run the check, and stop the cluster. Raises AegisError if the check can't run."""
-    trial = ShardTrial(cluster, changes or NodeChanges(), progress) if cluster.sharding else None
-    proof = Proof(
+    trial = RebalanceCheck(cluster, changes or NodeChanges(), progress) if cluster.sharding else None
+    proof = CheckResult(
         transport=cluster.transport,
         tls=cluster.tls is not None,
         nodes=len(cluster.nodes),
@@ -87,24 +87,24 @@ async def prove(cluster: LocalProcesses, progress: Progress, changes: NodeChange
     try:
         progress.say(f"starting {proof.nodes} nodes in {cluster.directory}")
         watch.start()
-        await _start(cluster)
+        await _start_cluster(cluster)
         await asyncio.to_thread(watch.wait_leader)
         records = list(unicode_records())
-        load = _Load(cluster, records, progress)
-        async with _client(cluster) as database:
-            await (load.run_with(trial, database) if trial else load.run(database))
-            proof.records, proof.acknowledged, proof.killed = len(records), len(load.acknowledged), load.killed
+        load = _WriteLoad(cluster, records, progress)
+        async with _connect_client(cluster) as database:
+            await (load.run_with_node_changes(trial, database) if trial else load.run(database))
+            proof.records, proof.acknowledged, proof.killed = len(records), len(load.acknowledged), load.killed_node
             proof.write_stall_ms = round(load.stall_seconds * 1000.0, 1)
-            proof.writes_per_second = round(proof.acknowledged / load.seconds, 1)
+            proof.writes_per_second = round(proof.acknowledged / load.elapsed_seconds, 1)
             await asyncio.to_thread(cluster.wait_caught_up)
             proof.lost = await load.count_lost(database, "reading back")
         await asyncio.to_thread(watch.wait_leader)
         progress.say(f"  killing all {len(cluster.nodes)} nodes at once (SIGKILL), and starting them from their disks")
         await asyncio.to_thread(cluster.kill_all)
-        await _start(cluster)
-        async with _client(cluster) as database:
+        await _start_cluster(cluster)
+        async with _connect_client(cluster) as database:
             proof.lost_after_restart = await load.count_lost(database, "reading again")
-            holders = await trial.take_placement(database) if trial else {DATA_GROUP: tuple(cluster.nodes)}
+            holders = await trial.wait_final_placement(database) if trial else {DATA_GROUP: tuple(cluster.nodes)}
         await asyncio.to_thread(cluster.wait_caught_up)
         await asyncio.to_thread(watch.wait_leader)
     finally:
@@ -114,7 +114,7 @@ async def prove(cluster: LocalProcesses, progress: Progress, changes: NodeChange
     return proof
 
 
-async def _start(cluster: LocalProcesses) -> None:
+async def _start_cluster(cluster: LocalProcesses) -> None:
     """Start all nodes, and wait until each group has its leader."""
     await asyncio.to_thread(cluster.start)
     await asyncio.to_thread(cluster.wait_leader)
@@ -123,7 +123,7 @@ async def _start(cluster: LocalProcesses) -> None:
 
 
 async def _stop_and_compare(
-    proof: Proof, cluster: LocalProcesses, holders: Mapping[GroupId, Collection[NodeId]], progress: Progress
+    proof: CheckResult, cluster: LocalProcesses, holders: Mapping[GroupId, Collection[NodeId]], progress: Progress
 ) -> None:
     """Stop the nodes, and note in `proof` whether the copies of each group on their disks are equal."""
     exit_codes = await asyncio.to_thread(cluster.stop)
@@ -137,39 +137,39 @@ async def _stop_and_compare(
     proof.compared_index = sum(copies.index for copies in groups.values())
     for group, copies in groups.items():
         if not copies.equal:
-            progress.say(f"  the copies of group {group} differ: {_difference(copies)}")
+            progress.say(f"  the copies of group {group} differ: {_describe_difference(copies)}")
 
 
 @asynccontextmanager
-async def _client(cluster: LocalProcesses) -> AsyncIterator[Client]:
+async def _connect_client(cluster: LocalProcesses) -> AsyncIterator[Client]:
     async with connect(cluster.url, timeout=_PUT_TIMEOUT_S, tls=cluster.tls) as database:
         yield database
 
 
-class _Load:
+class _WriteLoad:
     """Writes all records concurrently while the leader is killed and restarted."""
 
     def __init__(self, cluster: LocalProcesses, records: Sequence[Record], progress: Progress) -> None:
         self._cluster, self._records, self._progress = cluster, records, progress
         # The keys of all acknowledged writes.
         self.acknowledged: set[bytes] = set()
-        self.killed: NodeId = ""
-        self.seconds = 0.0
+        self.killed_node: NodeId = ""
+        self.elapsed_seconds = 0.0
         # The longest time between two acknowledged writes that followed one another.
         self.stall_seconds = 0.0
-        self._last_acknowledged = 0.0
+        self._last_ack_time = 0.0
         # The longest time that one write took. While one shard stalls, the others' writes are acknowledged.
         self._slowest_seconds = 0.0
-        self._counters = Counters()
-        self._join_due, self._kill_due, self._start_due = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        self._counters = ShardCounters()
+        self._join_due, self._kill_due, self._restart_due = asyncio.Event(), asyncio.Event(), asyncio.Event()
 
-    async def run_with(self, trial: ShardTrial, database: Client) -> None:
+    async def run_with_node_changes(self, trial: RebalanceCheck, database: Client) -> None:
         """Call `run` while the nodes of `trial` join. The counters keep running until the last replica has moved."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._counters.run(database))
             loading = tasks.create_task(self.run(database))
             await self._join_due.wait()
-            await trial.start_joiners()
+            await trial.start_joining_nodes()
             await loading
             await trial.finish_changes(database)
             self._counters.stop()
@@ -178,24 +178,24 @@ class _Load:
     async def count_lost(self, database: Client, what: str) -> int:
         """Return how many acknowledged writes aren't found, or were applied twice."""
         lost = await _count_lost(database, self._records, self.acknowledged, self._progress, what)
-        return lost + await self._counters.count_wrong(database)
+        return lost + await self._counters.count_discrepancy(database)
 
     async def run(self, database: Client) -> None:
         """Write all records, and wait until the restarted node has caught up."""
         self._progress.begin("loading", len(self._records))
         pending = iter(self._records)
-        began = self._last_acknowledged = time.monotonic()
+        began = self._last_ack_time = time.monotonic()
         async with asyncio.TaskGroup() as helpers:
-            showing = helpers.create_task(self._show())
+            showing = helpers.create_task(self._show_progress())
             helpers.create_task(self._kill_and_restart_leader())
             async with asyncio.TaskGroup() as putting:
-                for _ in range(min(_IN_FLIGHT, len(self._records))):
+                for _ in range(min(_PUTS_IN_FLIGHT, len(self._records))):
                     putting.create_task(self._put_each(database, pending))
-            self.seconds = time.monotonic() - began
+            self.elapsed_seconds = time.monotonic() - began
             showing.cancel()
             self._progress.update(len(self.acknowledged))
             self._progress.end()
-            for event in (self._join_due, self._kill_due, self._start_due):
+            for event in (self._join_due, self._kill_due, self._restart_due):
                 event.set()
 
     async def _put_each(self, database: Client, pending: Any) -> None:
@@ -205,15 +205,15 @@ class _Load:
             await database.put(key, value)
             now = time.monotonic()
             self._slowest_seconds = max(self._slowest_seconds, now - began)
-            self.stall_seconds = max(self.stall_seconds, now - self._last_acknowledged)
-            self._last_acknowledged = now
+            self.stall_seconds = max(self.stall_seconds, now - self._last_ack_time)
+            self._last_ack_time = now
             self.acknowledged.add(key)
             if len(self.acknowledged) == join_at:
                 self._join_due.set()
             elif len(self.acknowledged) == kill_at:
                 self._kill_due.set()
             elif len(self.acknowledged) == start_at:
-                self._start_due.set()
+                self._restart_due.set()
 
     async def _kill_and_restart_leader(self) -> None:
         """Kill the leader at 40 %, start it again at 60 %."""
@@ -222,23 +222,23 @@ class _Load:
         if leader is None:
             leader = await asyncio.to_thread(self._cluster.wait_leader)
         await asyncio.to_thread(self._cluster.nodes[leader].kill)
-        self.killed = leader
+        self.killed_node = leader
         self._progress.say(
             f"  killed {leader}, the leader (SIGKILL), at {len(self.acknowledged):,} acknowledged writes"
         )
-        await self._start_due.wait()
+        await self._restart_due.wait()
         await asyncio.to_thread(self._cluster.nodes[leader].start)
         self._progress.say(f"  started {leader} again at {len(self.acknowledged):,}")
-        await self._wait_reached(leader, await self._committed())
+        await self._wait_applied(leader, await self._commit_indexes())
         self._progress.say(f"  {leader} has caught up, at {len(self.acknowledged):,}")
 
-    async def _committed(self) -> dict[str, LogIndex]:
+    async def _commit_indexes(self) -> dict[str, LogIndex]:
         """Return what each group has committed by now, as far as the nodes that answer know."""
         answers = (await asyncio.to_thread(self._cluster.reports)).values()
         known = [(group, each.committed_index) for answer in answers for group, each in answer.groups.items()]
         return dict(sorted(known))
 
-    async def _wait_reached(self, node: NodeId, indexes: Mapping[str, LogIndex]) -> None:
+    async def _wait_applied(self, node: NodeId, indexes: Mapping[str, LogIndex]) -> None:
         """Wait until each replica of `node` has applied its entry in `indexes`; the load goes on meanwhile."""
 
         async def has_caught_up() -> bool:
@@ -251,10 +251,10 @@ class _Load:
             late = Unavailable(f"{node} did not catch up within {_CATCH_UP_TIMEOUT_S:.0f} s")
             raise self._cluster.with_log_tails(late, node)
 
-    async def _show(self) -> None:
+    async def _show_progress(self) -> None:
         while True:
             self._progress.update(len(self.acknowledged))
-            await asyncio.sleep(_SHOW_SECONDS)
+            await asyncio.sleep(_PROGRESS_INTERVAL_SECONDS)
 
 
 async def _count_lost(
@@ -262,13 +262,13 @@ async def _count_lost(
 ) -> int:
     """Return the number of acknowledged records that a linearizable read finds missing or changed."""
     progress.begin(what, len(records))
-    parts = iter(range(0, len(records), _READ_AT_ONCE))
+    parts = iter(range(0, len(records), _KEYS_PER_READ))
     lost = done = 0
 
     async def read_parts() -> None:
         nonlocal lost, done
         for first in parts:
-            part = records[first : first + _READ_AT_ONCE]
+            part = records[first : first + _KEYS_PER_READ]
             found = await database.get_many([key for key, _ in part])
             for (key, value), item in zip(part, found, strict=True):
                 lost += key in acknowledged and (item is None or item.value != value)
@@ -282,7 +282,7 @@ async def _count_lost(
     return lost
 
 
-def _collect_metrics(proof: Proof, watch: LeaderMonitor, nodes: Collection[NodeId]) -> None:
+def _collect_metrics(proof: CheckResult, watch: LeaderMonitor, nodes: Collection[NodeId]) -> None:
     """Copy the leader history and the nodes' final metrics into `proof`."""
     proof.leaders = tuple(watch.leaders)
     proof.elections = len(watch.leaders)
@@ -295,6 +295,6 @@ def _collect_metrics(proof: Proof, watch: LeaderMonitor, nodes: Collection[NodeI
         proof.filesystem, proof.loop = some.disk.filesystem, some.loop or ""
 
 
-def _difference(copies: Copies) -> str:
+def _describe_difference(copies: ReplicaComparison) -> str:
     copies_by_node = ", ".join(f"{node} {digest} at {copies.reached[node]}" for node, digest in copies.digests.items())
     return f"up to entry {copies.index}: {copies_by_node}"

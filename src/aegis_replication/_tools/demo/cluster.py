@@ -15,9 +15,9 @@ from aegis_replication.storage.base import StoreKind
 from aegis_replication.transport.kinds import TransportKind, check_kind
 
 FIRST_PORT = 7480
-_STEP = 10  # between nodes: clients at 7480, 7490, 7500; peers one above, probes two
-_HTTP = 2
-_BLOCK = 100
+_PORTS_PER_NODE = 10  # between nodes: clients at 7480, 7490, 7500; peers one above, probes two
+_HTTP_PORT_OFFSET = 2
+_PORT_BLOCK_SIZE = 100
 _PORTS_FILE = "ports.json"
 _SHARDS_FILE = "shards"  # holds their number, or "range"; a demo without shards has no such file
 _SHARDED_NODES_MAX = 9
@@ -51,11 +51,11 @@ def demo_cluster(
         raise InvalidArgument(f"--nodes {nodes}: give 1 to {_SHARDED_NODES_MAX}")
     if not sharding and nodes not in (1, 3, 5, 7):
         raise InvalidArgument(f"--nodes {nodes}: give 1, 3, 5 or 7, since an even number adds no fault tolerance")
-    ports = _remembered_ports(directory, nodes) or (_choose_ports(nodes) if port is None else _ports_at(port, nodes))
+    ports = _load_saved_ports(directory, nodes) or (_choose_ports(nodes) if port is None else _ports_at(port, nodes))
     if port not in (None, ports[0]):
         raise ConfigError(f"--data {directory} holds a demo on port {ports[0]}: omit --port")
     directory.mkdir(parents=True, exist_ok=True)
-    _remember_shards(directory, strategy if strategy == "range" else shards)
+    _save_shard_setting(directory, strategy if strategy == "range" else shards)
     (directory / _PORTS_FILE).write_text(json.dumps(ports) + "\n")
     return LocalProcesses(
         directory,
@@ -65,7 +65,7 @@ def demo_cluster(
         tls=tls,
         transport=transport,
         store=store,
-        http_ports=[port + _HTTP for port in ports[::2]] if http else (),
+        http_ports=[port + _HTTP_PORT_OFFSET for port in ports[::2]] if http else (),
         options=("--loop", loop, "--cluster", "demo"),
     )
 
@@ -80,7 +80,7 @@ def is_empty(directory: Path) -> bool:
     return not directory.exists() or (directory.is_dir() and not any(directory.iterdir()))
 
 
-def _remember_shards(directory: Path, shards: int | str | None) -> None:
+def _save_shard_setting(directory: Path, shards: int | str | None) -> None:
     """Note the number of shards, or "range", in a new demo's directory. Raises ConfigError if an old one differs."""
     path = directory / _SHARDS_FILE
     if shards and is_empty(directory):
@@ -91,7 +91,7 @@ def _remember_shards(directory: Path, shards: int | str | None) -> None:
         raise ConfigError(f"--data {directory} holds a demo with {held or 'no'} shards: {cure}")
 
 
-def _remembered_ports(directory: Path, nodes: int) -> list[int]:
+def _load_saved_ports(directory: Path, nodes: int) -> list[int]:
     if is_empty(directory):
         return []
     try:
@@ -113,11 +113,11 @@ def _remembered_ports(directory: Path, nodes: int) -> list[int]:
 
 def _ports_at(first: int, nodes: int) -> list[int]:
     """Return each node's client and peer port, from `first` on. Raises ConfigError if one can't be used."""
-    highest = 65535 - _STEP * (nodes - 1) - _HTTP
+    highest = 65535 - _PORTS_PER_NODE * (nodes - 1) - _HTTP_PORT_OFFSET
     if not 1 <= first <= highest:
         raise ConfigError(f"--port {first}: give 1 to {highest}")
-    ports = [first + _STEP * node + which for node in range(nodes) for which in (0, 1)]
-    for port in (*ports, *(each + _HTTP for each in ports[::2])):
+    ports = [first + _PORTS_PER_NODE * node + which for node in range(nodes) for which in (0, 1)]
+    for port in (*ports, *(each + _HTTP_PORT_OFFSET for each in ports[::2])):
         if not _is_free(port):
             raise ConfigError(f"--port {first}: the demo needs port {port}, which is in use or reserved: give another")
     return ports
@@ -125,10 +125,12 @@ def _ports_at(first: int, nodes: int) -> list[int]:
 
 def _choose_ports(nodes: int) -> list[int]:
     """Return the ports of the first free block."""
-    for first in range(FIRST_PORT, FIRST_PORT + 20 * _BLOCK, _BLOCK):
+    for first in range(FIRST_PORT, FIRST_PORT + 20 * _PORT_BLOCK_SIZE, _PORT_BLOCK_SIZE):
         with suppress(ConfigError):
             return _ports_at(first, nodes)
-    raise ConfigError(f"no free ports between {FIRST_PORT} and {FIRST_PORT + 20 * _BLOCK}: stop what runs there")
+    raise ConfigError(
+        f"no free ports between {FIRST_PORT} and {FIRST_PORT + 20 * _PORT_BLOCK_SIZE}: stop what runs there"
+    )
 
 
 def _is_free(port: int) -> bool:

@@ -41,7 +41,7 @@ def _is_private(path: Path) -> bool:
     return stat.S_ISDIR(found.st_mode) and found.st_uid == os.getuid() and not found.st_mode & 0o077
 
 
-def with_other_demo_nodes(address: str) -> list[str]:
+def expand_demo_addresses(address: str) -> list[str]:
     """If `address` belongs to this user's demo, return the addresses of all its nodes; otherwise only `address`."""
     try:
         path = _runtime_path()
@@ -52,7 +52,7 @@ def with_other_demo_nodes(address: str) -> list[str]:
     return addresses if address in addresses else [address]
 
 
-class Control:
+class ControlServer:
     """The control server. It reads one JSON line per connection and replies with one."""
 
     def __init__(self, directory: Path, handler: Handler) -> None:
@@ -111,7 +111,7 @@ def read_state(directory: Path) -> dict[str, Any]:
     return state if isinstance(state, dict) else {}
 
 
-def ask_running(request: dict[str, Any]) -> dict[str, Any]:
+def send_control_request(request: dict[str, Any]) -> dict[str, Any]:
     """Send `request` to the running demo and return the reply.
 
     Raises Unavailable if no demo is running, and AegisError if the demo rejects the request.

@@ -16,7 +16,7 @@ from aegis_replication.storage._disk_store.opening import full_pieces
 from aegis_replication.storage.directory import DirectoryStorage
 
 
-class Copies(msgspec.Struct, frozen=True):
+class ReplicaComparison(msgspec.Struct, frozen=True):
     """The comparison of one group's replicas. `index` is the last entry that a majority holds."""
 
     index: LogIndex
@@ -29,7 +29,7 @@ class Copies(msgspec.Struct, frozen=True):
         return len(set(self.digests.values())) == 1
 
 
-def compare_copies(directories: Mapping[NodeId, Path], *, group: GroupId = DATA_GROUP) -> Copies:
+def compare_replicas(directories: Mapping[NodeId, Path], *, group: GroupId = DATA_GROUP) -> ReplicaComparison:
     """Restore each node's snapshot, replay its log, and compare the digests of the resulting states.
 
     Raises StorageError for a directory that can't be read or is in use.
@@ -39,8 +39,8 @@ def compare_copies(directories: Mapping[NodeId, Path], *, group: GroupId = DATA_
 
 def compare_groups(
     directories: Mapping[NodeId, Path], holders: Mapping[GroupId, Collection[NodeId]]
-) -> dict[GroupId, Copies]:
-    """Compare as `compare_copies` does, each group on the nodes that should hold it."""
+) -> dict[GroupId, ReplicaComparison]:
+    """Compare as `compare_replicas` does, each group on the nodes that should hold it."""
     with ExitStack() as stack:
         stores: dict[NodeId, DirectoryStorage] = {}
         for node, path in sorted(directories.items()):
@@ -48,33 +48,36 @@ def compare_groups(
             stack.callback(stores[node].close)
         found = {node: store.recover() for node, store in stores.items()}
         return {
-            group: _compare(stores, {node: found[node].get(group, _EMPTY) for node in sorted(nodes)}, group)
+            group: _compare_group(stores, {node: found[node].get(group, _EMPTY_GROUP) for node in sorted(nodes)}, group)
             for group, nodes in holders.items()
         }
 
 
-def _compare(
+def _compare_group(
     stores: Mapping[NodeId, DirectoryStorage], logs: Mapping[NodeId, RecoveredGroup], group: GroupId
-) -> Copies:
+) -> ReplicaComparison:
     """Return the digests of one group's copies, at the last entry that a majority has."""
-    index, holders = _majority(logs)
-    reached = {node: index if node in holders else _agreed(log, index, logs, holders) for node, log in logs.items()}
-    digests = {node: _digest(stores[node], logs[node], group, reached[node]) for node in logs}
-    return Copies(index, reached, digests)
+    index, holders = _last_majority_entry(logs)
+    reached = {
+        node: index if node in holders else _last_matching_index(log, index, logs, holders)
+        for node, log in logs.items()
+    }
+    digests = {node: _state_digest_at(stores[node], logs[node], group, reached[node]) for node in logs}
+    return ReplicaComparison(index, reached, digests)
 
 
-_EMPTY = RecoveredGroup(HardState(), NOTHING, [])
+_EMPTY_GROUP = RecoveredGroup(HardState(), NOTHING, [])
 
 
-def _majority(logs: Mapping[NodeId, RecoveredGroup]) -> tuple[LogIndex, set[NodeId]]:
+def _last_majority_entry(logs: Mapping[NodeId, RecoveredGroup]) -> tuple[LogIndex, set[NodeId]]:
     """Return the highest index at which a majority has the same entry, and the nodes of that majority."""
-    for index in range(max(map(_last, logs.values()), default=0), 0, -1):
+    for index in range(max(map(_last_index, logs.values()), default=0), 0, -1):
         by_term: dict[Term, set[NodeId]] = {}
         compacted: set[NodeId] = set()  # committed there, so it is the entry that a majority has
         for node, log in logs.items():
             if index < log.base.index:
                 compacted.add(node)
-            elif index <= _last(log):
+            elif index <= _last_index(log):
                 by_term.setdefault(_term_at(log, index), set()).add(node)
         for holders in [nodes | compacted for nodes in by_term.values()] or [compacted]:
             if 2 * len(holders) > len(logs):
@@ -82,11 +85,11 @@ def _majority(logs: Mapping[NodeId, RecoveredGroup]) -> tuple[LogIndex, set[Node
     return 0, set()
 
 
-def _agreed(
+def _last_matching_index(
     log: RecoveredGroup, index: LogIndex, logs: Mapping[NodeId, RecoveredGroup], holders: set[NodeId]
 ) -> LogIndex:
     """Return the last index at which `log` matches the majority's log (log matching, Raft §5.3)."""
-    for at in range(min(index, _last(log)), log.base.index, -1):
+    for at in range(min(index, _last_index(log)), log.base.index, -1):
         for holder in holders:
             other = logs[holder]
             if at < other.base.index or _term_at(other, at) == _term_at(log, at):
@@ -94,7 +97,7 @@ def _agreed(
     return log.base.index
 
 
-def _last(log: RecoveredGroup) -> LogIndex:
+def _last_index(log: RecoveredGroup) -> LogIndex:
     return log.base.index + len(log.entries)
 
 
@@ -102,7 +105,7 @@ def _term_at(log: RecoveredGroup, index: LogIndex) -> Term:
     return log.base.term if index == log.base.index else log.entries[index - log.base.index - 1].term
 
 
-def _digest(store: DirectoryStorage, log: RecoveredGroup, group: GroupId, index: LogIndex) -> str:
+def _state_digest_at(store: DirectoryStorage, log: RecoveredGroup, group: GroupId, index: LogIndex) -> str:
     machine = SessionMachine(KeyValueMachine()) if group == DATA_GROUP else shard_machine()
     applied = 0
     if log.snapshot is not None:

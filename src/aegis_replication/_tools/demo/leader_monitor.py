@@ -34,11 +34,11 @@ class LeaderMonitor:
         self._cluster = cluster
         self._on_leader = on_leader
         self._clock = clock
-        self._began = clock()
-        self._heard = self._began  # when a leader last said that it leads
-        self._noting = threading.Lock()  # callers look too, beside the thread
-        self._ended = threading.Event()
-        self._thread = threading.Thread(target=self._watch, name="watch", daemon=True)
+        self._start_time = clock()
+        self._leader_seen_time = self._start_time  # when a leader last said that it leads
+        self._lock = threading.Lock()  # callers look too, beside the thread
+        self._stop_event = threading.Event()
+        self._thread = threading.Thread(target=self._poll_until_stopped, name="watch", daemon=True)
         # Each new (term, node), in the order seen.
         self.leaders: list[Leadership] = []
         # The last status of each process that ever ran, by (node, process id).
@@ -50,13 +50,13 @@ class LeaderMonitor:
 
     def stop(self) -> None:
         """Stop polling and join the thread."""
-        self._ended.set()
+        self._stop_event.set()
         if self._thread.is_alive():
             self._thread.join(timeout=10.0)
 
     def wait_leader(self) -> Leadership:
         """Wait until a node leads and is in `leaders`, and return its entry. Raises Unavailable if none leads."""
-        while not self.look():
+        while not self.poll_once():
             self._cluster.wait_leader()
         return self.leaders[-1]
 
@@ -65,12 +65,12 @@ class LeaderMonitor:
         """The total number of flushes, as of the last status of each process."""
         return sum(status.disk.flushes for status in self.statuses.values())
 
-    def _watch(self) -> None:
-        while not self._ended.is_set():
-            self.look()
-            self._ended.wait(POLL_SECONDS)
+    def _poll_until_stopped(self) -> None:
+        while not self._stop_event.is_set():
+            self.poll_once()
+            self._stop_event.wait(POLL_SECONDS)
 
-    def look(self) -> bool:
+    def poll_once(self) -> bool:
         """Ask every node once, and return whether one leads."""
         processes = {name: node.process for name, node in self._cluster.nodes.items()}
         answers = self._cluster.reports()
@@ -84,16 +84,16 @@ class LeaderMonitor:
             if group.is_leader:
                 leading.append((group.term, name))
         if leading:
-            with self._noting:
-                self._saw(*max(leading))
+            with self._lock:
+                self._record_leader(*max(leading))
         return bool(leading)
 
-    def _saw(self, term: int, node: NodeId) -> None:
+    def _record_leader(self, term: int, node: NodeId) -> None:
         now = self._clock()
         last = self.leaders[-1] if self.leaders else None
         if last is None or term > last.term:
-            silent_ms = None if last is None else (now - self._heard) * 1000.0
-            leadership = Leadership(node, term, now - self._began, silent_ms)
+            silent_ms = None if last is None else (now - self._leader_seen_time) * 1000.0
+            leadership = Leadership(node, term, now - self._start_time, silent_ms)
             self.leaders.append(leadership)
             self._on_leader(leadership)
-        self._heard = now
+        self._leader_seen_time = now

@@ -9,7 +9,7 @@ from typing import Any
 
 from aegis_replication._base.ids import NodeId
 from aegis_replication._client.client import Client, connect
-from aegis_replication._tools.demo.control import Control, runtime_directory
+from aegis_replication._tools.demo.control import ControlServer, runtime_directory
 from aegis_replication._tools.demo.leader_monitor import LeaderMonitor, Leadership
 from aegis_replication._tools.harness.processes import LocalProcesses, NodeProcess
 from aegis_replication.errors import AegisError, ConfigError, OutcomeUnknown
@@ -29,15 +29,15 @@ class Playground:
         on_ready: Callable[[NodeId, int, float], None],
         wall_clock: Callable[[], str] = lambda: time.strftime("%H:%M:%S"),
     ) -> None:
-        self._cluster, self._say, self._on_ready, self._wall_clock = cluster, say, on_ready, wall_clock
-        self._watch = LeaderMonitor(cluster, self._on_leader)
+        self._cluster, self._print_line, self._on_ready, self._wall_clock = cluster, say, on_ready, wall_clock
+        self._leader_monitor = LeaderMonitor(cluster, self._on_leader)
         self._loop: asyncio.AbstractEventLoop
         self._stopping = asyncio.Event()
         self._expected_dead: set[NodeId] = set()
-        self._reported: set[tuple[NodeId, int]] = set()
+        self._reported_exits: set[tuple[NodeId, int]] = set()
         # The probe's acknowledged and lost increments, and its longest stall since the last report.
-        self._acknowledged = 0
-        self._lost = 0
+        self._acknowledged_writes = 0
+        self._lost_writes = 0
         self._stall_seconds = 0.0
 
     async def run(self, service: AbstractAsyncContextManager[None] | None = None) -> None:
@@ -45,7 +45,7 @@ class Playground:
         self._loop = asyncio.get_running_loop()
         for number in (signal.SIGINT, signal.SIGTERM):
             self._loop.add_signal_handler(number, self._stopping.set)
-        control = Control(runtime_directory(), self._on_request)
+        control = ControlServer(runtime_directory(), self._on_request)
         addresses = {name: node.client_address for name, node in self._cluster.nodes.items()}
         await control.open({"directory": str(self._cluster.directory), "nodes": addresses})
         try:
@@ -54,10 +54,10 @@ class Playground:
             await asyncio.to_thread(self._cluster.wait_leader)
             if self._cluster.sharding:
                 await asyncio.to_thread(self._cluster.wait_at_rest)
-            first = await asyncio.to_thread(self._watch.wait_leader)
+            first = await asyncio.to_thread(self._leader_monitor.wait_leader)
             self._on_ready(first.node, first.term, time.monotonic() - began)
-            self._watch.start()
-            probe = asyncio.create_task(self._probe())
+            self._leader_monitor.start()
+            probe = asyncio.create_task(self._run_probe())
             deaths = asyncio.create_task(self._report_exits())
             async with service or nullcontext():
                 await self._stopping.wait()
@@ -65,7 +65,7 @@ class Playground:
                 task.cancel()
             await asyncio.gather(probe, deaths, return_exceptions=True)
         finally:
-            await asyncio.to_thread(self._watch.stop)
+            await asyncio.to_thread(self._leader_monitor.stop)
             await control.close()
             await asyncio.to_thread(self._cluster.stop)
 
@@ -86,7 +86,7 @@ class Playground:
         self._expected_dead.add(node.node)
         self._stall_seconds = 0.0
         await asyncio.to_thread(node.kill)
-        self._tell(f"{node.node} killed (SIGKILL)")
+        self._print_with_time(f"{node.node} killed (SIGKILL)")
         alive = sum(each.is_running for each in self._cluster.nodes.values())
         if 2 * alive <= len(self._cluster.nodes):
             effect = (
@@ -94,7 +94,7 @@ class Playground:
                 if self._cluster.sharding
                 else "reads and writes are blocked"
             )
-            self._tell(f"{alive} of {len(self._cluster.nodes)} nodes left: no majority, so {effect}")
+            self._print_with_time(f"{alive} of {len(self._cluster.nodes)} nodes left: no majority, so {effect}")
         return f"killed {node.node}; start it again with  aegis demo start {node.node}"
 
     async def _start(self, node: NodeProcess) -> str:
@@ -102,7 +102,7 @@ class Playground:
             raise ConfigError(f"{node.node} is already running: aegis demo kill {node.node}")
         await asyncio.to_thread(node.start)
         self._expected_dead.discard(node.node)
-        self._tell(f"{node.node} started from its disk")
+        self._print_with_time(f"{node.node} started from its disk")
         leader = await asyncio.to_thread(self._cluster.wait_answering, node.node)
         follows = f" and follows {leader}" if leader not in (None, node.node) else ""
         return f"started {node.node}: it answers{follows}"
@@ -112,47 +112,47 @@ class Playground:
     def _on_leader(self, leader: Leadership) -> None:
         """Schedule the report of a leader change. Called on the monitor's thread."""
         if leader.silent_ms is not None:
-            self._loop.call_soon_threadsafe(lambda: asyncio.ensure_future(self._report(leader)))
+            self._loop.call_soon_threadsafe(lambda: asyncio.ensure_future(self._report_leader_change(leader)))
 
-    async def _report(self, leader: Leadership) -> None:
+    async def _report_leader_change(self, leader: Leadership) -> None:
         """Print a leader change once the probe has written through the new leader."""
-        before = self._acknowledged
+        before = self._acknowledged_writes
         for _ in range(200):
-            if self._acknowledged > before:
+            if self._acknowledged_writes > before:
                 break
             await asyncio.sleep(0.05)
-        previous = next((each.node for each in reversed(self._watch.leaders) if each.term < leader.term), "?")
-        self._tell(
+        previous = next((each.node for each in reversed(self._leader_monitor.leaders) if each.term < leader.term), "?")
+        self._print_with_time(
             f"{leader.node} elected leader term {leader.term} ({previous} silent {leader.silent_ms:.0f} ms) · "
-            f"{self._lost} acked writes lost · longest write stall {self._stall_seconds * 1000.0:.0f} ms"
+            f"{self._lost_writes} acked writes lost · longest write stall {self._stall_seconds * 1000.0:.0f} ms"
         )
         self._stall_seconds = 0.0
 
-    async def _probe(self) -> None:
+    async def _run_probe(self) -> None:
         async with connect(self._cluster.url, tls=self._cluster.tls) as database:
-            expected = await self._first_count(database)
+            expected = await self._read_probe_counter(database)
             while True:
                 asked = time.monotonic()
                 try:
                     count = await database.increment(PROBE_KEY, timeout=3600.0)
                 except OutcomeUnknown:  # it may have counted, or not: start from what is there
-                    expected = await self._first_count(database)
+                    expected = await self._read_probe_counter(database)
                     continue
                 except AegisError:
                     await asyncio.sleep(_POLL_SECONDS)
                     continue
                 expected += 1
                 if count != expected:
-                    self._tell(
+                    self._print_with_time(
                         f"{PROBE_KEY.decode()} is {count} where {expected} were acknowledged: please report this"
                     )
-                    self._lost += max(0, expected - count)
+                    self._lost_writes += max(0, expected - count)
                     expected = count
-                self._acknowledged += 1
+                self._acknowledged_writes += 1
                 self._stall_seconds = max(self._stall_seconds, time.monotonic() - asked)
                 await asyncio.sleep(_PROBE_SECONDS)
 
-    async def _first_count(self, database: Client) -> int:
+    async def _read_probe_counter(self, database: Client) -> int:
         item = await database.get(PROBE_KEY, timeout=3600.0)
         return int(item.value) if item is not None else 0
 
@@ -163,12 +163,12 @@ class Playground:
                 process = node.process
                 if process is None or process.poll() is None or name in self._expected_dead:
                     continue
-                if (name, process.pid) not in self._reported:
-                    self._reported.add((name, process.pid))
-                    self._tell(f"{name} exited unexpectedly (exit code {process.returncode}):")
+                if (name, process.pid) not in self._reported_exits:
+                    self._reported_exits.add((name, process.pid))
+                    self._print_with_time(f"{name} exited unexpectedly (exit code {process.returncode}):")
                     for line in node.log_tail().splitlines():
-                        self._say(f"  {line}")
+                        self._print_line(f"  {line}")
             await asyncio.sleep(_POLL_SECONDS)
 
-    def _tell(self, line: str) -> None:
-        self._say(f"{self._wall_clock()} {line}")
+    def _print_with_time(self, line: str) -> None:
+        self._print_line(f"{self._wall_clock()} {line}")

@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable
 from typing import Protocol
 
-_PAUSE_SECONDS = 0.5
+_PRINT_INTERVAL_SECONDS = 0.5
 
 
 class Progress(Protocol):
@@ -33,23 +33,25 @@ class PlainProgress:
     def __init__(self, write: Callable[[str], None] | None = None, clock: Callable[[], float] = time.monotonic) -> None:
         self._write = write or (lambda line: print(line, file=sys.stderr, flush=True))
         self._clock = clock
-        self._what = ""
-        self._total = self._tenths = self._done = 0
-        self._began = self._said = 0.0
+        self._phase = ""
+        self._total_steps = self._printed_tenths = self._done = 0
+        self._start_s = self._last_print_time = 0.0
 
     def begin(self, what: str, total: int) -> None:
-        self._what, self._total, self._tenths, self._done = what, total, 0, 0
-        self._began = self._said = self._clock()
+        self._phase, self._total_steps, self._printed_tenths, self._done = what, total, 0, 0
+        self._start_s = self._last_print_time = self._clock()
 
     def update(self, done: int) -> None:
         self._done = done
-        tenths = 10 * done // self._total if self._total else 0
-        if self._tenths < tenths < 10 and self._clock() - self._said >= _PAUSE_SECONDS:
-            self._tenths, self._said = tenths, self._clock()
-            self._write(f"{self._what}: {done:,} of {self._total:,} ({10 * tenths} %){self._rate(done)}")
+        tenths = 10 * done // self._total_steps if self._total_steps else 0
+        if self._printed_tenths < tenths < 10 and self._clock() - self._last_print_time >= _PRINT_INTERVAL_SECONDS:
+            self._printed_tenths, self._last_print_time = tenths, self._clock()
+            self._write(f"{self._phase}: {done:,} of {self._total_steps:,} ({10 * tenths} %){self._rate_text(done)}")
 
     def end(self) -> None:
-        self._write(f"{self._what}: {self._done:,} in {self._clock() - self._began:.1f} s{self._rate(self._done)}")
+        self._write(
+            f"{self._phase}: {self._done:,} in {self._clock() - self._start_s:.1f} s{self._rate_text(self._done)}"
+        )
 
     def say(self, line: str) -> None:
         self._write(line)
@@ -57,11 +59,11 @@ class PlainProgress:
     def close(self) -> None:
         pass
 
-    def _rate(self, done: int) -> str:
-        seconds = self._clock() - self._began
-        return f", {rate_text(done / seconds)}" if seconds > 0.05 else ""
+    def _rate_text(self, done: int) -> str:
+        seconds = self._clock() - self._start_s
+        return f", {format_rate(done / seconds)}" if seconds > 0.05 else ""
 
 
-def rate_text(per_second: float) -> str:
+def format_rate(per_second: float) -> str:
     """Format a rate, such as "62,000/s" or "0.4/s"."""
     return f"{per_second:,.0f}/s" if per_second >= 10 else f"{per_second:.1f}/s"

@@ -16,9 +16,9 @@ from aegis_replication._tools.harness.processes import LocalProcesses
 from aegis_replication.errors import ConfigError, Unavailable
 from aegis_replication.shard.catalog import Sharding
 
-_ADDED_MAX = 6
+_ADDED_NODES_MAX = 6
 _REPLACE_AFTER_MS = 3000
-_COUNTS_PER_SECOND = 200  # of all counters together, at most
+_INCREMENTS_PER_SECOND = 200  # of all counters together, at most
 _POLL_SECONDS = 0.1
 _MOVE_TIMEOUT_S = 120.0
 
@@ -31,8 +31,8 @@ class NodeChanges(msgspec.Struct, frozen=True):
 
     def check(self, nodes: int) -> None:
         """Raise ConfigError if these changes are impossible in a cluster that starts with `nodes` nodes."""
-        if not 0 <= self.add <= _ADDED_MAX:
-            raise ConfigError(f"--add {self.add}: give 0 to {_ADDED_MAX} nodes")
+        if not 0 <= self.add <= _ADDED_NODES_MAX:
+            raise ConfigError(f"--add {self.add}: give 0 to {_ADDED_NODES_MAX} nodes")
         if self.lose is None:
             return
         total, factor = nodes + self.add, Sharding().replication_factor
@@ -57,11 +57,11 @@ class ShardMetrics(msgspec.Struct):
     bytes_moved_ratio: float | None = None
 
 
-class Counters:
+class ShardCounters:
     """Increments one counter per shard continuously, to detect lost, duplicated and stalled writes."""
 
     def __init__(self) -> None:
-        self._acknowledged: dict[str, int] = {}
+        self._acknowledged_counts: dict[str, int] = {}
         self._is_stopping = False
         self.slowest_seconds = 0.0
 
@@ -72,14 +72,14 @@ class Counters:
         async with asyncio.TaskGroup() as counting:
             for shard in shards:
                 key = next(key for number in count() if shards.shard_for_key(key := f"count/{number}") == shard)
-                counting.create_task(self._count(database, key, len(shards) / _COUNTS_PER_SECOND))
+                counting.create_task(self._keep_incrementing(database, key, len(shards) / _INCREMENTS_PER_SECOND))
 
-    async def _count(self, database: Client, key: str, pause_seconds: float) -> None:
+    async def _keep_incrementing(self, database: Client, key: str, pause_seconds: float) -> None:
         """Increment one key until `stop` is called."""
         while not self._is_stopping:
             began = time.monotonic()
             await database.increment(key)
-            self._acknowledged[key] = self._acknowledged.get(key, 0) + 1
+            self._acknowledged_counts[key] = self._acknowledged_counts.get(key, 0) + 1
             self.slowest_seconds = max(self.slowest_seconds, time.monotonic() - began)
             await asyncio.sleep(pause_seconds)
 
@@ -87,23 +87,23 @@ class Counters:
         """Let `run` return once the writes under way are answered."""
         self._is_stopping = True
 
-    async def count_wrong(self, database: Client) -> int:
+    async def count_discrepancy(self, database: Client) -> int:
         """Return by how much the counters differ from the number of their acknowledged writes."""
         wrong = 0
-        for key, expected in self._acknowledged.items():
+        for key, expected in self._acknowledged_counts.items():
             item = await database.get(key)
             wrong += abs(expected - (0 if item is None else int(item.value)))
         return wrong
 
 
-class ShardTrial:
+class RebalanceCheck:
     """Adds and kills the nodes of `changes`, and measures rebalancing and repair."""
 
     def __init__(self, cluster: LocalProcesses, changes: NodeChanges, progress: Progress) -> None:
         self._cluster, self._changes, self._progress = cluster, changes, progress
         self.metrics = ShardMetrics()
 
-    async def start_joiners(self) -> None:
+    async def start_joining_nodes(self) -> None:
         """Start the new nodes with --join."""
         for _ in range(self._changes.add):
             node = self._cluster.add(f"n{len(self._cluster.nodes) + 1}")
@@ -112,7 +112,7 @@ class ShardTrial:
 
     async def finish_changes(self, database: Client) -> None:
         """Wait until the new nodes have their share. Then kill the node to be lost, and wait for the repair."""
-        before, node = await self._wait(database, self._is_at_rest), self._changes.lose
+        before, node = await self._wait_for_overview(database, self._is_settled), self._changes.lose
         if node is None:
             return
         await database.manage(SetPolicy(replace_after_ms=_REPLACE_AFTER_MS))
@@ -123,16 +123,16 @@ class ShardTrial:
             f"  killed {node} permanently, with {len(sizes)} replicas; it will be declared lost in "
             f"{_REPLACE_AFTER_MS / 1000:g} s"
         )
-        await self._wait(database, lambda now: not now.under_replicated and not _holds_any(node, now))
+        await self._wait_for_overview(database, lambda now: not now.under_replicated and not _holds_any(node, now))
         self.metrics.repaired_s = round(time.monotonic() - began, 1)
-        await self._wait(database, self._is_at_rest)
+        await self._wait_for_overview(database, self._is_settled)
         after = await database.manage(SetPolicy(replace_after_ms=before.sharding.replace_after_ms))
         if sizes:
             self.metrics.bytes_moved_ratio = round((after.moved_bytes - before.moved_bytes) / sum(sizes), 3)
 
-    async def take_placement(self, database: Client) -> dict[GroupId, tuple[NodeId, ...]]:
+    async def wait_final_placement(self, database: Client) -> dict[GroupId, tuple[NodeId, ...]]:
         """Wait until nothing moves, note how replicas are spread, and return the nodes that should hold each shard."""
-        overview, metrics = await self._wait(database, self._is_at_rest), self.metrics
+        overview, metrics = await self._wait_for_overview(database, self._is_settled), self.metrics
         held = tuple(sum(node in row.copies for row in overview.shards) for node in self._cluster.nodes)
         metrics.shards, metrics.moves, metrics.replicas_per_node = len(overview.shards), overview.moves, held
         metrics.leaders_per_node = tuple(
@@ -142,13 +142,13 @@ class ShardTrial:
         metrics.splits, metrics.under_replicated = overview.splits, len(overview.under_replicated)
         return {row.id: row.voters for row in overview.shards}
 
-    def _is_at_rest(self, overview: ShardOverview) -> bool:
+    def _is_settled(self, overview: ShardOverview) -> bool:
         """Whether nothing moves, and exactly the nodes that should run are up."""
         up = {row.node for row in overview.nodes if row.state == "up"}
         answering = {row.node for row in overview.nodes if row.is_answering}
         return overview.is_at_rest and up == answering == set(self._cluster.nodes)
 
-    async def _wait(self, database: Client, is_reached: Callable[[ShardOverview], bool]) -> ShardOverview:
+    async def _wait_for_overview(self, database: Client, is_reached: Callable[[ShardOverview], bool]) -> ShardOverview:
         """Return the first overview that satisfies `is_reached`. Raises Unavailable if a node exits or moves stall."""
         moves, deadline = -1, 0.0
         while not is_reached(overview := await database.manage(Describe())):

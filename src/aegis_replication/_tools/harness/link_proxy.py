@@ -23,9 +23,9 @@ from aegis_replication.transport.sockets import as_transport, tune_socket
 HELD_BYTES_MAX: Final = 1024 * 1024
 """The buffer limit per connection. At this limit the proxy stops reading, which applies backpressure."""
 
-_DEAD_SECONDS: Final = 60.0
+_DEAD_CONNECTION_SECONDS: Final = 60.0
 
-Path: TypeAlias = tuple[NodeId, NodeId]
+NodePair: TypeAlias = tuple[NodeId, NodeId]
 """The source and the target of bytes, whichever of the two has connected."""
 
 
@@ -54,7 +54,7 @@ class LinkProxy:
 
     async def _listen(self, node: NodeId) -> str:
         """Listen for `node`, and return the address that the others are to be given."""
-        port = await listen(partial(_Caller, self, node), "127.0.0.1:0", what="proxy address", backlog=128)
+        port = await listen(partial(_InboundSocket, self, node), "127.0.0.1:0", what="proxy address", backlog=128)
         self._ports.append(port)
         self.addresses[node] = port.address
         return port.address
@@ -79,7 +79,7 @@ class LinkProxy:
 
     def slow(self, source: NodeId, target: NodeId, *, delay_ms: float = 0.0, bytes_per_second: float = 0.0) -> None:
         """Add latency from `source` to `target`, and limit the bandwidth (0: unlimited)."""
-        self._link(source, target).slow(delay_ms / 1000.0, bytes_per_second)
+        self._link(source, target).set_slowdown(delay_ms / 1000.0, bytes_per_second)
 
     def isolate(self, node: NodeId) -> None:
         """Hold every link to and from `node`."""
@@ -87,7 +87,7 @@ class LinkProxy:
             if node in (source, target):
                 self.hold(source, target)
 
-    def heal(self, paths: Iterable[Path] | None = None) -> None:
+    def heal(self, paths: Iterable[NodePair] | None = None) -> None:
         """Clear the faults of `paths` (default: all), and forward the buffered bytes."""
         for path in self._links if paths is None else paths:
             self._links[path].heal()
@@ -95,13 +95,13 @@ class LinkProxy:
     # --- inspection ---
 
     @property
-    def paths(self) -> list[Path]:
+    def paths(self) -> list[NodePair]:
         """All paths between two nodes."""
         return sorted(self._links)
 
     def held_bytes(self, source: NodeId, target: NodeId) -> int:
         """Return how many bytes from `source` to `target` wait in the proxy."""
-        return sum(pipe.waiting_bytes for pipe in self._link(source, target).pipes)
+        return sum(pipe.delayed_bytes for pipe in self._link(source, target).pipes)
 
     def _link(self, source: NodeId, target: NodeId) -> "_Link":
         """Return the link of a path that exists."""
@@ -120,25 +120,25 @@ class LinkProxy:
 class _Link:
     """One direction between two nodes: its state, and its connections."""
 
-    __slots__ = ("bytes_per_second", "delay_seconds", "free_at", "is_cut", "is_held", "opened", "pipes")
+    __slots__ = ("bytes_per_second", "delay_seconds", "busy_until", "is_cut", "is_held", "traffic_allowed", "pipes")
 
     def __init__(self) -> None:
         self.pipes: set[_Pipe] = set()
         self.is_held = self.is_cut = False
         self.delay_seconds = self.bytes_per_second = 0.0
-        self.free_at = 0.0  # when a link with a limit has sent what it was given
-        self.opened = asyncio.Event()
-        self.opened.set()
+        self.busy_until = 0.0  # when a link with a limit has sent what it was given
+        self.traffic_allowed = asyncio.Event()
+        self.traffic_allowed.set()
 
     @property
-    def is_plain(self) -> bool:
+    def is_fault_free(self) -> bool:
         """Whether bytes pass at once."""
         return not (self.is_held or self.delay_seconds or self.bytes_per_second)
 
     def hold(self) -> None:
         """Hold back all bytes."""
         self.is_held = True
-        self.opened.clear()
+        self.traffic_allowed.clear()
 
     def cut(self) -> None:
         """Reset all connections, and let no new one be made."""
@@ -150,41 +150,51 @@ class _Link:
         for pipe in [*self.pipes]:
             pipe.reset()
 
-    def slow(self, delay_seconds: float, bytes_per_second: float) -> None:
+    def set_slowdown(self, delay_seconds: float, bytes_per_second: float) -> None:
         """Set the latency and the bandwidth limit."""
         self.delay_seconds, self.bytes_per_second = delay_seconds, bytes_per_second
 
     def heal(self) -> None:
         """Clear all faults, and forward the buffered bytes."""
         self.is_held = self.is_cut = False
-        self.delay_seconds = self.bytes_per_second = self.free_at = 0.0
-        self.opened.set()
+        self.delay_seconds = self.bytes_per_second = self.busy_until = 0.0
+        self.traffic_allowed.set()
         for pipe in [*self.pipes]:
             pipe.send_all()
 
-    def arrival(self, now: float, size: int) -> float:
+    def schedule_arrival(self, now: float, size: int) -> float:
         """Reserve bandwidth for `size` bytes sent at `now`, and return their arrival time."""
         if self.bytes_per_second:
-            self.free_at = max(self.free_at, now) + size / self.bytes_per_second
-            now = self.free_at
+            self.busy_until = max(self.busy_until, now) + size / self.bytes_per_second
+            now = self.busy_until
         return now + self.delay_seconds
 
 
 class _Pipe:
     """One connection's bytes in one direction, from a socket that reads to a socket that writes."""
 
-    __slots__ = ("_ended", "_is_full", "_link", "_timer", "_waiting", "other", "sink", "source", "waiting_bytes")
+    __slots__ = (
+        "_is_source_closed",
+        "_is_sink_full",
+        "_link",
+        "_timer",
+        "_delayed_chunks",
+        "reverse_pipe",
+        "sink",
+        "source",
+        "delayed_bytes",
+    )
 
     def __init__(self, link: _Link) -> None:
         self._link = link
         self.source: asyncio.Transport | None = None
         self.sink: asyncio.Transport | None = None  # None while the connection to the target isn't there yet
-        self.other: _Pipe  # the way back
+        self.reverse_pipe: _Pipe  # the way back
         # (when due, bytes), in the order they came.
-        self._waiting: deque[tuple[float, bytes]] = deque()
-        self.waiting_bytes = 0
-        self._is_full = False  # the sink takes no more for now
-        self._ended = False  # the source has closed; the sink is closed after the last byte
+        self._delayed_chunks: deque[tuple[float, bytes]] = deque()
+        self.delayed_bytes = 0
+        self._is_sink_full = False  # the sink takes no more for now
+        self._is_source_closed = False  # the source has closed; the sink is closed after the last byte
         self._timer: asyncio.TimerHandle | None = None
         link.pipes.add(self)
 
@@ -197,22 +207,22 @@ class _Pipe:
     def take(self, data: bytes) -> None:
         """Pass on bytes that the source has sent, or keep them until they are due."""
         link = self._link
-        if self.sink is not None and link.is_plain and not self._waiting:
+        if self.sink is not None and link.is_fault_free and not self._delayed_chunks:
             if not self.sink.is_closing():
                 self.sink.write(data)
             return
-        self._waiting.append((link.arrival(_now(), len(data)), data))
-        self.waiting_bytes += len(data)
+        self._delayed_chunks.append((link.schedule_arrival(_now(), len(data)), data))
+        self.delayed_bytes += len(data)
         self.send_due()
 
     def end(self) -> None:
         """Handle the source's close or reset: close the sink after the last buffered byte."""
-        self._ended = True
+        self._is_source_closed = True
         self.send_due()
 
     def send_all(self) -> None:
         """Forward all buffered bytes without delay."""
-        self._waiting = deque((0.0, data) for _, data in self._waiting)
+        self._delayed_chunks = deque((0.0, data) for _, data in self._delayed_chunks)
         self.send_due()
 
     def send_due(self) -> None:
@@ -223,39 +233,39 @@ class _Pipe:
         sink = self.sink
         if sink is not None and not self._link.is_held:
             now = _now()
-            while self._waiting and self._waiting[0][0] <= now:
-                _, data = self._waiting.popleft()
-                self.waiting_bytes -= len(data)
+            while self._delayed_chunks and self._delayed_chunks[0][0] <= now:
+                _, data = self._delayed_chunks.popleft()
+                self.delayed_bytes -= len(data)
                 if not sink.is_closing():
                     sink.write(data)
-            if self._waiting:
-                self._timer = asyncio.get_running_loop().call_at(self._waiting[0][0], self.send_due)
-            elif self._ended:
+            if self._delayed_chunks:
+                self._timer = asyncio.get_running_loop().call_at(self._delayed_chunks[0][0], self.send_due)
+            elif self._is_source_closed:
                 self._link.pipes.discard(self)
                 sink.close()
         self._apply_backpressure()
 
-    def on_full(self, is_full: bool) -> None:
+    def set_sink_full(self, is_full: bool) -> None:
         """Record whether the sink's write buffer is full."""
-        self._is_full = is_full
+        self._is_sink_full = is_full
         self._apply_backpressure()
 
     def _apply_backpressure(self) -> None:
         """Pause or resume reading from the source, depending on the buffers."""
-        if self.source is None or self._ended:
+        if self.source is None or self._is_source_closed:
             return
-        if self._is_full or self.waiting_bytes >= HELD_BYTES_MAX:
+        if self._is_sink_full or self.delayed_bytes >= HELD_BYTES_MAX:
             self.source.pause_reading()
         else:
             self.source.resume_reading()
 
     def reset(self) -> None:
         """Abort both sides of the connection, and discard the buffered bytes."""
-        for pipe in (self, self.other):
+        for pipe in (self, self.reverse_pipe):
             pipe._link.pipes.discard(pipe)
-            pipe._waiting.clear()
-            pipe.waiting_bytes = 0
-            pipe._ended = True
+            pipe._delayed_chunks.clear()
+            pipe.delayed_bytes = 0
+            pipe._is_source_closed = True
             if pipe._timer is not None:
                 pipe._timer.cancel()
             for transport in (pipe.source, pipe.sink):
@@ -263,58 +273,58 @@ class _Pipe:
                     transport.abort()
 
 
-class _Side(asyncio.Protocol):
+class _ProxySocket(asyncio.Protocol):
     """One of the two sockets of a connection through the proxy. It reads for one pipe, and writes for the other."""
 
     transport: asyncio.Transport
 
     def __init__(self) -> None:
-        self.reads: _Pipe | None = None
+        self.read_pipe: _Pipe | None = None
         self.writes: _Pipe | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Set the socket's options."""
         self.transport = as_transport(transport)
-        tune_socket(self.transport, dead_seconds=_DEAD_SECONDS)
+        tune_socket(self.transport, dead_seconds=_DEAD_CONNECTION_SECONDS)
 
     def attach(self, reads: _Pipe, writes: _Pipe) -> None:
         """Let bytes pass from now on."""
-        self.reads, self.writes = reads, writes
+        self.read_pipe, self.writes = reads, writes
         reads.source = writes.sink = self.transport
         writes.send_due()
 
     def data_received(self, data: bytes) -> None:
         """Pass bytes on."""
-        if self.reads is not None:
-            self.reads.take(data)
+        if self.read_pipe is not None:
+            self.read_pipe.take(data)
 
     def connection_lost(self, error: Exception | None) -> None:
         """Close the other socket after the last buffered byte."""
-        if self.reads is not None:
-            self.reads.end()
+        if self.read_pipe is not None:
+            self.read_pipe.end()
 
     def pause_writing(self) -> None:
         """Pause reading from the other socket."""
         if self.writes is not None:
-            self.writes.on_full(True)
+            self.writes.set_sink_full(True)
 
     def resume_writing(self) -> None:
         """Resume reading from the other socket."""
         if self.writes is not None:
-            self.writes.on_full(False)
+            self.writes.set_sink_full(False)
 
 
-class _Caller(_Side):
+class _InboundSocket(_ProxySocket):
     """An inbound connection. The proxy identifies the node by its handshake, then connects to the target."""
 
     def __init__(self, proxy: LinkProxy, target: NodeId) -> None:
         super().__init__()
         self._proxy, self._target = proxy, target
-        self._start = bytearray()  # the caller's bytes up to its handshake
-        self._is_known = False  # the handshake has come
+        self._handshake_buffer = bytearray()  # the caller's bytes up to its handshake
+        self._has_handshake = False  # the handshake has come
         self._pipes = there, back = _Pipe(proxy.unknown), _Pipe(proxy.unknown)
-        there.other, back.other = back, there
-        self._calling: asyncio.Task[None] | None = None
+        there.reverse_pipe, back.reverse_pipe = back, there
+        self._connect_task: asyncio.Task[None] | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Let the caller's bytes gather in its pipe."""
@@ -327,38 +337,42 @@ class _Caller(_Side):
         Over gRPC the handshake comes only after the target has answered. Until then bytes pass unharmed.
         """
         there, back = self._pipes
-        if not self._is_known:
-            self._start += data
+        if not self._has_handshake:
+            self._handshake_buffer += data
             try:
                 self._find_links()
             except ProtocolError:
                 there.reset()
                 return
         there.take(data)
-        if self._calling is None and (self._is_known or self._start.startswith(HTTP2_START)):
-            self._calling = asyncio.get_running_loop().create_task(self._call(there, back))
+        if self._connect_task is None and (self._has_handshake or self._handshake_buffer.startswith(HTTP2_START)):
+            self._connect_task = asyncio.get_running_loop().create_task(self._connect_to_target(there, back))
 
     def _find_links(self) -> None:
         """Move the pipes to the caller's links once it has said who it is. Raises ProtocolError if it gets none."""
-        first = self._start.find(MAGIC) - LENGTH.size - 1 if self._start.startswith(HTTP2_START) else 0
-        if first < 0 or (hello := take_hello(self._start[first:])) is None:
-            if len(self._start) > HELD_BYTES_MAX:
+        first = (
+            self._handshake_buffer.find(MAGIC) - LENGTH.size - 1
+            if self._handshake_buffer.startswith(HTTP2_START)
+            else 0
+        )
+        if first < 0 or (hello := take_hello(self._handshake_buffer[first:])) is None:
+            if len(self._handshake_buffer) > HELD_BYTES_MAX:
                 raise ProtocolError("no handshake")
             return
         links = self._proxy.links_between(hello.node, self._target)
         if links is None:
             raise ProtocolError("the link is cut")
-        self._is_known = True
+        self._has_handshake = True
         for pipe, link in zip(self._pipes, links):
             pipe.move_to(link)
 
-    async def _call(self, there: _Pipe, back: _Pipe) -> None:
+    async def _connect_to_target(self, there: _Pipe, back: _Pipe) -> None:
         """Connect to the target, as soon as bytes may pass in both directions."""
         for pipe in (there, back):
-            await pipe._link.opened.wait()
+            await pipe._link.traffic_allowed.wait()
         host, port = parse_address(self._proxy.targets[self._target], what="target")  # an IP address, on this machine
         try:
-            _, callee = await asyncio.get_running_loop().create_connection(_Side, host, port)
+            _, callee = await asyncio.get_running_loop().create_connection(_ProxySocket, host, port)
         except OSError:
             there.reset()
             return
@@ -371,8 +385,8 @@ class _Caller(_Side):
         """Close the target's socket, or cancel the attempt to connect."""
         super().connection_lost(error)
         if self.writes is not None and self.writes.source is None:  # the caller gave up before the target was reached
-            if self._calling is not None:
-                self._calling.cancel()
+            if self._connect_task is not None:
+                self._connect_task.cancel()
             self.writes.reset()
 
 

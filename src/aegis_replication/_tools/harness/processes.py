@@ -33,8 +33,10 @@ from aegis_replication.transport.kinds import (
 from aegis_replication.transport.tls import Tls
 
 _LOOPBACK = "127.0.0.1"
-_RESERVED_MAX = 100
-_reserved: deque[socket.socket] = deque()  # bound to ports of `free_ports`, so that no other program gets them
+_RESERVED_PORTS_MAX = 100
+_reserved_port_sockets: deque[socket.socket] = (
+    deque()
+)  # bound to ports of `free_ports`, so that no other program gets them
 
 
 def local_sharding(shards: int | None, nodes: int) -> Sharding | None:
@@ -49,8 +51,8 @@ def local_sharding(shards: int | None, nodes: int) -> Sharding | None:
 @atexit.register
 def _release_ports() -> None:
     """Close the sockets that reserve the ports of `free_ports`."""
-    while _reserved:
-        _reserved.pop().close()
+    while _reserved_port_sockets:
+        _reserved_port_sockets.pop().close()
 
 
 def free_ports(count: int) -> list[int]:
@@ -65,9 +67,9 @@ def free_ports(count: int) -> list[int]:
         one.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         one.bind((_LOOPBACK, 0))
     ports = [one.getsockname()[1] for one in sockets]
-    _reserved.extend(sockets)
-    while len(_reserved) > (_RESERVED_MAX if sys.platform == "linux" else 0):
-        _reserved.popleft().close()
+    _reserved_port_sockets.extend(sockets)
+    while len(_reserved_port_sockets) > (_RESERVED_PORTS_MAX if sys.platform == "linux" else 0):
+        _reserved_port_sockets.popleft().close()
     return ports
 
 
@@ -218,7 +220,7 @@ class LocalProcesses:
         check_store(store, (), has_directory=True)
         if store != "auto":
             options = [*options, "--store", store]
-        self.tls = Tls(self._certificate("client", "admin")) if tls else None
+        self.tls = Tls(self._issue_certificate("client", "admin")) if tls else None
         self.nodes = {
             name: NodeProcess(
                 name,
@@ -234,7 +236,7 @@ class LocalProcesses:
             for name in names
         }
 
-    def _certificate(self, role: Literal["node", "client"], name: str) -> str:
+    def _issue_certificate(self, role: Literal["node", "client"], name: str) -> str:
         """Issue a certificate, and return its path. The authority is made at the first call."""
         from aegis_replication.transport.certificates import Authority
 
@@ -244,7 +246,7 @@ class LocalProcesses:
 
     def _tls_settings(self, name: NodeId) -> dict[str, str]:
         """Return the environment variable that gives the node `name` a new certificate; none without TLS."""
-        return {"AEGIS_NODE__TLS_CERT": self._certificate("node", name)} if self.tls else {}
+        return {"AEGIS_NODE__TLS_CERT": self._issue_certificate("node", name)} if self.tls else {}
 
     def _shard_settings(self, name: NodeId) -> dict[str, str]:
         """Return the environment variables that tell the node `name` its host and `sharding`."""
@@ -335,7 +337,7 @@ class LocalProcesses:
 
     def wait_leader(self, *, timeout: float = 30.0) -> NodeId:
         """Wait until a node leads, and return its name. Raises Unavailable, with the end of all logs, if none does."""
-        for _ in _until(timeout):
+        for _ in _poll_until_timeout(timeout):
             leader = self.leader()
             if leader is not None:
                 return leader
@@ -351,7 +353,7 @@ class LocalProcesses:
         Raises Unavailable, with the end of the node's log, if the node ends or that takes too long.
         """
         node, said = self.nodes[name], "didn't respond"
-        for _ in _until(timeout):
+        for _ in _poll_until_timeout(timeout):
             if not node.is_running:
                 raise self.with_log_tails(Unavailable(f"{name} has exited"), name)
             report = self.reports([name]).get(name)
@@ -367,11 +369,11 @@ class LocalProcesses:
     def wait_caught_up(self, *, timeout: float = 60.0) -> None:
         """Wait until every running node has applied all its logs. Raises Unavailable if that takes too long."""
         positions: list[str] = []
-        for _ in _until(timeout):
+        for _ in _poll_until_timeout(timeout):
             nodes = self.nodes
             reports = self.reports(nodes)
             answers = {name: reports.get(name) for name in nodes if nodes[name].is_running}
-            positions = list(_lagging(answers))
+            positions = list(_lagging_replicas(answers))
             if answers and not positions:
                 return
         raise Unavailable(
@@ -391,7 +393,7 @@ class LocalProcesses:
 
         Raises Unavailable, with the end of all logs, if that takes too long.
         """
-        for _ in _until(timeout, pause=0.1):
+        for _ in _poll_until_timeout(timeout, pause=0.1):
             overview = self.overview()
             running = {name for name, node in self.nodes.items() if node.is_running}
             if overview and overview.is_at_rest and running == {row.node for row in overview.nodes if row.is_answering}:
@@ -430,7 +432,7 @@ class LocalProcesses:
         self.kill_all()
 
 
-def _lagging(answers: Mapping[NodeId, StatusReport | None]) -> Iterator[str]:
+def _lagging_replicas(answers: Mapping[NodeId, StatusReport | None]) -> Iterator[str]:
     """Yield each node that gave no status, and the position of each replica that isn't at the end of a leader's log."""
     yield from (f"{name} doesn't respond" for name, answer in answers.items() if answer is None)
     groups = {name: answer.groups for name, answer in answers.items() if answer}
@@ -441,7 +443,7 @@ def _lagging(answers: Mapping[NodeId, StatusReport | None]) -> Iterator[str]:
             yield f"{name} {replica.applied_index}/{replica.last_index} of group {group}"
 
 
-def _until(timeout: float, pause: float = 0.02) -> Iterator[None]:
+def _poll_until_timeout(timeout: float, pause: float = 0.02) -> Iterator[None]:
     """Yield again and again, with a short pause between, until `timeout` seconds are over."""
     deadline = time.monotonic() + timeout
     while time.monotonic() < deadline:

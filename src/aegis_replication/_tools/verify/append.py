@@ -11,12 +11,12 @@ from typing import Final
 from aegis_replication._client.client import Client
 from aegis_replication._client.sharding.snapshot import Snapshot
 from aegis_replication._client.transactions.transaction import Transaction
-from aegis_replication._tools.verify.append_history import Attempt, Observation, find_anomalies
+from aegis_replication._tools.verify.append_history import ListRead, TransactionAttempt, find_anomalies
 from aegis_replication._tools.verify.bank import ANOMALIES_MAX
 from aegis_replication._tools.verify.register import PAUSE_SECONDS_MAX
 from aegis_replication.errors import Compacted, DeadlineExceeded, OutcomeUnknown, Retryable, SessionExpired
 
-LENGTH_MAX: Final = 30  # a list of this length is replaced by a new one
+LIST_LENGTH_MAX: Final = 30  # a list of this length is replaced by a new one
 
 
 class AppendLists:
@@ -24,12 +24,12 @@ class AppendLists:
 
     def __init__(self, lists: int) -> None:
         self.names = list(range(lists))  # of the lists in use
-        self.history: list[Attempt] = []
+        self.history: list[TransactionAttempt] = []
         self.clock = count(1)
         self.snapshots = 0
         self.anomalies: list[str] | None = None  # None until the history is checked
 
-    def retire(self, name: int) -> None:
+    def replace_list(self, name: int) -> None:
         """Replace a list that is in use by an empty one."""
         if name in self.names:
             self.names[self.names.index(name)] += len(self.names)
@@ -63,22 +63,22 @@ class AppendClient:
         """Run one snapshot, or one transaction with its retries, and record each attempt."""
         lists, random = self._lists, self._random
         names = random.sample(lists.names, random.randint(1, min(3, len(lists.names))))
-        attempts: list[Attempt] = []
+        attempts: list[TransactionAttempt] = []
 
         async def work(tx: Transaction) -> None:
             """Read the lists, and append to some."""
-            attempts.append(attempt := Attempt(next(lists.clock)))
+            attempts.append(attempt := TransactionAttempt(next(lists.clock)))
             for name in names:
                 attempt.reads.append(seen := await self._read(tx, name))
-                if seen.length >= LENGTH_MAX:
-                    lists.retire(name)
+                if seen.length >= LIST_LENGTH_MAX:
+                    lists.replace_list(name)
                 elif random.random() < 0.6:
                     attempt.appends.append(name)
                     await tx.put(f"list/{name}/{seen.length:04}/{attempt.id}", str(attempt.id))
 
         try:
             if random.random() < 0.15:
-                attempts.append(Attempt(next(lists.clock)))
+                attempts.append(TransactionAttempt(next(lists.clock)))
                 async with self._database.snapshot(prefix="list/") as view:
                     attempts[-1].reads = [await self._read(view, name) for name in names]
                 lists.snapshots += 1
@@ -92,14 +92,14 @@ class AppendClient:
         attempts[-1].ended = next(lists.clock)
         lists.history += attempts
 
-    async def _read(self, reader: Transaction | Snapshot, name: int) -> Observation:
+    async def _read(self, reader: Transaction | Snapshot, name: int) -> ListRead:
         """Read a list by a count, by its last key, or by a scan in either direction."""
         prefix, how = f"list/{name}/", self._random.choice(("count", "last", "forward", "reverse"))
         if how == "count":
-            return Observation(name, await reader.count(prefix=prefix))
+            return ListRead(name, await reader.count(prefix=prefix))
         if how == "last":
             for item in (await reader.list(prefix=prefix, limit=1, reverse=True)).items:
-                return Observation(name, int(item.key.split(b"/")[2]) + 1, (int(item.value),))
-            return Observation(name, 0)
+                return ListRead(name, int(item.key.split(b"/")[2]) + 1, (int(item.value),))
+            return ListRead(name, 0)
         elements = [int(item.value) async for item in reader.scan(prefix=prefix, limit=12, reverse=how == "reverse")]
-        return Observation(name, len(elements), tuple(reversed(elements) if how == "reverse" else elements))
+        return ListRead(name, len(elements), tuple(reversed(elements) if how == "reverse" else elements))

@@ -14,7 +14,7 @@ Lists: TypeAlias = Mapping[int, Sequence[int]]
 """The elements of each list. An element is the id of the transaction that appended it."""
 
 
-class Observation(NamedTuple):
+class ListRead(NamedTuple):
     """A read of the list `name`: its length and as many of its last elements as were seen."""
 
     name: int
@@ -22,17 +22,17 @@ class Observation(NamedTuple):
     tail: tuple[int, ...] = ()
 
 
-class Attempt(msgspec.Struct):
+class TransactionAttempt(msgspec.Struct):
     """A transaction or snapshot. `id` and `ended` are readings of one counter at its start and its end."""
 
     id: int
     ended: int = 0
     outcome: Literal["committed", "aborted", "unknown"] = "aborted"
-    reads: list[Observation] = []
+    reads: list[ListRead] = []
     appends: list[int] = []  # the names of lists
 
 
-def find_anomalies(history: Sequence[Attempt], final: Lists) -> list[str]:
+def find_anomalies(history: Sequence[TransactionAttempt], final: Lists) -> list[str]:
     """Return what no serial order in real time explains. An unknown outcome counts as committed if it is visible."""
     stored = [(name, element) for name, elements in final.items() for element in elements]
     visible = {element for _, element in stored}
@@ -52,7 +52,7 @@ def find_anomalies(history: Sequence[Attempt], final: Lists) -> list[str]:
     return found or _find_cycle(committed, final)
 
 
-def _find_cycle(committed: Sequence[Attempt], final: Lists) -> list[str]:
+def _find_cycle(committed: Sequence[TransactionAttempt], final: Lists) -> list[str]:
     """Return the description of a cycle of dependencies, if there is one."""
     graph = TopologicalSorter[int]()
     for earlier, later in _dependencies(committed, final):
@@ -65,7 +65,7 @@ def _find_cycle(committed: Sequence[Attempt], final: Lists) -> list[str]:
     return []
 
 
-def _dependencies(committed: Sequence[Attempt], final: Lists) -> Iterator[tuple[int, int]]:
+def _dependencies(committed: Sequence[TransactionAttempt], final: Lists) -> Iterator[tuple[int, int]]:
     """Yield pairs (earlier, later). Negative nodes are points in time, which keep the number of pairs linear."""
     for elements in final.values():
         yield from pairwise(elements)

@@ -22,13 +22,13 @@ class Bank:
     def __init__(self, accounts: int) -> None:
         self.accounts = [f"account/{number}" for number in range(accounts)]
         self.ended: Counter[str] = Counter()  # transactions: "committed", "aborted", "unknown"
-        self.wrong = ""  # describes the first audit with a wrong total
-        self.audits = 0  # that were committed
+        self.first_wrong_audit = ""  # describes the first audit with a wrong total
+        self.committed_audits = 0  # that were committed
         self.anomalies: list[str] = []  # what committed transactions did that no serial order in real time explains
         self.lock_age_ms_max = 0
         # By account: the versions that committed transfers have overwritten, and the newest of them.
-        self._overwritten: defaultdict[bytes, set[int]] = defaultdict(set)
-        self.outdated: dict[bytes, int] = {}
+        self._overwritten_versions: defaultdict[bytes, set[int]] = defaultdict(set)
+        self.newest_overwritten: dict[bytes, int] = {}
 
     async def open(self, database: Client) -> None:
         """Give every account its opening balance."""
@@ -38,38 +38,38 @@ class Bank:
 
     async def audit(self, database: Client, *, one_by_one: bool = False) -> None:
         """Sum all accounts in a transaction, and check the total if the transaction commits."""
-        outdated = dict(self.outdated)
+        outdated = dict(self.newest_overwritten)
         async with database.transaction() as tx:
             if one_by_one:
                 found = [await tx.get(account) for account in self.accounts]
             else:
                 found = await tx.get_many(self.accounts)
-        self.audits += 1
+        self.committed_audits += 1
         self.check_reads(found, outdated)
         total, due = sum(map(_balance, found)), OPENING_BALANCE * len(self.accounts)
-        if total != due and not self.wrong:
-            self.wrong = f"the accounts held {total} instead of {due}: {[_balance(item) for item in found]}"
+        if total != due and not self.first_wrong_audit:
+            self.first_wrong_audit = f"the accounts held {total} instead of {due}: {[_balance(item) for item in found]}"
 
     def check_reads(self, found: list[KeyValue | None], outdated: dict[bytes, int]) -> None:
         """Note an anomaly if a committed transaction has read a version that was `outdated` before it began."""
         for item in filter(None, found):
             if item.version <= outdated.get(item.key, 0):
-                self._note(f"stale read: version {item.version} of {item.key!r} had been overwritten before")
+                self._record_anomaly(f"stale read: version {item.version} of {item.key!r} had been overwritten before")
 
     def check_writes(self, found: list[KeyValue | None]) -> None:
         """Record the versions that a committed transfer overwrote. A version overwritten twice is a lost update."""
         for item in filter(None, found):
-            if item.version in self._overwritten[item.key]:
-                self._note(f"lost update: version {item.version} of {item.key!r} was overwritten twice")
-            self._overwritten[item.key].add(item.version)
-            self.outdated[item.key] = max(item.version, self.outdated.get(item.key, 0))
+            if item.version in self._overwritten_versions[item.key]:
+                self._record_anomaly(f"lost update: version {item.version} of {item.key!r} was overwritten twice")
+            self._overwritten_versions[item.key].add(item.version)
+            self.newest_overwritten[item.key] = max(item.version, self.newest_overwritten.get(item.key, 0))
 
-    def _note(self, anomaly: str) -> None:
+    def _record_anomaly(self, anomaly: str) -> None:
         """Keep an anomaly for the report, unless there are many."""
         if len(self.anomalies) < ANOMALIES_MAX:
             self.anomalies.append(anomaly)
 
-    async def watch_locks(self, database: Client) -> None:
+    async def sample_lock_ages(self, database: Client) -> None:
         """Note the age of the oldest lock that any shard's leader reports, until cancelled."""
         while True:
             for node in await database.status():
@@ -93,10 +93,10 @@ class BankClient:
     async def run(self) -> None:
         """Run transactions until `end` is called."""
         while not self._is_ending:
-            self._bank.ended[await self._try_one()] += 1
+            self._bank.ended[await self._run_transaction()] += 1
             await asyncio.sleep(self._random.uniform(0.0, PAUSE_SECONDS_MAX))
 
-    async def _try_one(self) -> str:
+    async def _run_transaction(self) -> str:
         """Run one transaction and return its outcome."""
         try:
             if self._random.random() < 0.2:
@@ -113,7 +113,7 @@ class BankClient:
 
     async def _transfer(self) -> None:
         payer, payee = self._random.sample(self._bank.accounts, 2)
-        outdated = dict(self._bank.outdated)
+        outdated = dict(self._bank.newest_overwritten)
         async with self._database.transaction() as tx:
             found = await tx.get_many([payer, payee])
             amount = self._random.randint(1, max(1, _balance(found[0])))

@@ -12,7 +12,7 @@ from aegis_replication._client.client import Client, connect
 from aegis_replication._tools.harness.link_proxy import LinkProxy
 from aegis_replication._tools.harness.polling import wait_until
 from aegis_replication._tools.harness.processes import LocalProcesses, NodeProcess
-from aegis_replication._tools.verify.faulty_node import ENVIRONMENT
+from aegis_replication._tools.verify.faulty_node import FAULT_FILE_VARIABLE
 from aegis_replication.cluster import Cluster
 from aegis_replication.errors import (
     DeadlineExceeded,
@@ -23,10 +23,10 @@ from aegis_replication.errors import (
     WouldLoseQuorum,
 )
 
-CLUSTER: Final = "verify"
+CLUSTER_NAME: Final = "verify"
 
 _ASK_SECONDS: Final = 5.0
-_PAUSE_SECONDS: Final = 0.1
+_RETRY_PAUSE_SECONDS: Final = 0.1
 
 
 def fault_path(cluster: LocalProcesses, name: NodeId) -> Path:
@@ -34,85 +34,85 @@ def fault_path(cluster: LocalProcesses, name: NodeId) -> Path:
     return cluster.directory / f"trouble-{name}.json"
 
 
-class Changes:
+class MembershipChanges:
     """Acts as an operator. Each change is retried until it succeeds, because leaders may fail meanwhile."""
 
     def __init__(self, cluster: LocalProcesses, proxy: LinkProxy, down: set[NodeId]) -> None:
         self._cluster, self._proxy = cluster, proxy
-        self._down = down  # only the task that killed a node may restart it
-        self._nodes_made = len(cluster.nodes)
+        self._killed_nodes = down  # only the task that killed a node may restart it
+        self._created_node_count = len(cluster.nodes)
         self._options = next(iter(cluster.nodes.values())).options
         # Serializes the changes, so that lost replicas are rebuilt before the next disk is wiped.
-        self._turn = asyncio.Lock()
+        self._change_lock = asyncio.Lock()
 
     @property
     def is_moving_shards(self) -> bool:
         """Whether a change of a sharded cluster is under way. These take too long for others to queue behind them."""
-        return self._cluster.sharding is not None and self._turn.locked()
+        return self._cluster.sharding is not None and self._change_lock.locked()
 
     async def wipe(self, victim: NodeId) -> None:
         """Restart `victim` with an empty disk, wait until it logs its rejection, then remove and re-add it."""
-        async with self._turn:
-            victim = self._member(victim)
-            await self._ask(lambda operator: _directory_known(operator, victim))
+        async with self._change_lock:
+            victim = self._member_or_substitute(victim)
+            await self._ask(lambda operator: _wait_incarnation_known(operator, victim))
             await self._wait_replicated()
             node = await self._take_down(victim)
             await asyncio.to_thread(shutil.rmtree, node.directory)
             said = node.log_path.stat().st_size
             node.start()
-            self._down.discard(victim)
+            self._killed_nodes.discard(victim)
             await _wait(lambda: b"aegis node remove %b" % victim.encode() in node.log_path.read_bytes()[said:])
             await self._ask(lambda operator: operator.remove_node(victim))
             await self._ask(lambda operator: operator.add_node(victim, self._proxy.addresses[victim]))
 
-    async def change(self, how: str, victim: NodeId, lasts_s: float) -> None:
+    async def change_members(self, how: str, victim: NodeId, lasts_s: float) -> None:
         """Replace a voter, add and remove a new one, or remove one and add another, depending on `how`."""
-        async with self._turn:
-            victim = self._member(victim)
+        async with self._change_lock:
+            victim = self._member_or_substitute(victim)
             await self._wait_replicated()
             match how:
                 case "replaced" | "added" if self._cluster.sharding is not None:
-                    new = await self._start_new()
+                    new = await self._start_new_node()
                     await self._ask(lambda operator: operator.add_node(new, self._proxy.addresses[new]))
                     await asyncio.sleep(lasts_s)
                     await self._decommission(victim if how == "replaced" else new)
                 case "replaced":
-                    new = await self._start_new("--learner")
+                    new = await self._start_new_node("--learner")
                     await self._ask(lambda operator: operator.replace_node(victim, new, self._proxy.addresses[new]))
-                    await self._forget(victim)
+                    await self._discard_node(victim)
                 case "added":
-                    new = await self._start_new()
+                    new = await self._start_new_node()
                     await self._ask(lambda operator: operator.add_node(new, self._proxy.addresses[new]))
                     await asyncio.sleep(lasts_s)
                     await self._remove(new)
                 case _:
                     await self._remove(victim)
-                    new = await self._start_new()
+                    new = await self._start_new_node()
                     await self._ask(lambda operator: operator.add_node(new, self._proxy.addresses[new]))
 
-    def _member(self, name: NodeId) -> NodeId:
+    def _member_or_substitute(self, name: NodeId) -> NodeId:
         """Return `name`, or another member if `name` was removed while the change was queued."""
         return name if name in self._cluster.nodes else min(self._cluster.nodes)
 
-    async def _start_new(self, *options: str) -> NodeId:
-        self._nodes_made += 1
-        name = f"n{self._nodes_made}"
+    async def _start_new_node(self, *options: str) -> NodeId:
+        self._created_node_count += 1
+        name = f"n{self._created_node_count}"
         node = self._cluster.add(name)
         address = await self._proxy.add(name, node.peer_address)
         node.options = [*self._options, *options, "--peer-advertise", address]
-        node.environment[ENVIRONMENT] = str(fault_path(self._cluster, name))
+        node.environment[FAULT_FILE_VARIABLE] = str(fault_path(self._cluster, name))
         node.start()
         return name
 
     async def _remove(self, name: NodeId) -> None:
         await self._ask(lambda operator: operator.remove_node(name))
-        await self._forget(name)
+        await self._discard_node(name)
 
     async def _decommission(self, name: NodeId) -> None:
         """Move all shards away from a node, and remove it."""
         with suppress(UnknownMember):  # an earlier attempt has removed it
             await self._ask(lambda operator: Cluster(operator).decommission(name, timeout=_ASK_SECONDS))
-        await self._forget(name)
+        await self._discard_node(name)
 
     async def _wait_replicated(self) -> None:
         """Wait until all shards are fully replicated and none is moving, so that any node may be lost."""
@@ -124,15 +124,15 @@ class Changes:
         if self._cluster.sharding is not None:
             await wait_until(is_replicated)
 
-    async def _forget(self, name: NodeId) -> None:
+    async def _discard_node(self, name: NodeId) -> None:
         await self._take_down(name)
         self._cluster.forget(name)
-        self._down.discard(name)
+        self._killed_nodes.discard(name)
 
     async def _take_down(self, name: NodeId) -> NodeProcess:
         """Kill a node, and prevent other tasks from restarting it."""
-        await _wait(lambda: name not in self._down)
-        self._down.add(name)
+        await _wait(lambda: name not in self._killed_nodes)
+        self._killed_nodes.add(name)
         node = self._cluster.nodes[name]
         await asyncio.to_thread(node.kill)
         return node
@@ -140,19 +140,19 @@ class Changes:
     async def _ask(self, change: Callable[[Client], Awaitable[object]]) -> None:
         while True:
             try:
-                async with connect(self._cluster.url, cluster=CLUSTER, timeout=_ASK_SECONDS) as operator:
+                async with connect(self._cluster.url, cluster=CLUSTER_NAME, timeout=_ASK_SECONDS) as operator:
                     await change(operator)
                 return
             except (Retryable, WouldLoseQuorum, LearnerLags, OutcomeUnknown, DeadlineExceeded):
-                await asyncio.sleep(_PAUSE_SECONDS)
+                await asyncio.sleep(_RETRY_PAUSE_SECONDS)
 
 
 async def _wait(is_so: Callable[[], bool]) -> None:
     for _ in iter(is_so, True):
-        await asyncio.sleep(_PAUSE_SECONDS)
+        await asyncio.sleep(_RETRY_PAUSE_SECONDS)
 
 
-async def _directory_known(operator: Client, node: NodeId) -> None:
+async def _wait_incarnation_known(operator: Client, node: NodeId) -> None:
     """Wait until all members know the incarnation of `node`. Only then can they detect a wiped disk."""
 
     async def is_known() -> bool:

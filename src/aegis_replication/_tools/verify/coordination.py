@@ -17,17 +17,17 @@ from aegis_replication._tools.verify import holder, lock_history, watch_history,
 from aegis_replication._tools.verify.lock_history import Fenced, LockEvent, Lost, Trusted
 from aegis_replication._tools.verify.register import PAUSE_SECONDS_MAX
 from aegis_replication._tools.verify.watch_history import Dropped, Seen, WatchEvent, Write
-from aegis_replication._tools.verify.workers import Crew, Event, Worker
+from aegis_replication._tools.verify.workers import Event, Worker, WorkerPool
 from aegis_replication.cluster import Cluster
 from aegis_replication.errors import AegisError, DeadlineExceeded, OutcomeUnknown, Retryable, SessionExpired
 
-WATCHERS: Final = 3
-SPLITS: Final = 3  # attempted in a run with shards
+WATCHER_COUNT: Final = 3
+SPLITS_PER_RUN: Final = 3  # attempted in a run with shards
 
 _TTL_SECONDS_MAX: Final = 0.2
 
 
-class Setup(NamedTuple):
+class WorkloadSetup(NamedTuple):
     """The parameters of one run of a watch or lock workload."""
 
     url: str
@@ -43,13 +43,13 @@ class Setup(NamedTuple):
 class Workload(ABC, Generic[Event]):
     """Worker processes, their faults, and splits of the shards that they use. Call `start`, `run` and `check`."""
 
-    crew: Crew[Event]
+    crew: WorkerPool[Event]
 
-    def __init__(self, setup: Setup) -> None:
+    def __init__(self, setup: WorkloadSetup) -> None:
         self._setup, self._random = setup, Random(f"{setup.seed}/workers")
-        self._ended = asyncio.Event()
+        self._stop_event = asyncio.Event()
         self._database: Client
-        self._late: list[str] = []
+        self._liveness_failures: list[str] = []
 
     async def start(self, database: Client) -> None:
         """Start the workers."""
@@ -58,15 +58,15 @@ class Workload(ABC, Generic[Event]):
 
     async def run(self) -> None:
         """Disturb the workers until `end` is called."""
-        splitting = asyncio.create_task(self._split())
+        splitting = asyncio.create_task(self._split_periodically())
         try:
-            await self.crew.disturb(self._setup.faults, self._is_preferred, self._ended)
+            await self.crew.inject_faults(self._setup.faults, self._is_preferred_victim, self._stop_event)
         finally:
             splitting.cancel()
 
     def end(self) -> None:
         """End the faults of the workers, which keep running."""
-        self._ended.set()
+        self._stop_event.set()
 
     @abstractmethod
     async def check(self, seconds: float) -> None:
@@ -74,7 +74,11 @@ class Workload(ABC, Generic[Event]):
 
     def violations(self) -> list[str]:
         """Return all violations, also if the cluster didn't recover for `check`."""
-        return [*self._find_violations(), *self._late, *filter(None, (each.failure for each in self.crew.workers))]
+        return [
+            *self._find_violations(),
+            *self._liveness_failures,
+            *filter(None, (each.failure for each in self.crew.workers)),
+        ]
 
     @abstractmethod
     def counts(self) -> dict[str, Any]:
@@ -88,11 +92,11 @@ class Workload(ABC, Generic[Event]):
     def _split_key(self) -> str:
         """Return a key at which to split a shard."""
 
-    def _is_preferred(self, events: list[Event]) -> bool:
+    def _is_preferred_victim(self, events: list[Event]) -> bool:
         """Return whether the worker with these events is a preferred victim now."""
         return False
 
-    def _worker(self, module: str, name: str, kind: Any, last_argument: Any) -> Worker[Event]:
+    def _make_worker(self, module: str, name: str, kind: Any, last_argument: Any) -> Worker[Event]:
         """Return a worker that gets a new seed at each start. `last_argument` maps its events to its own argument."""
         setup = self._setup
         return Worker(
@@ -102,11 +106,11 @@ class Workload(ABC, Generic[Event]):
             setup.directory / f"{name}.log",
         )
 
-    async def _split(self) -> None:
+    async def _split_periodically(self) -> None:
         """Split shards at even intervals. A split that is refused or interrupted by a fault is not repeated."""
         cluster = Cluster(self._database)
-        for _ in range(SPLITS * self._setup.is_sharded):
-            await asyncio.sleep(self._setup.seconds / (SPLITS + 1))
+        for _ in range(SPLITS_PER_RUN * self._setup.is_sharded):
+            await asyncio.sleep(self._setup.seconds / (SPLITS_PER_RUN + 1))
             with suppress(AegisError):
                 key = self._split_key()
                 await cluster.split(await self._database.shard_of(key), at=key, wait=False)
@@ -115,13 +119,15 @@ class Workload(ABC, Generic[Event]):
 class WatchWorkload(Workload[WatchEvent]):
     """Clients put, delete and let expire a few keys, while watchers follow them and resume from their cursors."""
 
-    def __init__(self, setup: Setup) -> None:
+    def __init__(self, setup: WorkloadSetup) -> None:
         super().__init__(setup)
-        names = [f"watcher{number}" for number in range(1, WATCHERS + 1)]
-        self.crew = Crew([self._worker(watcher.__name__, name, WatchEvent, _cursor) for name in names], self._random)
+        names = [f"watcher{number}" for number in range(1, WATCHER_COUNT + 1)]
+        self.crew = WorkerPool(
+            [self._make_worker(watcher.__name__, name, WatchEvent, _resume_cursor) for name in names], self._random
+        )
         self._keys = [f"{watcher.PREFIX}{number}" for number in range(setup.keys)]
         self._writes: list[Write] = []
-        self._values = count()
+        self._value_sequence = count()
 
     async def run(self) -> None:
         """Write and disturb the watchers until `end` is called."""
@@ -138,7 +144,7 @@ class WatchWorkload(Workload[WatchEvent]):
         late = await self.crew.wait_for(
             lambda events: last <= {each.value for each in events if isinstance(each, Seen)}, seconds
         )
-        self._late += [f"{name} hasn't seen the last writes after {seconds:.0f} s" for name in late]
+        self._liveness_failures += [f"{name} hasn't seen the last writes after {seconds:.0f} s" for name in late]
         await self.crew.kill()
 
     def counts(self) -> dict[str, Any]:
@@ -166,7 +172,7 @@ class WatchWorkload(Workload[WatchEvent]):
 
     async def _keep_writing(self, random: Random) -> None:
         """Write one key, or up to three in a batch, until `end` is called."""
-        while not self._ended.is_set():
+        while not self._stop_event.is_set():
             keys = random.sample(self._keys, min(random.choice((1, 1, 2, 3)), len(self._keys)))
             ttl = random.uniform(0.001, _TTL_SECONDS_MAX) if random.random() < 0.2 else None
             await self._write([(key, random.random() < 0.8) for key in keys], ttl)
@@ -180,7 +186,9 @@ class WatchWorkload(Workload[WatchEvent]):
     async def _write(self, changes: Sequence[tuple[str, bool]], ttl: float | None = None) -> list[Write]:
         """Put each key that is paired with True and delete the others, atomically. Return the recorded writes."""
         batch, called_ns = self._database.batch(), time.monotonic_ns()
-        writes = [Write(key, str(next(self._values)) if puts else None, called_ns, bool(ttl)) for key, puts in changes]
+        writes = [
+            Write(key, str(next(self._value_sequence)) if puts else None, called_ns, bool(ttl)) for key, puts in changes
+        ]
         self._writes += writes
         for write in writes:
             batch = batch.delete(write.key) if write.value is None else batch.put(write.key, write.value, ttl=ttl)
@@ -200,12 +208,12 @@ class WatchWorkload(Workload[WatchEvent]):
 class LockWorkload(Workload[LockEvent]):
     """Holders contend for locks, elections and semaphores, and increment a counter for each slot under its fence."""
 
-    def __init__(self, setup: Setup) -> None:
+    def __init__(self, setup: WorkloadSetup) -> None:
         super().__init__(setup)
         names = [f"holder{number}" for number in range(1, setup.clients + 1)]
-        workers = [self._worker(holder.__name__, name, LockEvent, lambda _: str(setup.keys)) for name in names]
-        self.crew = Crew(workers, self._random)
-        self._counters: dict[str, int] | None = None
+        workers = [self._make_worker(holder.__name__, name, LockEvent, lambda _: str(setup.keys)) for name in names]
+        self.crew = WorkerPool(workers, self._random)
+        self._final_counts: dict[str, int] | None = None
 
     async def check(self, seconds: float) -> None:
         """Wait until each holder has acquired a lock again, kill them all, and wait until their keys have expired."""
@@ -214,7 +222,7 @@ class LockWorkload(Workload[LockEvent]):
             lambda events: any(isinstance(each, Trusted) and each.at_ns > healed_ns for each in reversed(events)),
             seconds,
         )
-        self._late += [f"{name} hasn't acquired a lock {seconds:.0f} s after healing" for name in late]
+        self._liveness_failures += [f"{name} hasn't acquired a lock {seconds:.0f} s after healing" for name in late]
         await self.crew.kill()
 
         async def are_free() -> bool:
@@ -222,9 +230,9 @@ class LockWorkload(Workload[LockEvent]):
             return all(item.key.endswith(b"/slots") for item in (await database.list(prefix="locks/")).items)
 
         if not await wait_until(are_free, seconds=seconds):
-            self._late.append(f"the keys of killed holders haven't expired after {seconds:.0f} s")
-        items = [item async for item in database.scan(prefix=holder.COUNTERS)]
-        self._counters = {item.key.decode().removeprefix(holder.COUNTERS): int(item.value) for item in items}
+            self._liveness_failures.append(f"the keys of killed holders haven't expired after {seconds:.0f} s")
+        items = [item async for item in database.scan(prefix=holder.COUNTER_PREFIX)]
+        self._final_counts = {item.key.decode().removeprefix(holder.COUNTER_PREFIX): int(item.value) for item in items}
 
     def counts(self) -> dict[str, Any]:
         """Return the numbers of acquisitions, of lost leases and of fenced writes."""
@@ -240,16 +248,16 @@ class LockWorkload(Workload[LockEvent]):
         }
 
     def _find_violations(self) -> list[str]:
-        return lock_history.find_violations({each.name: each.events for each in self.crew.workers}, self._counters)
+        return lock_history.find_violations({each.name: each.events for each in self.crew.workers}, self._final_counts)
 
     def _split_key(self) -> str:
         return f"locks/{{name{self._random.randrange(self._setup.keys)}}}/"
 
-    def _is_preferred(self, events: list[LockEvent]) -> bool:
+    def _is_preferred_victim(self, events: list[LockEvent]) -> bool:
         """Return whether the worker holds a lock."""
         return bool(events) and isinstance(events[-1], Trusted)
 
 
-def _cursor(events: list[WatchEvent]) -> str:
+def _resume_cursor(events: list[WatchEvent]) -> str:
     """Return the cursor at which a restarted watcher resumes, or "" if it needs the initial keys."""
     return getattr(events[-1], "cursor", "") if events else ""

@@ -18,7 +18,7 @@ import msgspec
 from aegis_replication.storage import directory, flush_helper
 from aegis_replication.storage.files import Mode, RealFiles
 
-ENVIRONMENT: Final = "AEGIS_VERIFY_TROUBLE"
+FAULT_FILE_VARIABLE: Final = "AEGIS_VERIFY_TROUBLE"
 
 
 if sys.platform != "win32":
@@ -39,7 +39,7 @@ class NodeFaults(msgspec.Struct, frozen=True):
     drift: float = 1.0  # rate of the clock of deadlines and leases, from now on
 
 
-def load(path: Path) -> NodeFaults:
+def load_faults(path: Path) -> NodeFaults:
     """Read the faults from a file."""
     return msgspec.json.decode(path.read_bytes(), type=NodeFaults)
 
@@ -49,7 +49,7 @@ class FaultFile:
 
     def __init__(self, path: str) -> None:
         self._path = path
-        self._seen = -1
+        self._loaded_mtime_ns = -1
         self._faults = NodeFaults()
 
     def read(self) -> NodeFaults:
@@ -58,15 +58,15 @@ class FaultFile:
             changed = os.stat(self._path).st_mtime_ns
         except FileNotFoundError:
             changed = -1
-        if changed != self._seen:
-            self._seen = changed
-            limit_files(False)  # or the file couldn't be read
-            self._faults = NodeFaults() if changed < 0 else load(Path(self._path))
-            limit_files(self._faults.few_files)
+        if changed != self._loaded_mtime_ns:
+            self._loaded_mtime_ns = changed
+            limit_open_files(False)  # or the file couldn't be read
+            self._faults = NodeFaults() if changed < 0 else load_faults(Path(self._path))
+            limit_open_files(self._faults.few_files)
         return self._faults
 
 
-def limit_files(is_limited: bool) -> None:
+def limit_open_files(is_limited: bool) -> None:
     """Set or lift a limit that makes opening any further file, socket or pipe fail with EMFILE."""
     if sys.platform != "win32":
         soft, hard = _FILES
@@ -83,18 +83,18 @@ class FaultyFiles(RealFiles):
 
     def __init__(self) -> None:
         super().__init__()
-        self._durable: set[int] = set()
+        self._dsync_handles: set[int] = set()
 
     def open(self, path: str, mode: Mode, *, dsync: bool = False) -> int:
         if mode == "create" and self.fault_file.read().full:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), path)
         handle = super().open(path, mode, dsync=dsync)
         if dsync:
-            self._durable.add(handle)
+            self._dsync_handles.add(handle)
         return handle
 
     def close(self, handle: int) -> None:
-        self._durable.discard(handle)
+        self._dsync_handles.discard(handle)
         super().close(handle)
 
     def pread(self, handle: int, size: int, offset: int) -> bytes:
@@ -108,7 +108,7 @@ class FaultyFiles(RealFiles):
             faults.full == "growing" and offset + sum(map(len, buffers)) > self.size(handle)
         ):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-        if faults.flush_seconds and handle in self._durable:
+        if faults.flush_seconds and handle in self._dsync_handles:
             time.sleep(faults.flush_seconds)
         super().pwritev(handle, buffers, offset)
 
@@ -141,15 +141,15 @@ class DriftingClock:
     """A monotonic clock that runs at the injected rate."""
 
     def __init__(self, fault_file: FaultFile, real: Any) -> None:
-        self._fault_file, self._real = fault_file, real
-        self._shown: dict[tuple[Any, ...], tuple[float, float]] = {}  # by clock: what it really was, and showed
+        self._fault_file, self._real_clock = fault_file, real
+        self._last_readings: dict[tuple[Any, ...], tuple[float, float]] = {}  # by clock: what it really was, and showed
 
     def read(self, *which: Any) -> float:
         """Return the time in seconds."""
-        here: float = self._real(*which)
-        before, shown = self._shown.get(which, (here, here))
+        here: float = self._real_clock(*which)
+        before, shown = self._last_readings.get(which, (here, here))
         shown += (here - before) * self._fault_file.read().drift
-        self._shown[which] = here, shown
+        self._last_readings[which] = here, shown
         return shown
 
 
@@ -168,7 +168,7 @@ def patch_disk(fault_file: FaultFile) -> None:
 
 
 if __name__ == "__main__":
-    fault_file = FaultFile(os.environ[ENVIRONMENT])
+    fault_file = FaultFile(os.environ[FAULT_FILE_VARIABLE])
     patch_disk(fault_file)
     patch_wall_clock(fault_file)
     patch_monotonic_clocks(fault_file)

@@ -13,13 +13,13 @@ from aegis_replication.state_machine.coordination import LimitHistory
 UNCOMMITTED_BYTES_MAX: Final = 1024 * 1024
 """The leader's limit on uncommitted bytes during a verification."""
 
-GROWTH_BYTES_MAX: Final = 128 * 1024 * 1024
+MEMORY_GROWTH_BYTES_MAX: Final = 128 * 1024 * 1024
 """Memory growth above this limit counts as a failure of backpressure."""
 
 _HISTORY_BYTES: Final = 8 * 1024 * 1024
-_TIMES: Final = 10
+_OVERLOAD_FACTOR: Final = 10
 _VALUE_BYTES: Final = 64 * 1024
-_KEYS: Final = 16
+_KEY_COUNT: Final = 16
 _POLL_SECONDS: Final = 0.1
 
 
@@ -41,7 +41,7 @@ async def flood(endpoints: str, cluster: str, seconds: float) -> Counter[str]:
         async def press(number: int) -> None:
             while (left := until - loop.time()) > 0:
                 try:
-                    await database.put(f"{{flood}}/{number % _KEYS}", value, timeout=left)  # all in one shard
+                    await database.put(f"{{flood}}/{number % _KEY_COUNT}", value, timeout=left)  # all in one shard
                     outcomes["written"] += 1
                 except Overloaded:
                     outcomes["refused"] += 1
@@ -49,12 +49,12 @@ async def flood(endpoints: str, cluster: str, seconds: float) -> Counter[str]:
                     outcomes["unanswered"] += 1
 
         async with asyncio.TaskGroup() as group:
-            for number in range(_TIMES * UNCOMMITTED_BYTES_MAX // _VALUE_BYTES):
+            for number in range(_OVERLOAD_FACTOR * UNCOMMITTED_BYTES_MAX // _VALUE_BYTES):
                 group.create_task(press(number))
     return outcomes
 
 
-async def watch_growth(nodes: Sequence[NodeProcess], grown: Counter[str]) -> None:
+async def track_memory_growth(nodes: Sequence[NodeProcess], grown: Counter[str]) -> None:
     """Record each node's peak memory growth in `grown`, in bytes, until cancelled."""
     first: dict[int, int] = {}
     while True:

@@ -16,7 +16,7 @@ from typing import Any, Final, Literal, TypeAlias
 import msgspec
 
 from aegis_replication.errors import InvalidArgument
-from aegis_replication.simulation.checkers.linearizability import FOREVER, UNKNOWN, Operation
+from aegis_replication.simulation.checkers.linearizability import NEVER_RETURNED, UNKNOWN, Operation
 from aegis_replication.storage.output_file import atomic_output
 
 OPERATIONS_MAX: Final = 5_000_000
@@ -56,7 +56,7 @@ class History:
 
     def operations(self) -> Iterator[Operation]:
         """Yield the operations for the linearizability checker, omitting failed requests."""
-        return (_operation(record) for record in self.records if record.outcome != "failed")
+        return (_to_operation(record) for record in self.records if record.outcome != "failed")
 
     def stalls(self) -> list[tuple[int, int]]:
         """Return the (start, end) of each gap between consecutive responses, in nanoseconds.
@@ -72,7 +72,7 @@ class History:
         clients = sorted((last[client], first[client]) for client in first)
         answers = sorted(record.returned_ns for record in self.records if record.returned_ns is not None)
         found: list[tuple[int, int]] = []
-        began = FOREVER  # when the first client came of those that are still at work at the later answer
+        began = NEVER_RETURNED  # when the first client came of those that are still at work at the later answer
         for before, after in reversed([*pairwise(answers)]):
             while clients and clients[-1][0] >= after:
                 began = min(began, clients.pop()[1])
@@ -118,15 +118,15 @@ def load_history(path: Path) -> History:
     return history
 
 
-_NEEDS: Final[dict[Kind, tuple[str, ...]]] = {"put": ("value",), "cas": ("value",), "increment": ("by",)}
-_TAKES: Final[dict[Kind, frozenset[str]]] = {
+_REQUIRED_FIELDS: Final[dict[Kind, tuple[str, ...]]] = {"put": ("value",), "cas": ("value",), "increment": ("by",)}
+_ALLOWED_FIELDS: Final[dict[Kind, frozenset[str]]] = {
     "get": frozenset(),
     "put": frozenset(("value",)),
     "cas": frozenset(("value", "expect")),
     "increment": frozenset(("by",)),
     "delete": frozenset(),
 }
-_RESULTS: Final[dict[Kind, tuple[type, ...]]] = {
+_RESULT_TYPES: Final[dict[Kind, tuple[type, ...]]] = {
     "get": (str, type(None)),
     "put": (type(None), bool, int),  # nothing, or a version
     "cas": (bool,),
@@ -137,11 +137,11 @@ _RESULTS: Final[dict[Kind, tuple[type, ...]]] = {
 
 def _validation_error(record: Record) -> str:
     """Return why `record` is invalid, or "" if it is valid."""
-    for name in _NEEDS.get(record.op, ()):
+    for name in _REQUIRED_FIELDS.get(record.op, ()):
         if getattr(record, name) is None:
             return f"a {record.op} without `{name}`"
     for name in ("value", "expect", "by"):
-        if getattr(record, name) is not None and name not in _TAKES[record.op]:
+        if getattr(record, name) is not None and name not in _ALLOWED_FIELDS[record.op]:
             return f"a {record.op} with `{name}`, which means nothing there"
     if record.outcome != "ok":
         has_answer = record.result is not None or record.returned_ns is not None
@@ -152,35 +152,35 @@ def _validation_error(record: Record) -> str:
         return f"answered at {record.returned_ns} ns, before it was called at {record.called_ns} ns"
     if record.op == "increment" and isinstance(record.result, bool):
         return "an increment whose `result` is not a number"
-    if not isinstance(record.result, _RESULTS[record.op]):
+    if not isinstance(record.result, _RESULT_TYPES[record.op]):
         return f"a {record.op} whose `result` is {record.result!r}"
     return ""
 
 
-def _operation(record: Record) -> Operation:
+def _to_operation(record: Record) -> Operation:
     is_answered = record.outcome == "ok"
-    returned = record.returned_ns if is_answered and record.returned_ns is not None else FOREVER
-    result: Any = _answer(record) if is_answered else UNKNOWN
-    return Operation(record.client, record.key, _action(record), record.called_ns, returned, result)
+    returned = record.returned_ns if is_answered and record.returned_ns is not None else NEVER_RETURNED
+    result: Any = _to_checker_result(record) if is_answered else UNKNOWN
+    return Operation(record.client, record.key, _to_checker_action(record), record.called_ns, returned, result)
 
 
-def _action(record: Record) -> tuple[Any, ...]:
+def _to_checker_action(record: Record) -> tuple[Any, ...]:
     match record.op:
         case "put":
-            return ("put", _bytes(record.value))
+            return ("put", _to_bytes(record.value))
         case "cas":
-            return ("cas", _bytes(record.value), _bytes(record.expect))
+            return ("cas", _to_bytes(record.value), _to_bytes(record.expect))
         case "increment":
             return ("increment", record.by)
         case _:
             return (record.op,)
 
 
-def _answer(record: Record) -> Any:
+def _to_checker_result(record: Record) -> Any:
     if record.op == "get":
-        return _bytes(record.result if isinstance(record.result, str) else None)
+        return _to_bytes(record.result if isinstance(record.result, str) else None)
     return True if record.op == "put" else record.result
 
 
-def _bytes(text: str | None) -> bytes | None:
+def _to_bytes(text: str | None) -> bytes | None:
     return None if text is None else text.encode()

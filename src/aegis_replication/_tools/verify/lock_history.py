@@ -48,7 +48,7 @@ class Waiting(msgspec.Struct, frozen=True, gc=False, tag=True):
 LockEvent: TypeAlias = Trusted | Released | Lost | Fenced | Waiting
 
 
-class _Tenure(msgspec.Struct):
+class _Acquisition(msgspec.Struct):
     """One acquisition: who made it, when it was known at the latest, and until when it was trusted."""
 
     worker: str
@@ -59,12 +59,12 @@ class _Tenure(msgspec.Struct):
 def find_violations(events: Mapping[str, Iterable[LockEvent]], counters: Mapping[str, int] | None) -> list[str]:
     """Return what is wrong with the events of all workers. `counters` has the final count of each slot, if known."""
     found: list[str] = []
-    tenures: defaultdict[str, dict[int, _Tenure]] = defaultdict(dict)
+    tenures: defaultdict[str, dict[int, _Acquisition]] = defaultdict(dict)
     writes: defaultdict[str, list[Fenced]] = defaultdict(list)
     for worker, own in events.items():
         for event in own:
             if isinstance(event, Trusted):
-                tenure = tenures[event.slot].setdefault(event.token, _Tenure(worker, event.at_ns, event.at_ns))
+                tenure = tenures[event.slot].setdefault(event.token, _Acquisition(worker, event.at_ns, event.at_ns))
                 tenure.until_ns = max(tenure.until_ns, event.until_ns)
                 if tenure.worker != worker:
                     found.append(f"shared token: {tenure.worker} and {worker} have {event.token} for {event.slot}")
@@ -74,14 +74,14 @@ def find_violations(events: Mapping[str, Iterable[LockEvent]], counters: Mapping
             elif isinstance(event, Fenced):
                 writes[event.slot].append(event)
     for slot, held in tenures.items():
-        found += _overlaps(slot, held)
-        found += _wrong_writes(slot, held, writes[slot])
+        found += _overlapping_holders(slot, held)
+        found += _stale_fenced_writes(slot, held, writes[slot])
         if counters is not None:
-            found += _wrong_total(slot, writes[slot], counters.get(slot, 0))
+            found += _counter_mismatch(slot, writes[slot], counters.get(slot, 0))
     return found
 
 
-def _overlaps(slot: str, tenures: Mapping[int, _Tenure]) -> Iterator[str]:
+def _overlapping_holders(slot: str, tenures: Mapping[int, _Acquisition]) -> Iterator[str]:
     """Yield the acquisitions that were made while a holder with a lower token still trusted its lease."""
     for (token, earlier), (next_token, later) in pairwise(sorted(tenures.items())):
         if earlier.acquired_ns < earlier.until_ns > later.acquired_ns:
@@ -91,7 +91,7 @@ def _overlaps(slot: str, tenures: Mapping[int, _Tenure]) -> Iterator[str]:
             )
 
 
-def _wrong_writes(slot: str, tenures: Mapping[int, _Tenure], writes: list[Fenced]) -> Iterator[str]:
+def _stale_fenced_writes(slot: str, tenures: Mapping[int, _Acquisition], writes: list[Fenced]) -> Iterator[str]:
     """Yield the fenced writes that were committed after a later holder had acquired the slot or written."""
     committed = sorted((each for each in writes if each.outcome == "committed"), key=lambda each: each.count)
     for earlier, later in pairwise(committed):
@@ -104,7 +104,7 @@ def _wrong_writes(slot: str, tenures: Mapping[int, _Tenure], writes: list[Fenced
                 yield f"broken fence: at {slot}, token {write.token} writes after token {token} was acquired"
 
 
-def _wrong_total(slot: str, writes: list[Fenced], count: int) -> Iterator[str]:
+def _counter_mismatch(slot: str, writes: list[Fenced], count: int) -> Iterator[str]:
     """Yield a violation if the slot's counter lacks a committed write, or includes a refused one."""
     outcomes = [each.outcome for each in writes]
     least, most = outcomes.count("committed"), outcomes.count("sent") - outcomes.count("refused")

@@ -11,43 +11,43 @@ import msgspec
 
 from aegis_replication._base.ids import NodeId
 from aegis_replication._tools.harness.link_proxy import LinkProxy
-from aegis_replication._tools.harness.link_proxy import Path as Link
+from aegis_replication._tools.harness.link_proxy import NodePair as Link
 from aegis_replication._tools.harness.processes import LocalProcesses, NodeProcess
-from aegis_replication._tools.verify.changes import CLUSTER, Changes, fault_path
+from aegis_replication._tools.verify.changes import CLUSTER_NAME, MembershipChanges, fault_path
 from aegis_replication._tools.verify.faulty_node import NodeFaults
-from aegis_replication._tools.verify.flood import GROWTH_BYTES_MAX, flood, watch_growth
+from aegis_replication._tools.verify.flood import MEMORY_GROWTH_BYTES_MAX, flood, track_memory_growth
 from aegis_replication._tools.verify.plan import Fault
 from aegis_replication._tools.verify.stalls import StallMonitor
 
-_CHECK_SECONDS: Final = 0.2  # between two checks for nodes that have exited
-_RESTART_SECONDS: Final = 0.5
+_EXIT_POLL_SECONDS: Final = 0.2  # between two checks for nodes that have exited
+_RESTART_DELAY_SECONDS: Final = 0.5
 _ASK_SECONDS: Final = 0.2  # status timeout; a paused node doesn't respond
 _HUNG_SECONDS: Final = 90.0  # for all faults to end after the last has begun; membership changes queue
 
-Say = Callable[[str], None]
+PrintLine = Callable[[str], None]
 
 
 class Nemesis:
     """Injects faults into node processes whose peer connections pass through a proxy."""
 
-    def __init__(self, cluster: LocalProcesses, proxy: LinkProxy, say: Say = lambda _: None) -> None:
-        self._cluster, self._proxy, self._say = cluster, proxy, say
+    def __init__(self, cluster: LocalProcesses, proxy: LinkProxy, say: PrintLine = lambda _: None) -> None:
+        self._cluster, self._proxy, self._print_line = cluster, proxy, say
         # The number of injected faults, by kind.
         self.done: Counter[str] = Counter()
         # The exit code and last log line of each node that exited by itself, as it may after a disk fault.
         self.ended: list[str] = []
         # Violations that no injected fault explains.
-        self.wrong: list[str] = []
+        self.violations: list[str] = []
         # Killed nodes. Only the task that killed a node restarts it.
-        self._down: set[NodeId] = set()
+        self._killed_nodes: set[NodeId] = set()
         self.watch = StallMonitor(cluster)
         # The number of active faults per link. A link heals when its count reaches zero.
-        self._broken: Counter[Link] = Counter()
+        self._broken_links: Counter[Link] = Counter()
         self._faults: dict[NodeId, NodeFaults] = {}
-        self._changes = Changes(cluster, proxy, self._down)
+        self._changes = MembershipChanges(cluster, proxy, self._killed_nodes)
 
     @property
-    def _names(self) -> list[NodeId]:
+    def _node_names(self) -> list[NodeId]:
         return sorted(self._cluster.nodes)
 
     async def run(self, faults: Sequence[Fault]) -> None:
@@ -55,7 +55,7 @@ class Nemesis:
         loop = asyncio.get_running_loop()
         began = loop.time()
         async with asyncio.TaskGroup() as group:
-            watching = group.create_task(self._restart_ended())
+            watching = group.create_task(self._restart_exited_nodes())
             injections = []
             for fault in faults:
                 await asyncio.sleep(max(0.0, began + fault.at_s - loop.time()))
@@ -63,28 +63,28 @@ class Nemesis:
             if injections:
                 _, hanging = await asyncio.wait(injections, timeout=_HUNG_SECONDS)
                 for injection in hanging:
-                    self.wrong.append(f"{injection.get_name()} is not over after {_HUNG_SECONDS:.0f} s")
+                    self.violations.append(f"{injection.get_name()} is not over after {_HUNG_SECONDS:.0f} s")
                     injection.cancel()
             watching.cancel()
 
     async def heal(self) -> None:
         """Clear all faults, and resume or restart all nodes."""
         self._proxy.heal()
-        self._broken.clear()
+        self._broken_links.clear()
         self.watch.silent.clear()
-        for name in self._names:
+        for name in self._node_names:
             fault_path(self._cluster, name).unlink(missing_ok=True)
             self._signal(name, signal.SIGCONT)
-        self.watch.paused.clear()
-        self._down.clear()
+        self.watch.paused_pids.clear()
+        self._killed_nodes.clear()
         await asyncio.to_thread(self._cluster.start)
 
     async def _inject(self, fault: Fault) -> None:
-        names = self._names
+        names = self._node_names
         victim = names[fault.victim % len(names)]
         if fault.hits_leader:
             leader = await asyncio.to_thread(self._cluster.leader, timeout=_ASK_SECONDS)
-            names = self._names
+            names = self._node_names
             victim = leader if leader in names else names[fault.victim % len(names)]
         other = names[fault.other % len(names)]
         if other == victim:
@@ -93,7 +93,7 @@ class Nemesis:
             return
         self.done[fault.kind] += 1
         words = " ".join(filter(None, (fault.kind, fault.how)))
-        self._say(f"  {fault.at_s:6.1f} s  {words} {victim} for {fault.lasts_s:.2f} s")
+        self._print_line(f"  {fault.at_s:6.1f} s  {words} {victim} for {fault.lasts_s:.2f} s")
         told = f"{words} {victim} at {fault.at_s:.1f} s"
         self.watch.faults.append(told)
         try:
@@ -104,20 +104,20 @@ class Nemesis:
     # --- processes ---
 
     async def _kill(self, fault: Fault, victim: NodeId, _: NodeId) -> None:
-        victims = self._names if fault.how == "all" else [victim]
-        mine = [name for name in victims if name not in self._down]
-        self._down.update(mine)
+        victims = self._node_names if fault.how == "all" else [victim]
+        mine = [name for name in victims if name not in self._killed_nodes]
+        self._killed_nodes.update(mine)
         for name in mine:
             self._signal(name, signal.SIGKILL)
         for name in mine:
             await asyncio.to_thread(self._cluster.nodes[name].kill)
         await asyncio.sleep(fault.lasts_s)
         for name in mine:
-            await asyncio.to_thread(_start, self._cluster.nodes[name])
-            self._down.discard(name)
+            await asyncio.to_thread(_start_if_stopped, self._cluster.nodes[name])
+            self._killed_nodes.discard(name)
 
     async def _pause(self, fault: Fault, victim: NodeId, _: NodeId) -> None:
-        node, paused = self._cluster.nodes[victim], self.watch.paused
+        node, paused = self._cluster.nodes[victim], self.watch.paused_pids
         process = node.pid if node.is_running else 0
         self._signal(victim, signal.SIGSTOP)
         paused[process] += 1
@@ -132,20 +132,20 @@ class Nemesis:
         if node is not None and node.is_running:
             os.kill(node.pid, number)
 
-    async def _restart_ended(self) -> None:
+    async def _restart_exited_nodes(self) -> None:
         """Restart each node that exits by itself after a short delay, as a supervisor would."""
         while True:
-            await asyncio.sleep(_CHECK_SECONDS)
+            await asyncio.sleep(_EXIT_POLL_SECONDS)
             for name, node in self._cluster.nodes.items():
-                if node.is_running or name in self._down or node.process is None:
+                if node.is_running or name in self._killed_nodes or node.process is None:
                     continue
                 words = f"{name} ended with exit code {node.process.poll()}: {node.log_tail(1)}"
                 self.ended.append(words)
                 if "internal error" in words:
-                    self.wrong.append(words)
-                await asyncio.sleep(_RESTART_SECONDS)
-                if name not in self._down and self._cluster.nodes.get(name) is node:
-                    await asyncio.to_thread(_start, node)
+                    self.violations.append(words)
+                await asyncio.sleep(_RESTART_DELAY_SECONDS)
+                if name not in self._killed_nodes and self._cluster.nodes.get(name) is node:
+                    await asyncio.to_thread(_start_if_stopped, node)
 
     # --- links ---
 
@@ -162,7 +162,7 @@ class Nemesis:
             await asyncio.sleep(fault.amount)
 
     def _links(self, how: str, victim: NodeId, other: NodeId) -> list[Link]:
-        names = self._names
+        names = self._node_names
         paths = [(a, b) for a, b in self._proxy.paths if a in names and b in names]
         match how:
             case "one-way":
@@ -182,7 +182,7 @@ class Nemesis:
 
     async def _broken_for(self, links: Sequence[Link], break_one: Callable[[NodeId, NodeId], None], s: float) -> None:
         for link in links:
-            self._broken[link] += 1
+            self._broken_links[link] += 1
             self.watch.silent[link] += 1
             break_one(*link)
         await asyncio.sleep(s)
@@ -191,14 +191,14 @@ class Nemesis:
 
     def _heal_links(self, links: Sequence[Link]) -> None:
         for link in links:
-            if self._broken[link] > 0:
-                self._broken[link] -= 1
-        self._proxy.heal(link for link in links if not self._broken[link])
+            if self._broken_links[link] > 0:
+                self._broken_links[link] -= 1
+        self._proxy.heal(link for link in links if not self._broken_links[link])
 
     async def _slow_link(self, fault: Fault, victim: NodeId, other: NodeId) -> None:
         links = [(victim, other), (other, victim)]
         for link in links:
-            self._broken[link] += 1
+            self._broken_links[link] += 1
             if fault.how == "delay":
                 self._proxy.slow(*link, delay_ms=fault.amount)
             else:
@@ -209,30 +209,30 @@ class Nemesis:
     # --- disks, files and clocks ---
 
     async def _slow_disk(self, fault: Fault, victim: NodeId, _: NodeId) -> None:
-        await self._inject_for(victim, fault.lasts_s, flush_seconds=fault.amount)
+        await self._inject_temporarily(victim, fault.lasts_s, flush_seconds=fault.amount)
 
     async def _full_disk(self, fault: Fault, victim: NodeId, _: NodeId) -> None:
-        await self._inject_for(victim, fault.lasts_s, full=fault.how)
+        await self._inject_temporarily(victim, fault.lasts_s, full=fault.how)
 
     async def _unreadable_disk(self, fault: Fault, victim: NodeId, _: NodeId) -> None:
-        faults = [self._inject_for(victim, fault.lasts_s, unreadable=True)]
+        faults = [self._inject_temporarily(victim, fault.lasts_s, unreadable=True)]
         if fault.how == "starting":  # only then does a node read much
             faults.append(self._kill(msgspec.structs.replace(fault, lasts_s=0.0), victim, victim))
         await asyncio.gather(*faults)
 
-    async def _few_files(self, fault: Fault, victim: NodeId, _: NodeId) -> None:
-        await self._inject_for(victim, fault.lasts_s, few_files=True)
+    async def _exhaust_file_descriptors(self, fault: Fault, victim: NodeId, _: NodeId) -> None:
+        await self._inject_temporarily(victim, fault.lasts_s, few_files=True)
 
-    async def _drift(self, fault: Fault, victim: NodeId, _: NodeId) -> None:
-        await self._inject_for(victim, fault.lasts_s, drift=fault.amount)
+    async def _drift_clock(self, fault: Fault, victim: NodeId, _: NodeId) -> None:
+        await self._inject_temporarily(victim, fault.lasts_s, drift=fault.amount)
 
     async def _clock(self, fault: Fault, victim: NodeId, _: NodeId) -> None:
         if fault.how == "jump":
-            await self._inject_for(victim, fault.lasts_s, clock_seconds=fault.amount)
+            await self._inject_temporarily(victim, fault.lasts_s, clock_seconds=fault.amount)
         else:
-            await self._inject_for(victim, fault.lasts_s, clock_rate=fault.amount)
+            await self._inject_temporarily(victim, fault.lasts_s, clock_rate=fault.amount)
 
-    async def _inject_for(self, victim: NodeId, seconds: float, **what: float | str) -> None:
+    async def _inject_temporarily(self, victim: NodeId, seconds: float, **what: float | str) -> None:
         self._set_faults(victim, **what)
         await asyncio.sleep(seconds)
         well = msgspec.structs.asdict(NodeFaults())
@@ -249,30 +249,30 @@ class Nemesis:
     # --- members and load ---
 
     async def _wiped_disk(self, fault: Fault, victim: NodeId, _: NodeId) -> None:
-        self.watch.wiped[victim] += 1
+        self.watch.wiped_nodes[victim] += 1
         try:
             await self._changes.wipe(victim)
         finally:
-            self.watch.wiped[victim] -= 1
+            self.watch.wiped_nodes[victim] -= 1
 
-    async def _members(self, fault: Fault, victim: NodeId, _: NodeId) -> None:
-        await self._changes.change(fault.how, victim, fault.lasts_s)
+    async def _change_members(self, fault: Fault, victim: NodeId, _: NodeId) -> None:
+        await self._changes.change_members(fault.how, victim, fault.lasts_s)
 
     async def _flood(self, fault: Fault, victim: NodeId, _: NodeId) -> None:
         grown: Counter[str] = Counter()
-        watching = asyncio.create_task(watch_growth([*self._cluster.nodes.values()], grown))
+        watching = asyncio.create_task(track_memory_growth([*self._cluster.nodes.values()], grown))
         try:
-            outcomes = await flood(self._cluster.url, CLUSTER, fault.lasts_s)
+            outcomes = await flood(self._cluster.url, CLUSTER_NAME, fault.lasts_s)
         finally:
             watching.cancel()
         most = max(grown.values(), default=0)
         answers = ", ".join(f"{count} {how}" for how, count in outcomes.items())
-        self._say(f"  flood: {answers}; a node grew by {most / 2**20:.0f} MiB")
-        if most > GROWTH_BYTES_MAX:
-            self.wrong.append(f"a node grew by {most:,} bytes under a flood")
+        self._print_line(f"  flood: {answers}; a node grew by {most / 2**20:.0f} MiB")
+        if most > MEMORY_GROWTH_BYTES_MAX:
+            self.violations.append(f"a node grew by {most:,} bytes under a flood")
 
 
-def _start(node: NodeProcess) -> None:
+def _start_if_stopped(node: NodeProcess) -> None:
     if not node.is_running:
         node.start()
 
@@ -288,9 +288,9 @@ _INJECTORS: Final[dict[str, Callable[[Nemesis, Fault, NodeId, NodeId], Awaitable
     "absence": Nemesis._kill,
     "stalled-disk": Nemesis._slow_disk,
     "unreadable-disk": Nemesis._unreadable_disk,
-    "few-files": Nemesis._few_files,
-    "drift": Nemesis._drift,
+    "few-files": Nemesis._exhaust_file_descriptors,
+    "drift": Nemesis._drift_clock,
     "wiped-disk": Nemesis._wiped_disk,
-    "members": Nemesis._members,
+    "members": Nemesis._change_members,
     "flood": Nemesis._flood,
 }

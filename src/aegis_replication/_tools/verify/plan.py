@@ -12,11 +12,11 @@ KINDS: Final = (
     *("kill", "pause", "absence", "few-files", "flood", "partition", "slow-link", "slow-disk", "stalled-disk"),
     *("full-disk", "unreadable-disk", "wiped-disk", "clock", "drift", "members"),
 )
-NODES_MIN: Final = {"partition": 2, "slow-link": 2, "wiped-disk": 3, "members": 3}
+NODES_MIN_BY_FAULT: Final = {"partition": 2, "slow-link": 2, "wiped-disk": 3, "members": 3}
 """The minimum cluster size for faults that need a link, or a majority without the victim."""
 
-GAP_SECONDS: Final = 1.2  # mean, between the beginnings of two faults
-CALM_SECONDS: Final = 1.0  # before the first
+MEAN_FAULT_GAP_SECONDS: Final = 1.2  # mean, between the beginnings of two faults
+FIRST_FAULT_DELAY_SECONDS: Final = 1.0  # before the first
 PARTITION_VARIANTS: Final = ("isolated", "halves", "one-way", "one-way-to-all", "one-link", "ring", "reset", "flapping")
 """The partition variants. Only "reset" closes connections; the others silently withhold data."""
 
@@ -43,16 +43,16 @@ def draw_faults(
         raise InvalidArgument(f"--faults {','.join(unknown)}: no such fault; there are {', '.join(KINDS)}")
     faults: list[Fault] = []
     bag: list[str] = []
-    at_s = CALM_SECONDS
+    at_s = FIRST_FAULT_DELAY_SECONDS
     while kinds and at_s < seconds:
         if not bag:
             bag = random.sample(list(kinds), len(kinds))
-        faults.append(_draw(random, bag.pop(), at_s, seconds, nodes, election_timeout_s))
-        at_s += 0.3 + random.expovariate(1.0 / GAP_SECONDS)
+        faults.append(_draw_fault(random, bag.pop(), at_s, seconds, nodes, election_timeout_s))
+        at_s += 0.3 + random.expovariate(1.0 / MEAN_FAULT_GAP_SECONDS)
     return tuple(faults)
 
 
-def _draw(random: Random, kind: str, at_s: float, seconds: float, nodes: int, election_timeout_s: float) -> Fault:
+def _draw_fault(random: Random, kind: str, at_s: float, seconds: float, nodes: int, election_timeout_s: float) -> Fault:
     victim = random.randrange(nodes)
     other = (victim + random.randrange(1, nodes)) % nodes if nodes > 1 else victim
     how, amount = "", 0.0

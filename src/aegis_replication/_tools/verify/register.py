@@ -14,7 +14,7 @@ TIMEOUT_SECONDS: Final = 10.0
 """The request timeout. It is long because each unknown outcome makes the history more expensive to check."""
 
 PAUSE_SECONDS_MAX: Final = 0.02
-_VALUES_APART: Final = 1_000  # every put and cas writes a number of its own, far enough from the next for increments
+_VALUE_SPACING: Final = 1_000  # every put and cas writes a number of its own, far enough from the next for increments
 
 
 class RegisterClient:
@@ -27,8 +27,8 @@ class RegisterClient:
         self._history = history
         self._random = random
         # The last value seen for each key, used as the expected value of a compare-and-set.
-        self._seen: dict[str, str | None] = {}
-        self._written = 0
+        self._last_seen_values: dict[str, str | None] = {}
+        self._write_count = 0
         self._is_ending = False
 
     def end(self) -> None:
@@ -58,8 +58,8 @@ class RegisterClient:
 
         async def get() -> Result:
             found = await self._database.get(key)
-            self._seen[key] = None if found is None else found.value.decode()
-            return self._seen[key]
+            self._last_seen_values[key] = None if found is None else found.value.decode()
+            return self._last_seen_values[key]
 
         await self._record(key, "get", get())
 
@@ -68,16 +68,16 @@ class RegisterClient:
 
         async def put() -> Result:
             await self._database.put(key, value)
-            self._seen[key] = value
+            self._last_seen_values[key] = value
             return None
 
         await self._record(key, "put", put(), value=value)
 
     async def _compare_and_set(self, key: str) -> None:
-        if key not in self._seen:
+        if key not in self._last_seen_values:
             await self.read(key)
             return
-        value, expect = self._new_value(), self._seen.pop(key)
+        value, expect = self._new_value(), self._last_seen_values.pop(key)
 
         async def compare_and_set() -> Result:
             if expect is None:
@@ -85,7 +85,7 @@ class RegisterClient:
             else:
                 swap = await self._database.cas(key, value, expect=expect)
             if swap:
-                self._seen[key] = value
+                self._last_seen_values[key] = value
             return swap.succeeded
 
         await self._record(key, "cas", compare_and_set(), value=value, expect=expect)
@@ -93,15 +93,15 @@ class RegisterClient:
     async def _increment(self, key: str) -> None:
         async def increment() -> Result:
             total = await self._database.increment(key)
-            self._seen[key] = str(total)
+            self._last_seen_values[key] = str(total)
             return total
 
         await self._record(key, "increment", increment(), by=1)
 
     def _new_value(self) -> str:
         """Return a value that is unique across all clients."""
-        self._written += 1
-        return str((int(self.name[1:]) * 10_000_000 + self._written) * _VALUES_APART)
+        self._write_count += 1
+        return str((int(self.name[1:]) * 10_000_000 + self._write_count) * _VALUE_SPACING)
 
     async def _record(
         self,

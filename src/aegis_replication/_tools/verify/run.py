@@ -19,17 +19,17 @@ from aegis_replication._tools.harness.polling import wait_until
 from aegis_replication._tools.harness.processes import LocalProcesses, local_sharding
 from aegis_replication._tools.verify.append import AppendClient, AppendLists
 from aegis_replication._tools.verify.bank import ANOMALIES_MAX, Bank, BankClient
-from aegis_replication._tools.verify.changes import CLUSTER, fault_path
-from aegis_replication._tools.verify.coordination import LockWorkload, Setup, WatchWorkload, Workload
-from aegis_replication._tools.verify.faulty_node import ENVIRONMENT
+from aegis_replication._tools.verify.changes import CLUSTER_NAME, fault_path
+from aegis_replication._tools.verify.coordination import LockWorkload, WatchWorkload, Workload, WorkloadSetup
+from aegis_replication._tools.verify.faulty_node import FAULT_FILE_VARIABLE
 from aegis_replication._tools.verify.flood import UNCOMMITTED_BYTES_MAX, limit_history
 from aegis_replication._tools.verify.history import History
-from aegis_replication._tools.verify.judgement import Judgement, judge
+from aegis_replication._tools.verify.judgement import LinearizabilityResult, check_linearizability
 from aegis_replication._tools.verify.nemesis import Nemesis
-from aegis_replication._tools.verify.objects import UNFIT_FAULTS, ObjectClient, Objects
-from aegis_replication._tools.verify.plan import KINDS, NODES_MIN, Fault, draw_faults
+from aegis_replication._tools.verify.objects import UNSUPPORTED_FAULTS, ObjectClient, ObjectOutcomes
+from aegis_replication._tools.verify.plan import KINDS, NODES_MIN_BY_FAULT, Fault, draw_faults
 from aegis_replication._tools.verify.register import TIMEOUT_SECONDS, RegisterClient
-from aegis_replication._tools.verify.stalls import explain
+from aegis_replication._tools.verify.stalls import explain_longest_stall
 from aegis_replication.errors import InvalidArgument, Unavailable
 from aegis_replication.storage.base import StoreKind
 from aegis_replication.transport.kinds import TransportKind
@@ -186,7 +186,7 @@ class LockReport(CoordinationReport, frozen=True, kw_only=True):
     writes_fenced_off: int  # of former holders
 
 
-_COORDINATION: Final[dict[str, tuple[Callable[[Setup], Workload[Any]], type[CoordinationReport]]]] = {
+_COORDINATION_WORKLOADS: Final[dict[str, tuple[Callable[[WorkloadSetup], Workload[Any]], type[CoordinationReport]]]] = {
     "watch": (WatchWorkload, WatchReport),
     "lock": (LockWorkload, LockReport),
 }
@@ -205,17 +205,17 @@ async def verify(
         stack.callback(run.cluster.kill_all)
         await run.start(stack)
         await run.run_workload(stack)
-        not_live = await run.converge(stack)
+        not_live = await run.wait_converged(stack)
     if run.coordination is not None:
-        return run.report_of_coordination(run.coordination, not_live), run.history
+        return run.coordination_report(run.coordination, not_live), run.history
     if run.objects is not None:
-        return run.report_of_objects(run.objects, not_live), run.history
-    if run.lists is not None:
-        return run.report_of_lists(run.lists, not_live), run.history
+        return run.crdt_report(run.objects, not_live), run.history
+    if run.append_lists is not None:
+        return run.append_report(run.append_lists, not_live), run.history
     if run.bank is not None:
-        return run.report_of_bank(run.bank, not_live), run.history
+        return run.bank_report(run.bank, not_live), run.history
     say("checking the history")
-    judgement = await asyncio.to_thread(judge, run.history)
+    judgement = await asyncio.to_thread(check_linearizability, run.history)
     return run.report(judgement, not_live), run.history
 
 
@@ -228,14 +228,14 @@ def _validate(plan: VerifyPlan) -> None:
         raise InvalidArgument("--clients must be 1 to 100, --keys 1 to 1,000: more only makes histories slow to check")
     if plan.workload == "bank" and plan.keys < 2:
         raise InvalidArgument(f"--keys {plan.keys}: the bank workload needs at least 2 accounts")
-    if plan.workload == "crdt" and (unfit := [kind for kind in plan.faults if kind in UNFIT_FAULTS]):
+    if plan.workload == "crdt" and (unfit := [kind for kind in plan.faults if kind in UNSUPPORTED_FAULTS]):
         raise InvalidArgument(f"--faults {','.join(unfit)}: these destroy updates that only one node has; omit them")
-    alone = [kind for kind in plan.faults if plan.nodes < NODES_MIN.get(kind, 1)]
+    alone = [kind for kind in plan.faults if plan.nodes < NODES_MIN_BY_FAULT.get(kind, 1)]
     if alone:
         raise InvalidArgument(f"--faults {','.join(alone)}: {plan.nodes} nodes are too few for that; give --local 3")
 
 
-def _drawn(plan: VerifyPlan) -> Sequence[Fault]:
+def _draw_fault_schedule(plan: VerifyPlan) -> Sequence[Fault]:
     random = Random(f"{plan.seed}/faults")
     timeout_s = ELECTION_TIMEOUT_MS[1] / 1000.0
     return draw_faults(random, plan.faults, seconds=plan.seconds, nodes=plan.nodes, election_timeout_s=timeout_s)
@@ -247,13 +247,13 @@ class _Run:
     def __init__(
         self, plan: VerifyPlan, directory: Path, say: Callable[[str], None], faults: Sequence[Fault] | None
     ) -> None:
-        self.plan, self.say = plan, say
-        self.faults = faults if faults is not None else _drawn(plan)
+        self.plan, self.print_line = plan, say
+        self.faults = faults if faults is not None else _draw_fault_schedule(plan)
         self.cluster = LocalProcesses(
             directory,
             count=plan.nodes,
             sharding=local_sharding(plan.shards, plan.nodes),
-            options=("--cluster", CLUSTER, "--loop", plan.loop),
+            options=("--cluster", CLUSTER_NAME, "--loop", plan.loop),
             transport=plan.transport,
             store=plan.store,
             environment=_SETTINGS,
@@ -261,17 +261,19 @@ class _Run:
         )
         self.proxy = LinkProxy({name: node.peer_address for name, node in self.cluster.nodes.items()})
         for name, node in self.cluster.nodes.items():
-            node.environment[ENVIRONMENT] = str(fault_path(self.cluster, name))
+            node.environment[FAULT_FILE_VARIABLE] = str(fault_path(self.cluster, name))
         self.nemesis = Nemesis(self.cluster, self.proxy, say)
         self.history = History()
         self.clients: list[RegisterClient | BankClient | AppendClient | ObjectClient | Workload[Any]] = []
-        self.lists = AppendLists(plan.keys) if plan.workload == "append" else None
+        self.append_lists = AppendLists(plan.keys) if plan.workload == "append" else None
         self.bank = Bank(plan.keys) if plan.workload == "bank" else None
-        self.objects = Objects(parse_endpoints(self.cluster.endpoints)) if plan.workload == "crdt" else None
+        self.objects = ObjectOutcomes(parse_endpoints(self.cluster.endpoints)) if plan.workload == "crdt" else None
         self.coordination: Workload[Any] | None = None
-        if plan.workload in _COORDINATION:
+        if plan.workload in _COORDINATION_WORKLOADS:
             options = (plan.seed, plan.clients, plan.keys, plan.seconds, plan.faults, plan.shards is not None)
-            self.coordination = _COORDINATION[plan.workload][0](Setup(self.cluster.url, directory, *options))
+            self.coordination = _COORDINATION_WORKLOADS[plan.workload][0](
+                WorkloadSetup(self.cluster.url, directory, *options)
+            )
         self._first_term = self._last_term = 0
 
     async def start(self, stack: AsyncExitStack) -> None:
@@ -280,16 +282,16 @@ class _Run:
         stack.push_async_callback(self.proxy.stop)
         for node in self.cluster.nodes.values():
             node.peers = dict(self.proxy.addresses)
-        self.say(f"starting {self.plan.nodes} nodes in {self.cluster.directory}")
+        self.print_line(f"starting {self.plan.nodes} nodes in {self.cluster.directory}")
         await asyncio.to_thread(self.cluster.start)
         await asyncio.to_thread(self.cluster.wait_leader)
         if self.plan.shards is not None:
             await asyncio.to_thread(self.cluster.wait_at_rest)
-        self._first_term = await self._term()
+        self._first_term = await self._sum_of_terms()
         if any(fault.kind == "drift" for fault in self.faults):  # only leases trust that clock
             async with self._connect() as operator:
                 await operator.set_lease(True)
-        if (self.coordination or self.lists) and any(fault.kind == "flood" for fault in self.faults):
+        if (self.coordination or self.append_lists) and any(fault.kind == "flood" for fault in self.faults):
             async with self._connect() as operator:
                 await limit_history(operator)
 
@@ -324,24 +326,24 @@ class _Run:
                 await self.bank.open(database)
             if plan.shards is not None:
                 database = await stack.enter_async_context(self._connect())
-                stack.callback(asyncio.create_task(self.bank.watch_locks(database)).cancel)
+                stack.callback(asyncio.create_task(self.bank.sample_lock_ages(database)).cancel)
         for number in range(1, plan.clients + 1):
             database = await stack.enter_async_context(self._connect())
             random = Random(f"{plan.seed}/client {number}")
             if self.bank is not None:
                 self.clients.append(BankClient(self.bank, database, random))
-            elif self.lists is not None:
-                self.clients.append(AppendClient(self.lists, database, random))
+            elif self.append_lists is not None:
+                self.clients.append(AppendClient(self.append_lists, database, random))
             elif self.objects is not None:
                 self.clients.append(ObjectClient(self.objects, database, random))
             else:
                 self.clients.append(RegisterClient(f"c{number}", database, keys, self.history, random))
 
-    async def converge(self, stack: AsyncExitStack) -> str:
+    async def wait_converged(self, stack: AsyncExitStack) -> str:
         """Wait until all nodes have caught up, and read every key again. Return the liveness failure, or ""."""
-        self.say("healed; waiting until all nodes have caught up")
+        self.print_line("healed; waiting until all nodes have caught up")
         if self.objects is not None:
-            await self.objects.converge(await stack.enter_async_context(self._connect()), CATCH_UP_SECONDS)
+            await self.objects.wait_converged(await stack.enter_async_context(self._connect()), CATCH_UP_SECONDS)
         try:
             if self.plan.shards is not None:
                 await asyncio.to_thread(self.cluster.wait_at_rest, timeout=CATCH_UP_SECONDS)
@@ -351,10 +353,10 @@ class _Run:
         except Unavailable as error:
             return str(error)
         database = await stack.enter_async_context(self._connect())
-        if (self.bank or self.lists) and not await _wait_resolved(database):
+        if (self.bank or self.append_lists) and not await _wait_transactions_resolved(database):
             return f"transactions are still unresolved {CATCH_UP_SECONDS:.0f} s after healing"
-        if self.lists is not None:
-            await self.lists.check(database)
+        if self.append_lists is not None:
+            await self.append_lists.check(database)
         elif self.bank is not None:
             await self.bank.audit(database)
         elif self.objects is None and self.coordination is None:
@@ -362,20 +364,20 @@ class _Run:
             reader = RegisterClient("c0", database, keys, self.history, Random(self.plan.seed))
             for key in keys:
                 await reader.read(key)
-        self._last_term = await self._term()
+        self._last_term = await self._sum_of_terms()
         return ""
 
     def _connect(self) -> Any:
-        return connect(self.cluster.url, cluster=CLUSTER, timeout=TIMEOUT_SECONDS)
+        return connect(self.cluster.url, cluster=CLUSTER_NAME, timeout=TIMEOUT_SECONDS)
 
-    async def _term(self) -> int:
+    async def _sum_of_terms(self) -> int:
         """Return the sum of the terms of all groups."""
         return sum((await asyncio.to_thread(self.cluster.terms)).values())
 
-    def report(self, judgement: Judgement, not_live: str) -> VerifyReport:
+    def report(self, judgement: LinearizabilityResult, not_live: str) -> VerifyReport:
         """Return the report of the register workload."""
         history = self.history
-        stall = explain(history.stalls(), self.nemesis.watch.moments)
+        stall = explain_longest_stall(history.stalls(), self.nemesis.watch.conditions)
         return VerifyReport(
             operations=len(history.records),
             ok=history.count("ok"),
@@ -386,24 +388,24 @@ class _Run:
             longest_stall_faults=stall.faults,
             longest_stall_had_majority=stall.had_majority,
             longest_stall_with_majority_ms=round(stall.with_majority_ms, 1),
-            **self._common(judgement.why, not_live),
+            **self._common_report_fields(judgement.why, not_live),
         )
 
-    def report_of_bank(self, bank: Bank, not_live: str) -> BankReport:
+    def bank_report(self, bank: Bank, not_live: str) -> BankReport:
         """Return the report of the bank workload."""
         return BankReport(
             committed=bank.ended["committed"],
             aborted=bank.ended["aborted"],
             unknown=bank.ended["unknown"],
             kills=self.nemesis.done["kill"],
-            sum_ok=not bank.wrong,
-            audits=bank.audits,
+            sum_ok=not bank.first_wrong_audit,
+            audits=bank.committed_audits,
             anomalies=tuple(bank.anomalies),
             max_lock_age_ms=bank.lock_age_ms_max,
-            **self._common(bank.wrong or "; ".join(bank.anomalies), not_live),
+            **self._common_report_fields(bank.first_wrong_audit or "; ".join(bank.anomalies), not_live),
         )
 
-    def report_of_lists(self, lists: AppendLists, not_live: str) -> AppendReport:
+    def append_report(self, lists: AppendLists, not_live: str) -> AppendReport:
         """Return the report of the append workload."""
         ended, anomalies = Counter(each.outcome for each in lists.history), tuple(lists.anomalies or ())
         return AppendReport(
@@ -413,10 +415,10 @@ class _Run:
             snapshots=lists.snapshots,
             serializable=lists.anomalies == [],
             anomalies=anomalies,
-            **self._common("; ".join(anomalies), not_live),
+            **self._common_report_fields("; ".join(anomalies), not_live),
         )
 
-    def report_of_objects(self, objects: Objects, not_live: str) -> ObjectReport:
+    def crdt_report(self, objects: ObjectOutcomes, not_live: str) -> ObjectReport:
         """Return the report of the CRDT workload."""
         ended, verdict = objects.ended, objects.verdict
         return ObjectReport(
@@ -433,26 +435,26 @@ class _Run:
             lost=verdict.lost,
             counter_ok=verdict.counter_ok,
             session_violations=ended["violations"],
-            **self._common(verdict.why or objects.violation, not_live),
+            **self._common_report_fields(verdict.why or objects.violation, not_live),
         )
 
-    def report_of_coordination(self, workload: Workload[Any], not_live: str) -> CoordinationReport:
+    def coordination_report(self, workload: Workload[Any], not_live: str) -> CoordinationReport:
         """Return the report of the watch or the lock workload."""
         violations = workload.violations()
-        return _COORDINATION[self.plan.workload][1](
+        return _COORDINATION_WORKLOADS[self.plan.workload][1](
             violations=len(violations),
             clients_paused=workload.crew.done["pause"],
             clients_killed=workload.crew.done["kill"],
             **workload.counts(),
-            **self._common("; ".join(violations[:ANOMALIES_MAX]), not_live),
+            **self._common_report_fields("; ".join(violations[:ANOMALIES_MAX]), not_live),
         )
 
-    def _common(self, wrong: str, not_live: str) -> dict[str, Any]:
+    def _common_report_fields(self, wrong: str, not_live: str) -> dict[str, Any]:
         """Return the fields common to all reports. `wrong` describes the violation that clients observed."""
         plan = self.plan
         return {
             "live": not not_live,
-            "clean": not self.nemesis.wrong,
+            "clean": not self.nemesis.violations,
             "faults": {kind: self.nemesis.done[kind] for kind in KINDS if kind in plan.faults},
             "elections": max(0, self._last_term - self._first_term),
             "ended_by_themselves": len(self.nemesis.ended),
@@ -460,11 +462,11 @@ class _Run:
             "clients": plan.clients,
             "seconds": plan.seconds,
             "seed": plan.seed,
-            "why": "; ".join(filter(None, (wrong, not_live, *self.nemesis.wrong))),
+            "why": "; ".join(filter(None, (wrong, not_live, *self.nemesis.violations))),
         }
 
 
-async def _wait_resolved(database: Client) -> bool:
+async def _wait_transactions_resolved(database: Client) -> bool:
     """Wait until no shard holds a lock or a transaction record. Return False on timeout."""
 
     async def is_resolved() -> bool:
@@ -474,11 +476,11 @@ async def _wait_resolved(database: Client) -> bool:
     return await wait_until(is_resolved, seconds=CATCH_UP_SECONDS)
 
 
-def faults_of(text: str, workload: str = "register") -> tuple[str, ...]:
+def parse_fault_kinds(text: str, workload: str = "register") -> tuple[str, ...]:
     """Parse `--faults` (a list such as "kill,pause", or "none" or "all") into distinct fault kinds."""
     if text == "none":
         return ()
     if text == "all" and workload == "crdt":
-        return tuple(kind for kind in KINDS if kind not in UNFIT_FAULTS)
+        return tuple(kind for kind in KINDS if kind not in UNSUPPORTED_FAULTS)
     named: Sequence[str] = KINDS if text == "all" else [part.strip() for part in text.split(",") if part.strip()]
     return tuple(dict.fromkeys(named))

@@ -17,20 +17,20 @@ assert _spec is not None, f"{_path} can't be loaded"
 assert _spec.loader is not None, f"{_path} can't be loaded"
 helper = importlib.util.module_from_spec(_spec)
 _spec.loader.exec_module(helper)
-_flush_one = helper.flush_one
+_original_flush_one = helper.flush_one
 
 
-def flush_late(descriptor: int) -> None:
+def flush_after_delay(descriptor: int) -> None:
     """Sleep for the delay in the fault file, then flush."""
     try:
         with open(os.environ["AEGIS_VERIFY_TROUBLE"], encoding="utf-8") as file:
             time.sleep(json.load(file)["flush_seconds"])
     except FileNotFoundError:
         pass
-    _flush_one(descriptor)
+    _original_flush_one(descriptor)
 
 
 if __name__ == "__main__":
-    vars(helper)["flush_one"] = flush_late
+    vars(helper)["flush_one"] = flush_after_delay
     helper.ignore_signals()
     helper.serve(socket.socket(fileno=int(sys.argv[1])))

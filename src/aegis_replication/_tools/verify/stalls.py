@@ -15,10 +15,10 @@ from aegis_replication._tools.harness.processes import LocalProcesses, NodeProce
 from aegis_replication.errors import AegisError
 
 _POLL_SECONDS: Final = 0.02
-_ASK_SECONDS: Final = 1.0
+_STATUS_TIMEOUT_SECONDS: Final = 1.0
 
 
-class Moment(msgspec.Struct, frozen=True):
+class ClusterCondition(msgspec.Struct, frozen=True):
     """The cluster's condition from `at_ns`, on the clients' clock, until the next moment."""
 
     at_ns: int
@@ -35,22 +35,24 @@ class Stall(msgspec.Struct, frozen=True):
     with_majority_ms: float = 0.0  # the longest part of any stall in which a majority was there without a break
 
 
-def explain(stalls: Iterable[tuple[int, int]], moments: Sequence[Moment]) -> Stall:
+def explain_longest_stall(stalls: Iterable[tuple[int, int]], moments: Sequence[ClusterCondition]) -> Stall:
     """Describe the longest of `stalls`, which are (start, end) pairs in nanoseconds, using `moments`."""
     stalls = sorted(stalls)
     if not stalls:
         return Stall()
     began, ended = max(stalls, key=lambda stall: stall[1] - stall[0])
-    lasting = [(moment, until) for moment, until in _spans(moments) if moment.at_ns < ended and until > began]
+    lasting = [
+        (moment, until) for moment, until in _condition_intervals(moments) if moment.at_ns < ended and until > began
+    ]
     return Stall(
         ms=(ended - began) / 1e6,
         faults=tuple(dict.fromkeys(fault for moment, _ in lasting for fault in moment.faults)),
         had_majority=all(moment.has_majority for moment, _ in lasting),
-        with_majority_ms=_longest_overlap(stalls, _majorities(moments)) / 1e6,
+        with_majority_ms=_longest_overlap(stalls, _majority_intervals(moments)) / 1e6,
     )
 
 
-def _spans(moments: Sequence[Moment]) -> list[tuple[Moment, int]]:
+def _condition_intervals(moments: Sequence[ClusterCondition]) -> list[tuple[ClusterCondition, int]]:
     """Return each moment with its end time."""
     if not moments:
         return []
@@ -58,10 +60,10 @@ def _spans(moments: Sequence[Moment]) -> list[tuple[Moment, int]]:
     return [*((moment, after.at_ns) for moment, after in pairwise(moments)), (moments[-1], forever)]
 
 
-def _majorities(moments: Sequence[Moment]) -> list[tuple[int, int]]:
+def _majority_intervals(moments: Sequence[ClusterCondition]) -> list[tuple[int, int]]:
     """Return the intervals in which a majority was continuously available."""
     found: list[tuple[int, int]] = []
-    for moment, until in _spans(moments):
+    for moment, until in _condition_intervals(moments):
         if not moment.has_majority:
             continue
         if found and found[-1][1] == moment.at_ns:
@@ -95,58 +97,63 @@ def has_majority(
 
 
 class StallMonitor:
-    """Records the cluster's condition over time. The nemesis updates `faults`, `paused`, `silent` and `wiped`."""
+    """Records the cluster's condition over time. The nemesis updates `faults`, `paused_pids`, `silent` and `wiped`."""
 
     def __init__(self, cluster: LocalProcesses) -> None:
         self._cluster = cluster
-        self.moments: list[Moment] = []
+        self.conditions: list[ClusterCondition] = []
         self.faults: list[str] = []  # in force now
-        self.paused: Counter[int] = Counter()  # processes, by how many faults pause each
+        self.paused_pids: Counter[int] = Counter()  # processes, by how many faults pause each
         self.silent: Counter[tuple[NodeId, NodeId]] = Counter()  # links that carry nothing, by how many faults
-        self.wiped: Counter[NodeId] = Counter()  # nodes that run, and are refused until they are added anew
-        self._answered: dict[NodeId, int] = {}  # the process that has answered since its start
-        self._asking: dict[NodeId, asyncio.Task[None]] = {}
+        self.wiped_nodes: Counter[NodeId] = Counter()  # nodes that run, and are refused until they are added anew
+        self._responsive_pids: dict[NodeId, int] = {}  # the process that has answered since its start
+        self._probe_tasks: dict[NodeId, asyncio.Task[None]] = {}
 
     async def run(self) -> None:
         """Poll the cluster's condition until cancelled."""
         try:
             while True:
-                self.look(time.monotonic_ns())
+                self.record_condition(time.monotonic_ns())
                 await asyncio.sleep(_POLL_SECONDS)
         finally:
-            for asking in self.asking:
+            for asking in self.pending_probes:
                 asking.cancel()
 
     @property
-    def asking(self) -> list[asyncio.Task[None]]:
+    def pending_probes(self) -> list[asyncio.Task[None]]:
         """The pending status requests to nodes that are starting."""
-        return [*self._asking.values()]
+        return [*self._probe_tasks.values()]
 
-    def look(self, now_ns: int) -> None:
+    def record_condition(self, now_ns: int) -> None:
         """Note a moment if anything differs from the last one."""
         nodes = self._cluster.nodes
         alive = [name for name, node in nodes.items() if self._is_alive(name, node)]
         is_there = has_majority(nodes, alive, lambda source, target: self.silent[source, target] > 0)
-        moment = Moment(now_ns, is_there, tuple(self.faults))
-        if not self.moments or msgspec.structs.replace(moment, at_ns=self.moments[-1].at_ns) != self.moments[-1]:
-            self.moments.append(moment)
+        moment = ClusterCondition(now_ns, is_there, tuple(self.faults))
+        if (
+            not self.conditions
+            or msgspec.structs.replace(moment, at_ns=self.conditions[-1].at_ns) != self.conditions[-1]
+        ):
+            self.conditions.append(moment)
 
     def _is_alive(self, name: NodeId, node: NodeProcess) -> bool:
         """Return whether a node is running, has responded since its start, and is neither paused nor wiped."""
-        if not node.is_running or self.paused[node.pid] > 0 or self.wiped[name] > 0:
+        if not node.is_running or self.paused_pids[node.pid] > 0 or self.wiped_nodes[name] > 0:
             return False
-        if self._answered.get(name) == node.pid:
+        if self._responsive_pids.get(name) == node.pid:
             return True
-        if name not in self._asking:
-            self._asking[name] = asyncio.get_running_loop().create_task(self._ask(name, node, node.pid))
+        if name not in self._probe_tasks:
+            self._probe_tasks[name] = asyncio.get_running_loop().create_task(
+                self._wait_first_response(name, node, node.pid)
+            )
         return False
 
-    async def _ask(self, name: NodeId, node: NodeProcess, pid: int) -> None:
+    async def _wait_first_response(self, name: NodeId, node: NodeProcess, pid: int) -> None:
         """Wait for the first answer of a node that has just been started."""
         try:
-            await asyncio.to_thread(ask_status, self._cluster.url_of(node), timeout=_ASK_SECONDS)
-            self._answered[name] = pid
+            await asyncio.to_thread(ask_status, self._cluster.url_of(node), timeout=_STATUS_TIMEOUT_SECONDS)
+            self._responsive_pids[name] = pid
         except AegisError:
             await asyncio.sleep(_POLL_SECONDS)
         finally:
-            del self._asking[name]
+            del self._probe_tasks[name]

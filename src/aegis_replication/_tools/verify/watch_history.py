@@ -66,13 +66,13 @@ def find_violations(writes: Sequence[Write], events: Sequence[WatchEvent], *, is
         elif isinstance(event, Seen):
             watches[-1][1].append(event)
     for start, changes in watches:
-        found += _wrong_changes(puts, changes)
-        found += _wrong_order(changes, is_sharded)
+        found += _unexplained_changes(puts, changes)
+        found += _out_of_order_changes(changes, is_sharded)
         found += _missed_writes(writes, start, changes)
     return found
 
 
-def _wrong_changes(puts: Mapping[str | None, Write], changes: Sequence[Seen]) -> Iterator[str]:
+def _unexplained_changes(puts: Mapping[str | None, Write], changes: Sequence[Seen]) -> Iterator[str]:
     """Yield the changes that no write explains, or that don't continue from the watcher's value of their key."""
     values: dict[str, str | None] = {}
     for change in changes:
@@ -88,7 +88,7 @@ def _wrong_changes(puts: Mapping[str | None, Write], changes: Sequence[Seen]) ->
             yield f"wrong expiry: {key} = {change.previous!r} had no ttl"
 
 
-def _wrong_order(changes: Sequence[Seen], is_sharded: bool) -> Iterator[str]:
+def _out_of_order_changes(changes: Sequence[Seen], is_sharded: bool) -> Iterator[str]:
     """Yield the changes whose revision doesn't rise for their key or, without shards, falls at all."""
     revisions: dict[str, int] = {}
     last = 0

@@ -18,14 +18,14 @@ import msgspec
 
 from aegis_replication._client.client import Client, connect
 from aegis_replication._tools.harness.polling import wait_until
-from aegis_replication._tools.verify.changes import CLUSTER
+from aegis_replication._tools.verify.changes import CLUSTER_NAME
 from aegis_replication._tools.verify.register import TIMEOUT_SECONDS
 
 Event = TypeVar("Event")
 
 PAUSE_SECONDS: Final = (0.3, 4.0)  # the range includes pauses that outlast a holder's lease
 START_SECONDS: Final = 60.0
-_GAP_SECONDS: Final = 1.5  # mean, between two faults
+_MEAN_FAULT_GAP_SECONDS: Final = 1.5  # mean, between two faults
 _LINE_BYTES_MAX: Final = 16 * 1024 * 1024
 
 
@@ -35,19 +35,19 @@ class Worker(Generic[Event]):
     def __init__(self, module: str, arguments: Callable[[list[Event]], Sequence[str]], kind: Any, log: Path) -> None:
         self.name, self.events = log.stem, list[Event]()
         self.failure = ""  # set if the process exits by itself
-        self._module, self._arguments, self._log = module, arguments, log
+        self._module, self._arguments, self._log_path = module, arguments, log
         self._decode = msgspec.json.Decoder(kind).decode
         self._process: asyncio.subprocess.Process | None = None
-        self._reading: asyncio.Task[None] | None = None
+        self._reader_task: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
         """Start the process."""
         command, pipe = (sys.executable, "-m", self._module, *self._arguments(self.events)), asyncio.subprocess.PIPE
-        with self._log.open("ab") as log:
+        with self._log_path.open("ab") as log:
             self._process = await asyncio.create_subprocess_exec(
                 *command, stdin=pipe, stdout=pipe, stderr=log, limit=_LINE_BYTES_MAX, start_new_session=True
             )
-        self._reading = asyncio.create_task(self._read(self._process))
+        self._reader_task = asyncio.create_task(self._read(self._process))
 
     async def _read(self, process: asyncio.subprocess.Process) -> None:
         """Collect events until the process has exited. A kill may cut off the last line."""
@@ -56,7 +56,7 @@ class Worker(Generic[Event]):
             if line.endswith(b"\n"):
                 self.events.append(self._decode(line))
         if (code := await process.wait()) != -signal.SIGKILL:
-            last_lines = self._log.read_text(errors="replace").splitlines()[-1:]
+            last_lines = self._log_path.read_text(errors="replace").splitlines()[-1:]
             self.failure = f"{self.name} exited with code {code}: {''.join(last_lines)}"
 
     def send(self, number: signal.Signals) -> None:
@@ -68,13 +68,13 @@ class Worker(Generic[Event]):
     async def kill(self) -> None:
         """Kill the process, and wait for its last events."""
         self.send(signal.SIGKILL)
-        if self._reading is not None:
-            await asyncio.wait([self._reading])
+        if self._reader_task is not None:
+            await asyncio.wait([self._reader_task])
         if self._process is not None and self._process.stdin is not None:
             self._process.stdin.close()
 
 
-class Crew(Generic[Event]):
+class WorkerPool(Generic[Event]):
     """The workers of a run. `done` counts the pauses and kills that they have suffered."""
 
     def __init__(self, workers: Sequence[Worker[Event]], random: Random) -> None:
@@ -105,7 +105,7 @@ class Crew(Generic[Event]):
 
         return [] if await wait_until(are_done, seconds=seconds) else late()
 
-    async def disturb(
+    async def inject_faults(
         self, faults: Collection[str], is_preferred: Callable[[list[Event]], bool], ended: asyncio.Event
     ) -> None:
         """Pause and kill workers, if `faults` names these, until `ended` is set. One worker is always spared."""
@@ -116,11 +116,11 @@ class Crew(Generic[Event]):
                 if len(idle) > 1 or len(idle) == len(self.workers):
                     victim = random.choice([each for each in idle if is_preferred(each.events)] or idle)
                     self._victims.add(victim)
-                    group.create_task(self._strike(victim, random.choice(kinds), random.uniform(*PAUSE_SECONDS)))
+                    group.create_task(self._pause_or_kill(victim, random.choice(kinds), random.uniform(*PAUSE_SECONDS)))
                 with suppress(TimeoutError):
-                    await asyncio.wait_for(ended.wait(), random.expovariate(1 / _GAP_SECONDS))
+                    await asyncio.wait_for(ended.wait(), random.expovariate(1 / _MEAN_FAULT_GAP_SECONDS))
 
-    async def _strike(self, victim: Worker[Event], kind: str, seconds: float) -> None:
+    async def _pause_or_kill(self, victim: Worker[Event], kind: str, seconds: float) -> None:
         """Pause a worker for `seconds`, or kill and restart it."""
         self.done[kind] += 1
         if kind == "pause":
@@ -134,7 +134,7 @@ class Crew(Generic[Event]):
         self._victims.remove(victim)
 
 
-def emit(event: msgspec.Struct) -> None:
+def emit_event(event: msgspec.Struct) -> None:
     """Send an event from a worker process to its parent."""
     sys.stdout.buffer.write(msgspec.json.encode(event) + b"\n")
     sys.stdout.buffer.flush()
@@ -147,7 +147,7 @@ def run_worker(work: Callable[..., Coroutine[Any, Any, None]]) -> None:
     async def main() -> None:
         """Connect and work until the parent is gone."""
         asyncio.get_running_loop().add_reader(sys.stdin, os._exit, 1)
-        database: Client = connect(url, cluster=CLUSTER, timeout=TIMEOUT_SECONDS)
+        database: Client = connect(url, cluster=CLUSTER_NAME, timeout=TIMEOUT_SECONDS)
         await work(database, Random(seed), *arguments)
 
     asyncio.run(main())

@@ -20,7 +20,7 @@ from aegis_replication.log import NOTHING, Entry, EntryId, LogWrite
 from aegis_replication.simulation.checkers.durability import DurabilityChecker
 
 
-class Seen:
+class ObservedState:
     """The last observed term and indexes of one process. They are reset when the node restarts."""
 
     __slots__ = ("applied", "committed", "configuration", "term")
@@ -44,7 +44,7 @@ class AgreementChecker:
         "group",
         "leaders",
         "seen",
-        "spoken",
+        "highest_sent_terms",
         "votes",
     )
 
@@ -57,17 +57,17 @@ class AgreementChecker:
         # For whom each node voted in each term, itself included, as told to others.
         self.votes: dict[tuple[NodeId, Term], NodeId] = {}
         # The highest term that each node has sent in a message, across restarts.
-        self.spoken: dict[NodeId, Term] = {}
+        self.highest_sent_terms: dict[NodeId, Term] = {}
         # Every entry ever written anywhere: its checksum and the term of the one before it (Log Matching, §5.3).
         self.entries: dict[EntryId, tuple[int, Term]] = {}
         # The committed prefix, as id and checksum; position 0 is entry 1. Only grows.
         self.committed: list[tuple[EntryId, int]] = []
-        self.seen: dict[NodeId, Seen] = {}
+        self.seen: dict[NodeId, ObservedState] = {}
 
     def _broken(self, invariant: str, detail: str) -> InvariantBroken:
         return InvariantBroken(invariant, f"group {self.group}: {detail}")
 
-    def as_of(self, index: LogIndex) -> "AgreementChecker":
+    def rewound_to(self, index: LogIndex) -> "AgreementChecker":
         """Return a checker for a group of new nodes that starts after committed entry `index`."""
         checker = AgreementChecker(self.group, self.durability)
         checker.elections = self.elections
@@ -81,30 +81,30 @@ class AgreementChecker:
         """Check that a node votes once per term and its term never decreases, even across restarts (§5.1, §5.2)."""
         pre = isinstance(message, RequestVote | VoteReply) and message.pre
         if isinstance(message, EntryFound):
-            self.on_found(node, message.entry)
+            self.on_entry_found(node, message.entry)
         elif not pre and not isinstance(message, RepairMessage | ComparisonMessage):
-            spoken = self.spoken.get(node, 0)
+            spoken = self.highest_sent_terms.get(node, 0)
             if message.term < spoken:
                 raise self._broken(
                     "terms only rise", f"{node} tells {target} of term {message.term} after term {spoken}"
                 )
-            self.spoken[node] = message.term
+            self.highest_sent_terms[node] = message.term
         if isinstance(message, RequestVote) and not pre:
-            self._vote(node, message.term, node)
+            self._check_single_vote(node, message.term, node)
         elif isinstance(message, VoteReply) and message.granted and not pre:
-            self._vote(node, message.term, target)
+            self._check_single_vote(node, message.term, target)
 
-    def _vote(self, node: NodeId, term: Term, candidate: NodeId) -> None:
+    def _check_single_vote(self, node: NodeId, term: Term, candidate: NodeId) -> None:
         earlier = self.votes.setdefault((node, term), candidate)
         if earlier != candidate:
             raise self._broken(
                 "one vote a term", f"{node} votes for {candidate} in term {term} after a vote for {earlier}"
             )
 
-    def on_change(self, node: NodeId, change: RoleChanged, replica: Replica) -> None:
+    def on_role_change(self, node: NodeId, change: RoleChanged, replica: Replica) -> None:
         """Check that a term has one leader, with all committed entries (Election Safety, Leader Completeness)."""
         if change.role in ("candidate", "leader"):
-            self._check_whole(node, change, replica)
+            self._check_needs_no_repair(node, change, replica)
         if change.role != "leader":
             return
         first = self.leaders.setdefault(change.term, node)
@@ -123,7 +123,7 @@ class AgreementChecker:
                 f"{node} leads term {change.term} without committed {last.term}:{last.index} (there: term {held})",
             )
 
-    def _check_whole(self, node: NodeId, change: RoleChanged, replica: Replica) -> None:
+    def _check_needs_no_repair(self, node: NodeId, change: RoleChanged, replica: Replica) -> None:
         """Check that a candidate or leader needs no repair, since it couldn't replicate corrupt data (FAST'18)."""
         if replica.raft.repair.is_needed:
             raise self._broken("a damaged disk doesn't lead", f"{node} is {change.role} of term {change.term}")
@@ -133,9 +133,9 @@ class AgreementChecker:
     def on_write(self, node: NodeId, write: LogWrite, replica: Replica) -> None:
         """Check that entries with the same id are equal and have the same predecessor (Log Matching)."""
         for entry in (*write.repairs, *write.entries):
-            self._match(node, entry, replica)
+            self._check_log_matching(node, entry, replica)
 
-    def on_found(self, node: NodeId, entry: Entry) -> None:
+    def on_entry_found(self, node: NodeId, entry: Entry) -> None:
         """Check that an entry read from disk or sent for a repair equals the original with that id."""
         known, _ = self.entries.get(entry.id, (None, 0))
         if known is not None and known != crc32(entry.frame):
@@ -145,7 +145,7 @@ class AgreementChecker:
                 f"with {known:08x}",
             )
 
-    def _match(self, node: NodeId, entry: Entry, replica: Replica) -> None:
+    def _check_log_matching(self, node: NodeId, entry: Entry, replica: Replica) -> None:
         log = replica.raft.log
         previous = log.term_at(entry.index - 1)
         if previous is None or log.term_at(entry.index) != entry.term:
@@ -163,7 +163,7 @@ class AgreementChecker:
         """Check that term and indexes never decrease, and committed entries agree and are durable on a majority."""
         raft, seen = replica.raft, self.seen.get(node)
         if seen is None:
-            seen = self.seen[node] = Seen()
+            seen = self.seen[node] = ObservedState()
         log = raft.log
         if raft.term < seen.term or log.committed < seen.committed or replica.applied < seen.applied:
             raise self._broken(
@@ -185,7 +185,7 @@ class AgreementChecker:
                 "applied is committed", f"{node} applied {replica.applied}, committed is {log.committed}"
             )
         if replica.applied > seen.applied and seen.term:  # skip the initial position of a durable machine
-            durable = self.durability.shadow(node, self.group).applicable
+            durable = self.durability.model_of(node, self.group).applicable_index
             if replica.applied > durable:
                 raise self._broken("applied is durable", f"{node} applied {replica.applied}, its disk holds {durable}")
         seen.term, seen.committed, seen.applied = raft.term, log.committed, replica.applied
@@ -212,11 +212,11 @@ class AgreementChecker:
                 )
             committed.append(fact)
         if first < log.first:
-            self._check_base(node, log.base)
+            self._check_log_base(node, log.base)
         if replica.raft.is_leader or is_first:
             self._check_quorum(node, replica, log.committed)
 
-    def _check_base(self, node: NodeId, base: EntryId) -> None:
+    def _check_log_base(self, node: NodeId, base: EntryId) -> None:
         if base.index > len(self.committed):
             raise self._broken(
                 "committed prefix equal", f"{node} starts at {base}, only {len(self.committed)} are committed"
@@ -242,20 +242,22 @@ class AgreementChecker:
 
     def forget(self, node: NodeId) -> None:
         """Forget the term and votes of `node`, whose disk is lost."""
-        self.spoken.pop(node, None)
+        self.highest_sent_terms.pop(node, None)
         self.votes = {key: candidate for key, candidate in self.votes.items() if key[0] != node}
 
-    def said_by(self, node: NodeId) -> tuple[Term | None, dict[tuple[NodeId, Term], NodeId]]:
-        """Return the term and votes of `node`, for a later call of `remember`."""
-        return self.spoken.get(node), {key: candidate for key, candidate in self.votes.items() if key[0] == node}
+    def saved_term_and_votes(self, node: NodeId) -> tuple[Term | None, dict[tuple[NodeId, Term], NodeId]]:
+        """Return the term and votes of `node`, for a later call of `restore_term_and_votes`."""
+        return self.highest_sent_terms.get(node), {
+            key: candidate for key, candidate in self.votes.items() if key[0] == node
+        }
 
-    def remember(self, node: NodeId, said: tuple[Term | None, dict[tuple[NodeId, Term], NodeId]]) -> None:
-        """Restore the term and votes from `said_by`, because the node's disk is back."""
+    def restore_term_and_votes(self, node: NodeId, said: tuple[Term | None, dict[tuple[NodeId, Term], NodeId]]) -> None:
+        """Restore the term and votes from `saved_term_and_votes`, because the node's disk is back."""
         spoken, votes = said
         if spoken is not None:
-            self.spoken[node] = spoken
+            self.highest_sent_terms[node] = spoken
         self.votes.update(votes)
 
     def on_restarted(self, node: NodeId) -> None:
-        """Reset the volatile commit and applied indexes of `node`. Its term stays in `spoken`."""
-        self.seen[node] = Seen()
+        """Reset the volatile commit and applied indexes of `node`. Its term stays in `highest_sent_terms`."""
+        self.seen[node] = ObservedState()

@@ -5,7 +5,7 @@ from aegis_replication._core.replica.replica import Replica
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.log import Kind
 
-_FRAMES_BYTES = 1024  # allowance for the framing of uncommitted commands
+_FRAMING_ALLOWANCE_BYTES = 1024  # allowance for the framing of uncommitted commands
 
 
 class BackpressureChecker:
@@ -15,26 +15,28 @@ class BackpressureChecker:
     nothing else is in flight, which could otherwise never be accepted.
     """
 
-    __slots__ = ("_at_election",)
+    __slots__ = ("_backlog_at_election",)
 
     def __init__(self) -> None:
         # By leader: its term, and its uncommitted and unapplied bytes at election.
-        self._at_election: dict[NodeId, tuple[Term, int, int]] = {}
+        self._backlog_at_election: dict[NodeId, tuple[Term, int, int]] = {}
 
     def on_turn(self, node: NodeId, replica: Replica) -> None:
         """Check a leader's uncommitted and unapplied bytes after a turn."""
         raft, log = replica.raft, replica.raft.log
         if not raft.is_leader:
-            self._at_election.pop(node, None)
+            self._backlog_at_election.pop(node, None)
             return
         unapplied = log.bytes_between(replica.applied, log.committed)
-        at_first = self._at_election.get(node)
+        at_first = self._backlog_at_election.get(node)
         if at_first is None or at_first[0] != raft.term:
-            at_first = self._at_election[node] = (raft.term, _taken(replica)[0], unapplied)
+            at_first = self._backlog_at_election[node] = (raft.term, _uncommitted_backlog(replica)[0], unapplied)
         _, tail_bytes, unapplied_bytes = at_first
-        most = max(raft.config.max_uncommitted_bytes, tail_bytes) + _FRAMES_BYTES
+        most = max(raft.config.max_uncommitted_bytes, tail_bytes) + _FRAMING_ALLOWANCE_BYTES
         # Scan the tail only if its size with framing exceeds the limit, which is rare.
-        taken, commands = (0, 0) if log.uncommitted_bytes + replica.intake.size_bytes <= most else _taken(replica)
+        taken, commands = (
+            (0, 0) if log.uncommitted_bytes + replica.intake.size_bytes <= most else _uncommitted_backlog(replica)
+        )
         if taken > most and commands > 1:
             raise InvariantBroken(
                 "a leader's backlog stays within its limits",
@@ -49,7 +51,7 @@ class BackpressureChecker:
             )
 
 
-def _taken(replica: Replica) -> tuple[int, int]:
+def _uncommitted_backlog(replica: Replica) -> tuple[int, int]:
     """Return the size in bytes and the number of a leader's accepted but uncommitted commands."""
     log = replica.raft.log
     tail = log.slice(log.committed + 1, log.last_index + 1)

@@ -13,24 +13,24 @@ from aegis_replication.shard.catalog import Catalog
 class CatalogChecker:
     """Knows each revision of the catalog, and the committed members of each group. Raises InvariantBroken."""
 
-    __slots__ = ("_acted_on", "_committed", "_revisions", "members", "newest")
+    __slots__ = ("_revisions_in_use", "_commit_indexes", "_revisions", "members", "newest")
 
     def __init__(self) -> None:
         self.newest = Catalog()  # that any node has applied
         self._revisions: dict[LogIndex, Catalog] = {0: self.newest}
         # By group: the highest entry that any replica has committed, and the configuration there.
-        self._committed: dict[GroupId, LogIndex] = defaultdict(int)
+        self._commit_indexes: dict[GroupId, LogIndex] = defaultdict(int)
         self.members: dict[GroupId, Configuration] = defaultdict(Configuration)
         # By the incarnation of a data directory: the highest revision that its node has acted on.
-        self._acted_on: dict[int, LogIndex] = defaultdict(int)
+        self._revisions_in_use: dict[int, LogIndex] = defaultdict(int)
 
     def on_replica(self, raft: Raft) -> None:
         """Note what a replica has committed, and check the group's members if they have changed."""
         group, committed = raft.group, raft.log.committed
-        if committed <= self._committed[group]:
+        if committed <= self._commit_indexes[group]:
             return
         before, after = self.members[group], raft.configurations.at(committed)[1]
-        self._committed[group], self.members[group] = committed, after
+        self._commit_indexes[group], self.members[group] = committed, after
         if after.placement < before.placement:
             detail = f"shard {group} goes from placement {before.placement} back to {after.placement}"
             raise InvariantBroken("no move is undone", detail)
@@ -45,8 +45,8 @@ class CatalogChecker:
         if catalog.revision <= self.newest.revision:
             return
         before, self.newest = self.newest, catalog
-        _check_tokens(catalog)
-        _check_factor(before, catalog)
+        _check_token_coverage(catalog)
+        _check_replication_factor(before, catalog)
         for shard, old in before.placements.items():
             new = catalog.placements[shard]
             if len(set(old.shard.voters) - {*new.shard.voters, *new.wiped}) > 1:
@@ -64,21 +64,21 @@ class CatalogChecker:
             detail = f"only {sorted(keeping)} keep shard {shard}, whose voters are {members.voters} {members.outgoing}"
             raise InvariantBroken("no plan takes a majority", detail)
 
-    def on_acting(self, node: NodeId, incarnation: int, revision: LogIndex) -> None:
+    def on_catalog_in_use(self, node: NodeId, incarnation: int, revision: LogIndex) -> None:
         """Check that a node acts on no older catalog than before, also after a restart. With 0 it acts on none."""
-        before = self._acted_on[incarnation]
+        before = self._revisions_in_use[incarnation]
         if 0 < revision < before:
             detail = f"{node} acts on revision {revision} after {before}"
             raise InvariantBroken("a node's catalog never goes back", detail)
-        self._acted_on[incarnation] = max(before, revision)
+        self._revisions_in_use[incarnation] = max(before, revision)
 
-    def on_opened(self, node: NodeId, incarnation: int, shard: GroupId) -> None:
+    def on_shard_opened(self, node: NodeId, incarnation: int, shard: GroupId) -> None:
         """Check that a node opens no shard which counts on another data directory of that name."""
         if self.members[shard].incarnations.get(node, incarnation) != incarnation:
             detail = f"{node} opens shard {shard}, which knows it by another directory"
             raise InvariantBroken("a wiped node votes in no shard", detail)
 
-    def on_freed(self, node: NodeId, shard: GroupId) -> None:
+    def on_shard_freed(self, node: NodeId, shard: GroupId) -> None:
         """Check that neither the shard's committed members nor the newest catalog name the node that frees it."""
         members, holders = self.members[shard].members, self.newest.placements[shard].holders
         if node in members or node in holders:
@@ -86,7 +86,7 @@ class CatalogChecker:
             raise InvariantBroken("a replica that counts is never freed", detail)
 
 
-def _check_factor(before: Catalog, after: Catalog) -> None:
+def _check_replication_factor(before: Catalog, after: Catalog) -> None:
     """Check that a new replication factor fits the nodes, and that only surplus replicas are dropped."""
     factor = after.sharding.replication_factor
     usable = {node for node, row in after.nodes.items() if row.state in ("up", "draining")}
@@ -101,7 +101,7 @@ def _check_factor(before: Catalog, after: Catalog) -> None:
             raise InvariantBroken("the replication factor is kept", detail)
 
 
-def _check_tokens(catalog: Catalog) -> None:
+def _check_token_coverage(catalog: Catalog) -> None:
     """Check that each shard begins where the one before it ends, from the first token to the last."""
     shards = sorted(catalog.shards, key=lambda shard: shard.start)
     if [*(shard.start for shard in shards), None] != [b"", *(shard.end for shard in shards)]:

@@ -21,14 +21,14 @@ from aegis_replication.errors import InvariantBroken
 from aegis_replication.log import NOTHING, Entry, EntryId, HardState, LogWrite, RecoveredGroup, SnapshotMeta
 
 
-class Shadow:
+class DurableModel:
     """The durable state of one replica, and its writes in flight."""
 
-    __slots__ = ("base", "damaged", "hard_state", "named", "snapshot", "terms", "under_way")
+    __slots__ = ("base_index", "damaged", "hard_state", "named", "snapshot", "terms", "under_way")
 
     def __init__(self) -> None:
         self.hard_state = HardState()
-        self.base: LogIndex = 0  # entries up to here are in a snapshot
+        self.base_index: LogIndex = 0  # entries up to here are in a snapshot
         self.terms: list[Term] = []  # of the entries after base
         self.damaged: set[LogIndex] = set()  # indexes of corrupt entries
         self.snapshot = EntryId(0, 0)  # the newest snapshot point in the log
@@ -39,24 +39,24 @@ class Shadow:
 
     @property
     def last_index(self) -> LogIndex:
-        return self.base + len(self.terms)
+        return self.base_index + len(self.terms)
 
     def holds(self, entry: EntryId) -> bool:
         """Return whether `entry` is in the durable log or covered by a snapshot."""
-        if entry.index <= max(self.base, self.named.index):
+        if entry.index <= max(self.base_index, self.named.index):
             return True
-        return entry.index <= self.last_index and self.terms[entry.index - self.base - 1] == entry.term
+        return entry.index <= self.last_index and self.terms[entry.index - self.base_index - 1] == entry.term
 
     def write(self, write: LogWrite) -> None:
         """Record a write that is not durable yet."""
         self.under_way.append(write)
 
-    def name_snapshot(self, snapshot: EntryId) -> None:
+    def publish_snapshot(self, snapshot: EntryId) -> None:
         """Record that a complete snapshot is durable under its final name."""
         self.named = max(self.named, snapshot, key=lambda each: each.index)
 
     @property
-    def applicable(self) -> LogIndex:
+    def applicable_index(self) -> LogIndex:
         """The highest index that may be applied: the end of the intact durable log, or of the snapshot."""
         first = min((index for index in self.damaged if index > self.named.index), default=self.last_index + 1)
         return max(first - 1, self.named.index)
@@ -66,7 +66,7 @@ class Shadow:
         while self.under_way and self.under_way[0].number <= number:
             write = self.under_way.popleft()
             self.damaged.difference_update(entry.index for entry in write.repairs)
-            for part in _parts(write):
+            for part in _records_in_write(write):
                 self.take(part)
 
     def take(self, part: "SnapshotMeta | HardState | Entry | tuple[SnapshotMeta, bool]") -> None:
@@ -74,27 +74,27 @@ class Shadow:
         if isinstance(part, HardState):
             self.hard_state = part
         elif isinstance(part, Entry):
-            if part.index <= self.base:
+            if part.index <= self.base_index:
                 return
-            del self.terms[part.index - self.base - 1 :]
+            del self.terms[part.index - self.base_index - 1 :]
             self.damaged = {index for index in self.damaged if index < part.index}
             self.terms.append(part.term)
         elif isinstance(part, tuple):
             meta, reset = part
             self.snapshot = max(self.snapshot, meta.id, key=lambda point: point.index)
             if reset or not self.holds(meta.id):
-                self.base, self.terms, self.damaged = meta.index, [], set()
+                self.base_index, self.terms, self.damaged = meta.index, [], set()
             # Otherwise the log is kept as it is: a trailing tail may still be asked for.
 
-    def copy(self) -> "Shadow":
+    def copy(self) -> "DurableModel":
         """Return a copy without the writes in flight."""
-        twin = Shadow()
-        twin.hard_state, twin.base, twin.terms = self.hard_state, self.base, list(self.terms)
+        twin = DurableModel()
+        twin.hard_state, twin.base_index, twin.terms = self.hard_state, self.base_index, list(self.terms)
         twin.snapshot, twin.named = self.snapshot, self.named
         return twin
 
 
-def _parts(write: LogWrite) -> Iterator[HardState | Entry | tuple[SnapshotMeta, bool]]:
+def _records_in_write(write: LogWrite) -> Iterator[HardState | Entry | tuple[SnapshotMeta, bool]]:
     if write.snapshot is not None:
         yield write.snapshot, write.reset
     if write.hard_state is not None:
@@ -105,36 +105,36 @@ def _parts(write: LogWrite) -> Iterator[HardState | Entry | tuple[SnapshotMeta, 
 class DurabilityChecker:
     """The shadows of all replicas."""
 
-    __slots__ = ("_gone", "shadows")
+    __slots__ = ("_lost_disk_models", "models")
 
     def __init__(self) -> None:
         # The shadow of each replica's last lost disk, whose acknowledgements may still be in flight.
-        self._gone: dict[tuple[NodeId, GroupId], Shadow] = {}
-        self.shadows: dict[tuple[NodeId, GroupId], Shadow] = {}
+        self._lost_disk_models: dict[tuple[NodeId, GroupId], DurableModel] = {}
+        self.models: dict[tuple[NodeId, GroupId], DurableModel] = {}
 
-    def shadow(self, node: NodeId, group: GroupId) -> Shadow:
+    def model_of(self, node: NodeId, group: GroupId) -> DurableModel:
         """Return the shadow of a replica, creating an empty one on first use."""
-        shadow = self.shadows.get((node, group))
+        shadow = self.models.get((node, group))
         if shadow is None:
-            shadow = self.shadows[node, group] = Shadow()
+            shadow = self.models[node, group] = DurableModel()
         return shadow
 
     def forget(self, node: NodeId, group: GroupId) -> None:
         """Note that the replica of `group` on `node` is gone: it was freed, or its disk was replaced."""
-        shadow = self.shadows.pop((node, group), None)
+        shadow = self.models.pop((node, group), None)
         if shadow is not None:
-            self._gone[node, group] = shadow
+            self._lost_disk_models[node, group] = shadow
 
     def holders(self, group: GroupId, entry: EntryId) -> list[NodeId]:
         """Return the nodes on which `entry` is durable, or was before their disk was lost."""
-        disks = (*self.shadows.items(), *self._gone.items())
+        disks = (*self.models.items(), *self._lost_disk_models.items())
         return sorted({node for (node, of), shadow in disks if of == group and shadow.holds(entry)})
 
     def on_sent(self, node: NodeId, group: GroupId, target: NodeId, message: Message) -> None:
         """Check that a message promises nothing that a power cut could undo."""
-        check = _PROMISES.get(type(message))
+        check = _CHECKS_BY_MESSAGE_TYPE.get(type(message))
         if check is not None:
-            fault = check(self.shadow(node, group), node, target, message)
+            fault = check(self.model_of(node, group), node, target, message)
             if fault:
                 raise InvariantBroken("promise before flush", f"{node} tells {target} {message!r}, but {fault}")
 
@@ -145,33 +145,33 @@ class DurabilityChecker:
 
         On a corrupt disk, an older snapshot or none is acceptable if the log reaches back far enough.
         """
-        shadow = self.shadow(node, group)
+        shadow = self.model_of(node, group)
         expected = shadow.copy()
         if is_damaged:
             found = NOTHING if recovered.snapshot is None else recovered.snapshot.id
             expected.snapshot, expected.named = min(expected.snapshot, found), min(expected.named, found)
-        fault = _difference(expected, recovered)
-        for part in (part for write in shadow.under_way for part in _parts(write)):
+        fault = _describe_difference(expected, recovered)
+        for part in (part for write in shadow.under_way for part in _records_in_write(write)):
             if fault is None:
                 break
             expected.take(part)
-            if _difference(expected, recovered) is None:
+            if _describe_difference(expected, recovered) is None:
                 fault = None
         if fault is not None:
             raise InvariantBroken(
                 "durable state lost", f"{node} restarted with a log unlike what its disk had flushed: {fault}"
             )
-        fresh = Shadow()
+        fresh = DurableModel()
         fresh.hard_state = recovered.hard_state
-        fresh.base, fresh.terms = recovered.base.index, [entry.term for entry in recovered.entries]
+        fresh.base_index, fresh.terms = recovered.base.index, [entry.term for entry in recovered.entries]
         fresh.damaged = set(recovered.damaged)
         fresh.snapshot, fresh.named = expected.snapshot, expected.named
         if recovered.snapshot is not None:
-            fresh.name_snapshot(recovered.snapshot.id)
-        self.shadows[node, group] = fresh
+            fresh.publish_snapshot(recovered.snapshot.id)
+        self.models[node, group] = fresh
 
 
-def _difference(expected: Shadow, recovered: RecoveredGroup) -> str | None:
+def _describe_difference(expected: DurableModel, recovered: RecoveredGroup) -> str | None:
     """Describe how `recovered` differs from `expected`, or return None if it matches."""
     held = expected.hard_state
     # A received snapshot can be durable before the write of its sender's term. Startup then adopts the snapshot's term.
@@ -183,11 +183,11 @@ def _difference(expected: Shadow, recovered: RecoveredGroup) -> str | None:
     wanted_snapshot = max(expected.snapshot.index, expected.named.index)
     if covered < wanted_snapshot:
         return f"the snapshot found is {covered}, {wanted_snapshot} was on disk"
-    if base > max(expected.base, covered):
+    if base > max(expected.base_index, covered):
         return f"the log begins after {base}, its snapshot ends at {covered}"
     terms = [entry.term for entry in recovered.entries]
-    first = max(base, expected.base)
-    found, wanted = terms[first - base :], expected.terms[first - expected.base :]
+    first = max(base, expected.base_index)
+    found, wanted = terms[first - base :], expected.terms[first - expected.base_index :]
     if covered > expected.last_index and not found:
         return None  # a whole snapshot arrived and was named; the log had not been told yet
     if found != wanted:
@@ -202,7 +202,7 @@ def _difference(expected: Shadow, recovered: RecoveredGroup) -> str | None:
 # --- what each message promises -------------------------------------------------------------------------------------
 
 
-def _vote_reply(shadow: Shadow, node: NodeId, target: NodeId, message: VoteReply) -> str | None:
+def _check_vote_reply(shadow: DurableModel, node: NodeId, target: NodeId, message: VoteReply) -> str | None:
     if message.pre:
         return None
     held = shadow.hard_state
@@ -213,36 +213,36 @@ def _vote_reply(shadow: Shadow, node: NodeId, target: NodeId, message: VoteReply
     return None
 
 
-def _request_vote(shadow: Shadow, node: NodeId, target: NodeId, message: RequestVote) -> str | None:
+def _check_request_vote(shadow: DurableModel, node: NodeId, target: NodeId, message: RequestVote) -> str | None:
     held = shadow.hard_state
     if message.pre or held.term > message.term or (held.term, held.voted_for) == (message.term, node):
         return None
     return f"its disk holds term {held.term} and a vote for {held.voted_for}"
 
 
-def _append_entries(shadow: Shadow, node: NodeId, target: NodeId, message: AppendEntries) -> str | None:
+def _check_append_entries(shadow: DurableModel, node: NodeId, target: NodeId, message: AppendEntries) -> str | None:
     held = shadow.hard_state
     return f"term {held.term} is what its disk holds" if held.term < message.term else None
 
 
-def _append_reply(shadow: Shadow, node: NodeId, target: NodeId, message: AppendReply) -> str | None:
+def _check_append_reply(shadow: DurableModel, node: NodeId, target: NodeId, message: AppendReply) -> str | None:
     if shadow.hard_state.term < message.term:
         return f"term {shadow.hard_state.term} is what its disk holds"
-    if message.matched > shadow.applicable:
-        return f"its disk holds entries up to {shadow.applicable}"
+    if message.matched > shadow.applicable_index:
+        return f"its disk holds entries up to {shadow.applicable_index}"
     return None
 
 
-def _snapshot_reply(shadow: Shadow, node: NodeId, target: NodeId, message: SnapshotReply) -> str | None:
-    if message.installed > shadow.applicable:
-        return f"its disk holds entries up to {shadow.applicable}"
+def _check_snapshot_reply(shadow: DurableModel, node: NodeId, target: NodeId, message: SnapshotReply) -> str | None:
+    if message.installed > shadow.applicable_index:
+        return f"its disk holds entries up to {shadow.applicable_index}"
     return None
 
 
-_PROMISES: dict[type, Callable[[Shadow, NodeId, NodeId, Any], str | None]] = {
-    VoteReply: _vote_reply,
-    RequestVote: _request_vote,
-    AppendEntries: _append_entries,
-    AppendReply: _append_reply,
-    SnapshotReply: _snapshot_reply,
+_CHECKS_BY_MESSAGE_TYPE: dict[type, Callable[[DurableModel, NodeId, NodeId, Any], str | None]] = {
+    VoteReply: _check_vote_reply,
+    RequestVote: _check_request_vote,
+    AppendEntries: _check_append_entries,
+    AppendReply: _check_append_reply,
+    SnapshotReply: _check_snapshot_reply,
 }

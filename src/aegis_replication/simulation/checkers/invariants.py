@@ -16,17 +16,17 @@ from aegis_replication.shard.reports import Report, Settle
 from aegis_replication.simulation.checkers import linearizability
 from aegis_replication.simulation.checkers.agreement import AgreementChecker
 from aegis_replication.simulation.checkers.backpressure import BackpressureChecker
-from aegis_replication.simulation.checkers.durability import DurabilityChecker, Shadow
-from aegis_replication.simulation.checkers.leases import Acknowledged, check_leases
-from aegis_replication.simulation.checkers.levels import LevelsChecker
+from aegis_replication.simulation.checkers.durability import DurabilityChecker, DurableModel
+from aegis_replication.simulation.checkers.leases import AcknowledgedIndexes, check_leases
+from aegis_replication.simulation.checkers.levels import MonotonicReadChecker
 from aegis_replication.simulation.checkers.linearizability import Operation
-from aegis_replication.simulation.checkers.machines import MachineChecker, WatchedDurableMachine, WatchedMachine
+from aegis_replication.simulation.checkers.machines import CheckedDurableMachine, CheckedMachine, MachineChecker
 from aegis_replication.simulation.checkers.members import MembersChecker
 from aegis_replication.simulation.checkers.model import SessionModel
 from aegis_replication.simulation.checkers.stamps import StampChecker
-from aegis_replication.simulation.checkers.transfers import check_named, check_sent
+from aegis_replication.simulation.checkers.transfers import check_chunk_window, check_published_snapshot
 from aegis_replication.simulation.checkers.user_model import Query, UserModel
-from aegis_replication.simulation.checkers.witness import check_in_order
+from aegis_replication.simulation.checkers.witness import check_in_log_order
 from aegis_replication.simulation.cluster_state import holding
 from aegis_replication.simulation.disk import LOG
 from aegis_replication.simulation.host import Host
@@ -37,7 +37,7 @@ from aegis_replication.state_machine import commands
 from aegis_replication.state_machine.base import Machine
 from aegis_replication.state_machine.durable_sessions import DurableSessionMachine
 
-_FORGETTING = ("older_copy", "rot_tail", "disk_wiped")
+_DATA_LOSING_FAULTS = ("older_copy", "rot_tail", "disk_wiped")
 """The faults after which a node may lack entries that it has acknowledged."""
 
 
@@ -51,10 +51,10 @@ class InvariantChecker:
         "foreign",
         "groups",
         "hosts",
-        "levels",
+        "monotonic_reads",
         "machines",
         "members",
-        "pressure",
+        "backpressure",
         "stamps",
         "_make_machine",
         "_make_model",
@@ -71,10 +71,10 @@ class InvariantChecker:
         self.agreement: dict[GroupId, AgreementChecker] = {}
         self.members: dict[GroupId, MembersChecker] = {}
         self.machines: dict[GroupId, MachineChecker] = {}
-        self.pressure: dict[GroupId, BackpressureChecker] = {}
+        self.backpressure: dict[GroupId, BackpressureChecker] = {}
         self.stamps: dict[GroupId, StampChecker] = {}
-        self.acknowledged: dict[GroupId, Acknowledged] = {}
-        self.levels: dict[GroupId, LevelsChecker] = {}
+        self.acknowledged: dict[GroupId, AcknowledgedIndexes] = {}
+        self.monotonic_reads: dict[GroupId, MonotonicReadChecker] = {}
         for group in groups:
             self._add_group(group, make_model())
         # Nodes whose disks hold another cluster's data.
@@ -89,17 +89,17 @@ class InvariantChecker:
         self.agreement[group] = AgreementChecker(group, self.durability)
         self.members[group] = MembersChecker(group, self.durability, self._format_highest)
         self.machines[group] = MachineChecker(group, model)
-        self.pressure[group], self.stamps[group] = BackpressureChecker(), StampChecker()
-        self.acknowledged[group], self.levels[group] = Acknowledged(), LevelsChecker()
+        self.backpressure[group], self.stamps[group] = BackpressureChecker(), StampChecker()
+        self.acknowledged[group], self.monotonic_reads[group] = AcknowledgedIndexes(), MonotonicReadChecker()
 
     def make_machine(self, node: NodeId, group: GroupId) -> Machine:
         """Return a machine for a replica, wrapped so that its results are checked."""
         machine, checker = self._make_machine(), self.machines[group]
         if not isinstance(machine, DurableSessionMachine):
-            return WatchedMachine(machine, node, checker)
+            return CheckedMachine(machine, node, checker)
         if isinstance(machine.own, KeyValueOnDisk):
             machine.own.disk = own_disk(self.hosts[node].disk, group)
-        return WatchedDurableMachine(machine, node, checker)
+        return CheckedDurableMachine(machine, node, checker)
 
     @property
     def elections(self) -> int:
@@ -118,7 +118,7 @@ class InvariantChecker:
         self.agreement[group].on_restarted(host.node)
         for entry in found.entries:
             if entry.index not in found.damaged and host.node not in self.foreign:
-                self.agreement[group].on_found(host.node, entry)
+                self.agreement[group].on_entry_found(host.node, entry)
 
     def on_effects(self, host: Host, effects: Effects) -> None:
         node, agreement, durability = host.node, self.agreement, self.durability
@@ -130,11 +130,11 @@ class InvariantChecker:
             self.members[group].on_sent(node, target, message, host.replica(group))
             if isinstance(message, StateDigest):
                 host.disk.faults["states_compared"] += bool(message.digest)
-            check_sent(node, target, message, host.replica(group), host.settings.limits.chunk_bytes)
+            check_chunk_window(node, target, message, host.replica(group), host.settings.limits.chunk_bytes)
         for write in effects.writes:
             if node in self.foreign and (write.entries or write.snapshot is not None):
                 raise InvariantBroken("clusters never mix", f"{node} has data of another cluster, and takes {write}")
-            durability.shadow(node, write.group).write(write)
+            durability.model_of(node, write.group).write(write)
             host.disk.faults["entry_repaired"] += len(write.repairs)
             agreement[write.group].on_write(node, write, host.replica(write.group))
             self.members[write.group].on_write(node, write, host.replica(write.group))
@@ -142,20 +142,22 @@ class InvariantChecker:
             if isinstance(event, StatesDiffer) and self.machines[event.group].altered.isdisjoint(event.nodes):
                 raise InvariantBroken("equal states are not called different", f"{node} says {event}")
         for change in effects.changes:
-            is_excused = self.machines[change.group].altered or any(host.disk.faults[kind] for kind in _FORGETTING)
+            is_excused = self.machines[change.group].altered or any(
+                host.disk.faults[kind] for kind in _DATA_LOSING_FAULTS
+            )
             if change.is_alarming and not is_excused:
                 raise InvariantBroken("nobody is blamed for what it holds", f"{node} says that {change.why}")
-            agreement[change.group].on_change(node, change, host.replica(change.group))
+            agreement[change.group].on_role_change(node, change, host.replica(change.group))
             check_leases(host, change, self.hosts)
 
     def on_durable(self, host: Host, write: LogWrite) -> None:
         if any(path.startswith(LOG) for path in host.disk.failed):  # a repeated flush would falsely succeed
             raise InvariantBroken("a failed flush is the last", f"{host.node} goes on with write {write.number}")
-        self.durability.shadow(host.node, write.group).settle(write.number)
+        self.durability.model_of(host.node, write.group).settle(write.number)
 
     def on_snapshot(self, host: Host, group: GroupId, meta: SnapshotMeta) -> None:
-        self.durability.shadow(host.node, group).name_snapshot(meta.id)
-        check_named(host, group, meta)
+        self.durability.model_of(host.node, group).publish_snapshot(meta.id)
+        check_published_snapshot(host, group, meta)
 
     def on_dropped(self, host: Host, group: GroupId) -> None:
         self._forget_replica(host.node, group)
@@ -165,8 +167,8 @@ class InvariantChecker:
             invariants.check(replica.raft)
             self.agreement[group].on_turn(host.node, replica)
             self.members[group].on_turn(host.node, replica)
-            self.pressure[group].on_turn(host.node, replica)
-            self.levels[group].on_turn(host.node, replica)
+            self.backpressure[group].on_turn(host.node, replica)
+            self.monotonic_reads[group].on_turn(host.node, replica)
             if group != CATALOG_GROUP:  # its entries carry no time
                 self.stamps[group].on_turn(host.node, replica)
 
@@ -184,49 +186,49 @@ class InvariantChecker:
         self.durability.forget(node, group)
         self.machines[group].altered.discard(node)
         self.agreement[group].forget(node)
-        self.levels[group].forget(node)
+        self.monotonic_reads[group].forget(node)
         self.members[group].forget(node)
 
-    def quarantine(self, node: NodeId) -> Callable[[], None]:
+    def on_disk_unmounted(self, node: NodeId) -> Callable[[], None]:
         """Record that the disk of `node` is unmounted. Return a function to call when it is remounted."""
-        put_back = self._returning(node, self._shadows(node))
+        put_back = self._returning(node, self._durable_models_of(node))
         self.forget(node)
         return put_back
 
-    def copied(self, node: NodeId) -> Callable[[], None]:
+    def on_disk_copied(self, node: NodeId) -> Callable[[], None]:
         """Record that the disk of `node` was copied. Return a function to call when the copy replaces it."""
-        return self._returning(node, {key: shadow.copy() for key, shadow in self._shadows(node).items()})
+        return self._returning(node, {key: shadow.copy() for key, shadow in self._durable_models_of(node).items()})
 
-    def _shadows(self, node: NodeId) -> dict[tuple[NodeId, GroupId], Shadow]:
-        return {key: shadow for key, shadow in self.durability.shadows.items() if key[0] == node}
+    def _durable_models_of(self, node: NodeId) -> dict[tuple[NodeId, GroupId], DurableModel]:
+        return {key: shadow for key, shadow in self.durability.models.items() if key[0] == node}
 
-    def _returning(self, node: NodeId, shadows: dict[tuple[NodeId, GroupId], Shadow]) -> Callable[[], None]:
-        said = [(agreement, agreement.said_by(node)) for agreement in self.agreement.values()]
+    def _returning(self, node: NodeId, shadows: dict[tuple[NodeId, GroupId], DurableModel]) -> Callable[[], None]:
+        said = [(agreement, agreement.saved_term_and_votes(node)) for agreement in self.agreement.values()]
 
         def put_back() -> None:
             self.forget(node)
-            self.durability.shadows.update(shadows)
+            self.durability.models.update(shadows)
             for agreement, words in said:
-                agreement.remember(node, words)
+                agreement.restore_term_and_votes(node, words)
 
         return put_back
 
-    def bring(self, node: NodeId, other: "InvariantChecker") -> None:
+    def on_foreign_disk(self, node: NodeId, other: "InvariantChecker") -> None:
         """Record that the disk of `node` comes from the cluster that `other` has checked."""
         self.foreign.add(node)
-        self.durability.shadows.update(other._shadows(node))
+        self.durability.models.update(other._durable_models_of(node))
 
-    def go_back(self, group: GroupId, index: LogIndex) -> None:
+    def rewind_to(self, group: GroupId, index: LogIndex) -> None:
         """Rewind the checkers for a new cluster that is restored from the state after entry `index`."""
-        self.agreement[group] = self.agreement[group].as_of(index)
-        self.machines[group] = self.machines[group].as_of(index, self._make_model())
+        self.agreement[group] = self.agreement[group].rewound_to(index)
+        self.machines[group] = self.machines[group].rewound_to(index, self._make_model())
         self.members[group] = MembersChecker(group, self.durability, self._format_highest)
-        self.acknowledged[group] = Acknowledged()
-        self.levels[group] = LevelsChecker()
+        self.acknowledged[group] = AcknowledgedIndexes()
+        self.monotonic_reads[group] = MonotonicReadChecker()
 
     # --- clients ---
 
-    def on_called(self, pending: Pending) -> None:
+    def on_request_sent(self, pending: Pending) -> None:
         """Record the highest acknowledged index, which the reply to this request must reflect."""
         pending.since = self.machines[pending.asked.group].acknowledged
 
@@ -242,19 +244,19 @@ class InvariantChecker:
             pending.since = self.acknowledged[group].before(pending.called_ms - pending.asked.staleness_ms)
             if isinstance(body, commands.Get):
                 page = {} if result is None else {body.key: (result[0], result[1])}
-                machine.on_page(page, [body.key], pending.since, committed)
+                machine.check_multi_key_read(page, [body.key], pending.since, committed)
         if isinstance(body, commands.Range):
             page = {key: (value, version) for key, value, version in result[0]}
-            machine.on_page(page, [key for key, _ in pending.asked.actions], pending.since, committed)
+            machine.check_multi_key_read(page, [key for key, _ in pending.asked.actions], pending.since, committed)
         elif isinstance(body, commands.GetMany):
             page = {key: (item[0], item[1]) for key, item in zip(body.keys, result, strict=True) if item is not None}
-            machine.on_page(page, body.keys, pending.since, committed)
+            machine.check_multi_key_read(page, body.keys, pending.since, committed)
         elif isinstance(machine.model, UserModel) and pending.asked.is_query:
             machine.model.on_query(Query(commands.encode_query(body), result, pending.since, committed))
 
     # --- at the end ---
 
-    def on_end(self, hosts: Sequence[Host], journal: Journal) -> None:
+    def check_final_state(self, hosts: Sequence[Host], journal: Journal) -> None:
         """Check that the members' states agree and that the clients' history is linearizable."""
         for group in self.groups:
             holders = holding(hosts, group)
@@ -268,15 +270,15 @@ class InvariantChecker:
             model = self.machines[group].model
             if isinstance(model, UserModel):
                 model.check_queries()
-        self._check_real_time(journal)
+        self._check_real_time_order(journal)
         try:
             anomaly = linearizability.check(journal.operations)
         except linearizability.Undecided:
-            anomaly = self._check_by_log(journal)
+            anomaly = self._check_by_log_order(journal)
         if anomaly is not None:
             raise InvariantBroken("linearizable per key", str(anomaly))
 
-    def _check_by_log(self, journal: Journal) -> linearizability.Anomaly | None:
+    def _check_by_log_order(self, journal: Journal) -> linearizability.Anomaly | None:
         """Check linearizability with the log order as witness, for histories that are too expensive to search."""
         placed: list[tuple[int, Operation]] = []
         reads: list[Operation] = []
@@ -284,11 +286,11 @@ class InvariantChecker:
             if pending.asked.is_query:
                 reads.append(operation)
                 continue
-            if (position := self._position(pending)) and not self._was_outdated(pending):
+            if (position := self._apply_position(pending)) and not self._was_voided_by_split(pending):
                 placed.append((position, operation))
-        return check_in_order(placed, reads)
+        return check_in_log_order(placed, reads)
 
-    def _was_outdated(self, pending: Pending) -> bool:
+    def _was_voided_by_split(self, pending: Pending) -> bool:
         """Return whether a command was logged without effect, because its shard had split."""
         if pending.session is None:
             return False
@@ -296,19 +298,19 @@ class InvariantChecker:
         answer: object = answers.get((pending.session.name, pending.sequence), (0, None))[1]
         return answer == ("failure", wire.OUTDATED)
 
-    def _position(self, pending: Pending) -> int:
+    def _apply_position(self, pending: Pending) -> int:
         """Return a command's position in the order of effects, or 0 if it was never applied."""
         name = pending.session.name if pending.session is not None else b""
         return self.machines[pending.asked.group].model.position(name, pending.sequence, pending.asked.body)
 
-    def _check_real_time(self, journal: Journal) -> None:
+    def _check_real_time_order(self, journal: Journal) -> None:
         """Check that a command that returned before another was called took effect first."""
         for group in self.groups:
             answered = [
                 each for each in journal.answered if each[0].asked.group == group and not each[0].asked.is_query
             ]
             latest: Pending | None = None
-            for pending, returned in sorted(answered, key=lambda each: self._position(each[0])):
+            for pending, returned in sorted(answered, key=lambda each: self._apply_position(each[0])):
                 if latest is not None and returned < latest.called:
                     raise InvariantBroken(
                         "effects in the order of real time",

@@ -26,22 +26,22 @@ def check_leases(host: Host, change: RoleChanged, hosts: Mapping[NodeId, Host]) 
             )
 
 
-class Acknowledged:
+class AcknowledgedIndexes:
     """The highest acknowledged index over time, which is the lower bound for bounded-staleness reads."""
 
-    __slots__ = ("_indexes", "_moments_ms")
+    __slots__ = ("_indexes", "_times_ms")
 
     def __init__(self) -> None:
-        self._moments_ms: list[float] = []
+        self._times_ms: list[float] = []
         self._indexes: list[LogIndex] = []  # rising
 
     def note(self, now_ms: float, index: LogIndex) -> None:
         """Record that entry `index` was acknowledged to a client."""
         if not self._indexes or index > self._indexes[-1]:
-            self._moments_ms.append(now_ms)
+            self._times_ms.append(now_ms)
             self._indexes.append(index)
 
     def before(self, moment_ms: float) -> LogIndex:
         """Return the highest index that was acknowledged before `moment_ms`."""
-        position = bisect_left(self._moments_ms, moment_ms)
+        position = bisect_left(self._times_ms, moment_ms)
         return self._indexes[position - 1] if position else 0

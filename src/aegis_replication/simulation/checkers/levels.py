@@ -5,25 +5,25 @@ from aegis_replication._core.replica.replica import Replica
 from aegis_replication.errors import InvariantBroken
 
 
-class LevelsChecker:
+class MonotonicReadChecker:
     """The newest state of one group that each node was ready to show to readers who take any committed state."""
 
-    __slots__ = ("_shown",)
+    __slots__ = ("_readable_indexes",)
 
     def __init__(self) -> None:
-        self._shown: dict[NodeId, LogIndex] = {}
+        self._readable_indexes: dict[NodeId, LogIndex] = {}
 
     def on_turn(self, node: NodeId, replica: Replica) -> None:
         """Raise InvariantBroken if `node` would show an older state than before."""
         if not replica.raft.may_show(replica.applied):
             return
-        before = self._shown.get(node, 0)
+        before = self._readable_indexes.get(node, 0)
         if replica.applied < before:
             raise InvariantBroken(
                 "level one never goes back", f"{node} shows entry {replica.applied}, and showed {before} before"
             )
-        self._shown[node] = replica.applied
+        self._readable_indexes[node] = replica.applied
 
     def forget(self, node: NodeId) -> None:
         """Note that the disk of `node` is another one now."""
-        self._shown.pop(node, None)
+        self._readable_indexes.pop(node, None)

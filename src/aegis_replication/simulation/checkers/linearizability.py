@@ -15,15 +15,15 @@ import msgspec
 UNKNOWN: Final = "unknown"
 """The result of an operation whose client never learned it: it took effect at any time after its call, or never."""
 
-FOREVER: Final = 2**62
+NEVER_RETURNED: Final = 2**62
 
-CONFIGURATIONS_MAX: Final = 4_000
+SEARCH_STATES_MAX: Final = 4_000
 """The most configurations to try for one return before raising Undecided."""
 
-WORK_MAX: Final = 50_000_000
+SEARCH_WORK_MAX: Final = 50_000_000
 """The most configurations to try for one key before raising Undecided."""
 
-Configuration: TypeAlias = tuple[Any, int]
+SearchState: TypeAlias = tuple[Any, int]
 
 
 class Operation(msgspec.Struct, frozen=True):
@@ -33,11 +33,11 @@ class Operation(msgspec.Struct, frozen=True):
     key: str
     action: tuple[Any, ...]  # ("get",), ("put", value), ("cas", new, expected), ("increment", by), ("delete",) ...
     called: int
-    returned: int = FOREVER
+    returned: int = NEVER_RETURNED
     result: Any = UNKNOWN
 
     def __str__(self) -> str:
-        until = "..." if self.returned == FOREVER else self.returned
+        until = "..." if self.returned == NEVER_RETURNED else self.returned
         return f"[{self.called}, {until}] {self.client} {self.action[0]}{self.action[1:]} -> {self.result!r}"
 
 
@@ -60,7 +60,7 @@ class Undecided(Exception):
     """The search exceeded its limits, so it is unknown whether the history is linearizable."""
 
 
-def step(state: Any, action: tuple[Any, ...]) -> tuple[Any, Any]:
+def apply_to_register(state: Any, action: tuple[Any, ...]) -> tuple[Any, Any]:
     """Apply `action` to a register, and return the new state and the result."""
     match action:
         case ("get",):
@@ -99,42 +99,44 @@ def check(history: Iterable[Operation]) -> Anomaly | None:
 def check_key(operations: Sequence[Operation]) -> Anomaly | None:
     """As `check`, for the operations of one key."""
     # Unanswered reads constrain nothing, but unanswered writes may have taken effect.
-    operations = [op for op in operations if op.returned != FOREVER or op.action[0] != "get"]
+    operations = [op for op in operations if op.returned != NEVER_RETURNED or op.action[0] != "get"]
     moments = sorted(
         [(op.called, 0, number) for number, op in enumerate(operations)]
-        + [(op.returned, 1, number) for number, op in enumerate(operations) if op.returned != FOREVER]
+        + [(op.returned, 1, number) for number, op in enumerate(operations) if op.returned != NEVER_RETURNED]
     )
-    unanswered = sum(1 << number for number, op in enumerate(operations) if op.returned == FOREVER)
+    unanswered = sum(1 << number for number, op in enumerate(operations) if op.returned == NEVER_RETURNED)
     open_: list[int] = []  # called, and not yet returned
     # State and the set of open operations that it includes, as bits by operation number.
-    configurations: set[Configuration] = {(None, 0)}
+    configurations: set[SearchState] = {(None, 0)}
     work = 0
     for _, is_return, number in moments:
         if not is_return:
             open_.append(number)
             continue
-        following, tried = _place(configurations, number, open_, operations, unanswered)
+        following, tried = _linearize_operation(configurations, number, open_, operations, unanswered)
         work += tried
-        if work > WORK_MAX:
-            raise Undecided(f"key {operations[number].key!r}: more than {WORK_MAX:,} configurations in all")
+        if work > SEARCH_WORK_MAX:
+            raise Undecided(f"key {operations[number].key!r}: more than {SEARCH_WORK_MAX:,} configurations in all")
         if not following:
-            return _explain(operations, number, configurations)
+            return _explain_anomaly(operations, number, configurations)
         open_.remove(number)
         configurations = following
     return None
 
 
-def _place(
-    configurations: set[Configuration], wanted: int, open_: list[int], operations: Sequence[Operation], unanswered: int
-) -> tuple[set[Configuration], int]:
+def _linearize_operation(
+    configurations: set[SearchState], wanted: int, open_: list[int], operations: Sequence[Operation], unanswered: int
+) -> tuple[set[SearchState], int]:
     """Return all configurations in which `wanted` has taken effect, and the number of configurations tried.
 
     The bit of `wanted` is cleared in the result, because that operation is no longer open.
     """
     bit = 1 << wanted
-    placed: set[Configuration] = set()
-    tried = _Memo(unanswered)
-    todo = deque(configuration for configuration in sorted(configurations, key=_included) if tried.visit(configuration))
+    placed: set[SearchState] = set()
+    tried = _VisitedStates(unanswered)
+    todo = deque(
+        configuration for configuration in sorted(configurations, key=_linearized_count) if tried.visit(configuration)
+    )
     while todo:
         state, included = todo.popleft()
         if included & bit:
@@ -145,44 +147,44 @@ def _place(
             if included >> number & 1:
                 continue
             operation = operations[number]
-            if operation.returned == FOREVER:
+            if operation.returned == NEVER_RETURNED:
                 if operation.action in offered:
                     continue  # an equal operation that was called earlier subsumes this one
                 offered.add(operation.action)
-            after, answer = step(state, operation.action)
-            if operation.returned != FOREVER and answer != operation.result:
+            after, answer = apply_to_register(state, operation.action)
+            if operation.returned != NEVER_RETURNED and answer != operation.result:
                 continue
             configuration = (after, included | 1 << number)
             if tried.visit(configuration):
                 todo.append(configuration)
-        if tried.count > CONFIGURATIONS_MAX:
-            raise Undecided(f"key {operations[wanted].key!r}: more than {CONFIGURATIONS_MAX:,} configurations")
+        if tried.count > SEARCH_STATES_MAX:
+            raise Undecided(f"key {operations[wanted].key!r}: more than {SEARCH_STATES_MAX:,} configurations")
     return placed, tried.count
 
 
-def _included(configuration: Configuration) -> int:
+def _linearized_count(configuration: SearchState) -> int:
     return configuration[1].bit_count()
 
 
-class _Memo:
+class _VisitedStates:
     """The visited configurations, used to prune repeated and dominated ones.
 
     An operation that never returns may take effect at any time, so it stays open for ever: n of them could mean 2^n
     configurations. But one that has spent fewer of them can do whatever an otherwise equal one can.
     """
 
-    __slots__ = ("_least", "_unanswered", "count")
+    __slots__ = ("_minimal_masks", "_unanswered_mask", "count")
 
     def __init__(self, unanswered: int) -> None:
-        self._unanswered = unanswered
-        self._least: dict[Configuration, list[int]] = {}
+        self._unanswered_mask = unanswered
+        self._minimal_masks: dict[SearchState, list[int]] = {}
         self.count = 0
 
-    def visit(self, configuration: Configuration) -> bool:
+    def visit(self, configuration: SearchState) -> bool:
         """Remember `configuration`; False if it is no better than one met before."""
         state, included = configuration
-        spent = included & self._unanswered
-        least = self._least.setdefault((state, included & ~self._unanswered), [])
+        spent = included & self._unanswered_mask
+        least = self._minimal_masks.setdefault((state, included & ~self._unanswered_mask), [])
         if any(less & spent == less for less in least):
             return False
         least.append(spent)
@@ -190,7 +192,7 @@ class _Memo:
         return True
 
 
-def _explain(operations: Sequence[Operation], number: int, configurations: set[Configuration]) -> Anomaly:
+def _explain_anomaly(operations: Sequence[Operation], number: int, configurations: set[SearchState]) -> Anomaly:
     culprit = operations[number]
     possible = sorted({state for state, _ in configurations}, key=repr)
     around = [op for op in operations if op.called <= culprit.returned and op.returned >= culprit.called]

@@ -9,7 +9,7 @@ import msgspec
 from aegis_replication._base.ids import GroupId, LogIndex, NodeId
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.log import Entry, EntryId
-from aegis_replication.simulation.checkers.model import Answer, KeyValueModel, SessionModel, plain
+from aegis_replication.simulation.checkers.model import Answer, KeyValueModel, SessionModel, to_model_answer
 from aegis_replication.state_machine.base import (
     DurableMachine,
     Machine,
@@ -21,13 +21,13 @@ from aegis_replication.state_machine.base import (
 
 _encode = msgspec.msgpack.Encoder().encode
 
-DIGEST_EVERY = 16  # entries; a digest costs as much as the whole state
+DIGEST_INTERVAL_ENTRIES = 16  # entries; a digest costs as much as the whole state
 
 
 class MachineChecker:
     """Compares the machines of one group with the first to apply each entry, and that one with the model."""
 
-    __slots__ = ("acknowledged", "altered", "digests", "entries", "group", "last_checked", "model", "results")
+    __slots__ = ("acknowledged", "altered", "digests", "entries", "group", "last_checked_index", "model", "results")
 
     def __init__(self, group: GroupId, model: SessionModel) -> None:
         self.group = group
@@ -35,7 +35,7 @@ class MachineChecker:
         # Per applied entry: checksum of its results, and the digest of the state after it where one was taken.
         self.results: dict[LogIndex, int] = {}
         self.digests: dict[LogIndex, tuple[str, NodeId]] = {}
-        self.last_checked: LogIndex = 0
+        self.last_checked_index: LogIndex = 0
         self.entries: list[Entry] = []  # that the model has seen
         # Nodes whose state was deliberately corrupted. They are not checked until they are wiped.
         self.altered: set[NodeId] = set()
@@ -45,7 +45,7 @@ class MachineChecker:
     def _broken(self, invariant: str, detail: str) -> InvariantBroken:
         return InvariantBroken(invariant, f"group {self.group}: {detail}")
 
-    def as_of(self, index: LogIndex, model: SessionModel) -> "MachineChecker":
+    def rewound_to(self, index: LogIndex, model: SessionModel) -> "MachineChecker":
         """Return a checker for a group that starts from the state after entry `index`. `model` must be new."""
         checker = MachineChecker(self.group, model)
         checker.entries = [entry for entry in self.entries if entry.index <= index]
@@ -53,7 +53,7 @@ class MachineChecker:
             model.apply(entry)
         checker.results = {at: result for at, result in self.results.items() if at <= index}
         checker.digests = {at: digest for at, digest in self.digests.items() if at <= index}
-        checker.last_checked = checker.acknowledged = index
+        checker.last_checked_index = checker.acknowledged = index
         return checker
 
     def on_applied(self, node: NodeId, entry: Entry, results: Sequence[Any], machine: Machine) -> None:
@@ -67,17 +67,17 @@ class MachineChecker:
             raise self._broken(
                 "machines agree", f"{node} answers entry {entry.term}:{index} differently: {list(results)!r:.300}"
             )
-        if index > self.last_checked:
-            self.last_checked = index
+        if index > self.last_checked_index:
+            self.last_checked_index = index
             self.entries.append(entry)
             expected = self.model.apply(entry)
-            answers = [plain(result) for result in results]
+            answers = [to_model_answer(result) for result in results]
             if answers != expected:
                 raise self._broken(
                     self.model.promise,
                     f"{node} answers entry {entry.term}:{index} with {answers!r:.300}, expected {expected!r:.300}",
                 )
-        if not index % DIGEST_EVERY:
+        if not index % DIGEST_INTERVAL_ENTRIES:
             self.compare(node, index, machine.digest())
 
     def compare(self, node: NodeId, index: LogIndex, digest: str) -> None:
@@ -102,7 +102,7 @@ class MachineChecker:
             )
         self.acknowledged = max(self.acknowledged, index)
 
-    def on_page(
+    def check_multi_key_read(
         self, items: dict[bytes, tuple[bytes, int]], keys: Iterable[bytes], since: LogIndex, until: LogIndex
     ) -> None:
         """Check that a read of `keys` matches a single state between entries `since` and `until`."""
@@ -116,7 +116,7 @@ class MachineChecker:
         )
 
 
-class WatchedMachine:
+class CheckedMachine:
     """Wraps a machine and reports each applied entry to the checker."""
 
     __slots__ = ("_checker", "_node", "applied", "inner")
@@ -159,7 +159,7 @@ class WatchedMachine:
         return self.inner.digest()
 
 
-class WatchedDurableMachine(WatchedMachine):
+class CheckedDurableMachine(CheckedMachine):
     """A WatchedMachine for a machine with its own storage."""
 
     __slots__ = ()

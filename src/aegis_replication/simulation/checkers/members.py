@@ -16,7 +16,7 @@ from aegis_replication.simulation.checkers.durability import DurabilityChecker
 class MembersChecker:
     """Watches the configurations of one group from outside."""
 
-    __slots__ = ("_added", "_durability", "_format_highest", "_group", "_removed")
+    __slots__ = ("_learner_added_indexes", "_durability", "_format_highest", "_group", "_removed")
 
     def __init__(self, group: GroupId, durability: DurabilityChecker, format_highest: Callable[[NodeId], int]) -> None:
         # The newest format that the program of a node knows, or, while it is down, that of its next start.
@@ -24,7 +24,7 @@ class MembersChecker:
         self._group = group
         self._durability = durability
         # At which entry each learner came in, as the first log that held it says.
-        self._added: dict[NodeId, LogIndex] = {}
+        self._learner_added_indexes: dict[NodeId, LogIndex] = {}
         # By (leader, term): when its removal from the voters was first seen committed.
         self._removed: dict[tuple[NodeId, Term], float] = {}
 
@@ -38,9 +38,10 @@ class MembersChecker:
                 continue
             made, before = decode_configuration(entry.payload), replica.raft.configurations.before(entry.index)
             is_forced = made.interventions != before.interventions  # as when a survivor was made the only voter
-            if before.voters and not is_forced and not overlap(before, made):
+            if before.voters and not is_forced and not quorums_overlap(before, made):
                 raise self._broken(
-                    "majorities overlap", f"{node} writes {_text(made)} at entry {entry.index} after {_text(before)}"
+                    "majorities overlap",
+                    f"{node} writes {_describe(made)} at entry {entry.index} after {_describe(before)}",
                 )
             if replica.raft.is_leader and entry.term == replica.raft.term:
                 self._on_appended(node, entry.index, before, made)
@@ -54,10 +55,10 @@ class MembersChecker:
                     f"{self._format_highest(member)}",
                 )
         for newcomer in set(made.learners) - before.members:  # excludes demoted voters
-            self._added[newcomer] = index
+            self._learner_added_indexes[newcomer] = index
         for promoted in set(made.voters) - set(before.voters):
-            added = self._added.get(promoted, 0)
-            held = self._durability.shadow(promoted, self._group).applicable
+            added = self._learner_added_indexes.get(promoted, 0)
+            held = self._durability.model_of(promoted, self._group).applicable_index
             if held < added:
                 raise self._broken(
                     "no lagging voter", f"{node} promotes {promoted}, which holds {held} and was added at entry {added}"
@@ -65,7 +66,7 @@ class MembersChecker:
 
     def forget(self, node: NodeId) -> None:
         """Note that `node` has lost its log. A leader that can't know this yet may rightly promote it."""
-        self._added.pop(node, None)
+        self._learner_added_indexes.pop(node, None)
 
     def on_sent(self, node: NodeId, target: NodeId, message: Message, replica: Replica) -> None:
         """Check that a leadership transfer's target has caught up (thesis §3.10), and `target` supports `message`."""
@@ -95,7 +96,7 @@ class MembersChecker:
                 raise self._broken("removed leader steps down", f"{node} leads {late_ms:.0f} ms after its removal")
 
 
-def overlap(before: Configuration, after: Configuration) -> bool:
+def quorums_overlap(before: Configuration, after: Configuration) -> bool:
     """Return whether every quorum of `before` shares a voter with every quorum of `after`."""
     old, new = set(before.voters), set(after.voters)
     if before.is_joint:
@@ -105,6 +106,6 @@ def overlap(before: Configuration, after: Configuration) -> bool:
     return len(old.symmetric_difference(new)) <= 1
 
 
-def _text(configuration: Configuration) -> str:
+def _describe(configuration: Configuration) -> str:
     halves = "".join(configuration.voters) + (f"/{''.join(configuration.outgoing)}" if configuration.is_joint else "")
     return f"{halves}+{''.join(configuration.learners)}" if configuration.learners else halves

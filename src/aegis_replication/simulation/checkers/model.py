@@ -15,31 +15,31 @@ from aegis_replication.state_machine import commands
 from aegis_replication.state_machine.base import Failure
 
 _encode = msgspec.msgpack.Encoder().encode
-_plain = msgspec.msgpack.Decoder().decode
+_decode_untyped = msgspec.msgpack.Decoder().decode
 _decode = msgspec.msgpack.Decoder(list[tuple[bytes, int, int, commands.Command | commands.Lift | None]]).decode
 
 Answer = Any
 """A result as plain values (Swap as [succeeded, version]), or ("failure", status)."""
 
 
-def failure(status: int) -> Answer:
+def failure_answer(status: int) -> Answer:
     return ("failure", status)
 
 
-def plain(result: Any) -> Answer:
+def to_model_answer(result: Any) -> Answer:
     """Convert a machine's result to the model's representation."""
-    return failure(result.status) if type(result) is Failure else _plain(_encode(result))
+    return failure_answer(result.status) if type(result) is Failure else _decode_untyped(_encode(result))
 
 
 class _ModelSession:
     """A session with the results of all its commands."""
 
-    __slots__ = ("answers", "floor", "stamp", "used")
+    __slots__ = ("answers", "floor", "last_used_stamp", "used")
 
     def __init__(self) -> None:
         self.floor = 0
         self.used = 0  # position of the last command that used it, and its entry's stamp
-        self.stamp = 0
+        self.last_used_stamp = 0
         self.answers: dict[int, Answer] = {}
 
 
@@ -49,11 +49,11 @@ class SessionModel:
     __slots__ = (
         "answers",
         "idle_ms",
-        "plain_positions",
-        "positions",
+        "sessionless_positions",
+        "apply_positions",
         "sessions",
         "sessions_max",
-        "_position",
+        "_last_position",
         "_stamp",
     )
 
@@ -69,64 +69,66 @@ class SessionModel:
         self.answers: dict[tuple[bytes, int], tuple[int, Answer]] = {}
         # Each command's position in the order of effects. Commands without a session are keyed by their encoded body,
         # which must be unique to be useful.
-        self.positions: dict[tuple[bytes, int], int] = {}
-        self.plain_positions: dict[bytes, int] = {}
-        self._position = 0
+        self.apply_positions: dict[tuple[bytes, int], int] = {}
+        self.sessionless_positions: dict[bytes, int] = {}
+        self._last_position = 0
         self._stamp = 0
 
     def decode(self, payload: memoryview) -> list[tuple[bytes, int, int, Any]]:
         """Return the commands of an entry."""
         raise NotImplementedError
 
-    def carry_out(self, body: Any) -> Answer:
+    def execute(self, body: Any) -> Answer:
         """Execute a command and return its result."""
         raise NotImplementedError
 
     def apply(self, entry: Entry) -> list[Answer]:
         """Apply `entry` and return the results of its commands, in order."""
         self._stamp = entry.stamp
-        idle = [name for name, each in self.sessions.items() if each.stamp < entry.stamp - (self.idle_ms << 16)]
+        idle = [
+            name for name, each in self.sessions.items() if each.last_used_stamp < entry.stamp - (self.idle_ms << 16)
+        ]
         for name in idle:
             del self.sessions[name]
-        return [self._command(entry.index, *command) for command in self.decode(entry.payload)]
+        return [self._apply_command(entry.index, *command) for command in self.decode(entry.payload)]
 
-    def _command(self, index: int, name: bytes, sequence: int, floor: int, body: Any) -> Answer:
-        self._position += 1
+    def _apply_command(self, index: int, name: bytes, sequence: int, floor: int, body: Any) -> Answer:
+        self._last_position += 1
         if not name:
-            self.plain_positions.setdefault(_encode(body), self._position)
-            return self.carry_out(body)
+            self.sessionless_positions.setdefault(_encode(body), self._last_position)
+            return self.execute(body)
         session = self.sessions.get(name)
         if not sequence:
-            return self._open(name, session)
+            return self._open_session(name, session)
         if session is None:
-            return failure(SESSION_EXPIRED)
+            return failure_answer(SESSION_EXPIRED)
         floor = max(floor, session.floor)
         if not floor <= sequence < floor + 1024:
-            return failure(REFUSED)
+            return failure_answer(REFUSED)
         if sequence not in session.answers:
-            answer = self.carry_out(body)
-            if answer == failure(REFUSED):
+            answer = self.execute(body)
+            if answer == failure_answer(REFUSED):
                 return answer
             session.answers[sequence] = answer
             self.answers[name, sequence] = (index, answer)
-            self.positions[name, sequence] = self._position
-        session.floor, session.used, session.stamp = floor, self._position, self._stamp
+            self.apply_positions[name, sequence] = self._last_position
+        session.floor, session.used, session.last_used_stamp = floor, self._last_position, self._stamp
         return session.answers[sequence]
 
-    def _open(self, name: bytes, session: _ModelSession | None) -> Answer:
+    def _open_session(self, name: bytes, session: _ModelSession | None) -> Answer:
         if session is None:
             session = self.sessions[name] = _ModelSession()
-            session.used, session.stamp = self._position, self._stamp
+            session.used, session.last_used_stamp = self._last_position, self._stamp
             if len(self.sessions) > self.sessions_max:
                 del self.sessions[min(self.sessions, key=lambda each: self.sessions[each].used)]
-        session.used, session.stamp = self._position, self._stamp
+        session.used, session.last_used_stamp = self._last_position, self._stamp
         return 1024
 
     def position(self, session: bytes, sequence: int, body: Any) -> int:
         """Return a command's position in the order of effects, or 0 if it was never applied."""
         if session:
-            return self.positions.get((session, sequence), 0)
-        return self.plain_positions.get(_encode(body), 0)
+            return self.apply_positions.get((session, sequence), 0)
+        return self.sessionless_positions.get(_encode(body), 0)
 
 
 class KeyValueModel(SessionModel):
@@ -163,21 +165,21 @@ class KeyValueModel(SessionModel):
 
     # --- commands ---
 
-    def carry_out(self, body: Any) -> Answer:
+    def execute(self, body: Any) -> Answer:
         if body is None:
-            return failure(INVALID)
+            return failure_answer(INVALID)
         if isinstance(body, commands.Lift):
             self.revision = max(self.revision, body.revision)
             return None
         items, revision = dict(self.items), self.revision
-        answer, wrote = self._operation(body, revision + 1)
+        answer, wrote = self._execute_operation(body, revision + 1)
         if wrote:
             self.revision = revision + 1
         else:
             self.items = items
         return answer
 
-    def _operation(self, body: Any, version: int) -> tuple[Answer, bool]:
+    def _execute_operation(self, body: Any, version: int) -> tuple[Answer, bool]:
         """Return an operation's result and whether it wrote. If it didn't, the caller discards its changes."""
         items = self.items
         match body:
@@ -191,7 +193,7 @@ class KeyValueModel(SessionModel):
                 gone = items.pop(key, None)
                 return (list(gone) if gone else None), gone is not None
             case commands.CompareAndSet(key, value, expect, expect_version):
-                if not _as_expected(items.get(key), expect, expect_version):
+                if not _matches_expectation(items.get(key), expect, expect_version):
                     return [False, items[key][1] if key in items else 0], False
                 if value is None:
                     return [True, 0], items.pop(key, None) is not None
@@ -206,7 +208,7 @@ class KeyValueModel(SessionModel):
                     del items[key]
                 return len(keys), bool(keys)
             case commands.Batch(operations, conditions):
-                return self._batch(operations, conditions, version)
+                return self._execute_batch(operations, conditions, version)
         raise AssertionError(f"the model knows no {body!r}")
 
     def _increment(self, key: bytes, by: int, version: int) -> tuple[Answer, bool]:
@@ -214,18 +216,18 @@ class KeyValueModel(SessionModel):
         try:
             number = int(held[0].decode("ascii")) if held else 0
         except ValueError:
-            return failure(NOT_AN_INTEGER), False
+            return failure_answer(NOT_AN_INTEGER), False
         number += by
         self.items[key] = (b"%d" % number, version)
         return number, True
 
-    def _batch(self, operations: Sequence[Any], conditions: Sequence[Any], version: int) -> tuple[Answer, bool]:
+    def _execute_batch(self, operations: Sequence[Any], conditions: Sequence[Any], version: int) -> tuple[Answer, bool]:
         for position, condition in enumerate(conditions):
-            if not _as_expected(self.items.get(condition.key), condition.expect, condition.expect_version):
+            if not _matches_expectation(self.items.get(condition.key), condition.expect, condition.expect_version):
                 return [False, [], position], False
         answers, wrote = [], False
         for position, operation in enumerate(operations):
-            answer, changed = self._operation(operation, version)
+            answer, changed = self._execute_operation(operation, version)
             if isinstance(answer, tuple):  # a failure
                 return answer, False
             if isinstance(operation, commands.CompareAndSet) and not answer[0]:
@@ -235,7 +237,7 @@ class KeyValueModel(SessionModel):
         return [True, answers, None], wrote
 
 
-def _as_expected(held: tuple[bytes, int] | None, expect: bytes | None, expect_version: int | None) -> bool:
+def _matches_expectation(held: tuple[bytes, int] | None, expect: bytes | None, expect_version: int | None) -> bool:
     if expect is not None and (held is None or held[0] != expect):
         return False
     return expect_version is None or expect_version == (held[1] if held else 0)

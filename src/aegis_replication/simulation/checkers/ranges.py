@@ -9,8 +9,8 @@ from aegis_replication._core.protocol.wire import REFUSED
 from aegis_replication._core.sharding.shard_machine import Split
 from aegis_replication._core.transactions.commands import Defer
 from aegis_replication.errors import InvariantBroken
-from aegis_replication.simulation.checkers.model import Answer, failure
-from aegis_replication.simulation.checkers.transactions import Items, Ledger, ShardModel, Writes, _Body
+from aegis_replication.simulation.checkers.model import Answer, failure_answer
+from aegis_replication.simulation.checkers.transactions import Items, ShardModel, TransactionLedger, Writes, _Body
 from aegis_replication.state_machine import commands
 from aegis_replication.state_machine.coordination import Track
 
@@ -22,7 +22,7 @@ class RangeModel(ShardModel):
 
     __slots__ = ("history_id", "seen")
 
-    def __init__(self, ledger: Ledger, sessions_max: int, idle_ms: int) -> None:
+    def __init__(self, ledger: TransactionLedger, sessions_max: int, idle_ms: int) -> None:
         super().__init__(ledger, sessions_max, idle_ms)
         self.history_id = 0
         self.seen: dict[commands.CheckRange, Items] = {}  # what a client read before it made each check
@@ -31,44 +31,47 @@ class RangeModel(ShardModel):
         """Return the commands of an entry."""
         return _decode(payload)
 
-    def take_effect(self, batch: commands.Batch, writes: Writes) -> None:
+    def append_serial_state(self, batch: commands.Batch, writes: Writes) -> None:
         """Also check that each range is exactly as its client read it, at this point of the serial order."""
         for each in batch.operations:
-            if isinstance(each, commands.CheckRange) and (now := _within(self.serial[-1], each)) != self.seen[each]:
+            if (
+                isinstance(each, commands.CheckRange)
+                and (now := _items_in_range(self.serial_states[-1], each)) != self.seen[each]
+            ):
                 raise InvariantBroken("no phantoms", f"a transaction read {self.seen[each]}, and commits beside {now}")
-        super().take_effect(batch, writes)
+        super().append_serial_state(batch, writes)
 
-    def carry_out(self, body: Any) -> Answer:
+    def execute(self, body: Any) -> Answer:
         """Return the answer to a command that is to have its effect now."""
         if isinstance(body, Defer):
             return ["locked", [body.key], None]
         if isinstance(body, Track):
             self.history_id, self.revision = self.history_id or body.history_id, max(self.revision, 1)
             return None
-        return super().carry_out(body)
+        return super().execute(body)
 
-    def _batch(self, operations: Sequence[Any], conditions: Sequence[Any], version: int) -> tuple[Answer, bool]:
+    def _execute_batch(self, operations: Sequence[Any], conditions: Sequence[Any], version: int) -> tuple[Answer, bool]:
         """Fail a batch if a range differs from what was read. The model compares items, not counts and versions."""
         for position, each in enumerate(operations, len(conditions)):
-            if isinstance(each, commands.CheckRange) and _within(self.items, each) != self.seen[each]:
+            if isinstance(each, commands.CheckRange) and _items_in_range(self.items, each) != self.seen[each]:
                 return [False, [], position], False
             if isinstance(each, commands.MarkRevision) and not self.history_id:
-                return failure(REFUSED), False
-        return super()._batch(operations, conditions, version)
+                return failure_answer(REFUSED), False
+        return super()._execute_batch(operations, conditions, version)
 
-    def _operation(self, body: Any, version: int) -> tuple[Answer, bool]:
+    def _execute_operation(self, body: Any, version: int) -> tuple[Answer, bool]:
         """Return an operation's result and whether it wrote."""
         if isinstance(body, commands.CheckRange):
             return [True, 0], False
         if isinstance(body, commands.MarkRevision):
             return [self.history_id, self.revision], False
-        return super()._operation(body, version)
+        return super()._execute_operation(body, version)
 
-    def _resolve(self, transaction: bytes, is_committed: bool) -> bool:
+    def _resolve_transaction(self, transaction: bytes, is_committed: bool) -> bool:
         """End a transaction here. With a history, its writes take a new revision."""
         if self.history_id and is_committed and transaction in self.prepared and self.prepared[transaction][1]:
             self.revision += 1
-        return super()._resolve(transaction, is_committed)
+        return super()._resolve_transaction(transaction, is_committed)
 
     def _split(self, split: Split) -> bool:
         """Split the shard. The new one inherits the history."""
@@ -79,6 +82,6 @@ class RangeModel(ShardModel):
         return True
 
 
-def _within(items: Items, check: commands.CheckRange) -> Items:
+def _items_in_range(items: Items, check: commands.CheckRange) -> Items:
     """Return the items in the range of `check`."""
     return {key: item for key, item in items.items() if check.start <= key and (check.end is None or key < check.end)}

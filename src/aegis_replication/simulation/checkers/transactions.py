@@ -24,7 +24,7 @@ from aegis_replication._core.transactions.commands import (
 )
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.shard.map import token_of
-from aegis_replication.simulation.checkers.model import Answer, KeyValueModel, _as_expected, failure
+from aegis_replication.simulation.checkers.model import Answer, KeyValueModel, _matches_expectation, failure_answer
 from aegis_replication.state_machine import commands
 
 Items: TypeAlias = dict[bytes, tuple[bytes, int]]
@@ -36,7 +36,7 @@ _Body: TypeAlias = (
 _decode = msgspec.msgpack.Decoder(list[tuple[bytes, int, int, _Body]]).decode
 
 
-class Ledger:
+class TransactionLedger:
     """The outcomes of all transactions of one cluster. Its methods raise InvariantBroken."""
 
     def __init__(self, model: "type[ShardModel] | None" = None) -> None:
@@ -61,23 +61,23 @@ class Ledger:
             raise InvariantBroken("one outcome", f"{format_id(transaction)} commits after it has ended")
         self.committed.add(transaction)
         for shard in holding:
-            shard.take_effect(*shard.prepared[transaction])
+            shard.append_serial_state(*shard.prepared[transaction])
 
 
 class ShardModel(KeyValueModel):
     """What a shard's machine must answer, and the states of its keys in the serial order."""
 
-    __slots__ = ("_last_split", "_ledger", "prepared", "records", "serial", "split_off")
+    __slots__ = ("_last_split", "_ledger", "prepared", "records", "serial_states", "split_off")
 
     promise: ClassVar[str] = "shards obey locks and sessions"
 
-    def __init__(self, ledger: Ledger, sessions_max: int, idle_ms: int) -> None:
+    def __init__(self, ledger: TransactionLedger, sessions_max: int, idle_ms: int) -> None:
         super().__init__(sessions_max, idle_ms)
         self._ledger = ledger
         ledger.shards.append(self)
         self.prepared: dict[bytes, tuple[commands.Batch, Writes]] = {}
         self.records: dict[bytes, set[int]] = {}
-        self.serial: list[Items] = [{}]  # the oldest first
+        self.serial_states: list[Items] = [{}]  # the oldest first
         self._last_split: Split | None = None
         self.split_off: dict[bytes, ShardModel] = {}  # the models of new shards, by their first tokens
 
@@ -87,28 +87,28 @@ class ShardModel(KeyValueModel):
 
     # --- the serial order ---
 
-    def take_effect(self, batch: commands.Batch, writes: Writes) -> None:
+    def append_serial_state(self, batch: commands.Batch, writes: Writes) -> None:
         """Append the state after a batch, whose conditions must hold in the state before it."""
-        state = self.serial[-1]
+        state = self.serial_states[-1]
         for each in batch.conditions:
-            if not _as_expected(state.get(each.key), each.expect, each.expect_version):
+            if not _matches_expectation(state.get(each.key), each.expect, each.expect_version):
                 raise InvariantBroken("strictly serializable", f"{each} passes beside {state.get(each.key)}")
-        self.serial.append(_written(state, writes))
+        self.serial_states.append(_items_after_writes(state, writes))
 
     def check_read(self, keys: Iterable[bytes], found: Items, since: int) -> None:
         """Check that a read of `keys` shows one of the serial states from number `since` on."""
-        if all(found != {key: state[key] for key in keys if key in state} for state in self.serial[since:]):
+        if all(found != {key: state[key] for key in keys if key in state} for state in self.serial_states[since:]):
             raise InvariantBroken("strictly serializable", f"a read shows {found}, which held at no time of its call")
 
     # --- the reference model ---
 
-    def carry_out(self, body: Any) -> Answer:
+    def execute(self, body: Any) -> Answer:
         """Return the answer to a command that is to have its effect now."""
         match body:
             case Resolve(outcomes):
-                return sum(self._resolve(*outcome) for outcome in outcomes)
+                return sum(self._resolve_transaction(*outcome) for outcome in outcomes)
             case Decide(asked):
-                return [self._decide(transaction) for transaction, _ in asked]
+                return [self._decide_transaction(transaction) for transaction, _ in asked]
             case Forget(told):
                 for transaction, shard in told:
                     self.records.get(transaction, set()).discard(shard)
@@ -116,25 +116,25 @@ class ShardModel(KeyValueModel):
             case Split():
                 return not self.prepared and self._split(body)
             case commands.Lift():
-                return super().carry_out(body)
+                return super().execute(body)
             case Release():
                 return None
             case Outdated():
-                return failure(OUTDATED)
+                return failure_answer(OUTDATED)
         return self._write(body)
 
     def _split(self, split: Split) -> bool:
         """Move the keys from a token on to the model of a new shard, and return True."""
         self._last_split = split
         new = self.split_off[split.at] = type(self)(self._ledger, self.sessions_max, self.idle_ms)
-        new.items = {key: item for key, item in self.items.items() if self._has_left(key)}
-        new.revision, new._position, new.serial = self.revision, self._position, [dict(new.items)]
+        new.items = {key: item for key, item in self.items.items() if self._is_split_off(key)}
+        new.revision, new._last_position, new.serial_states = self.revision, self._last_position, [dict(new.items)]
         new.history = {key: [(0, item)] for key, item in new.items.items()}
         self.items = {key: item for key, item in self.items.items() if key not in new.items}
-        self.serial.append(dict(self.items))
+        self.serial_states.append(dict(self.items))
         return True
 
-    def _has_left(self, key: bytes) -> bool:
+    def _is_split_off(self, key: bytes) -> bool:
         """Whether `key` belongs to a shard that was split off from this one."""
         return self._last_split is not None and token_of(self._last_split.strategy, key) >= self._last_split.at
 
@@ -142,42 +142,42 @@ class ShardModel(KeyValueModel):
         """Return the answer to a command about keys."""
         plain = getattr(body, "part", body)
         batch = plain if isinstance(plain, commands.Batch) else commands.Batch((plain,))
-        if any(map(self._has_left, commands.keys_of(batch))):
+        if any(map(self._is_split_off, commands.keys_of(batch))):
             raise InvariantBroken("each key has one shard", f"{body!r:.200} is executed after a split")
-        if any(_conflict(batch, held) for held, _ in self.prepared.values()):
-            return failure(REFUSED) if getattr(body, "may_wait", True) else ["locked", [], None]
+        if any(_batches_conflict(batch, held) for held, _ in self.prepared.values()):
+            return failure_answer(REFUSED) if getattr(body, "may_wait", True) else ["locked", [], None]
         before = dict(self.items)
-        answer = super().carry_out(plain)
+        answer = super().execute(plain)
         writes = {key: self.items.get(key) for key in before | self.items if before.get(key) != self.items.get(key)}
         if plain is body or isinstance(answer, tuple):
             if writes:
-                self.take_effect(batch, writes)
+                self.append_serial_state(batch, writes)
             return answer
-        return self._vote(body, answer, before, writes)
+        return self._vote_on_part(body, answer, before, writes)
 
-    def _vote(self, body: Prepare | Commit, answer: Answer, before: Items, writes: Writes) -> Answer:
+    def _vote_on_part(self, body: Prepare | Commit, answer: Answer, before: Items, writes: Writes) -> Answer:
         """Return the vote on a part that was just carried out, with `answer`. A Prepare goes back to `before`."""
         if not answer[0]:
             return ["changed", *answer[1:]]
         if isinstance(body, Prepare):
             self.items, self.prepared[body.transaction] = before, (body.part, writes)
             return ["prepared", *answer[1:]]
-        self.take_effect(body.part, writes)
+        self.append_serial_state(body.part, writes)
         self._ledger.on_commit(body)
         self.records[body.transaction] = set(body.others)
         return ["committed", *answer[1:]]
 
-    def _resolve(self, transaction: bytes, is_committed: bool) -> bool:
+    def _resolve_transaction(self, transaction: bytes, is_committed: bool) -> bool:
         """End a transaction here, and return whether it was prepared."""
         if transaction not in self.prepared:
             return False
         self._ledger.on_outcome(transaction, is_committed, "a shard")
         _, writes = self.prepared.pop(transaction)
         if is_committed:
-            self.items = _written(self.items, writes)
+            self.items = _items_after_writes(self.items, writes)
         return True
 
-    def _decide(self, transaction: bytes) -> bool:
+    def _decide_transaction(self, transaction: bytes) -> bool:
         """Close a transaction's sequence, and return whether it is on record."""
         _, session, sequence = place_of(transaction)
         if session in self.sessions:
@@ -185,22 +185,22 @@ class ShardModel(KeyValueModel):
         return bool(self.records.get(transaction))
 
 
-def _written(items: Items, writes: Writes) -> Items:
+def _items_after_writes(items: Items, writes: Writes) -> Items:
     """Return `items` after `writes`."""
     return {key: item for key, item in {**items, **writes}.items() if item is not None}
 
 
-def _conflict(one: commands.Batch, other: commands.Batch) -> bool:
+def _batches_conflict(one: commands.Batch, other: commands.Batch) -> bool:
     """Whether one of two batches writes a key that the other reads or writes."""
     return any(
         max(start, other_start) < min(end, other_end)
         for writer, toucher in ((one, other), (other, one))
-        for start, end in [_span(each) for each in writer.operations if not isinstance(each, commands.Guard)]
-        for other_start, other_end in map(_span, toucher.operations + toucher.conditions)
+        for start, end in [_key_range_of(each) for each in writer.operations if not isinstance(each, commands.Guard)]
+        for other_start, other_end in map(_key_range_of, toucher.operations + toucher.conditions)
     )
 
 
-def _span(piece: Any) -> tuple[bytes, bytes]:
+def _key_range_of(piece: Any) -> tuple[bytes, bytes]:
     """Return the keys of a condition or operation as a range."""
     if isinstance(piece, commands.DeleteRange | commands.CheckRange | commands.MarkRevision):
         return piece.start, b"\xff" if piece.end is None else piece.end

@@ -10,7 +10,7 @@ from aegis_replication.errors import CorruptRecord, InvariantBroken
 from aegis_replication.log import SnapshotMeta
 
 
-def check_named(host: Any, group: GroupId, meta: SnapshotMeta) -> None:
+def check_published_snapshot(host: Any, group: GroupId, meta: SnapshotMeta) -> None:
     """Check that a snapshot is intact when it gets its final name, since it isn't verified again until needed."""
     found = host.storage.snapshots.newest(group)
     if found is not None and found.index > meta.index:
@@ -24,7 +24,7 @@ def check_named(host: Any, group: GroupId, meta: SnapshotMeta) -> None:
         raise InvariantBroken("named snapshots are whole", f"{host.node}: {error}") from error
 
 
-def check_sent(node: NodeId, target: NodeId, message: Message, replica: Replica, chunk_bytes: int) -> None:
+def check_chunk_window(node: NodeId, target: NodeId, message: Message, replica: Replica, chunk_bytes: int) -> None:
     """Check that at most one window of chunks is in flight to a follower."""
     if isinstance(message, InstallSnapshot):
         in_flight = replica.sending.in_flight_bytes(target)

@@ -9,7 +9,7 @@ from aegis_replication._base.ids import LogIndex
 from aegis_replication._core.protocol.wire import INVALID
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.log import Entry
-from aegis_replication.simulation.checkers.model import Answer, SessionModel, failure, plain
+from aegis_replication.simulation.checkers.model import Answer, SessionModel, failure_answer, to_model_answer
 from aegis_replication.state_machine._user.machine import UserMachine
 
 
@@ -25,7 +25,7 @@ class Query(msgspec.Struct, frozen=True):
 class UserModel(SessionModel):
     """A model that runs the user's class with the session handling of SessionModel."""
 
-    __slots__ = ("_decode", "_entries", "_make", "_queries", "machine")
+    __slots__ = ("_decode", "_entries", "_make_machine", "_queries", "machine")
 
     promise: ClassVar[str] = (
         "machines agree (does a command depend on time, chance or anything else beside state and arguments?)"
@@ -33,7 +33,7 @@ class UserModel(SessionModel):
 
     def __init__(self, make: Callable[[], UserMachine], sessions_max: int, idle_ms: int) -> None:
         super().__init__(sessions_max, idle_ms)
-        self._make = make
+        self._make_machine = make
         self.machine = make()
         body: Any = Union[(*self.machine.handlers, None)]
         command: Any = tuple[bytes, int, int, body]
@@ -51,8 +51,8 @@ class UserModel(SessionModel):
         self.machine.begin(entry)
         return super().apply(entry)
 
-    def carry_out(self, body: Any) -> Answer:
-        return failure(INVALID) if body is None else plain(self.machine.handlers[type(body)](body))
+    def execute(self, body: Any) -> Answer:
+        return failure_answer(INVALID) if body is None else to_model_answer(self.machine.handlers[type(body)](body))
 
     def on_query(self, query: Query) -> None:
         """Record a query for `check_queries`."""
@@ -60,14 +60,14 @@ class UserModel(SessionModel):
 
     def check_queries(self) -> None:
         """Replay the log and check that each query matches a state between its call and its return."""
-        twin = UserModel(self._make, self.sessions_max, self.idle_ms)
+        twin = UserModel(self._make_machine, self.sessions_max, self.idle_ms)
         waiting = sorted(self._queries, key=lambda query: query.since)
         first = 0  # the state now is that after entries [first, entry.index)
         for entry in self._entries:
-            waiting = twin._without_explained(waiting, first, entry.index - 1)
+            waiting = twin._unexplained_queries(waiting, first, entry.index - 1)
             twin.apply(entry)
             first = entry.index
-        waiting = twin._without_explained(waiting, first, 2**63)
+        waiting = twin._unexplained_queries(waiting, first, 2**63)
         if waiting:
             query = waiting[0]
             raise InvariantBroken(
@@ -76,9 +76,11 @@ class UserModel(SessionModel):
                 f"{query.until} gives that",
             )
 
-    def _without_explained(self, queries: list[Query], first: LogIndex, last: LogIndex) -> list[Query]:
+    def _unexplained_queries(self, queries: list[Query], first: LogIndex, last: LogIndex) -> list[Query]:
         return [
             query
             for query in queries
-            if query.since > last or query.until < first or plain(self.machine.query(query.body)) != query.answer
+            if query.since > last
+            or query.until < first
+            or to_model_answer(self.machine.query(query.body)) != query.answer
         ]

@@ -8,15 +8,15 @@ from bisect import bisect_left
 from collections.abc import Hashable, Iterable, Sequence
 from typing import Any
 
-from aegis_replication.simulation.checkers.linearizability import FOREVER, Anomaly, Operation, step
+from aegis_replication.simulation.checkers.linearizability import NEVER_RETURNED, Anomaly, Operation, apply_to_register
 
-Placed = tuple[int, Operation]
+PositionedOperation = tuple[int, Operation]
 """An operation's position in the order of effects, and the operation."""
 
 
-def check_in_order(placed: Iterable[Placed], reads: Iterable[Operation]) -> Anomaly | None:
+def check_in_log_order(placed: Iterable[PositionedOperation], reads: Iterable[Operation]) -> Anomaly | None:
     """Return the first anomaly in key order, or None. `placed` are the logged writes, `reads` the answered reads."""
-    writes_by_key: dict[str, list[Placed]] = {}
+    writes_by_key: dict[str, list[PositionedOperation]] = {}
     for write in placed:
         writes_by_key.setdefault(write[1].key, []).append(write)
     reads_by_key: dict[str, list[Operation]] = {}
@@ -34,9 +34,9 @@ def _check_key(key: str, writes: Sequence[Operation], reads: Sequence[Operation]
     states: list[Any] = [None]  # the key's value before the first write, after it, ...
     latest_call = 0
     for position, write in enumerate(writes):
-        state, answer = step(states[-1], write.action)
+        state, answer = apply_to_register(states[-1], write.action)
         # A write violates real-time order if it returned before an earlier write in the log was called.
-        if write.returned < latest_call or (write.returned != FOREVER and answer != write.result):
+        if write.returned < latest_call or (write.returned != NEVER_RETURNED and answer != write.result):
             return _anomaly(key, write, states[-1:], writes[max(0, position - 6) : position])
         latest_call = max(latest_call, write.called)
         states.append(state)

@@ -8,7 +8,7 @@ import msgspec
 from aegis_replication._base.ids import GroupId
 from aegis_replication._core.protocol import wire
 from aegis_replication.shard.map import Shard
-from aegis_replication.simulation.checkers.transactions import Ledger
+from aegis_replication.simulation.checkers.transactions import TransactionLedger
 from aegis_replication.simulation.cluster import Cluster
 from aegis_replication.simulation.coordination.model import CoordinationModel
 from aegis_replication.simulation.shards.cluster import ShardedCluster
@@ -21,12 +21,12 @@ COMPACTED: Final = object()
 
 
 class CoordinatingClient(ScriptedClient):
-    """A ScriptedClient with typed results. `successes` counts its completed rounds, for the check of liveness."""
+    """A ScriptedClient with typed results. `completed_rounds` serves the check of liveness."""
 
-    def __init__(self, index: int, cluster: Cluster, ledger: Ledger, timeout_ms: float) -> None:
+    def __init__(self, index: int, cluster: Cluster, ledger: TransactionLedger, timeout_ms: float) -> None:
         super().__init__(index, cluster, ledger, timeout_ms)
         self._is_sharded = isinstance(cluster, ShardedCluster)
-        self.successes = 0
+        self.completed_rounds = 0
 
     def _model(self, shard: GroupId) -> CoordinationModel:
         """Return the model of a shard."""
@@ -43,20 +43,20 @@ class CoordinatingClient(ScriptedClient):
             if (answer := answers.get(shard.id)) is not None
         }
 
-    def _splits_of(self, shards: Iterable[Shard]) -> dict[Shard, tuple[Shard, ...]]:
+    def _follow_splits(self, shards: Iterable[Shard]) -> dict[Shard, tuple[Shard, ...]]:
         """Adopt the newest known map, and return the parts of those `shards` that have split."""
         ranges = self._ranges = self.map or self._ranges
         return {each: ranges.shards_within(each) for each in shards if ranges[each.id].generation != each.generation}
 
-    def _ask_routes(self) -> None:
+    def _request_routes(self) -> None:
         """Ask for routes, if the cluster has shards."""
         if self._is_sharded:
-            super()._ask_routes()
+            super()._request_routes()
 
-    def _packet(self, kind: int, group: GroupId, number: int, body: bytes) -> bytes:
+    def _encode_request(self, kind: int, group: GroupId, number: int, body: bytes) -> bytes:
         """Return the packet of a request. Only with shards does it name a generation."""
         sender: Any = ScriptedClient if self._is_sharded else Client
-        return bytes(sender._packet(self, kind, group, number, body))
+        return bytes(sender._encode_request(self, kind, group, number, body))
 
     def receive(self, packet: bytes) -> None:
         """Take a node's reply. A write under a lease that has ended counts as unanswered."""

@@ -2,14 +2,14 @@
 
 from typing import Any, Final
 
-from aegis_replication._core.consensus.leader_lease import SAFE_PART
+from aegis_replication._core.consensus.leader_lease import SAFE_LEASE_FRACTION
 from aegis_replication._core.coordination.client.cursors import Position, position_after
 from aegis_replication._core.coordination.client.feed import Feed
 from aegis_replication._core.coordination.client.recipes import Acquired, Read, Recipe, Wait
 from aegis_replication._core.coordination.client.validity import Validity
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.shard.map import Shard
-from aegis_replication.simulation.checkers.transactions import Ledger
+from aegis_replication.simulation.checkers.transactions import TransactionLedger
 from aegis_replication.simulation.clock import drawn_clock
 from aegis_replication.simulation.cluster import Cluster
 from aegis_replication.simulation.coordination.client import COMPACTED, CoordinatingClient
@@ -17,7 +17,7 @@ from aegis_replication.simulation.shards.transaction_clients import Script
 from aegis_replication.state_machine import commands
 from aegis_replication.state_machine.coordination import Grant, LimitHistory, Renew, Revoke, Select
 
-COUNTED: Final = (
+FAULT_COUNTERS: Final = (
     "lock_acquired",
     "lock_handed_over",
     "lease_abandoned",
@@ -27,18 +27,18 @@ COUNTED: Final = (
 )
 
 TTL_MS_MAX: Final = 1_500
-RECIPES: Final = (Recipe(b"locks", b"one"), Recipe(b"locks", b"two", 2))
+LOCK_RECIPES: Final = (Recipe(b"locks", b"one"), Recipe(b"locks", b"two", 2))
 KEYS: Final = [b"%b/%d" % (name, number) for name in (b"expiring", b"leased") for number in range(4)]
 
 _FLOOD_KEYS: Final = [b"flood/%02d" % number for number in range(45)]
-_TRUST: Final = "no lease expires while its client trusts it"
+_LEASE_TRUST_INVARIANT: Final = "no lease expires while its client trusts it"
 _ROUNDING_MS: Final = 1.0  # a Tick carries whole milliseconds
 
 
 class Lease:
     """A lease as its holder knows it. It is trusted until its validity ends, even if the holder has died."""
 
-    def __init__(self, id: int, ttl_ms: int, holder: "Holder") -> None:
+    def __init__(self, id: int, ttl_ms: int, holder: "LockHolder") -> None:
         self.id, self.validity, self.clock = id, Validity(ttl_ms), holder.own_clock
         self.shards: list[Shard] = []  # that have acknowledged the grant, and their parts
 
@@ -52,22 +52,24 @@ Slots = dict[bytes, tuple[int, Lease]]
 """The highest token that any holder has got for each holder key, and the lease of that holder."""
 
 
-class Holder(CoordinatingClient):
+class LockHolder(CoordinatingClient):
     """Writes keys with ttls and under leases, and holds locks. It renews between its other requests."""
 
-    def __init__(self, index: int, cluster: Cluster, ledger: Ledger, timeout_ms: float, slots: Slots) -> None:
+    def __init__(
+        self, index: int, cluster: Cluster, ledger: TransactionLedger, timeout_ms: float, slots: Slots
+    ) -> None:
         super().__init__(index, cluster, ledger, timeout_ms)
         self.own_clock, self._slots = drawn_clock(cluster.clock, self.name, cluster._clock_error), slots
         self._lease: Lease
 
-    def _work(self) -> Script:
+    def _next_script(self) -> Script:
         """Write expiring keys, limit or flood the history, or work under a new lease."""
         random, chance = self._random, self._random.random()
-        self._splits_of(())
+        self._follow_splits(())
         if chance < 0.05:
             yield {random.choice(self._ranges.shards).id: LimitHistory(random.choice((8, 40, 200)))}
             if chance < 0.03:
-                yield from self._flood()
+                yield from self._flood_history()
         elif chance < 0.45:
             key, ttl_ms = random.choice(KEYS), random.choice((1, 50, 400))
             single = random.choice(
@@ -79,13 +81,13 @@ class Holder(CoordinatingClient):
             )
         else:
             lease = self._lease = Lease(random.getrandbits(62) + 1, random.choice((1_000, TTL_MS_MAX)), self)
-            acquired = yield from self._acquire(random.choice(RECIPES))
+            acquired = yield from self._acquire(random.choice(LOCK_RECIPES))
             if acquired is not None:
-                yield from self._hold(acquired.fence)
+                yield from self._write_while_holding(acquired.fence)
             if random.random() < 0.1:
                 self._cluster.faults["lease_abandoned"] += 1
                 return
-            self._check_trust(lease)
+            self._check_lease_not_expired(lease)
             self._cluster.faults["lease_lost"] += not lease.is_valid
             lease.validity.is_ended = True
             if acquired is not None and acquired.handoff is not None:
@@ -93,7 +95,7 @@ class Holder(CoordinatingClient):
                 self._cluster.faults["lock_handed_over"] += isinstance(result, commands.BatchResult) and bool(result)
             yield from self._ask_each(dict.fromkeys(self._current_shards(), Revoke(lease.id)))
 
-    def _flood(self) -> Script:
+    def _flood_history(self) -> Script:
         """Write and delete more keys than a small history holds, each in one revision. No lock waiter watches them."""
         shard = self._shard_of(_FLOOD_KEYS[0])
         keys = [key for key in _FLOOD_KEYS if self._shard_of(key) == shard]
@@ -109,18 +111,18 @@ class Holder(CoordinatingClient):
     def _current_shards(self) -> list[Shard]:
         """Follow splits, and return the shards that have the lease."""
         lease = self._lease
-        for shard, parts in self._splits_of(lease.shards).items():
+        for shard, parts in self._follow_splits(lease.shards).items():
             lease.validity.on_split(shard, parts)
             lease.shards = [each for each in (*lease.shards, *parts) if each != shard]
         return lease.shards
 
-    def _renew(self) -> Script:
+    def _renew_lease(self) -> Script:
         """Renew the lease where that is due, and return whether the work under it can go on."""
         lease, sent_ms = self._lease, self.own_clock.now_ms
         due = [shard for shard in self._current_shards() if lease.validity.due_ms(shard) <= sent_ms]
         if due and lease.is_valid:
             for shard, (ttl_ms,) in (yield from self._ask_each(dict.fromkeys(due, Renew((lease.id,))))).items():
-                self._check_trust(lease)
+                self._check_lease_not_expired(lease)
                 if ttl_ms:
                     self._on_acknowledged(shard, sent_ms)
         return lease.is_valid and not self.stopped
@@ -142,26 +144,26 @@ class Holder(CoordinatingClient):
         """Extend the trust in the lease, and schedule a check for its last moment."""
         lease = self._lease
         lease.validity.on_acknowledged(shard, sent_ms, self.own_clock.now_ms)
-        self.clock.at(self.own_clock.at(lease.validity.until_ms - 0.01), self._check_trust, lease)
-        self._check_margin(shard, lease)
+        self.clock.at(self.own_clock.at(lease.validity.until_ms - 0.01), self._check_lease_not_expired, lease)
+        self._check_expiry_margin(shard, lease)
 
-    def _check_margin(self, shard: Shard, lease: Lease) -> None:
+    def _check_expiry_margin(self, shard: Shard, lease: Lease) -> None:
         """Raise InvariantBroken if the leader of `shard` could expire `lease` during the trust, at the worst drift."""
         leader, model = self._cluster.current_leader(shard.id), self._model(shard.id)
         services = self._cluster.hosts[leader].replica(shard.id).key_services if leader else None
         if services and (clock := services.ticker._clock) and clock.term == model.term and lease.id in model.leases:
             trusted_ms, left_ms = lease.validity.until_ms - self.own_clock.now_ms, model.leases[lease.id][1] - clock.ms
-            if lease.is_valid and trusted_ms > SAFE_PART * (left_ms + _ROUNDING_MS):
+            if lease.is_valid and trusted_ms > SAFE_LEASE_FRACTION * (left_ms + _ROUNDING_MS):
                 detail = f"{self.name} trusts lease {lease.id} for {trusted_ms:.1f} ms; {leader} for {left_ms:.1f} ms"
-                raise InvariantBroken(_TRUST, detail)
+                raise InvariantBroken(_LEASE_TRUST_INVARIANT, detail)
 
-    def _check_trust(self, lease: Lease) -> None:
+    def _check_lease_not_expired(self, lease: Lease) -> None:
         """Raise InvariantBroken if `lease` is trusted although a shard has expired it."""
         for shard in lease.shards if lease.is_valid else ():
             for part in self._cluster.shards.shards_within(shard):
                 if lease.id in self._model(part.id).expired:
                     detail = f"{self.name} trusts lease {lease.id}, which has expired in shard {part.id}"
-                    raise InvariantBroken(_TRUST, detail)
+                    raise InvariantBroken(_LEASE_TRUST_INVARIANT, detail)
 
     # --- locks ---
 
@@ -172,7 +174,7 @@ class Holder(CoordinatingClient):
         steps = recipe.acquire(self._lease.id, b"", waits=drawn < 0.9, is_contended=drawn < 0.3)
         result: Any = None
         positions: dict[Shard, Position] = {}
-        while (yield from self._renew()):
+        while (yield from self._renew_lease()):
             try:
                 step = steps.send(result)
             except StopIteration as end:
@@ -187,15 +189,15 @@ class Holder(CoordinatingClient):
                 if len(pages) < len(shards):
                     break
             elif isinstance(step, Wait):
-                result = yield from self._wait(step, positions)
+                result = yield from self._wait_for_change(step, positions)
             elif (result := (yield from self._write(step))) is None:
                 break
         return None
 
-    def _wait(self, span: Wait, positions: dict[Shard, Position]) -> Script:
+    def _wait_for_change(self, span: Wait, positions: dict[Shard, Position]) -> Script:
         """Poll until `span` has changed or a shard has split. Return the first change, if there is one."""
         feeds = {shard: Feed(span, position) for shard, position in positions.items()}
-        while (yield from self._renew()) and not self._splits_of(feeds):
+        while (yield from self._renew_lease()) and not self._follow_splits(feeds):
             pages = yield from self._ask_each({shard: feed.query(100) for shard, feed in feeds.items()})
             for shard, page in pages.items():
                 if page is COMPACTED:
@@ -216,14 +218,14 @@ class Holder(CoordinatingClient):
         if token > other_token:
             self._slots[fence.key] = token, self._lease
         self._cluster.faults["lock_acquired"] += 1
-        self.successes += 1
+        self.completed_rounds += 1
         return acquired
 
-    def _hold(self, fence: commands.Condition) -> Script:
+    def _write_while_holding(self, fence: commands.Condition) -> Script:
         """Write under the fence. After a stall, the holder writes without looking at its lease."""
         random = self._random
         for _ in range(random.choice((1, 2, 8))):
-            if not (yield from self._renew()):
+            if not (yield from self._renew_lease()):
                 return
             yield random.uniform(0.0, 2.0 * TTL_MS_MAX if random.random() < 0.05 else 100.0)
             is_replaced = self._slots[fence.key][0] != fence.expect_version

@@ -11,20 +11,20 @@ from aegis_replication._core.sharding.shard_machine import Split
 from aegis_replication._core.transactions.commands import Prepare
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.log import Entry
-from aegis_replication.simulation.checkers.model import Answer, failure
+from aegis_replication.simulation.checkers.model import Answer, failure_answer
 from aegis_replication.simulation.checkers.ranges import RangeModel
-from aegis_replication.simulation.checkers.transactions import Items, Ledger, _Body, _conflict
+from aegis_replication.simulation.checkers.transactions import Items, TransactionLedger, _batches_conflict, _Body
 from aegis_replication.state_machine import commands
 from aegis_replication.state_machine.coordination import Grant, LimitHistory, Renew, Revoke, Tick, Track
 from aegis_replication.state_machine.key_value import make_history_id
 
 OVERDUE_MS: Final = 1
 
-_Tracking = Grant | Renew | Revoke | Tick | LimitHistory
-_decode = msgspec.msgpack.Decoder(list[tuple[bytes, int, int, _Body | Track | _Tracking]]).decode
+_TrackingCommand = Grant | Renew | Revoke | Tick | LimitHistory
+_decode = msgspec.msgpack.Decoder(list[tuple[bytes, int, int, _Body | Track | _TrackingCommand]]).decode
 
 
-class Row(NamedTuple):
+class KeyChange(NamedTuple):
     """A change of one key, with the fields that a watcher sees."""
 
     revision: int
@@ -34,7 +34,7 @@ class Row(NamedTuple):
     version: int
 
 
-class _Expiring(tuple[bytes, int]):
+class _ExpiringItem(tuple[bytes, int]):
     """A value and its version, with a lease or a time of expiry. A plain put replaces it by a plain tuple."""
 
     lease: int
@@ -49,18 +49,30 @@ class _Expiring(tuple[bytes, int]):
 class CoordinationModel(RangeModel):
     """A model of a tracked machine, which predicts its results and the changes that watchers see."""
 
-    __slots__ = ("_retained", "_rows_max", "changes", "clock_ms", "expired", "floor", "leases", "reached", "term")
+    __slots__ = (
+        "_retained_changes",
+        "_rows_max",
+        "changes",
+        "clock_ms",
+        "expired",
+        "floor",
+        "leases",
+        "reached",
+        "term",
+    )
 
     promise: ClassVar[str] = "leases, ttls and transactions follow the log"
 
-    def __init__(self, ledger: Ledger, sessions_max: int, idle_ms: int) -> None:
+    def __init__(self, ledger: TransactionLedger, sessions_max: int, idle_ms: int) -> None:
         super().__init__(ledger, sessions_max, idle_ms)
-        self.changes: defaultdict[bytes, list[Row]] = defaultdict(list)  # shared with the shards that are split off
+        self.changes: defaultdict[bytes, list[KeyChange]] = defaultdict(
+            list
+        )  # shared with the shards that are split off
         self.leases: dict[int, tuple[int, int]] = {}  # ttl and deadline
         self.expired: set[int] = set()  # the leases that a Tick has ended in this shard
         self.reached: dict[int, int] = {}  # the revision after each entry
         self.clock_ms = self.floor = self._rows_max = self.term = 0
-        self._retained: list[tuple[int, bytes]] = []  # the revision and the key of each change above the floor
+        self._retained_changes: list[tuple[int, bytes]] = []  # the revision and the key of each change above the floor
 
     def decode(self, payload: memoryview) -> list[tuple[bytes, int, int, Any]]:
         """Return the commands of an entry."""
@@ -73,7 +85,7 @@ class CoordinationModel(RangeModel):
         self.reached[entry.index] = self.revision
         return answers
 
-    def keys_of(self, lease: int) -> list[bytes]:
+    def keys_of_lease(self, lease: int) -> list[bytes]:
         """Return the keys of a lease, in order."""
         return sorted(key for key, item in self.items.items() if getattr(item, "lease", 0) == lease)
 
@@ -87,19 +99,19 @@ class CoordinationModel(RangeModel):
 
     # --- commands ---
 
-    def carry_out(self, body: Any) -> Answer:
+    def execute(self, body: Any) -> Answer:
         """Return the answer to a command that is to have its effect now."""
-        if isinstance(body, _Tracking):
-            return self._track(body) if self.history_id else failure(REFUSED)
+        if isinstance(body, _TrackingCommand):
+            return self._execute_tracking_command(body) if self.history_id else failure_answer(REFUSED)
         if isinstance(body, Track) and not self.history_id:
             self.floor, self._rows_max = self.revision, body.rows_max
-        answer = super().carry_out(body)
+        answer = super().execute(body)
         if isinstance(body, commands.Lift) and self.history_id:
             self.history_id = make_history_id(self.history_id, body.revision)
-            self.floor, self._retained = self.revision, []
+            self.floor, self._retained_changes = self.revision, []
         return answer
 
-    def _track(self, body: _Tracking) -> Answer:
+    def _execute_tracking_command(self, body: _TrackingCommand) -> Answer:
         """Return the answer to a command about leases or the history."""
         leases = self.leases
         match body:
@@ -114,7 +126,7 @@ class CoordinationModel(RangeModel):
                 return id in leases and self._end_lease(id, "delete")
             case LimitHistory(rows_max):
                 self._rows_max = rows_max
-                self._trim()
+                self._trim_history()
                 return self.floor
             case Tick(term, clock_ms) if term == self.term:
                 if clock_ms < self.clock_ms:
@@ -124,51 +136,51 @@ class CoordinationModel(RangeModel):
                     if deadline_ms <= self.clock_ms:
                         self.expired.add(id)
                         self._end_lease(id, "expire")
-                self._remove(self.due_keys(self._now_ms), "expire")
+                self._delete_unlocked(self.due_keys(self._now_ms), "expire")
         return None
 
-    def _operation(self, body: Any, version: int) -> tuple[Answer, bool]:
+    def _execute_operation(self, body: Any, version: int) -> tuple[Answer, bool]:
         """Return an operation's result and whether it wrote."""
         if not isinstance(body, commands.Store | commands.Touch):
-            return super()._operation(body, version)
+            return super()._execute_operation(body, version)
         if isinstance(body, commands.Touch):
             if body.key not in self.items:
                 return 0, False
             body = commands.Store(body.key, self.items[body.key][0], 0, body.ttl_ms)
         if not self.history_id:
-            return failure(REFUSED), False
+            return failure_answer(REFUSED), False
         if body.lease and body.lease not in self.leases:
-            return failure(LEASE_NOT_FOUND), False
-        self.items[body.key] = self._stored(body, version)
+            return failure_answer(LEASE_NOT_FOUND), False
+        self.items[body.key] = self._item_to_store(body, version)
         return version, True
 
-    def _stored(self, store: commands.Store, version: int) -> _Expiring:
+    def _item_to_store(self, store: commands.Store, version: int) -> _ExpiringItem:
         """Return the item that `store` writes now. If its lease has ended, the item is overdue."""
         if store.lease and store.lease not in self.leases:
-            return _Expiring((store.value, version), 0, OVERDUE_MS)
-        return _Expiring((store.value, version), store.lease, store.ttl_ms and self._now_ms + store.ttl_ms)
+            return _ExpiringItem((store.value, version), 0, OVERDUE_MS)
+        return _ExpiringItem((store.value, version), store.lease, store.ttl_ms and self._now_ms + store.ttl_ms)
 
     def _write(self, body: Any) -> Answer:
         """Return the answer to a command about keys. No Prepare may share the lock of a due key."""
-        if isinstance(body, Prepare) and any(map(self._is_locked, self._due_in(body.part))):
-            return failure(REFUSED) if body.may_wait else ["locked", [], None]
+        if isinstance(body, Prepare) and any(map(self._is_locked, self._due_keys_in_batch(body.part))):
+            return failure_answer(REFUSED) if body.may_wait else ["locked", [], None]
         before = dict(self.items)
         answer = super()._write(body)
-        self._record(before, "delete")
+        self._record_changes(before, "delete")
         return answer
 
-    def _resolve(self, transaction: bytes, is_committed: bool) -> bool:
+    def _resolve_transaction(self, transaction: bytes, is_committed: bool) -> bool:
         """End a transaction, whatever has become of its leases, and expire the due keys that it has unlocked."""
         if transaction not in self.prepared:
             return False
         batch, writes = self.prepared[transaction]
         for each in batch.operations:
             if isinstance(each, commands.Store) and (item := writes[each.key]):
-                writes[each.key] = self._stored(each, item[1])
+                writes[each.key] = self._item_to_store(each, item[1])
         before = dict(self.items)
-        super()._resolve(transaction, is_committed)
-        self._record(before, "delete")
-        self._remove(self._due_in(batch), "expire")
+        super()._resolve_transaction(transaction, is_committed)
+        self._record_changes(before, "delete")
+        self._delete_unlocked(self._due_keys_in_batch(batch), "expire")
         return True
 
     def _split(self, split: Split) -> bool:
@@ -178,51 +190,53 @@ class CoordinationModel(RangeModel):
         assert isinstance(new, CoordinationModel), f"a split made a {type(new).__name__}"
         new.changes, new.leases, new.clock_ms = self.changes, dict(self.leases), self.clock_ms
         new.floor, new._rows_max = self.floor, self._rows_max
-        new._retained = [row for row in self._retained if self._has_left(row[1])]
-        self._retained = [row for row in self._retained if not self._has_left(row[1])]
+        new._retained_changes = [row for row in self._retained_changes if self._is_split_off(row[1])]
+        self._retained_changes = [row for row in self._retained_changes if not self._is_split_off(row[1])]
         return True
 
     # --- expiry ---
 
     def _is_locked(self, key: bytes) -> bool:
         """Return whether a prepared transaction reads or writes `key`."""
-        return any(_conflict(commands.Batch((commands.Delete(key),)), held) for held, _ in self.prepared.values())
+        return any(
+            _batches_conflict(commands.Batch((commands.Delete(key),)), held) for held, _ in self.prepared.values()
+        )
 
-    def _due_in(self, batch: commands.Batch) -> list[bytes]:
+    def _due_keys_in_batch(self, batch: commands.Batch) -> list[bytes]:
         """Return the due keys that `batch` names."""
         return [key for key in self.due_keys(self._now_ms) if key in commands.keys_of(batch)]
 
     def _end_lease(self, id: int, kind: str) -> bool:
         """Remove a lease and its unlocked keys, mark its other keys as overdue, and return True."""
         del self.leases[id]
-        keys = self.keys_of(id)
-        self.items |= {key: _Expiring(self.items[key], 0, OVERDUE_MS) for key in keys}
-        self._remove(keys, kind)
+        keys = self.keys_of_lease(id)
+        self.items |= {key: _ExpiringItem(self.items[key], 0, OVERDUE_MS) for key in keys}
+        self._delete_unlocked(keys, kind)
         return True
 
-    def _remove(self, keys: list[bytes], kind: str) -> None:
+    def _delete_unlocked(self, keys: list[bytes], kind: str) -> None:
         """Delete the unlocked ones of `keys` in one revision."""
         if unlocked := [key for key in keys if not self._is_locked(key)]:
             before, self.revision = self.items, self.revision + 1
             self.items = {key: item for key, item in before.items() if key not in unlocked}
-            self.take_effect(commands.Batch(()), dict.fromkeys(unlocked))
-            self._record(before, kind)
+            self.append_serial_state(commands.Batch(()), dict.fromkeys(unlocked))
+            self._record_changes(before, kind)
 
     # --- the history ---
 
-    def _record(self, before: Items, removal_kind: str) -> None:
+    def _record_changes(self, before: Items, removal_kind: str) -> None:
         """Record the differences between `before` and the current items under the current revision."""
         for key in sorted(before | self.items):
             if (old := before.get(key)) != (new := self.items.get(key)):
                 value, version = new or (None, 0)
                 kind = "put" if new else removal_kind
-                self.changes[key].append(Row(self.revision, kind, value, old[0] if old else None, version))
+                self.changes[key].append(KeyChange(self.revision, kind, value, old[0] if old else None, version))
                 if self.history_id:
-                    self._retained.append((self.revision, key))
-        self._trim()
+                    self._retained_changes.append((self.revision, key))
+        self._trim_history()
 
-    def _trim(self) -> None:
+    def _trim_history(self) -> None:
         """Drop the oldest whole revisions until the history is within its limit."""
-        while len(self._retained) > self._rows_max:
-            self.floor = self._retained[0][0]
-            self._retained = [row for row in self._retained if row[0] > self.floor]
+        while len(self._retained_changes) > self._rows_max:
+            self.floor = self._retained_changes[0][0]
+            self._retained_changes = [row for row in self._retained_changes if row[0] > self.floor]

@@ -11,7 +11,7 @@ from aegis_replication.errors import CorruptRecord, InvariantBroken
 from aegis_replication.log import FORMAT_COORDINATION
 from aegis_replication.simulation import backups
 from aegis_replication.simulation.checkers.model import SessionModel
-from aegis_replication.simulation.checkers.transactions import Ledger
+from aegis_replication.simulation.checkers.transactions import TransactionLedger
 from aegis_replication.simulation.cluster import Cluster
 from aegis_replication.simulation.coordination import holder, watcher
 from aegis_replication.simulation.coordination.client import CoordinatingClient
@@ -26,41 +26,43 @@ from aegis_replication.state_machine.commands import encode_query
 from aegis_replication.state_machine.coordination import Changes
 from aegis_replication.state_machine.key_value import key_value_of
 
-_COUNTED: Final = (*watcher.COUNTED, *holder.COUNTED)
-_WATCHERS: Final = 2
-_HOLDERS: Final = 3
-_CLIENTS: Final = _WATCHERS + _HOLDERS
-_AUDIT_MS: Final = 150.0
-_PROGRESS_MS: Final = 20_000.0
-_EXPIRY_MS: Final = 2.0 * holder.TTL_MS_MAX + 2_000.0
+_COUNTED: Final = (*watcher.FAULT_COUNTERS, *holder.FAULT_COUNTERS)
+_WATCHER_COUNT: Final = 2
+_HOLDER_COUNT: Final = 3
+_CLIENT_COUNT: Final = _WATCHER_COUNT + _HOLDER_COUNT
+_AUDIT_INTERVAL_MS: Final = 150.0
+_PROGRESS_TIMEOUT_MS: Final = 20_000.0
+_EXPIRY_TIMEOUT_MS: Final = 2.0 * holder.TTL_MS_MAX + 2_000.0
 
 
-class _Coordination:
+class _CoordinationClients:
     """The watchers and holders of one run, and the checks of the replicas' tracked states."""
 
-    def __init__(self, cluster: Cluster, ledger: Ledger, timeout_ms: float) -> None:
+    def __init__(self, cluster: Cluster, ledger: TransactionLedger, timeout_ms: float) -> None:
         self._cluster, self._random = cluster, cluster.clock.random("trimmed rows")
         first, slots = max(cluster.clients) + 1, holder.Slots()
         self._clients: list[CoordinatingClient] = [
             watcher.Watcher(index, cluster, ledger, timeout_ms)
-            if index < first + _WATCHERS
-            else holder.Holder(index, cluster, ledger, timeout_ms, slots)
-            for index in range(first, first + _CLIENTS)
+            if index < first + _WATCHER_COUNT
+            else holder.LockHolder(index, cluster, ledger, timeout_ms, slots)
+            for index in range(first, first + _CLIENT_COUNT)
         ]
         for client in cluster.clients.values():
             client.pause_ms *= 2  # the time of a run goes to the new clients
         cluster.clients.update({client.index: client for client in self._clients})
-        cluster.clock.after(_AUDIT_MS, self._audit)
+        cluster.clock.after(_AUDIT_INTERVAL_MS, self._audit_replicas)
 
-    def prove_progress(self) -> None:
+    def check_liveness(self) -> None:
         """In the healed cluster, let each watcher catch up and each holder acquire, and then let all leases end."""
-        before = {client: client.successes for client in self._clients}
+        before = {client: client.completed_rounds for client in self._clients}
         for client in self._clients:
             client.stopped = False
             client.begin()
-        self._wait(lambda: all(each.successes > count for each, count in before.items()), "progress of all clients")
+        self._wait(
+            lambda: all(each.completed_rounds > count for each, count in before.items()), "progress of all clients"
+        )
         self.stop()
-        self._wait(lambda: not any(model.leases for model in self._models()), "end of all leases", _EXPIRY_MS)
+        self._wait(lambda: not any(model.leases for model in self._models()), "end of all leases", _EXPIRY_TIMEOUT_MS)
         self._wait(lambda: not any(model.due_keys(OVERDUE_MS) for model in self._models()), "expiry of leased keys")
 
     def stop(self) -> None:
@@ -69,7 +71,7 @@ class _Coordination:
             client.stopped = True
         self._wait(lambda: not any(each.script or each.pending for each in self._clients), "end of all scripts")
 
-    def _wait(self, is_true: Callable[[], bool], what: str, within_ms: float = _PROGRESS_MS) -> None:
+    def _wait(self, is_true: Callable[[], bool], what: str, within_ms: float = _PROGRESS_TIMEOUT_MS) -> None:
         """Let time pass until `is_true()`. Raises InvariantBroken after `within_ms`."""
         until_ms = self._cluster.clock.now_ms + within_ms
         while not is_true():
@@ -81,21 +83,21 @@ class _Coordination:
         """Return the models of the current shards."""
         return [self._cluster.watch.machines[shard.id].model for shard in self._cluster.shards]
 
-    def _audit(self) -> None:
+    def _audit_replicas(self) -> None:
         """Compare each replica that is up to date with its model, and schedule the next audit."""
         cluster = self._cluster
-        cluster.clock.after(_AUDIT_MS, self._audit)
+        cluster.clock.after(_AUDIT_INTERVAL_MS, self._audit_replicas)
         for host in cluster.hosts.values():
             for group, replica in host.engine.replicas.items() if host.is_up else ():
                 checker = cluster.watch.machines[group]
                 is_busy = replica.loading or replica.commands.unfinished_entry or replica.raft.repair.lacks_state
-                if replica.applied >= checker.last_checked and not is_busy and not checker.altered:
+                if replica.applied >= checker.last_checked_index and not is_busy and not checker.altered:
                     with suppress(CorruptRecord):
-                        _compare(replica, checker.model)
-                        _probe_trimmed(replica, checker.model, self._random)
+                        _compare_with_model(replica, checker.model)
+                        _check_trimmed_history(replica, checker.model, self._random)
 
 
-def _compare(replica: Replica, model: Any) -> None:
+def _compare_with_model(replica: Replica, model: Any) -> None:
     """Raise InvariantBroken unless the replica's floor, leases and indexes are those of the model."""
     machine = key_value_of(replica.machine)
     if machine is None or (state := machine.tracked) is None:
@@ -104,7 +106,7 @@ def _compare(replica: Replica, model: Any) -> None:
     for what, found, expected in (
         ("revision and floor", (machine.revision, state.history.floor), (model.revision, model.floor)),
         ("leases", leases, model.leases),
-        ("leased keys", [[*state.keys_of(id)] for id in leases], [model.keys_of(id) for id in leases]),
+        ("leased keys", [[*state.keys_of_lease(id)] for id in leases], [model.keys_of_lease(id) for id in leases]),
         ("expiring keys", sorted(state.due_keys(2**63)), model.due_keys(inf)),
     ):
         if found != expected:
@@ -112,7 +114,7 @@ def _compare(replica: Replica, model: Any) -> None:
             raise InvariantBroken("leases and indexes match the items", detail)
 
 
-def _probe_trimmed(replica: Replica, model: Any, random: Random) -> None:
+def _check_trimmed_history(replica: Replica, model: Any, random: Random) -> None:
     """Ask for the changes of one key from below the floor. Raises InvariantBroken if the answer is wrong.
 
     An answer must be complete, and a refusal needs a trimmed change of that key.
@@ -120,7 +122,7 @@ def _probe_trimmed(replica: Replica, model: Any, random: Random) -> None:
     machine, keys = key_value_of(replica.machine), [*model.items]
     if machine is None or (state := machine.tracked) is None or not keys:
         return
-    first = max(state.history.trimmed.horizon + 1, model.floor - 30)
+    first = max(state.history.trimmed.horizon_revision + 1, model.floor - 30)
     key, revision = random.choice(keys), random.randint(first, max(first, model.floor))
     due = [row.revision for row in model.changes[key] if row.revision >= revision]
     page = machine.query(encode_query(Changes(key, key + b"\0", revision)))
@@ -134,20 +136,20 @@ def _probe_trimmed(replica: Replica, model: Any, random: Random) -> None:
         raise InvariantBroken("a watch depends only on its own range", f"{asked}: {page}")
 
 
-class _Subject(KeyValueSubject):
+class _CoordinationSubject(KeyValueSubject):
     """The key-value machine and its model, with sessions for the additional clients."""
 
-    def __init__(self, ledger: Ledger) -> None:
+    def __init__(self, ledger: TransactionLedger) -> None:
         super().__init__()
         self._ledger = ledger
 
     def make_machine(self, sessions_max: int, idle_ms: int) -> Machine:
         """Return a new machine for one replica."""
-        return super().make_machine(sessions_max + _HOLDERS, idle_ms)
+        return super().make_machine(sessions_max + _HOLDER_COUNT, idle_ms)
 
     def make_model(self, sessions_max: int, idle_ms: int) -> SessionModel:
         """Return the model of one group."""
-        return CoordinationModel(self._ledger, sessions_max + _HOLDERS, idle_ms)
+        return CoordinationModel(self._ledger, sessions_max + _HOLDER_COUNT, idle_ms)
 
 
 class CoordinationRun(ReplicationRun):
@@ -156,10 +158,10 @@ class CoordinationRun(ReplicationRun):
     counted = (*ReplicationRun.counted, *_COUNTED)
 
     def __init__(self, seed: int, options: Options) -> None:
-        ledger = Ledger(CoordinationModel)
-        super().__init__(seed, options, _Subject(ledger))
+        ledger = TransactionLedger(CoordinationModel)
+        super().__init__(seed, options, _CoordinationSubject(ledger))
         cluster, random = self.cluster, self.cluster.clock.random("more backups")
-        self._coordination = _Coordination(cluster, ledger, 2.0 * self.plan.config().election_timeout_min_ms)
+        self._coordination = _CoordinationClients(cluster, ledger, 2.0 * self.plan.config().election_timeout_min_ms)
         if self.backup_client is None and self.variant is None and self.plan.groups == 1 and random.random() < 0.4:
             self.backup_client = backups.BackupClient(cluster, random)
 
@@ -168,28 +170,28 @@ class CoordinationRun(ReplicationRun):
         super().heal()
         self._coordination.stop()
         if all(host.settings.config.format_highest >= FORMAT_COORDINATION for host in self.cluster.hosts.values()):
-            self._coordination.prove_progress()
+            self._coordination.check_liveness()
         self.cluster.recover()
 
     def check(self) -> None:
         """Also check that a restore or recovery raises tokens and ends cursors."""
         super().check()
         if self.cluster.faults["backup_restored"] or self.cluster.faults["majority_lost"]:
-            self._coordination.prove_progress()
+            self._coordination.check_liveness()
 
 
 class ShardedCoordinationRun(TransactionRun):
     """One seed with shards and transactions. Splits also fall between the keys of locks and leases."""
 
     counted = (*TransactionRun.counted, *_COUNTED)
-    model, more_sessions = CoordinationModel, TransactionRun.more_sessions + _HOLDERS
+    model, more_sessions = CoordinationModel, TransactionRun.more_sessions + _HOLDER_COUNT
 
     def __init__(self, seed: int, options: Options) -> None:
         super().__init__(seed, options)
-        for teller in self._tellers:
+        for teller in self._bank_clients:
             teller.pause_ms *= 8
-        self._coordination = _Coordination(self.cluster, self.ledger, self.cluster.period_ms)
-        self.faults.split_keys += [*holder.KEYS, *[each.holder_key(1) for each in holder.RECIPES] * 4]
+        self._coordination = _CoordinationClients(self.cluster, self.ledger, self.cluster.period_ms)
+        self.faults.split_keys += [*holder.KEYS, *[each.holder_key(1) for each in holder.LOCK_RECIPES] * 4]
 
     def start(self) -> None:
         """Start the clients, without the upgrade from a program that knows no two-phase commit."""
@@ -198,5 +200,5 @@ class ShardedCoordinationRun(TransactionRun):
     def heal(self) -> None:
         """Heal the cluster, check that the clients make progress, and wait for their last transactions."""
         super().heal()
-        self._coordination.prove_progress()
+        self._coordination.check_liveness()
         self.wait_resolved()

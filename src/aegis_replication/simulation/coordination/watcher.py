@@ -17,15 +17,15 @@ from aegis_replication._core.coordination.client.feed import Change, Feed
 from aegis_replication.errors import Compacted, InvariantBroken
 from aegis_replication.shard.map import Shard
 from aegis_replication.simulation.coordination.client import COMPACTED, CoordinatingClient
-from aegis_replication.simulation.coordination.model import Row
+from aegis_replication.simulation.coordination.model import KeyChange
 from aegis_replication.simulation.shards.transaction_clients import Script
 from aegis_replication.state_machine.coordination import ChangePage, Changes, Select
 
-COUNTED: Final = ("change_watched", "watch_resumed", "watch_compacted")
+FAULT_COUNTERS: Final = ("change_watched", "watch_resumed", "watch_compacted")
 
-_SPANS: Final[tuple[Span, ...]] = ((b"", None), (b"", None), (b"e", b"m"), (b"locks/", b"locks0"))
+_WATCHED_RANGES: Final[tuple[Span, ...]] = ((b"", None), (b"", None), (b"e", b"m"), (b"locks/", b"locks0"))
 _EXACT: Final = "a watcher gets exactly the committed changes"
-_AGE_MS_MAX: Final = 1_000
+_STALENESS_MS_MAX: Final = 1_000
 
 
 class Watcher(CoordinatingClient):
@@ -37,20 +37,20 @@ class Watcher(CoordinatingClient):
     _is_initial: bool
     _delivered: Counter[bytes]  # since then, by key
 
-    def _work(self) -> Script:
+    def _next_script(self) -> Script:
         """Start or resume a watch, and follow it for some pages."""
-        self._splits_of(())
+        self._follow_splits(())
         if self._random.random() < 0.15:
             self._cursor = ""
         positions = yield from (self._resume_watch() if self._cursor else self._start_watch())
         feeds = {shard: Feed(self._span, position) for shard, position in positions.items()}
         for _ in range(self._random.choice((2, 10, 40))):
-            if not feeds or self.stopped or not (yield from self._advance(feeds)):
+            if not feeds or self.stopped or not (yield from self._fetch_next_pages(feeds)):
                 return
 
     def _start_watch(self) -> Script:
         """Return the positions of a new watch; none if a shard didn't answer."""
-        self._span, self._is_initial = self._random.choice(_SPANS), self._random.random() < 0.6
+        self._span, self._is_initial = self._random.choice(_WATCHED_RANGES), self._random.random() < 0.6
         shards = self._ranges.shards_for_range(*self._span)
         revisions = {shard: self._revision_before(shard, self.clock.now_ms) for shard in shards}
         found = yield from self._ask_each(dict.fromkeys(shards, Select(*self._span, limit=0)))
@@ -76,13 +76,13 @@ class Watcher(CoordinatingClient):
         self._cluster.faults["watch_resumed"] += 1
         return positions if len(found) == len(positions) else {}
 
-    def _advance(self, feeds: dict[Shard, Feed]) -> Script:
+    def _fetch_next_pages(self, feeds: dict[Shard, Feed]) -> Script:
         """Fetch and check a page of each feed. Return False if the watch has ended, with or without a cursor."""
-        for shard, parts in self._splits_of(feeds).items():
+        for shard, parts in self._follow_splits(feeds).items():
             position, wanted = feeds.pop(shard).position, self._ranges.shards_for_range(*self._span)
             feeds |= {part: Feed(self._span, position_in(part, [position])) for part in parts if part in wanted}
         called_ms = self.clock.now_ms
-        pages = yield from self._ask_each({shard: self._query(feed) for shard, feed in feeds.items()})
+        pages = yield from self._ask_each({shard: self._next_query(feed) for shard, feed in feeds.items()})
         for shard, page in pages.items():
             feed = feeds[shard]
             if page is COMPACTED:
@@ -95,11 +95,11 @@ class Watcher(CoordinatingClient):
                 if self._random.random() < 0.02:  # the rest of the page is dropped
                     return False
             self._check_complete(shard, feed.position)
-        self.successes += len(pages) == len(feeds) and all(type(page) is ChangePage for page in pages.values())
+        self.completed_rounds += len(pages) == len(feeds) and all(type(page) is ChangePage for page in pages.values())
         yield self._random.uniform(0.0, 1_500.0 if self._random.random() < 0.05 else 40.0)
         return True
 
-    def _query(self, feed: Feed) -> Select | Changes:
+    def _next_query(self, feed: Feed) -> Select | Changes:
         """Return the next query of `feed`. Pages of initial keys are small, so that writes fall between them."""
         query = feed.query(int(self.timeout_ms / 2))
         return replace(query, limit=3) if isinstance(query, Select) else query
@@ -110,7 +110,7 @@ class Watcher(CoordinatingClient):
         """Return a revision of `shard` that was acknowledged to some client before `time_ms`."""
         return self._model(shard.id).reached.get(self._cluster.watch.acknowledged[shard.id].before(time_ms), 0)
 
-    def _due(self, shard: Shard, key: bytes) -> list[Row]:
+    def _expected_changes(self, shard: Shard, key: bytes) -> list[KeyChange]:
         """Return all changes of `key` that the watch must deliver so far, beginning with the initial one."""
         rows, start = self._model(shard.id).changes[key], position_in(shard, self._starts).revision
         first = bisect_right(rows, start - 1, key=lambda row: row.revision)
@@ -122,13 +122,13 @@ class Watcher(CoordinatingClient):
         """Check that a page comes from the watch's history, and from a replica that is fresh."""
         if position.history_id != self._model(shard.id).history_id:
             raise InvariantBroken(_EXACT, f"{self.name} continues at {position} after a restore")
-        if page.header.revision < (least := self._revision_before(shard, called_ms - _AGE_MS_MAX)):
+        if page.header.revision < (least := self._revision_before(shard, called_ms - _STALENESS_MS_MAX)):
             raise InvariantBroken("a watcher catches up", f"{self.name} is answered by {page.header}, after {least}")
 
     def _check_change(self, shard: Shard, change: Change) -> None:
         """Check that `change` is the next one of its key."""
-        key, row = change.key, Row(change.revision, change.kind, change.value, change.previous, change.version)
-        if [row] != (due := self._due(shard, key)[self._delivered[key] :][:1]):
+        key, row = change.key, KeyChange(change.revision, change.kind, change.value, change.previous, change.version)
+        if [row] != (due := self._expected_changes(shard, key)[self._delivered[key] :][:1]):
             raise InvariantBroken(_EXACT, f"{self.name} gets {row!r:.300} for {key!r}, expected {due!r:.300}")
         self._delivered[key] += 1
         self._cluster.faults["change_watched"] += 1
@@ -138,7 +138,7 @@ class Watcher(CoordinatingClient):
         (start, end), token = self._span, self._ranges.token
         for key in self._model(shard.id).changes if position.listing is None else ():
             if start <= key < (end or b"\xff") and shard.start <= token(key) < (shard.end or token(key) + b"\0"):
-                for row in self._due(shard, key)[self._delivered[key] :][:1]:
+                for row in self._expected_changes(shard, key)[self._delivered[key] :][:1]:
                     if row.revision < position.revision:
                         raise InvariantBroken(_EXACT, f"{self.name} is at {position} without {row!r:.300} of {key!r}")
 

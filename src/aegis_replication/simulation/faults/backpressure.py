@@ -7,9 +7,9 @@ from typing import Any, Final
 from aegis_replication.simulation.cluster import GROUP, Cluster
 from aegis_replication.simulation.host import Host
 
-PRESSURE: Final = "pressure"
+BACKPRESSURE_FAULT: Final = "pressure"
 
-COUNTED: Final = ("followers_hung", "command_refused")
+FAULT_COUNTERS: Final = ("followers_hung", "command_refused")
 
 
 class Overload:
@@ -37,10 +37,10 @@ class Overload:
         self._cluster.faults["followers_hung"] += 1
         refused = leader.replica(GROUP).intake.refused
         for number in range(20):
-            self._later(8.0 * number, self._press, leader, leader.life)
+            self._later(8.0 * number, self._send_request_burst, leader, leader.life)
         self._later(300.0, self._count_refused, leader, leader.life, refused)
 
-    def _press(self, leader: Host, life: int) -> None:
+    def _send_request_burst(self, leader: Host, life: int) -> None:
         if leader.life == life and leader.is_up and leader.replica(GROUP).raft.is_leader:
             for client in self._cluster.clients.values():
                 if client.index > 0:

@@ -19,19 +19,19 @@ from aegis_replication.storage.records import HEADER_BYTES
 class BitRot:
     """Corrupts the disks of nodes, always leaving an intact copy of the data that must be recovered."""
 
-    __slots__ = ("_cluster", "_random", "struck")
+    __slots__ = ("_cluster", "_random", "corrupted_nodes")
 
     def __init__(self, cluster: Cluster, random: Random) -> None:
         self._cluster, self._random = cluster, random
         # Nodes whose disks may still be corrupt. No other disk is corrupted until they are repaired.
-        self.struck: set[NodeId] = set()
+        self.corrupted_nodes: set[NodeId] = set()
 
     def damage(self) -> None:
         """Crash a node and corrupt one bit, or every third byte, of data that it flushed earlier.
 
         The node must detect the corruption if it needs the data.
         """
-        hosts = self._choose(1)
+        hosts = self._choose_victims(1)
         if not hosts:
             return
         host = hosts[0]
@@ -39,9 +39,9 @@ class BitRot:
         places = [(place.path, place.offset, place.length) for place in host.disk.old_places(LOG)[-60:]]
         self._crash(host)
         if self._random.random() < 0.4 and self._is_state_sent:
-            places = [(path, 0, size) for path, size in _snapshots(host).items()]
+            places = [(path, 0, size) for path, size in _snapshot_sizes(host).items()]
         if places:
-            self.struck.add(host.node)
+            self.corrupted_nodes.add(host.node)
             path, first, length = self._random.choice(places)
             self._cluster.faults["rot_snapshot"] += path.endswith(".snap")
             at = first + self._random.randrange(length)
@@ -53,34 +53,34 @@ class BitRot:
     def rot(self) -> None:
         """Corrupt the payloads of entries on one or two nodes, often of the same entry on both."""
         for count in (2, 2, 2, 1, 1, 1) if self._random.random() < 0.6 else (1, 1, 1):
-            if hosts := self._choose(count):
+            if hosts := self._choose_victims(count):
                 break
         else:
             return
         group = self._random.choice(sorted(hosts[0].engine.replicas))
         wanted: LogIndex = 0
         for host in holding(hosts, group):
-            entries = self._entries(host, group)
+            entries = self._locate_entry_payloads(host, group)
             if not entries:
                 continue
             if wanted not in entries or self._random.random() < 0.3:
                 wanted = self._random.choice(sorted(entries)[-20:])
-            self._corrupt(
+            self._corrupt_payloads(
                 host, entries, {wanted, *self._random.choices(sorted(entries), k=self._random.choice((0, 2)))}
             )
-        struck = len(self.struck)
+        struck = len(self.corrupted_nodes)
         self._cluster.faults["rot_one"] += struck == 1
         self._cluster.faults["rot_two"] += struck == 2
 
-    def rot_state(self, random: Random) -> None:
+    def corrupt_snapshots(self, random: Random) -> None:
         """Crash a node and flip one or many bits in each of its snapshots."""
         up = [host for host in self._cluster.hosts.values() if host.is_up]
         host = random.choice(up) if up else None
-        if host is None or not self._is_state_sent or not self._may_corrupt([host]) or not _snapshots(host):
+        if host is None or not self._is_state_sent or not self._may_corrupt([host]) or not _snapshot_sizes(host):
             return
         self._cluster.crash(host.node, losing=random.choice(("nothing", "some", "unsynced")))
-        self.struck.add(host.node)
-        for path, size in _snapshots(host).items():
+        self.corrupted_nodes.add(host.node)
+        for path, size in _snapshot_sizes(host).items():
             for _ in range(random.choice((1, 1, 20))):
                 host.disk.flip(path, random.randrange(size), random.randrange(8))
             self._cluster.faults["rot_snapshot"] += 1
@@ -89,17 +89,17 @@ class BitRot:
         """Return whether the states on `host` may be corrupted now. If so, no other node's are until their repair."""
         is_allowed = self._is_state_sent and self._may_corrupt([host])
         if is_allowed:
-            self.struck.add(host.node)
+            self.corrupted_nodes.add(host.node)
         return is_allowed
 
-    def rot_sent(self, random: Random) -> None:
+    def corrupt_cached_snapshot(self, random: Random) -> None:
         """Flip a bit in the cached copy of a snapshot that a leader may have to send."""
         for host in self._cluster.hosts.values():
-            if host.is_up and host.leads and _snapshots(host):
-                path, size = random.choice(sorted(_snapshots(host).items()))
+            if host.is_up and host.leads and _snapshot_sizes(host):
+                path, size = random.choice(sorted(_snapshot_sizes(host).items()))
                 host.disk.flip(path, random.randrange(size), random.randrange(8), in_memory=True)
 
-    def rot_tail(self, host: Host, *, is_wanted: bool) -> None:
+    def corrupt_uncommitted_tail(self, host: Host, *, is_wanted: bool) -> None:
         """Corrupt uncommitted entries of `host`. Other nodes may hold different entries at those indexes."""
         if not is_wanted and self._random.random() < 0.2:
             return
@@ -107,26 +107,26 @@ class BitRot:
             return
         for group, replica in host.engine.replicas.items():
             committed = replica.raft.log.committed
-            entries = {index: at for index, at in self._entries(host, group).items() if index > committed}
+            entries = {index: at for index, at in self._locate_entry_payloads(host, group).items() if index > committed}
             if entries:
-                self._corrupt(host, entries, {*self._random.choices(sorted(entries), k=2)})
+                self._corrupt_payloads(host, entries, {*self._random.choices(sorted(entries), k=2)})
                 self._cluster.faults["rot_tail"] += 1
                 return
 
     @property
-    def is_free(self) -> bool:
+    def is_all_repaired(self) -> bool:
         """Whether all corrupted disks are repaired, as far as their nodes know."""
-        for node in sorted(self.struck):
+        for node in sorted(self.corrupted_nodes):
             host = self._cluster.hosts[node]
             if host.disk.store is not None and host.disk.store.needs_repair:
                 continue
             if host.is_up and not any(each.raft.repair.is_needed for each in host.engine.replicas.values()):
-                self.struck.discard(node)
-        return not self.struck
+                self.corrupted_nodes.discard(node)
+        return not self.corrupted_nodes
 
     # --- choosing what to corrupt ---
 
-    def _choose(self, count: int) -> list[Host]:
+    def _choose_victims(self, count: int) -> list[Host]:
         """Draw `count` running hosts. Return an empty list if corrupting their disks isn't safe now."""
         up = [host for host in self._cluster.hosts.values() if host.is_up]
         hosts = self._random.sample(up, min(count, len(up)))
@@ -134,13 +134,13 @@ class BitRot:
 
     def _may_corrupt(self, hosts: Sequence[Host]) -> bool:
         """Return whether the other nodes could elect a leader and repair `hosts` in every group."""
-        if not hosts or not self.is_free:
+        if not hosts or not self.is_all_repaired:
             return False
         names = {host.node for host in hosts}
         others = [host for host in self._cluster.hosts.values() if host.is_up and host.node not in names]
-        return all(self._can_spare(group, hosts, others) for group in self._cluster.watch.groups)
+        return all(self._can_elect_without(group, hosts, others) for group in self._cluster.watch.groups)
 
-    def _can_spare(self, group: GroupId, hosts: Sequence[Host], others: Sequence[Host]) -> bool:
+    def _can_elect_without(self, group: GroupId, hosts: Sequence[Host], others: Sequence[Host]) -> bool:
         """Return whether `others` are a majority, or one has a durable log as up to date as any of `hosts`."""
         hosts, others = holding(hosts, group), holding(others, group)
         if not hosts:
@@ -148,17 +148,17 @@ class BitRot:
         if all(host.settings.config.format_highest < FORMAT_NEEDED for host in others):
             return False  # no other node supports repair
         # Check both views: the newest configuration may exist only on the disks to be corrupted.
-        configurations = [_configuration(group, among) for among in ([*hosts, *others], others)]
+        configurations = [_newest_configuration(group, among) for among in ([*hosts, *others], others)]
         newest = configurations[0]
         if newest.is_joint or any(host.node not in newest.voters for host in hosts):
             return False
-        if all(is_supported(each.voters, each.outgoing, _known(each, others)) for each in configurations):
+        if all(is_supported(each.voters, each.outgoing, _effective_voters(each, others)) for each in configurations):
             return True
         if any(host.settings.config.format_highest < FORMAT_NEEDED for host in (*hosts, *others)):
             return False  # the others are no majority, and some node doesn't support repair
         last = max(host.replica(group).raft.log.last for host in hosts)
-        whole = [node for node in _known(newest, others) if node in newest.voters]
-        shadows = [self._cluster.watch.durability.shadow(node, group) for node in whole]
+        whole = [node for node in _effective_voters(newest, others) if node in newest.voters]
+        shadows = [self._cluster.watch.durability.model_of(node, group) for node in whole]
         return any(shadow.terms and (shadow.terms[-1], shadow.last_index) >= last for shadow in shadows)
 
     @property
@@ -166,7 +166,7 @@ class BitRot:
         """Whether every node, as leader, would send a snapshot to a node that reports a corrupt one."""
         return all(host.settings.config.format_highest >= FORMAT_NEEDED for host in self._cluster.hosts.values())
 
-    def _entries(self, host: Host, group: GroupId) -> dict[LogIndex, tuple[str, int, int]]:
+    def _locate_entry_payloads(self, host: Host, group: GroupId) -> dict[LogIndex, tuple[str, int, int]]:
         """Locate the payloads of entries that a later record covers, as index -> (path, offset, length)."""
         assert isinstance(host.storage, DirectoryStorage), f"{host.node} keeps its log elsewhere"
         wal, log = host.storage._wal, host.replica(group).raft.log
@@ -183,9 +183,11 @@ class BitRot:
                 found[index] = (path, offset, length)
         return found
 
-    def _corrupt(self, host: Host, entries: dict[LogIndex, tuple[str, int, int]], indexes: set[LogIndex]) -> None:
+    def _corrupt_payloads(
+        self, host: Host, entries: dict[LogIndex, tuple[str, int, int]], indexes: set[LogIndex]
+    ) -> None:
         self._crash(host)
-        self.struck.add(host.node)
+        self.corrupted_nodes.add(host.node)
         for index in sorted(indexes):
             path, offset, length = entries[index]
             for _ in range(self._random.choice((1, 3))):
@@ -195,18 +197,18 @@ class BitRot:
         self._cluster.crash(host.node, losing=self._random.choice(("nothing", "some")))
 
 
-def _configuration(group: GroupId, hosts: Sequence[Host]) -> Configuration:
+def _newest_configuration(group: GroupId, hosts: Sequence[Host]) -> Configuration:
     """Return the newest configuration of `group` among `hosts`."""
     return max((host.replica(group).raft for host in hosts), key=lambda raft: raft.configuration_index).configuration
 
 
-def _known(configuration: Configuration, hosts: Sequence[Host]) -> list[NodeId]:
+def _effective_voters(configuration: Configuration, hosts: Sequence[Host]) -> list[NodeId]:
     """Return the nodes whose votes count, which excludes those with a wiped directory."""
     known = configuration.incarnations
     return [host.node for host in hosts if known.get(host.node, host.incarnation) == host.incarnation]
 
 
-def _snapshots(host: Host) -> dict[str, int]:
+def _snapshot_sizes(host: Host) -> dict[str, int]:
     """Return the size of each durable snapshot file, by path."""
     files = host.disk.durable_files(SNAPSHOTS)
     return {path: size for path, size in files.items() if path.endswith(".snap") and size}

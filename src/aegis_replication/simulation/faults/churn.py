@@ -24,7 +24,7 @@ from aegis_replication.simulation.plan import Plan
 HOSTS_MAX = 12
 MEMBERS_MAX = 7
 
-_COUNTED = {
+_COUNTER_BY_CHANGE_TYPE = {
     AddLearner: "member_added",
     Promote: "member_promoted",
     Demote: "member_demoted",
@@ -35,30 +35,30 @@ _COUNTED = {
 }
 
 
-class Churn:
+class MembershipChurn:
     """An operator that requests random membership changes, and always completes the repair of a wiped node."""
 
-    __slots__ = ("_cluster", "_is_over", "_operator", "_random", "wiped")
+    __slots__ = ("_cluster", "_is_stopped", "_operator", "_random", "wiped_node")
 
     def __init__(self, cluster: Cluster, random: Random) -> None:
         self._cluster = cluster
         self._random = random
         self._operator: Operator = cluster.add_operator()
         # The member that was wiped and is not yet re-added or replaced. There is at most one.
-        self.wiped: NodeId | None = None
-        self._is_over = False
+        self.wiped_node: NodeId | None = None
+        self._is_stopped = False
 
     def change_members(self) -> None:
         """Request a random membership change, which the leader may refuse."""
         configuration = self._configuration()
-        if configuration is None or self.wiped is not None or not self._operator.is_idle:
+        if configuration is None or self.wiped_node is not None or not self._operator.is_idle:
             return
-        change = self._draw(configuration)
+        change = self._draw_member_change(configuration)
         if change is not None:
             is_joint = self._random.random() < 0.3 and not isinstance(change, AddLearner | Replace | SetAddress)
-            self._ask(Jointly(change) if is_joint else change)
+            self._submit_request(Jointly(change) if is_joint else change)
 
-    def _draw(self, configuration: Configuration) -> MemberChange | None:
+    def _draw_member_change(self, configuration: Configuration) -> MemberChange | None:
         random, voters, learners = self._random, configuration.voters, configuration.learners
         chance = random.random()
         if learners and chance > 0.7:  # preferred, because few nodes stay learners for long
@@ -83,37 +83,37 @@ class Churn:
         configuration = self._configuration()
         if configuration is not None and self._operator.is_idle:
             target = self._random.choice((None, *configuration.voters))
-            self._ask(Transfer(target))
+            self._submit_request(Transfer(target))
 
     def remove(self, node: NodeId) -> None:
         """Request the removal of `node`, unless another change is in progress."""
-        if self.wiped is None and self._operator.is_idle:
-            self._ask(Remove(node))
+        if self.wiped_node is None and self._operator.is_idle:
+            self._submit_request(Remove(node))
 
     def wipe(self) -> None:
         """Restart a voter on an empty disk. The operator then removes it, and adds it or a new node."""
         cluster, configuration, victim = self._cluster, self._configuration(), self._choose_to_wipe()
         if configuration is None or victim is None:
             return
-        self.wiped = victim
+        self.wiped_node = victim
         leading = [node for node in configuration.voters if cluster.hosts[node].replica(GROUP).raft.is_leader]
         if len(configuration.voters) % 2 and len(leading) == 1 and victim != leading[0] and self._random.random() < 0.5:
             self._wipe_in_majority(victim, leading[0], configuration)
         else:
             self._wipe(victim)
 
-    def wipe_one(self) -> None:
+    def wipe_without_partition(self) -> None:
         """Wipe a voter as `wipe` does, but without a network partition."""
         if (victim := self._choose_to_wipe()) is not None:
-            self.wiped = victim
+            self.wiped_node = victim
             self._wipe(victim)
 
     def _choose_to_wipe(self) -> NodeId | None:
         """Return a voter that is safe to wipe, or None. All members must know its incarnation."""
         configuration = self._configuration()
-        if configuration is None or self.wiped is not None or not self._operator.is_idle:
+        if configuration is None or self.wiped_node is not None or not self._operator.is_idle:
             return None
-        known = [node for node in configuration.voters if self._is_known_to_all(node, configuration)]
+        known = [node for node in configuration.voters if self._is_incarnation_known(node, configuration)]
         if configuration.is_joint or len(configuration.voters) < 3 or not known:
             return None
         return self._random.choice(known)
@@ -135,8 +135,8 @@ class Churn:
     def _wipe_and_isolate(self, victim: NodeId, before: list[NodeId], configuration: Configuration) -> None:
         cluster = self._cluster
         cluster.network.heal()
-        if self._is_over or not self._is_known_to_all(victim, configuration):
-            self.wiped = None
+        if self._is_stopped or not self._is_incarnation_known(victim, configuration):
+            self.wiped_node = None
             return
         cluster.partition(before, [node for node in cluster.nodes if node not in before])
         timeout_ms = cluster.hosts[victim].settings.config.election_timeout_max_ms
@@ -158,12 +158,12 @@ class Churn:
             told = host.peer_info
             incarnation = told.incarnation if self._random.random() < 0.5 else 0  # operators seldom know it
             requests = [Remove(victim), AddLearner(victim, told.peer_address, incarnation, promote=True)]
-        cluster.clock.after(200.0 + 600.0 * self._random.random(), self._repair, requests)
+        cluster.clock.after(200.0 + 600.0 * self._random.random(), self._submit_repair, requests)
 
-    def _repair(self, requests: list[AdminRequest]) -> None:
+    def _submit_repair(self, requests: list[AdminRequest]) -> None:
         self._operator.do(Task(requests, self._on_repaired, must=True))
 
-    def _is_known_to_all(self, node: NodeId, configuration: Configuration) -> bool:
+    def _is_incarnation_known(self, node: NodeId, configuration: Configuration) -> bool:
         """Return whether all members are up and intact, and have applied the incarnation of `node`.
 
         If another disk were corrupt, `node` could hold the last copy of an acknowledged write.
@@ -179,12 +179,12 @@ class Churn:
 
     def settle(self) -> None:
         """Cancel all requests except those that repair a wiped node."""
-        self._is_over = True
+        self._is_stopped = True
         self._operator.cancel_optional()
 
     @property
     def is_settled(self) -> bool:
-        return self._operator.is_idle and self.wiped is None
+        return self._operator.is_idle and self.wiped_node is None
 
     # --- helpers ---
 
@@ -205,37 +205,43 @@ class Churn:
         host = cluster.add_node()
         return host.node, host.peer_info.peer_address, host.peer_info.incarnation
 
-    def _ask(self, request: AdminRequest) -> None:
+    def _submit_request(self, request: AdminRequest) -> None:
         self._cluster.trace.note("operator", "asks for", request)
         self._operator.do(Task([request], self._on_done, must=False))
 
     def _on_done(self, request: AdminRequest, done: bool) -> None:
         if done:
             what = request.change if isinstance(request, Jointly) else request
-            self._cluster.faults[_COUNTED[type(what)]] += 1
+            self._cluster.faults[_COUNTER_BY_CHANGE_TYPE[type(what)]] += 1
             if isinstance(request, Jointly):
                 self._cluster.faults["change_joint"] += 1
 
     def _on_repaired(self, request: AdminRequest, done: bool) -> None:
         """Handle a completed step in the repair of a wiped node."""
         self._on_done(request, done)
-        if isinstance(request, AddLearner) and self.wiped is not None:
-            if request.node != self.wiped:
+        if isinstance(request, AddLearner) and self.wiped_node is not None:
+            if request.node != self.wiped_node:
                 # The node was replaced. If left running, wiped initial voters could bootstrap a second cluster.
-                self._cluster.retire(self.wiped)
-            self.wiped = None
+                self._cluster.retire(self.wiped_node)
+            self.wiped_node = None
 
 
-INJECTORS: dict[str, Callable[[Churn], None]] = {
-    "change_members": Churn.change_members,
-    "transfer_leader": Churn.transfer_leader,
-    "wipe": Churn.wipe,
+INJECTORS: dict[str, Callable[[MembershipChurn], None]] = {
+    "change_members": MembershipChurn.change_members,
+    "transfer_leader": MembershipChurn.transfer_leader,
+    "wipe": MembershipChurn.wipe,
 }
 
-COUNTED: tuple[str, ...] = (*_COUNTED.values(), "change_joint", "disk_wiped", "wiped_refused", "stranger_refused")
+FAULT_COUNTERS: tuple[str, ...] = (
+    *_COUNTER_BY_CHANGE_TYPE.values(),
+    "change_joint",
+    "disk_wiped",
+    "wiped_refused",
+    "stranger_refused",
+)
 
 
-def with_churn(plan: Plan, random: Random) -> Plan:
+def add_churn_to_plan(plan: Plan, random: Random) -> Plan:
     """Return `plan`, sometimes with election priorities, or with membership changes and fewer other faults."""
     chance = random.random()
     names = [chr(ord("a") + number) for number in range(plan.nodes)]

@@ -17,12 +17,12 @@ from aegis_replication.simulation.workload import Ask
 from aegis_replication.storage.directory import read_identity
 from aegis_replication.storage.inspection import Inspection
 
-COUNTED = ("majority_lost",)
+FAULT_COUNTERS = ("majority_lost",)
 
-_DIRECTORY = f"{ROOT}/data"
+_DATA_DIRECTORY = f"{ROOT}/data"
 
 
-def is_tried(groups: int, random: Random) -> bool:
+def draw_loses_majority(groups: int, random: Random) -> bool:
     """Draw whether this run ends with the loss of a majority."""
     return groups == 1 and random.random() < 0.12
 
@@ -38,7 +38,7 @@ def lose_majority(cluster: Cluster, workload: Workload, random: Random) -> None:
         return
     survivor = random.choice(configuration.voters)
     cluster.run(cluster.network.weather.straggle_max_ms)  # abandoned requests may still arrive and take effect
-    before = [_answer(cluster, asked) for asked in workload.read_all()]
+    before = [_send_and_wait(cluster, asked) for asked in workload.read_all()]
     cluster.faults["majority_lost"] += 1
     for name in cluster.nodes:
         if name == survivor:
@@ -47,15 +47,15 @@ def lose_majority(cluster: Cluster, workload: Workload, random: Random) -> None:
             cluster.retire(name)
     issued = lifts.highest_version(cluster) + 1  # the survivor can't know that the lost voters took no further write
     cluster.upgrade_all()
-    _recover(cluster, survivor, random)
+    _recover_survivor(cluster, survivor, random)
     lifts.start_with_power_cuts(cluster, survivor)
-    cluster.wait_until(lambda: _leads(cluster, survivor), "survivor that leads alone")
-    _check(cluster, survivor, before, workload)
+    cluster.wait_until(lambda: _leads_alone(cluster, survivor), "survivor that leads alone")
+    _check_survivor_state(cluster, survivor, before, workload)
     lifts.check_next_version(cluster, issued)
-    _grow(cluster, survivor)
+    _check_new_voter_joins(cluster, survivor)
 
 
-def _grow(cluster: Cluster, survivor: NodeId) -> None:
+def _check_new_voter_joins(cluster: Cluster, survivor: NodeId) -> None:
     """Check that a new node becomes a voter, although much of the log predates the recovery."""
     host = cluster.add_node()
     cluster.administer(AddLearner(host.node, host.peer_info.peer_address, promote=True))
@@ -67,21 +67,21 @@ def _grow(cluster: Cluster, survivor: NodeId) -> None:
         raise InvariantBroken("liveness", f"{host.node} joins {survivor}, recovered alone, and the voters are {voters}")
 
 
-def _answer(cluster: Cluster, asked: Ask) -> object:
+def _send_and_wait(cluster: Cluster, asked: Ask) -> object:
     return cluster.ask(asked)
 
 
-def _recover(cluster: Cluster, survivor: NodeId, random: Random) -> None:
+def _recover_survivor(cluster: Cluster, survivor: NodeId, random: Random) -> None:
     """Do what `aegis cluster recover --unsafe` does, retrying after each injected power cut."""
     # Check that the power cut preserved all flushed data. After that, only the tool writes.
-    cluster.watch.on_recovered(cluster.hosts[survivor], _groups(cluster, survivor))
+    cluster.watch.on_recovered(cluster.hosts[survivor], _read_groups_from_disk(cluster, survivor))
     host, now_ms = cluster.hosts[survivor], WALL_EPOCH_MS + int(cluster.clock.now_ms)
     segment_bytes = cluster.segment_bytes
     for attempt in range(4):
         host.disk.cut_at = host.disk.calls + random.randint(1, 12) if attempt < 3 else 0
         try:
-            recovering.recover_alone(
-                _DIRECTORY, now_ms=now_ms, random=random, files=host.disk, segment_bytes=segment_bytes
+            recovering.recover_as_sole_voter(
+                _DATA_DIRECTORY, now_ms=now_ms, random=random, files=host.disk, segment_bytes=segment_bytes
             )
             break
         except PowerCut:
@@ -90,22 +90,22 @@ def _recover(cluster: Cluster, survivor: NodeId, random: Random) -> None:
         except ChangeRefused:
             break  # the recovery completed before the power cut
     host.disk.cut_power("unsynced")
-    identity = read_identity(host.disk, _DIRECTORY)
+    identity = read_identity(host.disk, _DATA_DIRECTORY)
     assert identity is not None, f"{survivor} has lost its identity"
     host.incarnation = identity.incarnation
     # From now on the disk must also hold the entry and the term that the recovery wrote.
-    found = _groups(cluster, survivor)[GROUP]
-    shadow = cluster.watch.durability.shadow(survivor, GROUP)
+    found = _read_groups_from_disk(cluster, survivor)[GROUP]
+    shadow = cluster.watch.durability.model_of(survivor, GROUP)
     shadow.write(LogWrite(GROUP, 1, hard_state=found.hard_state, entries=tuple(found.entries[-1:])))
     shadow.settle(1)
 
 
-def _groups(cluster: Cluster, survivor: NodeId) -> dict[GroupId, RecoveredGroup]:
-    with Inspection(_DIRECTORY, files=cluster.hosts[survivor].disk) as inspection:
+def _read_groups_from_disk(cluster: Cluster, survivor: NodeId) -> dict[GroupId, RecoveredGroup]:
+    with Inspection(_DATA_DIRECTORY, files=cluster.hosts[survivor].disk) as inspection:
         return inspection.groups()
 
 
-def _leads(cluster: Cluster, survivor: NodeId) -> bool:
+def _leads_alone(cluster: Cluster, survivor: NodeId) -> bool:
     host = cluster.hosts[survivor]
     return host.is_up and host.replica(GROUP).raft.is_leader and _configuration(cluster, survivor).voters == (survivor,)
 
@@ -114,8 +114,8 @@ def _configuration(cluster: Cluster, node: NodeId) -> Configuration:
     return cluster.hosts[node].replica(GROUP).raft.configuration
 
 
-def _check(cluster: Cluster, survivor: NodeId, before: list[object], workload: Workload) -> None:
-    after = [_answer(cluster, asked) for asked in workload.read_all()]
+def _check_survivor_state(cluster: Cluster, survivor: NodeId, before: list[object], workload: Workload) -> None:
+    after = [_send_and_wait(cluster, asked) for asked in workload.read_all()]
     if after != before:
         raise InvariantBroken(
             "a survivor knows what it knew", f"{survivor}, made the only voter, answers {after!r}, before {before!r}"

@@ -8,7 +8,7 @@ from aegis_replication.simulation.cluster import Cluster
 from aegis_replication.simulation.host import Host
 from aegis_replication.simulation.operator import Task
 
-COUNTED: Final = ("foreign_data",)
+FAULT_COUNTERS: Final = ("foreign_data",)
 
 
 class ForeignData:
@@ -24,9 +24,9 @@ class ForeignData:
         """Schedule the fault for after the bootstrap, which would otherwise wait for the new node."""
         cluster = self._cluster
         has_begun = all(host.engine.origin for host in cluster.hosts.values())
-        cluster.clock.after(self._random.uniform(10.0, 200.0), self._bring if has_begun else self.begin)
+        cluster.clock.after(self._random.uniform(10.0, 200.0), self._add_foreign_node if has_begun else self.begin)
 
-    def _bring(self) -> None:
+    def _add_foreign_node(self) -> None:
         """Add a node from another three-node cluster, whose other two nodes share names with nodes here."""
         cluster = self._cluster
         namesakes = cluster.nodes[:2]
@@ -42,22 +42,22 @@ class ForeignData:
         other.run(config.heartbeat_interval_ms)
         other.crash(host.node, losing="unsynced")
         cluster.wipe(host.node)
-        cluster.watch.bring(host.node, other.watch)
+        cluster.watch.on_foreign_disk(host.node, other.watch)
         host.renew(other.hosts[host.node].disk, other.hosts[host.node].incarnation)
         cluster.start(host.node)
-        self._ask(host)
-        cluster.clock.after(6.0 * config.election_timeout_max_ms, self._ask_to_empty, host)
+        self._request_join(host)
+        cluster.clock.after(6.0 * config.election_timeout_max_ms, self._remove_then_wipe, host)
 
-    def _ask(self, host: Host) -> None:
+    def _request_join(self, host: Host) -> None:
         request = AddLearner(host.node, host.peer_info.peer_address, promote=True)
         self._operator.do(Task([request], lambda asked, done: None, must=True))
 
-    def _ask_to_empty(self, host: Host) -> None:
-        self._operator.do(Task([Remove(host.node)], lambda asked, done: self._empty(host), must=True))
+    def _remove_then_wipe(self, host: Host) -> None:
+        self._operator.do(Task([Remove(host.node)], lambda asked, done: self._wipe_and_rejoin(host), must=True))
 
-    def _empty(self, host: Host) -> None:
+    def _wipe_and_rejoin(self, host: Host) -> None:
         cluster = self._cluster
         cluster.wipe(host.node)
         cluster.start(host.node)
-        self._ask(host)
+        self._request_join(host)
         cluster.faults["foreign_data"] += 1

@@ -5,51 +5,51 @@ from random import Random
 from typing import Final
 
 from aegis_replication.simulation.cluster import Cluster
-from aegis_replication.simulation.faults.churn import Churn
+from aegis_replication.simulation.faults.churn import MembershipChurn
 from aegis_replication.simulation.host import Host
 
-SOLITUDE: Final = "solitude"
+ISOLATED_LEADER_FAULT: Final = "solitude"
 
-COUNTED: Final = ("leader_forsaken",)
+FAULT_COUNTERS: Final = ("leader_forsaken",)
 
 
 class IsolatedLeader:
     """Isolates a leader from its peers but not its clients, and changes the membership meanwhile."""
 
-    __slots__ = ("_churn", "_cluster", "_is_under_way", "_later", "_random")
+    __slots__ = ("_churn", "_cluster", "_is_active", "_later", "_random")
 
-    def __init__(self, cluster: Cluster, random: Random, later: Callable[..., None], churn: Churn) -> None:
+    def __init__(self, cluster: Cluster, random: Random, later: Callable[..., None], churn: MembershipChurn) -> None:
         self._cluster, self._random = cluster, random
         self._later = later  # (delay_ms, action, *arguments); skipped if the faults have ended
         self._churn = churn
-        self._is_under_way = False
+        self._is_active = False
 
     def begin(self) -> None:
         """Isolate the leader for up to 20 election timeouts."""
         leading = [host for host in self._cluster.hosts.values() if host.is_up and host.leads]
-        if self._is_under_way or len(leading) != 1:
+        if self._is_active or len(leading) != 1:
             return
         leader, random = leading[0], self._random
         timeout_ms = leader.settings.config.election_timeout_max_ms
         duration_ms = timeout_ms * random.uniform(5.0, 20.0)
-        self._is_under_way = True
+        self._is_active = True
         self._cluster.faults["leader_forsaken"] += 1
         self._cluster.isolate(leader.node)
         for number in range(int(duration_ms / timeout_ms)):
-            self._later(timeout_ms * (number + random.random()), self._press, leader)
+            self._later(timeout_ms * (number + random.random()), self._send_request_burst, leader)
         if random.random() < 0.8:
             for _ in range(3):  # the operator may be busy, or ask this very leader
                 self._later(timeout_ms * random.uniform(2.0, 8.0), self._churn.remove, leader.node)
         for _ in range(random.randint(0, 3)):
-            change = random.choice((self._churn.wipe_one, self._churn.change_members))
+            change = random.choice((self._churn.wipe_without_partition, self._churn.change_members))
             self._later(random.uniform(2.0 * timeout_ms, duration_ms), change)
         self._later(duration_ms, self._end)
 
-    def _press(self, leader: Host) -> None:
+    def _send_request_burst(self, leader: Host) -> None:
         for client in self._cluster.clients.values():
             if client.index > 0:
                 client.press(leader.node, self._random.randint(1, 3))
 
     def _end(self) -> None:
-        self._is_under_way = False
+        self._is_active = False
         self._cluster.network.heal()

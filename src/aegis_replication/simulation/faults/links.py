@@ -19,7 +19,7 @@ class LinkFaults:
     further faults into an isolated leader.
     """
 
-    __slots__ = ("_alone", "_cluster", "_later", "_plan", "_random", "_timeout_ms", "_victim")
+    __slots__ = ("_alone", "_cluster", "_later", "_plan", "_random", "_election_timeout_ms", "_choose_victim")
 
     def __init__(
         self,
@@ -32,12 +32,12 @@ class LinkFaults:
         alone: Callable[[Host], None],
     ) -> None:
         self._cluster, self._plan, self._random = cluster, plan, random
-        self._victim, self._later, self._alone = victim, later, alone
-        self._timeout_ms = plan.config().election_timeout_max_ms
+        self._choose_victim, self._later, self._alone = victim, later, alone
+        self._election_timeout_ms = plan.config().election_timeout_max_ms
 
     def _draw_duration_ms(self) -> float:
         """Draw a fault's duration: usually about an election timeout, occasionally much longer."""
-        return self._timeout_ms * self._random.choice((0.3, 1.0, 3.0, 8.0)) * self._random.random()
+        return self._election_timeout_ms * self._random.choice((0.3, 1.0, 3.0, 8.0)) * self._random.random()
 
     def _clients(self) -> list[Client]:
         return [client for client in self._cluster.clients.values() if client.index > 0]
@@ -52,11 +52,11 @@ class LinkFaults:
 
     def isolate(self) -> None:
         """Cut all links between one node and its peers."""
-        if host := self._victim():
+        if host := self._choose_victim():
             self._cluster.isolate(host.node)
             self._later(2.0 * self._draw_duration_ms(), self._heal_all)
 
-    def lonely_leader(self) -> None:
+    def isolate_busy_leader(self) -> None:
         """Isolate a leader under client load, so that it accumulates a long uncommitted tail."""
         up = [host for host in self._cluster.hosts.values() if host.is_up]
         leading = [host for host in up if host.leads]
@@ -69,23 +69,23 @@ class LinkFaults:
                 client.press(host.node, self._random.randint(1, 12))
             self._later(20.0 * self._random.random(), self._cluster.resume, host.node)
             # Another node leads by then, and the old leader must not serve stale reads.
-            self._later(self._timeout_ms * (2.0 + 3.0 * self._random.random()), self._press, host)
+            self._later(self._election_timeout_ms * (2.0 + 3.0 * self._random.random()), self._send_request_burst, host)
             if self._random.random() < 0.6:  # so that it is still writing when its tail is truncated
-                host.disk.speed = DiskSpeed(self._timeout_ms * (1.0 + 5.0 * self._random.random()))
-                self._later(10.0 * self._timeout_ms, self._reset_disk_speed, host)
-            self._later(self._timeout_ms * (3.0 + 2.0 * self._random.random()), self._alone, host)
-            self._later(self._timeout_ms * (3.0 + 5.0 * self._random.random()), self._heal_all)
+                host.disk.speed = DiskSpeed(self._election_timeout_ms * (1.0 + 5.0 * self._random.random()))
+                self._later(10.0 * self._election_timeout_ms, self._reset_disk_speed, host)
+            self._later(self._election_timeout_ms * (3.0 + 2.0 * self._random.random()), self._alone, host)
+            self._later(self._election_timeout_ms * (3.0 + 5.0 * self._random.random()), self._heal_all)
 
-    def _press(self, host: Host) -> None:
+    def _send_request_burst(self, host: Host) -> None:
         for client in self._clients():
             client.press(host.node, self._random.randint(1, 3))
 
     def _heal_all(self) -> None:
         self._cluster.network.heal()
 
-    def one_way(self) -> None:
+    def cut_one_way(self) -> None:
         """Cut a node's incoming or outgoing links, or a single link in one direction."""
-        if host := self._victim():
+        if host := self._choose_victim():
             others = [name for name in self._cluster.nodes if name != host.node]
             if others and self._random.random() < 0.4:
                 others = self._random.sample(others, 1)
@@ -93,10 +93,10 @@ class LinkFaults:
             for other in others:
                 self._cluster.cut(*((host.node, other) if is_mute else (other, host.node)))
             if not is_mute:
-                self._press(host)  # only a later leader can commit these requests
+                self._send_request_burst(host)  # only a later leader can commit these requests
             self._later(2.0 * self._draw_duration_ms(), self._heal_all)
 
-    def ring(self) -> None:
+    def partition_into_ring(self) -> None:
         """Connect each node only to its two neighbours, so that no node reaches all others."""
         nodes = self._cluster.nodes
         self._random.shuffle(nodes)
@@ -106,13 +106,13 @@ class LinkFaults:
                     self._cluster.network.cut(node, nodes[(position + step) % len(nodes)], kind="partition_ring")
             self._later(2.0 * self._draw_duration_ms(), self._heal_all)
 
-    def flap(self) -> None:
+    def flap_link(self) -> None:
         """Cut and restore one link repeatedly."""
         if len(self._cluster.nodes) > 1:
             one, other = self._random.sample(self._cluster.nodes, 2)
-            self._toggle(one, other, self._random.randint(4, 10))
+            self._toggle_link(one, other, self._random.randint(4, 10))
 
-    def _toggle(self, one: NodeId, other: NodeId, left: int) -> None:
+    def _toggle_link(self, one: NodeId, other: NodeId, left: int) -> None:
         network = self._cluster.network
         for source, target in ((one, other), (other, one)):
             if left % 2:
@@ -120,7 +120,7 @@ class LinkFaults:
             else:
                 network.cut(source, target, kind="link_flapping")
         if left > 1:
-            self._later(self._draw_duration_ms() / 3.0, self._toggle, one, other, left - 1)
+            self._later(self._draw_duration_ms() / 3.0, self._toggle_link, one, other, left - 1)
         else:
             self._heal_all()
 
@@ -132,7 +132,7 @@ class LinkFaults:
             self._cluster.network.slow(one, other, extra_ms)
             self._later(self._draw_duration_ms() * 2.0, self._cluster.network.slow, one, other, 0.0)
 
-    def storm(self) -> None:
+    def start_packet_storm(self) -> None:
         """Drop, duplicate and delay packets on all links."""
         network = self._cluster.network
         network.weather = Weather(
@@ -141,9 +141,9 @@ class LinkFaults:
             duplicate=self._random.choice((0.0, 0.2, 0.5)),
             straggle=self._random.choice((0.0, 0.1, 0.3)),
         )
-        self._later(self._draw_duration_ms() * 2.0, self._end_storm)
+        self._later(self._draw_duration_ms() * 2.0, self._end_packet_storm)
 
-    def _end_storm(self) -> None:
+    def _end_packet_storm(self) -> None:
         self._cluster.network.weather = self._plan.weather
 
     def _reset_disk_speed(self, host: Host) -> None:
@@ -153,10 +153,10 @@ class LinkFaults:
 INJECTORS: dict[str, Callable[[LinkFaults], None]] = {
     "partition": LinkFaults.partition,
     "isolate": LinkFaults.isolate,
-    "lonely_leader": LinkFaults.lonely_leader,
-    "one_way": LinkFaults.one_way,
-    "ring": LinkFaults.ring,
-    "flap": LinkFaults.flap,
+    "lonely_leader": LinkFaults.isolate_busy_leader,
+    "one_way": LinkFaults.cut_one_way,
+    "ring": LinkFaults.partition_into_ring,
+    "flap": LinkFaults.flap_link,
     "slow_link": LinkFaults.slow_link,
-    "storm": LinkFaults.storm,
+    "storm": LinkFaults.start_packet_storm,
 }

@@ -7,10 +7,10 @@ from typing import Final
 from aegis_replication._base.ids import NodeId
 from aegis_replication.simulation.cluster import Cluster
 
-COUNTED: Final = ("majority_unmounted", "unmounted_alone")
+FAULT_COUNTERS: Final = ("majority_unmounted", "unmounted_alone")
 
 
-class Mounts:
+class MountFaults:
     """Starts nodes on empty directories, and after a while on their own again."""
 
     __slots__ = ("_cluster", "_random")
@@ -39,7 +39,7 @@ class Mounts:
         host.listening_ms = listening_ms
         self._start(victim)
         host.listening_ms = 0.0  # its next start is as usual
-        cluster.clock.after(2.0 * listening_ms, self._mount_own, [victim], [mount_own])
+        cluster.clock.after(2.0 * listening_ms, self._remount_originals, [victim], [mount_own])
 
     def _unmount(self) -> None:
         cluster, names = self._cluster, self._cluster.nodes
@@ -49,7 +49,7 @@ class Mounts:
         for name in victims:
             cluster.clock.after(self._random.uniform(0.0, 100.0), self._start, name)
         timeout_ms = cluster.hosts[names[0]].settings.config.election_timeout_max_ms
-        cluster.clock.after(100.0 + 4.0 * timeout_ms, self._mount_own, victims, mounts)
+        cluster.clock.after(100.0 + 4.0 * timeout_ms, self._remount_originals, victims, mounts)
 
     def _mount_empty(self, node: NodeId) -> Callable[[], None]:
         """Replace the disk of `node` with an empty one. Return a function that remounts the original."""
@@ -57,7 +57,7 @@ class Mounts:
         host = cluster.hosts[node]
         disk, incarnation = host.disk, host.incarnation
         cluster.crash(node, losing="nothing")
-        put_back = cluster.watch.quarantine(node)
+        put_back = cluster.watch.on_disk_unmounted(node)
         cluster.wipe(node)
 
         def mount_own() -> None:
@@ -67,7 +67,7 @@ class Mounts:
 
         return mount_own
 
-    def _mount_own(self, victims: list[NodeId], mounts: list[Callable[[], None]]) -> None:
+    def _remount_originals(self, victims: list[NodeId], mounts: list[Callable[[], None]]) -> None:
         for mount_own in mounts:
             mount_own()
         for node in victims:

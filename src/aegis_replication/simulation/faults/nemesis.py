@@ -13,14 +13,14 @@ from aegis_replication.simulation.cluster import Cluster
 from aegis_replication.simulation.disk import LOG, DiskSpeed
 from aegis_replication.simulation.faults import churn as churning
 from aegis_replication.simulation.faults import links, timing
-from aegis_replication.simulation.faults.backpressure import PRESSURE, Overload
+from aegis_replication.simulation.faults.backpressure import BACKPRESSURE_FAULT, Overload
 from aegis_replication.simulation.faults.bit_rot import BitRot
-from aegis_replication.simulation.faults.churn import Churn
-from aegis_replication.simulation.faults.isolated_leader import SOLITUDE, IsolatedLeader
+from aegis_replication.simulation.faults.churn import MembershipChurn
+from aegis_replication.simulation.faults.isolated_leader import ISOLATED_LEADER_FAULT, IsolatedLeader
 from aegis_replication.simulation.faults.links import LinkFaults
-from aegis_replication.simulation.faults.older_copies import OLDER_COPY, OlderCopies
+from aegis_replication.simulation.faults.older_copies import OLDER_COPY, DiskRollbacks
 from aegis_replication.simulation.faults.snapshot_transfers import TransferFaults, TransferPlan
-from aegis_replication.simulation.faults.stale_acks import ECHO, StaleAcks
+from aegis_replication.simulation.faults.stale_acks import STALE_ACK_FAULT, StaleAcks
 from aegis_replication.simulation.faults.timing import ClockFaults, ClockPlan
 from aegis_replication.simulation.host import Host
 from aegis_replication.simulation.plan import FREEING, HEAVY, KINDS, Plan
@@ -33,147 +33,149 @@ class Nemesis:
 
     __slots__ = (
         "churn",
-        "clocks",
+        "clock_faults",
         "cluster",
-        "echoes",
-        "links",
+        "stale_acks",
+        "link_faults",
         "older_copies",
         "plan",
-        "pressure",
+        "overload",
         "random",
         "rot",
-        "solitude",
-        "transfers",
-        "_agenda",
-        "_restarting",
-        "_kinds",
+        "isolated_leader",
+        "transfer_faults",
+        "_scheduler",
+        "_restarting_nodes",
+        "_fault_kinds",
         "_later",
-        "_timeout_ms",
-        "_weights",
+        "_election_timeout_ms",
+        "_fault_weights",
     )
 
     def __init__(self, cluster: Cluster, plan: Plan, clock_plan: ClockPlan, transfers: TransferPlan) -> None:
         self.cluster = cluster
         self.plan = plan
         self.random: Random = cluster.clock.random("nemesis")
-        self._agenda = Agenda(cluster.clock)
-        self._later = self._agenda.later
-        self.churn = Churn(cluster, cluster.clock.random("churn"))
-        self.clocks = ClockFaults(cluster, clock_plan, cluster.clock.random("clock faults"))
+        self._scheduler = Agenda(cluster.clock)
+        self._later = self._scheduler.later
+        self.churn = MembershipChurn(cluster, cluster.clock.random("churn"))
+        self.clock_faults = ClockFaults(cluster, clock_plan, cluster.clock.random("clock faults"))
         self.rot = BitRot(cluster, cluster.clock.random("rot"))
-        self.transfers = TransferFaults(cluster, transfers, cluster.clock.random("transfer faults"), self.rot)
-        self.echoes = StaleAcks(cluster, cluster.clock.random("echoes"))
-        self.older_copies = OlderCopies(cluster, cluster.clock.random("older copies"))
-        self.pressure = Overload(cluster, cluster.clock.random("pressure"), self._later)
-        self.solitude = IsolatedLeader(cluster, cluster.clock.random("solitude"), self._later, self.churn)
-        self.links = LinkFaults(
-            cluster, plan, self.random, victim=self._victim, later=self._later, alone=self._corrupt_tail
+        self.transfer_faults = TransferFaults(cluster, transfers, cluster.clock.random("transfer faults"), self.rot)
+        self.stale_acks = StaleAcks(cluster, cluster.clock.random("echoes"))
+        self.older_copies = DiskRollbacks(cluster, cluster.clock.random("older copies"))
+        self.overload = Overload(cluster, cluster.clock.random("pressure"), self._later)
+        self.isolated_leader = IsolatedLeader(cluster, cluster.clock.random("solitude"), self._later, self.churn)
+        self.link_faults = LinkFaults(
+            cluster, plan, self.random, victim=self._choose_victim, later=self._later, alone=self._corrupt_tail
         )
-        self._kinds = clock_plan.kinds if clock_plan.is_alone and clock_plan.kinds else (*plan.kinds, *clock_plan.kinds)
-        self._timeout_ms = plan.config().election_timeout_max_ms  # the unit of fault durations
-        self._weights = [3 if kind in HEAVY else 1 for kind in self._kinds]
-        self._restarting: set[NodeId] = set()  # nodes whose restart is scheduled
+        self._fault_kinds = (
+            clock_plan.kinds if clock_plan.is_alone and clock_plan.kinds else (*plan.kinds, *clock_plan.kinds)
+        )
+        self._election_timeout_ms = plan.config().election_timeout_max_ms  # the unit of fault durations
+        self._fault_weights = [3 if kind in HEAVY else 1 for kind in self._fault_kinds]
+        self._restarting_nodes: set[NodeId] = set()  # nodes whose restart is scheduled
 
     def begin(self) -> None:
         self._later(self.random.expovariate(1.0) * self.plan.gap_ms, self._inject)
-        self._later(50.0, self._revive)
-        self.transfers.begin()
+        self._later(50.0, self._schedule_restarts)
+        self.transfer_faults.begin()
         random = self.cluster.clock.random("flush modes")
         if gap_ms := self.plan.flush_switch_ms or random.choice((0.0, 30.0, 200.0)):
             self._disturb_flushes(random, gap_ms)
 
-    def dismiss(self) -> None:
+    def stop(self) -> None:
         """Stop injecting faults. Existing failures remain until the cluster recovers."""
-        self._agenda.is_over = True
+        self._scheduler.is_over = True
         self.churn.settle()
-        self.clocks.settle()
-        self.transfers.settle()
-        self.echoes.settle()
+        self.clock_faults.settle()
+        self.transfer_faults.settle()
+        self.stale_acks.settle()
         for host in self.cluster.hosts.values():
             host.disk.put_back()
 
     def _inject(self) -> None:
         # Another fault would disturb these multi-step faults.
-        if not (self.clocks.is_quiet or self.clocks.is_overtaking or self.echoes.is_under_way):
+        if not (self.clock_faults.is_quiet or self.clock_faults.is_overtaking or self.stale_acks.is_active):
             self._inject_now()
         self._later(self.random.expovariate(1.0) * self.plan.gap_ms, self._inject)
 
     def _inject_now(self) -> None:
-        kind = self.random.choices(self._kinds, self._weights)[0]
+        kind = self.random.choices(self._fault_kinds, self._fault_weights)[0]
         self.cluster.trace.note("nemesis", kind)
         if kind in churning.INJECTORS:
             churning.INJECTORS[kind](self.churn)
         elif kind in timing.INJECTORS:
-            timing.INJECTORS[kind](self.clocks)
+            timing.INJECTORS[kind](self.clock_faults)
         elif kind in links.INJECTORS:
-            links.INJECTORS[kind](self.links)
-        elif kind == ECHO:
-            self.echoes.begin()
-        elif kind == PRESSURE:
-            self.pressure.begin()
+            links.INJECTORS[kind](self.link_faults)
+        elif kind == STALE_ACK_FAULT:
+            self.stale_acks.begin()
+        elif kind == BACKPRESSURE_FAULT:
+            self.overload.begin()
         elif kind == OLDER_COPY:
             self.older_copies.begin()
-        elif kind == SOLITUDE:
-            self.solitude.begin()
+        elif kind == ISOLATED_LEADER_FAULT:
+            self.isolated_leader.begin()
         else:
             _INJECTORS[kind](self)
 
-    def _count(self, kind: str) -> None:
+    def _count_fault(self, kind: str) -> None:
         self.cluster.faults[kind] += 1
 
-    def _revive(self) -> None:
+    def _schedule_restarts(self) -> None:
         """Schedule a restart for each node that is down or has refused to start on a damaged disk."""
         for name, host in self.cluster.hosts.items():
-            if host.state in ("down", "refused") and name not in self._restarting:
-                self._restarting.add(name)
+            if host.state in ("down", "refused") and name not in self._restarting_nodes:
+                self._restarting_nodes.add(name)
                 self._later(self.random.choice((20.0, 200.0, 1000.0)) * self.random.random(), self._start, name)
-        self._later(50.0, self._revive)
+        self._later(50.0, self._schedule_restarts)
 
     def _start(self, name: NodeId) -> None:
-        self._restarting.discard(name)
+        self._restarting_nodes.discard(name)
         host = self.cluster.hosts[name]
         if host.state == "refused":
-            self._count("damage_refused")
+            self._count_fault("damage_refused")
             host.disk.put_back()
-            self.rot.struck.discard(name)
+            self.rot.corrupted_nodes.discard(name)
         if host.state in ("down", "refused"):
             self.cluster.start(name)
 
-    def _up(self) -> list[Host]:
+    def _running_hosts(self) -> list[Host]:
         return [host for host in self.cluster.hosts.values() if host.is_up]
 
     def _clients(self) -> list[Client]:
         return [client for client in self.cluster.clients.values() if client.index > 0]
 
-    def _victim(self) -> Host | None:
+    def _choose_victim(self) -> Host | None:
         """Return a running node, or None. Half of the time the choice is limited to leaders."""
-        up = self._up()
+        up = self._running_hosts()
         leading = [host for host in up if host.leads]
         chosen = leading if leading and self.random.random() < 0.5 else up
         return self.random.choice(chosen) if chosen else None
 
     def _fault_duration_ms(self) -> float:
         """Return a fault's duration: usually about an election timeout, sometimes much longer."""
-        return self._timeout_ms * self.random.choice((0.3, 1.0, 3.0, 8.0)) * self.random.random()
+        return self._election_timeout_ms * self.random.choice((0.3, 1.0, 3.0, 8.0)) * self.random.random()
 
     # --- processes ---
 
     def _crash(self) -> None:
-        if host := self._victim():
-            self._cut_when_writing(host, host.life, self.random.choice((0, 1, 1, 1, 2, 3)), 400)
+        if host := self._choose_victim():
+            self._crash_when_writing(host, host.life, self.random.choice((0, 1, 1, 1, 2, 3)), 400)
 
-    def _cut_when_writing(self, host: Host, life: int, least: int, polls_left: int) -> None:
+    def _crash_when_writing(self, host: Host, life: int, least: int, polls_left: int) -> None:
         """Cut the power when `least` writes are in flight, or after `polls_left` polls."""
         if host.life != life or not host.is_up:
             return
         if host.writes_in_flight < least and polls_left:
-            self._later(0.5 * self.random.random(), self._cut_when_writing, host, life, least, polls_left - 1)
+            self._later(0.5 * self.random.random(), self._crash_when_writing, host, life, least, polls_left - 1)
             return
-        self._count("crash")
+        self._count_fault("crash")
         self.cluster.crash(host.node, losing=self.random.choice(("some", "some", "some", "unsynced")))
 
     def _crash_while_freeing(self) -> None:
-        if host := self._victim():
+        if host := self._choose_victim():
             self._cut_when_freed(host, host.life, self._oldest_segment(host), 600)
 
     def _cut_when_freed(self, host: Host, life: int, segment: str, polls_left: int) -> None:
@@ -183,71 +185,71 @@ class Nemesis:
         if self._oldest_segment(host) == segment:
             self._later(0.5, self._cut_when_freed, host, life, segment, polls_left - 1)
             return
-        self._count("crash")
+        self._count_fault("crash")
         self.cluster.crash(host.node, losing="unsynced")
 
     def _oldest_segment(self, host: Host) -> str:
         return next(name for name in host.disk.list(LOG) if name.endswith(".wal"))
 
     def _kill(self) -> None:
-        if host := self._victim():
-            self._count("kill")
+        if host := self._choose_victim():
+            self._count_fault("kill")
             self.cluster.crash(host.node, losing="nothing")
 
     def _crash_all(self) -> None:
-        self._count("crash_all")
+        self._count_fault("crash_all")
         for host in self.cluster.hosts.values():
             self.cluster.crash(host.node, losing=self.random.choice(("some", "unsynced", "nothing")))
 
-    def _crash_in_call(self) -> None:
+    def _crash_in_disk_call(self) -> None:
         """Cut a node's power during one of its next calls that modify files."""
-        if host := self._victim():
+        if host := self._choose_victim():
             host.disk.cut_at = host.disk.calls + self.random.choice((1, 2, 3, 5, 8, 20))
 
     def _crash_loop(self) -> None:
         """Restart a node and cut its power several times in a row."""
-        if host := self._victim():
-            self._loop(host.node, self.random.randint(2, 6))
+        if host := self._choose_victim():
+            self._continue_crash_loop(host.node, self.random.randint(2, 6))
 
-    def _loop(self, name: NodeId, left: int) -> None:
+    def _continue_crash_loop(self, name: NodeId, left: int) -> None:
         """Start a node and cut its power after a few flushes, `left` times."""
         host = self.cluster.hosts[name]
         if host.state == "down":
             self.cluster.start(name)
         if left and host.is_up:
             flushes = self.random.choice(self.plan.torn_writes.flushes)
-            self._cut_after(host, host.life, flushes, 60)
-            self._later(5.0 + 60.0 * self.random.random(), self._loop, name, left - 1)
+            self._crash_after_flushes(host, host.life, flushes, 60)
+            self._later(5.0 + 60.0 * self.random.random(), self._continue_crash_loop, name, left - 1)
 
-    def _cut_after(self, host: Host, life: int, flushes: int, polls_left: int) -> None:
+    def _crash_after_flushes(self, host: Host, life: int, flushes: int, polls_left: int) -> None:
         if host.life != life or not host.is_up:
             return
         if polls_left and (host.process.flushes < flushes or host.writes_in_flight):
-            self._later(self.random.random(), self._cut_after, host, life, flushes, polls_left - 1)
+            self._later(self.random.random(), self._crash_after_flushes, host, life, flushes, polls_left - 1)
             return
-        self._count("crash_loop")
+        self._count_fault("crash_loop")
         self.cluster.crash(host.node, losing="some")
 
     def _restart(self) -> None:
-        if host := self._victim():
-            self._count("restart")
+        if host := self._choose_victim():
+            self._count_fault("restart")
             self.cluster.stop(host.node)
 
     def _pause(self) -> None:
-        if host := self._victim():
-            self._count("pause")
+        if host := self._choose_victim():
+            self._count_fault("pause")
             self.cluster.pause(host.node)
             self._later(2.0 * self._fault_duration_ms(), self.cluster.resume, host.node)
 
     def _corrupt_tail(self, host: Host) -> None:
-        if {"rot", "damage"} & {*self._kinds}:
-            self.rot.rot_tail(host, is_wanted="rot" in self._kinds)
+        if {"rot", "damage"} & {*self._fault_kinds}:
+            self.rot.corrupt_uncommitted_tail(host, is_wanted="rot" in self._fault_kinds)
 
     # --- peers ---
 
-    def _stranger(self) -> None:
+    def _inject_stranger_messages(self) -> None:
         """Send a node plausible Raft messages from a non-member."""
-        host = self._victim()
+        host = self._choose_victim()
         if host is None:
             return
         for group in host.engine.replicas:
@@ -263,7 +265,7 @@ class Nemesis:
                 message = VoteReply(raft.term, True)
             else:
                 message = RequestVote(raft.term + 1, EntryId(raft.term + 1, raft.log.last_index + 1), force=True)
-            self._count("stranger")
+            self._count_fault("stranger")
             host.receive("stranger", wire.encode_message(group, message))
             self._later(3.0 * self.random.random(), self._send_as_stranger, host, group, which, left - 1)
 
@@ -273,15 +275,15 @@ class Nemesis:
         """Switch a node's flush mode or, rarely, kill its flush helper. Repeats beside the other faults."""
         host = random.choice([*self.cluster.hosts.values()])
         if host.is_up and host.process.helper is not None and host.writes_in_flight and random.random() < 0.1:
-            self._count("flush_helper_killed")
+            self._count_fault("flush_helper_killed")
             host.process.helper.close()
         elif host.is_up:
-            self._count("flush_mode_switched")
+            self._count_fault("flush_mode_switched")
             host.process.switch_flush_mode()
         self._later(random.expovariate(1.0) * gap_ms, self._disturb_flushes, random, gap_ms)
 
     def _slow_disk(self) -> None:
-        if host := self._victim():
+        if host := self._choose_victim():
             host.disk.speed = DiskSpeed(
                 self.plan.flush_ms, slow=0.3, slow_max_ms=self.random.choice((50.0, 300.0, 1000.0))
             )
@@ -292,48 +294,48 @@ class Nemesis:
 
     def _crash_while_flushing(self) -> None:
         """Make a follower catch up on a slow disk, and cut its power during a write of several sectors."""
-        following = [host for host in self._up() if not host.leads]
+        following = [host for host in self._running_hosts() if not host.leads]
         if following:
             host = self.random.choice(following)
             host.pause()
             torn = self.plan.torn_writes
             if torn.burst:
                 self._send_burst()
-            pause_ms = self._timeout_ms * (torn.pause_min + torn.pause_spread * self.random.random())
-            self._later(pause_ms, self._catch_up, host)
+            pause_ms = self._election_timeout_ms * (torn.pause_min + torn.pause_spread * self.random.random())
+            self._later(pause_ms, self._resume_on_slow_disk, host)
 
     def _send_burst(self) -> None:
         """Send the leader a burst of requests, so that a paused follower falls behind."""
-        leading = [host for host in self._up() if host.leads]
+        leading = [host for host in self._running_hosts() if host.leads]
         for client in self._clients():
             if leading and len(client.pending) < 8:
                 client.press(leading[0].node, self.random.randint(1, 12))
 
-    def _catch_up(self, host: Host) -> None:
+    def _resume_on_slow_disk(self, host: Host) -> None:
         host.disk.speed = DiskSpeed(30.0 + 100.0 * self.random.random())
         self.cluster.resume(host.node)
         sectors = self.random.choice(self.plan.torn_writes.sectors)
-        self._cut_short(host, host.life, max(1, sectors * SECTOR_BYTES), 300)
+        self._crash_when_unsynced(host, host.life, max(1, sectors * SECTOR_BYTES), 300)
 
-    def _cut_short(self, host: Host, life: int, least_bytes: int, polls_left: int) -> None:
+    def _crash_when_unsynced(self, host: Host, life: int, least_bytes: int, polls_left: int) -> None:
         if host.life != life or not host.is_up:
             self._restore_disk_speed(host)
         elif polls_left and host.disk.unsynced_bytes(LOG) < least_bytes:
-            self._later(1.0, self._cut_short, host, life, least_bytes, polls_left - 1)
+            self._later(1.0, self._crash_when_unsynced, host, life, least_bytes, polls_left - 1)
         else:
             self._restore_disk_speed(host)
-            self._count("crash_while_flushing")
+            self._count_fault("crash_while_flushing")
             self.cluster.crash(host.node, losing=self.plan.torn_writes.losing)
-            self._loop(host.node, self.random.randint(2, 8))
+            self._continue_crash_loop(host.node, self.random.randint(2, 8))
 
     def _failing_disk(self) -> None:
-        if host := self._victim():
+        if host := self._choose_victim():
             host.disk.failing = True
 
     def _full_disk(self) -> None:
         """Fill one disk or all disks. Sometimes overwrites fail too, as on a copy-on-write file system."""
-        if host := self._victim():
-            for full in self._up() if self.random.random() < 0.3 else [host]:
+        if host := self._choose_victim():
+            for full in self._running_hosts() if self.random.random() < 0.3 else [host]:
                 full.disk.full = True
                 full.disk.full_in_place = self.random.random() < 0.3
                 self._later(5.0 * self._fault_duration_ms(), self._free_disk, full)
@@ -343,7 +345,7 @@ class Nemesis:
 
     def _garbage(self) -> None:
         """Flip bits after the end of a node's log, in unused or recycled space. The node must still start."""
-        host = self._victim()
+        host = self._choose_victim()
         if host is None:
             return
         self.cluster.crash(host.node, losing=self.random.choice(("nothing", "some", "unsynced")))
@@ -353,19 +355,19 @@ class Nemesis:
             for _ in range(self.random.randint(1, 4)):
                 # Leave a gap for unflushed writes, which the next start may still find.
                 if host.disk.flip(path, after + 4096 + self.random.randrange(4096), self.random.randrange(8)):
-                    self._count("garbage_behind_tail")
+                    self._count_fault("garbage_behind_tail")
 
     # --- clocks and clients ---
 
     def _clock_jump(self) -> None:
-        if host := self._victim():
-            self._count("clock_jump")
+        if host := self._choose_victim():
+            self._count_fault("clock_jump")
             host.settings.wall_skew_ms += (
                 self.random.choice((-60_000.0, -500.0, 200.0, 700.0, 60_000.0)) * self.random.random()
             )
 
     def _client_crash(self) -> None:
-        self._count("client_crash")
+        self._count_fault("client_crash")
         self.random.choice(self._clients()).crash()
 
 
@@ -374,11 +376,11 @@ _INJECTORS: Final[Mapping[str, Callable[[Nemesis], None]]] = {
     FREEING: Nemesis._crash_while_freeing,
     "kill": Nemesis._kill,
     "crash_all": Nemesis._crash_all,
-    "crash_in_call": Nemesis._crash_in_call,
+    "crash_in_call": Nemesis._crash_in_disk_call,
     "crash_loop": Nemesis._crash_loop,
     "restart": Nemesis._restart,
     "pause": Nemesis._pause,
-    "stranger": Nemesis._stranger,
+    "stranger": Nemesis._inject_stranger_messages,
     "slow_disk": Nemesis._slow_disk,
     "crash_while_flushing": Nemesis._crash_while_flushing,
     "failing_disk": Nemesis._failing_disk,

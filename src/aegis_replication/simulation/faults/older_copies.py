@@ -9,29 +9,29 @@ from aegis_replication.simulation.cluster import Cluster
 
 OLDER_COPY: Final = "older_copy"
 
-COUNTED: Final = ("older_copy",)
+FAULT_COUNTERS: Final = ("older_copy",)
 
 
-class OlderCopies:
+class DiskRollbacks:
     """Copies a follower's disk, and puts the copy in its place later."""
 
-    __slots__ = ("_cluster", "_copied", "_random")
+    __slots__ = ("_cluster", "_saved_copy", "_random")
 
     def __init__(self, cluster: Cluster, random: Random) -> None:
         self._cluster, self._random = cluster, random
-        self._copied: tuple[NodeId, Callable[[], None]] | None = None
+        self._saved_copy: tuple[NodeId, Callable[[], None]] | None = None
 
     def begin(self) -> None:
         """Copy a follower's disk or, if a copy exists, roll the follower back to it."""
-        if self._copied is None:
-            self._copy()
+        if self._saved_copy is None:
+            self._copy_follower_disk()
         else:
-            node, put_back = self._copied
-            self._copied = None
+            node, put_back = self._saved_copy
+            self._saved_copy = None
             if not self._cluster.hosts[node].leads:
                 put_back()
 
-    def _copy(self) -> None:
+    def _copy_follower_disk(self) -> None:
         cluster = self._cluster
         followers = [host for host in cluster.hosts.values() if host.is_up and not host.leads and not host.disk.own]
         if not followers:
@@ -40,7 +40,7 @@ class OlderCopies:
         cluster.stop(host.node)
         copy = host.disk.copy()
         cluster.start(host.node)
-        remember = cluster.watch.copied(host.node)
+        remember = cluster.watch.on_disk_copied(host.node)
 
         def put_back() -> None:
             cluster.crash(host.node, losing="nothing")
@@ -49,4 +49,4 @@ class OlderCopies:
             host.renew(copy, host.incarnation)
             cluster.start(host.node)
 
-        self._copied = host.node, put_back
+        self._saved_copy = host.node, put_back

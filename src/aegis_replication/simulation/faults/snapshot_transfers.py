@@ -14,12 +14,18 @@ from aegis_replication.simulation.cluster import Cluster
 from aegis_replication.simulation.faults.bit_rot import BitRot
 from aegis_replication.simulation.host import Host
 
-_META_LENGTH_AT: Final = 33  # offset of the last header field of an INSTALL_SNAPSHOT packet
-_DATA_AFTER: Final = 37  # offset of the data, not counting the metadata
-_STEP_MS: Final = 1.0
+_META_LENGTH_OFFSET: Final = 33  # offset of the last header field of an INSTALL_SNAPSHOT packet
+_DATA_BASE_OFFSET: Final = 37  # offset of the data, not counting the metadata
+_POLL_INTERVAL_MS: Final = 1.0
 _POLLS_MAX: Final = 1500  # polling steps to wait for a transfer to begin
 
-COUNTED: tuple[str, ...] = ("follower_left_behind", "sender_died", "receiver_died", "transfer_cut", "chunk_damaged")
+FAULT_COUNTERS: tuple[str, ...] = (
+    "follower_left_behind",
+    "sender_died",
+    "receiver_died",
+    "transfer_cut",
+    "chunk_damaged",
+)
 
 
 class TransferPlan(msgspec.Struct, frozen=True):
@@ -47,7 +53,7 @@ def with_transfer_settings(config: RaftConfig, plan: TransferPlan) -> RaftConfig
     return config.replace(snapshot_threshold=12, trailing_entries=0) if plan.is_active else config
 
 
-def paced_transfer_ms(cluster: Cluster) -> float:
+def rate_limited_transfer_ms(cluster: Cluster) -> float:
     """Return how long the running snapshot transfers take from their start at the rate limit; 0 without a limit."""
     return sum(
         1000.0 * transfer.total_bytes / rate
@@ -62,67 +68,67 @@ def paced_transfer_ms(cluster: Cluster) -> float:
 class TransferFaults:
     """Makes a follower lag, and injects a fault during the snapshot transfer that catches it up."""
 
-    __slots__ = ("_agenda", "_cluster", "_later", "_rot_random", "_plan", "_random", "_rot")
+    __slots__ = ("_scheduler", "_cluster", "_later", "_bit_rot_random", "_plan", "_random", "_bit_rot")
 
     def __init__(self, cluster: Cluster, plan: TransferPlan, random: Random, rot: BitRot) -> None:
-        self._cluster, self._plan, self._random, self._rot = cluster, plan, random, rot
-        self._rot_random = cluster.clock.random("rot in what is sent")
-        self._agenda = Agenda(cluster.clock)
-        self._later = self._agenda.later
+        self._cluster, self._plan, self._random, self._bit_rot = cluster, plan, random, rot
+        self._bit_rot_random = cluster.clock.random("rot in what is sent")
+        self._scheduler = Agenda(cluster.clock)
+        self._later = self._scheduler.later
 
     def begin(self) -> None:
         """Start injecting faults, if the plan is active."""
         if self._plan.is_active:
-            self._cluster.network.spoil = self._corrupt
-            self._next()
-            self._rot_next()
+            self._cluster.network.spoil = self._corrupt_chunk
+            self._schedule_next_fault()
+            self._schedule_corruption()
 
     def settle(self) -> None:
         """Stop injecting faults."""
-        self._agenda.is_over = True
+        self._scheduler.is_over = True
         self._cluster.network.spoil = None
 
-    def _next(self) -> None:
-        self._later(self._random.expovariate(1.0) * 100.0, self._leave_behind)
+    def _schedule_next_fault(self) -> None:
+        self._later(self._random.expovariate(1.0) * 100.0, self._make_follower_lag)
 
-    def _rot_next(self) -> None:
+    def _schedule_corruption(self) -> None:
         """Schedule the corruption of a node's snapshot, which forces a transfer."""
-        self._later(self._rot_random.expovariate(1.0) * 1500.0, self._rot_state)
+        self._later(self._bit_rot_random.expovariate(1.0) * 1500.0, self._corrupt_snapshot)
 
-    def _rot_state(self) -> None:
-        self._rot.rot_state(self._rot_random)
-        self._rot_next()
+    def _corrupt_snapshot(self) -> None:
+        self._bit_rot.corrupt_snapshots(self._bit_rot_random)
+        self._schedule_corruption()
 
-    def _leave_behind(self) -> None:
+    def _make_follower_lag(self) -> None:
         """Pause a follower while the other nodes compact the entries that it needs."""
         following = [host for host in self._cluster.hosts.values() if host.is_up and not host.leads]
         if not following:
-            self._next()
+            self._schedule_next_fault()
             return
         host = self._random.choice(following)
         host.pause()
         timeout_ms = host.settings.config.election_timeout_max_ms
-        self._later(timeout_ms * self._random.uniform(2.0, 8.0), self._bring_back, host.node)
+        self._later(timeout_ms * self._random.uniform(2.0, 8.0), self._resume_follower, host.node)
 
-    def _bring_back(self, node: NodeId) -> None:
+    def _resume_follower(self, node: NodeId) -> None:
         self._cluster.resume(node)
-        if self._rot_random.random() < 0.6:
-            self._rot.rot_sent(self._rot_random)
-        self._watch(node, _POLLS_MAX, self._random.choice((1, 1, 200, 500)))
+        if self._bit_rot_random.random() < 0.6:
+            self._bit_rot.corrupt_cached_snapshot(self._bit_rot_random)
+        self._inject_after_bytes_sent(node, _POLLS_MAX, self._random.choice((1, 1, 200, 500)))
 
-    def _watch(self, node: NodeId, polls_left: int, bytes_sent: int) -> None:
+    def _inject_after_bytes_sent(self, node: NodeId, polls_left: int, bytes_sent: int) -> None:
         """Wait until `bytes_sent` bytes of a snapshot have been sent to `node`, then inject a fault."""
         for host in self._cluster.hosts.values():
             replicas = host.engine.replicas.values() if host.is_up else ()
             if any(each.sending.sent_bytes(node) >= bytes_sent for each in replicas):
                 self._cluster.faults["follower_left_behind"] += 1
                 self._inject(host, self._cluster.hosts[node])
-                self._next()
+                self._schedule_next_fault()
                 return
         if polls_left and self._cluster.hosts[node].is_up:
-            self._later(_STEP_MS, self._watch, node, polls_left - 1, bytes_sent)
+            self._later(_POLL_INTERVAL_MS, self._inject_after_bytes_sent, node, polls_left - 1, bytes_sent)
         else:
-            self._next()
+            self._schedule_next_fault()
 
     def _inject(self, sender: Host, receiver: Host) -> None:
         cluster, random = self._cluster, self._random
@@ -139,11 +145,11 @@ class TransferFaults:
         self._cluster.network.mend(one, other)
         self._cluster.network.mend(other, one)
 
-    def _corrupt(self, packet: bytes) -> bytes:
+    def _corrupt_chunk(self, packet: bytes) -> bytes:
         """Flip a bit in the data of some chunks. Corruption elsewhere in a packet would be detected at once."""
         if packet[4] != wire.INSTALL_SNAPSHOT or self._random.random() >= self._plan.damaged:
             return packet
-        first = _DATA_AFTER + unpack_from("<I", packet, _META_LENGTH_AT)[0]
+        first = _DATA_BASE_OFFSET + unpack_from("<I", packet, _META_LENGTH_OFFSET)[0]
         at = self._random.randrange(first, len(packet))
         self._cluster.faults["chunk_damaged"] += 1
         return packet[:at] + bytes([packet[at] ^ (1 << self._random.randrange(8))]) + packet[at + 1 :]

@@ -11,9 +11,9 @@ from aegis_replication.simulation.cluster import GROUP, Cluster
 from aegis_replication.simulation.host import Host
 from aegis_replication.simulation.operator import Task
 
-COUNTED: Final = ("states_compared", "state_altered")
+FAULT_COUNTERS: Final = ("states_compared", "state_altered")
 
-NOTICED_WITHIN: Final = 10.0
+DETECTION_INTERVALS_MAX: Final = 10.0
 """How long a divergence may stay undetected, in comparison intervals."""
 
 
@@ -22,39 +22,41 @@ def compare_every_ms(random: Random) -> float:
     return random.choice((40.0, 150.0, 600.0)) if random.random() < 0.15 else float("inf")
 
 
-class AlteredState:
+class StateCorruption:
     """Corrupts the state of node "a", waits for the divergence to be reported, then wipes and re-adds the node."""
 
-    __slots__ = ("_cluster", "_every_ms", "_is_over", "_operator", "_random")
+    __slots__ = ("_cluster", "_compare_interval_ms", "_is_repaired", "_operator", "_random")
 
     def __init__(self, cluster: Cluster, random: Random, every_ms: float) -> None:
-        self._cluster, self._random, self._every_ms = cluster, random, every_ms
+        self._cluster, self._random, self._compare_interval_ms = cluster, random, every_ms
         self._operator = cluster.add_operator()
-        self._is_over = False
+        self._is_repaired = False
 
     def begin(self) -> None:
         """Schedule the corruption for a time when another node leads."""
-        self._cluster.clock.after(self._random.uniform(200.0, 2_000.0), self._alter)
+        self._cluster.clock.after(self._random.uniform(200.0, 2_000.0), self._corrupt_state)
 
-    def _alter(self) -> None:
+    def _corrupt_state(self) -> None:
         cluster = self._cluster
         host = cluster.hosts["a"]
         if host.leads or not host.is_up:
             self.begin()
             return
         cluster.alter_state(host.node)
-        cluster.clock.after(NOTICED_WITHIN * self._every_ms + 500.0, self._judge, host)
+        cluster.clock.after(
+            DETECTION_INTERVALS_MAX * self._compare_interval_ms + 500.0, self._check_divergence_reported, host
+        )
 
-    def _judge(self, host: Host) -> None:
+    def _check_divergence_reported(self, host: Host) -> None:
         """Check that every node reports `host`, and only `host`, as divergent. Then start the repair."""
         for other in self._cluster.hosts.values():
             if list(_comparison(other).differing) != [host.node]:
                 named = ", ".join(_comparison(other).differing) or "nobody"
                 raise InvariantBroken("a difference is noticed", f"{host.node} was altered, {other.node} names {named}")
         self._cluster.faults["state_altered"] += 1
-        self._operator.do(Task([Remove(host.node)], lambda asked, done: self._fill(host.node), must=True))
+        self._operator.do(Task([Remove(host.node)], lambda asked, done: self._wipe_and_rejoin(host.node), must=True))
 
-    def _fill(self, node: NodeId) -> None:
+    def _wipe_and_rejoin(self, node: NodeId) -> None:
         cluster = self._cluster
         cluster.wipe(node)
         cluster.start(node)
@@ -62,13 +64,13 @@ class AlteredState:
         self._operator.do(Task([request], lambda asked, done: self._end(), must=True))
 
     def _end(self) -> None:
-        self._is_over = True
+        self._is_repaired = True
 
     def settle(self) -> None:
         """Wait until the node is re-added and no node reports a divergence."""
         hosts = self._cluster.hosts.values()
         self._cluster.wait_until(
-            lambda: self._is_over and not any(_comparison(host).differing for host in hosts), "state that is mended"
+            lambda: self._is_repaired and not any(_comparison(host).differing for host in hosts), "state that is mended"
         )
 
 

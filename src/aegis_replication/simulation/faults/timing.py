@@ -6,7 +6,7 @@ from random import Random
 import msgspec
 
 from aegis_replication._core.consensus.leader import Leader
-from aegis_replication._core.consensus.leader_lease import CLOCK_ERROR
+from aegis_replication._core.consensus.leader_lease import CLOCK_DRIFT_MAX
 from aegis_replication._core.protocol.admin import AdminRequest, SetLease, Transfer
 from aegis_replication.simulation.clock import Agenda
 from aegis_replication.simulation.cluster import Cluster
@@ -15,12 +15,12 @@ from aegis_replication.simulation.host import Host
 from aegis_replication.simulation.operator import Operator, Task
 from aegis_replication.simulation.workload import Ask, Client
 
-Choose = Callable[[Client, Random], Ask]
+RequestChooser = Callable[[Client, Random], Ask]
 
-RACE = ("overtake",)
+LEASE_RACE_FAULTS = ("overtake",)
 """The faults of a run that only isolates one leader after another, racing each lease against an election."""
 
-DELAY = ("lag",)
+REPLICA_LAG_FAULTS = ("lag",)
 """The faults of a run that delays the leader's messages to replicas which serve bounded-staleness reads."""
 
 
@@ -48,7 +48,7 @@ def draw_clock_plan(random: Random, others: Collection[str] = ()) -> ClockPlan:
     plan = ClockPlan(
         lease=is_alone or random.random() < 0.75,
         is_alone=is_alone,
-        clock_error=CLOCK_ERROR if is_alone else random.choice((0.0, 0.01, CLOCK_ERROR, CLOCK_ERROR)),
+        clock_error=CLOCK_DRIFT_MAX if is_alone else random.choice((0.0, 0.01, CLOCK_DRIFT_MAX, CLOCK_DRIFT_MAX)),
         reads_elsewhere=random.choice((0.4, 0.8) if is_alone else (0.0, 0.4, 0.8)),
         kinds=(1 if has_churn else 4) * tuple(kind for kind in INJECTORS if random.random() < 0.75),
     )
@@ -57,10 +57,12 @@ def draw_clock_plan(random: Random, others: Collection[str] = ()) -> ClockPlan:
     # Some runs repeat a single fault. It takes many attempts to hit the few milliseconds of a lease's safety margin, or
     # to make a client observe a state that is older than its bound.
     chance = random.random()
-    return msgspec.structs.replace(plan, kinds=RACE if chance < 0.2 else DELAY if chance < 0.4 else plan.kinds)
+    return msgspec.structs.replace(
+        plan, kinds=LEASE_RACE_FAULTS if chance < 0.2 else REPLICA_LAG_FAULTS if chance < 0.4 else plan.kinds
+    )
 
 
-def elsewhere(choose: Choose, part: float) -> Choose:
+def with_follower_reads(choose: RequestChooser, part: float) -> RequestChooser:
     """Wrap `choose` to send the fraction `part` of reads to any replica, most with a staleness bound."""
 
     def spread(client: Client, random: Random) -> Ask:
@@ -77,19 +79,19 @@ class ClockFaults:
     """Injects clock drift, process stalls and lease faults."""
 
     # fmt: off
-    __slots__ = ("_agenda", "_cluster", "_error", "_is_race", "_later", "_operator", "_random", "is_overtaking",
+    __slots__ = ("_scheduler", "_cluster", "_clock_error", "_is_race", "_later", "_operator", "_random", "is_overtaking",
                  "is_quiet")
     # fmt: on
 
     def __init__(self, cluster: Cluster, plan: ClockPlan, random: Random) -> None:
         self._cluster = cluster
-        self._error = plan.clock_error
+        self._clock_error = plan.clock_error
         self._random = random
         self._operator: Operator | None = None
-        self._agenda = Agenda(cluster.clock)
-        self._later = self._agenda.later
-        # Whether `overtake` is the run's only fault.
-        self._is_race = plan.kinds == RACE
+        self._scheduler = Agenda(cluster.clock)
+        self._later = self._scheduler.later
+        # Whether `race_lease_expiry` is the run's only fault.
+        self._is_race = plan.kinds == LEASE_RACE_FAULTS
         self.is_overtaking = False
         # Whether a scenario is in progress that other faults would disturb.
         self.is_quiet = False
@@ -97,7 +99,7 @@ class ClockFaults:
     def drift(self) -> None:
         """Change the rate of one node's clock."""
         if host := self._draw_host():
-            host.own_clock.set_rate(self._random.uniform(1.0 - self._error, 1.0 + self._error))
+            host.own_clock.set_rate(self._random.uniform(1.0 - self._clock_error, 1.0 + self._clock_error))
             self._cluster.faults["clock_drift"] += 1
 
     def stall(self) -> None:
@@ -106,20 +108,20 @@ class ClockFaults:
             self._cluster.faults["process_stalled"] += 1
             host.stall_ms = host.settings.config.election_timeout_max_ms * self._random.choice((0.5, 1.5, 3.0, 8.0))
 
-    def overtake(self) -> None:
+    def race_lease_expiry(self) -> None:
         """Isolate a leader from its peers while clients send it requests around the end of its lease.
 
         Often only its outgoing links are cut, and the peers' earlier replies arrive late.
         """
-        host = self._leading()
+        host = self._draw_leader()
         if host is None or len(self._cluster.nodes) < 3:
             return
         cluster, random = self._cluster, self._random
         config = host.settings.config
         if random.random() < 0.75:
-            host.own_clock.set_rate(1.0 - self._error)
-            for other in self._others(host):
-                other.own_clock.set_rate(1.0 + self._error)
+            host.own_clock.set_rate(1.0 - self._clock_error)
+            for other in self._other_hosts(host):
+                other.own_clock.set_rate(1.0 + self._clock_error)
         if random.random() < 0.3:
             host.stall_ms = config.election_timeout_max_ms * random.uniform(0.5, 3.0)
         cut_ms = 0.0
@@ -127,96 +129,100 @@ class ClockFaults:
             cluster.isolate(host.node)
         else:
             cut_ms = 2.0 * config.heartbeat_interval_ms
-            for other in self._others(host):
+            for other in self._other_hosts(host):
                 cluster.network.slow(other.node, host.node, config.election_timeout_min_ms * random.uniform(0.2, 0.8))
                 self._later(cut_ms, cluster.cut, host.node, other.node)
         for _ in range(30):
             delay_ms = cut_ms + config.election_timeout_max_ms * random.uniform(0.0, 2.5)
-            self._later(delay_ms, self._press, host)
+            self._later(delay_ms, self._send_client_requests, host)
         whole = 1.2 if self._is_race else 3.0  # by then others lead, or have missed the lease's end by far
-        self._later(whole * config.election_timeout_max_ms, self._end_overtaking)
+        self._later(whole * config.election_timeout_max_ms, self._end_lease_race)
         self.is_overtaking = self._is_race
         cluster.faults["leader_overtaken"] += 1
 
-    def _end_overtaking(self) -> None:
+    def _end_lease_race(self) -> None:
         self._cluster.network.heal()
-        self._later(100.0, self._race_on)
+        self._later(100.0, self._allow_next_lease_race)
 
-    def _race_on(self) -> None:
+    def _allow_next_lease_race(self) -> None:
         self.is_overtaking = False
 
-    def lag(self) -> None:
+    def delay_replica(self) -> None:
         """Delay a leader's messages to one replica while clients keep sending requests to both."""
-        host = self._leading()
-        others = [] if host is None else self._others(host)
+        host = self._draw_leader()
+        others = [] if host is None else self._other_hosts(host)
         if host is None or not others:
             return
         random, config = self._random, host.settings.config
         late = random.choice(others)
         self._cluster.network.slow(host.node, late.node, config.election_timeout_min_ms * random.uniform(0.2, 0.8))
         for _ in range(60):
-            self._later(config.election_timeout_min_ms * random.uniform(0.0, 4.0), self._press, host, late)
+            self._later(
+                config.election_timeout_min_ms * random.uniform(0.0, 4.0), self._send_client_requests, host, late
+            )
         self._later(4.0 * config.election_timeout_min_ms, self._cluster.network.heal)
         self._cluster.faults["replica_late"] += 1
 
     def hand_over(self) -> None:
         """Start a leadership transfer and cut the old leader's incoming links, while clients use all nodes."""
-        host = self._leading()
+        host = self._draw_leader()
         if host is None or len(self._cluster.nodes) < 3:
             return
         operator = self._get_operator()
         if operator.is_idle:
             operator.do(Task([Transfer(None)], lambda request, done: None, must=False))
-            self._deafen_when_sent(host, 200)
+            self._cut_after_timeout_now(host, 200)
 
-    def _deafen_when_sent(self, host: Host, remaining_ms: int) -> None:
+    def _cut_after_timeout_now(self, host: Host, remaining_ms: int) -> None:
         roles = [replica.raft.current_role for replica in host.engine.replicas.values()] if host.is_up else []
         if any(
             isinstance(role, Leader) and role.leadership_transfer is not None and role.leadership_transfer.is_sent
             for role in roles
         ):
-            for other in self._others(host):
+            for other in self._other_hosts(host):
                 self._cluster.cut(other.node, host.node)
             timeout_ms = host.settings.config.election_timeout_min_ms
             for _ in range(30):
-                self._later(self._random.uniform(0.0, timeout_ms), self._press, host)
+                self._later(self._random.uniform(0.0, timeout_ms), self._send_client_requests, host)
             self._later(2.0 * timeout_ms, self._cluster.network.heal)
             self._cluster.faults["deaf_handover"] += 1
         elif roles and remaining_ms > 0:
-            self._later(1.0, self._deafen_when_sent, host, remaining_ms - 1)
+            self._later(1.0, self._cut_after_timeout_now, host, remaining_ms - 1)
 
     def forget(self) -> None:
         """Leave a leader a bare majority and restart its followers, so that they forget having heard from it.
 
         The disconnected nodes keep requesting votes. Clients are paused, so that all logs stay up to date.
         """
-        host = self._leading()
-        others = [] if host is None else self._others(host)
+        host = self._draw_leader()
+        others = [] if host is None else self._other_hosts(host)
         if host is None or len(others) < 2 or self.is_quiet:
             return
         cluster, random = self._cluster, self._random
         timeout_ms = host.settings.config.election_timeout_max_ms
         random.shuffle(others)
         deaf = (len(others) + 1) // 2
-        self._quiet(True)
+        self._set_clients_paused(True)
         until_ms = 0.5 * timeout_ms
-        self._later(until_ms, self._deafen, host, others[:deaf])
+        self._later(until_ms, self._cut_leader_links, host, others[:deaf])
         until_ms += timeout_ms
         for _ in range(6):
             until_ms += timeout_ms * random.uniform(0.3, 0.7)
-            self._later(until_ms, self._deafen, host, others[:deaf])  # another fault may have healed the links
+            self._later(
+                until_ms, self._cut_leader_links, host, others[:deaf]
+            )  # another fault may have healed the links
             for other in others[deaf:]:
-                self._later(until_ms, self._restart, host, other)
+                self._later(until_ms, self._restart_voter, host, other)
         self._later(until_ms + timeout_ms, cluster.network.heal)
-        self._later(until_ms + timeout_ms, self._quiet, False)
+        self._later(until_ms + timeout_ms, self._set_clients_paused, False)
         cluster.faults["leader_forgotten"] += 1
 
-    def _deafen(self, leader: Host, others: list[Host]) -> None:
+    def _cut_leader_links(self, leader: Host, others: list[Host]) -> None:
         for other in others:
             self._cluster.cut(leader.node, other.node)
             self._cluster.cut(other.node, leader.node)
 
-    def _quiet(self, is_quiet: bool) -> None:
+    def _set_clients_paused(self, is_quiet: bool) -> None:
         """Pause or resume the clients."""
         self.is_quiet = is_quiet
         for client in self._cluster.clients.values():
@@ -225,7 +231,7 @@ class ClockFaults:
                 if not is_quiet:
                     client.begin()
 
-    def _restart(self, leader: Host, voter: Host) -> None:
+    def _restart_voter(self, leader: Host, voter: Host) -> None:
         cluster = self._cluster
         if voter.is_up and leader.is_up:
             cluster.cut(leader.node, voter.node)
@@ -234,39 +240,39 @@ class ClockFaults:
             after_ms = voter.settings.config.election_timeout_max_ms * self._random.uniform(0.3, 1.0)
             self._later(after_ms, cluster.network.mend, leader.node, voter.node)
 
-    def _press(self, host: Host, other: Host | None = None) -> None:
+    def _send_client_requests(self, host: Host, other: Host | None = None) -> None:
         """Send one client request to `host`, and one to `other` or a random other node."""
         clients = [client for client in self._cluster.clients.values() if client.index > 0]
         self._random.choice(clients).press(host.node, 1)
-        self._random.choice(clients).press((other or self._random.choice(self._others(host))).node, 1)
+        self._random.choice(clients).press((other or self._random.choice(self._other_hosts(host))).node, 1)
 
-    def _others(self, host: Host) -> list[Host]:
+    def _other_hosts(self, host: Host) -> list[Host]:
         return [other for other in self._cluster.hosts.values() if other is not host]
 
     def _start(self, host: Host) -> None:
         if host.state == "down":
             self._cluster.start(host.node)
 
-    def switch_lease(self) -> None:
+    def toggle_leases(self) -> None:
         """Have an operator enable or disable leases."""
         operator = self._get_operator()
         if operator.is_idle:
-            operator.do(Task([SetLease(self._random.random() < 0.75)], self._on_switched, must=False))
+            operator.do(Task([SetLease(self._random.random() < 0.75)], self._on_leases_toggled, must=False))
 
     def _get_operator(self) -> Operator:
         if self._operator is None:
             self._operator = self._cluster.add_operator()
         return self._operator
 
-    def _on_switched(self, request: AdminRequest, done: bool) -> None:
+    def _on_leases_toggled(self, request: AdminRequest, done: bool) -> None:
         if done:
             self._cluster.faults["lease_switched"] += 1
 
     def settle(self) -> None:
         """Cancel all requests and scheduled faults. The caller restarts nodes and heals links."""
-        self._agenda.is_over = True
+        self._scheduler.is_over = True
         if self.is_quiet:
-            self._quiet(False)
+            self._set_clients_paused(False)
         if self._operator is not None:
             self._operator.cancel_optional()
         for host in self._cluster.hosts.values():
@@ -274,10 +280,10 @@ class ClockFaults:
 
     def _draw_host(self) -> Host | None:
         up = [host for host in self._cluster.hosts.values() if host.is_up]
-        leading = self._leading()
+        leading = self._draw_leader()
         return leading if leading is not None and self._random.random() < 0.6 else self._random.choice(up or [None])
 
-    def _leading(self) -> Host | None:
+    def _draw_leader(self) -> Host | None:
         leading = [host for host in self._cluster.hosts.values() if host.is_up and host.leads]
         return self._random.choice(leading) if leading else None
 
@@ -285,14 +291,14 @@ class ClockFaults:
 INJECTORS: dict[str, Callable[[ClockFaults], None]] = {
     "drift": ClockFaults.drift,
     "stall": ClockFaults.stall,
-    "overtake": ClockFaults.overtake,
-    "lag": ClockFaults.lag,
+    "overtake": ClockFaults.race_lease_expiry,
+    "lag": ClockFaults.delay_replica,
     "hand_over": ClockFaults.hand_over,
     "forget": ClockFaults.forget,
-    "switch_lease": ClockFaults.switch_lease,
+    "switch_lease": ClockFaults.toggle_leases,
 }
 
-COUNTED: tuple[str, ...] = (
+FAULT_COUNTERS: tuple[str, ...] = (
     "clock_drift",
     "process_stalled",
     "leader_overtaken",

@@ -9,7 +9,7 @@ from aegis_replication.log import FORMAT_HIGHEST, FORMAT_LOWEST
 from aegis_replication.simulation.cluster import Cluster
 from aegis_replication.simulation.host import Host
 
-COUNTED: Final = ("node_upgraded", "old_program_away", "format_raised")
+FAULT_COUNTERS: Final = ("node_upgraded", "old_program_away", "format_raised")
 
 
 class UpgradePlan(msgspec.Struct, frozen=True):
@@ -26,26 +26,26 @@ def draw_upgrade_plan(random: Random, *, is_off: bool) -> UpgradePlan:
     return UpgradePlan(FORMAT_LOWEST, random.choice((150.0, 400.0, 1500.0)))
 
 
-class Upgrades:
+class RollingUpgrade:
     """Performs a rolling upgrade by stopping one node at a time."""
 
-    __slots__ = ("_cluster", "_is_over", "_plan", "_random")
+    __slots__ = ("_cluster", "_is_stopped", "_plan", "_random")
 
     def __init__(self, cluster: Cluster, plan: UpgradePlan, random: Random) -> None:
         self._cluster, self._plan, self._random = cluster, plan, random
-        self._is_over = False
+        self._is_stopped = False
 
     def begin(self) -> None:
         if self._plan.every_ms:
-            self._later()
+            self._schedule_next_upgrade()
 
-    def _later(self) -> None:
+    def _schedule_next_upgrade(self) -> None:
         self._cluster.clock.after(self._random.expovariate(1.0) * self._plan.every_ms, self._upgrade)
 
     def _upgrade(self) -> None:
         """Stop and upgrade a random older node. The new version runs from its next start."""
         older = [host for host in self._cluster.hosts.values() if host.settings.config.format_highest < FORMAT_HIGHEST]
-        if self._is_over or not older:
+        if self._is_stopped or not older:
             return
         host = self._random.choice(older)
         was_up = host.is_up
@@ -59,18 +59,20 @@ class Upgrades:
         elif host.state in ("down", "refused"):
             host.upgrade()
             self._cluster.faults["node_upgraded"] += 1
-        self._later()
+        self._schedule_next_upgrade()
 
     def settle(self) -> None:
         """Stop upgrading. The remaining nodes keep the older version."""
-        self._is_over = True
+        self._is_stopped = True
 
-    def judge(self) -> None:
+    def count_format_raise(self) -> None:
         """Count `format_raised` if the upgrade has raised the entry format."""
-        if self._plan.every_ms and any(_format(host) > FORMAT_LOWEST for host in self._cluster.hosts.values()):
+        if self._plan.every_ms and any(
+            _newest_entry_format(host) > FORMAT_LOWEST for host in self._cluster.hosts.values()
+        ):
             self._cluster.faults["format_raised"] += 1
 
 
-def _format(host: Host) -> int:
+def _newest_entry_format(host: Host) -> int:
     """Return the newest format that any group on `host` writes."""
     return max(each.raft.configuration.format for each in host.engine.replicas.values()) if host.is_up else 0

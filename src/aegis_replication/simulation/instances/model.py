@@ -7,8 +7,8 @@ import msgspec
 
 from aegis_replication._core.sharding.shard_machine import CountedSplit, Outdated, Release, Split
 from aegis_replication.errors import InvariantBroken
-from aegis_replication.simulation.checkers.model import Answer, plain
-from aegis_replication.simulation.checkers.transactions import Ledger, ShardModel
+from aegis_replication.simulation.checkers.model import Answer, to_model_answer
+from aegis_replication.simulation.checkers.transactions import ShardModel, TransactionLedger
 from aegis_replication.state_machine._instances.messages import DeleteInstance, InstanceCommand, QueryInstance
 from aegis_replication.state_machine._user.api import StateMachine
 from aegis_replication.state_machine._user.machine import UserMachine
@@ -20,23 +20,23 @@ _decode = msgspec.msgpack.Decoder(
 ).decode
 
 
-class InstanceLedger(Ledger):
+class InstanceLedger(TransactionLedger):
     """The instances of all shards, changed in the order in which entries are first applied."""
 
     def __init__(self, cls: type[StateMachine]) -> None:
         super().__init__()
         self.cls = cls
         self.objects: dict[bytes, UserMachine] = {}
-        self._reader = UserMachine(cls())
-        self._initial = list(self._reader.freeze())
+        self._query_machine = UserMachine(cls())
+        self._initial_state = list(self._query_machine.freeze())
         # For each key, a snapshot of the initial state and of the state after each command.
-        self.states: defaultdict[bytes, list[list[bytes]]] = defaultdict(lambda: [self._initial])
+        self.state_histories: defaultdict[bytes, list[list[bytes]]] = defaultdict(lambda: [self._initial_state])
 
     def apply(self, command: InstanceCommand, now_ms: int) -> Answer:
         """Run a command, and return its result."""
         key = command.key
         if isinstance(command, DeleteInstance):
-            self.states[key].append(self._initial)
+            self.state_histories[key].append(self._initial_state)
             return self.objects.pop(key, None) is not None
         target = self.objects.get(key) or UserMachine(self.cls())
         vars(target.machine).update(clock_ms=max(target.machine.clock_ms, now_ms), index=target.machine.index + 1)
@@ -44,14 +44,14 @@ class InstanceLedger(Ledger):
         result = target.handlers[type(call)](call)
         if key in self.objects or type(result) is not Failure:
             self.objects[key] = target
-            self.states[key].append(list(target.freeze()))
-        return plain(result)
+            self.state_histories[key].append(list(target.freeze()))
+        return to_model_answer(result)
 
     def check_query(self, query: QueryInstance, answer: Answer, since: int) -> None:
         """Check that a query shows one of the instance's states from number `since` on."""
-        for state in self.states[query.key][since:]:
-            self._reader.restore(state)
-            if plain(self._reader.query(query.call)) == answer:
+        for state in self.state_histories[query.key][since:]:
+            self._query_machine.restore(state)
+            if to_model_answer(self._query_machine.query(query.call)) == answer:
                 return
         raise InvariantBroken(
             "queries show a state between call and return", f"{query!r:.200} was answered {answer!r:.200}"
@@ -72,10 +72,10 @@ class InstanceModel(ShardModel):
         """Return the commands of an entry."""
         return _decode(payload)
 
-    def carry_out(self, body: Any) -> Answer:
+    def execute(self, body: Any) -> Answer:
         """Return the answer to a command that is to have its effect now."""
         if not isinstance(body, InstanceCommand):
-            return super().carry_out(body)
-        if self._has_left(body.key):
+            return super().execute(body)
+        if self._is_split_off(body.key):
             raise InvariantBroken("each key has one shard", f"{body!r:.200} is executed after a split")
         return self._ledger.apply(body, self._stamp >> STAMP_LOGICAL_BITS)

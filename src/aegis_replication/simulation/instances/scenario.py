@@ -15,14 +15,14 @@ from aegis_replication.simulation.subject import UserSubject
 from aegis_replication.simulation.workload import Ask, Client
 from aegis_replication.state_machine._instances.classes import Instance
 from aegis_replication.state_machine._instances.messages import CallInstance, DeleteInstance, QueryInstance
-from aegis_replication.state_machine._instances.table import Residency
+from aegis_replication.state_machine._instances.table import ResidencyLimits
 from aegis_replication.state_machine._user.api import StateMachine, command, query
 from aegis_replication.state_machine._user.instance_classes import ClassRunner, with_classes
 from aegis_replication.state_machine.base import Machine
 from aegis_replication.state_machine.commands import encode_query
 
-_CLIENTS: Final = 3
-_DELETES: Final = 0.05
+_CLIENT_COUNT: Final = 3
+_DELETE_CHANCE: Final = 0.05
 
 
 class Wallet(StateMachine):
@@ -51,8 +51,8 @@ class InstanceSubject(ShardSubject):
 
     _ledger: InstanceLedger
 
-    def __init__(self, ledger: InstanceLedger, residency: Residency) -> None:
-        super().__init__(ledger, _CLIENTS)
+    def __init__(self, ledger: InstanceLedger, residency: ResidencyLimits) -> None:
+        super().__init__(ledger, _CLIENT_COUNT)
         self._residency = residency
 
     def make_machine(self, sessions_max: int, idle_ms: int) -> Machine:
@@ -63,7 +63,7 @@ class InstanceSubject(ShardSubject):
 
     def make_model(self, sessions_max: int, idle_ms: int) -> SessionModel:
         """Return the model of one shard."""
-        return InstanceModel(self._ledger, sessions_max + _CLIENTS, idle_ms)
+        return InstanceModel(self._ledger, sessions_max + _CLIENT_COUNT, idle_ms)
 
 
 class InstanceRun(ShardedRun):
@@ -73,31 +73,33 @@ class InstanceRun(ShardedRun):
         cls = Wallet if options.machine is None else import_class(options.machine)
         self._draw_request = UserSubject(cls).draw_request
         self._ledger, random = InstanceLedger(cls), Random(f"{seed}/instances")
-        residency = Residency(random.choice((0, 45, 1024)), random.choice((1, 2)), random.choice((20, 1024)))
+        residency = ResidencyLimits(random.choice((0, 45, 1024)), random.choice((1, 2)), random.choice((20, 1024)))
         super().__init__(seed, options, InstanceSubject(self._ledger, residency))
         self._keys = [key + suffix for key in self.workload.keys for suffix in (b"", b"+")]
-        self._since: dict[int, int] = {}  # by the id of a query: the number of the instance's state when it was made
+        self._state_number_at_query: dict[
+            int, int
+        ] = {}  # by the id of a query: the number of the instance's state when it was made
         first = self.plan.clients + 1
-        for index in range(first, first + _CLIENTS):
+        for index in range(first, first + _CLIENT_COUNT):
             timing: dict[str, Any] = {"pause_ms": self.plan.pause_ms, "timeout_ms": self.cluster.period_ms}
-            self.cluster.add_client(index, self._choose, on_result=self._check_result, **timing)
+            self.cluster.add_client(index, self._choose_request, on_result=self._check_result, **timing)
 
-    def _choose(self, client: Client, random: Random) -> Ask:
+    def _choose_request(self, client: Client, random: Random) -> Ask:
         """Return the next request of `client`."""
         name, key = self._ledger.cls.__name__, random.choice(self._keys)
         shard = (getattr(client, "map", None) or self.cluster.ranges).shard_for_key(key)
         request, is_query = self._draw_request(random)
         body: Any = (QueryInstance if is_query else CallInstance)(name, key, encode_query(request))
         if is_query:
-            self._since[id(body)] = len(self._ledger.states[key]) - 1
-        elif random.random() < _DELETES:
+            self._state_number_at_query[id(body)] = len(self._ledger.state_histories[key]) - 1
+        elif random.random() < _DELETE_CHANCE:
             body = DeleteInstance(name, key)
         return Ask(shard.id, body, (), is_query, generation=shard.generation)
 
     def _check_result(self, asked: Ask, result: Any) -> None:
         """Check the result of a query. The shard's model checks those of commands."""
         if asked.is_query:
-            self._ledger.check_query(asked.body, result, self._since.pop(id(asked.body)))
+            self._ledger.check_query(asked.body, result, self._state_number_at_query.pop(id(asked.body)))
 
     def check(self) -> None:
         """Check also that each shard holds exactly the model's instances of its keys."""

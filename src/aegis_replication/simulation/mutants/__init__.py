@@ -1,53 +1,53 @@
 """Mutants: known bugs that are patched into the production code and that simulated runs must detect."""
 
 from aegis_replication.errors import InvalidArgument
-from aegis_replication.simulation.mutants.backpressure import PRESSURE
-from aegis_replication.simulation.mutants.comparison import COMPARISON
-from aegis_replication.simulation.mutants.consensus import CONSENSUS
-from aegis_replication.simulation.mutants.coordination import COORDINATION
-from aegis_replication.simulation.mutants.disk_store import DISK_STORE
-from aegis_replication.simulation.mutants.instances import INSTANCES
-from aegis_replication.simulation.mutants.machine import MACHINE
-from aegis_replication.simulation.mutants.members import MEMBERS
+from aegis_replication.simulation.mutants.backpressure import BACKPRESSURE_MUTANTS
+from aegis_replication.simulation.mutants.comparison import COMPARISON_MUTANTS
+from aegis_replication.simulation.mutants.consensus import CONSENSUS_MUTANTS
+from aegis_replication.simulation.mutants.coordination import COORDINATION_MUTANTS
+from aegis_replication.simulation.mutants.disk_store import DISK_STORE_MUTANTS
+from aegis_replication.simulation.mutants.instances import INSTANCE_MUTANTS
+from aegis_replication.simulation.mutants.machine import SESSION_MUTANTS
+from aegis_replication.simulation.mutants.members import MEMBERSHIP_MUTANTS
 from aegis_replication.simulation.mutants.mutant import Mutant
-from aegis_replication.simulation.mutants.objects import OBJECTS
-from aegis_replication.simulation.mutants.offline import OFFLINE
-from aegis_replication.simulation.mutants.own_state import OWN_STATE
-from aegis_replication.simulation.mutants.ranges import RANGES
-from aegis_replication.simulation.mutants.reads import READS
-from aegis_replication.simulation.mutants.regressions import REGRESSIONS
+from aegis_replication.simulation.mutants.objects import OBJECT_MUTANTS
+from aegis_replication.simulation.mutants.offline import RECOVERY_MUTANTS
+from aegis_replication.simulation.mutants.own_state import DURABLE_MACHINE_MUTANTS
+from aegis_replication.simulation.mutants.ranges import RANGE_MUTANTS
+from aegis_replication.simulation.mutants.reads import READ_MUTANTS
+from aegis_replication.simulation.mutants.regressions import REGRESSION_MUTANTS
 from aegis_replication.simulation.mutants.runtime import RUNTIME
-from aegis_replication.simulation.mutants.shards import SHARDS
-from aegis_replication.simulation.mutants.splits import SPLITS
-from aegis_replication.simulation.mutants.stamps import STAMPS
-from aegis_replication.simulation.mutants.storage import STORAGE
-from aegis_replication.simulation.mutants.transactions import TRANSACTIONS
-from aegis_replication.simulation.mutants.transfers import TRANSFERS
+from aegis_replication.simulation.mutants.shards import SHARD_MUTANTS
+from aegis_replication.simulation.mutants.splits import SPLIT_MUTANTS
+from aegis_replication.simulation.mutants.stamps import STAMP_MUTANTS
+from aegis_replication.simulation.mutants.storage import STORAGE_MUTANTS
+from aegis_replication.simulation.mutants.transactions import TRANSACTION_MUTANTS
+from aegis_replication.simulation.mutants.transfers import SNAPSHOT_TRANSFER_MUTANTS
 
 __all__ = ["MUTANTS", "Mutant", "find"]
 
 MUTANTS: tuple[Mutant, ...] = (
-    *CONSENSUS,
-    *MEMBERS,
-    *MACHINE,
-    *READS,
-    *STORAGE,
+    *CONSENSUS_MUTANTS,
+    *MEMBERSHIP_MUTANTS,
+    *SESSION_MUTANTS,
+    *READ_MUTANTS,
+    *STORAGE_MUTANTS,
     *RUNTIME,
-    *PRESSURE,
-    *OWN_STATE,
-    *DISK_STORE,
-    *OFFLINE,
-    *TRANSFERS,
-    *COMPARISON,
-    *STAMPS,
-    *OBJECTS,
-    *SHARDS,
-    *SPLITS,
-    *INSTANCES,
-    *TRANSACTIONS,
-    *RANGES,
-    *COORDINATION,
-    *REGRESSIONS,
+    *BACKPRESSURE_MUTANTS,
+    *DURABLE_MACHINE_MUTANTS,
+    *DISK_STORE_MUTANTS,
+    *RECOVERY_MUTANTS,
+    *SNAPSHOT_TRANSFER_MUTANTS,
+    *COMPARISON_MUTANTS,
+    *STAMP_MUTANTS,
+    *OBJECT_MUTANTS,
+    *SHARD_MUTANTS,
+    *SPLIT_MUTANTS,
+    *INSTANCE_MUTANTS,
+    *TRANSACTION_MUTANTS,
+    *RANGE_MUTANTS,
+    *COORDINATION_MUTANTS,
+    *REGRESSION_MUTANTS,
 )
 
 

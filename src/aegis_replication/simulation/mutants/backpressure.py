@@ -7,11 +7,11 @@ from aegis_replication._core.replica.intake import Intake
 from aegis_replication.simulation.mutants.mutant import Mutant, around, instead
 
 
-def _never_refuse(intake: Intake, size_bytes: int, applied: LogIndex) -> str:
+def _never_refuse_commands(intake: Intake, size_bytes: int, applied: LogIndex) -> str:
     return ""
 
 
-def _only_the_log_counts(shortage: Any, intake: Intake, size_bytes: int, applied: LogIndex) -> str:
+def _ignore_queued_commands(shortage: Any, intake: Intake, size_bytes: int, applied: LogIndex) -> str:
     """Ignore the queued commands that are not in the log yet."""
     size, intake.size_bytes = intake.size_bytes, 0
     result: str = shortage(intake, size_bytes, applied)
@@ -19,15 +19,15 @@ def _only_the_log_counts(shortage: Any, intake: Intake, size_bytes: int, applied
     return result
 
 
-PRESSURE = (
+BACKPRESSURE_MUTANTS = (
     Mutant(
         "room_not_checked",
         "a leader takes every command, however much is uncommitted or not applied",
-        (instead(Intake, "_shortage", _never_refuse),),
+        (instead(Intake, "_exceeded_limit", _never_refuse_commands),),
     ),
     Mutant(
         "waiting_not_counted",
         "commands that wait for their entry don't count among what a leader holds",
-        (around(Intake, "_shortage", _only_the_log_counts),),
+        (around(Intake, "_exceeded_limit", _ignore_queued_commands),),
     ),
 )

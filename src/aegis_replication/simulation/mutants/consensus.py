@@ -7,7 +7,7 @@ import msgspec
 
 from aegis_replication._base.ids import LogIndex, NodeId
 from aegis_replication._core.consensus import candidate, quorum, replica_state, voting
-from aegis_replication._core.consensus.contact import Contact
+from aegis_replication._core.consensus.contact import HeartbeatRounds
 from aegis_replication._core.consensus.durability import PersistentState
 from aegis_replication._core.consensus.follower import Follower
 from aegis_replication._core.consensus.leader import Leader
@@ -28,13 +28,13 @@ from aegis_replication.simulation.mutants.mutant import Mutant, around, instead
 # --- votes and promises ---------------------------------------------------------------------------------------------
 
 
-def _vote_without_writing(state: PersistentState, candidate: NodeId) -> None:
+def _vote_without_persisting(state: PersistentState, candidate: NodeId) -> None:
     state.voted_for = candidate
 
 
-def _say_at_once(state: PersistentState, target: NodeId, message: Message) -> None:
+def _reply_before_flush(state: PersistentState, target: NodeId, message: Message) -> None:
     if target == state.node:
-        state._promises.append((state._write_number + 1, target, message))
+        state._held_messages.append((state._write_number + 1, target, message))
     else:
         state.output.messages.append((target, message))
 
@@ -43,7 +43,7 @@ def _acknowledge_unflushed(follower: Follower, leader: NodeId) -> None:
     follower.state.reply(leader, AppendReply(follower.state.term, follower.round, follower.verified))
 
 
-def _acknowledge_all_held(follower: Follower, leader: NodeId) -> None:
+def _acknowledge_unverified(follower: Follower, leader: NodeId) -> None:
     state = follower.state
     state.reply(leader, AppendReply(state.term, follower.round, state.log.durable))
 
@@ -65,7 +65,7 @@ def _half_wins(voters: Collection[NodeId], outgoing: Collection[NodeId], votes: 
 # --- the log --------------------------------------------------------------------------------------------------------
 
 
-def _commit_any_term(leader: Leader) -> None:
+def _commit_old_term_by_count(leader: Leader) -> None:
     configuration = leader.state.configurations.current
     matches = leader.replication.matches
     leader.state.log.commit_to(quorum.jointly_committed(configuration.voters, configuration.outgoing, matches))
@@ -79,7 +79,7 @@ def _adopt_and_cut(adopt: Any, log: ReplicatedLog, previous: EntryId, entries: t
     return last
 
 
-def _believe_own_index(on_append_reply: Any, leader: Leader, source: NodeId, message: AppendReply) -> Any:
+def _match_leaders_last_index(on_append_reply: Any, leader: Leader, source: NodeId, message: AppendReply) -> Any:
     if message.matched:
         message = msgspec.structs.replace(message, matched=leader.state.log.last_index)
     return on_append_reply(leader, source, message)
@@ -95,7 +95,7 @@ def _half_commits(voters: Collection[NodeId], matches: Mapping[NodeId, LogIndex]
     return held[(len(held) - 1) // 2]
 
 
-def _hear_strangers(step: Any, raft: Raft, source: NodeId, message: Message) -> None:
+def _accept_non_member_acks(step: Any, raft: Raft, source: NodeId, message: Message) -> None:
     role = raft.current_role
     is_stranger = source not in raft.configuration.members
     if is_stranger and isinstance(role, Leader) and isinstance(message, AppendReply) and message.term == raft.term:
@@ -105,14 +105,14 @@ def _hear_strangers(step: Any, raft: Raft, source: NodeId, message: Message) -> 
         step(raft, source, message)
 
 
-def _hear_late_acks(step: Any, raft: Raft, source: NodeId, message: Message) -> None:
+def _accept_old_term_acks(step: Any, raft: Raft, source: NodeId, message: Message) -> None:
     """Accept the match index, but not the heartbeat round, of an acknowledgement from an earlier term."""
     if raft.is_leader and isinstance(message, AppendReply) and message.term < raft.term:
         message = msgspec.structs.replace(message, term=raft.term, round=0)
     step(raft, source, message)
 
 
-def _count_everybody(voters: Collection[NodeId], matches: Mapping[NodeId, LogIndex]) -> LogIndex:
+def _count_non_members_in_quorum(voters: Collection[NodeId], matches: Mapping[NodeId, LogIndex]) -> LogIndex:
     return sorted(matches.values(), reverse=True)[len(voters) // 2]
 
 
@@ -124,14 +124,14 @@ def _commit_unverified(on_append_entries: Any, follower: Follower, source: NodeI
     return result
 
 
-def _keep_marks_of_old_writes(truncate: Any, log: ReplicatedLog, first: LogIndex) -> None:
+def _mark_replaced_entries_durable(truncate: Any, log: ReplicatedLog, first: LogIndex) -> None:
     marks = [write[1] for write in log._in_flight]
     truncate(log, first)
     for write, mark in zip(log._in_flight, marks, strict=True):
         write[1] = mark
 
 
-def _own_ack_at_once(propose: Any, leader: Leader, *arguments: Any, **options: Any) -> Entry:
+def _count_own_unflushed_entry(propose: Any, leader: Leader, *arguments: Any, **options: Any) -> Entry:
     entry: Entry = propose(leader, *arguments, **options)
     leader.replication.matches[leader.state.node] = entry.index
     leader._commit()
@@ -158,13 +158,13 @@ def _apply_uncommitted(take_output: Any, raft: Raft) -> Output:
     return output
 
 
-def _serve_before_no_op(before_output: Any, leader: Leader) -> None:
-    first_own, leader.contact.first_own = leader.first_own, 0
+def _read_before_no_op_commits(before_output: Any, leader: Leader) -> None:
+    first_own, leader.heartbeat_rounds.first_own = leader.first_own, 0
     before_output(leader)
-    leader.contact.first_own = first_own
+    leader.heartbeat_rounds.first_own = first_own
 
 
-def _read_at_once(contact: Contact, ticket: int, *, by_lease: bool = True) -> None:
+def _read_without_quorum_round(contact: HeartbeatRounds, ticket: int, *, by_lease: bool = True) -> None:
     state = contact._state
     if state.log.committed >= contact.first_own:
         state.output.reads.append((ticket, state.log.committed))
@@ -172,7 +172,7 @@ def _read_at_once(contact: Contact, ticket: int, *, by_lease: bool = True) -> No
         contact.reads.add(ticket)
 
 
-def _drop_what_waits(give_up: Any, replica: Replica, effects: Any) -> None:
+def _report_unknown_as_dropped(give_up: Any, replica: Replica, effects: Any) -> None:
     """Report commands that are in the log as dropped instead of unknown."""
     first = len(effects.replies)
     give_up(replica, effects)
@@ -185,12 +185,12 @@ def _drop_what_waits(give_up: Any, replica: Replica, effects: Any) -> None:
 # --- snapshots ------------------------------------------------------------------------------------------------------
 
 
-def _take_any_snapshot(follower: Follower, source: NodeId, message: InstallSnapshot) -> None:
+def _accept_stale_snapshot(follower: Follower, source: NodeId, message: InstallSnapshot) -> None:
     if follower._follow(source):
         follower.state.output.received_chunks.append((source, message))
 
 
-def _restore_any_snapshot(on_chunk_stored: Any, flow: SnapshotFlow, event: ChunkStored, effects: Effects) -> None:
+def _restore_stale_snapshot(on_chunk_stored: Any, flow: SnapshotFlow, event: ChunkStored, effects: Effects) -> None:
     commands, newest = flow._commands, flow.snapshots.newest  # older snapshot files are already deleted
     is_there = newest is None or event.meta is None or newest.index < event.meta.index
     if event.complete and event.meta is not None and event.meta.index < commands.applied and is_there:
@@ -209,16 +209,16 @@ def _keep_conflicting_log(on_snapshot_installed: Any, raft: Raft, source: NodeId
     return result
 
 
-CONSENSUS = (
+CONSENSUS_MUTANTS = (
     Mutant(
         "vote_not_persisted",
         "a vote is not written down",
-        (instead(PersistentState, "vote_for", _vote_without_writing),),
+        (instead(PersistentState, "vote_for", _vote_without_persisting),),
     ),
     Mutant(
         "vote_before_flush",
         "votes and terms are told before they are flushed",
-        (instead(PersistentState, "reply", _say_at_once),),
+        (instead(PersistentState, "reply", _reply_before_flush),),
     ),
     Mutant(
         "ack_before_flush",
@@ -228,7 +228,7 @@ CONSENSUS = (
     Mutant(
         "ack_more_than_asked",
         "a follower acknowledges all it holds, not only what this leader has shown to match",
-        (instead(Follower, "_acknowledge", _acknowledge_all_held),),
+        (instead(Follower, "_acknowledge", _acknowledge_unverified),),
     ),
     Mutant("vote_forgotten", "a node that steps down forgets its vote", (around(Raft, "_change_role", _forget_vote),)),
     Mutant("half_wins", "half of the votes win an election", (instead(candidate, "election_outcome", _half_wins),)),
@@ -240,7 +240,7 @@ CONSENSUS = (
     Mutant(
         "old_term_committed",
         "a leader commits an earlier term's entry by counting its copies",
-        (instead(Leader, "_commit", _commit_any_term),),
+        (instead(Leader, "_commit", _commit_old_term_by_count),),
     ),
     Mutant(
         "cut_without_conflict",
@@ -250,7 +250,7 @@ CONSENSUS = (
     Mutant(
         "match_is_own_last",
         "any acknowledgement counts up to the leader's own last entry",
-        (around(Leader.handlers, AppendReply, _believe_own_index),),
+        (around(Leader.handlers, AppendReply, _match_leaders_last_index),),
     ),
     Mutant(
         "lost_acknowledgement_believed",
@@ -261,12 +261,12 @@ CONSENSUS = (
     Mutant(
         "strangers_count",
         "acknowledgements of nodes that are no members count",
-        (around(Raft, "step", _hear_strangers), instead(quorum, "committed", _count_everybody)),
+        (around(Raft, "step", _accept_non_member_acks), instead(quorum, "committed", _count_non_members_in_quorum)),
     ),
     Mutant(
         "late_acks_count",
         "a leader counts acknowledgements of an earlier term",
-        (around(Raft, "step", _hear_late_acks),),
+        (around(Raft, "step", _accept_old_term_acks),),
     ),
     Mutant(
         "commit_not_bounded",
@@ -276,12 +276,12 @@ CONSENSUS = (
     Mutant(
         "old_write_marks_new_bytes",
         "the end of an earlier write makes entries count as flushed that have replaced its own",
-        (around(ReplicatedLog, "_truncate", _keep_marks_of_old_writes),),
+        (around(ReplicatedLog, "_truncate", _mark_replaced_entries_durable),),
     ),
     Mutant(
         "reply_before_flush",
         "a leader counts its own copy before it is flushed",
-        (around(Leader, "propose", _own_ack_at_once),),
+        (around(Leader, "propose", _count_own_unflushed_entry),),
     ),
     Mutant(
         "apply_before_flush",
@@ -296,24 +296,24 @@ CONSENSUS = (
     Mutant(
         "read_before_no_op",
         "a new leader serves reads before an entry of its term is committed",
-        (around(Leader, "before_output", _serve_before_no_op),),
+        (around(Leader, "before_output", _read_before_no_op_commits),),
     ),
     Mutant(
         "read_without_round",
         "a leader serves reads without asking whether it still leads",
-        (instead(Contact, "read", _read_at_once),),
+        (instead(HeartbeatRounds, "read", _read_without_quorum_round),),
     ),
     Mutant(
         "unknown_called_dropped",
         "a deposed leader says that commands in its log had no effect",
-        (around(Replica, "_fail_pending", _drop_what_waits),),
+        (around(Replica, "_fail_pending", _report_unknown_as_dropped),),
     ),
     Mutant(
         "stale_snapshot_installed",
         "a snapshot older than the state replaces it",
         (
-            instead(Follower.handlers, InstallSnapshot, _take_any_snapshot),
-            around(SnapshotFlow, "on_chunk_stored", _restore_any_snapshot),
+            instead(Follower.handlers, InstallSnapshot, _accept_stale_snapshot),
+            around(SnapshotFlow, "on_chunk_stored", _restore_stale_snapshot),
         ),
     ),
     Mutant(

@@ -29,15 +29,15 @@ from aegis_replication.state_machine.message import Footprint
 _POLL_PREFIX = encode_query(Changes(b"", None, 1))[:2]  # the length of the array, and the tag
 
 
-def _publish_as_reserved(publish: Any, machine: KeyValueMachine, writes: Any, cause: int) -> Steps:
+def _publish_at_reserved_version(publish: Any, machine: KeyValueMachine, writes: Any, cause: int) -> Steps:
     """Record the rows of a resolved transaction under its reserved version."""
     if machine.tracked is None or not writes.is_decided:
         yield from publish(machine, writes, cause)
     else:
-        yield from machine.tracked.record(writes.version, writes.changes, cause)
+        yield from machine.tracked.record_changes(writes.version, writes.changes, cause)
 
 
-def _record_undone(roll_back: Any, machine: KeyValueMachine, changes: list[Any]) -> Any:
+def _record_rolled_back_writes(roll_back: Any, machine: KeyValueMachine, changes: list[Any]) -> Any:
     """Append the rows of writes that are rolled back."""
     for position, (key, before, after) in enumerate(changes if machine.tracked else ()):
         assert machine.tracked is not None, "tracking has ended"
@@ -45,13 +45,13 @@ def _record_undone(roll_back: Any, machine: KeyValueMachine, changes: list[Any])
     return roll_back(machine, changes)
 
 
-def _extract_nothing(extract: Any, history: History, is_moved: Callable[[bytes], bool]) -> Steps:
+def _drop_history_on_split(extract: Any, history: History, is_moved: Callable[[bytes], bool]) -> Steps:
     """Remove the rows of the keys that leave, and hand none on."""
     yield from extract(history, is_moved)
     return []
 
 
-def _tick_by_stamp(tick: Any, commands: TrackingCommands, state: TrackedState, command: Tick) -> Any:
+def _expire_by_wall_clock(tick: Any, commands: TrackingCommands, state: TrackedState, command: Tick) -> Any:
     """Take the lease clock from the entry's stamp."""
     return tick(commands, state, replace(command, lease_clock_ms=commands._machine.now_ms))
 
@@ -62,12 +62,12 @@ def _keep_deadline(reindex: Any, state: TrackedState, key: bytes, before: Any, a
         reindex(state, key, before, after)
 
 
-def _is_locked_for_writing(machine: Participant, key: bytes) -> bool:
+def _ignore_shared_locks(machine: Participant, key: bytes) -> bool:
     """Return whether a transaction writes `key`."""
     return machine.intents.holder(LockSet(Footprint(read=(key,)))) is not None
 
 
-def _store_if_leased(store: Any, machine: KeyValueMachine, command: Store) -> Any:
+def _refuse_committed_lease_write(store: Any, machine: KeyValueMachine, command: Store) -> Any:
     """Refuse a write under an ended lease, even in a transaction that has committed."""
     if machine.tracked and command.lease and not machine.tracked.leases.get(command.lease):
         return Failure(LEASE_NOT_FOUND, "the lease has ended")
@@ -81,7 +81,7 @@ def _poll_at_any_age(add: Any, reads: Reads, kind: int, body: bytes, *rest: Any)
     add(reads, kind, body, *rest)
 
 
-def _hand_over_unfenced(acquired: Any, *arguments: Any) -> Acquired:
+def _hand_over_without_fence(acquired: Any, *arguments: Any) -> Acquired:
     """Remove the holder's fence from its handoff."""
     fence, handoff = acquired(*arguments)
     return Acquired(fence, handoff and replace(handoff, conditions=handoff.conditions[1:]))
@@ -92,23 +92,23 @@ def _mutant(name: str, leaves_out: str, patch: Patch, *, needs_shards: bool = Fa
     return Mutant(name, leaves_out, (patch,), scenario="coordination-shards" if needs_shards else "coordination")
 
 
-COORDINATION = (
+COORDINATION_MUTANTS = (
     _mutant(
         "rows_under_reserved_version",
         "a resolved transaction enters the history under its reserved version",
-        around(KeyValueMachine, "_publish", _publish_as_reserved),
+        around(KeyValueMachine, "_publish_changes", _publish_at_reserved_version),
         needs_shards=True,
     ),
     _mutant(
         "trial_leaves_rows",
         "the trial of a Prepare leaves rows in the history",
-        around(KeyValueMachine, "_roll_back", _record_undone),
+        around(KeyValueMachine, "_roll_back", _record_rolled_back_writes),
         needs_shards=True,
     ),
     _mutant(
         "split_drops_history",
         "a shard that is split off has no history",
-        around(History, "extract", _extract_nothing),
+        around(History, "extract_moved_rows", _drop_history_on_split),
         needs_shards=True,
     ),
     _mutant(
@@ -131,7 +131,7 @@ COORDINATION = (
     _mutant(
         "leases_go_by_stamps",
         "leases expire by the leader's wall clock",
-        around(TrackingCommands, "_tick", _tick_by_stamp),
+        around(TrackingCommands, "_tick", _expire_by_wall_clock),
     ),
     _mutant(
         "no_tick_before_renew",
@@ -160,13 +160,13 @@ COORDINATION = (
     _mutant(
         "expiry_ignores_shared_lock",
         "the key of a fence expires while a prepared transaction relies on it",
-        instead(Participant, "is_key_locked", _is_locked_for_writing),
+        instead(Participant, "is_key_locked", _ignore_shared_locks),
         needs_shards=True,
     ),
     _mutant(
         "resolve_checks_lease",
         "a shard drops its part of a committed transaction if a lease has ended",
-        around(KeyValueMachine, "_store", _store_if_leased),
+        around(KeyValueMachine, "_store", _refuse_committed_lease_write),
         needs_shards=True,
     ),
     _mutant("polls_accept_any_age", "a stale replica answers polls", around(Reads, "add", _poll_at_any_age)),
@@ -178,6 +178,6 @@ COORDINATION = (
     _mutant(
         "handoff_without_fence",
         "a holder that has lost its lock still hands it over",
-        around(Recipe, "_acquired", _hand_over_unfenced),
+        around(Recipe, "_acquired", _hand_over_without_fence),
     ),
 )

@@ -16,19 +16,19 @@ from aegis_replication.storage._disk_store.table_space import TableSpace
 
 
 def _write_header_later(write: Any, space: TableSpace, table: int, writes: Iterable[Write], **changes: int) -> Any:
-    space.is_refusing = space.is_refusing or not space.engine.write(list(writes))
+    space.is_refusing_writes = space.is_refusing_writes or not space.engine.write(list(writes))
     return write(space, table, (), **changes)
 
 
-def _restore_in_place(store: DiskStore, pieces: Iterable[list[Row]]) -> Iterator[None]:
-    store._install(0, Layers(), 0, 0)
+def _expose_half_restored_rows(store: DiskStore, pieces: Iterable[list[Row]]) -> Iterator[None]:
+    store._replace_contents(0, Layers(), 0, 0)
     for rows in pieces:
         for row in rows:
             yield
             store.put(row[0], row[1:])
 
 
-def _release_at_once(begun: Any, space: TableSpace, group: GroupId, references: list[Reference]) -> None:
+def _drop_undo_records_early(begun: Any, space: TableSpace, group: GroupId, references: list[Reference]) -> None:
     begun(space, group, references)
     space.on_checkpoint_durable(group)
 
@@ -37,7 +37,7 @@ def _never_freeze(write: Any, space: TableSpace, table: int, writes: Iterable[Wr
     return write(space, table, writes, **changes | {"is_frozen": False})
 
 
-def _skip_tally(change: Any, store: DiskStore, key: bytes, before: bytes, after: bytes) -> None:
+def _omit_write_from_split_totals(change: Any, store: DiskStore, key: bytes, before: bytes, after: bytes) -> None:
     """Write a row without telling the running count."""
     tally, store._tally = store._tally, None
     change(store, key, before, after)
@@ -48,7 +48,7 @@ def _mutant(name: str, leaves_out: str, patch: Patch, scenario: str = "disk-stor
     return Mutant(name, leaves_out, (patch,), scenario=scenario)
 
 
-DISK_STORE = (
+DISK_STORE_MUTANTS = (
     _mutant(
         "log_truncated_before_store_flush",
         "the log is truncated at the applied position, although the store hasn't flushed that far",
@@ -67,12 +67,12 @@ DISK_STORE = (
     _mutant(
         "undo_dropped_early",
         "undo records are deleted before the checkpoint that supersedes them is durable",
-        around(TableSpace, "on_checkpoint_begun", _release_at_once),
+        around(TableSpace, "on_checkpoint_begun", _drop_undo_records_early),
     ),
     _mutant(
         "half_installed_snapshot_served",
         "the rows of a snapshot become visible while it is being installed",
-        instead(DiskStore, "restore", _restore_in_place),
+        instead(DiskStore, "restore", _expose_half_restored_rows),
     ),
     _mutant(
         "slow_read_causes_election",
@@ -88,7 +88,7 @@ DISK_STORE = (
     _mutant(
         "split_totals_miss_writes",
         "the totals of a split lack the writes that were applied while its rows were counted",
-        around(DiskStore, "_change", _skip_tally),
+        around(DiskStore, "_change", _omit_write_from_split_totals),
         "disk-store-shards",
     ),
 )

@@ -9,14 +9,14 @@ from aegis_replication.state_machine.base import REFUSED, Failure, Steps
 from aegis_replication.state_machine.sessions import SessionMachine
 
 
-def _open_unknown(apply_in_steps: Any, machine: SessionMachine, entry: Entry) -> Steps:
+def _reopen_expired_sessions(apply_in_steps: Any, machine: SessionMachine, entry: Entry) -> Steps:
     for name, sequence, _, _ in machine._decode(entry):
         if name and sequence and name not in machine._sessions:
-            machine._open(name, None, entry.stamp)
+            machine._open_session(name, None, entry.stamp)
     return (yield from apply_in_steps(machine, entry))
 
 
-def _remember_refusals(apply_in_steps: Any, machine: SessionMachine, entry: Entry) -> Steps:
+def _cache_refusals_as_results(apply_in_steps: Any, machine: SessionMachine, entry: Entry) -> Steps:
     results = yield from apply_in_steps(machine, entry)
     for (name, sequence, _, _), result in zip(machine._decode(entry), results, strict=True):
         session = machine._sessions.get(name)
@@ -25,35 +25,35 @@ def _remember_refusals(apply_in_steps: Any, machine: SessionMachine, entry: Entr
     return results
 
 
-def _forget_results(apply_in_steps: Any, machine: SessionMachine, entry: Entry) -> Steps:
+def _forget_session_results(apply_in_steps: Any, machine: SessionMachine, entry: Entry) -> Steps:
     for session in machine._sessions.values():
         session.results.clear()
     return (yield from apply_in_steps(machine, entry))
 
 
-def _freeze_without_sessions(machine: SessionMachine) -> Iterator[bytes]:
-    return machine._pieces([], machine.inner.freeze())
+def _snapshot_without_sessions(machine: SessionMachine) -> Iterator[bytes]:
+    return machine._snapshot_pieces([], machine.inner.freeze())
 
 
-MACHINE = (
+SESSION_MUTANTS = (
     Mutant(
         "forgotten_session_is_new",
         "a command of a session that was forgotten is applied as new",
-        (around(SessionMachine, "apply_in_steps", _open_unknown),),
+        (around(SessionMachine, "apply_in_steps", _reopen_expired_sessions),),
     ),
     Mutant(
         "refusal_remembered",
         "a refused command is remembered, and refused for ever",
-        (around(SessionMachine, "apply_in_steps", _remember_refusals),),
+        (around(SessionMachine, "apply_in_steps", _cache_refusals_as_results),),
     ),
     Mutant(
         "retry_applied_again",
         "the results of earlier commands are not kept",
-        (around(SessionMachine, "apply_in_steps", _forget_results),),
+        (around(SessionMachine, "apply_in_steps", _forget_session_results),),
     ),
     Mutant(
         "sessions_not_in_snapshot",
         "the table of sessions is not in the snapshot",
-        (instead(SessionMachine, "freeze", _freeze_without_sessions),),
+        (instead(SessionMachine, "freeze", _snapshot_without_sessions),),
     ),
 )

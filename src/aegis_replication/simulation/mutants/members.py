@@ -28,7 +28,7 @@ from aegis_replication.simulation.mutants.mutant import Mutant, around, instead
 # --- when a change may begin ----------------------------------------------------------------------------------------
 
 
-def _before_own_commit(change_refusal: Any, membership: Membership) -> str:
+def _change_before_own_term_commit(change_refusal: Any, membership: Membership) -> str:
     first_own, membership._first_own = membership._first_own, 0
     why_not: str = change_refusal(membership)
     membership._first_own = first_own
@@ -58,7 +58,7 @@ def _leave_at_once(next_step: Any, membership: Membership) -> Configuration | No
 
 def _append_and_step(append: Any, leader: Leader, configuration: Configuration) -> Any:
     entry = append(leader, configuration)
-    leader._is_member_step_due = True
+    leader._is_membership_step_due = True
     return entry
 
 
@@ -71,17 +71,17 @@ def _count_learners(commit: Any, leader: Leader) -> None:
     held = sorted([leader.replication.matches.get(node, 0) for node in configuration.members], reverse=True)
     index = held[len(configuration.voters) // 2]
     if index > leader.state.log.committed and leader.state.log.term_at(index) == leader.state.term:
-        leader._is_member_step_due = True
+        leader._is_membership_step_due = True
         leader.state.log.commit_to(index)
 
 
-def _new_half_commits(
+def _commit_without_old_voters(
     voters: Collection[NodeId], outgoing: Collection[NodeId], matches: Mapping[NodeId, LogIndex]
 ) -> LogIndex:
     return quorum.committed(voters, matches)
 
 
-def _count_oneself(commit: Any, leader: Leader) -> None:
+def _count_removed_leader(commit: Any, leader: Leader) -> None:
     """Count a leader that isn't a voter toward the majority."""
     state = leader.state
     configuration = state.configurations.current
@@ -92,21 +92,21 @@ def _count_oneself(commit: Any, leader: Leader) -> None:
     held = sorted([leader.replication.matches.get(voter, 0) for voter in voters], reverse=True)
     index = held[len(configuration.voters) // 2]
     if index > state.log.committed and state.log.term_at(index) == state.term:
-        leader._is_member_step_due = True
+        leader._is_membership_step_due = True
         state.log.commit_to(index)
 
 
-def _always_caught_up(check_catching_up: Any, progress: Progress, *arguments: Any) -> None:
+def _treat_learner_as_caught_up(check_catching_up: Any, progress: Progress, *arguments: Any) -> None:
     check_catching_up(progress, *arguments)
     progress.has_caught_up = True
 
 
-def _keep_what_is_gone(stack: ConfigurationStack, log: ReplicatedLog) -> bool:
+def _keep_truncated_configuration(stack: ConfigurationStack, log: ReplicatedLog) -> bool:
     return False
 
 
-def _stay(take_step: Any, leader: Leader) -> Transition | None:
-    if leader.membership.has_left_leader_out:
+def _keep_leading_after_removal(take_step: Any, leader: Leader) -> Transition | None:
+    if leader.membership.is_leader_removed:
         return None
     transition: Transition | None = take_step(leader)
     return transition
@@ -115,7 +115,7 @@ def _stay(take_step: Any, leader: Leader) -> Transition | None:
 # --- disks made anew ------------------------------------------------------------------------------------------------
 
 
-def _know_nobody(stack: ConfigurationStack, node: NodeId, peer_info: PeerInfo) -> None:
+def _accept_any_incarnation(stack: ConfigurationStack, node: NodeId, peer_info: PeerInfo) -> None:
     return None
 
 
@@ -126,13 +126,13 @@ def _accept_any_cluster_id(peer_refusal: Any, engine: ReplicationEngine, node: N
     return peer_refusal(engine, node, msgspec.structs.replace(peer_info, origin=0))
 
 
-def _without_cluster_id(
+def _forget_cluster_id_on_start(
     begin: Any, state: PersistentState, node: Any, group: Any, now_ms: float, hard_state: HardState, log: Any
 ) -> None:
     begin(state, node, group, now_ms, msgspec.structs.replace(hard_state, origin=0), log)
 
 
-def _believe_entries(note_origin: Any, state: ReplicaState) -> None:
+def _take_origin_from_old_entries(note_origin: Any, state: ReplicaState) -> None:
     leader, state.leader = state.leader, state.node
     note_origin(state)
     state.leader = leader
@@ -153,7 +153,7 @@ def _propose_on(propose: Any, leader: Leader, *arguments: Any, **options: Any) -
         leader.leadership_transfer = leadership_transfer
 
 
-def _is_only_voter(state: ReplicaState) -> bool:
+def _stand_only_if_sole_voter(state: ReplicaState) -> bool:
     return state.configuration.voters == (state.node,) and not state.configuration.is_joint
 
 
@@ -161,18 +161,18 @@ def _may_always_propose(may_propose: Any, commands: Commands) -> bool:
     return not commands.write_in_flight and commands._raft.is_leader
 
 
-def _elect_all_the_same(bootstrap_guard: Bootstrap, last_index: LogIndex, now_ms: float, *, is_known: bool) -> bool:
-    return last_index > 1 or bootstrap_guard.may_begin(now_ms)
+def _elect_despite_refusal(bootstrap_guard: Bootstrap, last_index: LogIndex, now_ms: float, *, is_known: bool) -> bool:
+    return last_index > 1 or bootstrap_guard.may_bootstrap(now_ms)
 
 
-def _bootstrap_at_once(has_asked: Any, bootstrap_guard: Bootstrap, now_ms: float) -> bool:
+def _bootstrap_without_listening(has_asked: Any, bootstrap_guard: Bootstrap, now_ms: float) -> bool:
     return bootstrap_guard.is_alone or has_asked(bootstrap_guard, now_ms)
 
 
 # --- a newer format -------------------------------------------------------------------------------------------------
 
 
-def _raise_by_a_majority(configuration: Configuration, peer_infos: Mapping[NodeId, PeerInfo]) -> Configuration:
+def _raise_format_by_majority(configuration: Configuration, peer_infos: Mapping[NodeId, PeerInfo]) -> Configuration:
     wanted = configuration.format + 1
     able = [node for node, told in peer_infos.items() if told.format_highest >= wanted]
     if 2 * len(configuration.members.intersection(able)) > len(configuration.members):
@@ -180,18 +180,18 @@ def _raise_by_a_majority(configuration: Configuration, peer_infos: Mapping[NodeI
     return configuration
 
 
-def _raise_without_those_away(raise_format: Any, configuration: Configuration, peer_infos: Any) -> Configuration:
+def _raise_format_ignoring_absent(raise_format: Any, configuration: Configuration, peer_infos: Any) -> Configuration:
     members = tuple(node for node in configuration.members if node in peer_infos)
     here = msgspec.structs.replace(configuration, voters=members, outgoing=(), learners=())
     wanted = raise_format(here, peer_infos).format
     return configuration if wanted == configuration.format else msgspec.structs.replace(configuration, format=wanted)
 
 
-MEMBERS = (
+MEMBERSHIP_MUTANTS = (
     Mutant(
         "change_before_own_commit",
         "a new leader changes members before it has committed an entry of its own term",
-        (around(Membership, "change_refusal", _before_own_commit),),
+        (around(Membership, "change_refusal", _change_before_own_term_commit),),
     ),
     Mutant(
         "two_changes_pending",
@@ -207,17 +207,17 @@ MEMBERS = (
     Mutant(
         "new_half_commits",
         "in a joint configuration the new half commits alone",
-        (instead(leading, "jointly_committed", _new_half_commits),),
+        (instead(leading, "jointly_committed", _commit_without_old_voters),),
     ),
     Mutant(
         "removed_leader_counts",
         "a leader that is no voter any more counts itself",
-        (around(Leader, "_commit", _count_oneself),),
+        (around(Leader, "_commit", _count_removed_leader),),
     ),
     Mutant(
         "removed_leader_stays",
         "a leader whose removal is committed goes on leading",
-        (around(Leader, "_take_member_step", _stay),),
+        (around(Leader, "_advance_membership_change", _keep_leading_after_removal),),
     ),
     Mutant(
         "refusal_not_heard",
@@ -227,17 +227,17 @@ MEMBERS = (
     Mutant(
         "lagging_learner_promoted",
         "a learner becomes a voter before it has caught up",
-        (around(Progress, "check_catching_up", _always_caught_up),),
+        (around(Progress, "check_catching_up", _treat_learner_as_caught_up),),
     ),
     Mutant(
         "configuration_not_rolled_back",
         "a configuration stays in force although its entry was cut away",
-        (instead(ConfigurationStack, "roll_back", _keep_what_is_gone),),
+        (instead(ConfigurationStack, "roll_back", _keep_truncated_configuration),),
     ),
     Mutant(
         "wiped_voter_votes",
         "a voter with a wiped disk is accepted as its earlier incarnation",
-        (instead(ConfigurationStack, "member_refusal", _know_nobody),),
+        (instead(ConfigurationStack, "member_refusal", _accept_any_incarnation),),
     ),
     Mutant(
         "origin_not_asked",
@@ -247,17 +247,17 @@ MEMBERS = (
     Mutant(
         "origin_forgotten",
         "a node that has just started doesn't know which cluster its data is of",
-        (around(PersistentState, "__init__", _without_cluster_id),),
+        (around(PersistentState, "__init__", _forget_cluster_id_on_start),),
     ),
     Mutant(
         "origin_by_first_entries",
         "a new node takes its cluster id from entries that predate a recovery",
-        (around(ReplicaState, "note_origin", _believe_entries),),
+        (around(ReplicaState, "adopt_cluster_id", _take_origin_from_old_entries),),
     ),
     Mutant(
         "handover_without_catch_up",
         "a leader transfers leadership to a node that doesn't hold the whole log",
-        (instead(LeadershipTransfer, "may_send", _send_at_once),),
+        (instead(LeadershipTransfer, "may_send_timeout_now", _send_at_once),),
     ),
     Mutant(
         "proposals_while_handing_over",
@@ -267,7 +267,7 @@ MEMBERS = (
     Mutant(
         "priority_0_never_stands",
         "a node of priority 0 doesn't stand for election, however long nobody else leads",
-        (instead(voting, "_is_last_resort", _is_only_voter),),
+        (instead(voting, "_is_last_resort", _stand_only_if_sole_voter),),
     ),
     Mutant(
         "founded_without_asking",
@@ -277,21 +277,21 @@ MEMBERS = (
     Mutant(
         "founded_without_listening",
         "an empty node without a peer list bootstraps before members of an earlier cluster can connect",
-        (around(Bootstrap, "has_asked", _bootstrap_at_once),),
+        (around(Bootstrap, "has_all_reports", _bootstrap_without_listening),),
     ),
     Mutant(
         "refused_founder_elects",
         "a node with a new directory helps to elect a leader although others know it with another one",
-        (instead(Bootstrap, "may_elect", _elect_all_the_same),),
+        (instead(Bootstrap, "may_elect", _elect_despite_refusal),),
     ),
     Mutant(
         "format_raised_by_majority",
         "a leader turns to a format that a majority of the members knows, and not all",
-        (instead(changing, "raise_format", _raise_by_a_majority),),
+        (instead(changing, "raise_format", _raise_format_by_majority),),
     ),
     Mutant(
         "format_raised_without_absent",
         "a leader raises the format without waiting for absent members",
-        (around(changing, "raise_format", _raise_without_those_away),),
+        (around(changing, "raise_format", _raise_format_ignoring_absent),),
     ),
 )

@@ -18,13 +18,13 @@ class Patch(NamedTuple):
         """Apply the patch for the duration of the block."""
         is_table = isinstance(self.owner, dict)
         original = self.owner[self.name] if is_table else self.owner.__dict__[self.name]
-        self._put(self.make(original))
+        self._set_target(self.make(original))
         try:
             yield
         finally:
-            self._put(original)
+            self._set_target(original)
 
-    def _put(self, value: Any) -> None:
+    def _set_target(self, value: Any) -> None:
         if isinstance(self.owner, dict):
             self.owner[self.name] = value
         else:
@@ -55,7 +55,7 @@ def instead(owner: Any, name: Any, replacement: Any) -> Patch:
     """Return a patch that replaces a method or function with `replacement`."""
 
     def make(original: Any) -> Any:
-        _check_fits(name, original, replacement)
+        _check_signature_matches(name, original, replacement)
         return replacement
 
     return Patch(owner, name, make)
@@ -65,7 +65,7 @@ def around(owner: Any, name: Any, wrapper: Callable[..., Any]) -> Patch:
     """Return a patch that replaces a method or function with a call of `wrapper(original, ...)`."""
 
     def make(original: Any) -> Any:
-        _check_fits(name, original, wrapper, original)
+        _check_signature_matches(name, original, wrapper, original)
 
         def wrapped(*arguments: Any, **options: Any) -> Any:
             return wrapper(original, *arguments, **options)
@@ -75,7 +75,7 @@ def around(owner: Any, name: Any, wrapper: Callable[..., Any]) -> Patch:
     return Patch(owner, name, make)
 
 
-def _check_fits(name: Any, original: Any, replacement: Any, *first: Any) -> None:
+def _check_signature_matches(name: Any, original: Any, replacement: Any, *first: Any) -> None:
     """Check that `replacement` accepts the original's arguments. Otherwise a TypeError would pass as a detection."""
     if not callable(original) or not callable(replacement) or isinstance(original, type):
         return

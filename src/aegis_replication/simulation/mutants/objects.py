@@ -10,7 +10,7 @@ from aegis_replication._core.objects.lifecycle import Control, Horizon
 from aegis_replication._core.objects.service.clients import Clients
 from aegis_replication._core.objects.service.collector import Collector
 from aegis_replication._core.objects.service.gossip import Gossip, _Fetch
-from aegis_replication._core.objects.service.own_log import OwnLog
+from aegis_replication._core.objects.service.own_log import ObjectLog
 from aegis_replication._core.objects.service.service import ObjectService
 from aegis_replication._core.objects.service.waits import Waits
 from aegis_replication._core.objects.store import ObjectStore, _Frozen
@@ -26,13 +26,13 @@ def _named_as_node(init: Any, objects: ObjectService, home: Any, *rest: Any) -> 
     objects.store.actor = home.node
 
 
-def _release_early(release: Any, log: OwnLog) -> Any:
+def _release_early(release: Any, log: ObjectLog) -> Any:
     """Take all that is written for durable."""
-    log.on_persisted(log._written)
+    log.on_persisted(log._last_write_number)
     return release(log)
 
 
-def _log_own_only(add_change: Any, log: OwnLog, actor: str, number: int, change: bytes) -> None:
+def _log_own_only(add_change: Any, log: ObjectLog, actor: str, number: int, change: bytes) -> None:
     """Keep the changes of others in memory only."""
     if actor == log._store.actor:
         add_change(log, actor, number, change)
@@ -43,14 +43,14 @@ def _take_last_piece(take_copy: Any, gossip: Gossip, source: str, peer: Any, pie
     return take_copy(gossip, source, peer, pieces[-1:])
 
 
-def _forget_outcomes(update_once: Any, clients: Clients, update: Any) -> Any:
+def _reapply_retried_updates(update_once: Any, clients: Clients, update: Any) -> Any:
     """Carry out an update each time it comes."""
     for session in clients._sessions.values():
         session.refusals.clear()
     return update_once(clients, update)
 
 
-def _replay_as_own(replay_run: Any, log: OwnLog, run: Any) -> Iterator[int]:
+def _replay_as_own(replay_run: Any, log: ObjectLog, run: Any) -> Iterator[int]:
     """Count each replayed increment under a new dot, too."""
     yield from replay_run(log, run)
     for stored in log._store.objects.values():
@@ -68,13 +68,13 @@ def _stamp_anew(load: Any, objects: ObjectService, found: Any, pieces: Any) -> I
             )
 
 
-def _count_as_data(open_objects: Any, engine: ReplicationEngine) -> Any:
+def _treat_objects_as_bootstrap(open_objects: Any, engine: ReplicationEngine) -> Any:
     """Treat objects as evidence that the cluster was bootstrapped."""
     engine._end_bootstrap()
     return open_objects(engine)
 
 
-def _find_tombstones(find: Any, store: ObjectStore, name: str, kind: str) -> Any:
+def _treat_deleted_as_existing(find: Any, store: ObjectStore, name: str, kind: str) -> Any:
     """Treat deleted objects as existing ones."""
     store.deleted.clear()
     return find(store, name, kind)
@@ -85,11 +85,11 @@ def _mutant(name: str, leaves_out: str, patch: Patch) -> Mutant:
     return Mutant(name, leaves_out, (patch,), crdt=True)
 
 
-OBJECTS = (
+OBJECT_MUTANTS = (
     _mutant(
         "absent_member_skipped",
         "collection waits for every member",
-        instead(Collector, "_missing", lambda collector, round: []),
+        instead(Collector, "_unconfirmed_peers", lambda collector, round: []),
     ),
     _mutant(
         "cut_not_seen",
@@ -109,7 +109,7 @@ OBJECTS = (
     _mutant(
         "running_actor_retired",
         "only ended processes are retired",
-        instead(Collector, "_ended", lambda collector, round: set(round.cut)),
+        instead(Collector, "_ended_actors", lambda collector, round: set(round.cut)),
     ),
     _mutant(
         "purged_dots_reused",
@@ -119,7 +119,7 @@ OBJECTS = (
     _mutant(
         "tombstone_keeps_type",
         "a deleted object's name is free for another type",
-        around(ObjectStore, "find", _find_tombstones),
+        around(ObjectStore, "find", _treat_deleted_as_existing),
     ),
     _mutant(
         "deleted_total_returns",
@@ -144,21 +144,25 @@ OBJECTS = (
     _mutant(
         "update_overtakes_delete",
         "the first update after a delete is merged after that delete",
-        around(ObjectStore, "_start_over", lambda start_over, *given: Control({}, start_over(*given).lifecycle)),
+        around(
+            ObjectStore, "_recreate_after_delete", lambda start_over, *given: Control({}, start_over(*given).lifecycle)
+        ),
     ),
     _mutant(
         "objects_found_cluster",
         "the own group says nothing of the cluster",
-        around(ReplicationEngine, "open_objects", _count_as_data),
+        around(ReplicationEngine, "open_objects", _treat_objects_as_bootstrap),
     ),
     _mutant(
         "actor_kept", "each process changes objects under a new name", around(ObjectService, "__init__", _named_as_node)
     ),
     _mutant(
-        "change_told_early", "a change is flushed before anybody hears of it", around(OwnLog, "release", _release_early)
+        "change_told_early",
+        "a change is flushed before anybody hears of it",
+        around(ObjectLog, "release", _release_early),
     ),
-    _mutant("learned_not_logged", "learned changes are logged, too", around(OwnLog, "add_change", _log_own_only)),
-    _mutant("replay_mints_dots", "a replay makes no dots of its own", around(OwnLog, "_replay_run", _replay_as_own)),
+    _mutant("learned_not_logged", "learned changes are logged, too", around(ObjectLog, "add_change", _log_own_only)),
+    _mutant("replay_mints_dots", "a replay makes no dots of its own", around(ObjectLog, "_replay_run", _replay_as_own)),
     _mutant("replay_stamps_anew", "a replayed register keeps its stamp", around(ObjectService, "_load", _stamp_anew)),
     _mutant(
         "gap_skipped",
@@ -166,29 +170,29 @@ OBJECTS = (
         instead(ObjectStore, "is_next", lambda store, actor, number: number > store.seen.get(actor, 0)),
     ),
     _mutant(
-        "half_copy_counts", "a copy counts only with all its pieces", around(Gossip, "_take_copy", _take_last_piece)
+        "half_copy_counts", "a copy counts only with all its pieces", around(Gossip, "_merge_copy", _take_last_piece)
     ),
     _mutant("copies_mixed", "all pieces are of one copy", instead(_Fetch, "is_other_copy", lambda fetch, found: False)),
     _mutant("copy_not_frozen", "a copy of objects is of one moment", instead(_Frozen, "keep", lambda frozen, id: None)),
     _mutant(
         "update_counted_again",
         "an update that comes again is recognised",
-        around(Clients, "_update_once", _forget_outcomes),
+        around(Clients, "_update_once", _reapply_retried_updates),
     ),
     _mutant(
         "behind_node_answers",
         "a node serves a client only if it has what that client has seen",
-        instead(Clients, "_check_current", lambda clients, request: None),
+        instead(Clients, "_check_not_behind_client", lambda clients, request: None),
     ),
     _mutant(
         "any_peer_counts",
         "a peer counts for a level only by its answer",
-        instead(Waits, "_counts", lambda waits, waiter, node: node in waits._gossip.peers),
+        instead(Waits, "_meets_goal", lambda waits, waiter, node: node in waits._gossip.peers),
     ),
     _mutant(
         "format_not_raised",
         "a directory's format rises before its first object",
-        instead(DirectoryStorage, "_raise_format", lambda storage: None),
+        instead(DirectoryStorage, "_upgrade_format", lambda storage: None),
     ),
     _mutant(
         "any_method_called",

@@ -11,56 +11,56 @@ from aegis_replication.log import NOTHING, EntryId, RecoveredGroup, SnapshotMeta
 from aegis_replication.simulation.mutants.mutant import Mutant, around, instead
 
 
-def _last_of_snapshot(found: RecoveredGroup) -> EntryId:
+def _ignore_log_after_snapshot(found: RecoveredGroup) -> EntryId:
     return found.snapshot.id if found.snapshot is not None else NOTHING
 
 
-def _without_note(make: Any, *arguments: Any, interventions: Any, **options: Any) -> Configuration:
+def _omit_intervention_record(make: Any, *arguments: Any, interventions: Any, **options: Any) -> Configuration:
     configuration: Configuration = make(*arguments, **options)
     return configuration
 
 
-def _add_without_round(on_request: Any, backups: Backups, body: bytes, caller: Any, *arguments: Any) -> None:
+def _back_up_without_quorum_round(on_request: Any, backups: Backups, body: bytes, caller: Any, *arguments: Any) -> None:
     before = backups._raft.log.committed
     on_request(backups, body, caller, *arguments)
     backups.waiting = [(min(wanted, before) if who is caller else wanted, who) for wanted, who in backups.waiting]
 
 
-def _with_old_members(backup: Any, identity: Any, now_ms: int) -> SnapshotMeta:
+def _restore_with_old_members(backup: Any, identity: Any, now_ms: int) -> SnapshotMeta:
     meta: SnapshotMeta = backup.meta
     return meta
 
 
-def _only_first_round(begin_round: Any, group: FrozenGroup) -> None:
+def _skip_pause_confirmation(begin_round: Any, group: FrozenGroup) -> None:
     if group.part is None:
         begin_round(group)
 
 
-def _propose_before_lift(may_propose: Any, commands: Commands) -> bool:
+def _propose_before_revision_lift(may_propose: Any, commands: Commands) -> bool:
     raft = commands._raft
     return raft.may_propose if raft.configuration.needs_lift else bool(may_propose(commands))
 
 
-OFFLINE = (
+RECOVERY_MUTANTS = (
     Mutant(
         "survivors_tail_overwritten",
         "the entry that makes a survivor the only voter takes the place of what it knows beyond its snapshot",
-        (instead(recovering, "last_entry", _last_of_snapshot),),
+        (instead(recovering, "last_entry", _ignore_log_after_snapshot),),
     ),
     Mutant(
         "intervention_not_noted",
         "that a survivor was made the only voter is written nowhere",
-        (around(recovering, "make_configuration", _without_note),),
+        (around(recovering, "make_configuration", _omit_intervention_record),),
     ),
     Mutant(
         "backup_without_round",
         "a leader gives out its state as a backup without asking whether it still leads",
-        (around(Backups, "on_request", _add_without_round),),
+        (around(Backups, "on_request", _back_up_without_quorum_round),),
     ),
     Mutant(
         "old_members_restored",
         "a cluster that begins from a backup keeps the members of the one that the backup is from",
-        (instead(restoring, "_first_meta", _with_old_members),),
+        (instead(restoring, "_first_snapshot_meta", _restore_with_old_members),),
     ),
     Mutant(
         "revision_not_lifted",
@@ -70,12 +70,12 @@ OFFLINE = (
     Mutant(
         "write_before_lift",
         "the leader of a restored group proposes the commands of clients before the revision lift",
-        (around(Commands, "may_propose", _propose_before_lift),),
+        (around(Commands, "may_propose", _propose_before_revision_lift),),
     ),
     Mutant(
         "split_off_not_lifted",
         "keys that were split off before a recovery become a shard without a revision lift",
-        (instead(shard_states, "_requiring_lift", lambda split_off: split_off),),
+        (instead(shard_states, "_with_revision_lift", lambda split_off: split_off),),
         shards=3,
     ),
     Mutant(
@@ -87,7 +87,7 @@ OFFLINE = (
     Mutant(
         "pause_not_confirmed",
         "a shard's frozen state counts for a backup although another leader may have written during the pause",
-        (around(FrozenGroup, "begin_round", _only_first_round),),
+        (around(FrozenGroup, "begin_round", _skip_pause_confirmation),),
         shards=3,
     ),
 )

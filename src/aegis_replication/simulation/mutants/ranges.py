@@ -18,25 +18,25 @@ from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.message import NO_KEYS
 
 
-def _ignore_count(check: Any, machine: KeyValueMachine, command: CheckRange) -> Any:
+def _ignore_range_key_count(check: Any, machine: KeyValueMachine, command: CheckRange) -> Any:
     """Compare only the newest version."""
     return check(machine, replace(command, count=machine.store.count(command.start, command.end)))
 
 
-def _hold_no_range(hold: Any, intents: Intents, intent: Intent, locks: LockSet) -> None:
+def _skip_range_locks(hold: Any, intents: Intents, intent: Intent, locks: LockSet) -> None:
     """Lock none of the ranges that were read."""
-    locks.scanned = []
+    locks.read_ranges = []
     hold(intents, intent, locks)
 
 
-def _clear_existing(refusal: Any, machine: Participant, wanted: LockSet) -> Any:
+def _check_only_existing_keys(refusal: Any, machine: Participant, wanted: LockSet) -> Any:
     """Let a range deletion look for locks only on keys that exist."""
     while wanted.cleared:
         wanted.written.update(machine.store.keys(*wanted.cleared.pop()))
     return refusal(machine, wanted)
 
 
-def _refuse_unlogged(
+def _refuse_resent_commit(
     hold_back: Any, table: Reservations, checked: Any, body: bytes, caller: Caller, replies: list[Reply]
 ) -> Any:
     """Refuse a Commit without consulting its session."""
@@ -51,13 +51,13 @@ def _mutant(name: str, leaves_out: str, patch: Patch) -> Mutant:
     return Mutant(name, leaves_out, (patch,), scenario="ranges")
 
 
-RANGES = (
+RANGE_MUTANTS = (
     _mutant(
         "range_count_ignored",
         "a range check misses a key that has gone",
-        around(KeyValueMachine, "_check_range", _ignore_count),
+        around(KeyValueMachine, "_check_range", _ignore_range_key_count),
     ),
-    _mutant("range_not_locked", "a range is validated, and not locked", around(Intents, "hold", _hold_no_range)),
+    _mutant("range_not_locked", "a range is validated, and not locked", around(Intents, "hold", _skip_range_locks)),
     _mutant(
         "count_passes_prepared_key",
         "a count passes a key that is written later under an older version",
@@ -66,7 +66,7 @@ RANGES = (
     _mutant(
         "deletion_passes_prepared_key",
         "a range deletion passes a key that is about to exist",
-        around(Participant, "_refusal", _clear_existing),
+        around(Participant, "_refusal", _check_only_existing_keys),
     ),
     _mutant(
         "snapshot_without_lock",
@@ -91,6 +91,6 @@ RANGES = (
     _mutant(
         "commit_refused_unlogged",
         "a reservation refuses a resent Commit that was already applied",
-        around(Reservations, "hold_back", _refuse_unlogged),
+        around(Reservations, "hold_back", _refuse_resent_commit),
     ),
 )

@@ -12,7 +12,7 @@ from aegis_replication._server.runtime.log_work import LogWork
 from aegis_replication.simulation.mutants.mutant import Mutant, around, instead
 
 
-def _keep_next_index(acknowledge: Any, progress: Progress, matched: LogIndex, now_ms: float) -> bool:
+def _skip_next_index_advance(acknowledge: Any, progress: Progress, matched: LogIndex, now_ms: float) -> bool:
     next_index = progress.next
     has_advanced: bool = acknowledge(progress, matched, now_ms)
     if progress.mode is SNAPSHOT:
@@ -20,7 +20,7 @@ def _keep_next_index(acknowledge: Any, progress: Progress, matched: LogIndex, no
     return has_advanced
 
 
-def _know_only_current_members(knows: Any, stack: ConfigurationStack, node: NodeId, incarnation: int) -> bool:
+def _forget_leaving_voters(knows: Any, stack: ConfigurationStack, node: NodeId, incarnation: int) -> bool:
     return node in stack.current.members and knows(stack, node, incarnation)
 
 
@@ -35,11 +35,11 @@ def _keep_past_deadline(advance_tracking: Any, services: KeyServices, effects: A
     services.due_ms = min(services.due_ms, services.ticker.due_ms)
 
 
-REGRESSIONS = (
+REGRESSION_MUTANTS = (
     Mutant(
         "next_index_not_advanced",
         "an acknowledgement during a snapshot transfer doesn't advance the follower's next index",
-        (around(Progress, "acknowledge", _keep_next_index),),
+        (around(Progress, "acknowledge", _skip_next_index_advance),),
     ),
     Mutant(
         "removed_digest_kept",
@@ -49,7 +49,7 @@ REGRESSIONS = (
     Mutant(
         "leaving_voter_unknown",
         "a voter treats its data directory as unknown while its removal is uncommitted",
-        (around(ConfigurationStack, "knows", _know_only_current_members),),
+        (around(ConfigurationStack, "matches_incarnation", _forget_leaving_voters),),
     ),
     Mutant(
         "saved_snapshot_not_sent",

@@ -20,14 +20,17 @@ from aegis_replication.storage.segment_jobs import SegmentJobs
 
 
 def _skip_inline_flush(write: Any, work: LogWork, writes: Sequence[LogWrite]) -> bool:
-    if work._flusher.is_inline and work._flushing is None:
+    if work._flusher.is_inline and work._writes_being_flushed is None:
         work._storage.write(writes, durable=False)
         return True
     return bool(write(work, writes))
 
 
 def _report_later_writes(on_flush_ended: Any, work: LogWork, error: DiskFailed | None) -> None:
-    work._flushing, work._unflushed = [*(work._flushing or ()), *work._unflushed], []
+    work._writes_being_flushed, work._unflushed_writes = (
+        [*(work._writes_being_flushed or ()), *work._unflushed_writes],
+        [],
+    )
     on_flush_ended(work, error)
 
 
@@ -38,17 +41,17 @@ def _end_without_error(end: Any, flusher: Flusher, error: DiskFailed | None) -> 
 
 
 def _forget_waiting_writes(write: Any, work: LogWork, writes: Sequence[LogWrite]) -> bool:
-    if work._flusher.is_inline and work._flushing is not None:
+    if work._flusher.is_inline and work._writes_being_flushed is not None:
         work._storage.write(writes, durable=False)
-        work._flushing = [*work._flushing, *work._unflushed, *writes]
-        work._unflushed = []
+        work._writes_being_flushed = [*work._writes_being_flushed, *work._unflushed_writes, *writes]
+        work._unflushed_writes = []
         return False
     return bool(write(work, writes))
 
 
 def _report_writes_with_mark(on_flush_ended: Any, work: LogWork, error: DiskFailed | None) -> None:
-    if not work._flushing:
-        work._flushing, work._unflushed = work._unflushed, []
+    if not work._writes_being_flushed:
+        work._writes_being_flushed, work._unflushed_writes = work._unflushed_writes, []
     on_flush_ended(work, error)
 
 
@@ -74,11 +77,11 @@ async def _skip_waiting(work: SnapshotWork, function: Callable[..., Any], *argum
 
 
 def _store_concurrently(work: SnapshotWork, request: Any) -> None:
-    work._start(request.group, work._store_chunk(request))
+    work._start_task(request.group, work._store_chunk(request))
 
 
 async def _share_earlier_flush(flush: Any, work: StoreWork, *, is_urgent: bool) -> None:
-    if not work._succeeded:
+    if not work._last_successful_flush:
         await flush(work, is_urgent=is_urgent)
 
 
@@ -91,7 +94,7 @@ def _drop_deferred_turn(on_client_input: Any, scheduler: TurnScheduler) -> None:
 
 
 def _run_only_at_once(on_input: Any, scheduler: TurnScheduler) -> None:
-    if not scheduler._calm_turns_needed:
+    if not scheduler._light_load_turns_needed:
         on_input(scheduler)
 
 
@@ -120,7 +123,7 @@ RUNTIME = (
     Mutant(
         "helper_exit_ends_flush",
         "a background flush counts as successful when its helper process exits",
-        (instead(Flusher, "_flush_here", lambda flusher: flusher._end(None)),),
+        (instead(Flusher, "_flush_inline", lambda flusher: flusher._end(None)),),
         scenario="flush-modes",
     ),
     Mutant(

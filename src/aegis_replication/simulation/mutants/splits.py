@@ -9,25 +9,25 @@ from aegis_replication._core.sharding.replica import ShardReplica
 from aegis_replication._core.sharding.saved_catalog import SavedCatalog
 from aegis_replication._core.sharding.shard_machine import WAS_SPLIT, ShardState, Split
 from aegis_replication.simulation.mutants.mutant import Mutant, Patch, around, instead
-from aegis_replication.simulation.mutants.shards import take_applied
+from aegis_replication.simulation.mutants.shards import act_on_unsaved_catalog
 from aegis_replication.state_machine.base import Steps
 
-_SHARDS: Final = 2
+_SHARD_COUNT: Final = 2
 
 
-def _refuse_unasked(replica: ShardReplica, command: bytes, caller: Caller, effects: Effects) -> None:
+def _redirect_without_dedup(replica: ShardReplica, command: bytes, caller: Caller, effects: Effects) -> None:
     """Answer a command of an earlier generation without asking its session."""
     effects.replies.append(reply_with(caller, *WAS_SPLIT))
 
 
-def _lead_at_once(note_leadership: Any, replica: ShardReplica) -> None:
+def _propose_before_log_applied(note_leadership: Any, replica: ShardReplica) -> None:
     """Let a new leader propose commands before it has applied its log."""
     held_until = replica.commands.held_until
     note_leadership(replica)
     replica.commands.held_until = held_until
 
 
-def _freeze_own_keys(freeze: Any, state: ShardState) -> Any:
+def _snapshot_without_split_off(freeze: Any, state: ShardState) -> Any:
     """Leave what is split off out of a snapshot."""
     split_off, state.split_off = state.split_off, None
     pieces, state.split_off = freeze(state), split_off
@@ -42,7 +42,7 @@ def _split_at_revision_zero(split: Any, state: ShardState, command: Split) -> St
     return result
 
 
-def _overlook_prepared(split: Any, state: ShardState, command: Split) -> Steps:
+def _split_despite_prepared(split: Any, state: ShardState, command: Split) -> Steps:
     """Split the shard even if it has prepared transactions."""
     prepared, state.intents.prepared = state.intents.prepared, {}
     result = yield from split(state, command)
@@ -52,44 +52,44 @@ def _overlook_prepared(split: Any, state: ShardState, command: Split) -> Steps:
 
 def _mutant(name: str, leaves_out: str, patch: Patch) -> Mutant:
     """Return a mutant whose runs have few shards, so that requests often race with splits."""
-    return Mutant(name, leaves_out, (patch,), _SHARDS)
+    return Mutant(name, leaves_out, (patch,), _SHARD_COUNT)
 
 
-SPLITS = (
+SPLIT_MUTANTS = (
     _mutant(
         "commands_land_behind_split",
         "commands that were taken before a split go into the log after it",
-        instead(ShardReplica, "_send_back_commands", lambda replica, effects: None),
+        instead(ShardReplica, "_refuse_pending_commands", lambda replica, effects: None),
     ),
     _mutant(
         "new_leader_overlooks_split",
         "a new leader appends commands after a split that it hasn't applied yet",
-        around(ShardReplica, "_note_leadership", _lead_at_once),
+        around(ShardReplica, "_note_leadership", _propose_before_log_applied),
     ),
     _mutant(
         "read_served_behind_split",
         "a read that was taken before a split is answered from the state after it",
-        instead(ShardReplica, "_send_back_reads", lambda replica, effects: None),
+        instead(ShardReplica, "_refuse_pending_reads", lambda replica, effects: None),
     ),
     _mutant(
         "retry_sent_to_new_shard",
         "a retry is told that its shard has split, although an earlier attempt was carried out",
-        instead(ShardReplica, "_take_outdated", _refuse_unasked),
+        instead(ShardReplica, "_refuse_outdated", _redirect_without_dedup),
     ),
     _mutant(
         "snapshot_without_split_off",
         "a shard's snapshot passes a split, and lacks the keys that the new shard has yet to save",
-        around(ShardState, "freeze", _freeze_own_keys),
+        around(ShardState, "freeze", _snapshot_without_split_off),
     ),
     _mutant(
         "released_before_settled",
         "a shard forgets the keys that it split off before the new shard has them on a majority",
-        instead(splitter, "is_handed_over", lambda replica, catalog: True),
+        instead(splitter, "are_children_durable", lambda replica, catalog: True),
     ),
     _mutant(
         "replayed_split_founds_again",
         "a restarted node acts on the replayed catalog of a split, and opens a shard that has moved away",
-        instead(SavedCatalog, "advance", take_applied),
+        instead(SavedCatalog, "advance", act_on_unsaved_catalog),
     ),
     _mutant(
         "moved_during_split",
@@ -104,7 +104,7 @@ SPLITS = (
     Mutant(
         "split_cuts_prepared",
         "a shard splits although a transaction has prepared just before",
-        (around(ShardState, "_split", _overlook_prepared),),
+        (around(ShardState, "_split", _split_despite_prepared),),
         transactions=True,
     ),
 )

@@ -5,27 +5,27 @@ from aegis_replication.events import ClockLeapt
 from aegis_replication.simulation.mutants.mutant import Mutant, instead
 
 
-def _believe_the_wall_clock(clock: SteadyWallClock, now_ms: float, wall_ms: int) -> ClockLeapt | None:
+def _follow_wall_clock_jumps(clock: SteadyWallClock, now_ms: float, wall_ms: int) -> ClockLeapt | None:
     clock.ms = wall_ms
     return None
 
 
-def _wait_for_the_wall_clock(clock: StampClock, now_ms: float, least_ms: int) -> int:
+def _stall_stamps_when_ahead(clock: StampClock, now_ms: float, least_ms: int) -> int:
     return least_ms
 
 
-STAMPS = (
+STAMP_MUTANTS = (
     Mutant(
         "leap_followed_at_once",
         "stamps follow the wall clock when it leaps, though it may be put right a moment later",
-        (instead(SteadyWallClock, "tick", _believe_the_wall_clock),),
+        (instead(SteadyWallClock, "tick", _follow_wall_clock_jumps),),
     ),
     Mutant(
         "time_stands_still",
         "stamps that are ahead of the wall clock wait until it has caught up",
         (
-            instead(StampClock, "advance", _wait_for_the_wall_clock),
-            instead(SteadyWallClock, "tick", _believe_the_wall_clock),
+            instead(StampClock, "advance", _stall_stamps_when_ahead),
+            instead(SteadyWallClock, "tick", _follow_wall_clock_jumps),
         ),
     ),
 )

@@ -31,38 +31,38 @@ def _write_plainly(write_gathered: Any, wal: Wal, *, durable: bool) -> None:
     """Report writes as durable without flushing them."""
     write_gathered(wal, durable=False)
     if durable:
-        wal._note_flushed(wal.end)
+        wal._mark_flushed(wal.end)
 
 
-def _flush_again(write_gathered: Any, wal: Wal, *, durable: bool) -> None:
+def _retry_failed_flush(write_gathered: Any, wal: Wal, *, durable: bool) -> None:
     """Retry a failed flush. The retry falsely succeeds, because the system has marked the lost pages clean."""
     try:
         write_gathered(wal, durable=durable)
     except OSError:
-        wal._unflushed.update({segment: wal.end for segment, _, _ in wal._unwritten})
+        wal._unflushed_segments.update({segment: wal.end for segment, _, _ in wal._unwritten})
         wal._unwritten.clear()
-        wal._unflushed[wal.current] = wal.end
+        wal._unflushed_segments[wal.current] = wal.end
         wal._sync()
 
 
-def _take_for_written(write_gathered: Any, wal: Wal, *, durable: bool) -> None:
+def _ignore_disk_full_error(write_gathered: Any, wal: Wal, *, durable: bool) -> None:
     """Discard writes that fail on a full disk, and report them as durable."""
     try:
         write_gathered(wal, durable=durable)
     except DiskFull:
         wal._unwritten.clear()
-        wal._note_flushed(wal.end)
+        wal._mark_flushed(wal.end)
 
 
-def _stay_full(wal: Wal) -> None:
+def _never_regain_disk_space(wal: Wal) -> None:
     raise DiskFull("the disk was full once")
 
 
-def _never_damage(end: Position, leftovers: Sequence[Header]) -> Header | None:
+def _treat_damage_as_torn_write(end: Position, leftovers: Sequence[Header]) -> Header | None:
     return None
 
 
-def _always_damage(end: Position, leftovers: Sequence[Header]) -> Header | None:
+def _treat_torn_write_as_damage(end: Position, leftovers: Sequence[Header]) -> Header | None:
     return leftovers[0] if leftovers else None
 
 
@@ -70,7 +70,7 @@ def _follow_anything(header: Header, previous: int | None) -> bool:
     return True
 
 
-def _cut_nothing(files: Files, segments: SegmentFiles, chain: recovery.Chain) -> None:
+def _keep_torn_tail(files: Files, segments: SegmentFiles, chain: recovery.Chain) -> None:
     pass
 
 
@@ -78,7 +78,7 @@ def _in_any_segment(of_segment: int, of_offset: int, segment: int, offset: int) 
     return of_offset == offset
 
 
-def _forget_vote(recycler: Recycler, oldest: int, group: GroupId, records: GroupRecords) -> int:
+def _lose_vote_on_recycling(recycler: Recycler, oldest: int, group: GroupId, records: GroupRecords) -> int:
     position, size = records.hard_place
     state = records.hard_state
     if position >> 32 != oldest or state is None:
@@ -89,21 +89,21 @@ def _forget_vote(recycler: Recycler, oldest: int, group: GroupId, records: Group
     return size
 
 
-def _skip_carrying(
+def _lose_entries_on_recycling(
     recycler: Recycler, handle: int, oldest: int, group: GroupId, records: GroupRecords, index: int
 ) -> int:
     at = index - records.base.index - 1
     if not 0 <= at < len(records.places) or records.places[at] >> 32 != oldest:
         return 0
-    recycler._wal.live.move_entry(records, index, recycler._wal.end, records.sizes[at])
-    return records.sizes[at]
+    recycler._wal.live.move_entry(records, index, recycler._wal.end, records.entry_sizes[at])
+    return records.entry_sizes[at]
 
 
-def _free_only_between_flushes(free_oldest: Any, recycler: Recycler) -> bool:
+def _starve_recycling(free_oldest: Any, recycler: Recycler) -> bool:
     return not recycler._wal.is_flushing_in_background and free_oldest(recycler)
 
 
-def _trust_running_flush(flush_to: Any, recycler: Recycler, end: Position) -> bool:
+def _recycle_before_flush_ends(flush_to: Any, recycler: Recycler, end: Position) -> bool:
     flush_to(recycler, end)
     return True
 
@@ -121,7 +121,7 @@ class _WithoutDirectorySync:
         pass
 
 
-def _publish_unflushed_name(publish: Any, snapshots: FileSnapshots, *arguments: Any) -> None:
+def _skip_snapshot_directory_sync(publish: Any, snapshots: FileSnapshots, *arguments: Any) -> None:
     files = snapshots._files
     snapshots._files = _WithoutDirectorySync(files)
     try:
@@ -130,19 +130,19 @@ def _publish_unflushed_name(publish: Any, snapshots: FileSnapshots, *arguments: 
         snapshots._files = files
 
 
-def _ignore_damage(log: ReplicatedLog) -> None:
-    log.durable = log._written
+def _count_damaged_as_durable(log: ReplicatedLog) -> None:
+    log.durable = log._written_index
 
 
-def _may_lead_damaged(state: ReplicaState) -> bool:
+def _lead_with_damaged_log(state: ReplicaState) -> bool:
     return state.config.priority > 0 and state.configurations.may_vote(state.node)
 
 
-def _may_lead_without_state(state: ReplicaState) -> bool:
-    return not state.log.is_damaged and _may_lead_damaged(state)
+def _lead_with_damaged_snapshot(state: ReplicaState) -> bool:
+    return not state.log.is_damaged and _lead_with_damaged_log(state)
 
 
-def _give_unverified(reader: SnapshotReader) -> Iterator[bytes]:
+def _skip_snapshot_checksums(reader: SnapshotReader) -> Iterator[bytes]:
     offset, end = len(reader._head), reader.size - TRAILER_BYTES
     while offset < end:
         size, _ = PIECE.unpack(reader._read(PIECE.size, offset))
@@ -150,7 +150,7 @@ def _give_unverified(reader: SnapshotReader) -> Iterator[bytes]:
         offset += PIECE.size + size
 
 
-def _use_what_there_is(
+def _use_damaged_snapshot(
     stand: Any, machine: Machine, group: GroupId, recovered: RecoveredGroup, pieces: Any, size_bytes: int
 ) -> Any:
     try:
@@ -159,46 +159,46 @@ def _use_what_there_is(
         return MachineStart(recovered.snapshot.id if recovered.snapshot is not None else NOTHING)
 
 
-def _is_missing(log: ReplicatedLog, index: LogIndex) -> bool:
+def _is_entry_missing(log: ReplicatedLog, index: LogIndex) -> bool:
     return log.damage.stages.get(index) is Stage.MISSING
 
 
 def _has_that_index(log: ReplicatedLog, entry: EntryId) -> bool:
-    return log.first <= entry.index <= log.last_index and not _is_missing(log, entry.index)
+    return log.first <= entry.index <= log.last_index and not _is_entry_missing(log, entry.index)
 
 
 def _take_any(repair: Any, log: ReplicatedLog, entry: Entry) -> Any:
-    if _is_missing(log, entry.index):
+    if _is_entry_missing(log, entry.index):
         log._entries[entry.index - log.first] = entry
     return repair(log, entry)
 
 
-STORAGE = (
-    Mutant("log_not_flushed", "the log is written and not flushed", (around(Wal, "write_gathered", _write_plainly),)),
+STORAGE_MUTANTS = (
+    Mutant("log_not_flushed", "the log is written and not flushed", (around(Wal, "write_buffered", _write_plainly),)),
     Mutant(
         "failed_flush_repeated",
         "a flush that failed is tried again, instead of stopping the node",
-        (around(Wal, "write_gathered", _flush_again),),
+        (around(Wal, "write_buffered", _retry_failed_flush),),
     ),
     Mutant(
         "written_without_room",
         "a write that failed on a full disk counts as written",
-        (around(Wal, "write_gathered", _take_for_written),),
+        (around(Wal, "write_buffered", _ignore_disk_full_error),),
     ),
     Mutant(
         "full_for_ever",
         "a full disk is never checked for free space again",
-        (instead(Wal, "regain_space", _stay_full),),
+        (instead(Wal, "regain_space", _never_regain_disk_space),),
     ),
     Mutant(
         "damage_taken_for_torn",
         "any bad record ends the log, also one that was flushed",
-        (instead(recovery, "proof_of_flush", _never_damage),),
+        (instead(recovery, "proof_of_flush", _treat_damage_as_torn_write),),
     ),
     Mutant(
         "torn_taken_for_damage",
         "a bad record counts as damage as soon as a good one follows it",
-        (instead(recovery, "proof_of_flush", _always_damage),),
+        (instead(recovery, "proof_of_flush", _treat_torn_write_as_damage),),
     ),
     Mutant(
         "torn_record_believed",
@@ -208,12 +208,12 @@ STORAGE = (
     Mutant(
         "tail_not_cut",
         "data past the log's end after a crash is left in place",
-        (instead(wal_opening, "cut_unfinished_write", _cut_nothing),),
+        (instead(wal_opening, "cut_unfinished_write", _keep_torn_tail),),
     ),
     Mutant(
         "tail_believed",
         "data past the log's end is left in place, and records don't say which one they were written after",
-        (instead(wal_opening, "cut_unfinished_write", _cut_nothing), instead(recovery, "follows", _follow_anything)),
+        (instead(wal_opening, "cut_unfinished_write", _keep_torn_tail), instead(recovery, "follows", _follow_anything)),
     ),
     Mutant(
         "old_segment_believed",
@@ -223,27 +223,27 @@ STORAGE = (
     Mutant(
         "vote_not_carried",
         "a segment is used again although the newest term and vote lie in it",
-        (instead(Recycler, "_carry_hard_state", _forget_vote),),
+        (instead(Recycler, "_rewrite_hard_state", _lose_vote_on_recycling),),
     ),
     Mutant(
         "entries_not_carried",
         "a segment is used again although entries without a snapshot lie in it",
-        (instead(Recycler, "_carry_entry", _skip_carrying),),
+        (instead(Recycler, "_rewrite_entry", _lose_entries_on_recycling),),
     ),
     Mutant(
         "freed_before_flush",
         "a segment is used again before what was carried out of it is flushed",
-        (instead(Recycler, "_announce", lambda recycler, oldest: True),),
+        (instead(Recycler, "_log_segment_obsolete", lambda recycler, oldest: True),),
     ),
     Mutant(
         "freed_during_flush",
         "a segment is freed before the background flush of its carried records has ended",
-        (around(Recycler, "_flush_to", _trust_running_flush),),
+        (around(Recycler, "_flush_to", _recycle_before_flush_ends),),
     ),
     Mutant(
         "recycling_starved",
         "no segment is freed while background flushes follow each other without a pause",
-        (around(Recycler, "_free_oldest", _free_only_between_flushes),),
+        (around(Recycler, "_free_oldest", _starve_recycling),),
     ),
     Mutant(
         "recycling_outrun",
@@ -258,32 +258,32 @@ STORAGE = (
     Mutant(
         "snapshot_name_not_flushed",
         "the log is cut although the snapshot's name is not flushed",
-        (around(FileSnapshots, "publish", _publish_unflushed_name),),
+        (around(FileSnapshots, "publish", _skip_snapshot_directory_sync),),
     ),
     Mutant(
         "damaged_node_leads",
         "a node stands for election although entries of its log are damaged",
-        (instead(voting, "may_lead", _may_lead_damaged),),
+        (instead(voting, "may_lead", _lead_with_damaged_log),),
     ),
     Mutant(
         "damaged_entry_counts",
         "a damaged entry is acknowledged and applied as if it were whole",
-        (instead(ReplicatedLog, "_update_durable", _ignore_damage),),
+        (instead(ReplicatedLog, "_update_durable", _count_damaged_as_durable),),
     ),
     Mutant(
         "node_without_state_leads",
         "a node stands for election although its snapshot is damaged",
-        (instead(voting, "may_lead", _may_lead_without_state),),
+        (instead(voting, "may_lead", _lead_with_damaged_snapshot),),
     ),
     Mutant(
         "damaged_snapshot_believed",
         "the pieces of a snapshot are taken as they are read",
-        (instead(SnapshotReader, "pieces", _give_unverified),),
+        (instead(SnapshotReader, "pieces", _skip_snapshot_checksums),),
     ),
     Mutant(
         "damaged_state_used",
         "a node whose snapshot is damaged goes on with what could be read of it",
-        (around(replica, "restore_machine", _use_what_there_is),),
+        (around(replica, "restore_machine", _use_damaged_snapshot),),
     ),
     Mutant(
         "repaired_by_another_entry",

@@ -23,28 +23,28 @@ from aegis_replication.state_machine.message import Footprint
 from aegis_replication.state_machine.sessions import WINDOW, SessionMachine
 
 
-def _hold_only_writes(hold: Any, intents: Intents, intent: Intent, locks: LockSet) -> None:
+def _skip_read_locks(hold: Any, intents: Intents, intent: Intent, locks: LockSet) -> None:
     """Lock none of the keys that were only read."""
     locks.read = set()
     hold(intents, intent, locks)
 
 
-def _overlook_readers(may_block: Any, intents: Intents, footprint: Footprint) -> Any:
+def _write_past_read_locks(may_block: Any, intents: Intents, footprint: Footprint) -> Any:
     """Let a plain write pass shared locks."""
     readers, intents._readers = intents._readers, {}
     result, intents._readers = may_block(intents, footprint), readers
     return result
 
 
-def _scan_existing(refusal: Any, machine: Participant, wanted: LockSet) -> Any:
+def _scan_past_prepared_inserts(refusal: Any, machine: Participant, wanted: LockSet) -> Any:
     """Let a scan look for locks only on keys that exist."""
-    for start, end in wanted.scanned:
+    for start, end in wanted.read_ranges:
         wanted.read.update(machine.store.keys(start, end))
-    wanted.scanned = []
+    wanted.read_ranges = []
     return refusal(machine, wanted)
 
 
-def _commit_blindly(commit: Any, machine: Participant, command: Commit) -> Steps:
+def _commit_ignoring_locks(commit: Any, machine: Participant, command: Commit) -> Steps:
     """Commit as if nothing were prepared."""
     prepared, machine.intents.prepared = machine.intents.prepared, {}
     result = yield from commit(machine, command)
@@ -58,7 +58,7 @@ def _close_in_window(close: Any, machine: SessionMachine, name: bytes, sequence:
         close(machine, name, sequence, result)
 
 
-def _decide_by_session(apply_in_steps: Any, machine: SessionMachine, entry: Entry) -> Steps:
+def _abort_if_session_forgot(apply_in_steps: Any, machine: SessionMachine, entry: Entry) -> Steps:
     """Answer "not committed" when the session no longer remembers the Commit."""
     results = yield from apply_in_steps(machine, entry)
     for (_, _, _, body), result in zip(machine._decode(entry), results, strict=True):
@@ -71,17 +71,18 @@ def _decide_by_session(apply_in_steps: Any, machine: SessionMachine, entry: Entr
 def _end_with_abort(end: Any, coordinator: Coordinator) -> list[resolution.Step]:
     """Tell the shards "aborted" instead of asking the primary shard."""
     return [
-        resolution.tell(*step.item, is_committed=False) if step.kind is Decide else step for step in end(coordinator)
+        resolution.resolve_step(*step.item, is_committed=False) if step.kind is Decide else step
+        for step in end(coordinator)
     ]
 
 
-def _forget_at_first(machine: Participant, command: Forget) -> None:
+def _drop_commit_record_early(machine: Participant, command: Forget) -> None:
     """Drop a record as soon as one shard was told."""
     for transaction, _ in command.items:
         machine.intents.records.pop(transaction, None)
 
 
-def _prepare_again(decode: Any, machine: SessionMachine, entry: Entry) -> Any:
+def _reapply_retried_prepare(decode: Any, machine: SessionMachine, entry: Entry) -> Any:
     """Carry out a Prepare each time it comes."""
     commands = decode(machine, entry)
     for name, sequence, _, body in commands:
@@ -90,7 +91,7 @@ def _prepare_again(decode: Any, machine: SessionMachine, entry: Entry) -> Any:
     return commands
 
 
-def _freeze_keys_alone(machine: Participant) -> Iterator[bytes]:
+def _snapshot_without_intents(machine: Participant) -> Iterator[bytes]:
     """Return a snapshot without the unresolved transactions."""
     return KeyValueMachine.freeze(machine)
 
@@ -108,7 +109,7 @@ def _commit_in_new_session(give_up: Any, teller: ScriptedClient, waiting: Pendin
     """Send a Commit again in a new session when its own session has expired."""
     shard, body = waiting.asked.group, waiting.asked.body
     if isinstance(body, Commit) and teller.sessions.get(shard) is not waiting.session:
-        teller._awaited.add(teller._post(shard, body))
+        teller._awaited_requests.add(teller._send_request(shard, body))
     give_up(teller, waiting)
 
 
@@ -117,16 +118,16 @@ def _mutant(name: str, leaves_out: str, *patches: Patch) -> Mutant:
     return Mutant(name, leaves_out, patches, transactions=True)
 
 
-TRANSACTIONS = (
+TRANSACTION_MUTANTS = (
     _mutant(
         "reads_not_locked",
         "what a transaction read is validated, and not locked",
-        around(Intents, "hold", _hold_only_writes),
+        around(Intents, "hold", _skip_read_locks),
     ),
     _mutant(
         "write_overlooks_read_lock",
         "a plain write changes a key that a prepared transaction has read",
-        around(Intents, "may_block", _overlook_readers),
+        around(Intents, "may_block", _write_past_read_locks),
     ),
     _mutant(
         "read_overlooks_lock",
@@ -140,12 +141,12 @@ TRANSACTIONS = (
     _mutant(
         "scan_misses_key_to_come",
         "a scan passes a key that a prepared transaction creates",
-        around(Participant, "_refusal", _scan_existing),
+        around(Participant, "_refusal", _scan_past_prepared_inserts),
     ),
     _mutant(
         "anchor_overlooks_locks",
         "the primary shard commits over the locks of others",
-        around(Participant, "_commit", _commit_blindly),
+        around(Participant, "_commit", _commit_ignoring_locks),
     ),
     _mutant(
         "sequence_not_closed",
@@ -155,7 +156,7 @@ TRANSACTIONS = (
     _mutant(
         "record_not_consulted",
         "a transaction counts as aborted once its session has forgotten the commit",
-        around(SessionMachine, "apply_in_steps", _decide_by_session),
+        around(SessionMachine, "apply_in_steps", _abort_if_session_forgot),
     ),
     _mutant(
         "closed_only_in_window",
@@ -179,17 +180,17 @@ TRANSACTIONS = (
     _mutant(
         "record_dropped_early",
         "the record of a commit goes before all shards were told",
-        instead(Participant, "_forget", _forget_at_first),
+        instead(Participant, "_forget", _drop_commit_record_early),
     ),
     _mutant(
         "prepared_twice",
         "a Prepare that comes again is carried out again",
-        around(SessionMachine, "_decode", _prepare_again),
+        around(SessionMachine, "_decode", _reapply_retried_prepare),
     ),
     _mutant(
         "intents_not_in_snapshot",
         "prepared transactions and records are not in the snapshot",
-        instead(Participant, "freeze", _freeze_keys_alone),
+        instead(Participant, "freeze", _snapshot_without_intents),
     ),
     _mutant(
         "read_woken_early",

@@ -15,27 +15,27 @@ from aegis_replication.storage.snapshot_receiving import FileSnapshotReceiver
 
 
 def _take_unseen(arrival: Arrival, data: bytes) -> bool:
-    arrival.taken += len(data)
-    arrival.verified = arrival.taken
+    arrival.received_bytes += len(data)
+    arrival.verified = arrival.received_bytes
     arrival._state = "done"
     return True
 
 
 def _resume_unread(receiver: FileSnapshotReceiver, group: GroupId, meta: SnapshotMeta, total_bytes: int) -> int:
     coming = receiver._open_part(group, meta, total_bytes, is_there=True)
-    del receiver._parts[group]
+    del receiver._partial_snapshots[group]
     coming.file.size = min(receiver._files.size(coming.file.handle), total_bytes)
-    coming.arrival.taken = coming.arrival.verified = coming.file.size
-    coming.arrival._state = "unread" if coming.file.size < total_bytes else "done"
+    coming.verifier.received_bytes = coming.verifier.verified = coming.file.size
+    coming.verifier._state = "unread" if coming.file.size < total_bytes else "done"
     return coming.file.size
 
 
 def _take_after_unread(take: Any, arrival: Arrival, data: bytes) -> bool:
     if arrival._state != "unread":
         return bool(take(arrival, data))
-    arrival.taken += len(data)
-    arrival.verified = arrival.taken
-    arrival._state = "unread" if arrival.taken < arrival._total_bytes else "done"
+    arrival.received_bytes += len(data)
+    arrival.verified = arrival.received_bytes
+    arrival._state = "unread" if arrival.received_bytes < arrival._total_bytes else "done"
     return True
 
 
@@ -48,15 +48,15 @@ def _go_on_with_any(
     total: int,
     data: bytes,
 ) -> int:
-    coming = receiver._receiving.get(group)
+    coming = receiver._transfers.get(group)
     if coming is not None and offset:
         coming.meta, coming.total_bytes = meta, total
-        coming.arrival._meta, coming.arrival._total_bytes = meta, total
+        coming.verifier._meta, coming.verifier._total_bytes = meta, total
     wanted: int = receive(receiver, group, meta, offset, total, data)
     return wanted
 
 
-def _send_all_at_once(sending: SnapshotSending, transfer: _Transfer) -> bool:
+def _ignore_chunk_window(sending: SnapshotSending, transfer: _Transfer) -> bool:
     return not transfer.is_reading and not transfer.sent >= transfer.total_bytes > 0
 
 
@@ -66,7 +66,7 @@ def _applied_at_once(on_chunk_stored: Any, flow: SnapshotFlow, event: ChunkStore
         flow._commands.applied, flow.restoring = flow.restoring.index, None
 
 
-TRANSFERS = (
+SNAPSHOT_TRANSFER_MUTANTS = (
     Mutant(
         "installed_before_verified",
         "a snapshot is installed as soon as its last byte has come, right or wrong",
@@ -85,7 +85,7 @@ TRANSFERS = (
     Mutant(
         "window_not_kept",
         "a leader sends chunks without waiting for any answer",
-        (instead(SnapshotSending, "_may_read", _send_all_at_once),),
+        (instead(SnapshotSending, "_may_read", _ignore_chunk_window),),
     ),
     Mutant(
         "applied_before_restored",

@@ -6,22 +6,22 @@ from random import Random
 from typing import Any, Final, Literal, TypeAlias
 
 from aegis_replication._base.ids import NodeId
-from aegis_replication._core.objects.methods import COUNTING, DELETE, Call, Path, encode_call
+from aegis_replication._core.objects.methods import COUNTER_METHODS, DELETE, Call, Path, encode_call
 from aegis_replication._core.objects.requests import Changing, Open, Query, Reading, Update, Wait
 from aegis_replication._core.objects.store import ObjectId
 from aegis_replication._core.objects.values import unpack
 from aegis_replication._core.objects.version_vectors import Versions, advance
 from aegis_replication._core.protocol import wire
 from aegis_replication.errors import InvariantBroken
-from aegis_replication.simulation.checkers.objects import COUNTER, SET, SessionView, Tally
+from aegis_replication.simulation.checkers.objects import COUNTER_ID, SET_ID, SessionView, UpdateLedger
 from aegis_replication.simulation.objects.cluster import ObjectCluster
 
 Script: TypeAlias = Generator[Changing | Reading, tuple[int, Any], Any]
 """Yields requests, and is sent the status and body of each reply."""
 
-_TRIES: Final = 6
+_ATTEMPTS_MAX: Final = 6
 _TIMEOUT_MS: Final = 30.0
-_WAIT_MS: Final = 150
+_QUORUM_WAIT_MS: Final = 150
 _REFUSALS_MAX: Final = 15  # then a client begins anew: what it has seen may have been destroyed with a disk
 
 
@@ -32,11 +32,11 @@ class ObjectClient:
         self._cluster, self.node = cluster, node
         self._sessions: dict[NodeId, bytes] = {}
         self._sequences = count(1)
-        self.known: dict[ObjectId, Versions] = {}
-        self.refusals = 0  # by nodes that were behind
+        self.seen_versions: dict[ObjectId, Versions] = {}
+        self.refusal_count = 0  # by nodes that were behind
         self.results: list[Any] = []  # of the scripts that have ended
 
-    def play(self, script: Script, reply: Any = None) -> None:
+    def advance_script(self, script: Script, reply: Any = None) -> None:
         """Go on with a script until its next request is sent."""
         try:
             request = script.send(reply)
@@ -44,7 +44,7 @@ class ObjectClient:
             self.results.append(end.value)
         else:
             timeout_ms = _TIMEOUT_MS + (request.wait_ms if isinstance(request, Wait) else 0)
-            self._cluster.request(self.node, request, lambda *reply: self.play(script, reply), timeout_ms)
+            self._cluster.request(self.node, request, lambda *reply: self.advance_script(script, reply), timeout_ms)
 
     def update(self, id: ObjectId, method: str, *args: Any, path: Path = ()) -> Script:
         """Update an object. Returns the status, which may be UNKNOWN, and the version vector or the refusal."""
@@ -54,9 +54,9 @@ class ObjectClient:
                 return wire.DROPPED, None
             self._sessions[self.node] = answer[0]
         call, sequence = encode_call(Call(path, method, args, {})), next(self._sequences)
-        needs = {} if method in COUNTING else self.known.get(id, {})
+        needs = {} if method in COUNTER_METHODS else self.seen_versions.get(id, {})
         status, answer = wire.UNKNOWN, None
-        for tries in range(_TRIES):
+        for tries in range(_ATTEMPTS_MAX):
             status, answer = yield Update(*id, call, needs, self._sessions[self.node], sequence, sequence)
             if status == wire.SESSION_EXPIRED:
                 del self._sessions[self.node]
@@ -65,35 +65,35 @@ class ObjectClient:
             if status != wire.UNKNOWN:
                 break
         self._cluster.journal.unknown += status == wire.UNKNOWN
-        return status, answer[1] if self._note(id, status, answer) else answer
+        return status, answer[1] if self._record_reply(id, status, answer) else answer
 
     def value(self, id: ObjectId) -> Script:
         """Read an object. Returns its value; None without one."""
-        status, answer = yield Query(*id, encode_call(Call((), "value", (), {})), self.known.get(id, {}))
-        return unpack(answer[0]) if self._note(id, status, answer) else None
+        status, answer = yield Query(*id, encode_call(Call((), "value", (), {})), self.seen_versions.get(id, {}))
+        return unpack(answer[0]) if self._record_reply(id, status, answer) else None
 
-    def reach(self, id: ObjectId, goal: Literal["spread", "gathered"], versions: Versions) -> Script:
+    def wait_for_majority(self, id: ObjectId, goal: Literal["spread", "gathered"], versions: Versions) -> Script:
         """Wait for a majority. Returns whether it was reached."""
-        status, answer = yield Wait(*id, goal, "quorum", versions, _WAIT_MS)
-        return self._note(id, status, answer) and answer[0] is None
+        status, answer = yield Wait(*id, goal, "quorum", versions, _QUORUM_WAIT_MS)
+        return self._record_reply(id, status, answer) and answer[0] is None
 
-    def _note(self, id: ObjectId, status: int, answer: Any) -> bool:
+    def _record_reply(self, id: ObjectId, status: int, answer: Any) -> bool:
         """Remember what a reply has shown, and return whether it is an answer."""
         if status == wire.OK:
             self._cluster.journal.acknowledged += 1
-            advance(self.known.setdefault(id, {}), answer[1])
+            advance(self.seen_versions.setdefault(id, {}), answer[1])
         elif status == wire.BEHIND:
             self._cluster.faults["node_behind"] += 1
-            self.refusals += 1
+            self.refusal_count += 1
         return status == wire.OK
 
 
-class BusyClient(ObjectClient):
+class RandomObjectClient(ObjectClient):
     """A client that uses objects of all types at random, and checks what it is shown."""
 
-    def __init__(self, cluster: ObjectCluster, tally: Tally, random: Random) -> None:
+    def __init__(self, cluster: ObjectCluster, tally: UpdateLedger, random: Random) -> None:
         super().__init__(cluster, random.choice(cluster.nodes))
-        self._tally, self._random, self._view = tally, random, SessionView(tally)
+        self._ledger, self._random, self._view = tally, random, SessionView(tally)
 
     def work(self, until_ms: float) -> Script:
         """Make calls until that time."""
@@ -101,27 +101,27 @@ class BusyClient(ObjectClient):
         while self._cluster.clock.now_ms < until_ms:
             if random.random() < 0.2:
                 self.node = random.choice(self._cluster.nodes)
-            if self.refusals > _REFUSALS_MAX:
-                self.known, self.refusals, self._view = {}, 0, SessionView(self._tally)
+            if self.refusal_count > _REFUSALS_MAX:
+                self.seen_versions, self.refusal_count, self._view = {}, 0, SessionView(self._ledger)
             step = random.choice((self._increment, self._change_set, self._change_other, self._recreate, self._read))
             if wrong := (yield from step()):
                 raise InvariantBroken("a read shows what its session and level demand", f"at {self.node}, {wrong}")
 
     def _increment(self) -> Script:
         """Increment the counter, and sometimes wait for a majority."""
-        status, versions = yield from self.update(COUNTER, "increment")
-        self._tally.unknown_increments += status == wire.UNKNOWN
+        status, versions = yield from self.update(COUNTER_ID, "increment")
+        self._ledger.unknown_increments += status == wire.UNKNOWN
         if status == wire.OK:
             self._view.on_incremented(versions)
-            if self._random.random() < 0.3 and (yield from self.reach(COUNTER, "spread", versions)):
-                self._cluster.check_spread(versions)
+            if self._random.random() < 0.3 and (yield from self.wait_for_majority(COUNTER_ID, "spread", versions)):
+                self._cluster.check_quorum_write(versions)
 
     def _change_set(self) -> Script:
         """Add a new element, or remove an own one."""
         view = self._view
         removes = bool(view.own) and self._random.random() < 0.45
-        element = view.take_to_remove() if removes else f"{self._random.getrandbits(48):x}"
-        status, versions = yield from self.update(SET, "remove" if removes else "add", element)
+        element = view.pop_element_to_remove() if removes else f"{self._random.getrandbits(48):x}"
+        status, versions = yield from self.update(SET_ID, "remove" if removes else "add", element)
         if status == wire.OK:
             (view.on_removed if removes else view.on_added)(element, versions)
 
@@ -159,10 +159,10 @@ class BusyClient(ObjectClient):
     def _read(self) -> Script:
         """Read the set or the counter, now and then after a majority was asked. Returns what is wrong, if anything."""
         if self._random.random() < 0.4:
-            elements = yield from self.value(SET)
+            elements = yield from self.value(SET_ID)
             return elements is not None and self._view.check_elements(elements)
-        spread = dict(self._cluster.spread)
-        if self._random.random() < 0.4 and (yield from self.reach(COUNTER, "gathered", {})):
-            self._cluster.check_gathered(self.known[COUNTER], spread)
-        count = yield from self.value(COUNTER)
+        spread = dict(self._cluster.quorum_acked_changes)
+        if self._random.random() < 0.4 and (yield from self.wait_for_majority(COUNTER_ID, "gathered", {})):
+            self._cluster.check_quorum_read(self.seen_versions[COUNTER_ID], spread)
+        count = yield from self.value(COUNTER_ID)
         return count is not None and self._view.check_count(count)

@@ -23,12 +23,12 @@ from aegis_replication.log import FORMAT_COORDINATION, RecoveredGroup
 from aegis_replication.simulation.cluster import Cluster
 from aegis_replication.simulation.disk import SimulatedDisk
 from aegis_replication.simulation.host import Host
-from aegis_replication.simulation.objects.invariants import ObjectWatch
+from aegis_replication.simulation.objects.invariants import ObjectChecker
 
 _CONFIG: Final = RaftConfig(election_timeout=(300_000, 600_000), heartbeat_interval=100)
 
 
-class _WatchedService(ObjectService):
+class _CheckedObjectService(ObjectService):
     """Calls `on_loaded` between loading and its first other job."""
 
     on_loaded: Callable[[Versions], None]
@@ -49,12 +49,12 @@ class ObjectHost(Host):
 
     __slots__ = ("object_limits",)
     object_limits: ObjectLimits
-    watcher: ObjectWatch
+    watcher: ObjectChecker
 
     def _make_engine(self, recovered: Mapping[GroupId, RecoveredGroup]) -> ReplicationEngine:
         """Return the engine of a process, which begins to load its objects."""
         engine = super()._make_engine(recovered)
-        objects = engine.objects = _WatchedService(
+        objects = engine.objects = _CheckedObjectService(
             engine.home, Random(self._random.getrandbits(128)), engine.departure, self.object_limits
         )
         objects.on_loaded = partial(self.watcher.on_loaded, self)
@@ -67,16 +67,16 @@ class ObjectHost(Host):
 class ObjectCluster(Cluster):
     """A cluster whose clients use objects. `options` are those of Cluster."""
 
-    _watch_type = ObjectWatch
+    _watch_type = ObjectChecker
     _host_type = ObjectHost
-    watch: ObjectWatch
+    watch: ObjectChecker
 
     def __init__(self, nodes: int, object_limits: ObjectLimits | None = None, **options: Any) -> None:
         self._object_limits = object_limits or ObjectLimits()
-        self._numbers = count(1)
-        self._waiting: dict[int, Callable[[int, Any], None]] = {}
-        self.destroyed: Versions = {}  # the changes on the disks that older copies have replaced
-        self.spread: Versions = {}  # the changes that a majority has acknowledged
+        self._request_numbers = count(1)
+        self._reply_callbacks: dict[int, Callable[[int, Any], None]] = {}
+        self.destroyed_changes: Versions = {}  # the changes on the disks that older copies have replaced
+        self.quorum_acked_changes: Versions = {}  # the changes that a majority has acknowledged
         super().__init__(nodes, config=_CONFIG, **options)
 
     def _make_host(self, name: NodeId, *, is_initial_voter: bool) -> Host:
@@ -92,8 +92,11 @@ class ObjectCluster(Cluster):
 
     def request(self, node: NodeId, request: Changing | Reading, then: Callable[[int, Any], None], ms: float) -> None:
         """Send a request, and call `then` with the status and body of its reply; with UNKNOWN if `ms` pass first."""
-        number, kind = next(self._numbers), wire.OBJECT_UPDATE if isinstance(request, Changing) else wire.OBJECT_QUERY
-        self._waiting[number] = then
+        number, kind = (
+            next(self._request_numbers),
+            wire.OBJECT_UPDATE if isinstance(request, Changing) else wire.OBJECT_QUERY,
+        )
+        self._reply_callbacks[number] = then
         self._send("#1", node, wire.encode_request(kind, OWN_GROUP, number, msgspec.msgpack.encode(request)))
         self.clock.after(ms, self._end_request, number, wire.UNKNOWN, None)
 
@@ -107,7 +110,7 @@ class ObjectCluster(Cluster):
 
     def _end_request(self, number: int, status: int, body: Any) -> None:
         """Tell the outcome of a request, unless that was done."""
-        if then := self._waiting.pop(number, None):
+        if then := self._reply_callbacks.pop(number, None):
             then(status, body)
 
     def copy_disk(self, node: NodeId) -> SimulatedDisk:
@@ -117,27 +120,29 @@ class ObjectCluster(Cluster):
         self.start(node)
         return disk
 
-    def put_back(self, node: NodeId, disk: SimulatedDisk) -> None:
+    def restore_disk_copy(self, node: NodeId, disk: SimulatedDisk) -> None:
         """Restart a node on an older copy of its disk."""
         self.crash(node, losing="nothing")
         self.faults["older_copy"] += 1
-        advance(self.destroyed, self.watch.durable.pop(node, {}))
+        advance(self.destroyed_changes, self.watch.durable.pop(node, {}))
         self.hosts[node].renew(disk, self.hosts[node].incarnation)
         self.start(node)
 
-    def check_spread(self, versions: Versions) -> None:
+    def check_quorum_write(self, versions: Versions) -> None:
         """Check that a write of level "quorum" is on a majority of the disks, unless one of them was replaced."""
         holders = [node for node in self.hosts if covers(self.watch.durable[node], versions)]
-        if 2 * len(holders) <= len(self.hosts) and not covers(self.destroyed, versions):
+        if 2 * len(holders) <= len(self.hosts) and not covers(self.destroyed_changes, versions):
             raise InvariantBroken("a quorum write is on a majority", f"only {holders} have {versions}")
-        advance(self.spread, versions)
+        advance(self.quorum_acked_changes, versions)
 
-    def check_gathered(self, shown: Versions, spread: Versions) -> None:
+    def check_quorum_read(self, shown: Versions, spread: Versions) -> None:
         """Check that a read of level "quorum" shows the changes that were `spread` before it, on disks that stayed."""
-        if not covers(shown, {actor: last for actor, last in spread.items() if last > self.destroyed.get(actor, 0)}):
+        if not covers(
+            shown, {actor: last for actor, last in spread.items() if last > self.destroyed_changes.get(actor, 0)}
+        ):
             raise InvariantBroken("a quorum read shows quorum writes", f"it shows {shown} after {spread}")
 
-    def converge(self, within_ms: float = 10_000.0) -> Versions:
+    def wait_converged(self, within_ms: float = 10_000.0) -> Versions:
         """Let time pass until the running nodes have the same changes, check their objects, and return the changes."""
         up = [node for node, host in self.hosts.items() if host.is_up]
 

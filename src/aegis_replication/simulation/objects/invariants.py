@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from aegis_replication._base.ids import OWN_GROUP, GroupId, NodeId
-from aegis_replication._core.objects.lifecycle import COLLECTOR
+from aegis_replication._core.objects.lifecycle import COLLECTOR_ACTOR
 from aegis_replication._core.objects.records import Piece, Run, decode_change, decode_records
 from aegis_replication._core.objects.requests import Answer
 from aegis_replication._core.objects.service.gossip import Found, Report, Seen, decode_gossip
@@ -25,26 +25,35 @@ from aegis_replication.simulation.objects.model import ObjectModel, content_of
 from aegis_replication.storage.base import FORMAT_OBJECTS
 
 
-class ObjectWatch(InvariantChecker):
+class ObjectChecker(InvariantChecker):
     """Checks objects instead of Raft groups."""
 
-    __slots__ = ("_changes", "_collections", "_copies", "_flushed", "_folded", "_inexact", "_observed", "durable")
+    __slots__ = (
+        "_changes",
+        "_collections",
+        "_merged_copy_counts",
+        "_flushed",
+        "_folded",
+        "_inexact_objects",
+        "_observed_by_delete",
+        "durable",
+    )
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         self.durable: defaultdict[NodeId, Versions] = defaultdict(dict)  # the changes that each disk surely holds
         self._changes: dict[tuple[str, int], bytes] = {}  # all that were ever written, by actor and number
-        self._copies: dict[NodeId, int] = {}  # that each process had merged when it was checked
+        self._merged_copy_counts: dict[NodeId, int] = {}  # that each process had merged when it was checked
         self._flushed: defaultdict[NodeId, Versions] = defaultdict(dict)  # also on disks that were replaced since
         # The changes of collectors and what they build on, newest first.
         self._collections: defaultdict[ObjectId, list[tuple[Versions, Versions]]] = defaultdict(list)
-        self._observed: dict[tuple[str, int], Versions] = {}  # by each delete
+        self._observed_by_delete: dict[tuple[str, int], Versions] = {}  # by each delete
         self._folded: defaultdict[ObjectId, Versions] = defaultdict(dict)  # the actors that each object has retired
-        self._inexact: set[ObjectId] = set()  # deleted on an older disk, which may see a part of a folded total
+        self._inexact_objects: set[ObjectId] = set()  # deleted on an older disk, which may see a part of a folded total
 
     def on_recovered(self, host: Host, recovered: Mapping[GroupId, RecoveredGroup]) -> None:
         """Check that no earlier program would open a directory with objects."""
-        self._copies[host.node] = 0
+        self._merged_copy_counts[host.node] = 0
         if OWN_GROUP in recovered and host.storage.identity.format_version < FORMAT_OBJECTS:
             raise InvariantBroken("the format rises before the first object", f"not on {host.node}")
 
@@ -60,12 +69,12 @@ class ObjectWatch(InvariantChecker):
         advance(self._flushed[host.node], seen)
         self.check_objects(host)
 
-    def _check_copy(self, host: Host) -> None:
+    def _check_merged_copy(self, host: Host) -> None:
         """Check a node's objects if it has merged a copy since the last call."""
         objects = host.engine.open_objects()
-        if objects.store.is_whole and self._copies[host.node] != objects.gossip.copies:
+        if objects.store.is_whole and self._merged_copy_counts[host.node] != objects.gossip.copies:
             host.disk.faults["objects_copied"] += 1
-            self._copies[host.node] = objects.gossip.copies
+            self._merged_copy_counts[host.node] = objects.gossip.copies
             self.check_objects(host)
 
     def check_objects(self, host: Host) -> None:
@@ -77,10 +86,10 @@ class ObjectWatch(InvariantChecker):
                 name, delta, control = decode_change(change)
                 id = (name, delta.kind.NAME)
                 model = models.get(id) or models.setdefault(id, ObjectModel(id[1]))
-                model.add(actor, number, delta, control, self._observed.get((actor, number), {}))
+                model.add(actor, number, delta, control, self._observed_by_delete.get((actor, number), {}))
         for id in sorted({*models, *store.objects}):
             found, expected = content_of(store.objects.get(id)), models[id].content() if id in models else None
-            if found != expected and not (id in self._inexact and self._folded[id]):
+            if found != expected and not (id in self._inexact_objects and self._folded[id]):
                 detail = f"{host.node} has {found} as {id}, and the changes that it has seen make {expected}"
                 raise InvariantBroken("equal changes make equal objects", detail)
 
@@ -92,13 +101,13 @@ class ObjectWatch(InvariantChecker):
             return
         if control.lifecycle.deleted:
             host.disk.faults["object_deleted"] += 1
-            observed = self._observed[actor, number] = dict(control.lifecycle.deleted)
+            observed = self._observed_by_delete[actor, number] = dict(control.lifecycle.deleted)
             for collection, needs in self._collections[id]:
                 if covers(observed, collection):
                     advance(observed, needs)
             if id[1] in RUNNING_TOTALS and not covers(store.seen, self._flushed[host.node]):
-                self._inexact.add(id)
-        if actor.startswith(COLLECTOR):
+                self._inexact_objects.add(id)
+        if actor.startswith(COLLECTOR_ACTOR):
             self._collections[id].insert(0, ({actor: number}, control.needs))
             host.disk.faults["objects_collected"] += bool(delta.context or control.forget)
             stable = {each: control.needs[each] for each in (*control.forget, *control.retired)}
@@ -132,7 +141,7 @@ class ObjectWatch(InvariantChecker):
         if not covers(self.durable[host.node], told):
             detail = f"{host.node} tells of {told}, and has flushed {self.durable[host.node]}"
             raise InvariantBroken("only durable changes are told", detail)
-        self._check_copy(host)
+        self._check_merged_copy(host)
 
     def on_durable(self, host: Host, write: LogWrite) -> None:
         """Note the changes that a disk holds now."""

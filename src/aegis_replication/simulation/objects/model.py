@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from aegis_replication._core.objects.lifecycle import COLLECTOR, Control
+from aegis_replication._core.objects.lifecycle import COLLECTOR_ACTOR, Control
 from aegis_replication._core.objects.methods import type_of
 from aegis_replication._core.objects.stored import RUNNING_TOTALS, Stored
 from aegis_replication._core.objects.version_vectors import Versions, advance
@@ -17,15 +17,15 @@ class ObjectModel:
         self._replica = type_of(kind)()
         self._updates: dict[tuple[str, int], int] = {}  # by actor and number: what each adds to a counter
         self._totals: dict[tuple[str, int], int] = {}  # by dot
-        self._deleted: Versions = {}
+        self._deleted_versions: Versions = {}
 
     def add(self, actor: str, number: int, delta: Delta, control: Control | None, observed: Versions) -> None:
         """Add a change. If it is a delete, `observed` is the version vector of its node."""
-        advance(self._deleted, observed)
+        advance(self._deleted_versions, observed)
         is_counter, amount = self._replica.NAME in RUNNING_TOTALS, 0
         if not is_counter:
             self._replica.merge(delta)
-        if not actor.startswith(COLLECTOR):
+        if not actor.startswith(COLLECTOR_ACTOR):
             for dot, total in delta.store.items() if is_counter else ():
                 self._totals[dot] = total if type(total) is int else total[0] - total[1]
                 amount = self._totals[dot] - (0 if control else self._totals.get((actor, dot[1] - 1), 0))
@@ -33,7 +33,9 @@ class ObjectModel:
 
     def content(self) -> Any:
         """Return what `content_of` must return for the object."""
-        left = [amount for (actor, number), amount in self._updates.items() if number > self._deleted.get(actor, 0)]
+        left = [
+            amount for (actor, number), amount in self._updates.items() if number > self._deleted_versions.get(actor, 0)
+        ]
         if not left:
             return None
         return sum(left) if self._replica.NAME in RUNNING_TOTALS else _entries(state_of(self._replica))

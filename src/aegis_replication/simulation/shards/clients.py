@@ -14,36 +14,36 @@ from aegis_replication.shard.map import Shard, ShardMap
 from aegis_replication.simulation.workload import Ask, Client, KeyValueWorkload, Pending
 from aegis_replication.state_machine.commands import GetMany
 
-_ROUTES_NUMBER: Final = 0
+_ROUTES_REQUEST_NUMBER: Final = 0
 """The number of each request for routes. Other requests are numbered from 1."""
 
 
 class RoutingClient(Client):
     """A client that asks only the nodes which ROUTES, MOVED or a hint to the leader have named for a shard."""
 
-    __slots__ = ("_refresh_ms", "_revision", "_shards", "map")
+    __slots__ = ("_next_refresh_ms", "_routes_revision", "_shards", "map")
 
     def __init__(self, index: int, **options: Any) -> None:
         super().__init__(index, **options)
         self.map: ShardMap | None = None  # of the newest routes
         self._shards: dict[GroupId, Shard] = {}
-        self._revision = 0  # of the newest routes
-        self._refresh_ms = 0.0  # when routes may be asked for again
+        self._routes_revision = 0  # of the newest routes
+        self._next_refresh_ms = 0.0  # when routes may be asked for again
 
     def _draw_node(self, group: GroupId) -> NodeId:
         """Return one of the shard's voters, or any node if none is known. Asks for newer routes now and then."""
-        if self.clock.now_ms >= self._refresh_ms:
-            self._ask_routes()
+        if self.clock.now_ms >= self._next_refresh_ms:
+            self._request_routes()
         voters = self._shards[group].voters if group in self._shards else ()
         return self._random.choice([node for node in voters if node in self.nodes] or self.nodes)
 
-    def _ask_routes(self) -> None:
+    def _request_routes(self) -> None:
         """Ask any node for its routes."""
-        self._refresh_ms = self.clock.now_ms + 4.0 * self.timeout_ms
-        packet = wire.encode_request(wire.ROUTES, CATALOG_GROUP, _ROUTES_NUMBER, b"")
+        self._next_refresh_ms = self.clock.now_ms + 4.0 * self.timeout_ms
+        packet = wire.encode_request(wire.ROUTES, CATALOG_GROUP, _ROUTES_REQUEST_NUMBER, b"")
         self.send(self.site, self._random.choice(self.nodes), packet)
 
-    def _packet(self, kind: int, group: GroupId, number: int, body: bytes) -> bytes:
+    def _encode_request(self, kind: int, group: GroupId, number: int, body: bytes) -> bytes:
         """Return the packet of a request. Each attempt names the generation for which the request was made."""
         generation = self.pending[number].asked.generation
         return wire.encode_request(kind, group, number, wire.GENERATION.pack(generation) + body)
@@ -54,24 +54,24 @@ class RoutingClient(Client):
         if status == wire.MOVED:
             self._shards.update({shard.id: shard for shard in msgspec.msgpack.decode(body, type=list[Shard])})
         elif status == wire.OUTDATED and number in self.pending:
-            self._on_outdated(self.pending[number])
-        elif (number, status) == (_ROUTES_NUMBER, wire.OK):
+            self._on_shard_split(self.pending[number])
+        elif (number, status) == (_ROUTES_REQUEST_NUMBER, wire.OK):
             routes = decode_routes(body)
-            if routes.revision >= self._revision:
-                self._revision, self._shards = routes.revision, {shard.id: shard for shard in routes.shards}
+            if routes.revision >= self._routes_revision:
+                self._routes_revision, self._shards = routes.revision, {shard.id: shard for shard in routes.shards}
                 self.map = ShardMap(routes.strategy, routes.shards)
         super().receive(packet)
 
-    def _on_outdated(self, waiting: Pending) -> None:
+    def _on_shard_split(self, waiting: Pending) -> None:
         """End a request whose shard has split. In a session, the answer speaks for all its attempts."""
         waiting.open_attempts -= 1
         if waiting.session is not None and waiting.asked.actions:
             waiting.open_attempts = 0
             self.on_answer(self, waiting, ("failure", wire.OUTDATED))
-        self._ask_routes()
+        self._request_routes()
         self._give_up(waiting)
 
-    def _register(self, group: GroupId, key: bytes) -> str:
+    def _history_key(self, group: GroupId, key: bytes) -> str:
         """Return the key itself: its history goes on in another shard after a split."""
         return key.decode()
 
@@ -79,24 +79,26 @@ class RoutingClient(Client):
 class ShardWorkload:
     """Draws the requests of a KeyValueWorkload for each shard in the map of the client that asks."""
 
-    __slots__ = ("_first_map", "_part", "_skew", "keys")
+    __slots__ = ("_initial_shard_map", "_per_shard_workload", "_skew", "keys")
 
     def __init__(self, shards: ShardMap, skew: float) -> None:
-        self._first_map = shards
+        self._initial_shard_map = shards
         self._skew = skew  # part of the requests that go to the first key's shard in any case
-        self._part = KeyValueWorkload([], key_count=2 if len(shards) > 1 else 10)
-        self.keys = [key_in(shards, shard.id, name + b"/") for shard in shards for name in self._part.keys]
+        self._per_shard_workload = KeyValueWorkload([], key_count=2 if len(shards) > 1 else 10)
+        self.keys = [
+            key_in(shards, shard.id, name + b"/") for shard in shards for name in self._per_shard_workload.keys
+        ]
 
     def choose(self, client: Client, random: Random) -> Ask:
         """Return the next request of `client`."""
-        shards, part = getattr(client, "map", None) or self._first_map, self._part
+        shards, part = getattr(client, "map", None) or self._initial_shard_map, self._per_shard_workload
         shard = shards.shard_for_key(self.keys[0] if random.random() < self._skew else random.choice(self.keys))
         part.groups, part.keys = [shard.id], [key for key in self.keys if shards.shard_for_key(key) is shard]
         return replace(part.choose(client, random), generation=shard.generation)
 
     def learn(self, asked: Ask, result: Any) -> None:
         """Remember the values that an answer shows."""
-        self._part.learn(asked, result)
+        self._per_shard_workload.learn(asked, result)
 
     def read_all(self, shards: ShardMap) -> list[Ask]:
         """Return a read of all keys of each of `shards`."""

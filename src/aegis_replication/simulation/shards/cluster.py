@@ -18,14 +18,14 @@ from aegis_replication.shard.catalog import CATALOG_VOTERS, Catalog, Placement, 
 from aegis_replication.shard.map import ShardMap
 from aegis_replication.shard.planning import Site, place
 from aegis_replication.simulation.checkers.model import SessionModel
-from aegis_replication.simulation.checkers.transactions import Ledger
+from aegis_replication.simulation.checkers.transactions import TransactionLedger
 from aegis_replication.simulation.cluster import Cluster
 from aegis_replication.simulation.cluster_state import describe_hosts, running
 from aegis_replication.simulation.host import Host
 from aegis_replication.simulation.operator import RawRequest
 from aegis_replication.simulation.shards.clients import RoutingClient
 from aegis_replication.simulation.shards.host import ShardedHost
-from aegis_replication.simulation.shards.invariants import ShardWatch
+from aegis_replication.simulation.shards.invariants import ShardInvariantChecker
 from aegis_replication.simulation.subject import KeyValueSubject
 from aegis_replication.state_machine.base import Machine
 from aegis_replication.storage.base import FORMAT_SHARDED
@@ -42,26 +42,26 @@ def order(request: ManagementRequest) -> RawRequest:
 class ShardSubject(KeyValueSubject):
     """A shard's machine and its model, with the session limit raised by `more_sessions`."""
 
-    def __init__(self, ledger: Ledger, more_sessions: int = 0) -> None:
+    def __init__(self, ledger: TransactionLedger, more_sessions: int = 0) -> None:
         super().__init__()
-        self._ledger, self._more_sessions = ledger, more_sessions
+        self._ledger, self._extra_sessions = ledger, more_sessions
 
     def make_machine(self, sessions_max: int, idle_ms: int) -> Machine:
         """Return a new machine for one replica."""
-        return shard_machine(sessions_max=sessions_max + self._more_sessions, idle_ms=idle_ms)
+        return shard_machine(sessions_max=sessions_max + self._extra_sessions, idle_ms=idle_ms)
 
     def make_model(self, sessions_max: int, idle_ms: int) -> SessionModel:
         """Return the model of one shard."""
-        return self._ledger.model(self._ledger, sessions_max + self._more_sessions, idle_ms)
+        return self._ledger.model(self._ledger, sessions_max + self._extra_sessions, idle_ms)
 
 
 class ShardedCluster(Cluster):
     """A Cluster with a catalog and shards. Its nodes are assigned to `zones` zones round-robin."""
 
-    _watch_type, _host_type, _client_type = ShardWatch, ShardedHost, RoutingClient
+    _watch_type, _host_type, _client_type = ShardInvariantChecker, ShardedHost, RoutingClient
     _directory_format = FORMAT_SHARDED
 
-    watch: ShardWatch
+    watch: ShardInvariantChecker
     hosts: dict[NodeId, ShardedHost]  # type: ignore[assignment]
 
     def __init__(self, nodes: int, sharding: Sharding, *, zones: int = 1, **options: Any) -> None:
@@ -69,7 +69,7 @@ class ShardedCluster(Cluster):
         self.commands = b""  # that the program of a new node reads; only runs with an upgrade describe them
         # The ids and ranges of the first shards. Only the catalog knows their nodes.
         self.ranges = place(sharding.strategy, sharding.shard_count, ["any"], factor=1)
-        options["machine"] = options.get("machine") or ShardSubject(Ledger())
+        options["machine"] = options.get("machine") or ShardSubject(TransactionLedger())
         super().__init__(nodes, groups=[CATALOG_GROUP, *(shard.id for shard in self.ranges)], **options)
         self.period_ms = self._config.election_timeout_max_ms
 
@@ -101,12 +101,12 @@ class ShardedCluster(Cluster):
         """Return the shard that holds `key`."""
         return self.shards.shard_for_key(key).id
 
-    def joining(self, node: NodeId) -> AddLearner:
+    def join_request(self, node: NodeId) -> AddLearner:
         """Return the request by which `node` joins the cluster."""
         host, promote = self.hosts[node], len(set(self.members.voters) - {node}) < CATALOG_VOTERS
         return AddLearner(node, host.peer_info.peer_address, host.incarnation, promote)
 
-    def bring_back(self, node: NodeId) -> None:
+    def restart_retired(self, node: NodeId) -> None:
         """Start a node again that `retire` has switched off."""
         self.hosts[node].is_retired = False
         for client in self.clients.values():
@@ -134,7 +134,7 @@ class ShardedCluster(Cluster):
 
     def check(self) -> None:
         """Check that all states are equal, and that the history is linearizable. Call `recover` first."""
-        self.watch.on_end(running(self.hosts), self.journal)
+        self.watch.check_final_state(running(self.hosts), self.journal)
 
     def _pending_work(self) -> Iterator[str]:
         """Yield what is still to be done before the cluster is at rest."""
@@ -151,7 +151,7 @@ class ShardedCluster(Cluster):
                 yield f"{node} is still joining or leaving"
             elif not host.is_retired and not (host.is_up and host.engine.catalog.revision == catalog.revision):
                 yield f"{node} lacks revision {catalog.revision} of the catalog"
-            elif not host.is_retired and (left := self.watch.on_disk(node) - set(catalog.held_by(node))):
+            elif not host.is_retired and (left := self.watch.shards_on_disk(node) - set(catalog.held_by(node))):
                 yield f"{node} hasn't freed shards {sorted(left)}"
         overview = self.hosts[leader].engine.manager.overview() if leader else None
         if overview is None or not overview.is_at_rest or catalog.is_rebalancing:

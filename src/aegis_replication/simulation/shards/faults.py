@@ -20,18 +20,18 @@ from aegis_replication.simulation.faults.bit_rot import BitRot
 from aegis_replication.simulation.host import Host
 from aegis_replication.simulation.operator import Operator, OperatorRequest, Task
 from aegis_replication.simulation.shards.cluster import ShardedCluster, order
-from aegis_replication.simulation.shards.invariants import Step
+from aegis_replication.simulation.shards.invariants import ShardChangeStep
 
 _NODES_MAX: Final = 7
 
-_CRASHES: Final[Mapping[Step, str]] = {
+_CRASH_COUNTER_BY_STEP: Final[Mapping[ShardChangeStep, str]] = {
     "revising": "manager_killed",
     "steering": "crash_while_steering",
     "freeing": "crash_while_freeing",
     "splitting": "crash_while_splitting",
 }
 
-COUNTED: Final = (
+FAULT_COUNTERS: Final = (
     "node_added",
     "node_drained",
     "node_decommissioned",
@@ -48,7 +48,7 @@ COUNTED: Final = (
     "split_ordered",
     "rebalance_ordered",
     "snapshots_stalled",
-    *_CRASHES.values(),
+    *_CRASH_COUNTER_BY_STEP.values(),
     "replica_freed",
     "replica_returned",
 )
@@ -58,75 +58,77 @@ class ShardFaults:
     """Injects a fault every few periods, from a subset of the kinds that is drawn for each run."""
 
     __slots__ = (
-        "_agenda",
-        "_away",
+        "_scheduler",
+        "_absent_nodes",
         "_cluster",
-        "_crashes",
-        "_kinds",
+        "_crash_chance_by_step",
+        "_fault_kinds",
         "_lost",
         "_operators",
         "_random",
-        "_rot",
-        "factors",
+        "_bit_rot",
+        "replication_factors",
         "split_keys",
     )
 
     def __init__(self, cluster: ShardedCluster, random: Random, rot: BitRot) -> None:
-        self._cluster, self._random, self._rot = cluster, random, rot
-        self._agenda = Agenda(cluster.clock)
+        self._cluster, self._random, self._bit_rot = cluster, random, rot
+        self._scheduler = Agenda(cluster.clock)
         self._operators: list[Operator] = []
-        self._kinds = [ShardFaults.move_and_back, *random.sample(_INJECTORS, random.randint(2, 6))]
+        self._fault_kinds = [ShardFaults.move_and_back, *random.sample(_INJECTORS, random.randint(2, 6))]
         # The probability that a node crashes at each kind of step.
-        self._crashes = {step: random.choice((0.0, 0.0, 0.0, 0.0, 0.2, 0.2, 1.0)) for step in _CRASHES}
-        self._away: list[NodeId] = []  # switched off until the cluster has replaced them
+        self._crash_chance_by_step = {
+            step: random.choice((0.0, 0.0, 0.0, 0.0, 0.2, 0.2, 1.0)) for step in _CRASH_COUNTER_BY_STEP
+        }
+        self._absent_nodes: list[NodeId] = []  # switched off until the cluster has replaced them
         self._lost: set[NodeId] = set()  # whose directory was wiped, removed or lost for good
         self.split_keys: list[bytes] = []  # the keys that clients use
-        self.factors: tuple[int, ...] = ()  # the replication factors that operators request
+        self.replication_factors: tuple[int, ...] = ()  # the replication factors that operators request
 
     def begin(self) -> None:
         """Start injecting faults."""
-        self._cluster.watch.on_step = self._on_step
-        self._within(1.0, self._inject)
+        self._cluster.watch.on_step = self._maybe_crash_at_step
+        self._call_within_periods(1.0, self._inject)
         if self._random.random() < 0.7:
-            self._within(6.0, self._split)
-        if self.factors:
-            self._within(2.0, self._change_factor)
+            self._call_within_periods(6.0, self._split)
+        if self.replication_factors:
+            self._call_within_periods(2.0, self._change_factor)
 
-    def dismiss(self) -> None:
+    def stop(self) -> None:
         """Stop injecting faults, start the nodes that are away, and cancel optional requests."""
-        self._agenda.is_over = True
+        self._scheduler.is_over = True
         for operator in self._operators:
             operator.cancel_optional()
         for host in self._cluster.hosts.values():
             host.stall_snapshots(0.0)
-        while self._away:
-            self._bring_back(self._away[0])
+        while self._absent_nodes:
+            self._bring_back(self._absent_nodes[0])
 
     def add_missing_nodes(self) -> None:
         """Add nodes until as many stay as the replication factor needs."""
         cluster, rows = self._cluster, self._cluster.catalog.nodes
-        staying = [node for node in self._nodes() if node not in rows or rows[node].wanted != "leaving"]
+        staying = [node for node in self._active_members() if node not in rows or rows[node].wanted != "leaving"]
         sharding = cluster.catalog.sharding if cluster.catalog.revision else cluster.sharding
         for _ in range(sharding.replication_factor - len(staying)):
-            self._ask("node_added", cluster.joining(cluster.add_node().node), must=True)
+            self._ask("node_added", cluster.join_request(cluster.add_node().node), must=True)
 
     def _inject(self) -> None:
         """Inject a fault now, and schedule the next within a few periods."""
         self._inject_once()
-        self._within(4.0, self._inject)
+        self._call_within_periods(4.0, self._inject)
 
     def _inject_once(self) -> None:
         """Inject a fault if the cluster already has shards."""
-        if self._cluster.catalog.revision and self._nodes():
-            fault = self._random.choice(self._kinds)
+        if self._cluster.catalog.revision and self._active_members():
+            fault = self._random.choice(self._fault_kinds)
             self._cluster.trace.note("nemesis", fault.__name__)
             fault(self)
 
-    def _within(self, periods: float, action: Callable[..., None], *arguments: object) -> None:
+    def _call_within_periods(self, periods: float, action: Callable[..., None], *arguments: object) -> None:
         """Call `action` at some time within so many periods, unless the faults are over by then."""
-        self._agenda.later(periods * self._cluster.period_ms * self._random.random(), action, *arguments)
+        self._scheduler.later(periods * self._cluster.period_ms * self._random.random(), action, *arguments)
 
-    def _nodes(self) -> list[NodeId]:
+    def _active_members(self) -> list[NodeId]:
         """Return the members of the cluster that aren't switched off."""
         members = self._cluster.members.members
         return [node for node in self._cluster.nodes if node in members or not members]
@@ -149,27 +151,27 @@ class ShardFaults:
         """Have a new node join, or one that has left, with the directory that it had."""
         cluster = self._cluster
         if self._random.random() < 0.2:  # the newcomer may be sent this snapshot
-            self._rot.rot_sent(self._random)
+            self._bit_rot.corrupt_cached_snapshot(self._random)
         outside = sorted(set(cluster.nodes) - cluster.members.members - self._lost)
         if outside and self._random.random() < 0.5:
-            self._ask("node_added", cluster.joining(self._random.choice(outside)))
+            self._ask("node_added", cluster.join_request(self._random.choice(outside)))
         elif len(cluster.nodes) < _NODES_MAX:
-            self._ask("node_added", cluster.joining(cluster.add_node().node))
+            self._ask("node_added", cluster.join_request(cluster.add_node().node))
 
     def drain(self) -> None:
         """Drain a node."""
-        self._set_state("node_drained", SetNodeState(self._random.choice(self._nodes()), "draining"))
+        self._request_node_state("node_drained", SetNodeState(self._random.choice(self._active_members()), "draining"))
 
     def decommission(self) -> None:
         """Decommission a node, which may be a dead one."""
         node = self._random.choice(sorted(self._cluster.members.members))
-        self._set_state("node_decommissioned", SetNodeState(node, "leaving"))
+        self._request_node_state("node_decommissioned", SetNodeState(node, "leaving"))
 
-    def _set_state(self, kind: str, request: SetNodeState) -> None:
+    def _request_node_state(self, kind: str, request: SetNodeState) -> None:
         """Request a change of a node's state, and in half of the cases revert it soon."""
         self._ask(kind, order(request))
         if self._random.random() < 0.5:
-            self._within(4.0, self._ask, "node_called_back", order(SetNodeState(request.node, "up")))
+            self._call_within_periods(4.0, self._ask, "node_called_back", order(SetNodeState(request.node, "up")))
 
     def change_at_once(self) -> None:
         """Add, drain and decommission nodes in the same moment."""
@@ -185,9 +187,9 @@ class ShardFaults:
     def _change_factor(self) -> None:
         """Request another replication factor, often during the previous change, and schedule the next request."""
         current = self._cluster.catalog.sharding.replication_factor
-        factor = self._random.choice([each for each in self.factors if each != current])
+        factor = self._random.choice([each for each in self.replication_factors if each != current])
         self._ask("factor_raised" if factor > current else "factor_lowered", order(SetReplicationFactor(factor)))
-        self._within(8.0, self._change_factor)
+        self._call_within_periods(8.0, self._change_factor)
 
     def _split(self) -> None:
         """Split a key's shard at the key or in the middle, often with another fault, and schedule the next split."""
@@ -196,26 +198,26 @@ class ShardFaults:
         shard = self._cluster.shards.shard_for_key(key)
         self._ask("split_ordered", order(SplitShard(shard.id, shard.generation, random.choice((key, None)))))
         if random.random() < 0.4:
-            self._within(0.5, self._inject_once)
-        self._within(16.0, self._split)
+            self._call_within_periods(0.5, self._inject_once)
+        self._call_within_periods(16.0, self._split)
 
     def move_and_back(self) -> None:
         """Move a replica to another node, and back as soon as the manager allows. Adds a node if none is free."""
         shard = self._random.choice(self._cluster.catalog.shards)
-        targets = [node for node in self._nodes() if node not in shard.voters]
+        targets = [node for node in self._active_members() if node not in shard.voters]
         if not targets:
             self.add_node()
             return
         source, target = self._random.choice(shard.voters), self._random.choice(targets)
         self._ask("shard_moved_away", order(MoveReplica(shard.id, source, target)))
-        self._within(2.0, self._move_back, MoveReplica(shard.id, target, source), 3)
+        self._call_within_periods(2.0, self._move_back, MoveReplica(shard.id, target, source), 3)
 
     def _move_back(self, move: MoveReplica, tries: int) -> None:
         """Ask for `move` while the replica is away, up to `tries` times: an operator gives up before a pause ends."""
         if move.source in self._cluster.catalog.placements[move.shard].shard.voters:
             self._ask("shard_moved_back", order(move))
         if tries > 1:
-            self._within(12.0, self._move_back, move, tries - 1)
+            self._call_within_periods(12.0, self._move_back, move, tries - 1)
 
     # --- nodes that fall behind ---
 
@@ -223,68 +225,70 @@ class ShardFaults:
         """Keep a node from saving newer catalogs, while its shards go on."""
         cluster = self._cluster
         cluster.faults["snapshots_stalled"] += 1
-        host = cluster.hosts[self._random.choice(self._nodes())]
+        host = cluster.hosts[self._random.choice(self._active_members())]
         host.stall_snapshots(cluster.period_ms * self._random.uniform(2.0, 10.0))
 
     def send_away(self) -> None:
         """Switch a node off for longer than the cluster waits for it."""
-        if not self._away and len(self._nodes()) > 2:
-            self._away.append(node := self._random.choice(self._nodes()))
+        if not self._absent_nodes and len(self._active_members()) > 2:
+            self._absent_nodes.append(node := self._random.choice(self._active_members()))
             self._cluster.retire(node)
-            self._agenda.later(self._cluster.sharding.replace_after_ms, self._within, 12.0, self._bring_back, node)
+            self._scheduler.later(
+                self._cluster.sharding.replace_after_ms, self._call_within_periods, 12.0, self._bring_back, node
+            )
 
     def _bring_back(self, node: NodeId) -> None:
         """Start a node that was away."""
         row = self._cluster.catalog.nodes.get(node)
         self._cluster.faults["node_back_late"] += row is not None and row.is_lost
-        self._away.remove(node)
-        self._cluster.bring_back(node)
+        self._absent_nodes.remove(node)
+        self._cluster.restart_retired(node)
 
-    def _on_step(self, host: Host, step: Step) -> None:
+    def _maybe_crash_at_step(self, host: Host, step: ShardChangeStep) -> None:
         """Perhaps crash a node that takes a step: before its write is durable, or when others have it too."""
-        if self._random.random() < self._crashes[step]:
-            self._within(self._random.choice((0.005, 0.05, 0.1)), self._crash, host, host.life, step)
+        if self._random.random() < self._crash_chance_by_step[step]:
+            self._call_within_periods(self._random.choice((0.005, 0.05, 0.1)), self._crash, host, host.life, step)
 
-    def _crash(self, host: Host, life: int, step: Step) -> None:
+    def _crash(self, host: Host, life: int, step: ShardChangeStep) -> None:
         """Crash process `life` of a node, unless it has ended."""
         if host.life == life:
-            self._cluster.faults[_CRASHES[step]] += 1
+            self._cluster.faults[_CRASH_COUNTER_BY_STEP[step]] += 1
             self._cluster.crash(host.node, losing=self._random.choice(("nothing", "some", "unsynced")))
 
     # --- directories that are gone ---
 
     def lose(self) -> None:
         """Switch a node off for good."""
-        if node := self._give_up_node():
+        if node := self._draw_node_to_lose():
             self._cluster.faults["node_lost"] += 1
             self._cluster.retire(node)
 
     def remove(self) -> None:
         """Remove a running node without moving its replicas first."""
-        if node := self._give_up_node():
+        if node := self._draw_node_to_lose():
             self._ask("node_removed", Remove(node))
 
     def wipe(self) -> None:
         """Start a node on an empty disk, and have it removed and added again under its name."""
         cluster = self._cluster
-        if node := self._give_up_node():
+        if node := self._draw_node_to_lose():
             cluster.wipe(node)
             cluster.start(node)
-            self._ask("disk_wiped", Remove(node), cluster.joining(node), must=True)
+            self._ask("disk_wiped", Remove(node), cluster.join_request(node), must=True)
 
-    def _give_up_node(self) -> NodeId | None:
+    def _draw_node_to_lose(self) -> NodeId | None:
         """Draw a node whose directory is to go. Returns None if no cluster could be expected to survive that now."""
-        cluster, node = self._cluster, self._random.choice(self._nodes())
-        hosts = [cluster.hosts[name] for name in self._nodes()]
+        cluster, node = self._cluster, self._random.choice(self._active_members())
+        hosts = [cluster.hosts[name] for name in self._active_members()]
         homes = [host.engine.home.raft for host in hosts]
         is_known = all(home.configurations.oldest.incarnations.get(node) for home in homes)
-        is_whole = self._rot.is_free and all(host.is_up for host in hosts) and not self._away
-        if node in self._lost or not (is_known and is_whole and self._can_spare({node, *self._lost})):
+        is_whole = self._bit_rot.is_all_repaired and all(host.is_up for host in hosts) and not self._absent_nodes
+        if node in self._lost or not (is_known and is_whole and self._has_majority_without({node, *self._lost})):
             return None
         self._lost.add(node)
         return node
 
-    def _can_spare(self, nodes: set[NodeId]) -> bool:
+    def _has_majority_without(self, nodes: set[NodeId]) -> bool:
         """Whether each group has a majority without `nodes`, by all voters that it has or is to have."""
         cluster = self._cluster
         halves = [shard.voters for shard in cluster.catalog.shards]
@@ -293,7 +297,7 @@ class ShardFaults:
                 for configuration in host.replica(group).raft.configurations.held:
                     halves += [configuration.voters, configuration.outgoing]
         is_repaired = not any(cluster.catalog.held_by(node) or node in cluster.members.voters for node in self._lost)
-        is_redundant = min((cluster.sharding.replication_factor, *self.factors)) >= 3 and is_repaired
+        is_redundant = min((cluster.sharding.replication_factor, *self.replication_factors)) >= 3 and is_repaired
         return is_redundant and all(is_supported(half, (), set(half) - nodes) for half in halves if half)
 
 

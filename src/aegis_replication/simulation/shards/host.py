@@ -14,34 +14,34 @@ from aegis_replication._core.replica.spec import GroupSpec
 from aegis_replication._core.sharding.engine import ShardedEngine
 from aegis_replication._core.sharding.specs import ShardOptions
 from aegis_replication.log import RecoveredGroup
-from aegis_replication.simulation.checkers.machines import WatchedMachine
+from aegis_replication.simulation.checkers.machines import CheckedMachine
 from aegis_replication.simulation.host import Host
 from aegis_replication.state_machine._user.member_programs import MemberPrograms
 from aegis_replication.state_machine.base import Machine
 
 
-class WatchedEngine(ShardedEngine):
+class CheckedEngine(ShardedEngine):
     """The production engine with watched machines. It notes which replicas it has worked on, for the checkers."""
 
-    __slots__ = ("_make_machine", "opened", "touched")
+    __slots__ = ("_make_machine", "opened_replicas", "touched_replicas")
 
     def __init__(self, make_machine: Callable[[NodeId, GroupId], Machine], **arguments: Any) -> None:
         self._make_machine = make_machine
-        self.opened: dict[GroupId, Replica] = {}  # the newest replica of each group, also if it is closed
-        self.touched: dict[GroupId, Replica] = {}
+        self.opened_replicas: dict[GroupId, Replica] = {}  # the newest replica of each group, also if it is closed
+        self.touched_replicas: dict[GroupId, Replica] = {}
         super().__init__(**arguments)
 
     def _make_replica(self, group: GroupId, spec: GroupSpec, bootstrap_guard: Bootstrap | None) -> Replica:
         """Return a new replica, whose machine reports to the checker of its group."""
         watched = replace(spec, machine=self._make_machine(self.node, group))
-        replica = self.opened[group] = super()._make_replica(group, watched, bootstrap_guard)
-        if spec.peer_info.commands and isinstance(watched.machine, WatchedMachine):
+        replica = self.opened_replicas[group] = super()._make_replica(group, watched, bootstrap_guard)
+        if spec.peer_info.commands and isinstance(watched.machine, CheckedMachine):
             replica.programs = MemberPrograms(watched.machine.inner)
         return replica
 
     def _after_collect(self, collected: Mapping[GroupId, Replica], effects: Effects) -> None:
         """Note the replicas that had something to do."""
-        self.touched.update(collected)
+        self.touched_replicas.update(collected)
         super()._after_collect(collected, effects)
 
 
@@ -50,16 +50,18 @@ class ShardedHost(Host):
 
     __slots__ = ("commands", "options")
 
-    engine: WatchedEngine
+    engine: CheckedEngine
     options: ShardOptions
     commands: bytes  # that its program reads, for handshakes; b"" in runs without an upgrade
 
-    def _make_engine(self, recovered: Mapping[GroupId, RecoveredGroup]) -> WatchedEngine:
+    def _make_engine(self, recovered: Mapping[GroupId, RecoveredGroup]) -> CheckedEngine:
         """Return an engine for the catalog's group and all shards on the disk."""
-        return WatchedEngine(
+        return CheckedEngine(
             self.settings.make_machine,
             node=self.node,
-            groups={group: self._spec(group, recovered.get(group)) for group in sorted({CATALOG_GROUP, *recovered})},
+            groups={
+                group: self._replica_spec(group, recovered.get(group)) for group in sorted({CATALOG_GROUP, *recovered})
+            },
             options=self.options,
             random=self._random,
             now_ms=self.own_clock.now_ms,
@@ -67,11 +69,11 @@ class ShardedHost(Host):
 
     def replica(self, group: GroupId) -> Replica:
         """Return the newest replica of `group`. It may be closed: its last effects are checked after that."""
-        return self.engine.opened[group]
+        return self.engine.opened_replicas[group]
 
     def take_touched(self) -> Mapping[GroupId, Replica]:
         """Return the replicas that had something to do since the last call."""
-        touched, self.engine.touched = self.engine.touched, {}
+        touched, self.engine.touched_replicas = self.engine.touched_replicas, {}
         return touched
 
     @property

@@ -19,23 +19,25 @@ from aegis_replication.simulation.host import Host
 from aegis_replication.simulation.shards.host import ShardedHost
 from aegis_replication.state_machine.base import Machine
 
-Step: TypeAlias = Literal["revising", "steering", "freeing", "splitting"]
+ShardChangeStep: TypeAlias = Literal["revising", "steering", "freeing", "splitting"]
 """The catalog's leader writes a change, a shard's leader a configuration, a node frees or splits a shard."""
 
 
-class ShardWatch(InvariantChecker):
+class ShardInvariantChecker(InvariantChecker):
     """The checkers of one sharded run. Each of its methods raises InvariantBroken when a promise was broken."""
 
-    __slots__ = ("_freed", "_freeing", "_open", "catalog", "on_step")
+    __slots__ = ("_freed_replicas", "_freeing_replicas", "_open_replicas", "catalog", "on_step")
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         self.catalog = CatalogChecker()
-        self.on_step: Callable[[Host, Step], None] = lambda host, step: None  # for faults that wait for a step
+        self.on_step: Callable[[Host, ShardChangeStep], None] = lambda host, step: (
+            None
+        )  # for faults that wait for a step
         # Replicas by node and shard: those in use, those that are being freed, and those of which nothing is left.
-        self._open: set[tuple[NodeId, GroupId]] = set()
-        self._freeing: set[tuple[NodeId, GroupId]] = set()
-        self._freed: set[tuple[NodeId, GroupId]] = set()
+        self._open_replicas: set[tuple[NodeId, GroupId]] = set()
+        self._freeing_replicas: set[tuple[NodeId, GroupId]] = set()
+        self._freed_replicas: set[tuple[NodeId, GroupId]] = set()
 
     def make_machine(self, node: NodeId, group: GroupId) -> Machine:
         """Return the machine of a replica. That of the catalog is checked by its revisions, not by a model."""
@@ -43,10 +45,10 @@ class ShardWatch(InvariantChecker):
 
     def _check_recovered(self, host: Host, group: GroupId, found: RecoveredGroup | None) -> None:
         """Check what a process has found of one group. Of a shard that it was freeing, any part may be left."""
-        if (host.node, group) in self._freeing:
+        if (host.node, group) in self._freeing_replicas:
             if found is None:
                 self.on_dropped(host, group)
-        elif (host.node, group) in self._freed and found is not None:
+        elif (host.node, group) in self._freed_replicas and found is not None:
             raise InvariantBroken("what is freed is gone", f"{host.node} finds shard {group} on its disk again")
         else:
             super()._check_recovered(host, group, found)
@@ -54,13 +56,13 @@ class ShardWatch(InvariantChecker):
     def on_turn(self, host: Host) -> None:
         """Check the replicas that had something to do, and the node's catalog."""
         assert isinstance(host, ShardedHost), f"{host.node} has no shards"
-        for group, replica in host.engine.touched.items():
+        for group, replica in host.engine.touched_replicas.items():
             self.catalog.on_replica(replica.raft)
             if group == CATALOG_GROUP:
                 self.catalog.on_applied(host.node, catalog_of(replica.machine))
                 self._add_new_shards()
-                self.catalog.on_acting(host.node, host.incarnation, host.engine.catalog.revision)
-            elif (host.node, group) not in self._open:
+                self.catalog.on_catalog_in_use(host.node, host.incarnation, host.engine.catalog.revision)
+            elif (host.node, group) not in self._open_replicas:
                 self._on_opened(host, group)
         super().on_turn(host)
 
@@ -77,13 +79,13 @@ class ShardWatch(InvariantChecker):
     def _on_opened(self, host: Host, shard: GroupId) -> None:
         """Check that a node may have a new replica of `shard`."""
         place = (host.node, shard)
-        if place in self._freeing:
+        if place in self._freeing_replicas:
             raise InvariantBroken("what is freed is gone", f"{host.node} opens shard {shard}, which it has half freed")
-        self.catalog.on_opened(host.node, host.incarnation, shard)
+        self.catalog.on_shard_opened(host.node, host.incarnation, shard)
         self.agreement[shard].on_restarted(host.node)
-        host.disk.faults["replica_returned"] += place in self._freed
-        self._freed.discard(place)
-        self._open.add(place)
+        host.disk.faults["replica_returned"] += place in self._freed_replicas
+        self._freed_replicas.discard(place)
+        self._open_replicas.add(place)
 
     def on_effects(self, host: Host, effects: Effects) -> None:
         """Check effects that are about to be carried out, and tell of the steps of moves among them."""
@@ -95,44 +97,44 @@ class ShardWatch(InvariantChecker):
                     self._on_freeing(host, write.group)
                 elif write.group == CATALOG_GROUP and host.leads and any(each.payload for each in write.entries):
                     self.on_step(host, "revising")
-                elif write.entries and _is_own_command(write.entries[-1], host.replica(write.group)):
+                elif write.entries and _is_own_split_or_release(write.entries[-1], host.replica(write.group)):
                     self.on_step(host, "splitting")
             for changed in effects.configurations:
                 if changed.configuration.placement > 1 and host.replica(changed.group).raft.is_leader:
                     self.on_step(host, "steering")
             writes = [write for write in effects.writes if not write.is_gone]
-            changes = [change for change in effects.changes if not self._is_managers(host, change)]
+            changes = [change for change in effects.changes if not self._is_manager_log_line(host, change)]
             effects = replace(effects, writes=writes, changes=changes)
         super().on_effects(host, effects)
 
-    def _is_managers(self, host: Host, change: RoleChanged) -> bool:
+    def _is_manager_log_line(self, host: Host, change: RoleChanged) -> bool:
         """Whether `change` is only a log line of a node that leads the catalog already, such as "n2 is lost"."""
         return change.group == CATALOG_GROUP and self.agreement[CATALOG_GROUP].leaders.get(change.term) == host.node
 
     def _on_freeing(self, host: Host, shard: GroupId) -> None:
         """Check that a node may free `shard`."""
-        self.catalog.on_freed(host.node, shard)
-        self._open.discard((host.node, shard))
-        self._freeing.add((host.node, shard))
+        self.catalog.on_shard_freed(host.node, shard)
+        self._open_replicas.discard((host.node, shard))
+        self._freeing_replicas.add((host.node, shard))
         self.on_step(host, "freeing")
 
     def on_dropped(self, host: Host, group: GroupId) -> None:
         """Note that the disk holds nothing of a shard any more."""
         super().on_dropped(host, group)
-        self._freed.add((host.node, group))
+        self._freed_replicas.add((host.node, group))
         host.disk.faults["replica_freed"] += 1
 
     def _forget_replica(self, node: NodeId, group: GroupId) -> None:
         """Note that the next replica of `group` on `node` is a new one."""
         super()._forget_replica(node, group)
-        self._open.discard((node, group))
-        self._freeing.discard((node, group))
+        self._open_replicas.discard((node, group))
+        self._freeing_replicas.discard((node, group))
 
-    def on_disk(self, node: NodeId) -> set[GroupId]:
+    def shards_on_disk(self, node: NodeId) -> set[GroupId]:
         """Return the shards that `node` has opened and not freed to the end."""
-        return {shard for holder, shard in self._open | self._freeing if holder == node}
+        return {shard for holder, shard in self._open_replicas | self._freeing_replicas if holder == node}
 
 
-def _is_own_command(entry: Entry, replica: Replica) -> bool:
+def _is_own_split_or_release(entry: Entry, replica: Replica) -> bool:
     """Whether an entry holds a Split or Release that `replica` has just proposed."""
     return bool(entry.count) and entry.index == replica.commands.held_until

@@ -5,11 +5,11 @@ from typing import Final
 import msgspec
 
 from aegis_replication._core.protocol import wire
-from aegis_replication._core.transactions.reservations import Reserve, Standing
+from aegis_replication._core.transactions.reservations import ReservationStatus, Reserve
 from aegis_replication.simulation.checkers.ranges import RangeModel
 from aegis_replication.simulation.checkers.transactions import Items
 from aegis_replication.simulation.shards.scenario import ShardedRun
-from aegis_replication.simulation.shards.transaction_clients import _ACCOUNTS, Script, Teller, check_sum
+from aegis_replication.simulation.shards.transaction_clients import _ACCOUNTS, BankClient, Script, check_sum
 from aegis_replication.simulation.shards.transactions import TransactionRun
 from aegis_replication.state_machine import commands
 from aegis_replication.state_machine.coordination import AsOf
@@ -18,16 +18,18 @@ from aegis_replication.state_machine.message import Footprint
 _RESERVE_NUMBER: Final = 2**60  # the number of a Reserve is this, plus 256 times its shard, plus its account's index
 
 
-class RangeTeller(Teller):
+class RangeBankClient(BankClient):
     """A Teller that also reads the accounts as a range."""
 
-    def _work(self) -> Script:
+    def _next_script(self) -> Script:
         """Do one thing, drawn at random."""
         if self._random.random() < 0.1:
             self._abandon_reservation()
-        yield from self._random.choice((self._sweep, self._snapshot, super()._work, super()._work))()
+        yield from self._random.choice(
+            (self._scan_and_transfer, self._audit_snapshot, super()._next_script, super()._next_script)
+        )()
 
-    def _sweep(self) -> Script:
+    def _scan_and_transfer(self) -> Script:
         """Scan all accounts in small pages, and move one whole balance to another account."""
         kind = self._random.choice((commands.Range, commands.ReverseRange))
         requests = {shard.id: kind(*_ACCOUNTS, 2) for shard in self._ranges.shards_for_range(*_ACCOUNTS)}
@@ -58,7 +60,7 @@ class RangeTeller(Teller):
         ):
             check_sum(found, "a committed scan")
 
-    def _snapshot(self) -> Script:
+    def _audit_snapshot(self) -> Script:
         """Take a snapshot, let others write, and add up all accounts as of the snapshot."""
         shards = self._ranges.shards_for_range(*_ACCOUNTS)
         done = yield from self._commit(
@@ -91,7 +93,7 @@ class RangeTeller(Teller):
         number, status, body = wire.decode_reply(packet[4:])
         shard, index = divmod(number - _RESERVE_NUMBER, 256)
         if status == wire.OK and shard in self._cluster.watch.machines:
-            for item in msgspec.msgpack.decode(body, type=Standing).values:
+            for item in msgspec.msgpack.decode(body, type=ReservationStatus).values:
                 self._cluster.faults["value_granted"] += 1
                 key = self.accounts[index]
                 self._model(shard).check_read([key], {key: (item.value, item.version)} if item else {}, 0)
@@ -102,7 +104,7 @@ class RangeRun(TransactionRun):
     """A TransactionRun with RangeTellers."""
 
     counted = (*TransactionRun.counted, "snapshot_summed", "reservation_abandoned", "value_granted")
-    teller, model = RangeTeller, RangeModel
+    teller, model = RangeBankClient, RangeModel
 
     def start(self) -> None:
         """Start the clients, without the upgrade from a program that knows no two-phase commit."""

@@ -17,7 +17,7 @@ class ReplicationFactorRun(ShardedRun):
 
     def __init__(self, seed: int, options: Options) -> None:
         super().__init__(seed, options)
-        self.faults.factors = self.cluster.clock.random("factors").choice(((1, 2, 3, 4, 5), (3, 4, 5)))
+        self.faults.replication_factors = self.cluster.clock.random("factors").choice(((1, 2, 3, 4, 5), (3, 4, 5)))
         self._operator = self.cluster.add_operator()
 
     def inject_faults(self) -> None:

@@ -5,7 +5,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from aegis_replication._core.consensus.leader_lease import CLOCK_ERROR
+from aegis_replication._core.consensus.leader_lease import CLOCK_DRIFT_MAX
 from aegis_replication._core.replica.spec import ReplicaLimits
 from aegis_replication.errors import InvariantBroken, Unavailable
 from aegis_replication.shard.catalog import SPLIT_BYTES_MIN, Sharding
@@ -15,25 +15,25 @@ from aegis_replication.simulation.driver import Options, Run
 from aegis_replication.simulation.faults import snapshot_transfers, timing
 from aegis_replication.simulation.faults.nemesis import Nemesis
 from aegis_replication.simulation.faults.snapshot_transfers import TransferPlan
-from aegis_replication.simulation.faults.timing import ClockPlan, elsewhere
-from aegis_replication.simulation.plan import COUNTED, KINDS, Plan, draw_plan
+from aegis_replication.simulation.faults.timing import ClockPlan, with_follower_reads
+from aegis_replication.simulation.plan import FAULT_COUNTERS, KINDS, Plan, draw_plan
 from aegis_replication.simulation.shards import backups, faults
 from aegis_replication.simulation.shards.clients import ShardWorkload
 from aegis_replication.simulation.shards.cluster import ShardedCluster
 from aegis_replication.simulation.subject import Subject
 
-SHARDED_COUNTED: Final = (
-    *(kind for kind in COUNTED if kind != "stranger"),
-    *timing.COUNTED,
-    *snapshot_transfers.COUNTED,
+SHARDED_FAULT_COUNTERS: Final = (
+    *(kind for kind in FAULT_COUNTERS if kind != "stranger"),
+    *timing.FAULT_COUNTERS,
+    *snapshot_transfers.FAULT_COUNTERS,
     "states_compared",
-    *faults.COUNTED,
-    *backups.COUNTED,
+    *faults.FAULT_COUNTERS,
+    *backups.FAULT_COUNTERS,
 )
 """Every kind of fault that the report of a sharded run counts; each must happen in two hundred seeds."""
 
 # The fault "stranger" bypasses the handshake, which is what protects shards from non-members.
-_KINDS: Final = tuple(kind for kind in KINDS if kind != "stranger")
+_FAULT_KINDS: Final = tuple(kind for kind in KINDS if kind != "stranger")
 
 _PERIOD_MS: Final = 200
 """The longest election timeout. Heartbeats of many groups are most of a run's cost, so a period has few of them."""
@@ -42,7 +42,7 @@ _PERIOD_MS: Final = 200
 class ShardedRun(Run):
     """One seed on a sharded cluster."""
 
-    counted = SHARDED_COUNTED
+    counted = SHARDED_FAULT_COUNTERS
     cluster: ShardedCluster
 
     def __init__(self, seed: int, options: Options, subject: Subject | None = None) -> None:
@@ -85,7 +85,7 @@ class ShardedRun(Run):
         for index in range(1, plan.clients + 1):
             cluster.add_client(
                 index,
-                elsewhere(self.workload.choose, clock_plan.reads_elsewhere),
+                with_follower_reads(self.workload.choose, clock_plan.reads_elsewhere),
                 pause_ms=plan.pause_ms,
                 timeout_ms=_PERIOD_MS,
                 without_session=plan.without_session,
@@ -112,8 +112,8 @@ class ShardedRun(Run):
     def heal(self) -> None:
         """End the faults, give the cluster enough nodes, and wait until the placement has converged."""
         cluster = self.cluster
-        self.nemesis.dismiss()
-        self.faults.dismiss()
+        self.nemesis.stop()
+        self.faults.stop()
         within_ms = (80 + 2 * len(cluster.shards)) * _PERIOD_MS
         cluster.network.is_orderly = True
         cluster.revive()
@@ -155,7 +155,7 @@ def _draw_plan(random: Random) -> Plan:
         pause_ms=random.choice((30.0, 60.0)),
         duration_ms=random.uniform(14.0, 28.0) * _PERIOD_MS,
         gap_ms=random.choice((1.0, 2.5, 5.0)) * _PERIOD_MS,
-        kinds=tuple(random.sample(_KINDS, random.randint(2, 10))),
+        kinds=tuple(random.sample(_FAULT_KINDS, random.randint(2, 10))),
         skew=random.choice((0.0, 0.7)),
         priorities={"a": 0, "b": 2} if random.random() < 0.1 else {},
         raft={**plan.raft, **timing, "snapshot_threshold": random.choice((6, 12, 30))},
@@ -168,7 +168,7 @@ def _draw_clock_plan(random: Random) -> ClockPlan:
         return ClockPlan()
     return ClockPlan(
         lease=random.random() < 0.6,
-        clock_error=random.choice((0.01, CLOCK_ERROR)),
+        clock_error=random.choice((0.01, CLOCK_DRIFT_MAX)),
         reads_elsewhere=random.choice((0.0, 0.5)),
         kinds=tuple(random.sample(list(timing.INJECTORS), 2)),
     )

@@ -9,16 +9,16 @@ from aegis_replication._base.ids import GroupId
 from aegis_replication._core.coordination.client import feed
 from aegis_replication._core.transactions import resolution
 from aegis_replication._core.transactions.commands import ABORT_AFTER_MS, Commit, Prepare, Resolution, Vote
-from aegis_replication._core.transactions.coordinator import Coordinator, divide
+from aegis_replication._core.transactions.coordinator import Coordinator, split_by_shard
 from aegis_replication.errors import InvariantBroken
-from aegis_replication.simulation.checkers.transactions import Items, Ledger, ShardModel
+from aegis_replication.simulation.checkers.transactions import Items, ShardModel, TransactionLedger
 from aegis_replication.simulation.cluster import Cluster
 from aegis_replication.simulation.shards.clients import RoutingClient, key_in
 from aegis_replication.simulation.workload import BEYOND_WINDOW, Ask, Pending
 from aegis_replication.state_machine import commands
 from aegis_replication.state_machine.coordination import Changes, TrackingQuery
 
-COUNTED: Final = (
+FAULT_COUNTERS: Final = (
     "coordinator_died",
     "coordinator_stalled",
     "commit_abandoned",
@@ -27,7 +27,7 @@ COUNTED: Final = (
 )
 
 _ACCOUNTS: Final = (b"account/", b"account0")
-_MARKS: Final = (b"mark/", b"mark0")
+_MARKER_KEY_RANGE: Final = (b"mark/", b"mark0")
 
 Script: TypeAlias = Generator[Mapping[GroupId, Any] | float, dict[GroupId, Any], Any]
 """A client's work. It yields a pause in ms, or requests by shard, and gets the results of those that were answered."""
@@ -36,7 +36,7 @@ Script: TypeAlias = Generator[Mapping[GroupId, Any] | float, dict[GroupId, Any],
 class ScriptedClient(RoutingClient):
     """A client that runs one script at a time, and commits batches across shards."""
 
-    def __init__(self, index: int, cluster: Cluster, ledger: Ledger, timeout_ms: float) -> None:
+    def __init__(self, index: int, cluster: Cluster, ledger: TransactionLedger, timeout_ms: float) -> None:
         super().__init__(
             index,
             clock=cluster.clock,
@@ -44,24 +44,24 @@ class ScriptedClient(RoutingClient):
             send=cluster._send,
             journal=cluster.journal,
             choose=None,
-            on_called=cluster.watch.on_called,
+            on_called=cluster.watch.on_request_sent,
             on_answer=cluster.watch.on_answer,
             pause_ms=10.0,
             timeout_ms=timeout_ms,
         )
         self._cluster, self._ledger = cluster, ledger
         self._ranges = cluster.ranges  # the map by which the present piece of work is done
-        self._marks: list[bytes] = []  # the keys that a DeleteRange of this client may hit
+        self._marker_keys: list[bytes] = []  # the keys that a DeleteRange of this client may hit
         self._fault_rate = self._random.choice((0.0, 0.05, 0.2))  # the chance to stall or die after each round
         self.script: Script | None = None
-        self._awaited: set[int] = set()
+        self._awaited_requests: set[int] = set()
         self._results: dict[GroupId, Any] = {}
 
     def _shard_of(self, key: bytes) -> GroupId:
         """Return the shard that holds `key`, as far as this client knows."""
         return self._ranges.shard_for_key(key).id
 
-    def _work(self) -> Script:
+    def _next_script(self) -> Script:
         """Return the next piece of work."""
         raise NotImplementedError
 
@@ -73,8 +73,8 @@ class ScriptedClient(RoutingClient):
 
     def _commit(self, batch: commands.Batch) -> Script:
         """Carry out a batch as the real client does; returns a true BatchResult if it is known to be committed."""
-        marked = sorted(set(map(self._shard_of, self._marks)))
-        parts = divide(
+        marked = sorted(set(map(self._shard_of, self._marker_keys)))
+        parts = split_by_shard(
             batch,
             lambda each: (
                 [each.shard]
@@ -95,7 +95,7 @@ class ScriptedClient(RoutingClient):
             coordinator.begin(session.name, session.next_sequence)
             if not (yield from self._run_rounds(coordinator)):
                 return False
-            self._resolve(coordinator.end())
+            self._send_resolution_steps(coordinator.end())
             if coordinator.is_in_doubt:
                 self._cluster.faults["commit_unanswered"] += 1
                 return False
@@ -131,23 +131,23 @@ class ScriptedClient(RoutingClient):
         self._cluster.faults["sessions_flooded"] += 1
         own = dict(self.sessions)
         for _ in range(6):
-            self._open(shard)
+            self._open_session(shard)
         self.sessions = own
 
-    def _resolve(self, steps: list[resolution.Step]) -> None:
+    def _send_resolution_steps(self, steps: list[resolution.Step]) -> None:
         """Send resolution steps without waiting for their results."""
         for shard, command in resolution.commands_for(steps):
-            self._post(shard, command)
+            self._send_request(shard, command)
 
     # --- how its scripts are run ---
 
-    def _next(self) -> None:
+    def _send_next_request(self) -> None:
         """Begin the next piece of work, unless one is under way."""
         if not self.stopped and self.script is None:
-            self.script, self._ranges = self._work(), self.map or self._ranges
-            self._resume(self.script, None)
+            self.script, self._ranges = self._next_script(), self.map or self._ranges
+            self._resume_script(self.script, None)
 
-    def _resume(self, script: Script, results: Any) -> None:
+    def _resume_script(self, script: Script, results: Any) -> None:
         """Let a script go on until its next pause or requests, unless its process has crashed meanwhile."""
         if script is not self.script:
             return
@@ -155,25 +155,28 @@ class ScriptedClient(RoutingClient):
             wanted = script.send(results)
         except StopIteration:
             self.script = None
-            self._next_soon()
+            self._schedule_next_request()
             return
         if isinstance(wanted, Mapping):
-            self._results, self._awaited = {}, {self._post(shard, body) for shard, body in wanted.items()}
+            self._results, self._awaited_requests = (
+                {},
+                {self._send_request(shard, body) for shard, body in wanted.items()},
+            )
         else:
-            self.clock.after(wanted, self._resume, script, {})
+            self.clock.after(wanted, self._resume_script, script, {})
 
-    def _post(self, shard: GroupId, body: Any) -> int:
+    def _send_request(self, shard: GroupId, body: Any) -> int:
         """Send a request, and return its number. Some Prepare and Commit commands are given up early."""
         is_query = isinstance(body, commands.Query | TrackingQuery)
         session, sequence = None, 0
         if not is_query and not isinstance(body, Resolution):
-            session = self.sessions.get(shard) or self._open(shard)
+            session = self.sessions.get(shard) or self._open_session(shard)
             sequence = session.next_sequence
             session.next_sequence += 1
         age_ms = feed.POLL_AGE_MS if isinstance(body, Changes) else 0
         is_anywhere = is_query and (age_ms > 0 or self._random.random() < 0.3)
         asked = Ask(shard, body, (), is_query, is_anywhere, age_ms, self._ranges[shard].generation)
-        self._number = number = self._number + 1
+        self._last_request_number = number = self._last_request_number + 1
         self.pending[number] = Pending(number, asked, session, sequence, 0, self.clock.now_ms + 6 * self.timeout_ms)
         self._attempt(number)
         if isinstance(body, Prepare | Commit) and self._random.random() < self._fault_rate / 2:
@@ -192,50 +195,50 @@ class ScriptedClient(RoutingClient):
             super()._finish(waiting, result)
             return
         self.journal.acknowledged += 1
-        if waiting.number in self._awaited:
+        if waiting.number in self._awaited_requests:
             self._results[shard] = result
         else:
-            self._resolve(resolution.steps_after(shard, body, result))
+            self._send_resolution_steps(resolution.steps_after(shard, body, result))
         self._give_up(waiting)
 
     def _give_up(self, waiting: Pending) -> None:
         """Wait no longer for a request, and let the script go on after the last one."""
         del self.pending[waiting.number]
-        if waiting.number in self._awaited:
-            self._awaited.remove(waiting.number)
-            if not self._awaited and self.script is not None:
-                self._resume(self.script, self._results)
+        if waiting.number in self._awaited_requests:
+            self._awaited_requests.remove(waiting.number)
+            if not self._awaited_requests and self.script is not None:
+                self._resume_script(self.script, self._results)
 
     def crash(self) -> None:
         """End the process wherever it is, and begin another one."""
         self.script = None
         super().crash()
-        self._next_soon()
+        self._schedule_next_request()
 
 
-class Teller(ScriptedClient):
+class BankClient(ScriptedClient):
     """A client that does one thing at a time: a transfer, an audit, a batch, a scan or a plain write.
 
     All accounts add up to 0, and an empty one is absent. Marks are keys beside them that are written blindly.
     """
 
-    def __init__(self, index: int, cluster: Cluster, ledger: Ledger, timeout_ms: float) -> None:
+    def __init__(self, index: int, cluster: Cluster, ledger: TransactionLedger, timeout_ms: float) -> None:
         super().__init__(index, cluster, ledger, timeout_ms)
         ranges = cluster.ranges
         ids = [shard.id for shard in ranges][:4]  # few, so that tellers contend
         numbers = range(3 if len(ids) > 1 else 9)
         self.accounts = [key_in(ranges, shard, b"account/%d/" % number) for shard in ids for number in numbers]
-        self._marks = [key_in(ranges, shard, b"mark/") for shard in ids]
+        self._marker_keys = [key_in(ranges, shard, b"mark/") for shard in ids]
 
-    def _work(self) -> Script:
+    def _next_script(self) -> Script:
         """Do one thing, drawn at random."""
         random, chance = self._random, self._random.random()
         payer, payee, witness = random.sample(self.accounts, 3)
-        mark = random.choice(self._marks)
+        mark = random.choice(self._marker_keys)
         if chance < 0.35:
             yield from self._transfer(payer, payee, random.choice(([], [witness], [mark])))
         elif chance < 0.55:
-            extra: Any = random.choice(([], [], [commands.Put(mark, b"1")], [commands.DeleteRange(*_MARKS)]))
+            extra: Any = random.choice(([], [], [commands.Put(mark, b"1")], [commands.DeleteRange(*_MARKER_KEY_RANGE)]))
             yield from self._commit(
                 commands.batch([commands.Increment(payer, -1), commands.Increment(payee, 1), *extra])
             )
@@ -245,7 +248,7 @@ class Teller(ScriptedClient):
             yield from self._read(self.accounts, is_scan=True)
         else:
             write: Any = random.choice(
-                (commands.Increment(payer, 0), commands.Put(mark, b"2"), commands.DeleteRange(*_MARKS))
+                (commands.Increment(payer, 0), commands.Put(mark, b"2"), commands.DeleteRange(*_MARKER_KEY_RANGE))
             )
             yield {self._shard_of(mark if isinstance(write, commands.DeleteRange) else write.key): write}
 
@@ -259,12 +262,14 @@ class Teller(ScriptedClient):
             writes = [
                 commands.Put(key, b"%d" % left) if left else commands.Delete(key) for key, left in balances.items()
             ]
-            yield from self._commit(commands.batch(writes, _unchanged(keys, found)))
+            yield from self._commit(commands.batch(writes, _unchanged_conditions(keys, found)))
 
     def _audit(self) -> Script:
         """Add up all accounts in a transaction."""
         found = yield from self._read(self.accounts)
-        if found is not None and (yield from self._commit(commands.batch((), _unchanged(self.accounts, found)))):
+        if found is not None and (
+            yield from self._commit(commands.batch((), _unchanged_conditions(self.accounts, found)))
+        ):
             check_sum(found, "a committed transaction")
 
     def _read(self, keys: list[bytes], *, is_scan: bool = False) -> Script:
@@ -272,7 +277,7 @@ class Teller(ScriptedClient):
         parts: dict[GroupId, list[bytes]] = {}
         for key in keys:
             parts.setdefault(self._shard_of(key), []).append(key)
-        since = {shard: len(self._model(shard).serial) - 1 for shard in parts}
+        since = {shard: len(self._model(shard).serial_states) - 1 for shard in parts}
         answers = yield {
             id_: commands.Range(*_ACCOUNTS) if is_scan else commands.GetMany(tuple(parts[id_])) for id_ in parts
         }
@@ -291,6 +296,6 @@ def check_sum(items: Items, what: str) -> None:
         raise InvariantBroken("no money is lost", f"{what} shows {total} instead of 0")
 
 
-def _unchanged(keys: list[bytes], found: Items) -> list[commands.Condition]:
+def _unchanged_conditions(keys: list[bytes], found: Items) -> list[commands.Condition]:
     """Return the conditions that `keys` are still as they were found."""
     return [commands.Condition(key, expect_version=found[key][1] if key in found else 0) for key in keys]

@@ -3,40 +3,42 @@
 from typing import Any, Final
 
 from aegis_replication.errors import InvariantBroken, Unavailable
-from aegis_replication.simulation.checkers.transactions import Ledger, ShardModel
+from aegis_replication.simulation.checkers.transactions import ShardModel, TransactionLedger
 from aegis_replication.simulation.driver import Options
 from aegis_replication.simulation.shards import transaction_clients, upgrades
 from aegis_replication.simulation.shards.cluster import ShardSubject
 from aegis_replication.simulation.shards.scenario import ShardedRun
-from aegis_replication.simulation.shards.transaction_clients import Teller, check_sum
+from aegis_replication.simulation.shards.transaction_clients import BankClient, check_sum
 
-_TELLERS: Final = 3
-_RESOLVED_WITHIN_MS: Final = 6_000.0
+_BANK_CLIENT_COUNT: Final = 3
+_RESOLVE_TIMEOUT_MS: Final = 6_000.0
 """Covers the longest transaction timeout, the grace period, and several of the leaders' scans."""
 
 
 class TransactionRun(ShardedRun):
     """A ShardedRun in which transactions run beside the faults, the moves and the plain requests."""
 
-    counted = (*ShardedRun.counted, *transaction_clients.COUNTED, *upgrades.COUNTED)
-    teller, model = Teller, ShardModel
-    more_sessions = _TELLERS
+    counted = (*ShardedRun.counted, *transaction_clients.FAULT_COUNTERS, *upgrades.FAULT_COUNTERS)
+    teller, model = BankClient, ShardModel
+    more_sessions = _BANK_CLIENT_COUNT
 
     def __init__(self, seed: int, options: Options) -> None:
-        self.ledger = Ledger(self.model)
+        self.ledger = TransactionLedger(self.model)
         super().__init__(seed, options, ShardSubject(self.ledger, self.more_sessions))
         cluster, first = self.cluster, self.plan.clients + 1
         for client in cluster.clients.values():
             client.pause_ms *= 4  # the time of a run goes to the tellers
-        self._tellers = [self.teller(first + each, cluster, self.ledger, cluster.period_ms) for each in range(_TELLERS)]
-        cluster.clients.update({teller.index: teller for teller in self._tellers})
-        self.faults.split_keys += self._tellers[0].accounts
+        self._bank_clients = [
+            self.teller(first + each, cluster, self.ledger, cluster.period_ms) for each in range(_BANK_CLIENT_COUNT)
+        ]
+        cluster.clients.update({teller.index: teller for teller in self._bank_clients})
+        self.faults.split_keys += self._bank_clients[0].accounts
 
     def start(self) -> None:
         """Start the clients. Some runs begin with a rolling upgrade."""
         random = self.cluster.clock.random("upgrade")
         if random.random() < 0.15:
-            for teller in self._tellers:
+            for teller in self._bank_clients:
                 teller.begin()
             upgrades.upgrade_node_by_node(self.cluster, random)
         super().start()
@@ -50,8 +52,8 @@ class TransactionRun(ShardedRun):
         """Wait until the tellers have ended, and no lock or record is left."""
         cluster = self.cluster
         try:
-            cluster.wait_until(lambda: not any(each.script for each in self._tellers), "end", within_ms=30_000.0)
-            cluster.wait_until(lambda: not self._count_unresolved(), "resolution", within_ms=_RESOLVED_WITHIN_MS)
+            cluster.wait_until(lambda: not any(each.script for each in self._bank_clients), "end", within_ms=30_000.0)
+            cluster.wait_until(lambda: not self._count_unresolved(), "resolution", within_ms=_RESOLVE_TIMEOUT_MS)
         except Unavailable:
             raise InvariantBroken("liveness", f"{self._count_unresolved()} locks and records stay unresolved") from None
         cluster.recover()
@@ -59,7 +61,7 @@ class TransactionRun(ShardedRun):
     def check(self) -> None:
         """Also check that the final state matches the serial order, and that no money is missing."""
         shards = self.ledger.shards
-        if any(shard.items != shard.serial[-1] for shard in shards):
+        if any(shard.items != shard.serial_states[-1] for shard in shards):
             raise InvariantBroken("strictly serializable", "a shard ends in another state than the serial order")
         check_sum({key: item for shard in shards for key, item in shard.items.items()}, "the end")
         super().check()

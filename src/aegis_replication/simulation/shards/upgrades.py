@@ -11,7 +11,7 @@ from aegis_replication._base.ids import GroupId, NodeId
 from aegis_replication._core.sharding.catalog_machine import shard_machine
 from aegis_replication.errors import InvalidCommand, InvariantBroken
 from aegis_replication.log import Entry
-from aegis_replication.simulation.checkers.machines import WatchedMachine
+from aegis_replication.simulation.checkers.machines import CheckedMachine
 from aegis_replication.simulation.shards.cluster import ShardedCluster
 from aegis_replication.state_machine._user.member_programs import describe_commands
 from aegis_replication.state_machine.base import Machine, Steps
@@ -19,33 +19,33 @@ from aegis_replication.state_machine.commands import Command
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine
 
-COUNTED: Final = ("node_upgraded",)
+FAULT_COUNTERS: Final = ("node_upgraded",)
 
-_PLAIN_COMMANDS: Final = msgspec.msgpack.Decoder(list[tuple[bytes, int, int, Command | None]])
+_PLAIN_COMMANDS_DECODER: Final = msgspec.msgpack.Decoder(list[tuple[bytes, int, int, Command | None]])
 
 
-class _OlderMachine(WatchedMachine):
+class _OlderMachine(CheckedMachine):
     """The machine of a shard in a program that reads only plain commands."""
 
     __slots__ = ()
 
     def check(self, command: bytes) -> Any:
         """Return a command decoded. Raises InvalidCommand for a command of two-phase commit."""
-        if not _is_plain(self.join([command])):
+        if not _has_only_plain_commands(self.join([command])):
             raise InvalidCommand(f"{self._node} doesn't know this command")
         return super().check(command)
 
     def apply_in_steps(self, entry: Entry) -> Steps:
         """Apply an entry. Raises InvariantBroken if the entry holds a command of two-phase commit."""
-        if not _is_plain(entry.payload):
+        if not _has_only_plain_commands(entry.payload):
             raise InvariantBroken("all members read the log", f"the program of {self._node} can't read {entry.id}")
         return super().apply_in_steps(entry)
 
 
-def _is_plain(payload: bytes | memoryview) -> bool:
+def _has_only_plain_commands(payload: bytes | memoryview) -> bool:
     """Return whether an entry's payload holds only plain commands."""
     try:
-        _PLAIN_COMMANDS.decode(payload)
+        _PLAIN_COMMANDS_DECODER.decode(payload)
     except msgspec.ValidationError:
         return False
     return True
@@ -54,7 +54,7 @@ def _is_plain(payload: bytes | memoryview) -> bool:
 def _make_older_machine(cluster: ShardedCluster, node: NodeId, group: GroupId) -> Machine:
     """Return the machine that the older program has for `group`."""
     machine = cluster.watch.make_machine(node, group)
-    if isinstance(machine, WatchedMachine):
+    if isinstance(machine, CheckedMachine):
         return _OlderMachine(machine.inner, node, cluster.watch.machines[group])
     return machine
 

@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from aegis_replication.state_machine._coordination.items import OVERDUE_MS
+from aegis_replication.state_machine._coordination.items import OVERDUE_EXPIRES_MS
 from aegis_replication.state_machine._coordination.state import NOT_TRACKED, TrackedState, TrackingMachine
 from aegis_replication.state_machine.base import INVALID, Failure, Steps
 from aegis_replication.state_machine.coordination import (
@@ -37,9 +37,9 @@ class TrackingCommands:
     def handlers(self) -> dict[type, Callable[[Any], Any]]:
         """Return the handler of each command."""
         methods: dict[type, Callable[[TrackedState, Any], Any]] = {
-            Grant: self._grant,
-            Renew: self._renew,
-            Revoke: self._revoke,
+            Grant: self._grant_lease,
+            Renew: self._renew_leases,
+            Revoke: self._revoke_lease,
             Tick: self._tick,
             Compact: self._compact,
             LimitHistory: self._limit_history,
@@ -51,7 +51,7 @@ class TrackingCommands:
         state = self._machine.tracked
         return NOT_TRACKED if state is None else method(state, command)
 
-    def _grant(self, state: TrackedState, command: Grant) -> bool | Failure:
+    def _grant_lease(self, state: TrackedState, command: Grant) -> bool | Failure:
         """Create a lease unless its id is in use."""
         leases = state.leases
         if leases.get(command.id):
@@ -61,7 +61,7 @@ class TrackingCommands:
         leases.put(Lease(command.id, command.ttl_ms, leases.clock_ms + command.ttl_ms, command.owner))
         return True
 
-    def _renew(self, state: TrackedState, command: Renew) -> Steps:
+    def _renew_leases(self, state: TrackedState, command: Renew) -> Steps:
         """Restart the ttl of each lease that exists, and return the ttls."""
         leases, ttls = state.leases, []
         for id in command.ids:
@@ -71,7 +71,7 @@ class TrackingCommands:
         yield len(ttls)
         return ttls
 
-    def _revoke(self, state: TrackedState, command: Revoke) -> Steps:
+    def _revoke_lease(self, state: TrackedState, command: Revoke) -> Steps:
         """End a lease, and return whether it existed."""
         if state.leases.get(command.id, command.owner) is None:
             return False
@@ -84,7 +84,7 @@ class TrackingCommands:
         if command.term != machine.term:
             return
         leases.clock_ms = max(leases.clock_ms, command.lease_clock_ms)
-        while budget > 0 and (lease := leases.earliest()) and lease.deadline_ms <= leases.clock_ms:
+        while budget > 0 and (lease := leases.next_to_expire()) and lease.deadline_ms <= leases.clock_ms:
             budget -= max((yield from self._end_lease(state, lease.id, EXPIRY)), 1)
         keys: list[bytes] = []
         has_locked = False
@@ -105,14 +105,14 @@ class TrackingCommands:
         state.leases.remove(id)
         locked: list[bytes] = []
         unlocked: list[bytes] = []
-        for key in state.keys_of(id):
+        for key in state.keys_of_lease(id):
             (locked if machine.is_key_locked(key) else unlocked).append(key)
             yield 1
         for key in locked:
             item = machine.store.get(key)
             assert item is not None, f"the index of lease {id} lists an absent key"
             assert len(item) == 6, f"the index of lease {id} lists a key without a lease"
-            overdue = (*item[:4], 0, OVERDUE_MS)
+            overdue = (*item[:4], 0, OVERDUE_EXPIRES_MS)
             state.reindex(key, machine.store.put(key, overdue), overdue)
             yield 1
         yield from machine.remove_keys(unlocked, cause)

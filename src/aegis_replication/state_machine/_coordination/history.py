@@ -17,7 +17,7 @@ class History:
     """All changes above the revision `floor`. Beyond either limit, the oldest revisions are trimmed whole."""
 
     __slots__ = (
-        "_last_shared",
+        "_last_multi_row_revision",
         "appended_bytes",
         "by_key",
         "bytes_max",
@@ -39,7 +39,7 @@ class History:
         self.appended_bytes = 0  # a running total that is not replicated
         self.trimmed = Trimmed(floor)  # not replicated either
         self.split_off: tuple[int, Trimmed] | None = None  # the floor at the last split, and the new shard's part
-        self._last_shared = 0  # each later revision has only one row
+        self._last_multi_row_revision = 0  # each later revision has only one row
 
     def append(self, row: HistoryRow) -> None:
         """Add a row. The caller trims when the revision is complete."""
@@ -50,7 +50,7 @@ class History:
         self.size_bytes += size
         self.appended_bytes += size
         if row[1]:
-            self._last_shared = row[0]
+            self._last_multi_row_revision = row[0]
 
     def append_revision(self, row: HistoryRow, size: int) -> bool:
         """Add a revision of one row of `size` bytes. This is a faster equivalent of `append` and `trim_step`."""
@@ -70,7 +70,7 @@ class History:
             self.trimmed.keep(oldest, self.rows_max, self.bytes_max)
         self.floor = oldest[0]
         self.size_bytes = size_bytes = size_bytes - row_bytes(oldest)
-        return (size_bytes > self.bytes_max or oldest[0] <= self._last_shared) and self.trim_step()
+        return (size_bytes > self.bytes_max or oldest[0] <= self._last_multi_row_revision) and self.trim_step()
 
     def trim_step(self) -> bool:
         """Remove up to STEP_KEYS rows that exceed a limit or aren't above the floor. Return whether more may remain."""
@@ -96,10 +96,10 @@ class History:
         """Raise the floor to at least `floor`, trim, and keep no trimmed value. Return the floor afterwards."""
         self.floor = max(self.floor, floor)
         yield from self.trim()
-        self.trimmed.lose_all()
+        self.trimmed.discard_all_rows()
         return self.floor
 
-    def extract(self, is_moved: Callable[[bytes], bool]) -> Steps:
+    def extract_moved_rows(self, is_moved: Callable[[bytes], bool]) -> Steps:
         """Remove and return the rows of the keys that a split moves, in steps."""
         self.split_off = self.floor, self.trimmed.split_off(is_moved)
         moved: list[HistoryRow] = []

@@ -4,7 +4,7 @@ from typing import Final
 
 from aegis_replication.state_machine.store import Stored
 
-OVERDUE_MS: Final = 1
+OVERDUE_EXPIRES_MS: Final = 1
 """The `expires_ms` of a key whose lease ended while a transaction had locked the key."""
 
 
@@ -15,7 +15,7 @@ def make_item(value: bytes, version: int, created: int, writes: int, lease: int,
     return value, version, created, writes, lease, expires_ms
 
 
-def next_item(before: Stored | None, value: bytes, version: int, lease: int = 0, expires_ms: int = 0) -> Stored:
+def item_after_write(before: Stored | None, value: bytes, version: int, lease: int = 0, expires_ms: int = 0) -> Stored:
     """Return the item that a write puts in the place of `before`."""
     if before is None:
         return make_item(value, version, version, 1, lease, expires_ms)

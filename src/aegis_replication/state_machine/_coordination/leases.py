@@ -27,7 +27,7 @@ class LeaseTable:
         lease = self._leases.get(id)
         return lease if lease is not None and owner in (ANY_OWNER, lease.owner) else None
 
-    def earliest(self) -> Lease | None:
+    def next_to_expire(self) -> Lease | None:
         """Return the lease with the earliest deadline, or None if there are no leases."""
         return self._leases[self._deadlines[0][1]] if self._leases else None
 

@@ -9,7 +9,7 @@ from aegis_replication.state_machine._coordination.state import TrackedState
 from aegis_replication.state_machine.store import OrderedStore, Stored
 
 
-class PastStore:
+class HistoricalStoreView:
     """The items as of `revision`, which must not be below the history's floor. The next write invalidates the view."""
 
     __slots__ = ("_revision", "_state", "_store")

@@ -8,10 +8,10 @@ from heapq import merge
 from itertools import chain, islice
 from typing import Any, Final
 
-from aegis_replication.state_machine._coordination.past import PastStore
+from aegis_replication.state_machine._coordination.past import HistoricalStoreView
 from aegis_replication.state_machine._coordination.state import NOT_TRACKED, TrackedState, TrackingMachine
 from aegis_replication.state_machine._coordination.tables import row_bytes
-from aegis_replication.state_machine._reading import READERS
+from aegis_replication.state_machine._reading import READ_HANDLERS
 from aegis_replication.state_machine.base import BEHIND, COMPACTED, Failure
 from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX, REPLY_BYTES_MAX, KeyPage
 from aegis_replication.state_machine.coordination import (
@@ -86,7 +86,7 @@ class TrackingQueries:
         self, state: TrackedState, start: bytes, end: bytes | None, revision: int
     ) -> Iterator[tuple[bytes, Stored]]:
         """Iterate over a range as of `revision`."""
-        items = PastStore(self._machine.store, state, revision).items(start, end)
+        items = HistoricalStoreView(self._machine.store, state, revision).items(start, end)
         if not (rows := state.history.trimmed.since(revision + 1)):
             return items
         state.scanned_rows += len(rows)
@@ -103,8 +103,8 @@ class TrackingQueries:
             return failure
         if query.revision > current:
             return Failure(BEHIND, f"revision {query.revision} is ahead of this replica, which is at {current}")
-        past = PastStore(self._machine.store, state, query.revision)
-        return PastResult(self._header(), READERS[type(query.query)](past, query.query))
+        past = HistoricalStoreView(self._machine.store, state, query.revision)
+        return PastResult(self._header(), READ_HANDLERS[type(query.query)](past, query.query))
 
     def _changes(self, query: Changes) -> ChangePage | Failure:
         """Return a page of the changes in a range, and the position of the first row that was not examined."""
@@ -146,7 +146,7 @@ class TrackingQueries:
         """Return a page of the keys of a lease."""
         state, size = self._machine.tracked, 0
         keys: list[bytes] = []
-        for key in state.keys_of(query.id, query.start) if state else ():
+        for key in state.keys_of_lease(query.id, query.start) if state else ():
             if len(keys) >= KEYS_PER_REPLY_MAX or size >= REPLY_BYTES_MAX:
                 return KeyPage(tuple(keys), key)
             keys.append(key)

@@ -6,10 +6,10 @@ from typing import Any, Final, TypeAlias
 
 from aegis_replication.state_machine.txn import Field, Read, TxnError, signed_lease
 
-Pair: TypeAlias = tuple[bytes, Any]
+KeyItemPair: TypeAlias = tuple[bytes, Any]
 """A key and its stored item."""
 
-FIELDS: Final[dict[Field, Callable[[Pair], Any]]] = {
+FIELD_GETTERS: Final[dict[Field, Callable[[KeyItemPair], Any]]] = {
     "key": itemgetter(0),
     "value": lambda pair: pair[1][0],
     "version": lambda pair: pair[1][1],
@@ -32,21 +32,21 @@ class Aborted(Exception):
 class Selector:
     """Collects the result of `read` from items in key order. Raises Aborted if the result exceeds `bytes_max`."""
 
-    __slots__ = ("_bytes_max", "_filters", "_matches", "_pairs", "_read", "_size_bytes")
+    __slots__ = ("_bytes_max", "_filters", "_match_count", "_pairs", "_read", "_size_bytes")
 
     def __init__(self, read: Read, bytes_max: int) -> None:
         self._read, self._bytes_max = read, bytes_max
-        filters = (FIELDS["version"], *read.version_bounds), (FIELDS["created"], *read.created_bounds)
+        filters = (FIELD_GETTERS["version"], *read.version_bounds), (FIELD_GETTERS["created"], *read.created_bounds)
         self._filters = [each for each in filters if each[1] or each[2]]
-        self._pairs: list[Pair] = []
-        self._matches = self._size_bytes = 0
+        self._pairs: list[KeyItemPair] = []
+        self._match_count = self._size_bytes = 0
 
     @property
     def is_complete(self) -> bool:
         """Whether further items can't change the result."""
-        return self._read.returns == "count" or 0 < self._read.scan_limit <= self._matches
+        return self._read.returns == "count" or 0 < self._read.scan_limit <= self._match_count
 
-    def add(self, pair: Pair) -> bool:
+    def add(self, pair: KeyItemPair) -> bool:
         """Consider the next item, and return whether more are needed."""
         read = self._read
         for field, lowest, highest in self._filters:
@@ -55,34 +55,34 @@ class Selector:
         if read.returns == "keys" and read.order != "value":
             pair = _without_value(pair)
         self._pairs.append(pair)
-        self._matches += 1
+        self._match_count += 1
         self._size_bytes += pair_bytes(pair)
         if 0 < 2 * read.limit < len(self._pairs) or self._size_bytes > 2 * self._bytes_max:
-            self._prune()
-        return self._matches != read.scan_limit
+            self._sort_and_truncate()
+        return self._match_count != read.scan_limit
 
-    def finish(self) -> tuple[list[Pair], bool]:
+    def finish(self) -> tuple[list[KeyItemPair], bool]:
         """Return the selected items, and whether the limit has cut any."""
-        self._prune()
+        self._sort_and_truncate()
         pairs = list(map(_without_value, self._pairs)) if self._read.returns == "keys" else self._pairs
-        return pairs, self._matches > len(pairs)
+        return pairs, self._match_count > len(pairs)
 
-    def _prune(self) -> None:
+    def _sort_and_truncate(self) -> None:
         """Sort the items, and drop those beyond the limit. The sort is stable in both directions."""
         read = self._read
         if read.limit or self._size_bytes <= self._bytes_max:
-            self._pairs.sort(key=FIELDS[read.order], reverse=read.is_descending)
+            self._pairs.sort(key=FIELD_GETTERS[read.order], reverse=read.is_descending)
         while 0 < read.limit < len(self._pairs):
             self._size_bytes -= pair_bytes(self._pairs.pop())
         if self._size_bytes > self._bytes_max:
             raise Aborted("too_large")
 
 
-def pair_bytes(pair: Pair) -> int:
+def pair_bytes(pair: KeyItemPair) -> int:
     """Return the size that an item counts for in a result."""
     return _PAIR_OVERHEAD_BYTES + len(pair[0]) + len(pair[1][0])
 
 
-def _without_value(pair: Pair) -> Pair:
+def _without_value(pair: KeyItemPair) -> KeyItemPair:
     """Return a key and its item with an empty value."""
     return pair[0], (b"", *pair[1][1:])

@@ -48,10 +48,10 @@ class _ItemRow(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_HEAD: Final = msgspec.msgpack.Decoder(_Head)
-_LEASES: Final = msgspec.msgpack.Decoder(list[Lease])
-_CHANGES: Final = msgspec.msgpack.Decoder(list[KeyChange])
-_ITEMS: Final = msgspec.msgpack.Decoder(list[_ItemRow])
+_HEAD_DECODER: Final = msgspec.msgpack.Decoder(_Head)
+_LEASES_DECODER: Final = msgspec.msgpack.Decoder(list[Lease])
+_CHANGES_DECODER: Final = msgspec.msgpack.Decoder(list[KeyChange])
+_ITEMS_DECODER: Final = msgspec.msgpack.Decoder(list[_ItemRow])
 
 
 def freeze_tracked(state: TrackedState, now_ms: int, only: list[HistoryRow] | None = None) -> Iterator[bytes]:
@@ -60,25 +60,29 @@ def freeze_tracked(state: TrackedState, now_ms: int, only: list[HistoryRow] | No
     rows, count = (history.rows.snapshot(), history.count) if only is None else (only, len(only))
     limits = (history.rows_max, history.bytes_max)
     head = _Head(history.id, history.floor, *limits, leases.clock_ms, now_ms, len(leases), count)
-    return chain([_encode(head)], _pieces(leases.snapshot(), lambda lease: _LEASE_BYTES), _pieces(rows, row_bytes))
+    return chain(
+        [_encode(head)], _encode_pieces(leases.snapshot(), lambda lease: _LEASE_BYTES), _encode_pieces(rows, row_bytes)
+    )
 
 
 def restore_tracked(stream: Iterator[bytes], tables: Tables) -> Generator[None, None, tuple[TrackedState, int]]:
     """Read the pieces of `freeze_tracked` into empty tables, one a step. Return the state and its `now_ms`."""
-    head = _HEAD.decode(next(stream, b""))
+    head = _HEAD_DECODER.decode(next(stream, b""))
     state = TrackedState(tables, head.history_id, head.floor, head.rows_max, head.bytes_max)
     state.leases.clock_ms = head.lease_clock_ms
     while len(state.leases) < head.leases:
-        for lease in _LEASES.decode(next(stream, b"")):
+        for lease in _LEASES_DECODER.decode(next(stream, b"")):
             state.leases.put(lease)
         yield
     last = (head.floor + 1, -1)
     while state.history.count < head.rows:
-        for change in _CHANGES.decode(next(stream, b"")):
+        for change in _CHANGES_DECODER.decode(next(stream, b"")):
             if (change.revision, change.position) <= last:
                 raise ProtocolError(f"not a key-value snapshot: its history is out of order at {change.revision}")
             last = (change.revision, change.position)
-            state.history.append((*last, change.key, _stored(change.before), _stored(change.after), change.cause))
+            state.history.append(
+                (*last, change.key, _to_stored_item(change.before), _to_stored_item(change.after), change.cause)
+            )
         yield
     if (len(state.leases), state.history.count) != (head.leases, head.rows):
         raise ProtocolError(f"a key-value snapshot has more than its {head.leases} leases and {head.rows} changes")
@@ -88,7 +92,7 @@ def restore_tracked(stream: Iterator[bytes], tables: Tables) -> Generator[None, 
 def restore_items(state: TrackedState, piece: bytes) -> list[Row]:
     """Decode a piece of items, and add them to the indexes of `state`."""
     rows: list[Any] = []
-    for row in _ITEMS.decode(piece):
+    for row in _ITEMS_DECODER.decode(piece):
         item = make_item(row.value, row.version, row.created, row.writes, row.lease, row.expires_ms)
         if row.lease or row.expires_ms:
             state.reindex(row.key, None, item)
@@ -96,12 +100,12 @@ def restore_items(state: TrackedState, piece: bytes) -> list[Row]:
     return rows
 
 
-def _stored(item: WholeItem | None) -> Stored | None:
+def _to_stored_item(item: WholeItem | None) -> Stored | None:
     """Return a decoded item as it is stored."""
     return None if item is None else make_item(*astuple(item))
 
 
-def _pieces(rows: Iterable[Any], size_of: Callable[[Any], int]) -> Iterator[bytes]:
+def _encode_pieces(rows: Iterable[Any], size_of: Callable[[Any], int]) -> Iterator[bytes]:
     """Yield encoded lists of rows. Each list ends with the row that brings its size to _PIECE_BYTES."""
     piece, size = [], 0
     for row in rows:

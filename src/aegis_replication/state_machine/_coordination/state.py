@@ -5,7 +5,7 @@ from itertools import takewhile
 from typing import Final, Protocol
 
 from aegis_replication.state_machine._coordination.history import History
-from aegis_replication.state_machine._coordination.items import OVERDUE_MS, expiry_of
+from aegis_replication.state_machine._coordination.items import OVERDUE_EXPIRES_MS, expiry_of
 from aegis_replication.state_machine._coordination.leases import LeaseTable
 from aegis_replication.state_machine._coordination.tables import Tables
 from aegis_replication.state_machine.base import REFUSED, STEP_KEYS, Failure, Steps
@@ -30,7 +30,7 @@ class TrackedState:
         self.is_expiry_blocked = False
         self.scanned_rows = 0
 
-    def record(self, revision: int, changes: Sequence[Change], removal_cause: int) -> Steps:
+    def record_changes(self, revision: int, changes: Sequence[Change], removal_cause: int) -> Steps:
         """Add the changes of a successful command to the history and the indexes, in steps."""
         for position, (key, before, after) in enumerate(changes):
             self.history.append((revision, position, key, before, after, PUT if after else removal_cause))
@@ -52,7 +52,7 @@ class TrackedState:
                 if added:
                     index.add((added, key))
 
-    def keys_of(self, lease: int, start: bytes = b"") -> Iterator[bytes]:
+    def keys_of_lease(self, lease: int, start: bytes = b"") -> Iterator[bytes]:
         """Iterate over the keys of a lease from `start` on, in key order."""
         return (key for _, key in takewhile(lambda pair: pair[0] == lease, self._by_lease.irange((lease, start))))
 
@@ -66,7 +66,7 @@ class TrackedState:
 
     def expiry_lag_ms(self, now_ms: int) -> int:
         """Return how long the oldest key with a ttl is overdue, or 0 if none is."""
-        return max(now_ms - next(self._by_expiry.irange((OVERDUE_MS + 1, b"")), (now_ms, b""))[0], 0)
+        return max(now_ms - next(self._by_expiry.irange((OVERDUE_EXPIRES_MS + 1, b"")), (now_ms, b""))[0], 0)
 
 
 class TrackingMachine(Protocol):

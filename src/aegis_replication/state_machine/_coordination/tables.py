@@ -54,34 +54,34 @@ class KeyIndex(Protocol):
 class MemoryRowQueue:
     """A RowQueue in a list. The slots of removed rows are reclaimed once they are half of the list."""
 
-    __slots__ = ("_first", "_rows", "append")
+    __slots__ = ("_oldest_position", "_rows", "append")
 
     def __init__(self) -> None:
         self._rows: list[Any] = []
-        self._first = 0
+        self._oldest_position = 0
         self.append = self._rows.append
 
     def pop_oldest(self, revision_max: float) -> HistoryRow | None:
         """Remove and return the oldest row. Return None if there is no row up to `revision_max`."""
-        rows, first = self._rows, self._first
+        rows, first = self._rows, self._oldest_position
         if not rows or rows[first][0] > revision_max:
             return None
         row: HistoryRow = rows[first]
         rows[first] = None
-        self._first = first = first + 1
+        self._oldest_position = first = first + 1
         if 2 * first >= len(rows):
             del rows[:first]
-            self._first = 0
+            self._oldest_position = 0
         return row
 
     def since(self, revision: int, position: int = 0) -> Iterator[HistoryRow]:
         """Iterate from a revision and position on."""
         rows = self._rows
-        return map(rows.__getitem__, range(bisect_left(rows, (revision, position), self._first), len(rows)))
+        return map(rows.__getitem__, range(bisect_left(rows, (revision, position), self._oldest_position), len(rows)))
 
     def snapshot(self) -> Iterable[HistoryRow]:
         """Return a shallow copy of the rows."""
-        return self._rows[self._first :]
+        return self._rows[self._oldest_position :]
 
 
 class Tables(msgspec.Struct, frozen=True):

@@ -11,17 +11,17 @@ from typing import Final, TypeAlias
 
 from aegis_replication.state_machine._coordination.tables import HistoryRow, row_bytes
 
-KEYS_MAX: Final = 4_096
-RANGES_MAX: Final = 1_024
+UNSUMMARIZED_KEYS_MAX: Final = 4_096
+SUMMARY_RANGES_MAX: Final = 1_024
 """How many keys of lost rows are collected before they are summarized, and in how many ranges."""
 
-_KEPT_SHARE: Final = 8
+_KEPT_LIMIT_DIVISOR: Final = 8
 """A replica keeps trimmed rows up to the history's limits divided by this number."""
 
-WATCHED_MAX: Final = 10_000
+WATCHED_RANGES_MAX: Final = 10_000
 _WATCHED_BYTES_MAX: Final = 1_024  # of the bounds of one range
-_RUN: Final = 16  # how many neighboring ranges are merged into one
-_EXAMINED_MAX: Final = 256  # keys for each watched range in one summary
+_RANGES_PER_MERGE: Final = 16  # how many neighboring ranges are merged into one
+_EXAMINED_KEYS_MAX: Final = 256  # keys for each watched range in one summary
 
 _Span: TypeAlias = tuple[bytes, bytes | None]
 _Range: TypeAlias = tuple[bytes, bytes, int]  # the first and the last key, and the newest revision
@@ -34,20 +34,31 @@ class Trimmed:
     lost, but never understates it.
     """
 
-    __slots__ = ("_dropped", "_keys", "_newest", "_ranges", "_size_bytes", "_watched", "horizon", "rows")
+    __slots__ = (
+        "_dropped_revision",
+        "_keys",
+        "_newest",
+        "_ranges",
+        "_size_bytes",
+        "_watched",
+        "horizon_revision",
+        "rows",
+    )
 
     def __init__(self, horizon: int) -> None:
-        self.horizon = self._newest = horizon  # `_newest` is the highest summarized revision
+        self.horizon_revision = self._newest = horizon  # `_newest` is the highest summarized revision
         self.rows: list[HistoryRow] = []  # in the order of the history
         self._size_bytes = 0
-        self._dropped = 0  # the revision that `_shrink` has dropped while more of its rows may follow
+        self._dropped_revision = (
+            0  # the revision that `_shrink_to_limits` has dropped while more of its rows may follow
+        )
         self._keys: dict[bytes, int] = {}  # not summarized yet, each with its newest lost revision
         self._ranges: list[_Range] = []  # they may overlap; the newest comes first
         self._watched: dict[_Span, int] = {}  # no later revision was summarized in the range; least recently used first
 
     def has_lost(self, start: bytes, end: bytes | None, revision: int) -> bool:
         """Return whether a row of [start, end) above `revision` may be lost."""
-        if revision < self.horizon:
+        if revision < self.horizon_revision:
             return True
         self._summarize()
         if self._watched.get((start, end), self._newest) <= revision:
@@ -68,28 +79,28 @@ class Trimmed:
         if len(start) + len(end or b"") <= _WATCHED_BYTES_MAX:
             watched = self._watched
             watched[start, end] = watched.pop((start, end), self._newest)
-            if len(watched) > WATCHED_MAX:
+            if len(watched) > WATCHED_RANGES_MAX:
                 del watched[next(iter(watched))]
 
     def keep(self, row: HistoryRow, rows_max: int, bytes_max: int) -> None:
         """Keep a row for the watches that haven't read it yet, within a share of the history's limits."""
-        if row[0] == self._dropped:
+        if row[0] == self._dropped_revision:
             self.lose(row)
             return
         self.rows.append(row)
         self._size_bytes += row_bytes(row)
-        if len(self.rows) * _KEPT_SHARE > rows_max or self._size_bytes * _KEPT_SHARE > bytes_max:
-            self._shrink(rows_max / _KEPT_SHARE / 2, bytes_max / _KEPT_SHARE / 2)
+        if len(self.rows) * _KEPT_LIMIT_DIVISOR > rows_max or self._size_bytes * _KEPT_LIMIT_DIVISOR > bytes_max:
+            self._shrink_to_limits(rows_max / _KEPT_LIMIT_DIVISOR / 2, bytes_max / _KEPT_LIMIT_DIVISOR / 2)
 
     def lose(self, row: HistoryRow) -> None:
         """Remember only the key and the revision of a row."""
         keys, key = self._keys, row[2]
         if key not in keys or keys[key] < row[0]:
             keys[key] = row[0]
-            if len(keys) >= KEYS_MAX:
+            if len(keys) >= UNSUMMARIZED_KEYS_MAX:
                 self._summarize()
 
-    def lose_all(self) -> None:
+    def discard_all_rows(self) -> None:
         """Lose all kept rows."""
         for row in self.rows:
             self.lose(row)
@@ -98,7 +109,7 @@ class Trimmed:
     def split_off(self, is_moved: Callable[[bytes], bool]) -> "Trimmed":
         """Remove the kept rows of the keys that a split moves, and return them with a copy of the summary."""
         self._summarize()
-        other, rows, self.rows = Trimmed(self.horizon), self.rows, []
+        other, rows, self.rows = Trimmed(self.horizon_revision), self.rows, []
         other._newest, other._ranges, other._watched = self._newest, self._ranges.copy(), self._watched.copy()
         for row in rows:
             (other if is_moved(row[2]) else self).rows.append(row)
@@ -106,7 +117,7 @@ class Trimmed:
         self._size_bytes -= other._size_bytes
         return other
 
-    def _shrink(self, rows_max: float, bytes_max: float) -> None:
+    def _shrink_to_limits(self, rows_max: float, bytes_max: float) -> None:
         """Lose whole revisions until the kept rows are within the limits: large ones first, then the oldest."""
         counts, sizes = Counter(map(itemgetter(0), self.rows)), Counter[int]()
         for row in self.rows:
@@ -118,7 +129,7 @@ class Trimmed:
                 break
             lost.add(revision)
             count, self._size_bytes = count - counts[revision], self._size_bytes - sizes[revision]
-        rows, self.rows, self._dropped = self.rows, [row for row in self.rows if row[0] not in lost], max(lost)
+        rows, self.rows, self._dropped_revision = self.rows, [row for row in self.rows if row[0] not in lost], max(lost)
         for row in rows:
             if row[0] in lost:
                 self.lose(row)
@@ -133,25 +144,25 @@ class Trimmed:
         for (start, end), known in self._watched.items():
             first = bisect_left(keys, start)
             if first < (after := len(keys) if end is None else bisect_left(keys, end)):
-                is_few = after - first <= _EXAMINED_MAX
+                is_few = after - first <= _EXAMINED_KEYS_MAX
                 self._watched[start, end] = max(known, *revisions[first:after]) if is_few else self._newest
         ranges = [*self._ranges, *zip(keys, keys, revisions, strict=True)]
-        while len(ranges) > RANGES_MAX:
-            ranges = _merge_closest(ranges)
+        while len(ranges) > SUMMARY_RANGES_MAX:
+            ranges = _merge_closest_ranges(ranges)
         self._ranges = sorted(ranges, key=itemgetter(2), reverse=True)
 
 
-def _merge_closest(ranges: list[_Range]) -> list[_Range]:
+def _merge_closest_ranges(ranges: list[_Range]) -> list[_Range]:
     """Divide `ranges` into runs of neighbors, and merge the half of the runs that have the longest common prefixes."""
     ranges.sort(key=itemgetter(0))
-    runs = [ranges[first : first + _RUN] for first in range(0, len(ranges), _RUN)]
+    runs = [ranges[first : first + _RANGES_PER_MERGE] for first in range(0, len(ranges), _RANGES_PER_MERGE)]
     merged = [((run[0][0], max(map(itemgetter(1), run)), max(map(itemgetter(2), run))), run) for run in runs]
-    merged.sort(key=lambda each: _common_bytes(*each[0][:2]))
+    merged.sort(key=lambda each: _common_prefix_length(*each[0][:2]))
     half = len(merged) // 2
     return [each for _, run in merged[:half] for each in run] + [whole for whole, _ in merged[half:]]
 
 
-def _common_bytes(first: bytes, last: bytes) -> int:
+def _common_prefix_length(first: bytes, last: bytes) -> int:
     """Return the length of the common prefix of two keys."""
     length = min(len(first), len(last))
     return length - ((int.from_bytes(first[:length]) ^ int.from_bytes(last[:length])).bit_length() + 7) // 8

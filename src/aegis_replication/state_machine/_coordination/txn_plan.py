@@ -6,9 +6,15 @@ from heapq import merge
 from itertools import chain, islice
 from typing import Any, Final, TypeAlias
 
-from aegis_replication.state_machine._coordination.items import expiry_of, next_item
-from aegis_replication.state_machine._coordination.past import PastStore
-from aegis_replication.state_machine._coordination.selector import FIELDS, Aborted, Pair, Selector, pair_bytes
+from aegis_replication.state_machine._coordination.items import expiry_of, item_after_write
+from aegis_replication.state_machine._coordination.past import HistoricalStoreView
+from aegis_replication.state_machine._coordination.selector import (
+    FIELD_GETTERS,
+    Aborted,
+    KeyItemPair,
+    Selector,
+    pair_bytes,
+)
 from aegis_replication.state_machine._coordination.state import NOT_TRACKED, TrackedState, TrackingMachine
 from aegis_replication.state_machine.base import INVALID, Failure, Steps
 from aegis_replication.state_machine.commands import Delete, Operation, Store
@@ -37,8 +43,8 @@ Replicated state depends on both: never change them.
 QUERY_ROWS_MAX: Final = 10_000
 """The rows that a Txn may examine as a query, which runs within one turn."""
 
-_HISTORY_ROWS_PER_ROW: Final = 16  # skipping a row of the history is that much cheaper than examining an item
-_RELATIONS: Final = {"=": operator.eq, "!=": operator.ne, "<": operator.lt, ">": operator.gt}
+_HISTORY_SKIP_COST_DIVISOR: Final = 16  # skipping a row of the history is that much cheaper than examining an item
+_COMPARISON_OPERATORS: Final = {"=": operator.eq, "!=": operator.ne, "<": operator.lt, ">": operator.gt}
 
 Overlay: TypeAlias = dict[bytes, Stored | None]
 """The keys whose items differ from those in the store. None means that a key is absent."""
@@ -73,19 +79,19 @@ def answer_txn(machine: TrackingMachine, txn: Txn) -> TxnResult | Failure:
     except Aborted as aborted:
         return plan.result([], aborted.error)
     finally:
-        machine.tracked.scanned_rows += rows * _HISTORY_ROWS_PER_ROW
+        machine.tracked.scanned_rows += rows * _HISTORY_SKIP_COST_DIVISOR
     return plan.result([], "too_large")
 
 
 class TxnPlan:
     """Computes the outcomes of one Txn, and the `operations` that apply its writes."""
 
-    __slots__ = ("_bytes_left", "_is_query", "_machine", "_rows_left", "_state", "_written", "operations")
+    __slots__ = ("_bytes_left", "_is_query", "_machine", "_rows_left", "_state", "_planned_writes", "operations")
 
     def __init__(self, machine: TrackingMachine, state: TrackedState, *, is_query: bool = False) -> None:
         self._machine, self._state, self._is_query = machine, state, is_query
         self._bytes_left, self._rows_left = RESULT_BYTES_MAX, len(machine.store) + EXTRA_ROWS_MAX
-        self._written: Overlay = {}
+        self._planned_writes: Overlay = {}
         self.operations: list[Operation] = []
 
     def build(self, txn: Txn) -> Steps:
@@ -99,7 +105,7 @@ class TxnPlan:
             elif isinstance(step, If):
                 outcome = True
                 for compare in step.compares:
-                    outcome = outcome and (yield from self._holds(compare))
+                    outcome = outcome and (yield from self._compare_holds(compare))
                 taken.add(number if outcome else -number)
             elif isinstance(step, Write):
                 outcome = self._write(step)
@@ -117,12 +123,16 @@ class TxnPlan:
 
     # --- steps ---
 
-    def _holds(self, compare: Compare) -> Steps:
+    def _compare_holds(self, compare: Compare) -> Steps:
         """Return whether a compare holds on the state before the Txn."""
-        relation, field, operand = _RELATIONS[compare.relation], FIELDS[compare.field], compare.operand
+        relation, field, operand = (
+            _COMPARISON_OPERATORS[compare.relation],
+            FIELD_GETTERS[compare.field],
+            compare.operand,
+        )
         holds = isinstance(operand, int) and relation(0, operand)
 
-        def check(pair: Pair) -> bool:
+        def check(pair: KeyItemPair) -> bool:
             """Compare one item."""
             nonlocal holds
             holds = relation(field(pair), operand)
@@ -133,38 +143,40 @@ class TxnPlan:
 
     def _read(self, read: Read) -> Steps:
         """Return the selected items and the key count of a range."""
-        overlay = yield from (self._past(read) if self._is_past(read.at) else self._own_writes(read))
+        overlay = yield from (self._past_overlay(read) if self._is_past(read.at) else self._own_writes(read))
         selector = Selector(read, self._bytes_left)
         count = None if selector.is_complete else (yield from self._scan(read, overlay, selector.add))
         if count is None:
             count = yield from self._count(read, overlay)
         pairs, has_more = selector.finish()
-        return Outcome(self._revision(), list(map(self._returned, pairs)), count, has_more)
+        return Outcome(self._revision(), list(map(self._charge_returned_item, pairs)), count, has_more)
 
     def _write(self, write: Write) -> Outcome:
         """Plan the write of one key."""
         machine, key = self._machine, write.key
-        before: Any = self._written[key] if key in self._written else machine.store.get(key)
+        before: Any = self._planned_writes[key] if key in self._planned_writes else machine.store.get(key)
         if before is None and (write.value is None or write.lease is None):
             raise Aborted("key_not_found")
         lease, expires_ms = expiry_of(before) if write.lease is None else (write.lease, 0)
         if lease and self._state.leases.get(lease) is None:
             raise Aborted("lease_not_found")
         value = before[0] if write.value is None else write.value
-        self._written[key] = next_item(before, value, machine.revision + 1, lease, expires_ms)
+        self._planned_writes[key] = item_after_write(before, value, machine.revision + 1, lease, expires_ms)
         self.operations.append(Store(key, value, lease, expires_ms and max(expires_ms - machine.now_ms, 1)))
-        return Outcome(self._revision(), [self._returned((key, before))] if before and write.returns_previous else [])
+        return Outcome(
+            self._revision(), [self._charge_returned_item((key, before))] if before and write.returns_previous else []
+        )
 
     def _remove(self, remove: Remove) -> Steps:
         """Plan the deletion of a range."""
-        previous: list[Pair] = []
+        previous: list[KeyItemPair] = []
 
-        def delete(pair: Pair) -> bool:
+        def delete(pair: KeyItemPair) -> bool:
             """Plan the deletion of one key."""
-            self._written[pair[0]] = None
+            self._planned_writes[pair[0]] = None
             self.operations.append(Delete(pair[0]))
             if remove.returns_previous:
-                previous.append(self._returned(pair))
+                previous.append(self._charge_returned_item(pair))
             return True
 
         count = yield from self._scan(remove, (yield from self._own_writes(remove)), delete)
@@ -188,22 +200,24 @@ class TxnPlan:
             raise Aborted("compacted")
         return at > 0
 
-    def _past(self, read: Read) -> Steps:
+    def _past_overlay(self, read: Read) -> Steps:
         """Return the overlay that shows a range as of the revision `read.at`."""
         overlay: Overlay = {}
         start, end = read.start, read.end
         if self._prefers_index(read):
-            for key, former, item in PastStore(self._machine.store, self._state, read.at).versions(start, end):
+            for key, former, item in HistoricalStoreView(self._machine.store, self._state, read.at).versions(
+                start, end
+            ):
                 if former is not item:
                     overlay[key] = former
-                yield self._examine()
+                yield self._charge_examined_row()
             return overlay
         for number, (_, _, key, before, _, _) in enumerate(self._state.history.rows.since(read.at + 1), 1):
             if start <= key and (end is None or key < end) and key not in overlay:
                 overlay[key] = before
-                yield self._examine()
-            elif not number % _HISTORY_ROWS_PER_ROW:
-                yield self._examine()
+                yield self._charge_examined_row()
+            elif not number % _HISTORY_SKIP_COST_DIVISOR:
+                yield self._charge_examined_row()
         return overlay
 
     def _prefers_index(self, read: Read) -> bool:
@@ -215,36 +229,36 @@ class TxnPlan:
             return False
         history, span = self._state.history, (read.start, read.end)
         since = history.rows.since(read.at + 1)
-        rows = islice(since, 0, QUERY_ROWS_MAX * _HISTORY_ROWS_PER_ROW, _HISTORY_ROWS_PER_ROW)
+        rows = islice(since, 0, QUERY_ROWS_MAX * _HISTORY_SKIP_COST_DIVISOR, _HISTORY_SKIP_COST_DIVISOR)
         keys = chain(self._machine.store.keys(*span), history.by_key.removed(*span, reverse=False))
         return all(next(rows, None) for _ in keys)  # whether the keys run out first
 
     def _own_writes(self, span: Read | Remove) -> Steps:
         """Return the overlay that shows the writes of earlier steps in a range."""
         if _is_one_key(span):
-            return {span.start: self._written[span.start]} if span.start in self._written else {}
+            return {span.start: self._planned_writes[span.start]} if span.start in self._planned_writes else {}
         overlay: Overlay = {}
-        for key, item in self._written.items():
+        for key, item in self._planned_writes.items():
             if span.start <= key and (span.end is None or key < span.end):
                 overlay[key] = item
-            yield self._examine()
+            yield self._charge_examined_row()
         return overlay
 
-    def _scan(self, span: Compare | Read | Remove, overlay: Overlay, visit: Callable[[Pair], bool]) -> Steps:
+    def _scan(self, span: Compare | Read | Remove, overlay: Overlay, visit: Callable[[KeyItemPair], bool]) -> Steps:
         """Visit the items of a range in key order, and return their number. If `visit` returns False, return None."""
         store, count, previous = self._machine.store, 0, None
-        pairs: Iterable[Pair]
+        pairs: Iterable[KeyItemPair]
         pairs = [(span.start, store.get(span.start))] if _is_one_key(span) else store.items(span.start, span.end)
         if overlay:  # of equal keys, the merge yields the overlay's first
-            pairs = merge(((key, overlay[key]) for key in sorted(overlay)), pairs, key=FIELDS["key"])
-        yield self._examine()
+            pairs = merge(((key, overlay[key]) for key in sorted(overlay)), pairs, key=FIELD_GETTERS["key"])
+        yield self._charge_examined_row()
         for pair in pairs:
             if pair[0] != previous and pair[1] is not None:
                 count += 1
                 if not visit(pair):
                     return None
             previous = pair[0]
-            yield self._examine()
+            yield self._charge_examined_row()
         return count
 
     def _count(self, read: Read, overlay: Overlay) -> Steps:
@@ -263,14 +277,14 @@ class TxnPlan:
 
     # --- limits ---
 
-    def _examine(self) -> int:
+    def _charge_examined_row(self) -> int:
         """Count one row against the limit, and return the work of that row."""
         self._rows_left -= 1
         if self._rows_left < 0:
             raise Aborted("too_large")
         return 1
 
-    def _returned(self, pair: Pair) -> Pair:
+    def _charge_returned_item(self, pair: KeyItemPair) -> KeyItemPair:
         """Count an item against the limit of the result, and return the item."""
         self._bytes_left -= pair_bytes(pair)
         if self._bytes_left < 0:

@@ -5,7 +5,7 @@ from typing import Any, Protocol, TypeAlias
 
 import msgspec
 
-Parts: TypeAlias = Iterator[tuple[str, bytes]]
+EncodedParts: TypeAlias = Iterator[tuple[str, bytes]]
 """An instance in bounded parts: the name of an attribute and a part of its encoded value."""
 
 
@@ -41,7 +41,7 @@ class InstanceClass(Protocol):
     def decode_row(self, row: bytes) -> Instance:
         """Return the instance that `encode_row` wrote."""
 
-    def encode_parts(self, instance: Instance, *, omit_initial: bool = False) -> Parts:
+    def encode_parts(self, instance: Instance, *, omit_initial: bool = False) -> EncodedParts:
         """Return `instance` as of this call, in parts that are built on demand."""
 
     def normalize_row(self, row: bytes) -> list[Any]:

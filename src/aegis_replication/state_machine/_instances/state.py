@@ -16,7 +16,7 @@ from aegis_replication.state_machine._instances.messages import (
     ListInstances,
     QueryInstance,
 )
-from aegis_replication.state_machine._instances.table import InstanceTable, Residency
+from aegis_replication.state_machine._instances.table import InstanceTable, ResidencyLimits
 from aegis_replication.state_machine._snapshot_formats import SnapshotFormat
 from aegis_replication.state_machine.base import INVALID, SESSION_EXPIRED, STEP_KEYS, Failure, Steps
 from aegis_replication.state_machine.commands import Page
@@ -24,12 +24,12 @@ from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES
 from aegis_replication.state_machine.store import Cut, OrderedStore
 
 _RESULT_LOST: Final = Failure(SESSION_EXPIRED, "the result of this command was lost in a recovery")
-_HEAD: Final = msgspec.msgpack.Decoder(tuple[str, int, int, int])  # kind, format, tables, 0
+_HEAD_DECODER: Final = msgspec.msgpack.Decoder(tuple[str, int, int, int])  # kind, format, tables, 0
 
 Tables: TypeAlias = dict[str, InstanceTable]
 
 
-class Owner(Protocol):
+class InstanceOwner(Protocol):
     """The part of a KeyValueMachine that its instances use."""
 
     store: OrderedStore
@@ -41,7 +41,7 @@ class Instances:
 
     __slots__ = ("_is_comparing", "_owner", "classes", "defers_commands", "requires_classes", "residency", "tables")
 
-    def __init__(self, owner: Owner) -> None:
+    def __init__(self, owner: InstanceOwner) -> None:
         self._owner = owner
         self.classes: Mapping[str, InstanceClass] = {}
         self.tables: Tables = {}  # Invariant: between commands, no table is empty.
@@ -49,14 +49,14 @@ class Instances:
         self.requires_classes = False
         # Whether commands are kept for the node that restores the next snapshot. Only for an offline recovery.
         self.defers_commands = False
-        self.residency = Residency()
+        self.residency = ResidencyLimits()
         self._is_comparing = False
 
     def counts(self) -> dict[str, int]:
         """Return the number of instances by class name, assuming that all deferred commands succeed."""
         counts = {}
         for name, table in sorted(self.tables.items()):
-            exists = {command.key: isinstance(command, CallInstance) for _, command in table.deferred}
+            exists = {command.key: isinstance(command, CallInstance) for _, command in table.deferred_commands}
             counts[name] = len(table.rows) + sum(exists[key] - bool(table.rows.get(key)) for key in exists)
         return counts
 
@@ -75,19 +75,19 @@ class Instances:
         if table is None:
             table = self.tables[name] = self._new_table(self.classes.get(name))
         if self.defers_commands:
-            table.deferred.append((self._owner.now_ms, command))
+            table.deferred_commands.append((self._owner.now_ms, command))
             return _RESULT_LOST
         result = table.apply(self._owner.now_ms, command)
         may_be_empty = type(command) is DeleteInstance or type(result) is Failure
         if may_be_empty and table.is_empty:
-            self.adopt(self.tables)
-        return result if table.work < STEP_KEYS else _after_pause(table, result)
+            self.replace_tables(self.tables)
+        return result if table.work < STEP_KEYS else _yield_work_then_return(table, result)
 
     def _new_table(self, cls: InstanceClass | None, attribute_names: Collection[str] = ()) -> InstanceTable:
         """Return an empty table on a sibling of the keys' store."""
         return InstanceTable(self._owner.store.open_sibling(), cls, self.residency, attribute_names)
 
-    def adopt(self, tables: Tables) -> None:
+    def replace_tables(self, tables: Tables) -> None:
         """Replace all tables with those of `tables` that aren't empty, and release the stores of all others."""
         self.tables = {name: table for name, table in tables.items() if not table.is_empty}
         self._owner.store.keep_siblings([table.rows for table in self.tables.values()])
@@ -96,9 +96,9 @@ class Instances:
 
     def query_handlers(self) -> dict[type, Callable[[Any], Any]]:
         """Return the handler of each query."""
-        return {QueryInstance: self._answer, ListInstances: self._answer}
+        return {QueryInstance: self._answer_query, ListInstances: self._answer_query}
 
-    def _answer(self, query: QueryInstance | ListInstances) -> Any:
+    def _answer_query(self, query: QueryInstance | ListInstances) -> Any:
         """Return the result of a query, or a Failure."""
         cls, table = self.classes.get(query.class_name), self.tables.get(query.class_name)
         if cls is None:
@@ -123,7 +123,7 @@ class Instances:
             return snapshots.comparable_table(table.cls, table)
         return snapshots.freeze_table(name, table)
 
-    def comparable(self, freeze: Callable[[], Iterator[bytes]]) -> Iterator[bytes]:
+    def freeze_for_comparison(self, freeze: Callable[[], Iterator[bytes]]) -> Iterator[bytes]:
         """Call a machine's `freeze` so that it returns the tables in the form in which replicas compare them."""
         self._is_comparing = True
         try:
@@ -137,7 +137,7 @@ class Instances:
         first = next(stream, b"")
         if not is_head(first):
             return tables, first
-        for _ in range(_HEAD.decode(first)[2]):
+        for _ in range(_HEAD_DECODER.decode(first)[2]):
             head = snapshots.decode_head(next(stream, b""))
             table = self._new_table(self._class_for(head), head.attribute_names)
             yield from snapshots.restore_table(table, head, stream)
@@ -162,7 +162,7 @@ class Instances:
         for name, table in sorted(self.tables.items()):
             if pieces := (yield from snapshots.split_table(name, table, cut)):
                 moved.append(pieces)
-        self.adopt(self.tables)
+        self.replace_tables(self.tables)
         return list(_with_head(moved))
 
 
@@ -172,12 +172,12 @@ def explain_missing(node: str, name: str) -> str:
     return f"{node} has no class {name}: start every node with machines=[{name}] or --machine MODULE:{name}"
 
 
-def _head(table_count: int) -> bytes:
+def _encode_head(table_count: int) -> bytes:
     """Return the piece that precedes the tables."""
     return msgspec.msgpack.encode((KEYS_AND_VALUES, SnapshotFormat.INSTANCES, table_count, 0))
 
 
-_HEAD_PREFIX: Final = _head(0)[:-2]
+_HEAD_PREFIX: Final = _encode_head(0)[:-2]
 
 
 def is_head(piece: bytes) -> bool:
@@ -187,10 +187,10 @@ def is_head(piece: bytes) -> bool:
 
 def _with_head(tables: list[Iterable[bytes]]) -> Iterator[bytes]:
     """Return the pieces of `tables` after their common head; no pieces if there are no tables."""
-    return chain([_head(len(tables))] if tables else [], *tables)
+    return chain([_encode_head(len(tables))] if tables else [], *tables)
 
 
-def _after_pause(table: InstanceTable, result: Any) -> Steps:
+def _yield_work_then_return(table: InstanceTable, result: Any) -> Steps:
     """Report the table's work as one step, so that the turn may end, and return `result`."""
     work, table.work = table.work, 0
     yield work

@@ -16,15 +16,15 @@ from aegis_replication.state_machine.base import Failure
 from aegis_replication.state_machine.commands import REPLY_BYTES_MAX, KeyValue, Page
 from aegis_replication.state_machine.store import OrderedStore
 
-_QUERIED_ROWS_MAX: Final = 8
+_DECODE_CACHE_ROWS_MAX: Final = 8
 _BYTES_PER_KEY: Final = 64
 """Decoding or encoding this many bytes counts as one key of a step."""
 
-Deferred: TypeAlias = tuple[int, InstanceCommand]
+DeferredCommand: TypeAlias = tuple[int, InstanceCommand]
 """The time in ms and the command that a recovery found in the log, but couldn't run without the class."""
 
 
-class Residency(NamedTuple):
+class ResidencyLimits(NamedTuple):
     """The limits that decide which instances are resident. They affect snapshots, but never results or digests."""
 
     small_bytes: int = 1024  # a command makes a larger instance resident
@@ -40,7 +40,7 @@ class InstanceTable:
         "active",
         "attribute_names",
         "cls",
-        "deferred",
+        "deferred_commands",
         "oversized",
         "residency",
         "rows",
@@ -48,22 +48,26 @@ class InstanceTable:
     )
 
     def __init__(
-        self, rows: OrderedStore, cls: InstanceClass | None, residency: Residency, attribute_names: Collection[str] = ()
+        self,
+        rows: OrderedStore,
+        cls: InstanceClass | None,
+        residency: ResidencyLimits,
+        attribute_names: Collection[str] = (),
     ) -> None:
         self.rows, self.cls, self.residency = rows, cls, residency
         self.attribute_names = tuple(attribute_names if cls is None else cls.attribute_names)
         # The residents. Invariant: exactly their rows have empty values.
         self.active: dict[bytes, Instance] = {}  # the least recently written first
         self.oversized: dict[bytes, Instance] = {}
-        self.deferred: list[Deferred] = []
+        self.deferred_commands: list[DeferredCommand] = []
         self.work = 0  # since the caller last reset it, in keys as Steps count them
         # Queries can't make an instance resident. Their cache is keyed by the row's bytes, so it is never stale.
-        self._decode_cached = None if cls is None else lru_cache(_QUERIED_ROWS_MAX)(cls.decode_row)
+        self._decode_cached = None if cls is None else lru_cache(_DECODE_CACHE_ROWS_MAX)(cls.decode_row)
 
     @property
     def is_empty(self) -> bool:
         """Whether the table has neither instances nor deferred commands."""
-        return not (len(self.rows) or self.deferred)
+        return not (len(self.rows) or self.deferred_commands)
 
     def residents(self) -> Iterator[tuple[bytes, Instance]]:
         """Iterate over the keys and states of the residents."""
@@ -75,17 +79,17 @@ class InstanceTable:
         """Run a command at the time `now_ms`, and return its result."""
         self.work += 1
         if isinstance(command, CallInstance):
-            return self._call(command.key, command.call, now_ms)
+            return self._run_command(command.key, command.call, now_ms)
         self._pop_resident(command.key)
         return self.rows.delete(command.key) is not None
 
-    def _call(self, key: bytes, call: bytes, now_ms: int) -> Any:
+    def _run_command(self, key: bytes, call: bytes, now_ms: int) -> Any:
         """Run a user's command. If the first command of an instance fails, the instance isn't created."""
         cls = self.cls
         assert cls is not None, "a command for a table without its class"
         row, count = (self.rows.get(key) or (b"", 0))[:2]
         is_resident = count and not row
-        instance = self._resident(key) if is_resident else cls.decode_row(row) if row else cls.create()
+        instance = self._resident_state(key) if is_resident else cls.decode_row(row) if row else cls.create()
         if now_ms > instance.clock_ms:  # the clock of a shard that was split off may be behind its parent's
             instance.clock_ms = now_ms
         result = cls.run_command(instance, count + 1, call)
@@ -102,7 +106,7 @@ class InstanceTable:
         self.rows.put(key, (row, count + 1))
         return result
 
-    def _resident(self, key: bytes) -> Instance:
+    def _resident_state(self, key: bytes) -> Instance:
         """Return the state of a resident."""
         return self.active.get(key) or self.oversized[key]
 
@@ -139,7 +143,7 @@ class InstanceTable:
         item = self.rows.get(key)
         if item is None:
             return None
-        return self._decode_cached(item[0]) if item[0] else self._resident(key), item[1]
+        return self._decode_cached(item[0]) if item[0] else self._resident_state(key), item[1]
 
     def list_keys(self, query: ListInstances) -> Page:
         """Return a page of keys. Values count toward its size, because a store on disk has to read them."""

@@ -35,40 +35,40 @@ import msgspec
 from aegis_replication.errors import UNDECODABLE, InvalidArgument, InvalidCommand, UnreadableResult
 from aegis_replication.state_machine._user.containers import set_defaults
 from aegis_replication.state_machine._user.fields import keep_fields, unknown_fields
-from aegis_replication.state_machine._user.journal import Journal, Mode
+from aegis_replication.state_machine._user.journal import CallMode, Journal
 from aegis_replication.state_machine._user.shapes import ChangedByLoading, Codec, Unsupported, shape_of
-from aegis_replication.state_machine._user.signatures import Marked, P, ProxyCall, R
+from aegis_replication.state_machine._user.signatures import MarkedMethod, P, ProxyCall, R
 from aegis_replication.state_machine._user.type_forms import form_with_records
 from aegis_replication.state_machine.commands import encode_query
 
-_UNREADABLE = (*UNDECODABLE, UnicodeEncodeError, TypeError, OverflowError)
+_DECODE_ERRORS = (*UNDECODABLE, UnicodeEncodeError, TypeError, OverflowError)
 """The errors that encoding and decoding raise for arguments of the wrong type."""
 
 _elements_of = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
-_KEEP_VALUES = "move that change to where the object is created"
+_POST_INIT_ADVICE = "move that change to where the object is created"
 
 MARK = "__aegis_kind__"
 COMMAND_KIND, QUERY_KIND = "command", "query"
 
-_OF_CALLS = {COMMAND_KIND: {"timeout"}, QUERY_KIND: {"timeout", "consistency", "replica", "max_staleness"}}
+_CALL_OPTION_NAMES = {COMMAND_KIND: {"timeout"}, QUERY_KIND: {"timeout", "consistency", "replica", "max_staleness"}}
 """Names of the options that callers give the client with a call. No method may have a parameter of such a name."""
 
 
-def command(method: Callable[Concatenate[Any, P], R]) -> Marked[P, R]:
+def command(method: Callable[Concatenate[Any, P], R]) -> MarkedMethod[P, R]:
     """Mark a method that changes the state. Each call is written to the log and runs on every replica.
 
     If the method raises, its changes are rolled back, and the caller gets CommandFailed with the exception's type and
     message.
     """
     setattr(method, MARK, COMMAND_KIND)
-    return cast("Marked[P, R]", method)
+    return cast("MarkedMethod[P, R]", method)
 
 
-def query(method: Callable[Concatenate[Any, P], R]) -> Marked[P, R]:
+def query(method: Callable[Concatenate[Any, P], R]) -> MarkedMethod[P, R]:
     """Mark a read-only method, which runs on the replica that serves the call. Changing the state in it is an error."""
     setattr(method, MARK, QUERY_KIND)
-    return cast("Marked[P, R]", method)
+    return cast("MarkedMethod[P, R]", method)
 
 
 class StateMachine:
@@ -115,13 +115,13 @@ class StateMachine:
                     f"{cls.__qualname__}.{name} = field(...): give the value itself, such as {{}}; each machine "
                     "gets its own copy"
                 )
-            setattr(cls, name, _Attribute(name, cls.__dict__.get(name, _NOTHING)))
+            setattr(cls, name, _Attribute(name, cls.__dict__.get(name, _NO_DEFAULT)))
         cls._aegis_attributes = tuple(dict.fromkeys((*cls._aegis_attributes, *own)))
 
     def __new__(cls, *args: Any, **kwargs: Any) -> Self:
         machine = super().__new__(cls)
         for name in cls._aegis_attributes:
-            if (default := inspect.getattr_static(cls, name).default) is not _NOTHING:
+            if (default := inspect.getattr_static(cls, name).default) is not _NO_DEFAULT:
                 machine.__dict__[name] = copy.deepcopy(default)
         return machine
 
@@ -136,7 +136,7 @@ class StateMachine:
             raise InvalidArgument(
                 f"{owner}.{name} is not annotated, so no snapshot would hold it: add `{name}: <type>`"
             )
-        if name in ("clock_ms", "index") and REPLICATED in self.__dict__:
+        if name in ("clock_ms", "index") and REPLICATION_ATTRIBUTE in self.__dict__:
             raise InvalidArgument(
                 f"{type(self).__qualname__}.{name} is set from the log and is read-only: use another name for your "
                 "attribute"
@@ -144,7 +144,7 @@ class StateMachine:
         object.__setattr__(self, name, value)
 
 
-_NOTHING: Any = object()
+_NO_DEFAULT: Any = object()
 
 _HIDES_STATE = (list, dict, set, bytearray, cached_property, type(cache(len)))
 
@@ -185,17 +185,17 @@ class _Attribute:
         state, name = machine.__dict__, self.name
         if name not in state:
             raise AttributeError(f"{owner.__qualname__}.{name} has no value yet: set it in __init__")
-        if REPLICATED in state:
-            replicated: Replicated = state[REPLICATED]
-            if name in replicated.watched and replicated.journal.mode is not Mode.NOTHING:
+        if REPLICATION_ATTRIBUTE in state:
+            replicated: ReplicationState = state[REPLICATION_ATTRIBUTE]
+            if name in replicated.mutable_attributes and replicated.journal.mode is not CallMode.NOTHING:
                 replicated.on_touch(name)
         return state[name]
 
     def __set__(self, machine: StateMachine, value: Any) -> None:
         state = machine.__dict__
-        if REPLICATED in state:
-            replicated: Replicated = state[REPLICATED]
-            if replicated.journal.mode is not Mode.COMMAND:
+        if REPLICATION_ATTRIBUTE in state:
+            replicated: ReplicationState = state[REPLICATION_ATTRIBUTE]
+            if replicated.journal.mode is not CallMode.COMMAND:
                 replicated.journal.require_command(f"{type(machine).__qualname__}.{self.name}")
             replicated.on_touch(self.name)
         state[self.name] = value
@@ -204,16 +204,16 @@ class _Attribute:
         raise AttributeError(f"{type(machine).__qualname__}.{self.name} is state and can't be deleted: give it a value")
 
 
-REPLICATED = "_aegis_replicated"
+REPLICATION_ATTRIBUTE = "_aegis_replicated"
 
 
-class Replicated:
+class ReplicationState:
     """What an instance has once it is replicated: its journal, and the attributes whose values can change in place."""
 
-    __slots__ = ("journal", "on_touch", "watched")
+    __slots__ = ("journal", "on_touch", "mutable_attributes")
 
     def __init__(self, journal: Journal, watched: frozenset[str], on_touch: Callable[[str], None]) -> None:
-        self.journal, self.watched, self.on_touch = journal, watched, on_touch
+        self.journal, self.mutable_attributes, self.on_touch = journal, watched, on_touch
 
 
 # --- methods as messages --------------------------------------------------------------------------------------------
@@ -224,14 +224,14 @@ class Method:
 
     __slots__ = (
         "_decode",
-        "_forms",
+        "_parameter_forms",
         "_post_init_codecs",
-        "_shorter",
+        "_shorter_message_types",
         "arguments",
         "has_records",
         "kind",
         "name",
-        "positions",
+        "positional_count_range",
         "result",
         "signature",
     )
@@ -247,42 +247,44 @@ class Method:
             raise InvalidArgument(
                 f"{where} is async or a generator: a replicated method must be an ordinary synchronous function"
             )
-        hints = hints_of(function, where)
+        hints = resolve_type_hints(function, where)
         self.signature = inspect.signature(function)
-        fields = [_field(where, each, hints) for each in list(self.signature.parameters.values())[1:]]
-        if taken := sorted(_OF_CALLS[kind].intersection(self.signature.parameters)):
+        fields = [_parameter_to_field(where, each, hints) for each in list(self.signature.parameters.values())[1:]]
+        if taken := sorted(_CALL_OPTION_NAMES[kind].intersection(self.signature.parameters)):
             raise InvalidArgument(f"{where}: parameter {taken[0]} is reserved for client options: choose another name")
         if "return" not in hints:
             raise InvalidArgument(f"{where} has no return annotation: add `-> None` or the type")
-        self.result = _codec(hints["return"], f"{where}: its result")
+        self.result = _make_codec(hints["return"], f"{where}: its result")
         # The type of this method's messages: arrays [name, arguments...].
-        self.arguments: type[msgspec.Struct] = _message(self.name, fields)
+        self.arguments: type[msgspec.Struct] = _make_message_type(self.name, fields)
         self._decode = msgspec.msgpack.Decoder(self.arguments).decode
         # The name of each parameter, and its form if it holds classes with fields.
-        self._forms = [(field[0], form_with_records(field[1])) for field in fields]
-        self.has_records = any(form for _, form in self._forms)
+        self._parameter_forms = [(field[0], form_with_records(field[1])) for field in fields]
+        self.has_records = any(form for _, form in self._parameter_forms)
         # The codecs of the parameters that hold classes with __post_init__.
         self._post_init_codecs = {name: Codec(hint) for name, hint, *_ in fields if shape_of(hint).has_post_init}
         # How many positional arguments a call may have.
-        self.positions = range(sum(len(field) == 2 for field in fields), len(fields) + 1)
+        self.positional_count_range = range(sum(len(field) == 2 for field in fields), len(fields) + 1)
         # The types of messages without the last parameters, by how many they have.
-        self._shorter = {count: _message(self.name, fields[:count]) for count in range(len(fields))}
+        self._shorter_message_types = {
+            count: _make_message_type(self.name, fields[:count]) for count in range(len(fields))
+        }
 
-    def message(self, arguments: Sequence[Any]) -> msgspec.Struct:
+    def build_message(self, arguments: Sequence[Any]) -> msgspec.Struct:
         """Return the message with these arguments. Leave out the last ones to have their defaults.
 
         Raises InvalidCommand, which names the parameter, if the nodes can't read them or would change them.
         """
-        called = self._shorter.get(len(arguments), self.arguments)(*arguments)
+        called = self._shorter_message_types.get(len(arguments), self.arguments)(*arguments)
         try:
             decoded = self._decode(encoded := encode_query(called))
-        except _UNREADABLE as error:
-            raise InvalidCommand(f"{self.name}: {self._what_is_wrong(arguments) or error}") from None
+        except _DECODE_ERRORS as error:
+            raise InvalidCommand(f"{self.name}: {self._explain_bad_argument(arguments) or error}") from None
         for name, codec in self._post_init_codecs.items():
             try:
-                codec.stable(getattr(decoded, name))
+                codec.require_stable(getattr(decoded, name))
             except TypeError as error:
-                raise InvalidCommand(f"{self.name}: parameter {name}: {error}: {_KEEP_VALUES}") from None
+                raise InvalidCommand(f"{self.name}: parameter {name}: {error}: {_POST_INIT_ADVICE}") from None
         if self.has_records and self.unknown_fields(decoded, encoded):  # such as those of a subclass
             return self._keep_fields(called, lambda _, is_known: is_known)
         return called
@@ -290,9 +292,9 @@ class Method:
     def unknown_fields(self, decoded: Any, call: bytes | msgspec.Raw) -> set[str]:
         """Return the paths of the fields in an encoded call that the types of the parameters lack."""
         found: set[str] = set()
-        arguments = zip(self._forms, _elements_of(call)[1:], msgspec.structs.astuple(decoded), strict=False)
+        arguments = zip(self._parameter_forms, _elements_of(call)[1:], msgspec.structs.astuple(decoded), strict=False)
         for (name, form), argument, value in arguments:
-            with suppress(*_UNREADABLE):  # __post_init__ may have set a field to anything
+            with suppress(*_DECODE_ERRORS):  # __post_init__ may have set a field to anything
                 if not form or encode_query(value) == bytes(argument):
                     continue
             found |= unknown_fields(form, argument, name)
@@ -305,7 +307,7 @@ class Method:
         """
         shorter = self._keep_fields(called, lambda path, _: f"`{path}`" not in refusal)
         whole = self._keep_fields(called, lambda _, is_known: is_known)
-        with suppress(*_UNREADABLE):
+        with suppress(*_DECODE_ERRORS):
             sent = [encode_query(each) for each in (shorter, whole)]
             meant = {encode_query(set_defaults(self._decode(each))) for each in sent}
             if sent[0] != sent[1] and len(meant) == 1:
@@ -314,15 +316,15 @@ class Method:
 
     def _keep_fields(self, called: msgspec.Struct, keeps: Callable[[str, bool], bool]) -> msgspec.Struct:
         """Return a call with encoded arguments that have only some fields; see `keep_fields`."""
-        given = zip(self._forms, _elements_of(encode_query(called))[1:], strict=False)
+        given = zip(self._parameter_forms, _elements_of(encode_query(called))[1:], strict=False)
         return type(called)(*[msgspec.Raw(keep_fields(form, each, name, keeps)) for (name, form), each in given])
 
-    def _what_is_wrong(self, arguments: Sequence[Any]) -> str:
+    def _explain_bad_argument(self, arguments: Sequence[Any]) -> str:
         """Name the first parameter whose argument can't be read, and say why; "" if each by itself can be read."""
         for field, value in zip(msgspec.structs.fields(self.arguments), arguments, strict=False):
             try:
                 msgspec.msgpack.decode(encode_query(value), type=field.type)
-            except _UNREADABLE as error:
+            except _DECODE_ERRORS as error:
                 return f"parameter {field.name}: {error}"
         return ""
 
@@ -338,9 +340,9 @@ class Method:
         try:
             value = self.result.decode(body)
             # Checked here, because a node that failed the command instead would diverge from older nodes.
-            return self.result.stable(value) if self.result.shape.has_post_init else value
+            return self.result.require_stable(value) if self.result.shape.has_post_init else value
         except Exception as error:  # of a user's types, too
-            cure = _KEEP_VALUES.capitalize() if isinstance(error, ChangedByLoading) else ""
+            cure = _POST_INIT_ADVICE.capitalize() if isinstance(error, ChangedByLoading) else ""
             raise UnreadableResult(self.name, str(error), is_applied=self.kind == COMMAND_KIND, cure=cure) from error
 
 
@@ -357,8 +359,8 @@ def call(function: Callable[..., Any], *args: Any, **kwargs: Any) -> msgspec.Str
     Raises InvalidArgument if the arguments don't fit the signature, and InvalidCommand if one is of the wrong type.
     """
     method = method_of(getattr(function, "__func__", function))
-    if not kwargs and len(args) in method.positions:
-        return method.message(args)
+    if not kwargs and len(args) in method.positional_count_range:
+        return method.build_message(args)
     try:
         bound = method.signature.bind(None, *args, **kwargs)
     except TypeError as error:
@@ -366,15 +368,15 @@ def call(function: Callable[..., Any], *args: Any, **kwargs: Any) -> msgspec.Str
     given = [name for name in bound.arguments if name in method.arguments.__struct_fields__]
     count = method.arguments.__struct_fields__.index(given[-1]) + 1 if given else 0
     bound.apply_defaults()
-    return method.message(bound.args[1 : count + 1])
+    return method.build_message(bound.args[1 : count + 1])
 
 
-def decode_answer(function: Callable[..., Any], body: bytes) -> Any:
+def decode_method_result(function: Callable[..., Any], body: bytes) -> Any:
     """Return the result of `function` from the body of an OK reply, by the function's annotation."""
     return method_of(getattr(function, "__func__", function)).decode_result(body)
 
 
-def hints_of(annotated: Any, where: str) -> dict[str, Any]:
+def resolve_type_hints(annotated: Any, where: str) -> dict[str, Any]:
     """Return the resolved annotations of a class or function. Raises InvalidArgument if one can't be resolved."""
     try:
         return get_type_hints(annotated, include_extras=True)
@@ -382,12 +384,12 @@ def hints_of(annotated: Any, where: str) -> dict[str, Any]:
         raise InvalidArgument(f"{where}: {error}; define the types it uses at the top of its module") from None
 
 
-def _message(name: str, fields: list[Any]) -> type[msgspec.Struct]:
+def _make_message_type(name: str, fields: list[Any]) -> type[msgspec.Struct]:
     """Return a type of messages that are arrays: the method's name, then these fields."""
     return msgspec.defstruct(name, fields, tag=name, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True)
 
 
-def _field(where: str, parameter: inspect.Parameter, hints: dict[str, Any]) -> Any:
+def _parameter_to_field(where: str, parameter: inspect.Parameter, hints: dict[str, Any]) -> Any:
     """Return a parameter as a field of a message. Raises InvalidArgument, which says what to change, if it can't be."""
     name = parameter.name
     if parameter.kind not in (parameter.POSITIONAL_ONLY, parameter.POSITIONAL_OR_KEYWORD):
@@ -404,7 +406,7 @@ def _field(where: str, parameter: inspect.Parameter, hints: dict[str, Any]) -> A
     return name, hints[name], msgspec.field(default_factory=lambda: copy.deepcopy(default))
 
 
-def _codec(hint: Any, what: str) -> Codec:
+def _make_codec(hint: Any, what: str) -> Codec:
     """Return the codec of an annotation. Raises InvalidArgument with `what` in front if it can't be replicated."""
     try:
         return Codec(hint)

@@ -10,15 +10,15 @@ from typing import Any, Final
 import msgspec
 from msgspec import Raw
 
-from aegis_replication.state_machine._user.type_forms import Form, records_in
+from aegis_replication.state_machine._user.type_forms import TypeForm, record_forms_in
 
-_PATHS_SHOWN: Final = 20
+_PATHS_SHOWN_MAX: Final = 20
 _ARRAY_32, _MAP_32 = b"\xdd", b"\xdf"  # msgpack's headers with a count of four bytes
 _decode_array = msgspec.msgpack.Decoder(list[Raw]).decode
 _decode = msgspec.msgpack.Decoder().decode
 
 
-def unknown_fields(form: Form, data: bytes | Raw, path: str) -> set[str]:
+def unknown_fields(form: TypeForm, data: bytes | Raw, path: str) -> set[str]:
     """Return the paths of the fields in `data` that `form` lacks. `path` names `data` itself."""
     found: set[str] = set()
 
@@ -32,29 +32,29 @@ def unknown_fields(form: Form, data: bytes | Raw, path: str) -> set[str]:
     return found
 
 
-def show_fields(paths: Iterable[str]) -> str:
+def format_field_paths(paths: Iterable[str]) -> str:
     """Return paths for a message, each in backticks."""
-    return ", ".join(f"`{path[:200]}`" for path in sorted(paths)[:_PATHS_SHOWN])
+    return ", ".join(f"`{path[:200]}`" for path in sorted(paths)[:_PATHS_SHOWN_MAX])
 
 
-def known_part(form: Form, data: bytes | Raw) -> bytes:
+def strip_unknown_fields(form: TypeForm, data: bytes | Raw) -> bytes:
     """Return `data` without the fields that `form` lacks."""
     return keep_fields(form, data, "", lambda _, is_known: is_known)
 
 
-def keep_fields(form: Form, data: bytes | Raw, path: str, keeps: Callable[[str, bool], bool]) -> bytes:
+def keep_fields(form: TypeForm, data: bytes | Raw, path: str, keeps: Callable[[str, bool], bool]) -> bytes:
     """Return `data` with only those fields for which `keeps(path, whether form has the field)` is true."""
     data = bytes(data)
-    is_map, parts = _split(data) if records_in(form) else (False, [])
+    is_map, parts = _split_container(data) if record_forms_in(form) else (False, [])
     if not parts:
         return data
     members: Sequence[Any] = form[1:] if form[0] == "union" else [form]
-    member: Any = next((each for each in members if _matches(each, is_map, parts)), None)
+    member: Any = next((each for each in members if _form_matches(each, is_map, parts)), None)
     if member is None:
         return data
     if member[0] != "fields":  # the keys and values of a dict alternate
         within = zip(cycle(member[1:]), parts, repeat(f"{path}[*]"))
-        return _join(is_map, [keep_fields(*each, keeps) for each in within])
+        return _join_container(is_map, [keep_fields(*each, keeps) for each in within])
     tag, tag_field, *fields = member[3:]
     forms = ({} if tag is None else {tag_field: "tag"}) | {name: each for name, each, _ in fields}
     if is_map:
@@ -67,33 +67,33 @@ def keep_fields(form: Form, data: bytes | Raw, path: str, keeps: Callable[[str, 
     for key, field, own, part in found:
         if keeps(field, own is not None):
             kept += [*key, keep_fields(own or "", part, field, keeps)]
-    return _join(is_map, kept)
+    return _join_container(is_map, kept)
 
 
-def without_order(data: bytes | Raw) -> bytes:
+def sort_map_items(data: bytes | Raw) -> bytes:
     """Return `data` with the items of each map sorted, so that equal dicts give equal bytes."""
-    is_map, parts = _split(data := bytes(data))
-    inner = list(map(without_order, parts))
+    is_map, parts = _split_container(data := bytes(data))
+    inner = list(map(sort_map_items, parts))
     if is_map:
         inner = [part for item in sorted(zip(inner[::2], inner[1::2], strict=True)) for part in item]
-    return _join(is_map, inner) if parts else data
+    return _join_container(is_map, inner) if parts else data
 
 
-def mark_exact(call: Sequence[bytes | Raw]) -> bytes:
+def mark_all_fields_required(call: Sequence[bytes | Raw]) -> bytes:
     """Return the call with these elements as a log holds it if no replica may ignore a field of its arguments.
 
     The mark is the longest form of the array's header, which decodes like the usual one. Calls without it may hold
     fields that are meant to be ignored: defaults in a rolling update, and whatever earlier releases have logged.
     """
-    return _join(False, call)
+    return _join_container(False, call)
 
 
-def is_exact(call: bytes | Raw) -> bool:
-    """Return whether `mark_exact` wrote a call."""
+def requires_all_fields(call: bytes | Raw) -> bool:
+    """Return whether `mark_all_fields_required` wrote a call."""
     return memoryview(call)[0] == _ARRAY_32[0]
 
 
-def _matches(form: Any, is_map: bool, parts: list[Raw]) -> bool:
+def _form_matches(form: Any, is_map: bool, parts: list[Raw]) -> bool:
     """Return whether `form` is the type that reads a map or an array with these parts."""
     if form[0] != "fields":
         return form[0] in (("dict",) if is_map else ("list", "tuple"))
@@ -105,7 +105,7 @@ def _matches(form: Any, is_map: bool, parts: list[Raw]) -> bool:
     return not tags or bool(_decode(tags[0]) == tag)
 
 
-def _split(data: bytes) -> tuple[bool, list[Raw]]:
+def _split_container(data: bytes) -> tuple[bool, list[Raw]]:
     """Return whether `data` is a map, and its keys and values or its elements. Other values have no parts."""
     first = data[0]
     if 0x90 <= first <= 0x9F or first in (0xDC, 0xDD):
@@ -118,7 +118,7 @@ def _split(data: bytes) -> tuple[bool, list[Raw]]:
     return True, _decode_array(_ARRAY_32 + (2 * count).to_bytes(4) + data[start:])
 
 
-def _join(is_map: bool, parts: Sequence[bytes | Raw]) -> bytes:
-    """Return the map or array that `_split` would divide into `parts`."""
+def _join_container(is_map: bool, parts: Sequence[bytes | Raw]) -> bytes:
+    """Return the map or array that `_split_container` would divide into `parts`."""
     header = _MAP_32 + (len(parts) // 2).to_bytes(4) if is_map else _ARRAY_32 + len(parts).to_bytes(4)
     return b"".join((header, *parts))

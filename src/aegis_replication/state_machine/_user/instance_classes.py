@@ -6,11 +6,11 @@ from typing import Any, Final, TypeAlias, TypeVar, Union
 import msgspec
 
 from aegis_replication.errors import UNDECODABLE, ConfigError, IncompatibleVersion
-from aegis_replication.state_machine._instances.classes import Instance, Parts
+from aegis_replication.state_machine._instances.classes import EncodedParts, Instance
 from aegis_replication.state_machine._user.api import StateMachine
 from aegis_replication.state_machine._user.journal import TrackedDict
-from aegis_replication.state_machine._user.machine import PIECE_BYTES, UserMachine, instance_of
-from aegis_replication.state_machine._user.shapes import CompletingCodec
+from aegis_replication.state_machine._user.machine import PIECE_BYTES, UserMachine, instantiate
+from aegis_replication.state_machine._user.shapes import DefaultFillingCodec
 from aegis_replication.state_machine.base import Machine
 from aegis_replication.state_machine.key_value import key_value_of
 
@@ -29,15 +29,15 @@ M = TypeVar("M", bound=Machine)
 class ClassRunner(UserMachine):
     """The InstanceClass for a user's class. One object of the class runs all calls, with each instance's values."""
 
-    __slots__ = ("_decode_command", "_initial", "_initial_row", "_row_codecs")
+    __slots__ = ("_decode_command", "_initial_encoded_values", "_initial_row", "_row_codecs")
 
     def __init__(self, cls: type[StateMachine]) -> None:
-        super().__init__(instance_of(cls), CompletingCodec)
+        super().__init__(instantiate(cls), DefaultFillingCodec)
         commands: Any = Union[(*self.handlers,)]
         self._decode_command = msgspec.msgpack.Decoder(commands).decode
         self._row_codecs = [(name, *each.row_codec(self._journal)) for name, each in self._attributes.items()]
         self._initial_row = self.encode_row(Instance(0, self.machine.__dict__))
-        self._initial = _decode_row(self._initial_row)[1]
+        self._initial_encoded_values = _decode_row(self._initial_row)[1]
 
     @property
     def attribute_names(self) -> Collection[str]:
@@ -87,14 +87,14 @@ class ClassRunner(UserMachine):
         values = {}
         for name, _, decode in self._row_codecs:
             try:
-                values[name] = decode(stored[name] if name in stored else self._initial[name])
+                values[name] = decode(stored[name] if name in stored else self._initial_encoded_values[name])
             except TypeError as error:
                 raise IncompatibleVersion(
                     f"an instance of {self.kind} holds a `{name}` that this class can't read ({error}): {_CURE}"
                 ) from None
         return Instance(clock_ms, values)
 
-    def encode_parts(self, instance: Instance, *, omit_initial: bool = False) -> Parts:
+    def encode_parts(self, instance: Instance, *, omit_initial: bool = False) -> EncodedParts:
         """Return `instance` as of this call, in parts that are built on demand."""
         frozen = [(name, each.freeze(instance.values[name])) for name, each in self._attributes.items()]
         if omit_initial:
@@ -109,7 +109,9 @@ class ClassRunner(UserMachine):
             value = instance.values[name]
             if isinstance(value, TrackedDict) or len(encoded := encode(value)) > PIECE_BYTES:
                 normal += [(name, part) for part in self._unless_begun(name, self._attributes[name].freeze(value))]
-            elif encoded != self._initial[name]:  # the same result for a value in one part, at a third of the cost
+            elif (
+                encoded != self._initial_encoded_values[name]
+            ):  # the same result for a value in one part, at a third of the cost
                 normal.append((name, encoded))
         return normal
 

@@ -13,7 +13,7 @@ from functools import cache
 from typing import Any
 from weakref import ref
 
-from aegis_replication.state_machine._user.containers import OwnDict, instead_of, lost_type
+from aegis_replication.state_machine._user.containers import ManagedDict, find_unpreserved_type, instead_of
 from aegis_replication.state_machine._user.ordered_sets import OrderedKeys
 from aegis_replication.state_machine._user.shapes import Codec
 
@@ -23,7 +23,7 @@ ABSENT = object()
 """In place of the old value of a key that wasn't there."""
 
 
-class Mode(Enum):
+class CallMode(Enum):
     """The kind of call that a user's machine is currently running."""
 
     NOTHING = 0
@@ -38,45 +38,45 @@ class ReadOnly(TypeError):
 class Journal:
     """The changes that the running command has made to one machine."""
 
-    __slots__ = ("_dicts", "attributes", "mode")
+    __slots__ = ("_tracked_dicts", "attributes", "mode")
 
     def __init__(self) -> None:
-        self.mode = Mode.NOTHING
+        self.mode = CallMode.NOTHING
         # Attributes that were or may have been changed. The first function of each puts the old value back, the second
         # one settles the new value and returns whether it differs.
         self.attributes: dict[str, tuple[Callable[[], Any], Callable[[], bool]]] = {}
         # Dict attributes of which single keys were or may have been changed.
-        self._dicts: list[TrackedDict] = []
+        self._tracked_dicts: list[TrackedDict] = []
 
     def require_command(self, what: str) -> None:
         """Raise ReadOnly unless a command is running: nothing else may change `what`."""
-        if self.mode is Mode.QUERY:
+        if self.mode is CallMode.QUERY:
             raise ReadOnly(f"a @query must not change {what}: make it a @command")
-        if self.mode is Mode.NOTHING:
+        if self.mode is CallMode.NOTHING:
             raise ReadOnly(f"{what} is replicated: change it by a @command that is proposed, not on one replica")
 
     def remember_dict(self, changing: "TrackedDict") -> None:
         """Remember a dict attribute of which a key may change from now on."""
-        self._dicts.append(changing)
+        self._tracked_dicts.append(changing)
 
     def commit(self) -> None:
         """Settle all remembered values and forget the old ones. Raises TypeError for a value of the wrong type.
 
         Then nothing is forgotten, and `rollback` can still undo all changes.
         """
-        self._settle()
+        self._normalize_values()
         self._end()
 
     def require_unchanged(self, query: str) -> None:
         """Raise ReadOnly if `query` changed a value that it got. Then nothing is forgotten, as in `commit`."""
-        if self._settle():
+        if self._normalize_values():
             raise ReadOnly(f"{query} is a @query and changed what it got: make it a @command, or change a copy")
         self._end()
 
-    def _settle(self) -> bool:
+    def _normalize_values(self) -> bool:
         """Settle all remembered values; returns whether any was changed."""
         is_changed = False
-        for changed in self._dicts:
+        for changed in self._tracked_dicts:
             is_changed |= changed.settle()
         for _, settle in self.attributes.values():
             is_changed |= settle()
@@ -84,7 +84,7 @@ class Journal:
 
     def rollback(self) -> None:
         """Undo all changes."""
-        for changed in self._dicts:
+        for changed in self._tracked_dicts:
             changed.undo()
         for undo, _ in self.attributes.values():
             undo()
@@ -92,18 +92,18 @@ class Journal:
 
     def _end(self) -> None:
         """Forget all old values: nothing runs any more."""
-        for changed in self._dicts:
-            changed.saved, changed.left = {}, {}
-        self._dicts, self.attributes = [], {}
-        self.mode = Mode.NOTHING
+        for changed in self._tracked_dicts:
+            changed.undo_records, changed.removed_keys = {}, {}
+        self._tracked_dicts, self.attributes = [], {}
+        self.mode = CallMode.NOTHING
 
 
-def warn_of_lost_type(where: str, value: Any, *, has_parts: bool) -> None:
+def warn_of_unpreserved_type(where: str, value: Any, *, has_parts: bool) -> None:
     """Log it if a command put a container into attribute `where` of which the state keeps only the members.
 
     This is no error, since earlier programs, which know no such error, may have carried out the same command.
     """
-    if name := lost_type(value, has_parts=has_parts):
+    if name := find_unpreserved_type(value, has_parts=has_parts):
         _warn_once(where, name)
 
 
@@ -129,44 +129,44 @@ class FrozenItems:
         self.before: dict[int, bytes] = {}
 
 
-class TrackedDict(OwnDict):
+class TrackedDict(ManagedDict):
     """A dict attribute of a user's machine. It tells the journal of each key before that changes.
 
     This class is for values that can't change in place.
     """
 
-    __slots__ = ("_keys", "_name", "_values", "journal", "left", "saved")
+    __slots__ = ("_keys", "_name", "_value_codec", "journal", "removed_keys", "undo_records")
 
     def __init__(self, items: dict[Any, Any], name: str, keys: Codec, values: Codec, journal: Journal) -> None:
         super().__init__(items)
-        self._name, self._keys, self._values, self.journal = name, keys, values, journal
-        # What keys held before the running command, in the form of `_save`; ABSENT for keys that weren't there.
-        self.saved: dict[Any, Any] = {}
+        self._name, self._keys, self._value_codec, self.journal = name, keys, values, journal
+        # The `_make_undo_record` of each key before the running command; ABSENT for keys that did not exist.
+        self.undo_records: dict[Any, Any] = {}
         # The keys that it removed, each with the very object that was the key: an equal one may be of another type.
-        self.left: dict[Any, Any] = {}
+        self.removed_keys: dict[Any, Any] = {}
 
     def touch(self, key: Any) -> None:
         """Save the undo record for `key`, which is about to change. Raises ReadOnly outside a command."""
-        if self.journal.mode is not Mode.COMMAND:
+        if self.journal.mode is not CallMode.COMMAND:
             self.journal.require_command(self._name)
         self.keep(key)
 
     def keep(self, key: Any) -> None:
         """Save the undo record for `key`."""
-        saved = self.saved
+        saved = self.undo_records
         if not saved:
             self.journal.remember_dict(self)
         if key not in saved:
-            saved[key] = self._save(dict.__getitem__(self, key)) if key in self else ABSENT
+            saved[key] = self._make_undo_record(dict.__getitem__(self, key)) if key in self else ABSENT
 
     def settle(self) -> bool:
         """Settle the remembered values; returns whether any was changed."""
         changed = False
-        for key, saved in self.saved.items():
+        for key, saved in self.undo_records.items():
             if key not in self:  # removed, which only a command can do
                 continue
             try:
-                if self._settle_value(key, saved, dict.__getitem__(self, key)):
+                if self._normalize_value(key, saved, dict.__getitem__(self, key)):
                     changed = True
             except TypeError as error:
                 raise TypeError(f"{self._name}[{key!r}]: {error}") from None
@@ -174,41 +174,41 @@ class TrackedDict(OwnDict):
 
     def undo(self) -> None:
         """Undo the changes of the running command."""
-        for key, saved in self.saved.items():
-            if key in self.left or saved is ABSENT:
+        for key, saved in self.undo_records.items():
+            if key in self.removed_keys or saved is ABSENT:
                 dict.pop(self, key, None)
             else:
-                dict.__setitem__(self, key, self._unsave(saved))  # which leaves the key as it is
+                dict.__setitem__(self, key, self._value_from_undo_record(saved))  # which leaves the key as it is
         # The key that was removed last is put back first. So the order is as it was, unless keys behind a removed one
         # stayed. Each of those would have to be put in anew, which takes a second for a million.
-        for key, was in reversed(self.left.items()):
-            dict.__setitem__(self, was, self._unsave(self.saved[key]))
+        for key, was in reversed(self.removed_keys.items()):
+            dict.__setitem__(self, was, self._value_from_undo_record(self.undo_records[key]))
 
-    def _settle_key(self, key: Any) -> Any:
+    def _normalize_key(self, key: Any) -> Any:
         """Return a new key as it would come back from a snapshot.
 
         Raises TypeError if that one is only equal to `key`, as 1.0 is to 1, and not the same.
         """
-        settled = self._keys.settled(key)
+        settled = self._keys.normalized(key)
         if settled is not key and (
             type(settled) is not type(self._keys.in_order(key)) or self._keys.encode(settled) != self._keys.encode(key)
         ):
             raise TypeError(f"{self._name}[{key!r}]: this key would come back as {settled!r}")
         return settled
 
-    def _save(self, value: Any) -> Any:
-        """Return the undo record for `_unsave`. An immutable value is its own record."""
+    def _make_undo_record(self, value: Any) -> Any:
+        """Return the undo record for `_value_from_undo_record`. An immutable value is its own record."""
         return value
 
-    def _unsave(self, saved: Any) -> Any:
-        """Return the value that `_save` was given, or an equal one."""
+    def _value_from_undo_record(self, saved: Any) -> Any:
+        """Return the value that `_make_undo_record` was given, or an equal one."""
         return saved
 
-    def _settle_value(self, key: Any, saved: Any, value: Any) -> bool:
+    def _normalize_value(self, key: Any, saved: Any, value: Any) -> bool:
         """Settle one value; returns whether it was changed."""
         if value is saved:
             return False
-        dict.__setitem__(self, key, self._values.settled(value))
+        dict.__setitem__(self, key, self._value_codec.normalized(value))
         return True
 
     # --- all methods that change a dict ---
@@ -216,7 +216,7 @@ class TrackedDict(OwnDict):
     def __setitem__(self, key: Any, value: Any) -> None:
         self.touch(key)
         if key not in self:
-            key = self._settle_key(key)
+            key = self._normalize_key(key)
         dict.__setitem__(self, key, value)
 
     def __delitem__(self, key: Any) -> None:
@@ -225,16 +225,16 @@ class TrackedDict(OwnDict):
     def pop(self, key: Any, *default: Any) -> Any:
         """Remove a key and return its value, as a dict does."""
         self.touch(key)
-        if self.saved[key] is not ABSENT and key not in self.left:
-            self.left[key] = _known(self, key)
+        if self.undo_records[key] is not ABSENT and key not in self.removed_keys:
+            self.removed_keys[key] = _find_equal_key(self, key)
         return dict.pop(self, key, *default)
 
     def popitem(self) -> tuple[Any, Any]:
         """Remove and return the last item, as a dict does."""
         for key in reversed(self):
             self.touch(key)
-            if self.saved[key] is not ABSENT:
-                self.left.setdefault(key, key)
+            if self.undo_records[key] is not ABSENT:
+                self.removed_keys.setdefault(key, key)
             break
         return dict.popitem(self)
 
@@ -288,23 +288,23 @@ class TrackedDict(OwnDict):
         return dict.fromkeys(keys, value)
 
 
-def _known(keys: dict[Any, Any], key: Any) -> Any:
+def _find_equal_key(keys: dict[Any, Any], key: Any) -> Any:
     """Return the object in `keys` that equals `key`. It may be of another type, as 1.0 is equal to 1."""
-    asked = _Asked(key)
+    asked = _KeyProbe(key)
     try:
         dict.__contains__(keys, asked)
     except Exception:  # the key's __eq__ can't compare it with other types
         return key
-    return asked.met
+    return asked.matched_key
 
 
-class _Asked:
+class _KeyProbe:
     """Stands for a key in a look-up, and notes in `met` which key of the dict it was equal to."""
 
-    __slots__ = ("key", "met")
+    __slots__ = ("key", "matched_key")
 
     def __init__(self, key: Any) -> None:
-        self.key = self.met = key
+        self.key = self.matched_key = key
 
     def __hash__(self) -> int:
         return hash(self.key)
@@ -312,7 +312,7 @@ class _Asked:
     def __eq__(self, other: object) -> bool:
         if self.key != other:
             return False
-        self.met = other
+        self.matched_key = other
         return True
 
 
@@ -322,48 +322,50 @@ class TrackedDictOfMutables(TrackedDict):
     It has an `__iter__` of its own, since C code otherwise copies a dict subclass without calling its methods.
     """
 
-    __slots__ = ("_frozen",)
+    __slots__ = ("_frozen_views",)
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         # The copies that are still being written to snapshots.
-        self._frozen: list[ref[FrozenItems]] = []
+        self._frozen_views: list[ref[FrozenItems]] = []
 
     def freeze(self) -> FrozenItems:
         """Return the items as they are now, and keep the bytes of values that change before these are written."""
         frozen = super().freeze()
-        self._frozen.append(ref(frozen, self._frozen.remove))
+        self._frozen_views.append(ref(frozen, self._frozen_views.remove))
         return frozen
 
-    def _save(self, value: Any) -> Any:
+    def _make_undo_record(self, value: Any) -> Any:
         """Return the value, to recognise it, and its bytes."""
-        encoded = self._values.encode(value)
-        for each in self._frozen:
+        encoded = self._value_codec.encode(value)
+        for each in self._frozen_views:
             if (frozen := each()) is not None:
                 frozen.before.setdefault(id(value), encoded)
         return value, encoded
 
-    def _unsave(self, saved: Any) -> Any:
-        """Return a value equal to the one that `_save` was given."""
-        return self._values.restored(saved[1])
+    def _value_from_undo_record(self, saved: Any) -> Any:
+        """Return a value equal to the one that `_make_undo_record` was given."""
+        return self._value_codec.decode_for_state(saved[1])
 
-    def _settle_value(self, key: Any, saved: Any, value: Any) -> bool:
+    def _normalize_value(self, key: Any, saved: Any, value: Any) -> bool:
         """Settle one value; returns whether it was changed."""
-        encoded = self._values.encode(value)
-        dict.__setitem__(self, key, self._values.loaded(encoded))  # always, as an unequal value may have equal bytes
+        encoded = self._value_codec.encode(value)
+        dict.__setitem__(
+            self, key, self._value_codec.decode_stable(encoded)
+        )  # always, as an unequal value may have equal bytes
         if saved is not ABSENT and value is saved[0] and encoded == saved[1]:
             return False
-        warn_of_lost_type(self._name, value, has_parts=self._values.shape.has_parts)
+        warn_of_unpreserved_type(self._name, value, has_parts=self._value_codec.shape.has_parts)
         return True
 
-    def _hand_out(self, key: Any) -> None:
+    def _track_access(self, key: Any) -> None:
         """Save the undo record for a value that a command or query is about to access."""
-        if self.journal.mode is not Mode.NOTHING:
+        if self.journal.mode is not CallMode.NOTHING:
             self.keep(key)
 
     def __getitem__(self, key: Any) -> Any:
         if key in self:
-            self._hand_out(key)
+            self._track_access(key)
         return dict.__getitem__(self, key)
 
     def get(self, key: Any, default: Any = None) -> Any:
@@ -375,15 +377,15 @@ class TrackedDictOfMutables(TrackedDict):
 
     def values(self) -> Any:
         """Return all values, as a dict does."""
-        self._hand_out_all()
+        self._track_access_to_all()
         return dict.values(self)
 
     def items(self) -> Any:
         """Return all items, as a dict does."""
-        self._hand_out_all()
+        self._track_access_to_all()
         return dict.items(self)
 
-    def _hand_out_all(self) -> None:
+    def _track_access_to_all(self) -> None:
         """Save the undo record for every value, because a command or query is about to access all of them."""
         for key in self:
-            self._hand_out(key)
+            self._track_access(key)

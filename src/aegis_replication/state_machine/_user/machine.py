@@ -17,22 +17,22 @@ from aegis_replication.log import Entry
 from aegis_replication.state_machine._user.api import (
     COMMAND_KIND,
     MARK,
-    REPLICATED,
+    REPLICATION_ATTRIBUTE,
     Method,
-    Replicated,
+    ReplicationState,
     StateMachine,
-    hints_of,
     method_of,
+    resolve_type_hints,
 )
-from aegis_replication.state_machine._user.containers import in_order, instead_of, lost_type
-from aegis_replication.state_machine._user.fields import is_exact, show_fields
+from aegis_replication.state_machine._user.containers import find_unpreserved_type, in_order, instead_of
+from aegis_replication.state_machine._user.fields import format_field_paths, requires_all_fields
 from aegis_replication.state_machine._user.journal import (
+    CallMode,
     FrozenItems,
     Journal,
-    Mode,
     TrackedDict,
     TrackedDictOfMutables,
-    warn_of_lost_type,
+    warn_of_unpreserved_type,
 )
 from aegis_replication.state_machine._user.shapes import Codec, Unsupported, holds_text_set, key_and_value
 from aegis_replication.state_machine.base import (
@@ -52,11 +52,11 @@ from aegis_replication.state_machine.sessions import STAMP_LOGICAL_BITS, Session
 FORMAT_VERSION: Final = 1
 PIECE_BYTES: Final = 256 * 1024
 
-UPDATE_NODES_FIRST: Final = "update the nodes before their callers"
+UPDATE_NODES_FIRST_ADVICE: Final = "update the nodes before their callers"
 
 _CURE: Final = "run the version that wrote it, or a newer one"
 _ERROR_TEXT_MAX: Final = 1_000
-_ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
+_MEMORY_ADDRESS_PATTERN = re.compile(r" at 0x[0-9a-fA-F]+")
 _ENCODER = msgspec.msgpack.Encoder()
 _ARRAY_OF_TWO: Final = b"\x92"  # msgpack's fixarray
 
@@ -84,30 +84,30 @@ _HEAD_DECODER = msgspec.msgpack.Decoder(_Head)
 _PIECE_DECODER = msgspec.msgpack.Decoder(_Piece)
 
 
-class _Value:
+class _ValueAttribute:
     """Change tracking and storage for an attribute other than a plain dict, which is handled as a whole."""
 
-    __slots__ = ("_codec", "watched", "where")
+    __slots__ = ("_codec", "is_watched", "where")
 
     def __init__(self, hint: Any, where: str, codec: type[Codec]) -> None:
         self.where = where
         self._codec = codec(hint)
         # Whether its value can change without being set.
-        self.watched = self._codec.shape.mutable
+        self.is_watched = self._codec.shape.mutable
 
-    def settled(self, value: Any, journal: Journal) -> Any:
+    def normalized(self, value: Any, journal: Journal) -> Any:
         """Return a value as it would come back from a snapshot."""
-        return self._codec.settled(value)
+        return self._codec.normalized(value)
 
     def touch(self, state: dict[str, Any], name: str, journal: Journal) -> None:
         """Tell the journal how to put back the value of attribute `name`, which may change from now on."""
         before = state[name]
-        if not self.watched:
+        if not self.is_watched:
             journal.attributes[name] = partial(setitem, state, name, before), partial(self._settle, state, name, before)
             return
         encoded = self._codec.encode(before)
         journal.attributes[name] = (
-            lambda: state.__setitem__(name, self._codec.restored(encoded)),
+            lambda: state.__setitem__(name, self._codec.decode_for_state(encoded)),
             lambda: self._settle(state, name, before, encoded),
         )
 
@@ -117,55 +117,55 @@ class _Value:
         try:
             if encoded is None and value is before:
                 return False
-            state[name] = self._codec.settled(value)  # always, as an unequal value may have equal bytes
+            state[name] = self._codec.normalized(value)  # always, as an unequal value may have equal bytes
             if value is before and self._codec.encode(value) == encoded:
                 return False
         except TypeError as error:
             raise TypeError(f"{self.where}: {error}") from None
         if state[name] is not value:  # otherwise it is a number or a string, which keeps its type
-            warn_of_lost_type(self.where, value, has_parts=self._codec.shape.has_parts)
+            warn_of_unpreserved_type(self.where, value, has_parts=self._codec.shape.has_parts)
         return True
 
     def row_codec(self, journal: Journal) -> RowCodec:
         """Return the functions that convert the whole value to bytes and back."""
-        return self._codec.encode, self._codec.read_whole
+        return self._codec.encode, self._codec.decode_all_fields
 
     def freeze(self, value: Any) -> Iterator[bytes]:
         """Return the value as of now in encoded parts."""
         encoded = self._codec.encode(value)
         return (encoded[first : first + PIECE_BYTES] for first in range(0, len(encoded), PIECE_BYTES))
 
-    def thawed(self, parts: list[bytes], journal: Journal) -> Generator[None, None, Any]:
+    def decode_parts(self, parts: list[bytes], journal: Journal) -> Generator[None, None, Any]:
         """Return the value that `freeze` wrote, in steps."""
         yield
-        return self._codec.read_whole(b"".join(parts))
+        return self._codec.decode_all_fields(b"".join(parts))
 
 
-class _Table:
+class _DictAttribute:
     """Change tracking and storage for a dict attribute, which is handled key by key."""
 
-    __slots__ = ("_class", "_keys", "_pair", "_pairs", "_values", "watched", "where")
+    __slots__ = ("_dict_class", "_keys", "_pair_codec", "_pair_list_codec", "_value_codec", "is_watched", "where")
 
     def __init__(self, key: Any, value: Any, where: str, codec: type[Codec]) -> None:
         self.where = where
         self._keys = codec(key)
-        self._values = codec(value, beside_set=self._keys.shape.has_set)
+        self._value_codec = codec(value, beside_set=self._keys.shape.has_set)
         pair: Any = tuple[key, value]
-        self._pair, self._pairs = codec(pair), codec(list[pair])
-        self._class = TrackedDictOfMutables if self._values.shape.mutable else TrackedDict
-        self.watched = False
+        self._pair_codec, self._pair_list_codec = codec(pair), codec(list[pair])
+        self._dict_class = TrackedDictOfMutables if self._value_codec.shape.mutable else TrackedDict
+        self.is_watched = False
 
-    def settled(self, value: Any, journal: Journal) -> TrackedDict:
+    def normalized(self, value: Any, journal: Journal) -> TrackedDict:
         """Return a dict as it would come back from a snapshot. Raises TypeError if it is not of its type."""
         if not isinstance(value, dict):
             raise TypeError(f"{self.where}: expected a dict, got {type(value).__name__}")
         items: dict[Any, Any] = {}
         try:
             for key, each in dict.items(value):
-                items[self._keys.settled(key)] = self._values.settled(each)
+                items[self._keys.normalized(key)] = self._value_codec.normalized(each)
         except TypeError as error:
             raise TypeError(f"{self.where}: {error}") from None
-        return self._class(items, self.where, self._keys, self._values, journal)
+        return self._dict_class(items, self.where, self._keys, self._value_codec, journal)
 
     def touch(self, state: dict[str, Any], name: str, journal: Journal) -> None:
         """Tell the journal how to put back the whole dict, which may be replaced from now on."""
@@ -175,8 +175,8 @@ class _Table:
             """If the command has replaced the dict, check and track the new one. Return whether it has."""
             if state[name] is before:
                 return False
-            warn_of_lost_type(self.where, state[name], has_parts=self._values.shape.mutable)
-            state[name] = self.settled(state[name], journal)
+            warn_of_unpreserved_type(self.where, state[name], has_parts=self._value_codec.shape.mutable)
+            state[name] = self.normalized(state[name], journal)
             return True
 
         journal.attributes[name] = partial(setitem, state, name, before), settle
@@ -187,17 +187,19 @@ class _Table:
 
     def _encode(self, value: TrackedDict) -> bytes:
         """Return all items as bytes."""
-        return self._pairs.encode(list(dict.items(value)))
+        return self._pair_list_codec.encode(list(dict.items(value)))
 
     def _decode(self, journal: Journal, data: bytes) -> TrackedDict:
         """Return the dict that `_encode` wrote."""
-        return self._class(dict(self._pairs.read_whole(data)), self.where, self._keys, self._values, journal)
+        return self._dict_class(
+            dict(self._pair_list_codec.decode_all_fields(data)), self.where, self._keys, self._value_codec, journal
+        )
 
     def freeze(self, value: TrackedDict) -> Iterator[bytes]:
         """Return the items as of now in encoded parts."""
-        return self._parts(value.freeze())
+        return self._encode_parts(value.freeze())
 
-    def _parts(self, frozen: FrozenItems) -> Iterator[bytes]:
+    def _encode_parts(self, frozen: FrozenItems) -> Iterator[bytes]:
         """Yield frozen items in parts of about PIECE_BYTES."""
         before, encoded = frozen.before, list[bytes]()
         size = 0
@@ -205,7 +207,7 @@ class _Table:
             if before and (value := before.pop(id(pair[1]), None)) is not None:
                 encoded.append(_ARRAY_OF_TWO + self._keys.encode(pair[0]) + value)
             else:
-                encoded.append(self._pair.encode(pair))
+                encoded.append(self._pair_codec.encode(pair))
             size += len(encoded[-1])
             if size >= PIECE_BYTES:
                 yield join_commands(encoded)
@@ -213,13 +215,13 @@ class _Table:
         if encoded:
             yield join_commands(encoded)
 
-    def thawed(self, parts: list[bytes], journal: Journal) -> Generator[None, None, TrackedDict]:
+    def decode_parts(self, parts: list[bytes], journal: Journal) -> Generator[None, None, TrackedDict]:
         """Return the dict that `freeze` wrote, a part a step."""
         items: dict[Any, Any] = {}
         for part in parts:
-            items.update(self._pairs.read_whole(part))
+            items.update(self._pair_list_codec.decode_all_fields(part))
             yield
-        return self._class(items, self.where, self._keys, self._values, journal)
+        return self._dict_class(items, self.where, self._keys, self._value_codec, journal)
 
 
 class UserMachine:
@@ -229,8 +231,8 @@ class UserMachine:
         "_attributes",
         "_journal",
         "_queries",
-        "_query",
-        "beginning",
+        "_query_decoder",
+        "initial_parts",
         "handlers",
         "kind",
         "machine",
@@ -240,29 +242,31 @@ class UserMachine:
     def __init__(self, machine: StateMachine, codec: type[Codec] = Codec) -> None:
         self.kind = type(machine).__name__
         self.machine = machine
-        if REPLICATED in machine.__dict__:
+        if REPLICATION_ATTRIBUTE in machine.__dict__:
             raise InvalidArgument(f"this {self.kind} is already replicated: give each node its own instance")
         self._journal = Journal()
-        self._attributes = _attributes(machine, codec)
+        self._attributes = _build_attribute_handlers(machine, codec)
         for name, attribute in self._attributes.items():
             if name not in machine.__dict__:
                 raise InvalidArgument(f"{attribute.where} has no value: set it in __init__ or in the class body")
-            if lost := lost_type(machine.__dict__[name]):
+            if lost := find_unpreserved_type(machine.__dict__[name]):
                 raise InvalidArgument(
                     f"{attribute.where} is initialized with a {lost}, whose type a snapshot doesn't preserve: "
                     f"{instead_of(lost)}"
                 )
             try:
-                machine.__dict__[name] = attribute.settled(machine.__dict__[name], self._journal)
+                machine.__dict__[name] = attribute.normalized(machine.__dict__[name], self._journal)
             except TypeError as error:
                 raise InvalidArgument(
                     f"{attribute.where} has an initial value that doesn't match its type: {error}"
                 ) from None
         # The first value of each attribute, encoded, for attributes that an older snapshot lacks.
-        self.beginning = {name: list(each.freeze(machine.__dict__[name])) for name, each in self._attributes.items()}
+        self.initial_parts = {
+            name: list(each.freeze(machine.__dict__[name])) for name, each in self._attributes.items()
+        }
         handlers: dict[type, Callable[[Any], Any]] = {}
         self._queries: dict[type, Callable[[Any], Any]] = {}
-        methods = _methods(type(machine))
+        methods = _marked_methods(type(machine))
         # The methods whose parameters hold classes with fields, by the type of their calls.
         self.with_records = {method.arguments: method for method in methods.values() if method.has_records}
         for name, method in methods.items():
@@ -274,9 +278,9 @@ class UserMachine:
         self.handlers: Mapping[type, Callable[[Any], Any]] = handlers
         if not handlers:
             raise InvalidArgument(f"{self.kind} has no @command: nothing could ever change its state")
-        self._query: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(Union[(*self._queries, None)])
-        watched = frozenset(name for name, each in self._attributes.items() if each.watched)
-        machine.__dict__[REPLICATED] = Replicated(self._journal, watched, self._on_touch)
+        self._query_decoder: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(Union[(*self._queries, None)])
+        watched = frozenset(name for name, each in self._attributes.items() if each.is_watched)
+        machine.__dict__[REPLICATION_ATTRIBUTE] = ReplicationState(self._journal, watched, self._on_touch)
 
     def _on_touch(self, name: str) -> None:
         """Have the journal remember attribute `name`, which may change from now on."""
@@ -298,20 +302,20 @@ class UserMachine:
         method = self.with_records.get(type(decoded))
         if method is None or not (unknown := method.unknown_fields(decoded, call)):
             return ""
-        return f"this node's {self.kind}.{method.name} takes no field {show_fields(unknown)}"
+        return f"this node's {self.kind}.{method.name} takes no field {format_field_paths(unknown)}"
 
     def check_logged(self, decoded: Any, call: bytes | msgspec.Raw) -> None:
         """Raise IncompatibleVersion if a logged command has lost a field that other replicas apply."""
-        if is_exact(call) and (why := self.explain_unknown_fields(decoded, call)):
+        if requires_all_fields(call) and (why := self.explain_unknown_fields(decoded, call)):
             raise IncompatibleVersion(f"the log holds a command of another version, and {why}: {_CURE}")
 
     def _command_handler(self, bound: Callable[..., Any], method: Method) -> Callable[[Any], Any]:
         """Return the function that carries out a command, or undoes it and returns a Failure if it raises."""
-        journal, answer, values_of = self._journal, method.answer, _arguments_of(method)
+        journal, answer, values_of = self._journal, method.answer, _make_argument_getter(method)
 
         def handle(call: Any, *, has_full_stack: bool = False) -> Any:
             """Run the command and return its result; if it raises, undo its changes and return a Failure."""
-            journal.mode = Mode.COMMAND
+            journal.mode = CallMode.COMMAND
             try:
                 result = answer(Context().run(bound, *values_of(call)))
                 journal.commit()  # after `answer` has copied the result, which may be a part of the state
@@ -323,12 +327,16 @@ class UserMachine:
             except RecursionError as error:
                 journal.rollback()
                 # How much of the stack was left for this call differs between nodes, and from start to start.
-                return _failure(error) if has_full_stack else with_full_stack(lambda: handle(call, has_full_stack=True))
+                return (
+                    _failure_from_exception(error)
+                    if has_full_stack
+                    else run_with_full_stack(lambda: handle(call, has_full_stack=True))
+                )
             except KeyboardInterrupt:  # meant for the program, not raised by the command
                 raise
             except BaseException as error:
                 journal.rollback()
-                return _failure(error)
+                return _failure_from_exception(error)
             return result
 
         return handle
@@ -338,9 +346,9 @@ class UserMachine:
     def query(self, query: bytes) -> Any:
         """Return the answer to an encoded query, or a Failure. Changes nothing."""
         try:
-            asked = self._query.decode(query)
+            asked = self._query_decoder.decode(query)
             if self.with_records and (why := self.explain_unknown_fields(asked, query)):
-                return Failure(INVALID, f"{why}: {UPDATE_NODES_FIRST}")
+                return Failure(INVALID, f"{why}: {UPDATE_NODES_FIRST_ADVICE}")
         except Exception as error:  # of a user's types, too
             why = misdirected(query, self._queries, self.kind) or f"not a query of {self.kind}: {error}"
             return Failure(INVALID, why)
@@ -349,11 +357,11 @@ class UserMachine:
 
     def _query_handler(self, bound: Callable[..., Any], method: Method) -> Callable[[Any], Any]:
         """Return the function that answers a query, with a Failure if it raises or changes something."""
-        journal, answer, values_of = self._journal, method.answer, _arguments_of(method)
+        journal, answer, values_of = self._journal, method.answer, _make_argument_getter(method)
 
         def handle(call: Any) -> Any:
             """Run the query and return its result, or a Failure if it raises or changes the state."""
-            journal.mode = Mode.QUERY
+            journal.mode = CallMode.QUERY
             try:
                 result = answer(Context().run(bound, *values_of(call)))
                 journal.require_unchanged(method.name)
@@ -361,7 +369,7 @@ class UserMachine:
                 raise
             except BaseException as error:
                 journal.rollback()
-                return _failure(error)
+                return _failure_from_exception(error)
             return result
 
         return handle
@@ -372,9 +380,9 @@ class UserMachine:
         """Return a consistent copy of the state, as pieces that are made as they are pulled."""
         machine = self.machine
         head = _Head(self.kind, FORMAT_VERSION, machine.clock_ms, machine.index, tuple(self._attributes))
-        return _pieces(head, self._frozen())
+        return _snapshot_pieces(head, self._freeze_attributes())
 
-    def _frozen(self) -> list[tuple[str, Iterator[bytes]]]:
+    def _freeze_attributes(self) -> list[tuple[str, Iterator[bytes]]]:
         """Return the name of each attribute and its value as of now, in encoded parts."""
         state = self.machine.__dict__
         return [(name, each.freeze(state[name])) for name, each in self._attributes.items()]
@@ -385,11 +393,13 @@ class UserMachine:
         Attributes as at the start are left out: an earlier class may lack them.
         """
         head = _Head(self.kind, FORMAT_VERSION, self.machine.clock_ms, self.machine.index, ())
-        return _pieces(head, [(name, self._unless_begun(name, parts)) for name, parts in self._frozen()])
+        return _snapshot_pieces(
+            head, [(name, self._unless_begun(name, parts)) for name, parts in self._freeze_attributes()]
+        )
 
     def _unless_begun(self, name: str, parts: Iterator[bytes]) -> Iterator[bytes]:
         """Yield `parts`, or nothing if the attribute still has its first value."""
-        beginning = self.beginning[name]
+        beginning = self.initial_parts[name]
         first = list(islice(parts, len(beginning) + 1))
         if first != beginning:
             yield from chain(first, parts)
@@ -431,7 +441,7 @@ class UserMachine:
         state: dict[str, Any] = {}
         for name, each in self._attributes.items():
             try:
-                state[name] = yield from each.thawed(parts.get(name, self.beginning[name]), self._journal)
+                state[name] = yield from each.decode_parts(parts.get(name, self.initial_parts[name]), self._journal)
             except TypeError as error:
                 raise IncompatibleVersion(
                     f"a snapshot of {self.kind} holds a `{name}` that this class can't read ({error}): {_CURE}"
@@ -439,7 +449,7 @@ class UserMachine:
         return state
 
 
-def _pieces(head: _Head, frozen: list[tuple[str, Iterator[bytes]]]) -> Iterator[bytes]:
+def _snapshot_pieces(head: _Head, frozen: list[tuple[str, Iterator[bytes]]]) -> Iterator[bytes]:
     """Yield the pieces of a snapshot."""
     yield _ENCODER.encode(head)
     for name, parts in frozen:
@@ -447,7 +457,7 @@ def _pieces(head: _Head, frozen: list[tuple[str, Iterator[bytes]]]) -> Iterator[
             yield _ENCODER.encode(_Piece(name, part))
 
 
-def with_full_stack(run: Callable[[], Any]) -> Any:
+def run_with_full_stack(run: Callable[[], Any]) -> Any:
     """Return what `run` returns. It may nest calls as deeply as Python allows in all, however deep the stack is now."""
 
     def frames_left(depth: int) -> int:
@@ -465,38 +475,40 @@ def with_full_stack(run: Callable[[], Any]) -> Any:
         sys.setrecursionlimit(limit)
 
 
-def _failure(error: BaseException) -> Failure:
+def _failure_from_exception(error: BaseException) -> Failure:
     """Return an error that a user's method raised as a result, the same on all replicas."""
     try:
-        text = _ADDRESS.sub("", str(error))[:_ERROR_TEXT_MAX]  # an address would differ between replicas
+        text = _MEMORY_ADDRESS_PATTERN.sub("", str(error))[:_ERROR_TEXT_MAX]  # an address would differ between replicas
     except Exception:
         text = "its text can't be made: __str__ raises, too"
     return Failure(FAILED, [type(error).__name__, text.encode(errors="replace").decode()])
 
 
-def _attributes(machine: StateMachine, codec: type[Codec]) -> dict[str, "_Value | _Table"]:
+def _build_attribute_handlers(
+    machine: StateMachine, codec: type[Codec]
+) -> dict[str, "_ValueAttribute | _DictAttribute"]:
     """Return how each attribute is stored, in alphabetical order. Raises InvalidArgument for one that can't be."""
     owner = type(machine).__qualname__
-    hints = hints_of(type(machine), owner)
-    found: dict[str, _Value | _Table] = {}
+    hints = resolve_type_hints(type(machine), owner)
+    found: dict[str, _ValueAttribute | _DictAttribute] = {}
     for name in sorted(machine._aegis_attributes):
         where, hint = f"{owner}.{name}", hints[name]
         try:
             pair = key_and_value(hint)
-            found[name] = _Table(*pair, where, codec) if pair else _Value(hint, where, codec)
+            found[name] = _DictAttribute(*pair, where, codec) if pair else _ValueAttribute(hint, where, codec)
         except Unsupported as error:
             raise InvalidArgument(f"{where} {error}") from None
     return found
 
 
-def _arguments_of(method: Method) -> Callable[[Any], tuple[Any, ...]]:
+def _make_argument_getter(method: Method) -> Callable[[Any], tuple[Any, ...]]:
     """Return a function that returns the arguments of a call. Their sets have the same order on all replicas."""
     if holds_text_set(method.arguments):
         return lambda call: msgspec.structs.astuple(in_order(call))
     return msgspec.structs.astuple
 
 
-def _methods(cls: type) -> dict[str, Method]:
+def _marked_methods(cls: type) -> dict[str, Method]:
     """Return the methods of a class that are marked @command or @query, by name."""
     found: dict[str, Method] = {}
     for name in dir(cls):
@@ -506,7 +518,7 @@ def _methods(cls: type) -> dict[str, Method]:
     return found
 
 
-def instance_of(cls: type[StateMachine]) -> StateMachine:
+def instantiate(cls: type[StateMachine]) -> StateMachine:
     """Make an instance of a user's class. Raises InvalidArgument if its `__init__` needs arguments."""
     try:
         signature(cls).bind()
@@ -525,7 +537,7 @@ def machine_for(machine: Any = None) -> Machine:
     wrapped with sessions. A whole Machine is returned as it is. Raises InvalidArgument for anything else.
     """
     if isinstance(machine, type) and issubclass(machine, StateMachine):
-        machine = instance_of(machine)
+        machine = instantiate(machine)
     if machine is None:
         return SessionMachine(KeyValueMachine())
     if isinstance(machine, StateMachine):

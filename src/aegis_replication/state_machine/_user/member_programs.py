@@ -24,40 +24,40 @@ from aegis_replication._base.ids import NodeId
 from aegis_replication.errors import UNDECODABLE, InvalidCommand
 from aegis_replication.state_machine._instances.messages import CallInstance, InstanceCommand
 from aegis_replication.state_machine._instances.state import explain_missing
-from aegis_replication.state_machine._user.api import StateMachine, hints_of
+from aegis_replication.state_machine._user.api import StateMachine, resolve_type_hints
 from aegis_replication.state_machine._user.containers import set_defaults
-from aegis_replication.state_machine._user.fields import known_part, mark_exact
+from aegis_replication.state_machine._user.fields import mark_all_fields_required, strip_unknown_fields
 from aegis_replication.state_machine._user.instance_classes import classes_of, runners_of
-from aegis_replication.state_machine._user.machine import UPDATE_NODES_FIRST, UserMachine
-from aegis_replication.state_machine._user.type_forms import Form, form_of, records_in, type_of
+from aegis_replication.state_machine._user.machine import UPDATE_NODES_FIRST_ADVICE, UserMachine
+from aegis_replication.state_machine._user.type_forms import TypeForm, form_of, record_forms_in, type_from_form
 from aegis_replication.state_machine.base import COMPARABLE_FORMAT, Machine
 from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES
 from aegis_replication.state_machine.sessions import SessionMachine
 
-_PLAIN_BYTES_MAX: Final = 256 * 1024
+_DECOMPRESSED_BYTES_MAX: Final = 256 * 1024
 """How large a description may be once it is unpacked. It comes from a peer, which may be at fault."""
 
 _DESCRIPTION_BYTES_MAX: Final = 3_000
 """The space in a handshake for the descriptions of a key-value machine and its classes."""
 
-MIXED_PYTHON: Final = (
+MIXED_PYTHON_WARNING: Final = (
     "a command may give different results, such as sums of floats, and make the replicas diverge; upgrade all nodes "
     "soon"
 )
 """Why one class should not run on several minor versions of Python for long."""
 
 _encode = msgspec.msgpack.Encoder(order="deterministic").encode
-_plain = msgspec.msgpack.Decoder().decode
-_COMMAND: msgspec.msgpack.Decoder[tuple[bytes, int, int, msgspec.Raw]] = msgspec.msgpack.Decoder(
+_decode_untyped = msgspec.msgpack.Decoder().decode
+_COMMAND_DECODER: msgspec.msgpack.Decoder[tuple[bytes, int, int, msgspec.Raw]] = msgspec.msgpack.Decoder(
     tuple[bytes, int, int, msgspec.Raw]
 )
-_PARTS: msgspec.msgpack.Decoder[list[msgspec.Raw]] = msgspec.msgpack.Decoder(list[msgspec.Raw])
+_PARTS_DECODER: msgspec.msgpack.Decoder[list[msgspec.Raw]] = msgspec.msgpack.Decoder(list[msgspec.Raw])
 _NIL: Final = b"\xc0"
-_CLASSES: Final = msgspec.msgpack.Decoder(dict[str, bytes])
-_WITHOUT_SESSION: Final = _encode((b"", 0, 0, None)).removesuffix(_NIL)
+_CLASSES_DECODER: Final = msgspec.msgpack.Decoder(dict[str, bytes])
+_NO_SESSION_PREFIX: Final = _encode((b"", 0, 0, None)).removesuffix(_NIL)
 """The bytes that precede the body of a command without a session."""
 
-IsSame: TypeAlias = Callable[[int, msgspec.Raw, bytes], bool]
+ArgumentComparer: TypeAlias = Callable[[int, msgspec.Raw, bytes], bool]
 """A predicate: whether another program decodes the argument at a position to the value that the caller meant."""
 
 
@@ -65,7 +65,7 @@ class Parameter(msgspec.Struct, frozen=True, array_like=True):
     """One parameter of a command."""
 
     name: str
-    form: Form
+    form: TypeForm
     is_required: bool
 
 
@@ -82,7 +82,9 @@ class Command(msgspec.Struct, frozen=True, array_like=True):
         return [parameter.name for parameter in self.parameters]
 
 
-_DESCRIPTION: msgspec.msgpack.Decoder[tuple[str, list[Command]]] = msgspec.msgpack.Decoder(tuple[str, list[Command]])
+_DESCRIPTION_DECODER: msgspec.msgpack.Decoder[tuple[str, list[Command]]] = msgspec.msgpack.Decoder(
+    tuple[str, list[Command]]
+)
 
 
 def describe_commands(machine: Machine) -> bytes:
@@ -90,7 +92,7 @@ def describe_commands(machine: Machine) -> bytes:
     inner = getattr(machine, "inner", None)
     handlers: Iterable[type] = getattr(inner, "handlers", ())
     try:
-        commands = [_command(kind) for kind in handlers]
+        commands = [_describe_command(kind) for kind in handlers]
     except (TypeError, RecursionError, AttributeError):
         return b""
     if not commands:
@@ -117,15 +119,15 @@ def state_format(machine: Machine) -> int:
     """
     state = getattr(getattr(machine, "inner", None), "machine", None)
     if isinstance(state, StateMachine):
-        return COMPARABLE_FORMAT + (crc32(type(state).__name__.encode() + _records_of(type(state))) << 8)
-    return COMPARABLE_FORMAT + (crc32(b"".join(map(_records_of, classes_of(machine)))) << 8)
+        return COMPARABLE_FORMAT + (crc32(type(state).__name__.encode() + _record_forms_of(type(state))) << 8)
+    return COMPARABLE_FORMAT + (crc32(b"".join(map(_record_forms_of, classes_of(machine)))) << 8)
 
 
-def _records_of(cls: type[StateMachine]) -> bytes:
+def _record_forms_of(cls: type[StateMachine]) -> bytes:
     """Return the encoded forms of all classes with fields that the state of `cls` holds."""
-    hints = hints_of(cls, cls.__qualname__)
+    hints = resolve_type_hints(cls, cls.__qualname__)
     forms = [form_of(msgspec.inspect.type_info(hints[name])) for name in cls._aegis_attributes]
-    return b"".join(sorted({_encode(record) for form in forms for record in records_in(form)}))
+    return b"".join(sorted({_encode(record) for form in forms for record in record_forms_in(form)}))
 
 
 def minor_version(python: str) -> str:
@@ -134,7 +136,7 @@ def minor_version(python: str) -> str:
 
 
 @lru_cache(maxsize=1024)
-def _command(kind: type) -> Command:
+def _describe_command(kind: type) -> Command:
     """Describe the command with this message type. Cached, because every new replica asks and msgspec is slow here."""
     info: Any = msgspec.inspect.type_info(kind)
     parameters = [Parameter(field.encode_name, form_of(field.type), field.required) for field in info.fields]
@@ -150,15 +152,17 @@ class Program:
         """Raise ValueError for bytes that are no description."""
         try:
             stream = zlib.decompressobj()
-            self.kind, commands = _DESCRIPTION.decode(stream.decompress(description, _PLAIN_BYTES_MAX))
-            self.classes = _CLASSES.decode(stream.unused_data) if stream.unused_data else {}  # descriptions by name
+            self.kind, commands = _DESCRIPTION_DECODER.decode(stream.decompress(description, _DECOMPRESSED_BYTES_MAX))
+            self.classes = (
+                _CLASSES_DECODER.decode(stream.unused_data) if stream.unused_data else {}
+            )  # descriptions by name
         except (zlib.error, *UNDECODABLE) as error:
             raise ValueError(f"not a description of commands: {error}") from None
         self.commands = {command.tag: command for command in commands}
         # Decoders for single parameters, by the command's tag and the parameter's position. Made when they are needed.
         self._decoders: dict[tuple[str | int, int], msgspec.msgpack.Decoder[Any]] = {}
 
-    def find_obstacle(self, asked: Command, arguments: Sequence[msgspec.Raw], is_same: IsSame) -> str:
+    def find_obstacle(self, asked: Command, arguments: Sequence[msgspec.Raw], is_same: ArgumentComparer) -> str:
         """Say why this program can't read another program's command `asked` with these arguments; "" if it can.
 
         `is_same(position, argument, read)` tells whether what this program has `read` of an argument is what was meant.
@@ -185,8 +189,8 @@ class Program:
         form = command.parameters[position].form
         try:
             if decoder is None:
-                decoder = self._decoders[command.tag, position] = msgspec.msgpack.Decoder(type_of(form))
-            return _encode(decoder.decode(known_part(form, argument)))
+                decoder = self._decoders[command.tag, position] = msgspec.msgpack.Decoder(type_from_form(form))
+            return _encode(decoder.decode(strip_unknown_fields(form, argument)))
         except (*UNDECODABLE, LookupError, ValueError):  # TypeError: a type that can't be made here
             return None
 
@@ -198,15 +202,15 @@ class MemberPrograms:
         "_classes",
         "_decode",
         "_descriptions",
-        "_differing",
+        "_differing_programs",
         "_has_defaults",
         "_machine",
         "_member_count",
         "_other_machines",
-        "_own",
+        "_own_description",
         "_own_program",
-        "_types",
-        "_user",
+        "_command_types_by_tag",
+        "_user_machine",
         "kind",
     )
 
@@ -214,11 +218,13 @@ class MemberPrograms:
         # The kind of this node's machine: the name of a user's class, or "key-value".
         self.kind: str = getattr(getattr(machine, "inner", None), "kind", type(machine).__name__)
         # The description of this node's own program, and what that says; b"" and None if it can't be described.
-        self._own = describe_commands(machine)
-        handlers: Iterable[type] = getattr(getattr(machine, "inner", None), "handlers", ()) if self._own else ()
-        self._own_program = Program(self._own) if self._own else None
+        self._own_description = describe_commands(machine)
+        handlers: Iterable[type] = (
+            getattr(getattr(machine, "inner", None), "handlers", ()) if self._own_description else ()
+        )
+        self._own_program = Program(self._own_description) if self._own_description else None
         # The type of each own command, by its tag, and a decoder for all of them.
-        self._types = {_command(kind).tag: kind for kind in handlers}
+        self._command_types_by_tag = {_describe_command(kind).tag: kind for kind in handlers}
         self._decode: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(Union[(*handlers, None)])
         # Whether callers may leave out a parameter. Callers of key-value commands, whose tags are numbers, send all.
         commands = self._own_program.commands.values() if self._own_program is not None else ()
@@ -226,11 +232,11 @@ class MemberPrograms:
         self._has_defaults = any(type(command.tag) is str for command in optional)
         # The user's class, if its parameters hold classes with fields.
         inner = getattr(machine, "inner", None)
-        self._user = inner if isinstance(inner, UserMachine) and inner.with_records else None
+        self._user_machine = inner if isinstance(inner, UserMachine) and inner.with_records else None
         # The description that each other member sent last. It holds while the member is away: it may return unchanged.
         self._descriptions: dict[NodeId, bytes] = {}
         # Members whose program reads other commands than this one; None if it doesn't say which.
-        self._differing: dict[NodeId, Program | None] = {}
+        self._differing_programs: dict[NodeId, Program | None] = {}
         # Members that were started with another machine by mistake. They can carry out nothing that is logged here.
         self._other_machines: dict[NodeId, Program] = {}
         self._member_count = 1
@@ -238,12 +244,12 @@ class MemberPrograms:
         # For each class of a key-value machine, the members' versions of it.
         self._classes = {runner.kind: MemberPrograms(SessionMachine(runner)) for runner in runners_of(machine)}
 
-    def note_program(self, node: NodeId, description: bytes) -> None:
+    def record_member_program(self, node: NodeId, description: bytes) -> None:
         """Note which commands another member's program reads, as it describes them itself."""
         self._descriptions[node] = description
-        self._differing.pop(node, None)
+        self._differing_programs.pop(node, None)
         self._other_machines.pop(node, None)
-        if description != self._own:
+        if description != self._own_description:
             try:
                 program = Program(description) if description else None
             except ValueError:
@@ -251,10 +257,10 @@ class MemberPrograms:
             if program is not None and program.kind != self.kind:
                 self._other_machines[node] = program
             else:
-                self._differing[node] = program
-        known = self._differing.get(node, self._own_program)
+                self._differing_programs[node] = program
+        known = self._differing_programs.get(node, self._own_program)
         for name, versions in self._classes.items():
-            versions.note_program(node, known.classes.get(name, b"") if known else b"")
+            versions.record_member_program(node, known.classes.get(name, b"") if known else b"")
 
     def set_members(self, members: Collection[NodeId]) -> None:
         """Note who the members are, and forget nodes that are none any more."""
@@ -263,7 +269,7 @@ class MemberPrograms:
             versions.set_members(members)
         for node in self._descriptions.keys() - set(members):
             del self._descriptions[node]
-            self._differing.pop(node, None)
+            self._differing_programs.pop(node, None)
             self._other_machines.pop(node, None)
 
     def complete(self, command: bytes) -> bytes:
@@ -273,54 +279,61 @@ class MemberPrograms:
         started with another machine don't matter, and stop applying, if most members are known to have this leader's
         machine. Else the mistake may be this leader's. Then it refuses the command, which would stop the others.
         """
-        if not (self._own_program and (self._has_defaults or self._user or self._differing or self._other_machines)):
+        if not (
+            self._own_program
+            and (self._has_defaults or self._user_machine or self._differing_programs or self._other_machines)
+        ):
             return command
-        session, sequence, floor, body = _COMMAND.decode(command)
+        session, sequence, floor, body = _COMMAND_DECODER.decode(command)
         if bytes(body) == _NIL:
             return command
         alike = 1 + len(self._descriptions) - len(self._other_machines)
         if self._other_machines and 2 * alike <= self._member_count:
             other = min(self._other_machines)
-            raise InvalidCommand(f"{self._describe_mistake(other, 'the leader')}. Nothing was done")
-        tag, *given = _PARTS.decode(body)
+            raise InvalidCommand(f"{self._describe_wrong_machine(other, 'the leader')}. Nothing was done")
+        tag, *given = _PARTS_DECODER.decode(body)
         asked = self._own_program.commands[msgspec.msgpack.decode(tag)]
-        has_records = self._user is not None and self._types[asked.tag] in self._user.with_records
+        has_records = (
+            self._user_machine is not None and self._command_types_by_tag[asked.tag] in self._user_machine.with_records
+        )
         if has_records:
             self._require_known_fields(body)
-        elif len(given) == len(asked.parameters) and not self._differing:
+        elif len(given) == len(asked.parameters) and not self._differing_programs:
             return command
         arguments = self._agree_on_arguments(asked, body, given)
         is_exact = has_records and all(
             own.form == other.form
-            for program in filter(None, self._differing.values())
+            for program in filter(None, self._differing_programs.values())
             for own, other in zip(asked.parameters, program.commands[asked.tag].parameters, strict=False)
         )
         call = [tag, *arguments]
-        return _encode((session, sequence, floor, msgspec.Raw(mark_exact(call)) if is_exact else call))
+        return _encode((session, sequence, floor, msgspec.Raw(mark_all_fields_required(call)) if is_exact else call))
 
     def _require_known_fields(self, body: msgspec.Raw) -> None:
         """Raise InvalidCommand if the arguments of a call have fields that this node's class would ignore."""
-        assert self._user is not None, "only the calls of a user's class are checked"
+        assert self._user_machine is not None, "only the calls of a user's class are checked"
         try:
-            why = self._user.explain_unknown_fields(self._decode.decode(body), body)
+            why = self._user_machine.explain_unknown_fields(self._decode.decode(body), body)
         except UNDECODABLE as error:
             raise InvalidCommand(f"not a command of {self.kind}: {error}") from None
         if why:
-            raise InvalidCommand(f"{why}: {UPDATE_NODES_FIRST}. Nothing was done")
+            raise InvalidCommand(f"{why}: {UPDATE_NODES_FIRST_ADVICE}. Nothing was done")
 
     def _agree_on_arguments(self, asked: Command, body: msgspec.Raw, given: list[msgspec.Raw]) -> list[msgspec.Raw]:
         """Return the arguments to log for a call. Raises InvalidCommand if some member can't read them."""
         arguments = given  # they stay as they came, so that dicts keep their order
         if len(given) < len(asked.parameters):
-            arguments = given + _PARTS.decode(msgspec.msgpack.encode(self._decode.decode(body)))[1 + len(given) :]
+            arguments = (
+                given + _PARTS_DECODER.decode(msgspec.msgpack.encode(self._decode.decode(body)))[1 + len(given) :]
+            )
         count = len(arguments)
-        for program in self._differing.values():
+        for program in self._differing_programs.values():
             if program is None:
                 count = len(given)  # nobody knows which parameters that program has
                 continue
             known = program.commands.get(asked.tag)
             count = max(len(given), min(count, len(known.parameters) if known is not None else 0))
-        for node, program in sorted(self._differing.items()):
+        for node, program in sorted(self._differing_programs.items()):
             if program and (why := program.find_obstacle(asked, arguments[:count], self._is_same(asked))):
                 raise InvalidCommand(
                     f"{node} runs a version whose {why}: start {node} with the caller's version first, or remove it "
@@ -328,7 +341,7 @@ class MemberPrograms:
                 )
         return arguments[:count]
 
-    def complete_for_instance(self, command: bytes, asked: InstanceCommand, leader: NodeId) -> bytes:
+    def fill_in_instance_defaults(self, command: bytes, asked: InstanceCommand, leader: NodeId) -> bytes:
         """Check and complete the call within a command whose decoded body is `asked`, as `complete` does for others.
 
         Raises InvalidCommand if the call is malformed, or if a member lacks the class or can't read the call.
@@ -336,27 +349,27 @@ class MemberPrograms:
         name, versions = asked.class_name, self._classes.get(asked.class_name)
         if versions is None:
             raise InvalidCommand(f"{explain_missing(leader, name)}. Nothing was done")
-        for node, program in self._differing.items():
+        for node, program in self._differing_programs.items():
             if program is not None and name not in program.classes:
                 raise InvalidCommand(f"{explain_missing(node, name)}. Nothing was done")
         if not isinstance(asked, CallInstance):
             return command
-        call = _WITHOUT_SESSION + asked.call
+        call = _NO_SESSION_PREFIX + asked.call
         try:
             versions._machine.check(call)
         except InvalidCommand as error:
-            raise InvalidCommand(versions.explain_unknown(call, leader) or str(error)) from None
+            raise InvalidCommand(versions.explain_unknown_command(call, leader) or str(error)) from None
         if (completed := versions.complete(call)) is call:
             return command
-        body = CallInstance(name, asked.key, completed.removeprefix(_WITHOUT_SESSION))
-        return _encode((*_COMMAND.decode(command)[:3], body))
+        body = CallInstance(name, asked.key, completed.removeprefix(_NO_SESSION_PREFIX))
+        return _encode((*_COMMAND_DECODER.decode(command)[:3], body))
 
     @property
     def user_classes(self) -> list[str]:
         """The names of the users' classes that this node runs in the group."""
         return list(self._classes) if self.kind == KEYS_AND_VALUES else [self.kind]
 
-    def find_own_mistake(self) -> str:
+    def explain_own_wrong_machine(self) -> str:
         """Say, for operators, that most members replicate one other machine than this node; "" if they don't.
 
         As leader this node would refuse all commands.
@@ -364,17 +377,17 @@ class MemberPrograms:
         kinds = [program.kind for program in self._other_machines.values()]
         for node, program in sorted(self._other_machines.items()):
             if 2 * kinds.count(program.kind) > self._member_count:
-                return f"doesn't lead: {self._describe_mistake(node, 'this node')}"
+                return f"doesn't lead: {self._describe_wrong_machine(node, 'this node')}"
         return ""
 
-    def _describe_mistake(self, node: NodeId, leader: str) -> str:
+    def _describe_wrong_machine(self, node: NodeId, leader: str) -> str:
         """Say for operators that `node` was started with another machine than the leader."""
         kind = self._other_machines[node].kind
         return f"{node} replicates {kind}, and {leader} {self.kind}: start all nodes with the same state machine"
 
-    def _is_same(self, asked: Command) -> IsSame:
+    def _is_same(self, asked: Command) -> ArgumentComparer:
         """Return the function that compares what another program has read of the arguments of `asked`. See IsSame."""
-        fields = msgspec.structs.fields(self._types[asked.tag])
+        fields = msgspec.structs.fields(self._command_types_by_tag[asked.tag])
 
         def is_same(position: int, argument: msgspec.Raw, read: bytes) -> bool:
             """Return whether `read` means the same as the argument at `position`."""
@@ -382,16 +395,16 @@ class MemberPrograms:
             try:
                 meant, found = (_encode(set_defaults(own.decode(each))) for each in (argument, read))
                 # The values may differ only in fields that the other program lacks, and these must have defaults.
-                return read == meant or (found == meant and _is_within(_plain(read), _plain(meant)))
+                return read == meant or (found == meant and _is_within(_decode_untyped(read), _decode_untyped(meant)))
             except UNDECODABLE:  # such a field has no default
                 return False
 
         return is_same
 
-    def explain_unknown(self, command: bytes, leader: NodeId) -> str:
+    def explain_unknown_command(self, command: bytes, leader: NodeId) -> str:
         """Say why this node, the leader, can't read a command that another member can; "" if no member can."""
         try:
-            tag, *arguments = _PARTS.decode(_COMMAND.decode(command)[3])
+            tag, *arguments = _PARTS_DECODER.decode(_COMMAND_DECODER.decode(command)[3])
             name = msgspec.msgpack.decode(tag)
         except (*UNDECODABLE, ValueError):
             return ""
@@ -399,13 +412,15 @@ class MemberPrograms:
             return ""
         for node, other in sorted(self._other_machines.items()):
             if name in other.commands:
-                return self._describe_mistake(node, f"{leader}, which leads,")
-        for program in filter(None, self._differing.values()):
+                return self._describe_wrong_machine(node, f"{leader}, which leads,")
+        for program in filter(None, self._differing_programs.values()):
             asked = program.commands.get(name)
             if self._own_program is None or asked is None:
                 continue
-            if not program.find_obstacle(asked, arguments, _anything) and len(arguments) <= len(asked.parameters):
-                why = self._own_program.find_obstacle(asked, arguments, _anything)
+            if not program.find_obstacle(asked, arguments, _accept_any_value) and len(arguments) <= len(
+                asked.parameters
+            ):
+                why = self._own_program.find_obstacle(asked, arguments, _accept_any_value)
                 return (
                     f"{leader}, which leads, runs a version whose {why}: start {leader} with the caller's version first"
                     if why
@@ -414,7 +429,7 @@ class MemberPrograms:
         return ""
 
 
-def _anything(position: int, argument: msgspec.Raw, read: bytes) -> bool:
+def _accept_any_value(position: int, argument: msgspec.Raw, read: bytes) -> bool:
     """Accept any decodable value. Implements IsSame."""
     return True
 

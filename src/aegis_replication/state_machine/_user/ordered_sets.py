@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, KeysView, Set
 from operator import and_, or_, sub, xor
 from typing import Any
 
-_NUMBERS = frozenset((bool, int, float))
+_NUMBER_TYPES = frozenset((bool, int, float))
 
 
 class OrderedSet(set[Any]):
@@ -19,7 +19,7 @@ class OrderedSet(set[Any]):
 
     def __iter__(self) -> Iterator[Any]:
         size = len(self)
-        for member in _sorted(set.__iter__(self)):
+        for member in _sort_deterministically(set.__iter__(self)):
             yield member
             if len(self) != size:
                 raise RuntimeError("Set changed size during iteration")  # as any set does
@@ -28,7 +28,7 @@ class OrderedSet(set[Any]):
         """Remove the first member and return it; members that were added since the last `pop` may wait for the next."""
         while self:
             if not self._next:
-                self._next = _sorted(set.__iter__(self))
+                self._next = _sort_deterministically(set.__iter__(self))
                 self._next.reverse()
             member = self._next.pop()
             if member in self:
@@ -47,7 +47,7 @@ class OrderedFrozenSet(frozenset[Any]):
     """A frozenset whose members come in sorted order."""
 
     def __iter__(self) -> Iterator[Any]:
-        return iter(_sorted(frozenset.__iter__(self)))
+        return iter(_sort_deterministically(frozenset.__iter__(self)))
 
     def __repr__(self) -> str:
         return f"frozenset({{{', '.join(map(repr, self))}}})" if self else "frozenset()"
@@ -72,19 +72,19 @@ class OrderedKeys(KeysView[Any]):
         return repr(dict.keys(self._mapping))
 
 
-def one_order(members: Any) -> Any:
+def as_ordered_set(members: Any) -> Any:
     """Return a set or frozenset with the same members that iterates in the same order in every process.
 
     A set of numbers does so already and is returned as it is, since logged commands may rely on that order.
     """
     first = next(iter(members), ())  # all are of one type
     parts = first if type(first) is tuple else (first,)
-    if parts and all(type(part) in _NUMBERS for part in parts):
+    if parts and all(type(part) in _NUMBER_TYPES for part in parts):
         return members
     return OrderedSet(members) if isinstance(members, set) else OrderedFrozenSet(members)
 
 
-def _sorted(members: Iterator[Any]) -> list[Any]:
+def _sort_deterministically(members: Iterator[Any]) -> list[Any]:
     """Return all of `members` in an order that doesn't depend on the one in which they come."""
     listed = list(members)
     try:
@@ -94,7 +94,7 @@ def _sorted(members: Iterator[Any]) -> list[Any]:
     return listed
 
 
-def _ordered(kind: type, operator: Callable[..., Any]) -> Callable[..., Any]:
+def _wrap_set_operator(kind: type, operator: Callable[..., Any]) -> Callable[..., Any]:
     """Return `operator` of a builtin set, changed so that its result is of the class `kind`."""
 
     def ordered(self: Any, *others: Any) -> Any:
@@ -109,23 +109,23 @@ def _ordered(kind: type, operator: Callable[..., Any]) -> Callable[..., Any]:
 
 for _kind, _base in ((OrderedSet, set), (OrderedFrozenSet, frozenset)):
     for _name in ("and", "or", "sub", "xor", "rand", "ror", "rsub", "rxor"):
-        setattr(_kind, f"__{_name}__", _ordered(_kind, getattr(_base, f"__{_name}__")))
+        setattr(_kind, f"__{_name}__", _wrap_set_operator(_kind, getattr(_base, f"__{_name}__")))
     for _name in ("copy", "union", "intersection", "difference", "symmetric_difference"):
-        setattr(_kind, _name, _ordered(_kind, getattr(_base, _name)))
+        setattr(_kind, _name, _wrap_set_operator(_kind, getattr(_base, _name)))
 
 
-def _on_keys(operator: Callable[[Any, Any], Any], *, is_reflected: bool) -> Callable[[Any, Any], Any]:
+def _wrap_keys_operator(operator: Callable[[Any, Any], Any], *, is_reflected: bool) -> Callable[[Any, Any], Any]:
     """Return `operator` of the keys of a builtin dict, changed so that its result has the same order everywhere."""
 
     def operate(keys: OrderedKeys, other: Any) -> Any:
         """Apply the operator to the dict's keys, and return a set that has one order."""
         own = dict.keys(keys._mapping)
         other = dict.keys(other._mapping) if isinstance(other, OrderedKeys) else other
-        return one_order(operator(other, own) if is_reflected else operator(own, other))
+        return as_ordered_set(operator(other, own) if is_reflected else operator(own, other))
 
     return operate
 
 
 for _name, _operator in (("and", and_), ("or", or_), ("sub", sub), ("xor", xor)):
-    setattr(OrderedKeys, f"__{_name}__", _on_keys(_operator, is_reflected=False))
-    setattr(OrderedKeys, f"__r{_name}__", _on_keys(_operator, is_reflected=True))
+    setattr(OrderedKeys, f"__{_name}__", _wrap_keys_operator(_operator, is_reflected=False))
+    setattr(OrderedKeys, f"__r{_name}__", _wrap_keys_operator(_operator, is_reflected=True))

@@ -11,15 +11,15 @@ import msgspec
 from msgspec import inspect
 
 from aegis_replication.state_machine._user.containers import in_order, instead_of, set_defaults
-from aegis_replication.state_machine._user.fields import show_fields, unknown_fields
+from aegis_replication.state_machine._user.fields import format_field_paths, unknown_fields
 from aegis_replication.state_machine._user.type_forms import form_with_records
 
-SIGNED_64 = range(-(2**63), 2**63)
+INT64_RANGE = range(-(2**63), 2**63)
 
 RESULT_BYTES_MAX = 8 * 1024 * 1024
 """How many bytes of a result one packet to a client can hold."""
 
-_PLAIN = frozenset((bool, int, float, type(None)))
+_FIXED_SIZE_TYPES = frozenset((bool, int, float, type(None)))
 
 
 class Shape(NamedTuple):
@@ -33,7 +33,7 @@ class Shape(NamedTuple):
     has_parts: bool = False  # whether a value can hold others that can be changed in place
     has_defaults: bool = False  # whether values hold dataclasses with optional fields
 
-    def joined(self, other: "Shape") -> "Shape":
+    def merged_with(self, other: "Shape") -> "Shape":
         """Return the shape of a type that holds, or is, either of the two."""
         return Shape(
             self.mutable or other.mutable,
@@ -45,9 +45,9 @@ class Shape(NamedTuple):
             self.has_defaults or other.has_defaults,
         )
 
-    def holding(self, *, mutable: bool = True, **own: bool) -> "Shape":
+    def as_container(self, *, mutable: bool = True, **own: bool) -> "Shape":
         """Return the shape of a container of values with this shape."""
-        return self.joined(Shape(mutable, has_parts=self.mutable, **own))
+        return self.merged_with(Shape(mutable, has_parts=self.mutable, **own))
 
 
 class ChangedByLoading(TypeError):
@@ -58,7 +58,7 @@ class Unsupported(Exception):
     """The type can't be replicated. The text says why, and what to use instead."""
 
 
-_ATOMS = (
+_ATOMIC_TYPES = (
     inspect.NoneType,
     inspect.BoolType,
     inspect.IntType,
@@ -74,7 +74,7 @@ _ATOMS = (
     inspect.EnumType,
     inspect.LiteralType,
 )
-_SORTABLE = (
+_SORTABLE_TYPES = (
     inspect.BoolType,
     inspect.IntType,
     inspect.FloatType,
@@ -87,7 +87,7 @@ _SORTABLE = (
 
 def shape_of(hint: Any) -> Shape:
     """Return the shape of the annotation `hint`. Raises Unsupported if it can't be replicated."""
-    shape = _Walk().visit(_information(hint))
+    shape = _ShapeVisitor().visit(_type_info(hint))
     if shape.has_set and shape.has_other_keys:
         raise Unsupported(
             "holds a set and a dict whose keys aren't text: use tuple keys joined into text, or two attributes"
@@ -97,18 +97,18 @@ def shape_of(hint: Any) -> Shape:
 
 def holds_text_set(hint: Any) -> bool:
     """Whether values of the annotation `hint` can hold sets that Python orders anew in each process."""
-    return _Walk().visit(_information(hint)).has_text_set
+    return _ShapeVisitor().visit(_type_info(hint)).has_text_set
 
 
 def key_and_value(hint: Any) -> tuple[Any, Any] | None:
     """Return the types of keys and values of a plain dict[...]; None for any other type. Raises Unsupported."""
-    info = _information(hint)
+    info = _type_info(hint)
     plain = isinstance(info, inspect.DictType) and info.min_length is None and info.max_length is None
     arguments = get_args(hint)
     return (arguments[0], arguments[1]) if plain and len(arguments) == 2 else None
 
 
-def _information(hint: Any) -> inspect.Type:
+def _type_info(hint: Any) -> inspect.Type:
     """Return what msgspec says of an annotation. Raises Unsupported if it can't decode it."""
     try:
         return inspect.type_info(hint)
@@ -116,12 +116,12 @@ def _information(hint: Any) -> inspect.Type:
         raise Unsupported(f"can't be decoded: {error}") from None
 
 
-class _Walk:
+class _ShapeVisitor:
     """Finds the shape of a type from the shapes of the types that it holds."""
 
     def __init__(self) -> None:
         # The classes around the type that is being visited.
-        self._inside: list[type] = []
+        self._enclosing_classes: list[type] = []
 
     def visit(self, info: inspect.Type) -> Shape:
         """Return the shape of one type. Raises Unsupported."""
@@ -130,32 +130,32 @@ class _Walk:
                 return self.visit(inner)
             case inspect.AnyType():
                 raise Unsupported("is not fully typed: specify the element types, such as dict[str, int] or list[str]")
-            case _ if isinstance(info, _ATOMS):
+            case _ if isinstance(info, _ATOMIC_TYPES):
                 return Shape()
             case inspect.ByteArrayType():
                 return Shape(mutable=True)
             case inspect.UnionType(types=types):
-                return self._all(types)
+                return self._visit_all(types)
             case inspect.TupleType(item_types=types):
-                return self._all(types).holding(mutable=False)
+                return self._visit_all(types).as_container(mutable=False)
             case inspect.VarTupleType(item_type=item):
-                return self.visit(item).holding(mutable=False)
+                return self.visit(item).as_container(mutable=False)
             case inspect.ListType(item_type=item):
-                return self.visit(item).holding()
+                return self.visit(item).as_container()
             case inspect.SetType(item_type=item) | inspect.FrozenSetType(item_type=item):
                 _require_sortable(item)
-                is_text = _is_text(item)
+                is_text = _has_randomized_hash(item)
                 return Shape(mutable=isinstance(info, inspect.SetType), has_set=True, has_text_set=is_text)
             case inspect.DictType(key_type=key, value_type=value):
                 other_keys = not isinstance(key, inspect.StrType)
-                return self._all((key, value)).holding(has_other_keys=other_keys)
+                return self._visit_all((key, value)).as_container(has_other_keys=other_keys)
             case inspect.StructType(cls=cls, fields=fields):
                 return self._fields(cls, fields, (get_origin(cls) or cls).__struct_config__.frozen)
             case inspect.DataclassType(cls=cls, fields=fields):
                 if (options := getattr(get_origin(cls) or cls, "__dataclass_params__", None)) is None:
                     raise Unsupported(f"uses {cls.__qualname__}, a class of attrs: use a dataclass or a msgspec.Struct")
                 shape = self._fields(cls, fields, options.frozen)
-                return shape.joined(Shape(has_defaults=not all(field.required for field in fields)))
+                return shape.merged_with(Shape(has_defaults=not all(field.required for field in fields)))
             case inspect.NamedTupleType(cls=cls, fields=fields):
                 return self._fields(cls, fields, True)
             case inspect.TypedDictType(cls=cls, fields=fields):
@@ -164,22 +164,22 @@ class _Walk:
         instead = instead_of(name, "use a dataclass, a msgspec.Struct or a builtin type")
         raise Unsupported(f"uses {name}, which has no encoding: {instead}")
 
-    def _all(self, infos: tuple[inspect.Type, ...]) -> Shape:
+    def _visit_all(self, infos: tuple[inspect.Type, ...]) -> Shape:
         """Return the shape of a type that can hold values of all these types."""
         shape = Shape()
         for info in infos:
-            shape = shape.joined(self.visit(info))
+            shape = shape.merged_with(self.visit(info))
         return shape
 
     def _fields(self, cls: type, fields: tuple[inspect.Field, ...], frozen: bool) -> Shape:
         """Return the shape of a class with these fields."""
-        if cls in self._inside:  # values could nest so deeply that only some nodes can decode them
+        if cls in self._enclosing_classes:  # values could nest so deeply that only some nodes can decode them
             raise Unsupported(f"uses {cls.__qualname__}, which contains itself: keep such values in a dict by id")
-        self._inside.append(cls)
-        shape = self._all(tuple(field.type for field in fields)).holding(
+        self._enclosing_classes.append(cls)
+        shape = self._visit_all(tuple(field.type for field in fields)).as_container(
             mutable=not frozen, has_post_init=hasattr(get_origin(cls) or cls, "__post_init__")
         )
-        self._inside.pop()
+        self._enclosing_classes.pop()
         return shape
 
 
@@ -191,27 +191,27 @@ def _require_sortable(item: inspect.Type) -> None:
                 _require_sortable(each)
         case inspect.VarTupleType(item_type=each):
             _require_sortable(each)
-        case _ if not isinstance(item, _SORTABLE):
+        case _ if not isinstance(item, _SORTABLE_TYPES):
             raise Unsupported(
                 f"has a set of {type(item).__name__.removesuffix('Type')}, which can't be sorted: "
                 "use a set of one of int, str, bytes, float, date, UUID or tuples of these"
             )
 
 
-def _is_text(item: inspect.Type) -> bool:
+def _has_randomized_hash(item: inspect.Type) -> bool:
     """Whether Python hashes such elements differently in each process."""
     match item:
         case inspect.TupleType(item_types=types):
-            return any(map(_is_text, types))
+            return any(map(_has_randomized_hash, types))
         case inspect.VarTupleType(item_type=each):
-            return _is_text(each)
+            return _has_randomized_hash(each)
     return isinstance(item, (inspect.StrType, inspect.BytesType, inspect.DateType))
 
 
 class Codec:
     """Encodes and decodes values of one annotated type. Raises TypeError for values that aren't of this type."""
 
-    __slots__ = ("_decode", "_encode", "_exact", "_form", "shape")
+    __slots__ = ("_decode", "_encode", "_exact_scalar_type", "_form", "shape")
 
     def __init__(self, hint: Any, *, beside_set: bool = False) -> None:
         """`beside_set` says that snapshots keep each value together with a set, which sorts the dicts in it too."""
@@ -220,7 +220,7 @@ class Codec:
         self._encode: Callable[[Any], bytes] = msgspec.msgpack.Encoder(order=order).encode
         self._decode: Callable[[bytes], Any] = msgspec.msgpack.Decoder(hint).decode
         # The annotation if it is a builtin type whose values come back from a snapshot as they are, else None.
-        self._exact: Any = hint if hint in (int, str, bytes, bool, float) else None
+        self._exact_scalar_type: Any = hint if hint in (int, str, bytes, bool, float) else None
         self._form = form_with_records(hint)
 
     def encode(self, value: Any) -> bytes:
@@ -241,37 +241,37 @@ class Codec:
         except (msgspec.MsgspecError, ValueError) as error:
             raise TypeError(str(error)) from None
 
-    def restored(self, data: bytes) -> Any:
+    def decode_for_state(self, data: bytes) -> Any:
         """Return the value that `encode` wrote, for use in a state: its sets have the same order on all replicas."""
         return self.in_order(self.decode(data))
 
-    def read_whole(self, data: bytes) -> Any:
-        """Return the same as `restored`. Raises TypeError if `data` has fields that the value would lose."""
-        value = self.restored(data)
+    def decode_all_fields(self, data: bytes) -> Any:
+        """Return the same as `decode_for_state`. Raises TypeError if `data` has fields that the value would lose."""
+        value = self.decode_for_state(data)
         if self._form and (again := self.encode(value)) != data:  # another version of the class wrote it
             lost = unknown_fields(self._form, data, "$")
             if lost and (lost := lost - unknown_fields(self._form, again, "$")):  # which __post_init__ may add
-                raise TypeError(f"its type has no field {show_fields(lost)}")
+                raise TypeError(f"its type has no field {format_field_paths(lost)}")
         return value
 
     def in_order(self, value: Any) -> Any:
-        """Return `value` with the same order on all replicas for its sets, as `restored` does."""
+        """Return `value` with the same order on all replicas for its sets, as `decode_for_state` does."""
         return in_order(value) if self.shape.has_text_set else value
 
-    def settled(self, value: Any) -> Any:
+    def normalized(self, value: Any) -> Any:
         """Return `value` as it would come back from a snapshot. It shares nothing that can change with `value`."""
-        exact = self._exact
-        plain = type(value) is exact and (exact is not int or value in SIGNED_64) and value == value
+        exact = self._exact_scalar_type
+        plain = type(value) is exact and (exact is not int or value in INT64_RANGE) and value == value
         if plain and (exact is not str or value.isascii()):  # other text may hold half a surrogate pair
             return value
-        return self.loaded(self.encode(value))
+        return self.decode_stable(self.encode(value))
 
-    def loaded(self, data: bytes) -> Any:
-        """Return the same as `restored`. Raises TypeError if each decoding would change the value."""
-        value = self.restored(data)
-        return self.stable(value) if self.shape.has_post_init else value
+    def decode_stable(self, data: bytes) -> Any:
+        """Return the same as `decode_for_state`. Raises TypeError if each decoding would change the value."""
+        value = self.decode_for_state(data)
+        return self.require_stable(value) if self.shape.has_post_init else value
 
-    def stable(self, value: Any) -> Any:
+    def require_stable(self, value: Any) -> Any:
         """Return a decoded value. Raises ChangedByLoading if decoding it again would change it."""
         encoded = self.encode(value)
         if self.encode(self.decode(encoded)) != encoded:
@@ -280,8 +280,8 @@ class Codec:
 
     def answer(self, value: Any) -> Any:
         """Return `value` as a result: checked and copied, with sorted lists for sets, whose bytes are always equal."""
-        if type(value) in _PLAIN or (type(value) in (str, bytes) and len(value) <= RESULT_BYTES_MAX // 8):
-            return self.settled(value)  # too short to exceed the limit
+        if type(value) in _FIXED_SIZE_TYPES or (type(value) in (str, bytes) and len(value) <= RESULT_BYTES_MAX // 8):
+            return self.normalized(value)  # too short to exceed the limit
         encoded = self.encode(value)
         if len(encoded) > RESULT_BYTES_MAX:  # else the command would be applied, and its client never get the result
             raise TypeError(f"{len(encoded):,} bytes, {RESULT_BYTES_MAX:,} are the most: answer in parts")
@@ -289,7 +289,7 @@ class Codec:
         return msgspec.msgpack.decode(self.encode(settled)) if self.shape.has_set else settled
 
 
-class CompletingCodec(Codec):
+class DefaultFillingCodec(Codec):
     """A Codec whose restored values encode to the same bytes, whichever version of their dataclasses wrote them.
 
     Otherwise a field that an earlier version lacked would stay absent from the encoding.
@@ -297,7 +297,7 @@ class CompletingCodec(Codec):
 
     __slots__ = ()
 
-    def restored(self, data: bytes) -> Any:
+    def decode_for_state(self, data: bytes) -> Any:
         """Return the value that `encode` wrote, with all fields set."""
         value = self.in_order(self.decode(data))
         if self.shape.has_defaults:

@@ -45,7 +45,7 @@ class MethodCall(Protocol[Owner_contra, P, Result_co, Reply_co]):
     ) -> Reply_co: ...
 
 
-class Marked(Protocol[P, Result_co]):
+class MarkedMethod(Protocol[P, Result_co]):
     """The result of @command and @query."""
 
     @overload

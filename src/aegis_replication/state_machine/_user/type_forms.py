@@ -7,10 +7,10 @@ from typing import Any, Final, Literal, Union
 import msgspec
 from msgspec import inspect
 
-Form = str | list[Any]
+TypeForm = str | list[Any]
 """A type as data: the name of the class by which msgspec describes it, or a list of a word and the type's parts."""
 
-_ATOMS: Final[dict[str, Any]] = {
+_ATOMIC_FORMS: Final[dict[str, Any]] = {
     "NoneType": None,
     "BoolType": bool,
     "IntType": int,
@@ -21,7 +21,7 @@ _ATOMS: Final[dict[str, Any]] = {
 }
 
 
-def form_of(info: inspect.Type) -> Form:
+def form_of(info: inspect.Type) -> TypeForm:
     """Return the form of a type that `msgspec.inspect.type_info` describes."""
     match info:
         case inspect.Metadata(type=inner):
@@ -57,41 +57,41 @@ def _field_form(field: inspect.Field) -> list[Any]:
     return [field.encode_name, form_of(field.type), field.required]
 
 
-def records_in(form: Form) -> list[Form]:
+def record_forms_in(form: TypeForm) -> list[TypeForm]:
     """Return the forms of all classes with fields that a type holds, including itself."""
     if isinstance(form, str) or form[0] == "values":
         return []
     if form[0] != "fields":
-        return [each for part in form[1:] for each in records_in(part)]
-    return [form, *(each for _, part, _ in form[5:] for each in records_in(part))]
+        return [each for part in form[1:] for each in record_forms_in(part)]
+    return [form, *(each for _, part, _ in form[5:] for each in record_forms_in(part))]
 
 
-def form_with_records(hint: Any) -> Form:
+def form_with_records(hint: Any) -> TypeForm:
     """Return the form of an annotation, or "" if it holds no class with fields."""
     form = form_of(inspect.type_info(hint))
-    return form if records_in(form) else ""
+    return form if record_forms_in(form) else ""
 
 
-def type_of(form: Form) -> Any:
+def type_from_form(form: TypeForm) -> Any:
     """Return a type that reads the same bytes as the one that `form` was made of, as far as this program knows it."""
     if isinstance(form, str):
-        return _ATOMS.get(form, Any)
+        return _ATOMIC_FORMS.get(form, Any)
     kind, *parts = form
     if kind == "union":
-        return Union[tuple(map(type_of, parts))]  # noqa: UP007 - of types that are known only now
+        return Union[tuple(map(type_from_form, parts))]  # noqa: UP007 - of types that are known only now
     if kind == "tuple":
-        return tuple[tuple(map(type_of, parts))]  # type: ignore[misc]
+        return tuple[tuple(map(type_from_form, parts))]  # type: ignore[misc]
     if kind == "list":
-        return list[type_of(parts[0])]  # type: ignore[misc]
+        return list[type_from_form(parts[0])]  # type: ignore[misc]
     if kind == "dict":
-        return dict[type_of(parts[0]), type_of(parts[1])]  # type: ignore[misc]
+        return dict[type_from_form(parts[0]), type_from_form(parts[1])]  # type: ignore[misc]
     if kind == "values":
-        return _one_of(parts)
+        return _literal_or_enum_type(parts)
     is_array, is_strict, tag, tag_field, *fields = parts
     absent = None if is_array else msgspec.UNSET  # which an array has no way to leave out
     return msgspec.defstruct(
         "Fields",
-        [_field(field, absent) for field in fields],
+        [_field_from_form(field, absent) for field in fields],
         array_like=is_array,
         forbid_unknown_fields=is_strict,
         tag=tag,
@@ -99,15 +99,15 @@ def type_of(form: Form) -> Any:
     )
 
 
-def _one_of(values: Sequence[Any]) -> Any:
+def _literal_or_enum_type(values: Sequence[Any]) -> Any:
     """Return a type for these values: a Literal for text and whole numbers, an Enum for others."""
     if all(type(value) in (str, int) for value in values):
         return Literal[tuple(values)]
     return Enum("Values", {f"value{number}": value for number, value in enumerate(values)})
 
 
-def _field(field: list[Any], absent: Any) -> tuple[str, Any] | tuple[str, Any, Any]:
+def _field_from_form(field: list[Any], absent: Any) -> tuple[str, Any] | tuple[str, Any, Any]:
     """Return a field for msgspec.defstruct, made of what `_field_form` returned. `absent` is the default value."""
     name, form, is_required = field
-    hint = type_of(form)
+    hint = type_from_form(form)
     return (name, hint) if is_required else (name, Union[(hint, type(absent))], absent)  # noqa: UP007

@@ -19,14 +19,14 @@ from aegis_replication._base.ids import GroupId
 from aegis_replication.errors import CorruptRecord, ProtocolError
 from aegis_replication.state_machine._coordination.tables import Tables
 from aegis_replication.state_machine._persistent import PersistentStore
-from aegis_replication.state_machine._references import Layers, Reference, Totals, reference_in
+from aegis_replication.state_machine._references import Layers, Reference, RowTotals, decode_reference
 from aegis_replication.state_machine.base import STEP_KEYS, Steps, finish
 from aegis_replication.state_machine.store import ROW_OVERHEAD_BYTES, Cut, OnRemoved, OrderedStore, Row, Stored
 from aegis_replication.storage._disk_store import indexes, tables
 from aegis_replication.storage._disk_store.engine import Write
 from aegis_replication.storage._disk_store.gaps import Gaps
 from aegis_replication.storage._disk_store.table_space import TableSpace
-from aegis_replication.storage._disk_store.tables import ABSENT, Encoded, Tally, decode_item, encode, row_bytes
+from aegis_replication.storage._disk_store.tables import ABSENT, EncodedRow, RowTally, decode_item, encode, row_bytes
 
 BATCH_BYTES: Final = 256 * 1024
 """The size of a batch, and of a step of long work. Either blocks the event loop for a few milliseconds."""
@@ -44,15 +44,17 @@ class DiskStore(PersistentStore):
     counts_by_scanning = True
 
     def __init__(self, space: TableSpace, group: GroupId, batch_bytes: int = BATCH_BYTES) -> None:
-        self._space, self._engine, self._group, self._batch_bytes = space, space.engine, group, batch_bytes
+        self._table_space, self._engine, self._group, self._batch_bytes = space, space.engine, group, batch_bytes
         self._references: list[Reference] | None = None  # collected during `checkpoint`
         self._siblings: list[DiskStore] = []
-        self._discarded_for: CorruptRecord | None = None
-        self._is_waiting = False  # whether a step can't continue before the engine takes a write
-        self._indexes = {field: indexes.DiskIndex(field, self._find, self._index_entries) for field in indexes.FIELDS}
-        self._install(0, Layers(), 0, 0)
+        self._discard_cause: CorruptRecord | None = None
+        self._is_waiting_for_engine = False  # whether a step can't continue before the engine takes a write
+        self._indexes = {
+            field: indexes.DiskIndex(field, self._get_encoded, self._index_entries) for field in indexes.INDEXED_FIELDS
+        }
+        self._replace_contents(0, Layers(), 0, 0)
 
-    def _install(self, table: int, layers: Layers, keys: int, size_bytes: int) -> None:
+    def _replace_contents(self, table: int, layers: Layers, keys: int, size_bytes: int) -> None:
         """Replace the contents, and drop buffered writes."""
         self._table, self._prefix, self._layers = table, tables.row_prefix(table), layers
         self._keys, self.size_bytes = keys, size_bytes
@@ -62,7 +64,7 @@ class DiskStore(PersistentStore):
         self._buffer_bytes = 0
         self._prefetched: dict[bytes, bytes | None] = {}  # rows as the store's table has them, without the buffer
         self._is_splitting = self.needs_checkpoint = False
-        self._tally: Tally | None = None  # of the running `count_moving`
+        self._tally: RowTally | None = None  # of the running `count_moving`
         self._absorbed_to = b""  # lower keys have been copied out of the layers
         self._swept_to: bytes | None = None  # after that, no lower key has an ABSENT row; None unless sweeping
         self._gaps = Gaps()  # runs of ABSENT rows, which are not gaps to the engine
@@ -74,7 +76,7 @@ class DiskStore(PersistentStore):
 
     def open_sibling(self) -> "DiskStore":
         """Return a further empty store, which takes part in the checkpoints and the maintenance of this one."""
-        self._siblings.append(DiskStore(self._space, self._group, self._batch_bytes))
+        self._siblings.append(DiskStore(self._table_space, self._group, self._batch_bytes))
         return self._siblings[-1]
 
     def keep_siblings(self, kept: Collection[OrderedStore]) -> None:
@@ -103,15 +105,15 @@ class DiskStore(PersistentStore):
 
     def get(self, key: bytes, /) -> Stored | None:
         """Return the item of `key`, or None."""
-        encoded = self._find(key)
+        encoded = self._get_encoded(key)
         return decode_item(encoded) if encoded else None
 
-    def _find(self, key: bytes) -> bytes:
+    def _get_encoded(self, key: bytes) -> bytes:
         """Return the encoded item of `key`, or ABSENT."""
         if key in self._buffer:
             return self._buffer[key]
         found = self._prefetched[key] if key in self._prefetched else self._engine.get(self._prefix + key)
-        if found is None and self._layers.tables and tables.owns(self._layers, key):
+        if found is None and self._layers.tables and tables.owns_key(self._layers, key):
             for layer in self._layers.tables:
                 if (found := self._engine.get(tables.row_prefix(layer) + key)) is not None:
                     break
@@ -133,10 +135,10 @@ class DiskStore(PersistentStore):
         """Iterate over the keys and items of a range."""
         return ((key, decode_item(encoded)) for key, encoded in self._read(start, end, reverse))
 
-    def _read(self, start: bytes, end: bytes | None = None, reverse: bool = False) -> Iterator[Encoded]:
+    def _read(self, start: bytes, end: bytes | None = None, reverse: bool = False) -> Iterator[EncodedRow]:
         """Iterate over the encoded rows that a range has at the time of this call. Reads the first one at once."""
         if self._gaps.bounds:
-            start, end = self._gaps.narrow(start, end)
+            start, end = self._gaps.narrow_range(start, end)
         rows, first, absent = self._scan(start, end, reverse), [], None
         for row in rows:
             if row[1]:
@@ -147,18 +149,18 @@ class DiskStore(PersistentStore):
             self._gaps.add(start, absent + b"\0")
         elif absent is not None and end is not None:
             self._gaps.add(absent, end)
-        return chain(first, tables.present(rows))
+        return chain(first, tables.present_rows(rows))
 
     def _scan(
         self, start: bytes, end: bytes | None = None, reverse: bool = False, *, fill_cache: bool = True
-    ) -> Iterator[Encoded]:
+    ) -> Iterator[EncodedRow]:
         """Iterate over the encoded rows that a range has at the time of this call, including ABSENT rows."""
         self.write_buffer()
         return tables.scan(
             self._engine, self._buffer, self._table, self._layers, start, end, reverse=reverse, fill_cache=fill_cache
         )
 
-    def _batch_of(self, rows: Iterator[Encoded]) -> list[Encoded]:
+    def _take_batch(self, rows: Iterator[EncodedRow]) -> list[EncodedRow]:
         """Take as many rows as one batch holds."""
         taken, size = [], 0
         for row in rows:
@@ -178,13 +180,13 @@ class DiskStore(PersistentStore):
         if not start and end is None:
             return self._keys
         rows = self._read(start, end)
-        count = len(self._batch_of(islice(rows, _SMALL_RANGE_KEYS)))
+        count = len(self._take_batch(islice(rows, _SMALL_RANGE_KEYS)))
         if next(rows, None) is None:
             return count
         if not any(self._read(b"", start)) and (end is None or not any(self._read(end))):
             return self._keys
-        count += 1 + len(self._batch_of(rows))
-        while batch := self._batch_of(rows):
+        count += 1 + len(self._take_batch(rows))
+        while batch := self._take_batch(rows):
             count += len(batch)
             yield STEP_KEYS
         return count
@@ -196,7 +198,7 @@ class DiskStore(PersistentStore):
     def _index_entries(self, start: bytes) -> Iterator[bytes]:
         """Iterate over one index from the entry `start` on, including entries that are out of date."""
         self.write_buffer()
-        buffered = [entry for row in self._buffer.items() for entry in indexes.entries_of(*row)]
+        buffered = [entry for row in self._buffer.items() for entry in indexes.index_entries_of(*row)]
         sources = [indexes.scan_entries(self._engine, table, start) for table in (self._table, *self._layers.tables)]
         sources.append(iter(sorted(entry for entry in buffered if entry >= start and entry[0] == start[0])))
         return map(itemgetter(0), groupby(merge(*sources)))
@@ -205,9 +207,9 @@ class DiskStore(PersistentStore):
 
     def put(self, key: bytes, item: Stored) -> Stored | None:
         """Set the item of `key`. Return the previous item, or None."""
-        found, encoded = self._find(key), encode(item)
+        found, encoded = self._get_encoded(key), encode(item)
         if len(item) > indexes.LEASE_FIELD:
-            for entry in indexes.entries_of(key, encoded):
+            for entry in indexes.index_entries_of(key, encoded):
                 index = self._indexes[entry[0]]
                 index.lowest = min(index.lowest, entry)
         self._keys += 1
@@ -215,7 +217,7 @@ class DiskStore(PersistentStore):
         if self._gaps.bounds:
             self._gaps.fill([key])
         self._change(key, found, encoded)
-        return self._uncount(key, found) if found else None
+        return self._subtract_from_totals(key, found) if found else None
 
     def put_all(self, items: Iterable[tuple[bytes, tuple[bytes, int]]]) -> None:
         """Call `put` for each key and its item of the short form. Keys that are new take a faster path."""
@@ -241,19 +243,19 @@ class DiskStore(PersistentStore):
 
     def delete(self, key: bytes) -> Stored | None:
         """Remove `key`. Return its item, or None if the key was absent."""
-        if not (found := self._find(key)):
+        if not (found := self._get_encoded(key)):
             return None
         self._change(key, found, ABSENT)
-        return self._uncount(key, found)
+        return self._subtract_from_totals(key, found)
 
     def delete_first(self, start: bytes, end: bytes | None, limit: int) -> list[tuple[bytes, Stored]]:
         """Remove and return at most `limit` keys and items from the start of a range, and at most one batch."""
-        rows = self._batch_of(islice(self._read(start, end), limit))
+        rows = self._take_batch(islice(self._read(start, end), limit))
         for key, found in rows:
             self._change(key, found, ABSENT)
-        return [(key, self._uncount(key, found)) for key, found in rows]
+        return [(key, self._subtract_from_totals(key, found)) for key, found in rows]
 
-    def _uncount(self, key: bytes, encoded: bytes) -> Stored:
+    def _subtract_from_totals(self, key: bytes, encoded: bytes) -> Stored:
         """Subtract a replaced row from the totals, and return its item."""
         item: Stored = decode_item(encoded)
         self._keys -= 1
@@ -270,12 +272,12 @@ class DiskStore(PersistentStore):
             self._tally.add([(key, after)])
         size = len(key) + len(before) + len(after) + _ROW_COST_BYTES
         if len(before) >= _SHRINK_FACTOR * len(after):
-            self._note_deleted(self._prefix + key, size)
+            self._count_deleted(self._prefix + key, size)
         self._buffer_bytes += size
         if self._buffer_bytes >= self._batch_bytes:
             self.write_buffer()
 
-    def _note_deleted(self, engine_key: bytes, size_bytes: int) -> None:
+    def _count_deleted(self, engine_key: bytes, size_bytes: int) -> None:
         """Count a row or an undo record whose space the engine should free."""
         self._deleted_bytes += size_bytes
         self._engine.note_garbage(engine_key, engine_key, size_bytes)
@@ -284,31 +286,31 @@ class DiskStore(PersistentStore):
         """Write the buffer and its undo record as one batch. Returns False, keeping both, if the engine refuses."""
         if not self._buffer:
             return True
-        if self._space.is_refusing:
+        if self._table_space.is_refusing_writes:
             return False
-        table = self._own_table()
-        batch = self._space.header(table).batches
-        writes = _writes(table, self._layers, self._buffer.items(), self._replaced.items())
+        table = self._writable_table()
+        batch = self._table_space.header(table).batches
+        writes = _replacement_writes(table, self._layers, self._buffer.items(), self._replaced.items())
         writes.append((tables.undo_key(table, batch), encode(self._replaced)))
-        if not self._space.write(table, writes, batches=batch + 1):
+        if not self._table_space.write(table, writes, batches=batch + 1):
             return False
         self._prefetched = {key: row for key, row in self._prefetched.items() if key not in self._buffer}
         self._buffer, self._replaced, self._buffer_bytes = {}, {}, 0
         return True
 
-    def _own_table(self) -> int:
+    def _writable_table(self) -> int:
         """Return the table that takes this store's writes, allocating it at the first call."""
         if not self._table:
-            self._table = self._space.new_table(self._group)
+            self._table = self._table_space.new_table(self._group)
             self._prefix = tables.row_prefix(self._table)
         return self._table
 
-    def _insist(self, write: Callable[..., bool], *arguments: object, **keywords: int) -> Iterator[None]:
+    def _retry_until_written(self, write: Callable[..., bool], *arguments: object, **keywords: int) -> Iterator[None]:
         """Call `write` in each step until it succeeds."""
         while not write(*arguments, **keywords):
-            self._is_waiting = True
+            self._is_waiting_for_engine = True
             yield
-        self._is_waiting = False
+        self._is_waiting_for_engine = False
 
     @property
     def is_stalled(self) -> bool:
@@ -318,43 +320,43 @@ class DiskStore(PersistentStore):
         if self.needs_checkpoint and self._engine.is_behind and self.deleted_bytes >= self._batch_bytes:
             return not self._engine.full
         is_buffer_full = self._buffer_bytes >= self._batch_bytes and not self._engine.full
-        return self._space.is_refusing and (
-            self._is_waiting or is_buffer_full or any(store.is_stalled for store in self._siblings)
+        return self._table_space.is_refusing_writes and (
+            self._is_waiting_for_engine or is_buffer_full or any(store.is_stalled for store in self._siblings)
         )
 
     # --- snapshots and checkpoints ---
 
     def snapshot(self, piece_bytes: int, start: bytes = b"") -> Iterator[list[Row]]:
         """Return the rows from `start` on as of this call, in pieces."""
-        return tables.decode_pieces(tables.present(self._scan(start, fill_cache=False)), piece_bytes)
+        return tables.decode_pieces(tables.present_rows(self._scan(start, fill_cache=False)), piece_bytes)
 
     def restore(self, pieces: Iterable[list[Row]]) -> Iterator[None]:
         """Replace all items atomically by filling a new table. Raises ProtocolError unless the keys ascend."""
-        table, keys, size_bytes, last = self._space.new_table(self._group), 0, 0, None
+        table, keys, size_bytes, last = self._table_space.new_table(self._group), 0, 0, None
         for rows in pieces:
             for row in rows:
                 if last is not None and row[0] <= last:
                     raise ProtocolError(f"not a key-value snapshot: key {row[0]!r:.80} occurs twice or out of order")
                 last = row[0]
             keys, size_bytes = keys + len(rows), size_bytes + tables.size_of(rows)
-            writes = _writes(table, Layers(), [(row[0], encode(row[1:])) for row in rows])
-            yield from self._insist(self._space.write, table, writes)
+            writes = _replacement_writes(table, Layers(), [(row[0], encode(row[1:])) for row in rows])
+            yield from self._retry_until_written(self._table_space.write, table, writes)
             yield
-        self._install(table, Layers(), keys, size_bytes)
+        self._replace_contents(table, Layers(), keys, size_bytes)
         self.needs_checkpoint = True
 
     def checkpoint(self, freeze: Callable[[], Iterator[bytes]]) -> Iterator[bytes] | None:
         """Call a machine's `freeze` so that it returns a checkpoint. Returns None if the engine takes no writes now."""
         stores, references = self.with_siblings(), list[Reference]()
         for store in stores:
-            if not store.write_buffer() or (store._table and not self._space.write(store._table, ())):
+            if not store.write_buffer() or (store._table and not self._table_space.write(store._table, ())):
                 return None
         for store in stores:
-            self._space.releasing[store._table] += store._deleted_bytes
+            self._table_space.releasable_bytes[store._table] += store._deleted_bytes
             store._references, store.needs_checkpoint, store._deleted_bytes = references, False, 0
         try:
             pieces = freeze()
-            self._space.on_checkpoint_begun(self._group, references)
+            self._table_space.on_checkpoint_begun(self._group, references)
         finally:
             for store in stores:
                 store._references = None
@@ -364,7 +366,7 @@ class DiskStore(PersistentStore):
         """Return the encoded pieces of `snapshot`, or a single reference if called during `checkpoint`."""
         if self._references is None:
             return map(encode, self.snapshot(piece_bytes))
-        batches = self._space.header(self._table).batches
+        batches = self._table_space.header(self._table).batches
         reference = Reference(self._table, batches, self._layers, self._keys, self.size_bytes, piece_bytes)
         return self.resolve([reference.encode()])
 
@@ -372,59 +374,61 @@ class DiskStore(PersistentStore):
         """Return `pieces` with each reference replaced by its rows, or unchanged if called during `checkpoint`."""
         listed = list(pieces)
         if self._references is None:
-            return chain(*map(self._space.expand, listed))
-        self._references += filter(None, map(reference_in, listed))
+            return chain(*map(self._table_space.expand_checkpoint_piece, listed))
+        self._references += filter(None, map(decode_reference, listed))
         return iter(listed)
 
     def attach(self, reference: Reference) -> Iterator[None]:
         """Return to the state of `reference` by undoing the later batches. A crash in between is harmless."""
-        space, table = self._space, reference.table
+        space, table = self._table_space, reference.table
         layers = replace(reference.layers, low=max(reference.layers.low, reference.at))
         if space.header(table).is_frozen:  # a shard that was split off later may be reading it
             table, layers = space.new_table(self._group), replace(layers, tables=reference.tables)
         for batch, replaced in tables.undo_records(self._engine, space.headers, reference):
-            writes = _writes(table, layers, replaced.items(), self._indexed_rows(table, replaced))
+            writes = _replacement_writes(table, layers, replaced.items(), self._indexed_rows(table, replaced))
             if table == reference.table:
                 writes.append((tables.undo_key(table, batch), None))
-            yield from self._insist(space.write, table, writes, batches=batch if table == reference.table else 0)
+            yield from self._retry_until_written(
+                space.write, table, writes, batches=batch if table == reference.table else 0
+            )
             if table == reference.table:
-                self._note_deleted(tables.undo_key(table, batch), sum(map(len, replaced.values())))
+                self._count_deleted(tables.undo_key(table, batch), sum(map(len, replaced.values())))
             yield
-        self._install(table, layers, reference.keys, reference.size_bytes)
+        self._replace_contents(table, layers, reference.keys, reference.size_bytes)
 
-    def _indexed_rows(self, table: int, keys: Iterable[bytes]) -> list[Encoded]:
+    def _indexed_rows(self, table: int, keys: Iterable[bytes]) -> list[EncodedRow]:
         """Return the rows that `keys` have in a table, or none if its indexes are empty."""
-        if not any(any(indexes.scan_entries(self._engine, table, bytes([field]))) for field in indexes.FIELDS):
+        if not any(any(indexes.scan_entries(self._engine, table, bytes([field]))) for field in indexes.INDEXED_FIELDS):
             return []
         return [(key, self._engine.get(tables.row_prefix(table) + key) or ABSENT) for key in keys]
 
     # --- splits ---
 
-    def count_moving(self, cut: Cut) -> Iterator[Totals | None]:
+    def count_moving(self, cut: Cut) -> Iterator[RowTotals | None]:
         """Count the rows that `cut` moves: a fixed view of them in steps, and each later write as it happens."""
         rows = self._scan(b"" if cut.is_hashed else cut.at, fill_cache=False)
-        tally = self._tally = Tally(Layers(is_hashed=cut.is_hashed, low=cut.at))
+        tally = self._tally = RowTally(Layers(is_hashed=cut.is_hashed, low=cut.at))
         try:
             while self._tally is tally:
-                tally.add(batch := self._batch_of(rows))
-                yield None if batch else Totals(tally.keys, tally.size_bytes)
+                tally.add(batch := self._take_batch(rows))
+                yield None if batch else RowTotals(tally.keys, tally.size_bytes)
         finally:
             if self._tally is tally:
                 self._tally = None
 
     def split_off(
-        self, cut: Cut, piece_bytes: int, *, totals: Totals | None = None, on_removed: OnRemoved | None = None
+        self, cut: Cut, piece_bytes: int, *, totals: RowTotals | None = None, on_removed: OnRemoved | None = None
     ) -> Steps:
         """Remove the keys that `cut` moves without copying them. Return one encoded Reference, or none if none move."""
         moved = yield from self.detach(cut.at, piece_bytes, is_hashed=cut.is_hashed, totals=totals)
         return [moved.encode()] if moved.keys else []
 
-    def detach(self, at: bytes, piece_bytes: int, *, is_hashed: bool, totals: Totals | None = None) -> Steps:
+    def detach(self, at: bytes, piece_bytes: int, *, is_hashed: bool, totals: RowTotals | None = None) -> Steps:
         """Freeze the table, and return a Reference to the rows from the token `at` on.
 
         If `totals` of these rows are given, no row is read, and the reference has no number of pieces.
         """
-        for _ in self._insist(self._freeze_table):
+        for _ in self._retry_until_written(self._freeze_table):
             yield STEP_KEYS
         layers = replace(self._layers, is_hashed=is_hashed)
         scanned = layers if is_hashed else replace(layers, low=max(layers.low, at))
@@ -432,22 +436,22 @@ class DiskStore(PersistentStore):
         keys = size_bytes = pieces = 0
         if totals is None:
             self._is_splitting = True
-            for count, size in tables.piece_sizes(self._engine, self._space.headers, moved):
+            for count, size in tables.piece_sizes(self._engine, self._table_space.headers, moved):
                 keys, size_bytes, pieces = keys + count, size_bytes + size, pieces + bool(count)
                 yield STEP_KEYS
         else:
             keys, size_bytes = totals.keys, totals.size_bytes
-        kept = replace(layers, high=tables.lower_end(layers.high, at))
-        self._install(0, kept, self._keys - keys, self.size_bytes - size_bytes)
+        kept = replace(layers, high=tables.min_range_end(layers.high, at))
+        self._replace_contents(0, kept, self._keys - keys, self.size_bytes - size_bytes)
         return replace(moved, keys=keys, size_bytes=size_bytes, pieces=pieces)
 
     def _freeze_table(self) -> bool:
         """Turn the store's table into its top layer. Returns False if the engine refuses the writes."""
-        if not self.write_buffer() or (self._table and not self._space.write(self._table, (), is_frozen=True)):
+        if not self.write_buffer() or (self._table and not self._table_space.write(self._table, (), is_frozen=True)):
             return False
         if self._table:
             layers = replace(self._layers, tables=(self._table, *self._layers.tables))
-            self._install(0, layers, self._keys, self.size_bytes)
+            self._replace_contents(0, layers, self._keys, self.size_bytes)
         return True
 
     @property
@@ -467,19 +471,19 @@ class DiskStore(PersistentStore):
         if not self.has_layers or self._is_splitting or not self.write_buffer():
             return False
         if self._swept_to is not None:
-            self._sweep(self._swept_to)
-        elif not (rows := self._batch_of(self._scan(self._absorbed_to))):
+            self._sweep_tombstones(self._swept_to)
+        elif not (rows := self._take_batch(self._scan(self._absorbed_to))):
             self._layers, self.needs_checkpoint, self._swept_to = Layers(), True, b""
-        elif self._space.write(self._own_table(), _writes(self._table, self._layers, rows)):
+        elif self._table_space.write(self._writable_table(), _replacement_writes(self._table, self._layers, rows)):
             self._absorbed_to = rows[-1][0] + b"\0"
         return True
 
-    def _sweep(self, start: bytes) -> None:
+    def _sweep_tombstones(self, start: bytes) -> None:
         """Remove the ABSENT rows among one batch of rows, now that they have no layers to hide.
 
         This needs an undo record, because the last durable checkpoint may still have the layers.
         """
-        rows = self._batch_of(self._scan(start, fill_cache=False))
+        rows = self._take_batch(self._scan(start, fill_cache=False))
         self._swept_to = rows[-1][0] + b"\0" if rows else None
         for key, item in rows:
             if not item:
@@ -499,16 +503,18 @@ class DiskStore(PersistentStore):
     @property
     def damage(self) -> CorruptRecord | None:
         """The engine's damage, unless this store has discarded its rows for it."""
-        return None if self._engine.damage is self._discarded_for else self._engine.damage
+        return None if self._engine.damage is self._discard_cause else self._engine.damage
 
     def discard(self) -> None:
         """Forget all rows."""
-        self._discarded_for = self._engine.damage
+        self._discard_cause = self._engine.damage
         for store in self.with_siblings():
-            store._install(0, Layers(), 0, 0)
+            store._replace_contents(0, Layers(), 0, 0)
 
 
-def _writes(table: int, layers: Layers, rows: Collection[Encoded], replaced: Iterable[Encoded] = ()) -> list[Write]:
+def _replacement_writes(
+    table: int, layers: Layers, rows: Collection[EncodedRow], replaced: Iterable[EncodedRow] = ()
+) -> list[Write]:
     """Return the writes that put `rows` and their index entries in the place of the rows `replaced`."""
     entries = indexes.entry_writes(table, replaced, None) + indexes.entry_writes(table, rows, b"")
     return entries + tables.row_writes(table, rows, has_layers=bool(layers.tables))

@@ -35,7 +35,7 @@ class Gaps:
         if len(self.bounds) > 2 * GAPS_MAX:
             self.bounds.clear()
 
-    def narrow(self, start: bytes, end: bytes | None) -> tuple[bytes, bytes | None]:
+    def narrow_range(self, start: bytes, end: bytes | None) -> tuple[bytes, bytes | None]:
         """Return a range without the gaps at its two ends. Its start may then lie after its end."""
         if (low := bisect_right(self.bounds, start)) % 2:
             start = self.bounds[low]
@@ -43,10 +43,10 @@ class Gaps:
             return start, self.bounds[high - 1]
         return start, end
 
-    def parts(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
+    def ranges_outside_gaps(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         """Iterate over the parts of [start, end) that are in no gap."""
         while True:
-            start, narrowed_end = self.narrow(start, end)
+            start, narrowed_end = self.narrow_range(start, end)
             if not narrowed_end or start >= (end := narrowed_end):
                 return
             low, high = bisect_right(self.bounds, start), bisect_left(self.bounds, end)

@@ -14,31 +14,31 @@ LEASE_FIELD: Final = 4
 EXPIRY_FIELD: Final = 5
 """The positions of the lease and of `expires_ms` in an item of the long form."""
 
-FIELDS: Final = (LEASE_FIELD, EXPIRY_FIELD)
-_LONG_ITEM: Final = 0x96
+INDEXED_FIELDS: Final = (LEASE_FIELD, EXPIRY_FIELD)
+_LONG_ITEM_FIRST_BYTE: Final = 0x96
 """The first byte of an encoded item that has these fields."""
 
 _KEY_OFFSET: Final = 9
 
 
-def _entry(field: int, number: int, key: bytes) -> bytes:
+def _encode_index_entry(field: int, number: int, key: bytes) -> bytes:
     """Return the entry that says that the item of `key` has `number` in `field`."""
     return bytes([field]) + number.to_bytes(8, "big") + key
 
 
-def entries_of(key: bytes, encoded: bytes) -> list[bytes]:
+def index_entries_of(key: bytes, encoded: bytes) -> list[bytes]:
     """Return the entries of a row."""
-    if not encoded or encoded[0] != _LONG_ITEM:
+    if not encoded or encoded[0] != _LONG_ITEM_FIRST_BYTE:
         return []
     item = decode_item(encoded)
-    return [_entry(field, item[field], key) for field in FIELDS if item[field]]
+    return [_encode_index_entry(field, item[field], key) for field in INDEXED_FIELDS if item[field]]
 
 
 def entry_writes(table: int, rows: Iterable[tuple[bytes, bytes]], value: bytes | None) -> list[Write]:
     """Return the writes that add the entries of `rows` if `value` is b"", or delete them if it is None."""
     prefix = header_key(table)
-    long_rows = [row for row in rows if row[1] and row[1][0] == _LONG_ITEM]
-    return [(prefix + entry, value) for row in long_rows for entry in entries_of(*row)]
+    long_rows = [row for row in rows if row[1] and row[1][0] == _LONG_ITEM_FIRST_BYTE]
+    return [(prefix + entry, value) for row in long_rows for entry in index_entries_of(*row)]
 
 
 def scan_entries(engine: Engine, table: int, start: bytes) -> Iterator[bytes]:
@@ -53,14 +53,14 @@ class DiskIndex:
     def __init__(
         self, field: int, find: Callable[[bytes], bytes], candidates: Callable[[bytes], Iterator[bytes]]
     ) -> None:
-        self._field, self._find, self._candidates = field, find, candidates
+        self._field, self._find_item, self._scan_candidates = field, find, candidates
         self._end = bytes([field + 1])
         self.reset()
 
     def reset(self) -> None:
         """Forget where the index begins, since the store's contents were replaced."""
         # No entry is lower. Leaders ask for the first entry in every turn, and many deleted ones may precede it.
-        self.lowest = _entry(self._field, 0, b"")
+        self.lowest = _encode_index_entry(self._field, 0, b"")
 
     def add(self, pair: tuple[int, bytes], /) -> None:
         """Do nothing: the store has added the entry with its row."""
@@ -70,21 +70,21 @@ class DiskIndex:
 
     def irange(self, minimum: tuple[int, bytes], /) -> Iterator[tuple[int, bytes]]:
         """Iterate over the pairs of a number and a key from `minimum` on."""
-        for entry in self._entries(_entry(self._field, *minimum)):
+        for entry in self._entries(_encode_index_entry(self._field, *minimum)):
             yield int.from_bytes(entry[1:_KEY_OFFSET], "big"), entry[_KEY_OFFSET:]
 
     def _entries(self, start: bytes) -> Iterator[bytes]:
         """Yield the current entries from `start` on."""
         if self.lowest != self._end and not self._is_current(self.lowest):
-            self.lowest = next(filter(self._is_current, self._candidates(self.lowest)), self._end)
+            self.lowest = next(filter(self._is_current, self._scan_candidates(self.lowest)), self._end)
         if self.lowest == self._end:
             return
         if start <= self.lowest:
             start = self.lowest + b"\0"
             yield self.lowest
-        yield from filter(self._is_current, self._candidates(start))
+        yield from filter(self._is_current, self._scan_candidates(start))
 
     def _is_current(self, entry: bytes) -> bool:
         """Return whether an entry matches the present item of its key."""
         key = entry[_KEY_OFFSET:]
-        return entry in entries_of(key, self._find(key))
+        return entry in index_entries_of(key, self._find_item(key))

@@ -7,7 +7,7 @@ from typing import Final
 
 from aegis_replication._base.ids import GroupId
 from aegis_replication.errors import CorruptRecord
-from aegis_replication.state_machine._references import reference_in
+from aegis_replication.state_machine._references import decode_reference
 from aegis_replication.storage._disk_store.disk_store import BATCH_BYTES, DiskStore
 from aegis_replication.storage._disk_store.engine import Engine
 from aegis_replication.storage._disk_store.table_space import TableSpace
@@ -16,7 +16,7 @@ from aegis_replication.storage.snapshots import FileSnapshots
 # Deleted rows stay in undo records until a checkpoint, which the few bytes of their log entries don't make due. So one
 # is requested once the node has deleted so many batches, or fewer if deletions have paused for some rounds.
 _DELETED_BATCHES_MAX: Final = 128
-_DELETED_BATCHES_IDLE: Final = 8
+_DELETED_BATCHES_IDLE_MAX: Final = 8
 _IDLE_ROUNDS: Final = 20
 
 
@@ -50,7 +50,7 @@ class DiskState:
     def _keep_tables(self, group: GroupId, checkpoint: Iterable[bytes]) -> None:
         """Keep the tables that a checkpoint refers to."""
         with suppress(CorruptRecord):  # the replica meets the same error, and repairs its state
-            for reference in filter(None, map(reference_in, checkpoint)):
+            for reference in filter(None, map(decode_reference, checkpoint)):
                 self.space.keep(group, reference.tables)
 
     def open_store(self, group: GroupId) -> DiskStore:
@@ -62,7 +62,7 @@ class DiskState:
         """Make the rows of all checkpoints so far durable. May be called in another thread. Raises StorageError."""
         self.engine.flush()
 
-    def sendable(self, group: GroupId) -> FileSnapshots:
+    def sendable_snapshots(self, group: GroupId) -> FileSnapshots:
         """Return where the snapshots of `group` are that followers and backups can be sent."""
         return self.exports if group in self.stores else self.snapshots
 
@@ -75,7 +75,7 @@ class DiskState:
     def needs_attention(self) -> bool:
         """Whether replicas may be waiting for the engine or have to act, so that the host must wake them."""
         is_checkpoint_due = any(store.needs_checkpoint for store in self.stores.values())
-        return is_checkpoint_due or self.space.is_refusing or bool(self.engine.damage or self.engine.full)
+        return is_checkpoint_due or self.space.is_refusing_writes or bool(self.engine.damage or self.engine.full)
 
     @property
     def has_layers(self) -> bool:
@@ -92,15 +92,15 @@ class DiskState:
             if any(store.damage for store in stores):
                 return False
             space.reset()
-        if space.is_refusing or self.engine.full:
-            space.probe()
-        if space.is_refusing:
+        if space.is_refusing_writes or self.engine.full:
+            space.probe_writable()
+        if space.is_refusing_writes:
             return False
         space.collect_garbage()
         for store in stores:
             for each in store.with_siblings():
                 each.write_buffer()
-        if not space.is_refusing:
+        if not space.is_refusing_writes:
             self.engine.reclaim()
         self._request_checkpoints()
         with suppress(CorruptRecord):  # `engine.damage` reports it
@@ -113,7 +113,7 @@ class DiskState:
         total = sum(deleted.values())
         self._idle_rounds = self._idle_rounds + 1 if total <= self._deleted_bytes else 0
         self._deleted_bytes = total
-        batches = _DELETED_BATCHES_IDLE if self._idle_rounds >= _IDLE_ROUNDS else _DELETED_BATCHES_MAX
+        batches = _DELETED_BATCHES_IDLE_MAX if self._idle_rounds >= _IDLE_ROUNDS else _DELETED_BATCHES_MAX
         if total >= batches * self._batch_bytes:
             for store, size_bytes in deleted.items():
                 store.needs_checkpoint |= size_bytes * len(deleted) >= total

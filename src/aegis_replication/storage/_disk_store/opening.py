@@ -28,7 +28,7 @@ log = logging.getLogger("aegis.storage")
 
 STORE_NAME: Final = "store"
 EXPORTS_NAME: Final = "exports"
-_PROGRESS_SECONDS: Final = 2.0
+_PROGRESS_INTERVAL_SECONDS: Final = 2.0
 
 
 def require_engine() -> None:
@@ -44,13 +44,13 @@ def _open_engine(snapshots: FileSnapshots, *, read_only: bool = False) -> Engine
     require_engine()
     from aegis_replication.storage._disk_store.rocks import RocksEngine
 
-    path = _beside(snapshots, STORE_NAME)
+    path = _path_in_data_directory(snapshots, STORE_NAME)
     if read_only and not os.path.isdir(path):
         raise CorruptRecord(path, 0, "the rows that a checkpoint refers to", "no such directory")
     return RocksEngine(path, read_only=read_only)
 
 
-def _beside(snapshots: FileSnapshots, name: str) -> str:
+def _path_in_data_directory(snapshots: FileSnapshots, name: str) -> str:
     """Return the path of `name` in the data directory of `snapshots`."""
     return os.path.join(os.path.dirname(snapshots.path), name)
 
@@ -60,11 +60,11 @@ def open_state(snapshots: FileSnapshots, store: StoreKind) -> DiskState | None:
 
     Raises ConfigError or StorageError.
     """
-    is_on_disk = bool(snapshots.checkpoints()) or os.path.isdir(_beside(snapshots, STORE_NAME))
+    is_on_disk = bool(snapshots.checkpoints()) or os.path.isdir(_path_in_data_directory(snapshots, STORE_NAME))
     if store == "disk" or (is_on_disk and store == "auto"):
         if not is_on_disk and snapshots.groups():
             log.info("%s: converting to the disk store", os.path.dirname(snapshots.path))
-        files, exports = RealFiles(), _beside(snapshots, EXPORTS_NAME)
+        files, exports = RealFiles(), _path_in_data_directory(snapshots, EXPORTS_NAME)
         engine = _open_engine(snapshots)
         try:
             files.make_directory(exports)
@@ -75,7 +75,7 @@ def open_state(snapshots: FileSnapshots, store: StoreKind) -> DiskState | None:
     if is_on_disk:
         expand_checkpoints(snapshots, partial(full_pieces, snapshots))
         for name in (EXPORTS_NAME, STORE_NAME):
-            shutil.rmtree(_beside(snapshots, name), ignore_errors=True)
+            shutil.rmtree(_path_in_data_directory(snapshots, name), ignore_errors=True)
         log.info("%s: converted to the memory store", os.path.dirname(snapshots.path))
     return None
 
@@ -91,7 +91,7 @@ def expand_checkpoints(snapshots: FileSnapshots, pieces_of: Callable[[GroupId, E
                 writer.write(piece)
                 written += len(piece)
                 if now_seconds() >= report_at:
-                    report_at = now_seconds() + _PROGRESS_SECONDS
+                    report_at = now_seconds() + _PROGRESS_INTERVAL_SECONDS
                     progress = f"group {number} of {len(checkpoints)}, {written >> 20} MiB written"
                     log.info("%s: converting to the memory store: %s", root, progress)
             writer.finish()
@@ -109,4 +109,4 @@ def full_pieces(snapshots: FileSnapshots, group: GroupId, snapshot: EntryId) -> 
     with closing(_open_engine(snapshots, read_only=True)) as engine:
         space = TableSpace(engine, Random())
         for piece in pieces:
-            yield from space.expand(piece)
+            yield from space.expand_checkpoint_piece(piece)

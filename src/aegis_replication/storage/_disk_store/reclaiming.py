@@ -17,7 +17,7 @@ import rocksdict
 
 from aegis_replication.storage._disk_store.engine import AFTER_ALL_KEYS
 
-Garbage: TypeAlias = tuple[bytes, bytes, int]
+GarbageRange: TypeAlias = tuple[bytes, bytes, int]
 """The first and the last key of a range, and how many bytes were deleted in or near it."""
 
 _MEBIBYTE: Final = 1024 * 1024
@@ -30,7 +30,7 @@ BACKGROUND_ERRORS: Final = "rocksdb.background-errors"
 _FILE_NAME: Final = "garbage"
 _SAMPLE_BYTES: Final = 64 * 1024
 _SAMPLES_MAX: Final = 4096
-_SHARE: Final = 4  # a file is compacted once one part in so many is garbage
+_GARBAGE_RATIO_DIVISOR: Final = 4  # a file is compacted once one part in so many is garbage
 _WORTHWHILE_BYTES: Final = 2 * _MEBIBYTE
 _FILES_PER_ROUND: Final = 16
 _BACKLOG_BYTES: Final = 128 * _MEBIBYTE
@@ -44,16 +44,16 @@ class Reclaimer:
 
     def __init__(self, db: Any, path: str) -> None:
         self._db, self._file = db, Path(path, _FILE_NAME)
-        self._new: list[Garbage] = []
+        self._new_samples: list[GarbageRange] = []
         self._unsampled_bytes = 0
         self._backlog_bytes = 0  # of the single rows that were deleted since the last round began
         self._thread: threading.Thread | None = None
         self._is_closing = False
         # While a round runs, only its thread uses these.
-        self._garbage: list[Garbage] = []
+        self._garbage: list[GarbageRange] = []
         self._next_round_at = 0.0
         with suppress(OSError, msgspec.DecodeError):
-            self._garbage = msgspec.msgpack.decode(self._file.read_bytes(), type=list[Garbage])
+            self._garbage = msgspec.msgpack.decode(self._file.read_bytes(), type=list[GarbageRange])
         self._has_more = bool(self._garbage)
 
     def note(self, first: bytes, last: bytes, size_bytes: int) -> None:
@@ -62,7 +62,7 @@ class Reclaimer:
         if first == last:
             self._backlog_bytes += size_bytes
         if self._unsampled_bytes >= _SAMPLE_BYTES:
-            self._new.append((first, last, self._unsampled_bytes))
+            self._new_samples.append((first, last, self._unsampled_bytes))
             self._unsampled_bytes = 0
 
     @property
@@ -73,31 +73,31 @@ class Reclaimer:
     @property
     def is_due(self) -> bool:
         """Whether `start` should be called."""
-        if not (self._new or self._has_more) or (self._thread is not None and self._thread.is_alive()):
+        if not (self._new_samples or self._has_more) or (self._thread is not None and self._thread.is_alive()):
             return False
         return self.is_behind or time.monotonic() >= self._next_round_at
 
     def start(self) -> None:
         """Begin a round. All deletions that were noted must have been written."""
-        self._take_samples()
+        self._merge_new_samples()
         # Not a daemon: the interpreter must not end while a thread is inside RocksDB.
         thread = threading.Thread(target=self._run_round, name="aegis-store-space", daemon=False)
         with suppress(RuntimeError):  # the interpreter is ending, or has too many threads
             thread.start()
             self._thread = thread
 
-    def _take_samples(self) -> None:
+    def _merge_new_samples(self) -> None:
         """Add the new samples to the others, and merge neighbours if there are too many."""
-        garbage = sorted(self._garbage + self._new)
+        garbage = sorted(self._garbage + self._new_samples)
         while len(garbage) > _SAMPLES_MAX:
             pairs = [garbage[at : at + 2] for at in range(0, len(garbage), 2)]
             garbage = [(*max(pair, key=lambda each: each[2])[:2], _size_of(pair)) for pair in pairs]
-        self._garbage, self._new, self._has_more, self._backlog_bytes = garbage, [], True, 0
+        self._garbage, self._new_samples, self._has_more, self._backlog_bytes = garbage, [], True, 0
 
     def _run_round(self) -> None:
         """Compact the ranges that are due."""
         began_at, errors = time.monotonic(), self._db.property_int_value(BACKGROUND_ERRORS)
-        self._save()
+        self._save_samples()
         ranges, rest = plan(self._garbage, self._db.live_files())
         options = rocksdict.CompactOptions()
         options.set_exclusive_manual_compaction(False)
@@ -108,12 +108,12 @@ class Reclaimer:
         has_failed = self._db.property_int_value(BACKGROUND_ERRORS) != errors  # `compact_range` reports nothing
         if ranges and not (has_failed or self._is_closing):
             self._garbage = rest
-            self._save()
+            self._save_samples()
         self._has_more, now = bool(ranges), time.monotonic()
         pause = _RETRY_SECONDS if has_failed else _PAUSE_SECONDS
         self._next_round_at = now + max(pause, _PAUSE_FACTOR * (now - began_at))
 
-    def _save(self) -> None:
+    def _save_samples(self) -> None:
         """Write the samples to the file. If it is lost, their space returns only with later compactions."""
         with suppress(OSError):
             self._file.write_bytes(msgspec.msgpack.encode(self._garbage))
@@ -126,12 +126,12 @@ class Reclaimer:
                 self._db.flush()  # unlike the next call, this releases the GIL while it flushes
             self._db.cancel_all_background(False)
             self._thread.join()
-        if self._new:
-            self._take_samples()
-            self._save()
+        if self._new_samples:
+            self._merge_new_samples()
+            self._save_samples()
 
 
-def plan(garbage: list[Garbage], files: list[dict[str, Any]]) -> tuple[list[list[bytes]], list[Garbage]]:
+def plan(garbage: list[GarbageRange], files: list[dict[str, Any]]) -> tuple[list[list[bytes]], list[GarbageRange]]:
     """Return the first and last keys of the ranges to compact now, and the garbage that remains.
 
     The files of the last level divide the keys into sections, which are compacted as a whole.
@@ -140,10 +140,10 @@ def plan(garbage: list[Garbage], files: list[dict[str, Any]]) -> tuple[list[list
     bottom = sorted((file["start_key"], file["size"]) for file in files if file["level"] == last_level > 0)
     bottom = bottom or [(b"", 0)]
     starts = [b"", *(start for start, _ in bottom[1:]), AFTER_ALL_KEYS]
-    sections: defaultdict[int, list[Garbage]] = defaultdict(list)
+    sections: defaultdict[int, list[GarbageRange]] = defaultdict(list)
     for each in garbage:
         sections[bisect_right(starts, each[0]) - 1].append(each)
-    due = [at for at in sorted(sections) if _size_of(sections[at]) * _SHARE >= bottom[at][1]]
+    due = [at for at in sorted(sections) if _size_of(sections[at]) * _GARBAGE_RATIO_DIVISOR >= bottom[at][1]]
     if sum(_size_of(sections[at]) for at in due) < _WORTHWHILE_BYTES:
         return [], garbage
     ranges: list[list[bytes]] = []
@@ -156,6 +156,6 @@ def plan(garbage: list[Garbage], files: list[dict[str, Any]]) -> tuple[list[list
     return ranges, [each for section in sections.values() for each in section]
 
 
-def _size_of(garbage: list[Garbage]) -> int:
+def _size_of(garbage: list[GarbageRange]) -> int:
     """Return the sum of the sizes."""
     return sum(each[2] for each in garbage)

@@ -20,13 +20,13 @@ from weakref import WeakSet
 import rocksdict
 
 from aegis_replication._base.descriptors import release_descriptors, reserve_descriptors
-from aegis_replication._base.forks import in_children
+from aegis_replication._base.forks import call_after_fork
 from aegis_replication._base.greenlets import threads_are_greenlets
 from aegis_replication.errors import CorruptRecord, DiskFailed, StorageError
 from aegis_replication.storage._disk_store.engine import Write
 from aegis_replication.storage._disk_store.file_pacing import FilePacer
 from aegis_replication.storage._disk_store.reclaiming import BACKGROUND_ERRORS, TABLE_BYTES, Reclaimer
-from aegis_replication.storage._disk_store.rocks_options import WRITE_BUFFER_BYTES, opening_options, tuning_for
+from aegis_replication.storage._disk_store.rocks_options import WRITE_BUFFER_BYTES, opening_options, options_for_size
 from aegis_replication.storage._disk_store.rocks_scans import Scanner
 from aegis_replication.storage.files import RealFiles
 
@@ -37,10 +37,10 @@ _SPARE_DESCRIPTORS: Final = 8  # for a flush and the compaction that it may caus
 _NICENESS: Final = 10  # not the lowest priority, because the event loop may wait for a lock that such a thread holds
 
 # rocksdict raises plain exceptions, so their texts are all that tells them apart.
-_OVERLOADED: Final = "Result incomplete"
-_FULL: Final = "No space left on device"
-_NO_DESCRIPTOR: Final = "Too many open files"
-_DAMAGED: Final = ("Corruption", "No such file or directory")
+_OVERLOADED_ERROR_TEXT: Final = "Result incomplete"
+_DISK_FULL_ERROR_TEXT: Final = "No space left on device"
+_NO_DESCRIPTOR_ERROR_TEXT: Final = "Too many open files"
+_DAMAGE_ERROR_TEXTS: Final = ("Corruption", "No such file or directory")
 
 
 class RocksEngine:
@@ -57,22 +57,22 @@ class RocksEngine:
         self.damage: CorruptRecord | None = None
         self.full = ""
         self._is_stuck = False  # whether writes wait for a compaction that doesn't fit on the disk
-        self._errors, self._failing_until = 0, 0.0  # of flushes and compactions
+        self._background_error_count, self._failing_until = 0, 0.0  # of flushes and compactions
         self._write_options = rocksdict.WriteOptions()
         for option in ("disable_wal", "no_slowdown"):
             setattr(self._write_options, option, True)
         # Open scans keep the database and its lock alive, so `close` ends them.
         self._scans: WeakSet[Generator[Any, None, None]] = WeakSet()
-        self._closings = 0
+        self._close_count = 0
         self._db: Any = None
         self._scanner = Scanner(None)
         self._pacer: FilePacer | None = None
         self._reclaimer: Reclaimer | None = None
         self._links = ""  # the temporary directory through which a read-only database is opened
         self._open()
-        in_children(self, RocksEngine._abandon)
+        call_after_fork(self, RocksEngine._leak_after_fork)
 
-    def _abandon(self) -> None:
+    def _leak_after_fork(self) -> None:
         """Leak the database in a forked child, where its destructor would write to the parent's files."""
         ctypes.pythonapi.Py_IncRef(ctypes.py_object((self._db, *self._scans)))
         self._db, self._pacer, self._reclaimer, self._links = None, None, None, ""
@@ -104,13 +104,13 @@ class RocksEngine:
         if not self._is_read_only:
             self._peak_keys = self._peak_bytes = 0
             self._tuning: dict[str, str] = {}
-            self._tune()
+            self._tune_options()
             self._reclaimer = Reclaimer(self._db, self.path)
             if os.name == "posix":  # elsewhere, an open file can't be deleted
                 self._pacer = FilePacer(self.path, open_files_max)
                 self._pacer.start()
 
-    def _tune(self) -> None:
+    def _tune_options(self) -> None:
         """Apply the options for the largest size since opening.
 
         A change makes RocksDB flush its options file. Using the peak size limits that to a few times per process.
@@ -118,7 +118,7 @@ class RocksEngine:
         self._bytes_until_tuning = _BYTES_PER_TUNING
         self._peak_keys = max(self._peak_keys, self._db.property_int_value("rocksdb.estimate-num-keys"))
         self._peak_bytes = max(self._peak_bytes, self._db.property_int_value("rocksdb.live-sst-files-size"))
-        if (tuning := tuning_for(self._peak_keys, self._peak_bytes, is_stuck=self._is_stuck)) != self._tuning:
+        if (tuning := options_for_size(self._peak_keys, self._peak_bytes, is_stuck=self._is_stuck)) != self._tuning:
             self._tuning = tuning
             # This fails if the database can't save the options. No data depends on them.
             with contextlib.suppress(Exception):
@@ -154,7 +154,7 @@ class RocksEngine:
         rows = self._scan(start, end, reverse, fill_cache)
         next(rows, None)
         self._scans.add(rows)
-        return chain(rows, self._require_open(self._closings))
+        return chain(rows, self._require_open(self._close_count))
 
     def _scan(self, start: bytes, end: bytes, reverse: bool, fill_cache: bool) -> Generator[Any, None, None]:
         """Yield what `Scanner.scan` yields, and translate its errors."""
@@ -166,7 +166,7 @@ class RocksEngine:
 
     def _require_open(self, closings: int) -> Iterator[tuple[bytes, bytes]]:
         """Yield nothing. Raises CorruptRecord if `close` has cut short the scan that this follows."""
-        if closings != self._closings:
+        if closings != self._close_count:
             raise CorruptRecord(self.path, 0, "the rest of a scan", "that the store was closed or replaced")
         yield from ()
 
@@ -174,7 +174,7 @@ class RocksEngine:
         """Atomically write `batch` and delete the ranges `cleared`. Returns False if that isn't possible now."""
         if self._is_stuck and not self._is_compaction_failing():
             self._is_stuck = False
-            self._tune()
+            self._tune_options()
         if self.damage is not None or self._is_stuck:
             return False
         native = rocksdict.WriteBatch(raw_mode=True)
@@ -185,19 +185,23 @@ class RocksEngine:
                 native[key] = value
         for start, end in cleared:
             native.delete_range(start, end)
-        if self._may_flush(native.size_in_bytes()) and _lacks_descriptors():
-            self.full = self._descriptor_shortage
+        if self._may_trigger_flush(native.size_in_bytes()) and _lacks_descriptors():
+            self.full = self._descriptor_shortage_text
             return False
         self._bytes_until_tuning -= native.size_in_bytes()
         try:
             self._db.write(native, self._write_options)
         except Exception as error:
             failure = self._failure(error)
-            if _OVERLOADED in str(error) and self._is_compaction_failing():
+            if _OVERLOADED_ERROR_TEXT in str(error) and self._is_compaction_failing():
                 self._is_stuck = True
                 self.full = f"the disk of {self.path} is too full for a compaction: free up to 3 GiB"
-                self._tune()
-            if isinstance(failure, CorruptRecord) or _OVERLOADED in str(error) or _FULL in str(error):
+                self._tune_options()
+            if (
+                isinstance(failure, CorruptRecord)
+                or _OVERLOADED_ERROR_TEXT in str(error)
+                or _DISK_FULL_ERROR_TEXT in str(error)
+            ):
                 return False
             raise failure from None
         self.full = ""
@@ -206,16 +210,16 @@ class RocksEngine:
         for start, end in cleared:
             self.note_garbage(start, end, TABLE_BYTES)
         if self._bytes_until_tuning <= 0:
-            self._tune()
+            self._tune_options()
         return True
 
-    def _may_flush(self, size_bytes: int) -> bool:
+    def _may_trigger_flush(self, size_bytes: int) -> bool:
         """Whether a batch of this size could fill the write buffer, which RocksDB then flushes by itself."""
         buffered: int = self._db.property_int_value("rocksdb.cur-size-active-mem-table")
         return buffered + size_bytes >= WRITE_BUFFER_BYTES * 3 // 4
 
     @property
-    def _descriptor_shortage(self) -> str:
+    def _descriptor_shortage_text(self) -> str:
         """The message for a lack of file descriptors."""
         return f"{self.path}: too many open files: close some, or raise the limit (ulimit -n; systemd: LimitNOFILE)"
 
@@ -223,7 +227,7 @@ class RocksEngine:
         """Note that this many bytes, from the key `first` to the key `last`, are deleted before the next `reclaim`."""
         if self._reclaimer is not None and size_bytes:
             self._reclaimer.note(first, last, size_bytes)
-            self._scanner.note_deleted(first, size_bytes)
+            self._scanner.record_deleted_key(first, size_bytes)
 
     def reclaim(self) -> None:
         """Begin to free the space of deleted rows in the background, if that is worthwhile."""
@@ -240,14 +244,14 @@ class RocksEngine:
 
         Writes report such errors themselves, except a compaction's lack of space, which only slows them more and more.
         """
-        if (errors := self._db.property_int_value(BACKGROUND_ERRORS)) != self._errors:
-            self._errors, self._failing_until = errors, time.monotonic() + _RETRY_SECONDS
+        if (errors := self._db.property_int_value(BACKGROUND_ERRORS)) != self._background_error_count:
+            self._background_error_count, self._failing_until = errors, time.monotonic() + _RETRY_SECONDS
         return time.monotonic() < self._failing_until
 
     def flush(self) -> None:
         """Make all earlier writes durable. Releases the GIL while it waits."""
         if _lacks_descriptors():
-            raise StorageError(self._descriptor_shortage)
+            raise StorageError(self._descriptor_shortage_text)
         try:
             self._db.flush()
         except Exception as error:
@@ -256,12 +260,12 @@ class RocksEngine:
     def _failure(self, error: Exception) -> StorageError:
         """Return the error to raise for one of RocksDB, and record damage or a full disk."""
         text = str(error).replace(self._links or self.path, self.path)
-        if _NO_DESCRIPTOR in text:
-            return DiskFailed(f"{self._descriptor_shortage}, then start this node again")
-        if _FULL in text:
+        if _NO_DESCRIPTOR_ERROR_TEXT in text:
+            return DiskFailed(f"{self._descriptor_shortage_text}, then start this node again")
+        if _DISK_FULL_ERROR_TEXT in text:
             self.full = f"the disk of {self.path} is full: free some space"
             return DiskFailed(self.full)
-        if self.damage is None and any(sign in text for sign in _DAMAGED):
+        if self.damage is None and any(sign in text for sign in _DAMAGE_ERROR_TEXTS):
             self.damage = CorruptRecord(self.path, 0, "intact RocksDB files", text)
         if self.damage is not None:
             return self.damage.with_traceback(None)
@@ -275,12 +279,12 @@ class RocksEngine:
             os.rename(self.path, f"{self.path}.damaged")
         except OSError as error:
             raise DiskFailed(f"{self.path} is damaged and can't be moved aside: {error}: check the disk") from error
-        self.damage, self._errors, self._is_stuck = None, 0, False
+        self.damage, self._background_error_count, self._is_stuck = None, 0, False
         self._open()
 
     def close(self) -> None:
         """End all scans and close the database."""
-        self._closings += 1
+        self._close_count += 1
         release_descriptors(self)
         for rows in list(self._scans):
             rows.close()

@@ -37,7 +37,7 @@ def opening_options() -> rocksdict.Options:
     # The last level holds most of the data. The others are rewritten too often to be worth compressing.
     options.set_compression_type(rocksdict.DBCompressionType.none())
     options.set_bottommost_compression_type(rocksdict.DBCompressionType.lz4())
-    # The largest values of `tuning_for`, so that opening a large database starts no needless compaction.
+    # The largest values of `options_for_size`, so that opening a large database starts no needless compaction.
     options.set_level_zero_file_num_compaction_trigger(_SCALE_MAX * _LEVEL_0_FILES)
     options.set_max_bytes_for_level_base(_SCALE_MAX * _BASE_LEVEL_BYTES)
     options.set_max_bytes_for_level_multiplier(5)
@@ -51,7 +51,7 @@ def opening_options() -> rocksdict.Options:
     return options
 
 
-def tuning_for(keys: int, size_bytes: int, *, is_stuck: bool) -> dict[str, str]:
+def options_for_size(keys: int, size_bytes: int, *, is_stuck: bool) -> dict[str, str]:
     """Return the options that are set on an open database of this size.
 
     `is_stuck` means that the engine refuses writes, because a compaction doesn't fit on the disk.

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from aegis_replication._base.ids import GroupId
 from aegis_replication.errors import CorruptRecord
-from aegis_replication.state_machine._references import Reference, reference_in
+from aegis_replication.state_machine._references import Reference, decode_reference
 from aegis_replication.storage._disk_store import tables
 from aegis_replication.storage._disk_store.engine import Engine, Write
 from aegis_replication.storage._disk_store.tables import Header
@@ -24,14 +24,14 @@ class TableSpace:
         with suppress(CorruptRecord):  # `engine.damage` reports it
             self.headers = tables.read_headers(engine)
         # Whether the engine has refused a write. Only `probe` resets it, so the host knows when to wake the replicas.
-        self.is_refusing = False
+        self.is_refusing_writes = False
         # By group: the tables that it needs, and those that it will still need once its latest checkpoint is durable.
-        self._needed: defaultdict[GroupId, set[int]] = defaultdict(set)
-        self._needed_next: defaultdict[GroupId, set[int]] = defaultdict(set)
+        self._needed_tables: defaultdict[GroupId, set[int]] = defaultdict(set)
+        self._tables_of_next_checkpoint: defaultdict[GroupId, set[int]] = defaultdict(set)
         # By group: the references in its latest checkpoint, until that is durable.
-        self._pending: dict[GroupId, list[Reference]] = {}
+        self._pending_references: dict[GroupId, list[Reference]] = {}
         # By table: the size of the deleted rows in the undo records that a begun checkpoint will release.
-        self.releasing: Counter[int] = Counter()
+        self.releasable_bytes: Counter[int] = Counter()
         self._may_have_garbage = True
 
     def new_table(self, group: GroupId) -> int:
@@ -43,8 +43,8 @@ class TableSpace:
     def keep(self, group: GroupId, kept: Iterable[int]) -> None:
         """Keep tables until a later checkpoint of `group` that doesn't refer to them is durable."""
         for table in kept:
-            self._needed[group].add(table)
-            self._needed_next[group].add(table)
+            self._needed_tables[group].add(table)
+            self._tables_of_next_checkpoint[group].add(table)
 
     def header(self, table: int) -> Header:
         """Return the header of a table, which need not have been written yet."""
@@ -54,18 +54,18 @@ class TableSpace:
         """Write to a table and update its header in one batch. Returns False if the engine refuses it."""
         header = replace(self.header(table), **header_changes)
         batch = [*writes, (tables.header_key(table), tables.encode(header))]
-        self.is_refusing = self.is_refusing or not self.engine.write(batch)
-        if not self.is_refusing:
+        self.is_refusing_writes = self.is_refusing_writes or not self.engine.write(batch)
+        if not self.is_refusing_writes:
             self.headers[table] = header
-        return not self.is_refusing
+        return not self.is_refusing_writes
 
-    def probe(self) -> None:
+    def probe_writable(self) -> None:
         """Find out whether the engine takes writes, by deleting a key that doesn't exist."""
-        self.is_refusing = not self.engine.write([(tables.header_key(0), None)])
+        self.is_refusing_writes = not self.engine.write([(tables.header_key(0), None)])
 
-    def expand(self, piece: bytes) -> Iterator[bytes]:
+    def expand_checkpoint_piece(self, piece: bytes) -> Iterator[bytes]:
         """Return the pieces of a full snapshot that one piece of a checkpoint stands for."""
-        reference = reference_in(piece)
+        reference = decode_reference(piece)
         if reference is None:
             return iter([piece])
         return map(tables.encode, filter(None, tables.referenced_rows(self.engine, self.headers, reference)))
@@ -74,24 +74,24 @@ class TableSpace:
 
     def on_checkpoint_begun(self, group: GroupId, references: list[Reference]) -> None:
         """Record what the checkpoint that `group` has just taken refers to."""
-        self._pending[group], self._needed_next[group] = references, set()
+        self._pending_references[group], self._tables_of_next_checkpoint[group] = references, set()
         for reference in references:
             self.keep(group, reference.tables)
 
     def on_checkpoint_durable(self, group: GroupId) -> None:
         """Release the tables and undo records that only earlier checkpoints of `group` needed."""
-        self._needed[group], self._may_have_garbage = set(self._needed_next[group]), True
-        for reference in self._pending.pop(group, ()):
+        self._needed_tables[group], self._may_have_garbage = set(self._tables_of_next_checkpoint[group]), True
+        for reference in self._pending_references.pop(group, ()):
             if header := self.headers.get(reference.table):
                 obsolete = range(header.first_undo, reference.batches)
                 writes = [(tables.undo_key(reference.table, batch), None) for batch in obsolete]
                 # If the write is refused, the next checkpoint repeats it.
                 if self.write(reference.table, writes, first_undo=reference.batches) and writes:
-                    self.engine.note_garbage(writes[0][0], writes[-1][0], self.releasing.pop(reference.table, 0))
+                    self.engine.note_garbage(writes[0][0], writes[-1][0], self.releasable_bytes.pop(reference.table, 0))
 
     def release(self, group: GroupId) -> None:
         """Release the tables of a group whose checkpoints have been deleted."""
-        for by_group in (self._needed, self._needed_next, self._pending):
+        for by_group in (self._needed_tables, self._tables_of_next_checkpoint, self._pending_references):
             by_group.pop(group, None)
         self._may_have_garbage = True
 
@@ -99,11 +99,11 @@ class TableSpace:
         """Delete the tables that no group needs."""
         if not self._may_have_garbage:
             return
-        unused = sorted(set(self.headers).difference(*self._needed.values()))
+        unused = sorted(set(self.headers).difference(*self._needed_tables.values()))
         if not unused or self.engine.write([], list(map(tables.key_range, unused))):
             self._may_have_garbage = False
             for table in unused:
-                del self.headers[table], self.releasing[table]
+                del self.headers[table], self.releasable_bytes[table]
 
     def reset(self) -> None:
         """Replace a damaged engine by an empty one."""

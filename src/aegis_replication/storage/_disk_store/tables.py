@@ -20,7 +20,7 @@ from aegis_replication.storage._disk_store.engine import AFTER_ALL_KEYS, Engine,
 ABSENT: Final = b""
 """The encoded item of a deleted key. As a row, it hides that key in the layers below its table."""
 
-Encoded: TypeAlias = tuple[bytes, bytes]
+EncodedRow: TypeAlias = tuple[bytes, bytes]
 """A key and its encoded item."""
 
 _ID_BYTES: Final = 8
@@ -59,7 +59,7 @@ def key_range(table: int) -> tuple[bytes, bytes]:
     return header_key(table), header_key(table) + _END
 
 
-def row_writes(table: int, rows: Iterable[Encoded], *, has_layers: bool) -> list[Write]:
+def row_writes(table: int, rows: Iterable[EncodedRow], *, has_layers: bool) -> list[Write]:
     """Return the writes that store `rows`. A deleted key needs a row only if the table lies on layers."""
     prefix, absent = row_prefix(table), ABSENT if has_layers else None
     return [(prefix + key, item or absent) for key, item in rows]
@@ -94,7 +94,7 @@ def undo_records(
         yield batch, _decode_undo(record)
 
 
-def owns(layers: Layers, key: bytes) -> bool:
+def owns_key(layers: Layers, key: bytes) -> bool:
     """Return whether the token of `key` is in the range that a store sees of its layers."""
     token = token_of("hash", key) if layers.is_hashed else key
     return layers.low <= token and (layers.high is None or token < layers.high)
@@ -110,34 +110,34 @@ def scan(
     *,
     reverse: bool = False,
     fill_cache: bool = True,
-) -> Iterator[Encoded]:
+) -> Iterator[EncodedRow]:
     """Iterate over a range as of this call, including ABSENT rows. `changes` hide `table`, and that hides `layers`."""
-    sources: list[Iterator[Encoded]] = []
+    sources: list[Iterator[EncodedRow]] = []
     if changed := [row for row in changes.items() if start <= row[0] and (end is None or row[0] < end)]:
         sources.append(iter(sorted(changed, reverse=reverse)))
     if table:
         sources.append(_scan_table(engine, table, start, end, reverse, fill_cache))
     if not layers.is_hashed:
-        start, end = max(start, layers.low), lower_end(end, layers.high)
+        start, end = max(start, layers.low), min_range_end(end, layers.high)
     for layer in layers.tables:
         rows = _scan_table(engine, layer, start, end, reverse, fill_cache)
-        sources.append((row for row in rows if owns(layers, row[0])) if layers.is_hashed else rows)
-    return sources[0] if len(sources) == 1 else _first_of_each(merge(*sources, key=itemgetter(0), reverse=reverse))
+        sources.append((row for row in rows if owns_key(layers, row[0])) if layers.is_hashed else rows)
+    return sources[0] if len(sources) == 1 else _first_row_per_key(merge(*sources, key=itemgetter(0), reverse=reverse))
 
 
-def present(rows: Iterable[Encoded]) -> Iterator[Encoded]:
+def present_rows(rows: Iterable[EncodedRow]) -> Iterator[EncodedRow]:
     """Iterate over the rows that aren't ABSENT."""
     return filter(itemgetter(1), rows)
 
 
-def lower_end(one: bytes | None, other: bytes | None) -> bytes | None:
+def min_range_end(one: bytes | None, other: bytes | None) -> bytes | None:
     """Return the lower of two ends of ranges, where None means unbounded."""
     return other if one is None else one if other is None else min(one, other)
 
 
 def _scan_table(
     engine: Engine, table: int, start: bytes, end: bytes | None, reverse: bool, fill_cache: bool
-) -> Iterator[Encoded]:
+) -> Iterator[EncodedRow]:
     """Iterate over a range of one table as of this call, including ABSENT rows."""
     rows = engine.scan(*_row_range(table, start, end), reverse=reverse, fill_cache=fill_cache)
     after_prefix = slice(len(row_prefix(table)), None)
@@ -150,7 +150,7 @@ def _row_range(table: int, start: bytes, end: bytes | None) -> tuple[bytes, byte
     return prefix + start, header_key(table) + _AFTER_ROWS if end is None else prefix + end
 
 
-def _first_of_each(rows: Iterable[Encoded]) -> Iterator[Encoded]:
+def _first_row_per_key(rows: Iterable[EncodedRow]) -> Iterator[EncodedRow]:
     """Yield the first of each run of rows with equal keys."""
     previous = None
     for row in rows:
@@ -169,20 +169,20 @@ def size_of(rows: list[Row]) -> int:
     return sum([len(row[0]) + len(row[1]) for row in rows]) + ROW_OVERHEAD_BYTES * len(rows)
 
 
-class Tally:
+class RowTally:
     """The running totals of the rows in the token range of `tokens`."""
 
     def __init__(self, tokens: Layers) -> None:
-        self._tokens, self.keys, self.size_bytes = tokens, 0, 0
+        self._token_range, self.keys, self.size_bytes = tokens, 0, 0
 
-    def add(self, rows: Iterable[Encoded], sign: int = 1) -> None:
+    def add(self, rows: Iterable[EncodedRow], sign: int = 1) -> None:
         """Add rows to the totals, or subtract them if `sign` is -1. ABSENT rows and other tokens are ignored."""
-        sizes = [row_bytes(key, decode_item(item)) for key, item in rows if item and owns(self._tokens, key)]
+        sizes = [row_bytes(key, decode_item(item)) for key, item in rows if item and owns_key(self._token_range, key)]
         self.keys += sign * len(sizes)
         self.size_bytes += sign * sum(sizes)
 
 
-def decode_pieces(rows: Iterable[Encoded], piece_bytes: int) -> Iterator[list[Row]]:
+def decode_pieces(rows: Iterable[EncodedRow], piece_bytes: int) -> Iterator[list[Row]]:
     """Iterate over decoded rows in pieces, as `OrderedStore.snapshot` specifies."""
     return in_pieces(((key, decode_item(encoded)) for key, encoded in rows), piece_bytes)
 
@@ -192,7 +192,7 @@ def referenced_rows(engine: Engine, headers: Mapping[int, Header], reference: Re
     undone: dict[bytes, bytes] = {}
     for _, replaced in undo_records(engine, headers, reference):
         undone.update(replaced)
-    rows = present(scan(engine, undone, reference.table, reference.layers, fill_cache=False))
+    rows = present_rows(scan(engine, undone, reference.table, reference.layers, fill_cache=False))
     pieces = decode_pieces(rows, reference.piece_bytes)
     if reference.at and reference.layers.is_hashed:
         return ([row for row in piece if token_of("hash", row[0]) >= reference.at] for piece in pieces)

@@ -30,14 +30,14 @@ CLOSE_SECONDS: Final = 0.5  # for the other side to take the last bytes of a clo
 
 _WRITE_FAILED: Final = "Internal error from Core"  # after a late write, grpc.aio may put this in place of any status
 _FRAME_HEAD_BYTES: Final = 9
-_CREDENTIALS: Final = struct.Struct("iII")  # process, user, group
+_PEERCRED_LAYOUT: Final = struct.Struct("iII")  # process, user, group
 _CHANNEL_OPTIONS: Final = (
     *OPTIONS,
     ("grpc.enable_http_proxy", 0),  # whatever the environment says
     ("grpc.enable_retries", 0),  # links and clients dial again, with their own pauses
 )
 
-_running: set[asyncio.Task[None]] = set()  # an event loop doesn't keep its tasks alive
+_running_tasks: set[asyncio.Task[None]] = set()  # an event loop doesn't keep its tasks alive
 
 
 async def open_stream(connect: Connect, factory: Callable[[], P], address: str) -> P:
@@ -46,7 +46,7 @@ async def open_stream(connect: Connect, factory: Callable[[], P], address: str) 
     Proxies choose their route by `address`. Raises OSError, OnlyTcp, and ConfigError after a fork.
     """
     start_grpc()
-    outside: _Outside = await connect(_Outside)
+    outside: _ServerConnection = await connect(_ServerConnection)
     stream = _DialedStream(outside)
     try:
         await stream.open(address)
@@ -60,18 +60,18 @@ async def open_stream(connect: Connect, factory: Callable[[], P], address: str) 
     return protocol
 
 
-class _Outside(Relay):
+class _ServerConnection(Relay):
     """The connection to the server, which keeps the first bytes that came."""
 
     def __init__(self) -> None:
         super().__init__()
-        self._first = b""
+        self._first_bytes = b""
         self._has_answered = asyncio.Event()
 
     def data_received(self, data: bytes) -> None:
         """Pass `data` on to gRPC, unless the server is none of its kind: gRPC would complain on standard error."""
         if not self._has_answered.is_set():
-            self._first = data = self._first + data
+            self._first_bytes = data = self._first_bytes + data
             if len(data) < _FRAME_HEAD_BYTES:
                 return
             self._has_answered.set()
@@ -93,15 +93,15 @@ class _Outside(Relay):
 
     def _find_mismatch(self) -> Exception | None:
         """Return why the server's first bytes are no good; None if they are."""
-        if ONLY_TCP_START.encode() in self._first:
+        if ONLY_TCP_START.encode() in self._first_bytes:
             return OnlyTcp(ONLY_TCP)
-        if not self._first:
+        if not self._first_bytes:
             return self.error or ConnectionError(
                 "closed without an HTTP/2 response, so the server may not support gRPC"
             )
-        if not is_http2_answer(self._first):
+        if not is_http2_answer(self._first_bytes):
             return ConnectionError(
-                f"the answer is not HTTP/2, which gRPC needs: it begins with {quoted(self._first, 16)}"
+                f"the answer is not HTTP/2, which gRPC needs: it begins with {quoted(self._first_bytes, 16)}"
             )
         return None
 
@@ -109,14 +109,14 @@ class _Outside(Relay):
 class _DialedStream(StreamTransport):
     """A stream that this process has opened, and the channel and the connection that exist only for it."""
 
-    def __init__(self, outside: _Outside) -> None:
+    def __init__(self, outside: _ServerConnection) -> None:
         super().__init__(asyncio.Protocol(), outside.transport)
         self.is_decided = asyncio.Event()  # the stream has its protocol, or gets none
-        self._outside = outside
+        self._server_connection = outside
         self._was_reset = False  # the stream has broken on a connection that went on
         self._loop = asyncio.get_running_loop()
         self._task: asyncio.Task[None] | None = None
-        self._deadline: asyncio.TimerHandle | None = None  # for the end, once the stream is closed
+        self._close_timer: asyncio.TimerHandle | None = None  # for the end, once the stream is closed
 
     async def open(self, address: str) -> None:
         """Begin the call, connect its channel with the server, and wait for the server's first bytes."""
@@ -124,27 +124,27 @@ class _DialedStream(StreamTransport):
         with bound_socket(target) as listener:
             listener.listen()
             self._task = asyncio.create_task(self._run(target, address), name=f"gRPC stream to {address}")
-            _running.add(self._task)
-            self._task.add_done_callback(_running.discard)
-            inside = await _accept_own(listener)
-        await self._outside.join(inside)
-        await self._outside.wait_for_answer()
+            _running_tasks.add(self._task)
+            self._task.add_done_callback(_running_tasks.discard)
+            inside = await _accept_from_own_process(listener)
+        await self._server_connection.join(inside)
+        await self._server_connection.wait_for_answer()
 
     def close(self) -> None:
         """Send buffered data, then end the stream; within CLOSE_SECONDS, whatever the other side does."""
         super().close()
         self.is_decided.set()
-        if self._deadline is None and self._task is not None and not self._task.done():
-            self._deadline = self._loop.call_later(CLOSE_SECONDS, self.abort)
+        if self._close_timer is None and self._task is not None and not self._task.done():
+            self._close_timer = self._loop.call_later(CLOSE_SECONDS, self.abort)
             closing = closing_streams.setdefault(self._loop, set())
             closing.add(self._task)
             self._task.add_done_callback(closing.discard)
 
     def abort(self) -> None:
         """End the stream and its connection at once. gRPC then finishes all that is in progress."""
-        self._was_reset |= self.error is not None and not self._outside.transport.is_closing()
+        self._was_reset |= self.error is not None and not self._server_connection.transport.is_closing()
         super().abort()
-        self._outside.abort()
+        self._server_connection.abort()
 
     async def _run(self, target: str, address: str) -> None:
         """Make the call and carry its bytes. At its end tell the protocol, and close the channel."""
@@ -155,22 +155,24 @@ class _DialedStream(StreamTransport):
             call: grpc.aio.StreamStreamCall[bytes, bytes] = channel.stream_stream(f"/{SERVICE}/{METHOD}")()
             try:
                 await self.is_decided.wait()
-                await self.carry(call, call.write)
+                await self.pump(call, call.write)
                 with contextlib.suppress(*ENDED):
                     await call.wait_for_connection()
                     await call.done_writing()
                 await self.wait_idle(CLOSE_SECONDS)
                 self.abort()
-                await self._outside.ended.wait()
+                await self._server_connection.ended.wait()
                 if isinstance(self.error, grpc.RpcError):
-                    self.error = self._explain(await call.code(), await call.details(), self._loop.time() - began)
+                    self.error = self._explain_status(
+                        await call.code(), await call.details(), self._loop.time() - began
+                    )
             finally:
                 self.abort()
-                if self._deadline is not None:
-                    self._deadline.cancel()
+                if self._close_timer is not None:
+                    self._close_timer.cancel()
                 self._protocol.connection_lost(self.error)
 
-    def _explain(self, code: grpc.StatusCode, details: str, seconds: float) -> Exception | None:
+    def _explain_status(self, code: grpc.StatusCode, details: str, seconds: float) -> Exception | None:
         """Return why the call has ended with this status after `seconds`; None if the node has closed it."""
         if code == grpc.StatusCode.OK:
             return None
@@ -188,7 +190,7 @@ class _DialedStream(StreamTransport):
         )
 
 
-async def _accept_own(listener: socket.socket) -> socket.socket:
+async def _accept_from_own_process(listener: socket.socket) -> socket.socket:
     """Return the first connection that this process makes to `listener`. Those of other processes are closed."""
     loop, is_called = asyncio.get_running_loop(), asyncio.Event()
     loop.add_reader(listener, is_called.set)  # `sock_accept` may lose a connection when it is cancelled
@@ -198,8 +200,8 @@ async def _accept_own(listener: socket.socket) -> socket.socket:
             is_called.clear()
             with contextlib.suppress(BlockingIOError):
                 accepted, _ = listener.accept()
-                caller = accepted.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-                if _CREDENTIALS.unpack(caller)[0] == os.getpid():
+                caller = accepted.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEERCRED_LAYOUT.size)
+                if _PEERCRED_LAYOUT.unpack(caller)[0] == os.getpid():
                     return accepted
                 accepted.close()
     finally:

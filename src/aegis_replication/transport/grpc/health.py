@@ -29,7 +29,7 @@ class Health:
 
     def __init__(self) -> None:
         self.checks: dict[str, Callable[[], Mapping[str, str]]] = {"": dict, SERVICE: dict}
-        self._calls = 0
+        self._active_call_count = 0
 
     def handler(self) -> grpc.GenericRpcHandler:
         """Return the service as a server takes it.
@@ -46,14 +46,14 @@ class Health:
 
     async def _check(self, requests: AsyncIterator[bytes], context: Context) -> bytes:
         """Answer with the status of the service that is asked for; with NOT_FOUND if there is none."""
-        async with self._admitted(requests, context, CALLS_MAX) as service:
+        async with self._admit_call(requests, context, CALLS_MAX) as service:
             if service is None:
                 await context.abort(grpc.StatusCode.NOT_FOUND, f"no such service: ask for one of {sorted(self.checks)}")
             return self._status(service)
 
     async def _watch(self, requests: AsyncIterator[bytes], context: Context) -> None:
         """Send the status of the service that is asked for, and then each change of it."""
-        async with self._admitted(requests, context, CALLS_MAX // 2) as service:
+        async with self._admit_call(requests, context, CALLS_MAX // 2) as service:
             sent = b""
             with contextlib.suppress(*ENDED):
                 while True:
@@ -62,16 +62,16 @@ class Health:
                     await asyncio.sleep(WATCH_SECONDS)
 
     @contextlib.asynccontextmanager
-    async def _admitted(
+    async def _admit_call(
         self, requests: AsyncIterator[bytes], context: Context, calls_max: int
     ) -> AsyncIterator[str | None]:
         """Count a call during the block, and give the service that it asks for; None for an unknown one."""
-        if self._calls >= calls_max:
+        if self._active_call_count >= calls_max:
             await context.abort(
                 grpc.StatusCode.RESOURCE_EXHAUSTED,
                 f"{calls_max} health checks are already in progress: try again later",
             )
-        self._calls += 1
+        self._active_call_count += 1
         try:
             try:
                 async with asyncio.timeout(HANDSHAKE_SECONDS):
@@ -80,7 +80,7 @@ class Health:
                 await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "no HealthCheckRequest was received")
             yield service if service in self.checks else None
         finally:
-            self._calls -= 1
+            self._active_call_count -= 1
 
     def _status(self, service: str | None) -> bytes:
         """Return the HealthCheckResponse for `service`."""

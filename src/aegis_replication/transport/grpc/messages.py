@@ -13,7 +13,7 @@ CHUNK_BYTES: Final = 256 * 1024  # of data in one message, as in one read from a
 MESSAGE_BYTES: Final = CHUNK_BYTES + 64  # gRPC refuses larger messages
 
 _VARINT, _DELIMITED = 0, 2  # wire types
-_FIXED_BYTES: Final = {1: 8, 5: 4}  # by wire type
+_FIXED_BYTES_BY_WIRE_TYPE: Final = {1: 8, 5: 4}  # by wire type
 _FIELDS_MAX: Final = 16
 
 
@@ -42,12 +42,12 @@ def decode_field(message: bytes) -> bytes:
             position += size
         elif wire_type == _VARINT:
             _, position = _read_varint(message, position)
-        elif wire_type in _FIXED_BYTES:
-            position += _FIXED_BYTES[wire_type]
+        elif wire_type in _FIXED_BYTES_BY_WIRE_TYPE:
+            position += _FIXED_BYTES_BY_WIRE_TYPE[wire_type]
         else:
-            raise _malformed()
+            raise _malformed_error()
     if position != len(message):
-        raise _malformed()
+        raise _malformed_error()
     return data
 
 
@@ -58,9 +58,9 @@ def _read_varint(message: bytes, position: int) -> tuple[int, int]:
         value |= (byte & 0x7F) << 7 * count
         if byte < 0x80:
             return value, position + count + 1
-    raise _malformed()
+    raise _malformed_error()
 
 
-def _malformed() -> ProtocolError:
+def _malformed_error() -> ProtocolError:
     """Return the error for a message that can't be read."""
     return ProtocolError("a gRPC message is not the protobuf that this method takes: see docs/internals/wire.md")

@@ -43,7 +43,7 @@ class GrpcPeerTransport(TcpPeerTransport):
     def take_http2(self, transport: asyncio.Transport, first: bytes) -> bool:
         """Give a connection to the gRPC server, and return True."""
         refusal = self.credentials and self.credentials.is_required and node_mismatch(certified_of(transport))
-        self.server.adopt(transport, first, is_stranger=bool(refusal))
+        self.server.adopt_connection(transport, first, is_stranger=bool(refusal))
         return True
 
 
@@ -74,5 +74,5 @@ class GrpcClientPort(TcpClientPort):
         """Give a connection to the gRPC server, and return True."""
         certified, encrypted = certified_of(transport), is_encrypted(transport)
         refusal = self.credentials and self.credentials.client_refusal(certified, is_encrypted=encrypted)
-        self.server.adopt(transport, first, is_stranger=bool(refusal))
+        self.server.adopt_connection(transport, first, is_stranger=bool(refusal))
         return True

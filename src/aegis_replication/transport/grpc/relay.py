@@ -5,7 +5,7 @@ import secrets
 import socket
 from typing import Final
 
-from aegis_replication._base.forks import hold_socket, in_children
+from aegis_replication._base.forks import call_after_fork, close_socket_on_fork
 from aegis_replication.transport.sockets import as_transport, close_copy
 
 BUFFER_BYTES: Final = 64 * 1024  # that wait for one connection, above which nothing is read from the other
@@ -19,18 +19,18 @@ class Relay(asyncio.Protocol):
     def __init__(self, other: "Relay | None" = None) -> None:
         self.ended = asyncio.Event()
         self.error: Exception | None = None  # with which this connection has ended
-        self._other = other
-        self._early = b""  # came before the other connection was made
+        self._other_side = other
+        self._early_data = b""  # came before the other connection was made
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Begin to copy, if this is the second connection."""
         self.transport = transport = as_transport(transport)
         transport.set_write_buffer_limits(high=BUFFER_BYTES)
-        in_children(transport, close_copy)
-        if (first := self._other) is None:
+        call_after_fork(transport, close_copy)
+        if (first := self._other_side) is None:
             return
-        first._other = self
-        early, first._early = first._early, b""
+        first._other_side = self
+        early, first._early_data = first._early_data, b""
         if early:
             self.resume_writing()
             transport.write(early)
@@ -39,30 +39,30 @@ class Relay(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Pass `data` on, or keep it and read no more until the other connection is made."""
-        if self._other is None:
-            self._early += data
+        if self._other_side is None:
+            self._early_data += data
             self.transport.pause_reading()
-        elif not self._other.transport.is_closing():
-            self._other.transport.write(data)
+        elif not self._other_side.transport.is_closing():
+            self._other_side.transport.write(data)
 
     def pause_writing(self) -> None:
         """Read nothing from the other connection, since this one is full."""
-        if self._other is not None and not self._other.transport.is_closing():
-            self._other.transport.pause_reading()
+        if self._other_side is not None and not self._other_side.transport.is_closing():
+            self._other_side.transport.pause_reading()
 
     def resume_writing(self) -> None:
         """Read from the other connection again."""
-        if self._other is not None and not self._other.transport.is_closing():
-            self._other.transport.resume_reading()
+        if self._other_side is not None and not self._other_side.transport.is_closing():
+            self._other_side.transport.resume_reading()
 
     def connection_lost(self, error: Exception | None) -> None:
         """Close the other connection, once it has sent what waits."""
         self.error = error
         self.ended.set()
-        if self._other is None or self._other.ended.is_set():
-            self._other = None  # nodes seldom collect cycles
-        elif not self._other.transport.is_closing():
-            self._other.transport.close()
+        if self._other_side is None or self._other_side.ended.is_set():
+            self._other_side = None  # nodes seldom collect cycles
+        elif not self._other_side.transport.is_closing():
+            self._other_side.transport.close()
 
     async def join(self, unix: socket.socket) -> "Relay":
         """Make the connected socket `unix` the other connection, which owns it from now on, and return that."""
@@ -79,7 +79,7 @@ class Relay(asyncio.Protocol):
 
     def abort(self) -> None:
         """Close both connections at once."""
-        for each in (self, self._other):
+        for each in (self, self._other_side):
             if each is not None and not each.ended.is_set():
                 each.transport.abort()
 
@@ -100,7 +100,7 @@ def socket_address(target: str) -> str:
 def bound_socket(target: str) -> socket.socket:
     """Return a Unix socket at `target` that doesn't block. Raises OSError."""
     made = socket.socket(socket.AF_UNIX)
-    hold_socket(made)
+    close_socket_on_fork(made)
     made.setblocking(False)
     made.bind(socket_address(target))
     return made

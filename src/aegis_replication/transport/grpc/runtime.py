@@ -19,19 +19,19 @@ OPTIONS: Final = (
     ("grpc.enable_channelz", 0),
 )
 
-_FORK_HANDLERS: Final = "GRPC_ENABLE_FORK_SUPPORT"
+_FORK_SUPPORT_VARIABLE: Final = "GRPC_ENABLE_FORK_SUPPORT"
 
 _lock: Final = threading.Lock()
-_started_in = 0  # the process that has started gRPC's threads; 0: none has
+_started_in_pid = 0  # the process that has started gRPC's threads; 0: none has
 
 
 def check_process() -> None:
     """Raise ConfigError under gevent, and in a child that was forked while gRPC's threads ran."""
     if threads_are_greenlets():
         raise ConfigError("the gRPC transport needs real threads, and gevent has patched this process: use TCP")
-    if _started_in not in (0, os.getpid()):
+    if _started_in_pid not in (0, os.getpid()):
         raise ConfigError(
-            f"this process was forked from process {_started_in} after it had used gRPC, which doesn't survive a "
+            f"this process was forked from process {_started_in_pid} after it had used gRPC, which doesn't survive a "
             "fork: fork first, or start processes with multiprocessing's method 'spawn' or 'forkserver'"
         )
 
@@ -41,15 +41,15 @@ def start_grpc() -> None:
 
     By itself grpc.aio stops them when its last channel is collected, and blocks whichever thread collects it.
     """
-    global _started_in
+    global _started_in_pid
     check_process()
     with _lock:
-        if _started_in:
+        if _started_in_pid:
             return
-        _started_in = os.getpid()
+        _started_in_pid = os.getpid()
         # gRPC's handlers for forks can't save grpc.aio. They only block the parent, and write to standard error.
-        was_set = _FORK_HANDLERS in os.environ
-        os.environ.setdefault(_FORK_HANDLERS, "0")
+        was_set = _FORK_SUPPORT_VARIABLE in os.environ
+        os.environ.setdefault(_FORK_SUPPORT_VARIABLE, "0")
         grpc.aio.init_grpc_aio()
         if not was_set:
-            del os.environ[_FORK_HANDLERS]
+            del os.environ[_FORK_SUPPORT_VARIABLE]

@@ -42,7 +42,7 @@ class _Connection(Relay):
         super().__init__()
         self.remote = remote  # the IP address it comes from
         self.target = new_target()  # by which gRPC knows the caller
-        self.streams = 0
+        self.stream_count = 0
         self.is_stranger = is_stranger
         self._on_refused = on_refused
         self._received_bytes = 0
@@ -51,11 +51,11 @@ class _Connection(Relay):
         """Count `data`, and pass it on to gRPC."""
         self._received_bytes += len(data)
         super().data_received(data)
-        self.check_size()
+        self.enforce_stranger_byte_limit()
 
-    def check_size(self) -> None:
+    def enforce_stranger_byte_limit(self) -> None:
         """Close the connection of a stranger that sends much. gRPC would keep an unfinished message for each stream."""
-        is_too_much = self.is_stranger and self.streams and self._received_bytes > STRANGER_BYTES_MAX
+        is_too_much = self.is_stranger and self.stream_count and self._received_bytes > STRANGER_BYTES_MAX
         if is_too_much and not self.transport.is_closing():
             self._on_refused(f"refused {self.remote}: over {STRANGER_BYTES_MAX:,} bytes without a valid certificate")
             self.abort()
@@ -72,7 +72,7 @@ class GrpcServer:
     def __init__(self, factory: Callable[[], asyncio.Protocol], on_refused: Callable[[str], None]) -> None:
         self.health = Health()
         self.unused: dict[_Connection, None] = {}  # connections without a stream or of strangers, the oldest first
-        self._factory, self._on_refused = factory, on_refused
+        self._protocol_factory, self._on_refused = factory, on_refused
         self._target = ""
         self._server: grpc.aio.Server | None = None
         self._connections: dict[str, _Connection] = {}  # by target
@@ -107,14 +107,14 @@ class GrpcServer:
             connection.abort()
         await asyncio.gather(*self._tasks)
 
-    def adopt(self, transport: asyncio.Transport, first: bytes, *, is_stranger: bool) -> None:
+    def adopt_connection(self, transport: asyncio.Transport, first: bytes, *, is_stranger: bool) -> None:
         """Take over a connection that speaks HTTP/2, of which the bytes `first` were read already."""
         connection = _Connection(remote_address(transport), self._on_refused, is_stranger=is_stranger)
         transport.set_protocol(connection)
         connection.connection_made(transport)
         connection.data_received(first)
         self._connections[connection.target] = connection
-        self._note_unused(connection)
+        self._track_idle_connection(connection)
         task = asyncio.create_task(self._relay(connection))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -136,7 +136,7 @@ class GrpcServer:
             del self._connections[connection.target]
             self.unused.pop(connection, None)
 
-    def _note_unused(self, connection: _Connection) -> None:
+    def _track_idle_connection(self, connection: _Connection) -> None:
         """Count a connection that has no stream. Such ones get an eighth of the process's descriptors at most."""
         self.unused[connection] = None
         if len(self.unused) > min(UNUSED_MAX, descriptors_max() // (8 * DESCRIPTORS_EACH)):
@@ -151,20 +151,20 @@ class GrpcServer:
         connection = self._connections.get(context.peer())
         if connection is None or connection.transport.is_closing():
             await context.abort(grpc.StatusCode.UNAVAILABLE, "connect to the node's port")
-        connection.streams += 1
+        connection.stream_count += 1
         if not connection.is_stranger:
             self.unused.pop(connection, None)
-        protocol = self._factory()
+        protocol = self._protocol_factory()
         stream = StreamTransport(protocol, connection.transport)
         try:
             protocol.connection_made(stream)
-            connection.check_size()
-            await stream.carry(messages, context.write)
+            connection.enforce_stranger_byte_limit()
+            await stream.pump(messages, context.write)
         finally:
             stream.abort()
             protocol.connection_lost(stream.error)
-            connection.streams -= 1
-            if not connection.streams and not connection.ended.is_set():
-                self._note_unused(connection)
+            connection.stream_count -= 1
+            if not connection.stream_count and not connection.ended.is_set():
+                self._track_idle_connection(connection)
         if isinstance(stream.error, ProtocolError):
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(stream.error))

@@ -9,7 +9,7 @@ import grpc
 from aegis_replication.errors import ProtocolError
 from aegis_replication.transport.grpc.messages import CHUNK_BYTES, decode_field, encode_field
 
-_HIGH_BYTES_MIN: Final = 64 * 1024  # stands in for a socket's buffer: the writes of one turn become one message
+_HIGH_WATER_BYTES_MIN: Final = 64 * 1024  # stands in for a socket's buffer: the writes of one turn become one message
 ENDED: Final = (grpc.RpcError, grpc.aio.BaseError, asyncio.InvalidStateError)  # raised by a call that has ended
 
 
@@ -26,19 +26,19 @@ class StreamTransport(asyncio.Transport):
         self._protocol = protocol
         self._connection = connection
         self._unsent = bytearray()
-        self._high_bytes = _HIGH_BYTES_MIN
-        self._is_full = False  # the protocol was told to pause writing
+        self._high_water_bytes = _HIGH_WATER_BYTES_MIN
+        self._is_write_paused = False  # the protocol was told to pause writing
         self._is_closing = False
         self._has_work = asyncio.Event()  # for `_send`
         self._may_read = asyncio.Event()
         self._may_read.set()
-        self._is_over = asyncio.Event()
+        self._finished = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
 
-    async def carry(self, messages: AsyncIterable[bytes], write: Callable[[bytes], Awaitable[None]]) -> None:
+    async def pump(self, messages: AsyncIterable[bytes], write: Callable[[bytes], Awaitable[None]]) -> None:
         """Give `messages` to the protocol, and its bytes to `write`, until either side ends the stream."""
         self._tasks = [asyncio.create_task(self._receive(messages)), asyncio.create_task(self._send(write))]
-        await self._is_over.wait()
+        await self._finished.wait()
 
     async def wait_idle(self, seconds: float) -> None:
         """Wait, at most for `seconds`, until gRPC has finished the last read and write of a call that ends.
@@ -80,10 +80,10 @@ class StreamTransport(asyncio.Transport):
                 self._may_read.set()  # `_receive` finds the last messages, and why the call has ended
                 unsent.clear()
                 continue
-            if self._is_full and len(unsent) <= self._high_bytes // 4 and not self._is_closing:
-                self._is_full = False
+            if self._is_write_paused and len(unsent) <= self._high_water_bytes // 4 and not self._is_closing:
+                self._is_write_paused = False
                 self._protocol.resume_writing()
-        self._is_over.set()
+        self._finished.set()
 
     # --- asyncio.Transport ---
 
@@ -97,8 +97,8 @@ class StreamTransport(asyncio.Transport):
             return
         self._unsent += data
         self._has_work.set()
-        if not self._is_full and len(self._unsent) > self._high_bytes:
-            self._is_full = True
+        if not self._is_write_paused and len(self._unsent) > self._high_water_bytes:
+            self._is_write_paused = True
             self._protocol.pause_writing()
 
     def get_write_buffer_size(self) -> int:
@@ -107,7 +107,7 @@ class StreamTransport(asyncio.Transport):
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
         """Tell the protocol to pause above `high` unsent bytes, and to continue at a quarter of that."""
-        self._high_bytes = max(high or 0, _HIGH_BYTES_MIN)
+        self._high_water_bytes = max(high or 0, _HIGH_WATER_BYTES_MIN)
 
     def pause_reading(self) -> None:
         """Give the protocol no more data. HTTP/2's flow control then stops the other side."""
@@ -140,4 +140,4 @@ class StreamTransport(asyncio.Transport):
         """End the stream at once."""
         self._unsent.clear()
         self.close()
-        self._is_over.set()
+        self._finished.set()

@@ -6,12 +6,12 @@ from unittest.mock import patch
 import pytest
 
 from aegis_replication import crdt, errors
-from aegis_replication._core.objects.methods import CHANGES
+from aegis_replication._core.objects.methods import MUTATING_METHODS
 from aegis_replication._core.objects.requests import WINDOW, Wait
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.replica.events import DiskSpaceChanged
 from aegis_replication.crdt import ORMap, ORSet, PNCounter, Text
-from aegis_replication.simulation.checkers.objects import COUNTER, SET
+from aegis_replication.simulation.checkers.objects import COUNTER_ID, SET_ID
 from tests.fuzz.object_samples import CALLS
 from tests.support.object_lab import Lab, story
 
@@ -22,7 +22,7 @@ async def test_replicated_crdts_behave_like_local_ones(lab, db):
     for name, calls in CALLS.items():
         kind = getattr(crdt, name)
         alone = kind("alone")
-        assert {call[0] for call in calls} == {*CHANGES[name]}
+        assert {call[0] for call in calls} == {*MUTATING_METHODS[name]}
 
         for method, *args in calls:
             getattr(alone, method)(*args)
@@ -51,17 +51,17 @@ async def test_crdts_nest_in_maps_and_updates_accept_a_read_context(lab, db):
 async def test_digests_are_equal_exactly_for_equal_copies(lab, db):
     async def digests():
         async with lab.client() as other:
-            return {await db.crdt(*SET, node="a").digest(), await other.crdt(*SET, node="b").digest()}
+            return {await db.crdt(*SET_ID, node="a").digest(), await other.crdt(*SET_ID, node="b").digest()}
 
     lab.isolate("a")
     for node in "ab":
-        lab.do(node, SET, "add", node)
+        lab.do(node, SET_ID, "add", node)
     lab.heal()
-    lab.converge()
+    lab.wait_converged()
     assert len(await digests()) == 1
 
     lab.isolate("a")
-    lab.do("a", SET, "remove", "b")
+    lab.do("a", SET_ID, "remove", "b")
 
     assert len(await digests()) == 2
 
@@ -90,7 +90,7 @@ async def unanswered(lab, call):
 
 @story()
 async def test_resent_update_is_applied_once(lab, db):
-    counter = db.crdt(*COUNTER)
+    counter = db.crdt(*COUNTER_ID)
     await counter.increment()
 
     await (await unanswered(lab, counter.increment()))
@@ -103,7 +103,7 @@ async def test_resent_update_is_applied_once(lab, db):
 
 @story()
 async def test_update_raises_outcome_unknown_without_retry_if_its_node_dies(lab, db):
-    counter = db.crdt(*COUNTER)
+    counter = db.crdt(*COUNTER_ID)
     for node, end in (("a", lab.crash), ("b", lab.restart)):
         await counter.increment()
         task = await unanswered(lab, counter.increment())
@@ -117,9 +117,9 @@ async def test_update_raises_outcome_unknown_without_retry_if_its_node_dies(lab,
 
 @story(sessions=1, queued_bytes=100_000)
 async def test_updates_beyond_the_session_limits_are_all_applied(lab, db):
-    counter = db.crdt(*COUNTER)
+    counter = db.crdt(*COUNTER_ID)
     await counter.increment()
-    lab.do("a", COUNTER, "increment")  # its session drives out the first
+    lab.do("a", COUNTER_ID, "increment")  # its session drives out the first
 
     await asyncio.gather(*(counter.increment() for _ in range(WINDOW + 50)))
 
@@ -129,30 +129,30 @@ async def test_updates_beyond_the_session_limits_are_all_applied(lab, db):
 @story()
 async def test_client_reads_stay_monotonic_after_switching_nodes(lab, db):
     lab.isolate("a")
-    await db.crdt(*SET).add("written")
-    lab.do("a", COUNTER, "increment")
-    assert await db.crdt(*COUNTER).value() == 1
+    await db.crdt(*SET_ID).add("written")
+    lab.do("a", COUNTER_ID, "increment")
+    assert await db.crdt(*COUNTER_ID).value() == 1
 
     lab.crash("a")
-    for call in (db.crdt(*SET).value, db.crdt(*SET).clear, db.crdt(*COUNTER).value):
+    for call in (db.crdt(*SET_ID).value, db.crdt(*SET_ID).clear, db.crdt(*COUNTER_ID).value):
         with pytest.raises(errors.NodeBehind):
             await call(timeout=0.5)
-    await db.crdt(*COUNTER).increment()
+    await db.crdt(*COUNTER_ID).increment()
     lab.heal()
     lab.start("a")
 
-    assert await db.crdt(*SET, node="b").value() == {"written"}
-    assert await db.crdt(*COUNTER, node="b").value() == 2
+    assert await db.crdt(*SET_ID, node="b").value() == {"written"}
+    assert await db.crdt(*COUNTER_ID, node="b").value() == 2
 
 
 @story()
 async def test_quorum_read_sees_quorum_write_and_level_all_names_missing_nodes(lab, db):
     lab.isolate("c")
-    await db.crdt(*COUNTER).increment(consistency="quorum")
+    await db.crdt(*COUNTER_ID).increment(consistency="quorum")
     with pytest.raises(errors.NotEverywhere, match="the update was applied") as written:
-        await db.crdt(*COUNTER).increment(consistency="all", timeout=1.5)
+        await db.crdt(*COUNTER_ID).increment(consistency="all", timeout=1.5)
     async with lab.client() as other:
-        far = other.crdt(*COUNTER, node="c", consistency="quorum")
+        far = other.crdt(*COUNTER_ID, node="c", consistency="quorum")
         with pytest.raises(errors.NotEverywhere, match="level 'one'") as read:
             await far.value(timeout=0.3)
         assert await far.value(consistency="one") == 0
@@ -166,14 +166,14 @@ async def test_quorum_read_sees_quorum_write_and_level_all_names_missing_nodes(l
 
 @story()
 async def test_changes_iterator_survives_idle_periods_and_a_node_crash(lab, db):
-    values = db.crdt(*COUNTER).changes(timeout=1.0)
+    values = db.crdt(*COUNTER_ID).changes(timeout=1.0)
     assert await anext(values) == 0
     waiting = asyncio.ensure_future(anext(values))
 
     await asyncio.sleep(12)
     lab.crash("a")
     await asyncio.sleep(1)
-    lab.do("c", COUNTER, "increment", 5)
+    lab.do("c", COUNTER_ID, "increment", 5)
 
     assert await asyncio.wait_for(waiting, 0.1) == 5
     await values.aclose()
@@ -208,13 +208,13 @@ async def test_bad_input_gets_a_typed_error_and_changes_nothing(lab, db):
         with pytest.raises(error):
             await call()
 
-    assert lab.converge() == before
+    assert lab.wait_converged() == before
     assert await db.crdts() == [("cart", "ORSet"), ("visits", "PNCounter")]
 
 
 @story(object_bytes=1_000)
 async def test_oversized_object_accepts_only_removals(lab, db):
-    cart = db.crdt(*SET)
+    cart = db.crdt(*SET_ID)
     await cart.update(["a" * 600, "b" * 600])
 
     with pytest.raises(errors.LimitExceeded, match="accepts only removals"):
@@ -231,14 +231,14 @@ async def test_client_avoids_nodes_with_an_older_release_or_a_full_disk(lab, db)
     lab.hosts["b"].process.queue_event(DiskSpaceChanged(0, "its disk is full"))
     for node, error in (("a", errors.IncompatibleVersion), ("b", errors.DiskFull)):
         with pytest.raises(error):
-            await db.crdt(*COUNTER, node=node).increment(timeout=0.3)
+            await db.crdt(*COUNTER_ID, node=node).increment(timeout=0.3)
 
-    await db.crdt(*COUNTER).increment()
+    await db.crdt(*COUNTER_ID).increment()
     await asyncio.sleep(2)
-    assert lab.values(COUNTER) == [0, 0, 1]
+    assert lab.values(COUNTER_ID) == [0, 0, 1]
     lab.hosts["b"].process.queue_event(DiskSpaceChanged(None))
 
-    assert await db.crdt(*COUNTER, node="b").value() == 1
+    assert await db.crdt(*COUNTER_ID, node="b").value() == 1
 
 
 @story(nodes=1)
@@ -252,7 +252,7 @@ async def test_objects_are_listed_page_by_page(lab, db):
 
 
 def test_waits_beyond_the_limit_are_rejected_as_overloaded():
-    lab, wait = Lab(1, waits=1), Wait(*SET, "changed", "one", {}, 1_000)
+    lab, wait = Lab(1, waits=1), Wait(*SET_ID, "changed", "one", {}, 1_000)
 
     lab.request("a", wait, lambda *_: None, 10.0)
 
@@ -266,7 +266,7 @@ def test_non_member_node_rejects_updates():
 
     lab.add_node("b")
 
-    assert lab.do("b", COUNTER, "increment") == wire.DROPPED
+    assert lab.do("b", COUNTER_ID, "increment") == wire.DROPPED
 
 
 @story(nodes=1)
@@ -313,4 +313,4 @@ async def test_read_succeeds_although_every_reply_is_slow(lab, db):
 
     lab.drops = delay
 
-    assert await db.crdt(*COUNTER).value(timeout=20.0) == 0
+    assert await db.crdt(*COUNTER_ID).value(timeout=20.0) == 0

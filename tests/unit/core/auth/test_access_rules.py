@@ -23,7 +23,7 @@ from aegis_replication._core.consensus.changes import (
 from aegis_replication._core.consensus.configuration import Configuration, ConfigurationStack, decode_configuration
 from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.protocol import wire
-from aegis_replication._server.node.failures import ADDRESSES_MAX, Failures
+from aegis_replication._server.node.failures import ADDRESSES_MAX, AuthFailures
 from aegis_replication.errors import AegisError, ChangeRefused, InvalidArgument, Refused
 from aegis_replication.transport.tls import Tls
 
@@ -121,7 +121,7 @@ def test_token_is_not_sent_to_nodes_without_user_support() -> None:
 
 def test_login_failures_get_exponential_delay_and_rate_limited_logging(caplog: pytest.LogCaptureFixture) -> None:
     now = 0.0
-    failures = Failures("n1", lambda: now)
+    failures = AuthFailures("n1", lambda: now)
 
     delays = [failures.note("denied", address, "why") for address in "aaaaaab"]
     now = 61.0
@@ -132,7 +132,7 @@ def test_login_failures_get_exponential_delay_and_rate_limited_logging(caplog: p
 
 
 def test_login_failure_table_evicts_oldest_address() -> None:
-    failures = Failures("n1", lambda: 0.0)
+    failures = AuthFailures("n1", lambda: 0.0)
 
     for number in range(ADDRESSES_MAX + 1):
         failures.note("denied", str(number), "why")

@@ -16,7 +16,7 @@ from aegis_replication._core.consensus.peer_info import CHECKS_ACCESS
 from aegis_replication._core.protocol import wire
 from aegis_replication._server.local import LocalCluster
 from aegis_replication._server.node.guard import WRONG_TOKENS_MAX
-from aegis_replication._server.offline.recovering import recover_alone
+from aegis_replication._server.offline.recovering import recover_as_sole_voter
 from aegis_replication.errors import ChangeRefused, PermissionDenied, Unauthenticated
 from aegis_replication.state_machine.commands import Get, encode_query
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
@@ -241,7 +241,7 @@ async def test_large_access_rules_survive_join_restore_and_recovery(tmp_path: Pa
         users = await root.users()
 
     await aegis.restore(tmp_path / "backup", tmp_path / "restored", cluster="local", node_id="n2", same_cluster=True)
-    recover_alone(tmp_path / "n2", now_ms=0, random=Random(1))
+    recover_as_sole_voter(tmp_path / "n2", now_ms=0, random=Random(1))
 
     for directory in ("restored", "n2"):
         async with aegis.open(tmp_path / directory, cluster="local", node_id="n2", token=token) as db:

@@ -45,67 +45,67 @@ def said(raft: Raft) -> list:
 def test_bootstrap_is_allowed_once_all_peers_report_empty_logs() -> None:
     guard = new_guard()
 
-    guard.note_log("b", False)
-    assert not guard.may_begin(0.0)
-    guard.note_log("c", False)
+    guard.record_peer_log("b", False)
+    assert not guard.may_bootstrap(0.0)
+    guard.record_peer_log("c", False)
 
-    assert guard.may_begin(0.0)
+    assert guard.may_bootstrap(0.0)
     assert guard.refusal == ""
 
 
 def test_bootstrap_stops_waiting_for_unreachable_peers_after_timeout() -> None:
     guard = new_guard()
-    guard.note_log("b", False)
+    guard.record_peer_log("b", False)
 
-    assert not guard.may_begin(ABORT_AFTER_MS - 1.0)
-    assert guard.may_begin(ABORT_AFTER_MS)
+    assert not guard.may_bootstrap(ABORT_AFTER_MS - 1.0)
+    assert guard.may_bootstrap(ABORT_AFTER_MS)
 
 
 @pytest.mark.parametrize("now_ms", [0.0, ABORT_AFTER_MS, 1e9])
 def test_one_peer_with_entries_blocks_bootstrap_permanently(now_ms: float) -> None:
     guard = new_guard()
-    guard.note_log("b", False)
+    guard.record_peer_log("b", False)
 
-    guard.note_log("c", True)
+    guard.record_peer_log("c", True)
 
-    assert not guard.may_begin(now_ms)
+    assert not guard.may_bootstrap(now_ms)
     assert "c already had entries of this cluster" in guard.refusal
 
 
 def test_peer_reporting_entries_after_timeout_still_blocks_bootstrap() -> None:
     guard = new_guard()
-    guard.note_log("b", False)
-    assert guard.may_begin(ABORT_AFTER_MS)
+    guard.record_peer_log("b", False)
+    assert guard.may_bootstrap(ABORT_AFTER_MS)
 
-    guard.note_log("c", True)
+    guard.record_peer_log("c", True)
 
-    assert not guard.may_begin(ABORT_AFTER_MS)
+    assert not guard.may_bootstrap(ABORT_AFTER_MS)
 
 
 def test_bootstrap_uses_only_first_report_of_each_peer() -> None:
     """A later report may count entries that both nodes have bootstrapped since, in another group."""
     guard = new_guard()
-    guard.note_log("b", False)
-    guard.note_log("c", False)
+    guard.record_peer_log("b", False)
+    guard.record_peer_log("c", False)
 
-    guard.note_log("b", True)
+    guard.record_peer_log("b", True)
 
-    assert guard.may_begin(0.0)
+    assert guard.may_bootstrap(0.0)
 
 
 def test_finished_bootstrap_ignores_peer_reports() -> None:
     guard = new_guard()
-    guard.note_log("c", True)
+    guard.record_peer_log("c", True)
 
-    guard.is_over = True
+    guard.is_finished = True
 
-    assert guard.may_begin(0.0)
+    assert guard.may_bootstrap(0.0)
     assert guard.refusal == ""
 
 
 def test_blocked_node_neither_campaigns_nor_votes_for_empty_candidate() -> None:
     guard = new_guard()
-    guard.note_log("c", True)
+    guard.record_peer_log("c", True)
     raft = initial_voter(guard)
     said(raft)
 
@@ -123,14 +123,14 @@ def test_blocked_node_neither_campaigns_nor_votes_for_empty_candidate() -> None:
 def test_blocked_node_votes_for_nonempty_candidate_after_all_peers_report() -> None:
     """This is how an initial voter that missed the first start joins."""
     guard = new_guard()
-    guard.note_log("c", True)
+    guard.record_peer_log("c", True)
     raft = initial_voter(guard)
     said(raft)
 
     raft.step("c", RequestVote(3, EntryId(2, 2)))
     assert said(raft) == [VoteReply(3, False)]
 
-    guard.note_log("b", True)
+    guard.record_peer_log("b", True)
     raft.step("c", RequestVote(4, EntryId(2, 2)))
     assert said(raft) == [VoteReply(4, True)]
 
@@ -138,9 +138,9 @@ def test_blocked_node_votes_for_nonempty_candidate_after_all_peers_report() -> N
 def test_refused_node_votes_only_after_configuration_lists_its_incarnation() -> None:
     """A wiped node must not elect a candidate that was removed meanwhile, when neither knows of it."""
     guard = new_guard()
-    guard.note_log("b", True)
-    guard.note_log("c", True)
-    guard.is_refused = guard.is_over = True  # even a late packet to its former self makes it no member
+    guard.record_peer_log("b", True)
+    guard.record_peer_log("c", True)
+    guard.is_refused = guard.is_finished = True  # even a late packet to its former self makes it no member
     raft = initial_voter(guard)
     raft.on_introduction("a", PeerInfo(incarnation=7))
     said(raft)
@@ -160,8 +160,8 @@ def test_refused_node_votes_only_after_configuration_lists_its_incarnation() -> 
 
 def test_node_allowed_to_bootstrap_campaigns_and_votes() -> None:
     guard = new_guard()
-    guard.note_log("b", False)
-    guard.note_log("c", False)
+    guard.record_peer_log("b", False)
+    guard.record_peer_log("c", False)
     raft = initial_voter(guard)
     said(raft)
 
@@ -176,11 +176,11 @@ def test_unlisted_peer_with_entries_blocks_bootstrap() -> None:
     """Such a peer replaced an initial voter, and holds the entries that the others have lost."""
     guard = new_guard()
 
-    guard.note_log("d", True)
-    guard.note_log("b", False)
-    guard.note_log("c", False)
+    guard.record_peer_log("d", True)
+    guard.record_peer_log("b", False)
+    guard.record_peer_log("c", False)
 
-    assert not guard.may_begin(ABORT_AFTER_MS)
+    assert not guard.may_bootstrap(ABORT_AFTER_MS)
 
 
 # --- bootstrap without peers ------------------------------------------------------------------------------------------
@@ -220,7 +220,7 @@ def test_single_node_joins_existing_cluster_instead_of_bootstrapping() -> None:
     guard = Bootstrap((), ABORT_AFTER_MS, is_alone=True)
     raft = lone(guard)
 
-    guard.note_log("b", True)
+    guard.record_peer_log("b", True)
     pass_time(raft, until_ms=5 * ABORT_AFTER_MS)
     assert (raft.role, raft.log.last_index) == ("follower", 0)
 
@@ -241,12 +241,12 @@ def test_stalled_time_does_not_count_towards_bootstrap_wait() -> None:
 def test_member_added_again_without_incarnation_matches_any_incarnation() -> None:
     """Seed 246: a member that had been refused before it was added blocked its cluster permanently."""
     stack = ConfigurationStack(EntryId(1, 1), make_configuration("abc"))
-    assert not stack.knows("a", 7)
+    assert not stack.matches_incarnation("a", 7)
 
     stack.push(EntryId(2, 5), make_configuration("abc", incarnations={"a": 7}))
-    assert stack.knows("a", 7)
-    assert not stack.knows("a", 8)
+    assert stack.matches_incarnation("a", 7)
+    assert not stack.matches_incarnation("a", 8)
 
     stack.push(EntryId(2, 6), make_configuration("abc"))
-    assert stack.knows("a", 8)
-    assert not stack.knows("d", 8)
+    assert stack.matches_incarnation("a", 8)
+    assert not stack.matches_incarnation("d", 8)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from aegis_replication._core.consensus.leader_lease import SAFE_PART
+from aegis_replication._core.consensus.leader_lease import SAFE_LEASE_FRACTION
 from aegis_replication._core.coordination.client.recipes import Read, Recipe, Wait
 from aegis_replication._core.coordination.client.validity import Validity
 from aegis_replication.shard.map import Shard
@@ -33,7 +33,7 @@ def test_lease_validity_starts_at_request_and_late_reply_cannot_revive_it():
     validity = Validity(1000)
 
     validity.on_acknowledged(SHARD, 100, 600)
-    assert validity.until_ms == 100 + 1000 * SAFE_PART
+    assert validity.until_ms == 100 + 1000 * SAFE_LEASE_FRACTION
     validity.on_acknowledged(SHARD, 700, 1100)
 
     assert not validity.is_valid(1100)

@@ -8,7 +8,7 @@ from aegis_replication._core.objects.export import encode_export
 from aegis_replication._core.objects.methods import DELETE
 from aegis_replication._core.protocol import wire
 from aegis_replication.errors import InvalidArgument, InvalidCommand
-from aegis_replication.simulation.checkers.objects import COUNTER, SET
+from aegis_replication.simulation.checkers.objects import COUNTER_ID, SET_ID
 from aegis_replication.simulation.objects.model import content_of
 from tests.support.object_lab import Lab, story
 
@@ -19,7 +19,7 @@ MAP, TEXT = ("map", "LWWMap"), ("text", "Text")
 def settle(lab):
     lab.heal()
     lab.run(4_000)
-    lab.converge()
+    lab.wait_converged()
 
 
 def copies(lab, id):
@@ -59,7 +59,7 @@ async def test_deleted_object_is_empty_and_unlisted(lab, db):
 def test_deleted_name_can_take_another_type_while_a_node_is_isolated():
     lab = Lab(**EAGER)
     lab.do("c", ("x", "GSet"), "add", 1)
-    lab.converge()
+    lab.wait_converged()
     lab.isolate("c")
 
     lab.do("a", ("x", "GSet"), DELETE)
@@ -74,7 +74,7 @@ def test_only_concurrent_increments_survive_a_delete(kind):
     lab, id = Lab(**EAGER), ("visits", kind)
     for node in "abc":
         lab.do(node, id, "increment", 100)
-    lab.converge()
+    lab.wait_converged()
     lab.isolate("c")
 
     lab.do("a", id, DELETE)
@@ -89,14 +89,14 @@ def test_delete_is_applied_after_the_updates_it_observed():
     lab = Lab()
     lab.cut("a", "c")
     lab.drops = lambda source, target, packet: target == "c"
-    lab.do("a", SET, "add", "tea")
+    lab.do("a", SET_ID, "add", "tea")
     lab.run(20)
     lab.drops = lambda source, target, packet: False
 
-    lab.do("b", SET, DELETE)
-    lab.converge()
+    lab.do("b", SET_ID, DELETE)
+    lab.wait_converged()
 
-    assert [*map(content_of, copies(lab, SET))] == [None] * 3
+    assert [*map(content_of, copies(lab, SET_ID))] == [None] * 3
 
 
 @pytest.mark.parametrize(
@@ -106,7 +106,7 @@ def test_update_is_applied_after_the_delete_it_observed(kind, method, before, af
     lab, id = Lab(), ("brief", kind)
     lab.do("a", id, method, 1)
     lab.do("b", id, method, 2)
-    lab.converge()
+    lab.wait_converged()
     lab.cut("b", "c")
     lab.do("b", id, DELETE)
     lab.run(20)
@@ -118,23 +118,23 @@ def test_update_is_applied_after_the_delete_it_observed(kind, method, before, af
 
 def test_update_after_collected_delete_stays_ordered_on_rolled_back_disk():
     lab = Lab(**EAGER)
-    lab.do("a", COUNTER, "increment", 1)
-    lab.do("b", COUNTER, "increment", 2)
-    lab.converge()
+    lab.do("a", COUNTER_ID, "increment", 1)
+    lab.do("b", COUNTER_ID, "increment", 2)
+    lab.wait_converged()
     old = lab.copy_disk("c")
-    lab.do("b", COUNTER, DELETE)
+    lab.do("b", COUNTER_ID, DELETE)
     settle(lab)
-    lab.do("a", COUNTER, "increment", 4)
-    update = lab.objects("a").store.history.run_from(lab.objects("a").store.actor, 2, 1_000)
+    lab.do("a", COUNTER_ID, "increment", 4)
+    update = lab.objects("a").store.history.changes_from(lab.objects("a").store.actor, 2, 1_000)
     lab.isolate("c")
-    lab.put_back("c", old)
+    lab.restore_disk_copy("c", old)
     lab.run(100)
 
-    [*lab.objects("c").store.learn(update.actor, update.first, update.changes[0])]
+    [*lab.objects("c").store.merge_change(update.actor, update.first, update.changes[0])]
 
-    assert content_of(copies(lab, COUNTER)[2]) == 3
+    assert content_of(copies(lab, COUNTER_ID)[2]) == 3
     settle(lab)
-    assert [*map(content_of, copies(lab, COUNTER))] == [4] * 3
+    assert [*map(content_of, copies(lab, COUNTER_ID))] == [4] * 3
 
 
 def test_garbage_collection_waits_for_unreachable_member_and_reports_it():
@@ -156,8 +156,8 @@ def test_garbage_collection_waits_for_reachable_member_that_lacks_changes():
     lab = Lab(**EAGER)
     lab.drops = lambda source, target, packet: target == "c" and b"ORSet" in packet
 
-    lab.do("a", SET, "add", "tea")
-    lab.do("a", SET, DELETE)
+    lab.do("a", SET_ID, "add", "tea")
+    lab.do("a", SET_ID, DELETE)
     lab.run(5_000)
 
     status = lab.objects("a").status()
@@ -168,8 +168,8 @@ def test_garbage_collection_waits_while_a_peer_knows_a_joining_node():
     lab = Lab(**EAGER)
     lab.objects("b").gossip._members = lambda: [*"abcd"]
 
-    lab.do("a", SET, "add", "tea")
-    lab.do("a", SET, DELETE)
+    lab.do("a", SET_ID, "add", "tea")
+    lab.do("a", SET_ID, DELETE)
     settle(lab)
 
     assert lab.objects("a").status().tombstones == 1
@@ -178,38 +178,38 @@ def test_garbage_collection_waits_while_a_peer_knows_a_joining_node():
 @pytest.mark.parametrize("history_bytes", [1, 100_000])
 def test_rolled_back_disk_resurrects_no_deleted_data_and_keeps_new_updates(history_bytes):
     lab = Lab(history_bytes=history_bytes, **EAGER)
-    for id, *call in ((SET, "add", "old"), (MAP, "set", 1, 1), (TEXT, "append", "old"), (COUNTER, "increment")):
+    for id, *call in ((SET_ID, "add", "old"), (MAP, "set", 1, 1), (TEXT, "append", "old"), (COUNTER_ID, "increment")):
         lab.do("c", id, *call)
     old = lab.copy_disk("c")
-    lab.converge()
-    for id in (SET, MAP, TEXT):
+    lab.wait_converged()
+    for id in (SET_ID, MAP, TEXT):
         lab.do("b", id, DELETE)
-        lab.do("b", COUNTER, "increment")
+        lab.do("b", COUNTER_ID, "increment")
         lab.restart("b")
     settle(lab)
-    assert (copies(lab, SET), lab.replica("a", COUNTER).size().entry_count) == ([None] * 3, 1)
+    assert (copies(lab, SET_ID), lab.replica("a", COUNTER_ID).size().entry_count) == ([None] * 3, 1)
 
     lab.isolate("c")
-    lab.put_back("c", old)
-    for id, *call in ((SET, "add", "new"), (TEXT, "append", "new"), (COUNTER, "increment")):
+    lab.restore_disk_copy("c", old)
+    for id, *call in ((SET_ID, "add", "new"), (TEXT, "append", "new"), (COUNTER_ID, "increment")):
         assert lab.do("c", id, *call) == wire.OK
     settle(lab)
     lab.restart("c")
 
-    assert [lab.values(id) for id in (SET, TEXT, COUNTER)] == [[{"new"}] * 3, ["new"] * 3, [5] * 3]
+    assert [lab.values(id) for id in (SET_ID, TEXT, COUNTER_ID)] == [[{"new"}] * 3, ["new"] * 3, [5] * 3]
     assert copies(lab, MAP) == [None] * 3
 
 
 def test_recreated_object_reuses_no_crdt_dot():
     lab = Lab(**EAGER)
-    lab.do("a", SET, "add", "old")
-    lab.do("a", SET, DELETE)
+    lab.do("a", SET_ID, "add", "old")
+    lab.do("a", SET_ID, DELETE)
     settle(lab)
 
-    lab.do("a", SET, "add", "new")
-    lab.converge()
+    lab.do("a", SET_ID, "add", "new")
+    lab.wait_converged()
 
-    assert lab.values(SET) == [{"new"}] * 3
+    assert lab.values(SET_ID) == [{"new"}] * 3
 
 
 @story(**EAGER)
@@ -218,11 +218,11 @@ async def test_import_ignores_old_export_and_rejects_diverged_export(lab, db):
     other.objects("a").store.actor = "elsewhere"
     exports = []
     for element in ("tea", "milk"):
-        other.do("a", SET, "add", element)
+        other.do("a", SET_ID, "add", element)
         exports.append(encode_export([*other.objects("a").store.freeze({})]))
     lab.watch._changes |= other.watch._changes
     await db.import_crdts(exports[0], consistency="all")
-    await db.crdt(*SET).delete_object()
+    await db.crdt(*SET_ID).delete_object()
     await asyncio.sleep(2)
 
     await db.import_crdts(exports[0])
@@ -297,6 +297,6 @@ def test_garbage_collection_keeps_value_and_drops_tombstones_and_old_actors(kind
 def test_delete_is_refused_until_all_members_are_upgraded():
     lab = Lab(**EAGER)
     lab.downgrade("c")
-    lab.do("a", SET, "add", "tea")
+    lab.do("a", SET_ID, "add", "tea")
 
-    assert lab.do("a", SET, DELETE) == wire.DROPPED
+    assert lab.do("a", SET_ID, DELETE) == wire.DROPPED

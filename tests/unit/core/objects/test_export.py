@@ -11,7 +11,7 @@ from aegis_replication._core.objects.records import Piece
 from aegis_replication._core.objects.requests import Export, Import
 from aegis_replication._core.objects.service.transfers import IDLE_MS_MAX, TRANSFERS_MAX
 from aegis_replication._core.protocol import wire
-from aegis_replication.simulation.checkers.objects import COUNTER, SET
+from aegis_replication.simulation.checkers.objects import COUNTER_ID, SET_ID
 from tests.support.object_lab import Lab, story
 
 GOLDEN = Path(__file__).parents[3] / "golden" / "export-1.objects"
@@ -20,8 +20,8 @@ GOLDEN = Path(__file__).parents[3] / "golden" / "export-1.objects"
 async def export_of_a_lost_node(lab, db):
     """Return an export of changes that no running node has."""
     lab.isolate("c")
-    lab.do("c", COUNTER, "increment", 5)
-    lab.do("c", SET, "update", ["tea", "milk"])
+    lab.do("c", COUNTER_ID, "increment", 5)
+    lab.do("c", SET_ID, "update", ["tea", "milk"])
     export = await db.export_crdts(node="c", consistency="one")
     lab.crash("c")
     return export
@@ -30,16 +30,16 @@ async def export_of_a_lost_node(lab, db):
 @story(message_bytes=10)
 async def test_import_is_durable_idempotent_and_keeps_later_changes(lab, db):
     export = await export_of_a_lost_node(lab, db)
-    await db.crdt(*COUNTER).increment()
+    await db.crdt(*COUNTER_ID).increment()
 
     assert await db.import_crdts(export) == 2
     for node in "ab":
         lab.restart(node)
-    await db.crdt(*SET).remove("tea")
+    await db.crdt(*SET_ID).remove("tea")
     await db.import_crdts(export)
 
-    lab.converge()
-    assert (lab.values(COUNTER), lab.values(SET)) == ([6, 6], [{"milk"}] * 2)
+    lab.wait_converged()
+    assert (lab.values(COUNTER_ID), lab.values(SET_ID)) == ([6, 6], [{"milk"}] * 2)
 
 
 @story(message_bytes=10)
@@ -56,7 +56,7 @@ async def test_transfers_tolerate_retries_and_partial_import_has_no_effect(lab, 
 
     assert statuses == {wire.OK}
     assert answers[0] == answers[1] != answers[2] == answers[3]
-    assert await db.crdt(*COUNTER).value() == 5
+    assert await db.crdt(*COUNTER_ID).value() == 5
 
 
 @story(nodes=1, import_bytes=100)

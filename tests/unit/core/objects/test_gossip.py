@@ -8,7 +8,7 @@ from aegis_replication._core.objects.records import Run
 from aegis_replication._core.objects.service.gossip import Found, Wanted, decode_gossip
 from aegis_replication._core.protocol import wire
 from aegis_replication.simulation import run
-from aegis_replication.simulation.checkers.objects import COUNTER, SET
+from aegis_replication.simulation.checkers.objects import COUNTER_ID, SET_ID
 from aegis_replication.simulation.disk import DiskSpeed
 from tests.support.object_lab import Lab
 
@@ -17,13 +17,13 @@ def test_node_requests_missing_changes_on_sequence_gap():
     lab = Lab(2)
     lab.run(100)
     lab.cut("a", "b")
-    lab.do("a", SET, "add", 1)
+    lab.do("a", SET_ID, "add", 1)
     lab.heal()
 
-    lab.do("a", SET, "add", 2)
+    lab.do("a", SET_ID, "add", 2)
     lab.run(100)  # less than a round
 
-    assert lab.values(SET) == [{1, 2}] * 2
+    assert lab.values(SET_ID) == [{1, 2}] * 2
 
 
 def test_changes_are_acknowledged_only_after_they_are_durable():
@@ -31,25 +31,25 @@ def test_changes_are_acknowledged_only_after_they_are_durable():
     lab.run(50)
     lab.hosts["b"].disk.speed = DiskSpeed(50_000.0)
 
-    lab.do("a", COUNTER, "increment")
+    lab.do("a", COUNTER_ID, "increment")
     lab.run(2_000)
 
-    assert lab.values(COUNTER) == [1, 1]
+    assert lab.values(COUNTER_ID) == [1, 1]
     assert lab.objects("a").gossip.peers["b"].seen == {}
 
 
 def test_restarted_node_gets_crashed_nodes_changes_from_another_peer():
     lab = Lab()
     lab.crash("c")
-    lab.do("a", SET, "add", "tea")
-    lab.converge()
+    lab.do("a", SET_ID, "add", "tea")
+    lab.wait_converged()
     lab.crash("a")
     lab.restart("b")
 
     lab.start("c")
-    lab.converge()
+    lab.wait_converged()
 
-    assert lab.values(SET) == [{"tea"}] * 2
+    assert lab.values(SET_ID) == [{"tea"}] * 2
 
 
 def amid_a_copy():
@@ -79,7 +79,7 @@ def test_interrupted_full_copy_is_requested_again(victim):
 
     lab.restart("a" if victim == "sender" else "b")
     assert (lab.objects("b").store.seen, lab.objects("b").store.objects) == ({}, {})
-    lab.converge()
+    lab.wait_converged()
     lab.restart("b")
 
     assert len(lab.objects("b").store.objects) == 12
@@ -98,7 +98,7 @@ def test_pieces_of_different_full_copies_are_not_mixed():
 
     sender._begin_copy(sender.peers["b"], Wanted(receiver._fetch.number, {}, 0))  # as when it comes after a restart
     lab.heal()
-    lab.converge()
+    lab.wait_converged()
 
     assert len(lab.objects("b").store.objects) == 13
 
@@ -114,31 +114,31 @@ def test_full_copy_excludes_updates_made_after_it_began():
 
 def test_a_large_object_is_copied_in_slices_and_keeps_removals():
     lab = Lab(2, history_bytes=100, message_bytes=1_000)
-    lab.do("a", SET, "add", "removed")
-    lab.converge()
+    lab.do("a", SET_ID, "add", "removed")
+    lab.wait_converged()
     lab.isolate("b")
-    lab.do("a", SET, "remove", "removed")
-    lab.do("a", SET, "update", [*range(2_500)])
-    lab.do("b", SET, "add", "own")
+    lab.do("a", SET_ID, "remove", "removed")
+    lab.do("a", SET_ID, "update", [*range(2_500)])
+    lab.do("b", SET_ID, "add", "own")
 
     lab.heal()
-    lab.converge()
+    lab.wait_converged()
 
-    assert lab.values(SET) == [{"own", *range(2_500)}] * 2
+    assert lab.values(SET_ID) == [{"own", *range(2_500)}] * 2
     assert lab.objects("b").gossip.copies == 1
 
 
 @pytest.mark.parametrize(("elements", "copies"), [(1, 1), (2_000, 0)])
 def test_catch_up_uses_full_copy_only_if_smaller_than_changes(elements, copies):
     lab = Lab(2, many_changes=10)
-    lab.do("a", SET, "update", [*range(elements)])
+    lab.do("a", SET_ID, "update", [*range(elements)])
     lab.run(100)
     lab.isolate("b")
     for _ in range(10):
-        lab.do("a", SET, "add", "again")
+        lab.do("a", SET_ID, "add", "again")
 
     lab.heal()
-    lab.converge()
+    lab.wait_converged()
 
     assert lab.objects("b").gossip.copies == copies
 
@@ -146,12 +146,12 @@ def test_catch_up_uses_full_copy_only_if_smaller_than_changes(elements, copies):
 def test_history_kept_for_unreachable_peer_is_bounded():
     lab = Lab(history_bytes=1_000)
     lab.isolate("c")  # its connections stay open
-    lab.do("a", COUNTER, "increment")
+    lab.do("a", COUNTER_ID, "increment")
     lab.run(4_000)
     lab.gossip.clear()
 
     for _ in range(100):
-        lab.do("a", COUNTER, "increment")
+        lab.do("a", COUNTER_ID, "increment")
 
     assert [lab.objects(node).store.history.size_bytes <= 1_000 for node in "ab"] == [True, True]
     assert lab.sent_bytes("c") < 200
@@ -160,36 +160,36 @@ def test_history_kept_for_unreachable_peer_is_bounded():
 
 def test_add_to_large_set_sends_at_most_200_bytes_even_after_partition():
     lab = Lab(2)
-    lab.do("a", SET, "update", [*range(10_000)])
+    lab.do("a", SET_ID, "update", [*range(10_000)])
     lab.run(100)
     lab.gossip.clear()
 
-    lab.do("a", SET, "add", "at once")
+    lab.do("a", SET_ID, "add", "at once")
     pushed = lab.sent_bytes("b")
     lab.run(100)
     lab.isolate("b")
-    lab.do("a", SET, "add", "apart")
+    lab.do("a", SET_ID, "add", "apart")
     lab.gossip.clear()
     lab.heal()
     lab.run(1_100)
 
     assert 0 < pushed <= 200
     assert lab.sent_bytes("b") <= 200
-    assert len(lab.replica("b", SET)) == 10_002
+    assert len(lab.replica("b", SET_ID)) == 10_002
 
 
 def test_gossip_is_not_sent_to_versions_without_gossip_support():
     lab = Lab()
     lab.downgrade("c")
 
-    lab.do("a", COUNTER, "increment")
+    lab.do("a", COUNTER_ID, "increment")
     lab.run(3_000)
     assert lab.sent_bytes("c") == 0
     lab.hosts["c"].upgrade()
     lab.restart("c")
-    lab.converge()
+    lab.wait_converged()
 
-    assert lab.values(COUNTER) == [1] * 3
+    assert lab.values(COUNTER_ID) == [1] * 3
 
 
 @pytest.mark.parametrize("delta", [[2, "ORSet", []], [1, "Tree", []], [1, "ORSet", []], None])
@@ -211,7 +211,7 @@ def test_concurrent_objects_with_same_name_and_different_types_both_survive():
     lab.do("b", ("x", "GSet"), "add", 5)
 
     lab.heal()
-    lab.converge()
+    lab.wait_converged()
 
     assert lab.values(("x", "GCounter")) + lab.values(("x", "GSet")) == [1, 1, {5}, {5}]
     assert lab.do("a", ("x", "ORSet"), "add", 5) == wire.WRONG_TYPE

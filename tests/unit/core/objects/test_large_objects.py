@@ -42,7 +42,7 @@ def edit(replica, random):
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_incremental_merge_read_and_collection_match_crdt_methods(kind, monkeypatch):
-    monkeypatch.setattr(_garbage, "_DELTA_DOTS", 2)
+    monkeypatch.setattr(_garbage, "_DOTS_PER_DELTA", 2)
     for seed in range(5):
         random, one, other, stored = Random(seed), kind("one"), kind("other"), Stored(kind("here"))
         stored.size_bytes = 2 * LARGE_BYTES
@@ -91,7 +91,7 @@ def test_step_cost_does_not_grow_with_object_size(path):
         here, there, id = ObjectStore("a", ObjectLimits()), ObjectStore("b", ObjectLimits()), ("x", kind)
         third = ObjectStore("c", ObjectLimits())
         change = finish(here.update(*id, Call(path, "update", ([*range(size)],), {}), 0))
-        works = [there.merge_copy(*finish(read_copy(here.freeze({})))), third.learn("a", 1, change)]
+        works = [there.merge_copy(*finish(read_copy(here.freeze({})))), third.merge_change("a", 1, change)]
         works += [reads.answer(here.objects[id], Call(path, name, (), {})) for name in ("value", "elements")]
         works += [here.update(*id, Call(path, "clear", (), {}), 0), there.update(*id, Call((), DELETE, (), {}), 0)]
         counts = [*map(longest_step, works)]

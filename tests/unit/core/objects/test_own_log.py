@@ -8,7 +8,7 @@ from aegis_replication._core.objects.records import Run, encode_change
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.replica.events import Received
 from aegis_replication.crdt import ORSet
-from aegis_replication.simulation.checkers.objects import COUNTER, SET
+from aegis_replication.simulation.checkers.objects import COUNTER_ID, SET_ID
 from aegis_replication.simulation.disk import LOG, SNAPSHOTS, DiskSpeed
 from aegis_replication.storage.base import FORMAT_FIRST, FORMAT_OBJECTS
 from tests.support.object_lab import Lab
@@ -16,18 +16,18 @@ from tests.support.object_lab import Lab
 
 def test_restart_from_old_disk_loses_no_increments():
     lab = Lab()
-    lab.do("a", COUNTER, "increment")
+    lab.do("a", COUNTER_ID, "increment")
     older = lab.copy_disk("a")
-    lab.do("a", COUNTER, "increment", 10)
-    lab.converge()
+    lab.do("a", COUNTER_ID, "increment", 10)
+    lab.wait_converged()
 
     lab.isolate("a")
-    lab.put_back("a", older)
-    lab.do("a", COUNTER, "increment", 100)
+    lab.restore_disk_copy("a", older)
+    lab.do("a", COUNTER_ID, "increment", 100)
     lab.heal()
-    lab.converge()
+    lab.wait_converged()
 
-    assert lab.values(COUNTER) == [111] * 3
+    assert lab.values(COUNTER_ID) == [111] * 3
 
 
 def test_unflushed_update_and_actor_id_are_never_visible():
@@ -36,7 +36,7 @@ def test_unflushed_update_and_actor_id_are_never_visible():
     lab.run(50)
     lab.hosts["a"].disk.speed = DiskSpeed(50_000.0)
 
-    status = lab.do("a", COUNTER, "increment")
+    status = lab.do("a", COUNTER_ID, "increment")
     lab.restart("a")
 
     assert status == wire.UNKNOWN
@@ -55,7 +55,7 @@ def test_log_replay_reproduces_same_deltas(snapshot_log_bytes):
 
     after = lab.objects("a").store
     assert after.find(*id).replica.to_bytes() == before.find(*id).replica.to_bytes()
-    assert after.history.run_from(before.actor, 1, 10_000) == before.history.run_from(before.actor, 1, 10_000)
+    assert after.history.changes_from(before.actor, 1, 10_000) == before.history.changes_from(before.actor, 1, 10_000)
 
 
 def test_log_replay_preserves_register_timestamp():
@@ -71,13 +71,15 @@ def test_log_replay_preserves_register_timestamp():
 
 def test_update_rejects_methods_other_than_crdt_mutators():
     lab = Lab(1)
-    lab.do("a", SET, "add", "tea")
-    before = lab.replica("a", SET).to_bytes()
+    lab.do("a", SET_ID, "add", "tea")
+    before = lab.replica("a", SET_ID).to_bytes()
 
-    statuses = {lab.do("a", SET, method) for method in ("merge", "collect", "value", "_mint", "delta", "of_tomorrow")}
+    statuses = {
+        lab.do("a", SET_ID, method) for method in ("merge", "collect", "value", "_mint_dots", "delta", "of_tomorrow")
+    }
 
     assert statuses == {wire.INVALID}
-    assert lab.replica("a", SET).to_bytes() == before
+    assert lab.replica("a", SET_ID).to_bytes() == before
 
 
 @pytest.mark.parametrize("call", range(1, 9))
@@ -85,13 +87,13 @@ def test_storage_format_is_raised_for_first_object_despite_power_loss(call):
     lab = Lab(1)
     lab.run(200)
     host = lab.hosts["a"]
-    lab.do("a", SET, "remove", "nothing")
+    lab.do("a", SET_ID, "remove", "nothing")
     assert host.storage.identity.format_version == FORMAT_FIRST
 
     host.disk.cut_at = host.disk.calls + call
-    lab.do("a", SET, "add", "tea")
+    lab.do("a", SET_ID, "add", "tea")
     lab.restart("a")
-    lab.do("a", SET, "add", "milk")
+    lab.do("a", SET_ID, "add", "milk")
 
     assert host.storage.identity.format_version == FORMAT_OBJECTS
 
@@ -100,10 +102,10 @@ def test_snapshots_keep_the_log_short():
     lab = Lab(1, snapshot_log_bytes=1_000, history_bytes=500)
 
     for _ in range(100):
-        lab.do("a", COUNTER, "increment")
+        lab.do("a", COUNTER_ID, "increment")
     lab.restart("a")
 
-    assert lab.values(COUNTER) == [100]
+    assert lab.values(COUNTER_ID) == [100]
     assert lab.hosts["a"].storage.stats().live_bytes < 4_000
 
 
@@ -111,7 +113,7 @@ def damaged(nodes, directory, **limits):
     """Return a cluster whose node a has started from a disk with a corrupted set element."""
     lab = Lab(nodes, **limits)
     for element in ["needle", *range(20)]:
-        lab.do("a", SET, "add", element)
+        lab.do("a", SET_ID, "add", element)
     lab.run(500)
     lab.stop("a")
     disk = lab.hosts["a"].disk
@@ -137,14 +139,14 @@ def test_corrupt_objects_are_refetched_from_peers_or_prevent_startup(directory, 
 
     assert "damaged" in warning
     assert lab.objects("a").warning == ""
-    assert lab.values(SET) == [{"needle", *range(20)}] * 2
+    assert lab.values(SET_ID) == [{"needle", *range(20)}] * 2
     assert damaged(1, directory, **limits).hosts["a"].state == "refused"
 
 
 def test_corrupt_entry_covered_by_snapshot_does_not_block_log_recycling():
     lab = damaged(1, LOG, snapshot_log_bytes=900)
 
-    assert lab.values(SET) == [{"needle", *range(20)}]
+    assert lab.values(SET_ID) == [{"needle", *range(20)}]
     assert not lab.hosts["a"].storage._wal.live.of(OWN_GROUP).damaged
 
 

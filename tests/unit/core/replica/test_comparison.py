@@ -11,7 +11,7 @@ from aegis_replication._core.replica.comparison import (
     DISK_STEP_COST,
     TURN_BYTES,
     Comparison,
-    DigestPace,
+    DigestRateLimiter,
     StateComparison,
 )
 from aegis_replication._core.replica.effects import Effects
@@ -115,7 +115,7 @@ def test_states_are_compared_under_continuous_writes() -> None:
 
     for number in range(300):
         cluster.put(f"k{number % 20}", str(number))
-    compared = {comparison(cluster, node).compared for node in cluster.nodes}
+    compared = {comparison(cluster, node).last_compared_index for node in cluster.nodes}
 
     assert len(compared) == 1
     assert compared.pop() > 100
@@ -137,11 +137,11 @@ class Large:
 
 
 def test_replicas_on_one_node_share_digest_rate_limit() -> None:
-    raft, pace = made(1).hosts["a"].replica(GROUP).raft, DigestPace()
+    raft, pace = made(1).hosts["a"].replica(GROUP).raft, DigestRateLimiter()
     machines = [Large() for _ in range(8)]
     comparisons = [StateComparison(raft, machine, EVERY_MS, pace) for machine in machines]
     for each in comparisons:
-        each.wanted = 7
+        each.requested_index = 7
     pulled = {}
 
     for now_ms in range(0, 13_000, 5):
@@ -151,7 +151,7 @@ def test_replicas_on_one_node_share_digest_rate_limit() -> None:
 
     assert sum(pulled[10]) <= 5
     assert all(48 <= count <= 52 for count in pulled[6_000])
-    assert [each.compared for each in comparisons] == [7] * 8
+    assert [each.last_compared_index for each in comparisons] == [7] * 8
 
 
 def test_disk_store_digest_pauses_while_entries_are_backlogged() -> None:
@@ -159,8 +159,8 @@ def test_disk_store_digest_pauses_while_entries_are_backlogged() -> None:
     for number in range(5):
         cluster.put("k", str(number))
     raft = cluster.hosts["a"].replica(GROUP).raft
-    last, each = raft.log.last_index, StateComparison(raft, machine, EVERY_MS, DigestPace(), DISK_STEP_COST)
-    each.wanted = last - 2
+    last, each = raft.log.last_index, StateComparison(raft, machine, EVERY_MS, DigestRateLimiter(), DISK_STEP_COST)
+    each.requested_index = last - 2
 
     def pulled_in_a_second(applied: int, start_ms: int) -> int:
         before = machine.pulled
@@ -177,8 +177,8 @@ def test_disk_store_digest_pauses_while_entries_are_backlogged() -> None:
 @pytest.mark.parametrize(("waiting", "pieces"), [(0, 40), (1, 10)])
 def test_a_digest_of_the_disk_store_is_slower_while_writes_are_in_progress(waiting: int, pieces: int) -> None:
     raft, machine = Mock(is_leader=False), Large()
-    each = StateComparison(raft, machine, EVERY_MS, DigestPace(), DISK_STEP_COST)
-    each.wanted = 1
+    each = StateComparison(raft, machine, EVERY_MS, DigestRateLimiter(), DISK_STEP_COST)
+    each.requested_index = 1
 
     for applied, now_ms in enumerate(range(0, 4_700, 5), 1):
         raft.log.last_index = applied + waiting
@@ -210,11 +210,11 @@ class Broken(Large):
 
 def test_state_copy_failure_is_logged_once_without_crash() -> None:
     replica = made(1).hosts["a"].replica(GROUP)
-    broken = StateComparison(replica.raft, Broken(), EVERY_MS, DigestPace())  # type: ignore[arg-type]
+    broken = StateComparison(replica.raft, Broken(), EVERY_MS, DigestRateLimiter())  # type: ignore[arg-type]
     effects = Effects()
 
     for entry in (7, 8):
-        broken.wanted = entry
+        broken.requested_index = entry
         broken.advance(entry, 0.0, effects, is_whole=True)
 
     assert not broken.has_work(8)
@@ -248,8 +248,8 @@ def test_find_differing_takes_majority_digest_as_correct(
 
 def test_replica_past_requested_index_replies_with_empty_digest() -> None:
     replica = made(1).hosts["a"].replica(GROUP)
-    late, effects = StateComparison(replica.raft, replica.machine, EVERY_MS, DigestPace()), Effects()
-    late._set_wanted(7, "b")
+    late, effects = StateComparison(replica.raft, replica.machine, EVERY_MS, DigestRateLimiter()), Effects()
+    late._schedule_digest(7, "b")
 
     late.advance(8, 0.0, effects, is_whole=True)
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from aegis_replication._core.replica.restoring import Restoring
+from aegis_replication._core.replica.restoring import SnapshotLoad
 from aegis_replication._core.sharding.catalog_machine import shard_machine
 from aegis_replication.log import SnapshotMeta
 from aegis_replication.state_machine.commands import Put
@@ -17,7 +17,7 @@ def test_replaced_keys_are_freed_incrementally_unless_snapshot_is_open(has_open_
     store = follower.inner.store
     store.put_all((b"%d" % number, (b"", 1)) for number in range(KEYS))
     old_keys, snapshot = store._keys, store.snapshot(1000) if has_open_snapshot else ()
-    restoring = Restoring(follower, leader.freeze(), SnapshotMeta(1, 1, 1, b"", 1), 0)
+    restoring = SnapshotLoad(follower, leader.freeze(), SnapshotMeta(1, 1, 1, b"", 1), 0)
 
     assert restoring.advance(100)
     left = [len(old_keys) for _ in restoring.cleanup]

@@ -490,7 +490,7 @@ def test_received_snapshot_becomes_newest_even_if_log_is_ahead() -> None:
 def test_event_recorder_keeps_most_recent_events(cluster: Engines) -> None:
     cluster.put(cluster.leader, b"k", b"v")
 
-    story = cluster.engines[cluster.leader].recorder.story()
+    story = cluster.engines[cluster.leader].recorder.format_lines()
 
     assert len(story) <= 100
     assert "Requested" in story[-1]

@@ -2,7 +2,7 @@
 
 from aegis_replication._core.consensus.messages import SnapshotReply
 from aegis_replication._core.replica.events import ChunkRead
-from aegis_replication._core.replica.snapshot_sending import WINDOW_CHUNKS, Pace, SnapshotSending
+from aegis_replication._core.replica.snapshot_sending import WINDOW_CHUNKS, SnapshotRateLimiter, SnapshotSending
 from aegis_replication.log import SnapshotMeta
 
 META = SnapshotMeta(2, 20, 0, b"", 1)
@@ -10,7 +10,7 @@ CHUNK, TOTAL = 100, 1000
 
 
 def sending(bytes_per_second: int = 0) -> SnapshotSending:
-    made = SnapshotSending(1, Pace(bytes_per_second), CHUNK)
+    made = SnapshotSending(1, SnapshotRateLimiter(bytes_per_second), CHUNK)
     made.start("b", META, 0.0)
     return made
 
@@ -94,7 +94,7 @@ def test_newer_snapshot_replaces_transfer_in_progress() -> None:
 
 
 def test_rate_limit_is_shared_fairly_between_followers() -> None:
-    pace = Pace(10_000)  # a chunk takes 10 ms
+    pace = SnapshotRateLimiter(10_000)  # a chunk takes 10 ms
     some = SnapshotSending(1, pace, 100)
     for target in "bc":
         some.start(target, META, 1000.0)
@@ -122,7 +122,7 @@ def test_missing_snapshot_file_cancels_transfer() -> None:
 
 
 def test_single_chunk_snapshot_is_resent_from_followers_offset() -> None:
-    some = SnapshotSending(1, Pace(0), TOTAL)
+    some = SnapshotSending(1, SnapshotRateLimiter(0), TOTAL)
     some.start("b", META, 0.0)
     send(some)
 

@@ -33,7 +33,7 @@ def test_slow_apply_defers_remaining_entries_to_next_loop_iteration(pass_ms, pas
     turn = Turn(engine, host)
     turn.on_persisted(engine.take_effects().writes)
 
-    turn.carry_out()
+    turn.execute_effects()
 
     assert (host.passes, turn.has_more) == (passes, True)
 

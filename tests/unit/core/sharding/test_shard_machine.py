@@ -26,7 +26,7 @@ def test_midpoint_split_is_deterministic_and_preserves_earlier_snapshot(strategy
     while not weighing.is_done:
         weighing.advance()
 
-    steps = [len(list(each.inner.handlers[Split](Split(strategy, weighing.middle)))) for each in (written, loaded)]
+    steps = [len(list(each.inner.handlers[Split](Split(strategy, weighing.split_token)))) for each in (written, loaded)]
 
     new = restored(written.inner.split_off.first_snapshot()).inner
     assert min(steps) > 2

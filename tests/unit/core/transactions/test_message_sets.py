@@ -63,7 +63,7 @@ def test_a_leader_only_command_is_denied_to_writers_and_invalid_from_admins(comm
 def test_a_tracking_query_can_wait_for_a_lock():
     waits = LockWaits(Intents())
 
-    assert waits.keep_read((1, 1), encode_query(AsOf(1, 1, GetMany((b"k",)))), lease_ms=0.0)
+    assert waits.queue_read((1, 1), encode_query(AsOf(1, 1, GetMany((b"k",)))), lease_ms=0.0)
     assert waits.waiters[0].locks.read == {b"k"}
 
 

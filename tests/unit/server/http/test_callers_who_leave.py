@@ -6,7 +6,7 @@ import struct
 
 import pytest
 
-from aegis_replication._server.http.answer import as_json
+from aegis_replication._server.http.answer import json_response
 from aegis_replication._server.http.port import HttpPort
 from aegis_replication.cli.loops import loop_factory
 
@@ -40,7 +40,7 @@ async def callers_leave(client_port: HttpPort, count: int) -> list[BaseException
 def test_disconnect_before_the_response_raises_no_error(loop: str) -> None:
     if loop == "uvloop":
         pytest.importorskip("uvloop")
-    client_port = HttpPort("n1", {"/page": lambda _request: as_json({})}, listen="127.0.0.1:0")
+    client_port = HttpPort("n1", {"/page": lambda _request: json_response({})}, listen="127.0.0.1:0")
 
     with asyncio.Runner(loop_factory=loop_factory(loop)) as runner:
         raised = runner.run(callers_leave(client_port, 5))

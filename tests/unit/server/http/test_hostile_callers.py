@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from aegis_replication._server.http.answer import Answer, as_json
+from aegis_replication._server.http.answer import HttpResponse, json_response
 from aegis_replication._server.http.connection import HttpLimits
 from aegis_replication._server.http.port import HttpPort
 from tests.support import virtual_time
@@ -17,13 +17,13 @@ from tests.support.callers import Caller, get
 LIMITS = HttpLimits(connections=3, surplus=1)
 
 
-def broken(accept: str) -> Answer:
+def broken(accept: str) -> HttpResponse:
     raise ValueError("a bug of ours")
 
 
 @asynccontextmanager
 async def client_port(*, listen: str = "127.0.0.1:0", limits: HttpLimits = LIMITS) -> AsyncIterator[HttpPort]:
-    pages = {"/livez": lambda accept: as_json({"alive": True}), "/broken": broken}
+    pages = {"/livez": lambda accept: json_response({"alive": True}), "/broken": broken}
     opened = HttpPort("n1", pages, listen=listen, limits=limits)
     opened.open()
     yield opened

@@ -9,7 +9,7 @@ from prometheus_client.parser import text_string_to_metric_families as parse_tex
 
 from aegis_replication._base.histogram import Histogram
 from aegis_replication._server.http.answer import Request
-from aegis_replication._server.http.metrics import OPEN_METRICS, TEXT, metrics_page
+from aegis_replication._server.http.metrics import OPEN_METRICS, PROMETHEUS_CONTENT_TYPE, metrics_page
 from aegis_replication._server.observability.metrics import METRICS, Metric, MetricSample
 
 
@@ -27,8 +27,8 @@ def figures() -> Iterator[MetricSample]:
 @pytest.mark.parametrize(
     ("accept", "content_type", "parse"),
     [
-        ("", TEXT, parse_text),
-        ("text/plain;version=1.0.0\r\nX: y", TEXT, parse_text),
+        ("", PROMETHEUS_CONTENT_TYPE, parse_text),
+        ("text/plain;version=1.0.0\r\nX: y", PROMETHEUS_CONTENT_TYPE, parse_text),
         ("application/openmetrics-text;version=1.0.0,text/plain;q=0.5", OPEN_METRICS, parse_open_metrics),
         ("application/openmetrics-text;version=nonsense", OPEN_METRICS, parse_open_metrics),
     ],

@@ -18,10 +18,15 @@ from aegis_replication._core.consensus.follower import Follower
 from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.protocol.wire import Hello
 from aegis_replication._server.assembly import make_http_port
-from aegis_replication._server.http.answer import Answer, Request
+from aegis_replication._server.http.answer import HttpResponse, Request
 from aegis_replication._server.http.pages import pages
 from aegis_replication._server.node import Node, NodeOptions
-from aegis_replication._server.node.probes import FLUSH_SECONDS_MAX, OVERDUE_SECONDS_MAX, Readiness, liveness_checks
+from aegis_replication._server.node.probes import (
+    FLUSH_SECONDS_MAX,
+    TIMER_OVERDUE_SECONDS_MAX,
+    Readiness,
+    liveness_checks,
+)
 from aegis_replication.errors import ConfigError, DiskFailed
 from aegis_replication.state_machine.key_value import KeyValueMachine
 from aegis_replication.state_machine.sessions import SessionMachine
@@ -55,8 +60,8 @@ async def node() -> AsyncIterator[Node]:
     await made.stop()
 
 
-def as_page(request: Request) -> Answer:
-    return Answer(200, b"{}")
+def as_page(request: Request) -> HttpResponse:
+    return HttpResponse(200, b"{}")
 
 
 def ask(node: Node, path: str) -> tuple[int, Any]:
@@ -152,7 +157,7 @@ async def test_version_endpoint_reports_package_protocol_and_format_versions(nod
     ("overdue", "flush", "checks"),
     [
         (0.0, 0.0, []),
-        (OVERDUE_SECONDS_MAX, FLUSH_SECONDS_MAX, []),
+        (TIMER_OVERDUE_SECONDS_MAX, FLUSH_SECONDS_MAX, []),
         (11.0, 0.0, ["turn"]),
         (11.0, 31.0, ["turn", "disk"]),
     ],

@@ -12,10 +12,10 @@ from aegis_replication._core.consensus.peer_info import CHECKS_ACCESS
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.management import NodeRow, ShardOverview, ShardRow
 from aegis_replication._core.protocol.status import parse_status
-from aegis_replication._server.http.answer import Request, as_json
+from aegis_replication._server.http.answer import Request, json_response
 from aegis_replication._server.http.port import HttpPort
 from aegis_replication._server.http.status_page.document import document
-from aegis_replication._server.http.status_page.monitor import FRESH_SECONDS, IDLE_SECONDS, ClusterMonitor
+from aegis_replication._server.http.status_page.monitor import IDLE_TIMEOUT_SECONDS, STATE_CACHE_SECONDS, ClusterMonitor
 from aegis_replication._server.http.status_page.state import SHARDS_MAX, page_state
 from aegis_replication._server.observability.diagnosis import Diagnosis
 from aegis_replication.errors import Unavailable
@@ -87,13 +87,13 @@ def test_viewers_share_peer_connections_which_close_when_idle():
 
     async def view():
         running = asyncio.create_task(monitor.run())
-        await asyncio.sleep(IDLE_SECONDS)
+        await asyncio.sleep(IDLE_TIMEOUT_SECONDS)
         assert not cluster.dials
         for _ in range(3):
             await asyncio.gather(*(monitor.state(Request()) for _ in range(20)))
-            await asyncio.sleep(2 * FRESH_SECONDS)
+            await asyncio.sleep(2 * STATE_CACHE_SECONDS)
         assert cluster.open == {"n2", "n3"}
-        await asyncio.sleep(2 * IDLE_SECONDS)
+        await asyncio.sleep(2 * IDLE_TIMEOUT_SECONDS)
         assert not cluster.open
         running.cancel()
 
@@ -158,7 +158,9 @@ def test_truncated_shard_list_keeps_the_unhealthy_shards():
 
 
 async def test_unauthenticated_viewer_gets_401_with_sign_in_form_and_no_state():
-    port = HttpPort("n1", {"/ui": lambda request: document(), "/ui/state": lambda _: as_json("n1")}, listen="[::1]:0")
+    port = HttpPort(
+        "n1", {"/ui": lambda request: document(), "/ui/state": lambda _: json_response("n1")}, listen="[::1]:0"
+    )
     port.guard = lambda: SimpleNamespace(
         identify=lambda origin, digest: digest == digest_of(b"right") or None, note_stranger=lambda *_: 0.0
     )

@@ -43,7 +43,7 @@ async def test_failed_node_processes_no_further_events(monkeypatch: pytest.Monke
     """The failed turn's write may not have reached the disk, but the next turn's `Persisted` would cover it."""
     node, _ = await started_node()
     await asyncio.sleep(0)
-    monkeypatch.setattr(Turn, "carry_out", broken)
+    monkeypatch.setattr(Turn, "execute_effects", broken)
     turns: list[int] = []
     take_turn = node._take_turn
     monkeypatch.setattr(node._driver.scheduler, "_take_turn", lambda: (turns.append(1), take_turn()))

@@ -7,13 +7,13 @@ import pytest
 
 from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication._core.consensus.configuration import make_configuration
-from aegis_replication._server.node.startup import differing_peers
+from aegis_replication._server.node.startup import peer_mismatch_warning
 
 KNOWN: Any = SimpleNamespace(group=1, raft=SimpleNamespace(configuration=make_configuration("abc", learners="xy")))
 
 
 def difference(node: str, peers: str) -> str:
-    return differing_peers(RaftConfig(node_id=node, peers=list(peers)), [KNOWN])
+    return peer_mismatch_warning(RaftConfig(node_id=node, peers=list(peers)), [KNOWN])
 
 
 @pytest.mark.parametrize(

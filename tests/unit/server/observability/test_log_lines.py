@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from aegis_replication._server.observability.logs import JsonLines, TextLines, split_fields
+from aegis_replication._server.observability.logs import JsonFormatter, TextFormatter, split_fields
 from aegis_replication._server.observability.writing import printable
 
 HOSTILE = "x\n2026-01-01 00:00:00,000 INFO    aegis.node group=1 node=n1 role=leader: forged\r\x1b[2J\u2028\u202e\ud800"
@@ -17,7 +17,7 @@ def record(message: str, *arguments: object, exc_info: object = None) -> logging
     return logging.LogRecord("aegis.node", logging.INFO, "file.py", 1, message, arguments, exc_info)
 
 
-@pytest.mark.parametrize("formatter", [TextLines(), JsonLines()], ids=["text", "json"])
+@pytest.mark.parametrize("formatter", [TextFormatter(), JsonFormatter()], ids=["text", "json"])
 @pytest.mark.parametrize("place", ["node=n1: closed %s", "node=n1 peer=%s: lost", "%s"])
 def test_logged_text_cannot_inject_a_second_line(formatter: logging.Formatter, place: str) -> None:
     line = formatter.format(record(place, HOSTILE))
@@ -26,7 +26,7 @@ def test_logged_text_cannot_inject_a_second_line(formatter: logging.Formatter, p
     assert line.isprintable()
 
 
-@pytest.mark.parametrize("formatter", [TextLines(), JsonLines()], ids=["text", "json"])
+@pytest.mark.parametrize("formatter", [TextFormatter(), JsonFormatter()], ids=["text", "json"])
 def test_traceback_lines_are_prefixed_to_distinguish_them_from_records(formatter: logging.Formatter) -> None:
     try:
         raise ValueError(HOSTILE)
@@ -40,7 +40,7 @@ def test_traceback_lines_are_prefixed_to_distinguish_them_from_records(formatter
 def test_json_format_extracts_leading_key_value_pairs_as_fields() -> None:
     message = "group=%d node=%s term=%d role=%s leader=%s: %s"
 
-    said = json.loads(JsonLines().format(record(message, 1, "7", 12, "leader", "7", "won election: 2 of 3 votes")))
+    said = json.loads(JsonFormatter().format(record(message, 1, "7", 12, "leader", "7", "won election: 2 of 3 votes")))
 
     assert said.pop("time").endswith("+00:00")
     assert said == {
@@ -85,7 +85,7 @@ def test_printable_escapes_only_control_characters() -> None:
 def test_json_formatter_works_with_a_standard_stream_handler() -> None:
     stream = io.StringIO()
     handler = logging.StreamHandler(stream)
-    handler.setFormatter(JsonLines())
+    handler.setFormatter(JsonFormatter())
     logger = logging.Logger("aegis.test")
     logger.addHandler(handler)
 

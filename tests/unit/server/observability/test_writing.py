@@ -37,7 +37,7 @@ def test_lines_are_written_in_order() -> None:
 def test_blocked_pipe_drops_lines_and_reports_their_count(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(writing, "LINES_MAX", 10)
+    monkeypatch.setattr(writing, "QUEUED_LINES_MAX", 10)
     reading, pipe = os.pipe()
     writer = LineWriter(pipe, note)
     writer.put("x" * 200_000)  # more than a pipe holds

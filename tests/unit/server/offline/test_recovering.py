@@ -10,7 +10,7 @@ from aegis_replication._core.consensus.configuration import make_configuration
 from aegis_replication._server.local import LocalCluster
 from aegis_replication._server.local import open as open_database
 from aegis_replication._server.offline import recovering
-from aegis_replication._server.offline.recovering import best_of, read_survivor, recover_alone
+from aegis_replication._server.offline.recovering import best_survivor, read_survivor, recover_as_sole_voter
 from aegis_replication.errors import ChangeRefused, DirectoryInUse, IncompatibleVersion
 from aegis_replication.log import (
     FORMAT_HIGHEST,
@@ -59,7 +59,7 @@ def root(request, tmp_path) -> Path:
 
 
 def recovered(directory: Path, seed: int = 1):
-    return recover_alone(directory, now_ms=NOW_MS, random=Random(seed))
+    return recover_as_sole_voter(directory, now_ms=NOW_MS, random=Random(seed))
 
 
 def test_best_survivor_is_not_the_lagging_node(root):
@@ -67,7 +67,7 @@ def test_best_survivor_is_not_the_lagging_node(root):
 
     survivors = {name: read_survivor(root / name) for name in ("n1", "n2", "n3")}
 
-    assert best_of(survivors.values()).node != late
+    assert best_survivor(survivors.values()).node != late
     assert survivors[late].last == min(each.last for each in survivors.values())
     assert {each.voters for each in survivors.values()} == {("n1", "n2", "n3")}
 
@@ -91,7 +91,7 @@ def test_read_survivor_ignores_a_log_superseded_by_a_snapshot(tmp_path) -> None:
 
 
 def test_recovered_survivor_runs_alone_with_its_data(root):
-    best = best_of(read_survivor(root / name) for name in ("n1", "n2", "n3"))
+    best = best_survivor(read_survivor(root / name) for name in ("n1", "n2", "n3"))
 
     done = recovered(Path(best.directory))
 

@@ -7,7 +7,7 @@ import pytest
 from aegis_replication._core.sharding.catalog_machine import shard_machine
 from aegis_replication._core.sharding.shard_machine import Release, Split
 from aegis_replication._core.transactions.commands import Commit, Prepare, transaction_id
-from aegis_replication._server.offline.shard_states import ShardStates, _carry_out, _loaded
+from aegis_replication._server.offline.shard_states import ShardStates, _execute_command, _machine_from_split
 from aegis_replication.shard.catalog import Catalog, Placement, Sharding
 from aegis_replication.shard.map import Shard
 from aegis_replication.state_machine.commands import Batch, Keys, Put, encode_query
@@ -21,12 +21,12 @@ KEYS = {2: [b"a"], 4: [b"m"], 3: [b"z"]}
 def after(*commands):
     machine = shard_machine()
     for command in (Put(b"a", b""), Put(b"m", b""), Put(b"z", b""), *commands):
-        _carry_out(machine, command)
+        _execute_command(machine, command)
     return machine
 
 
 def heir(shard):
-    return _loaded(after(*HISTORY[: 1 if shard == 3 else 3]).inner.split_off)
+    return _machine_from_split(after(*HISTORY[: 1 if shard == 3 else 3]).inner.split_off)
 
 
 def states_of(shards, copies):
@@ -60,12 +60,12 @@ def test_stale_catalog_may_miss_only_one_unreleased_split(steps, generation):
     states = states_of([Shard(2)], {2: after(*HISTORY[:steps])})
 
     assert states.shards[2].generation == generation
-    assert states.misfits == (set() if steps == 1 else {2})
+    assert states.mismatched_shards == (set() if steps == 1 else {2})
 
 
 def test_transaction_prepared_before_a_missed_split_is_applied_to_both_shards():
     transaction, anchor = transaction_id(3, bytes(16), 1), heir(3)
-    _carry_out(anchor, Commit(transaction, Batch(()), (2,)))
+    _execute_command(anchor, Commit(transaction, Batch(()), (2,)))
     prepare = Prepare(transaction, Batch((Put(b"b", b""), Put(b"n", b""))))
 
     states = states_of(SHARDS, {2: after(*HISTORY[:2], prepare), 3: anchor})

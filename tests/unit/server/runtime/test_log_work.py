@@ -33,7 +33,7 @@ class FullOnce(Backlog):
     """A storage whose first write fails because the disk is full."""
 
     def write(self, writes: Sequence[LogWrite]) -> bool:
-        self.waiting.append(writes)
+        self.queued_writes.append(writes)
         return False
 
 
@@ -60,9 +60,9 @@ async def test_no_timer_is_due_during_a_background_flush(monkeypatch: pytest.Mon
     work = log_work([], [])
 
     work.write([LogWrite(1, 1)])
-    during = work.mark_due
+    during = work.mark_due_at
     disk.end_flush()
-    after = work.mark_due
+    after = work.mark_due_at
 
     assert during == float("inf")
     assert after < float("inf")
@@ -136,7 +136,7 @@ async def test_wait_for_disk_space_does_not_count_as_flush_latency(
     work._maintain()
 
     assert measured == [pytest.approx(1.0)]
-    assert work.mark_due == 104.0
+    assert work.mark_due_at == 104.0
 
 
 async def test_slow_disk_flushes_the_wal_mark_in_the_background(monkeypatch: pytest.MonkeyPatch) -> None:

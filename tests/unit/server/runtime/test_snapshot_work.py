@@ -100,9 +100,9 @@ async def test_only_the_event_loop_thread_changes_snapshot_tables() -> None:
     snapshots.receiver.receive(DATA_GROUP, newer, 0, size, data[:200])
     snapshots.close()
     snapshots.remove_leftovers()
-    tables = {name: WatchedTable(getattr(snapshots, name)) for name in ("_newest", "_sizes", "_damaged")}
+    tables = {name: WatchedTable(getattr(snapshots, name)) for name in ("_newest", "_sizes", "_damaged_snapshots")}
     vars(snapshots).update(tables)
-    tables["_parts"] = snapshots.receiver._parts = WatchedTable(snapshots.receiver._parts)
+    tables["_parts"] = snapshots.receiver._partial_snapshots = WatchedTable(snapshots.receiver._partial_snapshots)
     answers: asyncio.Queue[Any] = asyncio.Queue()
     work = SnapshotWork(
         "n2", storage, asyncio.get_running_loop(), answer=answers.put_nowait, observer=Notifications("n2")

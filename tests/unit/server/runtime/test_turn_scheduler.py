@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from aegis_replication._server.runtime.turn_scheduler import CALM_TURNS, TurnScheduler
+from aegis_replication._server.runtime.turn_scheduler import LIGHT_LOAD_TURNS, TurnScheduler
 
 
 class Turns:
@@ -43,9 +43,9 @@ async def test_single_requests_run_immediately_and_concurrent_ones_are_batched()
 
     light = [await turns.iteration(1) for _ in range(2)]
     heavy = [await turns.iteration(64) for _ in range(3)]
-    light_again = [await turns.iteration(1) for _ in range(CALM_TURNS + 1)]
+    light_again = [await turns.iteration(1) for _ in range(LIGHT_LOAD_TURNS + 1)]
 
-    assert (light, heavy, light_again) == ([1, 1], [1, 0, 0], [0] * CALM_TURNS + [1])
+    assert (light, heavy, light_again) == ([1, 1], [1, 0, 0], [0] * LIGHT_LOAD_TURNS + [1])
     assert turns.taken[:6] == [1, 1, 1, 63, 64, 64]
 
 

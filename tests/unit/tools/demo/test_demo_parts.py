@@ -16,24 +16,24 @@ import pytest
 from aegis_replication._core.protocol.status import parse_status
 from aegis_replication._server.local import LocalCluster
 from aegis_replication._tools.demo import playground
-from aegis_replication._tools.demo.check import Proof, _count_lost
+from aegis_replication._tools.demo.check import CheckResult, _count_lost
 from aegis_replication._tools.demo.cluster import demo_cluster
 from aegis_replication._tools.demo.control import (
-    Control,
-    ask_running,
+    ControlServer,
+    expand_demo_addresses,
     read_state,
     runtime_directory,
-    with_other_demo_nodes,
+    send_control_request,
 )
 from aegis_replication._tools.demo.leader_monitor import LeaderMonitor
 from aegis_replication._tools.demo.progress import PlainProgress
 from aegis_replication._tools.demo.records import unicode_records
 from aegis_replication._tools.harness import processes
 from aegis_replication._tools.harness.processes import LocalProcesses, free_ports
-from aegis_replication.cli.demo import _failures
+from aegis_replication.cli.demo import _describe_failures
 from aegis_replication.errors import AegisError, ConfigError, InvalidArgument, Unavailable
 
-GOOD = Proof(records=2, acknowledged=2, replicas_equal=True)
+GOOD = CheckResult(records=2, acknowledged=2, replicas_equal=True)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="nothing keeps a port free elsewhere")
@@ -78,7 +78,7 @@ def test_durability_check_fails_on_any_violation(change):
 
     assert GOOD.holds
     assert not bad.holds
-    assert list(_failures(bad)) or not bad.records
+    assert list(_describe_failures(bad)) or not bad.records
 
 
 async def test_lost_count_includes_only_acknowledged_missing_or_changed_records():
@@ -129,7 +129,7 @@ def test_leader_monitor_reports_each_term_once_with_its_downtime():
         (101.1, {"n1": answer("leader", 2), "n2": None}),  # a deposed leader that doesn't know it yet
     ]:
         now[0], cluster.answers = at, answers
-        watch.look()
+        watch.poll_once()
 
     assert [(each.node, each.term, round(each.at_s, 3)) for each in seen] == [("n1", 2, 0.5), ("n2", 3, 1.0)]
     assert seen[0].silent_ms is None
@@ -151,9 +151,9 @@ async def test_playground_probe_counts_lost_writes(monkeypatch):
     demo = playground.Playground(Mock(), print, print)
 
     with pytest.raises(EOFError):
-        await demo._probe()
+        await demo._run_probe()
 
-    assert demo._lost == 2
+    assert demo._lost_writes == 2
 
 
 def test_flushes_of_killed_processes_are_counted_too():
@@ -161,10 +161,10 @@ def test_flushes_of_killed_processes_are_counted_too():
     watch = LeaderMonitor(cluster)
 
     cluster.answers = {"n1": answer("leader", 2, flushes=10), "n2": answer("follower", 2, flushes=7)}
-    watch.look()
+    watch.poll_once()
     cluster.nodes["n1"] = FakeNode(3)
     cluster.answers = {"n1": answer("follower", 3, flushes=2), "n2": answer("leader", 3, flushes=9)}
-    watch.look()
+    watch.poll_once()
 
     assert watch.flushes == 10 + 2 + 9
 
@@ -243,17 +243,17 @@ async def test_running_demo_serves_control_requests_and_excludes_second_demo(run
             raise ConfigError("no node 'n9': the nodes are")
         return {"said": f"{request['do']} {request['node']}"}
 
-    control, second = Control(runtime, handler), Control(runtime, handler)
+    control, second = ControlServer(runtime, handler), ControlServer(runtime, handler)
     await control.open({"nodes": {"n1": "127.0.0.1:7480", "n2": "127.0.0.1:7490"}})
     try:
-        answer = await asyncio.to_thread(ask_running, {"do": "kill", "node": "n1"})
+        answer = await asyncio.to_thread(send_control_request, {"do": "kill", "node": "n1"})
         with pytest.raises(AegisError, match="no node 'n9': the nodes are"):
-            await asyncio.to_thread(ask_running, {"do": "kill", "node": "n9"})
+            await asyncio.to_thread(send_control_request, {"do": "kill", "node": "n9"})
         with pytest.raises(ConfigError, match=f"process {os.getpid()}"):
             await second.open({})
         await second.close()
         state = read_state(runtime)
-        found, other = with_other_demo_nodes("127.0.0.1:7480"), with_other_demo_nodes("127.0.0.1:9")
+        found, other = expand_demo_addresses("127.0.0.1:7480"), expand_demo_addresses("127.0.0.1:9")
     finally:
         await control.close()
 
@@ -261,10 +261,10 @@ async def test_running_demo_serves_control_requests_and_excludes_second_demo(run
     assert state["pid"] == os.getpid()
     assert found == ["127.0.0.1:7480", "127.0.0.1:7490"]
     assert other == ["127.0.0.1:9"]
-    assert with_other_demo_nodes("127.0.0.1:7480") == ["127.0.0.1:7480"]
+    assert expand_demo_addresses("127.0.0.1:7480") == ["127.0.0.1:7480"]
     assert read_state(runtime) == {}
     with pytest.raises(Unavailable, match="no demo is running"):
-        ask_running({"do": "kill", "node": "n1"})
+        send_control_request({"do": "kill", "node": "n1"})
 
 
 class StartedNodes(LocalProcesses):
@@ -294,7 +294,7 @@ def following(leader):
 
 @pytest.fixture
 def no_pause(monkeypatch):
-    monkeypatch.setattr(processes, "_until", lambda timeout: iter(range(3)))
+    monkeypatch.setattr(processes, "_poll_until_timeout", lambda timeout: iter(range(3)))
 
 
 def test_wait_answering_returns_once_node_follows_a_leader(no_pause, tmp_path):

@@ -8,12 +8,12 @@ import pytest
 
 from aegis_replication._tools.verify import append_history
 from aegis_replication._tools.verify.append import AppendClient, AppendLists
-from aegis_replication._tools.verify.append_history import Attempt, Observation, find_anomalies
+from aegis_replication._tools.verify.append_history import ListRead, TransactionAttempt, find_anomalies
 from tests.support.engine_clients import story
 
 
 def tx(id, reads=(), appends=(), *, ended=99, outcome="committed"):
-    return Attempt(id, ended, outcome, [Observation(*each) for each in reads], [*appends])
+    return TransactionAttempt(id, ended, outcome, [ListRead(*each) for each in reads], [*appends])
 
 
 BAD = {

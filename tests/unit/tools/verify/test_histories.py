@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from aegis_replication._tools.verify.history import History, Record, load_history
-from aegis_replication._tools.verify.judgement import judge
+from aegis_replication._tools.verify.judgement import check_linearizability
 from aegis_replication.cli.main import main
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.simulation.checkers import linearizability
@@ -137,7 +137,7 @@ def write(path: Path, lines: list[dict[str, Any]]) -> Path:
 def test_linearizable_histories_are_accepted(tmp_path: Path, name: str) -> None:
     history = load_history(write(tmp_path / "history.jsonl", GOOD[name]))
 
-    judgement = judge(history)
+    judgement = check_linearizability(history)
 
     assert judgement.linearizable is True, judgement.why
 
@@ -146,7 +146,7 @@ def test_linearizable_histories_are_accepted(tmp_path: Path, name: str) -> None:
 def test_non_linearizable_histories_are_rejected(tmp_path: Path, name: str) -> None:
     history = load_history(write(tmp_path / "history.jsonl", BAD[name]))
 
-    judgement = judge(history)
+    judgement = check_linearizability(history)
 
     assert judgement.linearizable is False
     assert "no order of the requests explains" in judgement.why
@@ -179,7 +179,7 @@ def test_check_exits_with_0_for_linearizable_history(tmp_path: Path, capfdbinary
 def test_check_reports_undecided_when_search_limit_is_exceeded(
     tmp_path: Path, capfdbinary: pytest.CaptureFixture[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(linearizability, "CONFIGURATIONS_MAX", 20)
+    monkeypatch.setattr(linearizability, "SEARCH_STATES_MAX", 20)
     unknown = [{**increment(None, at, None), "by": 2**at} for at in range(1, 12)]
     path = write(tmp_path / "hopeless.jsonl", [*unknown, get("4095", 100, 101)])
 

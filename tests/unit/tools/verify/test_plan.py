@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from aegis_replication._tools.verify.plan import KINDS, PARTITION_VARIANTS, Fault, draw_faults
-from aegis_replication._tools.verify.run import VerifyPlan, faults_of, verify
+from aegis_replication._tools.verify.run import VerifyPlan, parse_fault_kinds, verify
 from aegis_replication.errors import InvalidArgument
 
 
@@ -47,9 +47,9 @@ def test_membership_and_wipe_faults_are_rejected_for_two_nodes(tmp_path: Path) -
 
 def test_fault_list_can_be_empty_all_or_comma_separated() -> None:
     assert drawn(1, "kill", seconds=0.5) == ()
-    assert faults_of("none") == ()
-    assert faults_of("all") == KINDS
-    assert faults_of("kill, pause,kill") == ("kill", "pause")
+    assert parse_fault_kinds("none") == ()
+    assert parse_fault_kinds("all") == KINDS
+    assert parse_fault_kinds("kill, pause,kill") == ("kill", "pause")
 
 
 def test_unknown_fault_kind_error_lists_valid_kinds() -> None:

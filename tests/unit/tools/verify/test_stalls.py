@@ -8,7 +8,13 @@ import pytest
 
 from aegis_replication._tools.verify import stalls
 from aegis_replication._tools.verify.history import History, Record
-from aegis_replication._tools.verify.stalls import Moment, Stall, StallMonitor, explain, has_majority
+from aegis_replication._tools.verify.stalls import (
+    ClusterCondition,
+    Stall,
+    StallMonitor,
+    explain_longest_stall,
+    has_majority,
+)
 from aegis_replication.errors import Unavailable
 
 MS = 1_000_000
@@ -36,27 +42,27 @@ def test_time_without_active_clients_is_not_a_stall() -> None:
 
 def test_longest_stall_lists_overlapping_faults() -> None:
     moments = [
-        Moment(0, True),
-        Moment(100 * MS, True, (KILL,)),
-        Moment(200 * MS, False, (KILL, PAUSE)),
-        Moment(700 * MS, True, (PAUSE,)),
-        Moment(900 * MS, True),
-        Moment(2000 * MS, True, (CUT,)),
+        ClusterCondition(0, True),
+        ClusterCondition(100 * MS, True, (KILL,)),
+        ClusterCondition(200 * MS, False, (KILL, PAUSE)),
+        ClusterCondition(700 * MS, True, (PAUSE,)),
+        ClusterCondition(900 * MS, True),
+        ClusterCondition(2000 * MS, True, (CUT,)),
     ]
 
-    told = explain([(150 * MS, 1000 * MS), (2000 * MS, 2400 * MS)], moments)
+    told = explain_longest_stall([(150 * MS, 1000 * MS), (2000 * MS, 2400 * MS)], moments)
 
     assert told == Stall(ms=850.0, faults=(KILL, PAUSE), had_majority=False, with_majority_ms=400.0)
 
 
 def test_stall_reports_that_a_majority_was_available() -> None:
-    moments = [Moment(0, False), Moment(100 * MS, True, (CUT,)), Moment(150 * MS, True)]
+    moments = [ClusterCondition(0, False), ClusterCondition(100 * MS, True, (CUT,)), ClusterCondition(150 * MS, True)]
 
-    assert explain([(110 * MS, 310 * MS)], moments) == Stall(200.0, (CUT,), True, 200.0)
+    assert explain_longest_stall([(110 * MS, 310 * MS)], moments) == Stall(200.0, (CUT,), True, 200.0)
 
 
 def test_a_run_without_answers_has_no_stall() -> None:
-    assert explain([], [Moment(0, True)]) == Stall()
+    assert explain_longest_stall([], [ClusterCondition(0, True)]) == Stall()
 
 
 @pytest.mark.parametrize(
@@ -90,15 +96,15 @@ async def test_node_is_available_from_first_reply_until_killed_paused_or_wiped(m
 
     async def is_there() -> bool:
         """Return whether the node counts as available, once all status requests have finished."""
-        watch.look(0)
-        await asyncio.gather(*watch.asking)
-        watch.look(0)
-        return watch.moments[-1].has_majority
+        watch.record_condition(0)
+        await asyncio.gather(*watch.pending_probes)
+        watch.record_condition(0)
+        return watch.conditions[-1].has_majority
 
     assert not await is_there()
     answers.add("n1")
     assert await is_there()
-    for harmed, what in ((watch.paused, 7), (watch.wiped, "n1")):
+    for harmed, what in ((watch.paused_pids, 7), (watch.wiped_nodes, "n1")):
         harmed[what] += 1
         assert not await is_there()
         harmed[what] -= 1

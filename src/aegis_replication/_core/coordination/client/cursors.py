@@ -15,7 +15,9 @@ from aegis_replication.state_machine.coordination import Header, Selection
 Span: TypeAlias = tuple[bytes, bytes | None]
 
 _FORMAT: Final = "c1"
-_FOREIGN: Final = "the cursor is from another cluster, or from before a restore or recovery: read the current keys"
+_FOREIGN_CURSOR_MESSAGE: Final = (
+    "the cursor is from another cluster, or from before a restore or recovery: read the current keys"
+)
 
 
 class Position(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -31,7 +33,7 @@ class Position(msgspec.Struct, frozen=True, gc=False, array_like=True):
     def check(self, header: Header) -> None:
         """Raise Compacted unless this position belongs to the history that the linearizable `header` describes."""
         if self.history_id != header.history_id or self.revision > header.revision + 1:
-            raise Compacted(_FOREIGN, header.floor)
+            raise Compacted(_FOREIGN_CURSOR_MESSAGE, header.floor)
 
 
 def position_after(shard: Shard, found: Selection, *, initial: bool) -> Position:
@@ -47,7 +49,7 @@ def position_in(shard: Shard, positions: Iterable[Position]) -> Position:
     for each in positions:
         if each.start <= shard.start and (each.end is None or (shard.end is not None and shard.end <= each.end)):
             return replace(each, start=shard.start, end=shard.end)
-    raise Compacted(_FOREIGN)
+    raise Compacted(_FOREIGN_CURSOR_MESSAGE)
 
 
 def encode_cursor(span: Span, positions: Iterable[Position]) -> str:

@@ -66,9 +66,9 @@ class Feed:
     def accept(self, page: Selection | ChangePage, positions: Mapping[bytes, Position]) -> list[Change]:
         """Advance past `page`, and return its changes. `positions` has those of all shards, by first token."""
         watch = self._span, dict(positions)
-        return self._list(page, watch) if isinstance(page, Selection) else self._follow(page, watch)
+        return self._initial_changes(page, watch) if isinstance(page, Selection) else self._history_changes(page, watch)
 
-    def _list(self, page: Selection, watch: tuple[Span, Mapping[bytes, Position]]) -> list[Change]:
+    def _initial_changes(self, page: Selection, watch: tuple[Span, Mapping[bytes, Position]]) -> list[Change]:
         """Return a page of initial keys as changes."""
         at = self.position = replace(self.position, listing=page.cursor)
         changes = []
@@ -78,7 +78,7 @@ class Feed:
             changes.append(Change("put", key, item.value, None, item.version, at.revision - 1, is_last, after, watch))
         return changes
 
-    def _follow(self, page: ChangePage, watch: tuple[Span, Mapping[bytes, Position]]) -> list[Change]:
+    def _history_changes(self, page: ChangePage, watch: tuple[Span, Mapping[bytes, Position]]) -> list[Change]:
         """Return a page of the history as changes."""
         rows, at = self._held + page.changes, self.position
         self._next = page.next_revision, page.next_position

@@ -84,7 +84,7 @@ class Recipe:
             items = {key: item for page in pages for key, item in page.items}
             if first_slot in items and items[first_slot].lease == lease:
                 return self._acquired(first_slot, items[first_slot].version, own, pages)
-            self._check_size(items)
+            self._check_slot_count(items)
             size = items.get(self._size)
             same_size = Condition(self._size, expect_version=size.version if size else 0)
             free = self._free_slot(items, lease % self.slots, tried)
@@ -149,7 +149,7 @@ class Recipe:
             queue = [each for each in queue if each < (items[own].version, own)]
         return max(queue)[1] if queue else None
 
-    def _check_size(self, items: Mapping[bytes, WholeItem]) -> None:
+    def _check_slot_count(self, items: Mapping[bytes, WholeItem]) -> None:
         """Raise InvalidArgument if the name is in use with another number of slots. A lock stores no number."""
         size = items.get(self._size)
         if size is None and self.slots > 1 and self.holder_key(0) in items:

@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from math import inf
 from typing import Final
 
-from aegis_replication._core.consensus.leader_lease import SAFE_PART
+from aegis_replication._core.consensus.leader_lease import SAFE_LEASE_FRACTION
 from aegis_replication.shard.map import Shard
 from aegis_replication.state_machine.commands import Condition
 
@@ -28,7 +28,7 @@ class Validity:
     @property
     def until_ms(self) -> float:
         """The time at which trust ends without further renewals; infinite before the first grant."""
-        return min(self._sent_ms.values(), default=inf) + self.ttl_ms * SAFE_PART
+        return min(self._sent_ms.values(), default=inf) + self.ttl_ms * SAFE_LEASE_FRACTION
 
     def is_valid(self, now_ms: float) -> bool:
         """Return whether the lease can be trusted. Once false, the result stays false."""

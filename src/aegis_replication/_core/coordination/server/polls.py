@@ -44,7 +44,7 @@ class Polls:
         "_by_prefix",
         "_deadlines",
         "_history",
-        "_number",
+        "_last_poll_number",
         "_revision",
         "_size_bytes",
         "_turnover",
@@ -56,7 +56,7 @@ class Polls:
         self.parked: dict[int, _Poll] = {}  # by number, in the order of arrival
         self._by_prefix: dict[int, dict[bytes, set[int]]] = {}  # by the length of the prefix, then by the prefix
         self._deadlines: Any = SortedList()
-        self._number = self._size_bytes = 0
+        self._last_poll_number = self._size_bytes = 0
         # Invariant: no row of `_history` up to `_revision` matches a parked poll.
         self._history: History | None = None
         self._revision = self._written_bytes = 0
@@ -75,12 +75,12 @@ class Polls:
         if not self.parked:
             self._history, self._revision = history, revision
             self._written_bytes, self._turnover = history.appended_bytes, 0.0
-        self._number += 1
+        self._last_poll_number += 1
         self._size_bytes += size_bytes
         prefix = common_prefix(query.start, query.end)
-        poll = self.parked[self._number] = _Poll(caller, query, prefix, now_ms + query.wait_ms, size_bytes)
-        self._by_prefix.setdefault(len(prefix), {}).setdefault(prefix, set()).add(self._number)
-        self._deadlines.add((poll.deadline_ms, self._number))
+        poll = self.parked[self._last_poll_number] = _Poll(caller, query, prefix, now_ms + query.wait_ms, size_bytes)
+        self._by_prefix.setdefault(len(prefix), {}).setdefault(prefix, set()).add(self._last_poll_number)
+        self._deadlines.add((poll.deadline_ms, self._last_poll_number))
         return True
 
     def take_ready(self, history: History, revision: int, now_ms: float) -> list[tuple[Caller, bytes]]:
@@ -109,7 +109,7 @@ class Polls:
             for length, numbers in self._by_prefix.items()
             for prefix in numbers.keys() & {key[:length] for key in keys}
             for number in numbers[prefix]
-            if _holds_any(self.parked[number].query, keys)
+            if _covers_any_key(self.parked[number].query, keys)
         ]
 
     def _take(self, numbers: Iterable[int]) -> list[tuple[Caller, bytes]]:
@@ -145,7 +145,7 @@ def common_prefix(start: bytes, end: bytes | None) -> bytes:
     return prefix
 
 
-def _holds_any(query: Changes, keys: list[bytes]) -> bool:
+def _covers_any_key(query: Changes, keys: list[bytes]) -> bool:
     """Return whether the range of `query` holds any of the sorted `keys`."""
     first = bisect_left(keys, query.start)
     return first < len(keys) and (query.end is None or keys[first] < query.end)

@@ -28,7 +28,7 @@ from aegis_replication._core.objects.requests import (
     check_name,
 )
 from aegis_replication._core.objects.service.gossip import Gossip
-from aegis_replication._core.objects.service.own_log import OwnLog
+from aegis_replication._core.objects.service.own_log import ObjectLog
 from aegis_replication._core.objects.service.transfers import Transfers
 from aegis_replication._core.objects.service.waits import Waits
 from aegis_replication._core.objects.store import ObjectStore
@@ -101,7 +101,7 @@ class Clients:
         self,
         home: Replica,
         store: ObjectStore,
-        log: OwnLog,
+        log: ObjectLog,
         gossip: Gossip,
         waits: Waits,
         random: Random,
@@ -129,7 +129,7 @@ class Clients:
                 case Open():
                     outcome = wire.OK, Answer(self._open())
                 case Export() | Import() | Leave():
-                    outcome = wire.OK, (yield from self._operate(request))
+                    outcome = wire.OK, (yield from self._run_admin_request(request))
                 case _:
                     self._check_member()
                     outcome = wire.OK, Answer(self._store.page(request.name, request.after, ROWS_PER_PAGE))
@@ -140,7 +140,7 @@ class Clients:
         self._log.reply(reply)
         yield cost + len(reply[1]) // (16 * BYTES_PER_COST)
 
-    def _operate(self, request: Export | Import | Leave) -> Generator[int, None, Answer]:
+    def _run_admin_request(self, request: Export | Import | Leave) -> Generator[int, None, Answer]:
         """Execute an operator's request about all objects, and return its answer."""
         self._check_member()
         now_ms = self._home.now_ms
@@ -179,8 +179,8 @@ class Clients:
             session.refusals[update.sequence] = yield from self._update(update, call)
         if refusal := session.refusals[update.sequence]:
             return refusal
-        marks = store.marks_of((update.name, update.kind))
-        if call.method in methods.COUNTING:
+        marks = store.versions_of((update.name, update.kind))
+        if call.method in methods.COUNTER_METHODS:
             marks = {store.actor: marks.get(store.actor, 0)}
         return wire.OK, Answer(None, marks)
 
@@ -189,7 +189,7 @@ class Clients:
         home, store = self._home, self._store
         try:
             check_name(update.name)
-            self._check_current(update)
+            self._check_not_behind_client(update)
             self._check_writable()
             change = yield from store.update(update.name, update.kind, call, home.wall_ms)
         except AegisError as error:
@@ -202,7 +202,7 @@ class Clients:
 
     def _query(self, query: Query) -> Generator[int, None, Answer]:
         """Return the answer to a query."""
-        self._check_current(query)
+        self._check_not_behind_client(query)
         stored = self._store.find(query.name, query.kind)
         call = methods.decode_call(query.call)
         if call.method == "digest":
@@ -228,7 +228,7 @@ class Clients:
         if why := "it is being removed" if home.now_ms < self._leaving_until_ms else self._departure():
             raise Unavailable(f"node {home.node} doesn't accept updates: {why}. Use another node")
 
-    def _check_current(self, request: Update | Query) -> None:
+    def _check_not_behind_client(self, request: Update | Query) -> None:
         """Raise NodeBehind if the client has seen or made changes of the object that this node lacks."""
         self._check_member()
         if request.needs and not covers(self._store.seen, request.needs):

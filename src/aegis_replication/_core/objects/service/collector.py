@@ -11,10 +11,10 @@ from typing import Final
 import msgspec
 
 from aegis_replication._base.ids import NodeId
-from aegis_replication._core.objects.lifecycle import COLLECTOR, NEW, Control, Lifecycle
+from aegis_replication._core.objects.lifecycle import COLLECTOR_ACTOR, EMPTY_LIFECYCLE, Control, Lifecycle
 from aegis_replication._core.objects.records import Work, encode_change
 from aegis_replication._core.objects.service.gossip import SILENT_MS, Gossip, Probe, Report
-from aegis_replication._core.objects.service.own_log import OwnLog
+from aegis_replication._core.objects.service.own_log import ObjectLog
 from aegis_replication._core.objects.store import ObjectId, ObjectStore
 from aegis_replication._core.objects.stored import Stored
 from aegis_replication._core.objects.version_vectors import Versions, covers
@@ -25,7 +25,7 @@ from aegis_replication.crdt._incremental import Steps, state_of
 
 _PROBES_PER_INTERVAL: Final = 4
 _PAUSE_MS_PER_COST: Final = 0.25  # after a sweep, so that large objects are searched less often
-_FILLING_SHARE: Final = 0.25  # of the size limit; a larger object gets no grace period
+_NEAR_LIMIT_FRACTION: Final = 0.25  # of the size limit; a larger object gets no grace period
 
 
 class _Round(msgspec.Struct):
@@ -53,11 +53,11 @@ class _Plan(msgspec.Struct):
 class Collector:
     """Runs rounds while objects change, and sweeps those objects after each."""
 
-    __slots__ = ("_due_ms", "_gossip", "_home", "_is_sweeping", "_log", "_number", "_plans", "_round", "_store")
+    __slots__ = ("_due_ms", "_gossip", "_home", "_is_sweeping", "_log", "_probe_number", "_plans", "_round", "_store")
 
-    def __init__(self, home: Replica, store: ObjectStore, log: OwnLog, gossip: Gossip) -> None:
+    def __init__(self, home: Replica, store: ObjectStore, log: ObjectLog, gossip: Gossip) -> None:
         self._home, self._store, self._log, self._gossip = home, store, log, gossip
-        self._number = gossip.question  # random, so that no report to an earlier process fits
+        self._probe_number = gossip.request_number  # random, so that no report to an earlier process fits
         self._round: _Round | None = None
         self._plans: dict[ObjectId, _Plan] = {}
         self._due_ms = home.now_ms + store.limits.collect_ms
@@ -75,7 +75,7 @@ class Collector:
     def waiting_for(self) -> list[NodeId]:
         """Return the members that hold up collection: silent ones, and those that don't confirm the cut."""
         since_ms, peers, round = self._home.now_ms - SILENT_MS, self._gossip.peers, self._round
-        late = self._missing(round) if round and round.begun_ms < since_ms else []
+        late = self._unconfirmed_peers(round) if round and round.begun_ms < since_ms else []
         others = [node for node in self.members() if node != self._home.node and self._store.objects]
         return [node for node in others if node in late or node not in peers or peers[node].heard_ms < since_ms]
 
@@ -85,8 +85,8 @@ class Collector:
         if self._is_sweeping or (self._round is None and now_ms < self._due_ms):
             return None
         if self._round is None or not self._is_valid(self._round):
-            self._number += 1
-            self._round = _Round(self._number, self.members(), dict(store.seen), now_ms)
+            self._probe_number += 1
+            self._round = _Round(self._probe_number, self.members(), dict(store.seen), now_ms)
             if not self._is_valid(self._round) or not (store.unswept or self._plans):
                 self._round, self._due_ms = None, now_ms + store.limits.collect_ms
                 return None
@@ -95,9 +95,11 @@ class Collector:
             if not self._is_stable(round):
                 if now_ms >= self._due_ms:
                     self._due_ms = now_ms + store.limits.collect_ms / _PROBES_PER_INTERVAL
-                    self._log.send([each for each in self._missing(round) if each in connected], Probe(round.number))
+                    self._log.send(
+                        [each for each in self._unconfirmed_peers(round) if each in connected], Probe(round.number)
+                    )
                 return None
-            round.ended = self._ended(round)
+            round.ended = self._ended_actors(round)
             round.unswept, store.unswept = [*(store.unswept | self._plans)], {}
             self._due_ms = now_ms + store.limits.collect_ms
         self._is_sweeping = True
@@ -111,7 +113,7 @@ class Collector:
         self._store.unswept.update(dict.fromkeys(round.unswept or ()))
         return False
 
-    def _missing(self, round: _Round) -> list[NodeId]:
+    def _unconfirmed_peers(self, round: _Round) -> list[NodeId]:
         """Return the peers that haven't confirmed the cut, or have changes that this node lacks."""
         seen, reports = self._store.seen, round.reports
         return [node for node in round.members[1:] if node not in reports or not covers(seen, reports[node].seen)]
@@ -124,17 +126,17 @@ class Collector:
                 kept = round.reports.get(node)
                 if kept is None or kept.actor != report.actor:  # a restart on an older disk may have lost changes
                     round.reports[node] = report
-        return not self._missing(round)
+        return not self._unconfirmed_peers(round)
 
     def _confirms(self, round: _Round, report: Report) -> bool:
         """Return whether a report confirms the cut. Its sender must know of no other member."""
         return (report.probe, report.members) == (round.number, round.members) and covers(report.seen, round.cut)
 
-    def _ended(self, round: _Round) -> set[str]:
+    def _ended_actors(self, round: _Round) -> set[str]:
         """Return the actors whose processes have ended, and whose changes are all in the cut."""
         seen, running = self._store.seen, {self._store.actor, *(each.actor for each in round.reports.values())}
         complete = [actor for actor, last in round.cut.items() if seen[actor] == last]
-        return {actor for actor in complete if actor.removeprefix(COLLECTOR) not in running}
+        return {actor for actor in complete if actor.removeprefix(COLLECTOR_ACTOR) not in running}
 
     # --- sweeping ---
 
@@ -168,13 +170,13 @@ class Collector:
             plan = None
         if plan := plan or (yield from self._plan(round, id, stored)):
             self._plans[id] = plan
-            if not plan.fenced and (self._home.now_ms >= plan.due_ms or self._is_filling_up(stored)):
+            if not plan.fenced and (self._home.now_ms >= plan.due_ms or self._is_near_size_limit(stored)):
                 yield from self._emit(id, lifecycle=Lifecycle(fence=plan.generation))
                 plan.fenced = dict(stored.marks)
 
-    def _is_filling_up(self, stored: Stored) -> bool:
+    def _is_near_size_limit(self, stored: Stored) -> bool:
         """Return whether an object is so large that its garbage could soon make it refuse updates."""
-        return stored.likely_bytes > _FILLING_SHARE * self._store.limits.object_bytes
+        return stored.likely_bytes > _NEAR_LIMIT_FRACTION * self._store.limits.object_bytes
 
     def _plan(self, round: _Round, id: ObjectId, stored: Stored) -> Steps[_Plan | None]:
         """If an object has enough garbage, begin a new generation of it and return the plan."""
@@ -184,7 +186,7 @@ class Collector:
         yield from garbage.find(state.store)
         ended = spare = round.ended.intersection([*stored.marks, *state.context.actors]).difference(imported)
         if len(ended) >= limits.ended_actors and not stored.fold(ended):
-            spare = yield from self._unused(stored, ended)
+            spare = yield from self._unused_actors(stored, ended)
         least_dots = 1 if garbage.has_orphans or stored.size_bytes > limits.object_bytes else limits.garbage_dots
         if garbage.dot_count < least_dots and len(spare) < limits.ended_actors:
             return None
@@ -203,11 +205,11 @@ class Collector:
         if len(ended) >= self._store.limits.ended_actors:
             if folded := stored.fold(ended):
                 yield from self._emit(id, folded, retired={*folded.context.actors})
-            if unused := (yield from self._unused(stored, ended)):
+            if unused := (yield from self._unused_actors(stored, ended)):
                 yield from self._emit(id, forget=unused, retired=unused)
         yield from self._store.measure(stored)
 
-    def _unused(self, stored: Stored, ended: set[str]) -> Steps[set[str]]:
+    def _unused_actors(self, stored: Stored, ended: set[str]) -> Steps[set[str]]:
         """Return the `ended` actors that an object can forget. One writer stays, to show that the object exists."""
         used = yield from actors_in_use(type(stored.replica), state_of(stored.replica).store)
         writers = stored.lifecycle.writers(stored.marks)
@@ -218,17 +220,17 @@ class Collector:
         id: ObjectId,
         delta: Delta | None = None,
         *,
-        lifecycle: Lifecycle = NEW,
+        lifecycle: Lifecycle = EMPTY_LIFECYCLE,
         forget: set[str] | None = None,
         retired: set[str] | None = None,
     ) -> Work:
         """Apply and log a change that follows all changes of the object. Peers fetch it."""
-        store, actor = self._store, COLLECTOR + self._store.actor
+        store, actor = self._store, COLLECTOR_ACTOR + self._store.actor
         stored, number, ended = store.objects[id], store.seen.get(actor, 0) + 1, sorted(retired or ())
         needs = stored.marks | {each: store.seen[each] for each in ended}
         control = Control(needs, lifecycle, sorted(forget or ()), ended)
         change = encode_change(id[0], delta or Delta(type(stored.replica), {}), control)
-        yield from store.learn(actor, number, change)
+        yield from store.merge_change(actor, number, change)
         self._log.add_change(actor, number, change)
         self._gossip.announce()
         yield 1 + len(change) // 64

@@ -14,7 +14,7 @@ import msgspec
 
 from aegis_replication._base.ids import NodeId
 from aegis_replication._core.objects.records import BYTES_PER_COST, Piece, Run, Work
-from aegis_replication._core.objects.service.own_log import OwnLog
+from aegis_replication._core.objects.service.own_log import ObjectLog
 from aegis_replication._core.objects.store import ObjectStore
 from aegis_replication._core.objects.version_vectors import Number, Versions, advance, covers
 from aegis_replication.errors import UNDECODABLE, ActorReused, IncompatibleVersion, InvalidArgument
@@ -114,7 +114,7 @@ class Gossip:
         "_fetch",
         "_log",
         "_members",
-        "_own",
+        "_unpushed_changes",
         "_random",
         "_round_due_ms",
         "_store",
@@ -122,13 +122,13 @@ class Gossip:
         "copies",
         "has_updates",
         "peers",
-        "question",
+        "request_number",
     )
 
     def __init__(
         self,
         store: ObjectStore,
-        log: OwnLog,
+        log: ObjectLog,
         random: Random,
         warn: Callable[[str], None],
         members: Callable[[], list[NodeId]],
@@ -136,11 +136,11 @@ class Gossip:
         self._members = members
         self._store, self._log, self._random, self._warn = store, log, random, warn
         self.peers: dict[NodeId, Peer] = {}
-        self._own: Run | None = None  # changes that aren't pushed yet
+        self._unpushed_changes: Run | None = None  # changes that aren't pushed yet
         self._fetch: _Fetch | None = None
         self._round_due_ms = 0.0
         # The last question. It begins anywhere, so that an answer to an earlier process fits none of this one.
-        self.question = random.getrandbits(60)
+        self.request_number = random.getrandbits(60)
         self.has_updates = False  # whether a peer has said something since the last `advance`
         self.copies = 0  # that this process has merged
 
@@ -151,9 +151,9 @@ class Gossip:
 
     def push(self, number: int, change: bytes) -> None:
         """Queue this node's next change for all peers."""
-        if self._own is None:
-            self._own = Run(self._store.actor, number, [])
-        self._own.changes.append(change)
+        if self._unpushed_changes is None:
+            self._unpushed_changes = Run(self._store.actor, number, [])
+        self._unpushed_changes.changes.append(change)
 
     def announce(self) -> None:
         """Send the version vector without delay, so that peers fetch a change that isn't pushed."""
@@ -161,16 +161,18 @@ class Gossip:
 
     def ask(self, connected: list[NodeId]) -> None:
         """Request the current version vector of all peers."""
-        self.question += 1
-        self._log.send(connected, Seen(self._store.seen, self.question))
+        self.request_number += 1
+        self._log.send(connected, Seen(self._store.seen, self.request_number))
 
     def advance(self, connected: list[NodeId], now_ms: float, *, has_capacity: bool) -> None:
         """Send the messages that are due to the `connected` peers. If the disk is full, nothing is fetched."""
         new = [node for node in connected if node not in self.peers]
         self.peers.update({node: Peer(now_ms) for node in new})
-        if self._own is not None:
-            self._log.send([node for node in connected if now_ms - self.peers[node].heard_ms < SILENT_MS], self._own)
-            self._own = None
+        if self._unpushed_changes is not None:
+            self._log.send(
+                [node for node in connected if now_ms - self.peers[node].heard_ms < SILENT_MS], self._unpushed_changes
+            )
+            self._unpushed_changes = None
         is_round = now_ms >= self._round_due_ms
         if is_round:
             self._round_due_ms = now_ms + ROUND_MS
@@ -229,24 +231,24 @@ class Gossip:
         elif isinstance(message, Report):
             peer.report, peer.seen = message, dict(message.seen)
         elif isinstance(message, Wanted):
-            self._log.send([source], self._find(peer, message))
+            self._log.send([source], self._answer_fetch(peer, message))
             yield self._store.limits.message_bytes // BYTES_PER_COST
         elif isinstance(message, Found) and has_capacity:
             yield from self._on_found(source, peer, message)
         elif has_capacity:
-            yield from self._learn(source, peer, message)
+            yield from self._merge_changes(source, peer, message)
             advance(peer.seen, {message.actor: message.last})  # so a gap is fetched
         self.has_updates = True
 
     def _on_seen(self, source: NodeId, peer: Peer, message: Seen) -> None:
         """Record a peer's version vector, and reply if it asks for this node's."""
         peer.seen = dict(message.seen)
-        if peer.answer.answer < message.answer <= self.question:
+        if peer.answer.answer < message.answer <= self.request_number:
             peer.answer = message
         if message.question:
             self._log.send([source], Seen(self._store.seen, answer=message.question))
 
-    def _find(self, peer: Peer, wanted: Wanted) -> Found:
+    def _answer_fetch(self, peer: Peer, wanted: Wanted) -> Found:
         """Return the answer to a Wanted."""
         store, copy = self._store, peer.copy
         if copy is not None and copy.fetch == wanted.fetch:
@@ -263,7 +265,7 @@ class Gossip:
         # In a fixed order, changes that must wait for those of a later actor could fill every answer.
         for actor, first in self._random.sample([*lacked.items()], len(lacked)):
             # Each actor gets a share: the changes of one may be unreadable for the peer.
-            run = store.history.run_from(actor, first, store.limits.message_bytes // len(lacked))
+            run = store.history.changes_from(actor, first, store.limits.message_bytes // len(lacked))
             if run is None:
                 return self._begin_copy(peer, wanted)
             if left_bytes > 0:
@@ -305,33 +307,33 @@ class Gossip:
         if fetch is not None:
             fetch.due_ms = inf
         for run in found.runs:
-            yield from self._learn(source, peer, run)
+            yield from self._merge_changes(source, peer, run)
         if fetch is not None:
             if piece is not None:
-                yield from self._take_copy(source, peer, fetch.pieces)
+                yield from self._merge_copy(source, peer, fetch.pieces)
             elif not found.runs:
                 peer.seen = {}
             self._fetch = None
 
-    def _learn(self, source: NodeId, peer: Peer, run: Run) -> Work:
+    def _merge_changes(self, source: NodeId, peer: Peer, run: Run) -> Work:
         """Merge and log the changes of a run that continue the store's sequence without a gap."""
         store = self._store
         for number, change in enumerate(run.changes, run.first):
             if store.is_next(run.actor, number):
                 try:
-                    stored = yield from store.learn(run.actor, number, change)
+                    stored = yield from store.merge_change(run.actor, number, change)
                 except Exception as error:  # a change that ended its receivers would take the keys down with them
                     self._refuse(source, peer, error)
                     return
                 if stored is None:
                     return
                 self._log.add_change(run.actor, number, change)
-                yield from store.after_learning(stored, change)
+                yield from store.merge_cost(stored, change)
 
-    def _take_copy(self, source: NodeId, peer: Peer, pieces: list[Piece]) -> Work:
+    def _merge_copy(self, source: NodeId, peer: Peer, pieces: list[Piece]) -> Work:
         """Merge and log a whole copy, unless a part of it is unreadable."""
         try:
-            yield from self._log.take_copy(pieces)
+            yield from self._log.merge_copy(pieces)
         except (InvalidArgument, IncompatibleVersion, ActorReused) as error:
             self._refuse(source, peer, error)
         else:

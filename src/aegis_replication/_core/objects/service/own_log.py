@@ -26,7 +26,7 @@ ReadPieces: TypeAlias = Callable[[EntryId], Iterable[bytes]]
 _TERM: Final = 1  # of all entries: nobody else writes to this group
 _encode: Final = msgspec.msgpack.Encoder().encode
 SNAPSHOT_HEAD: Final = _encode(("objects", 1, 0, 0))  # a snapshot's first piece: kind, format, and no sessions
-_PIECE: Final = msgspec.msgpack.Decoder(Piece)
+_PIECE_DECODER: Final = msgspec.msgpack.Decoder(Piece)
 
 
 def snapshot_meta(node: NodeId, index: LogIndex = 1) -> SnapshotMeta:
@@ -34,26 +34,26 @@ def snapshot_meta(node: NodeId, index: LogIndex = 1) -> SnapshotMeta:
     return SnapshotMeta(_TERM, index, 0, Configuration((node,)).encode(), 0)
 
 
-class OwnLog:
+class ObjectLog:
     """The durable log of an object store. Nothing is written before the first change."""
 
     __slots__ = (
-        "_durable",
+        "_durable_write_number",
         "_held",
         "_held_bytes",
         "_index",
         "_is_saving",
         "_logged_bytes",
-        "_next",
+        "_next_effects",
         "_next_bytes",
         "_node",
         "_records",
-        "_saved",
+        "_saved_snapshot",
         "_snapshot_bytes",
         "_store",
         "_tail",
         "_tail_bytes",
-        "_written",
+        "_last_write_number",
         "damage",
         "sent_bytes",
     )
@@ -61,9 +61,9 @@ class OwnLog:
     def __init__(self, node: NodeId, store: ObjectStore) -> None:
         self._node, self._store = node, store
         self._index: LogIndex = 0  # of the last entry
-        self._written = self._durable = 0  # numbers of writes
+        self._last_write_number = self._durable_write_number = 0  # numbers of writes
         self._records: list[Run | Piece] = []  # for the next entry
-        self._next, self._next_bytes = Effects(), 0  # what may leave when they are durable
+        self._next_effects, self._next_bytes = Effects(), 0  # what may leave when they are durable
         self._held: deque[tuple[int, int, Effects]] = deque()  # the write that effects wait for, and their bytes
         self._held_bytes = 0
         # The sizes of the last entries. They stay behind a snapshot, so that the history outlasts a restart.
@@ -72,7 +72,7 @@ class OwnLog:
         self._logged_bytes = 0  # since the last snapshot was begun
         self._snapshot_bytes = 0
         self._is_saving = False
-        self._saved: SnapshotMeta | None = None  # on the disk, and not named in the log yet
+        self._saved_snapshot: SnapshotMeta | None = None  # on the disk, and not named in the log yet
         self.sent_bytes = 0  # of the messages to all peers
         self.damage: CorruptRecord | None = None  # what `load` had to leave out
 
@@ -86,7 +86,7 @@ class OwnLog:
         else:
             self._records.append(Run(actor, number, [change]))
 
-    def take_copy(self, pieces: list[Piece]) -> Work:
+    def merge_copy(self, pieces: list[Piece]) -> Work:
         """Merge and log a whole copy.
 
         Raises InvalidArgument or IncompatibleVersion, with nothing merged, if a part is unreadable; ActorReused if an
@@ -103,13 +103,13 @@ class OwnLog:
 
     def reply(self, reply: Reply) -> None:
         """Send a reply to a client as soon as the store's current contents are durable."""
-        self._next.replies.append(reply)
+        self._next_effects.replies.append(reply)
         self._next_bytes += len(reply[1])
 
     def send(self, peers: list[NodeId], message: msgspec.Struct) -> None:
         """Send a message to `peers` as soon as the store's current contents are durable."""
         packet = wire.Gossip(_encode(message))
-        self._next.messages += [(peer, OWN_GROUP, packet) for peer in peers]
+        self._next_effects.messages += [(peer, OWN_GROUP, packet) for peer in peers]
         self._next_bytes += len(packet.body)
         self.sent_bytes += len(peers) * (wire.LENGTH.size + 1 + len(packet.body))
 
@@ -120,25 +120,25 @@ class OwnLog:
 
     def write(self, effects: Effects) -> None:
         """Ask the host to write the changes that were added since the last call."""
-        if self._records or self._next.snapshot_requests or self._saved:
-            saved, self._saved = self._saved, None
-            self._written += 1
+        if self._records or self._next_effects.snapshot_requests or self._saved_snapshot:
+            saved, self._saved_snapshot = self._saved_snapshot, None
+            self._last_write_number += 1
             self._index += 1
             entry = make_entry(
                 OWN_GROUP, _TERM, self._index, Kind.COMMANDS, _encode(self._records), count=len(self._records)
             )
             self._records = []
-            self._count(entry)
+            self._count_entry(entry)
             self._next_bytes += len(entry.frame)
             keep_from = min(saved.index, self._index - len(self._tail)) + 1 if saved else 0
-            state = HardState(_TERM) if self._written == 1 else None
-            effects.writes.append(LogWrite(OWN_GROUP, self._written, state, (entry,), keep_from, saved))
+            state = HardState(_TERM) if self._last_write_number == 1 else None
+            effects.writes.append(LogWrite(OWN_GROUP, self._last_write_number, state, (entry,), keep_from, saved))
         if self._next_bytes:
-            self._held.append((self._written, self._next_bytes, self._next))
+            self._held.append((self._last_write_number, self._next_bytes, self._next_effects))
             self._held_bytes += self._next_bytes
-            self._next, self._next_bytes = Effects(), 0
+            self._next_effects, self._next_bytes = Effects(), 0
 
-    def _count(self, entry: Entry) -> None:
+    def _count_entry(self, entry: Entry) -> None:
         """Count an entry towards the next snapshot, and into the tail."""
         self._logged_bytes += len(entry.frame)
         self._tail.append(len(entry.payload))
@@ -148,11 +148,11 @@ class OwnLog:
 
     def on_persisted(self, number: int) -> None:
         """Note that write `number` and all before it are on disk."""
-        self._durable = max(self._durable, number)
+        self._durable_write_number = max(self._durable_write_number, number)
 
     def release(self) -> Iterator[Effects]:
         """Yield the replies, messages and snapshots that depend only on durable changes."""
-        while self._held and self._held[0][0] <= self._durable:
+        while self._held and self._held[0][0] <= self._durable_write_number:
             _, size_bytes, effects = self._held.popleft()
             self._held_bytes -= size_bytes
             yield effects
@@ -170,11 +170,11 @@ class OwnLog:
         self._is_saving, self._logged_bytes = True, 0
         meta = snapshot_meta(self._node, self._index + 1)
         pieces = chain((SNAPSHOT_HEAD,), map(_encode, self._store.freeze({})))
-        self._next.snapshot_requests.append(SaveSnapshot(OWN_GROUP, meta, pieces))
+        self._next_effects.snapshot_requests.append(SaveSnapshot(OWN_GROUP, meta, pieces))
 
     def on_saved(self, meta: SnapshotMeta | None, size_bytes: int = 0) -> None:
         """Record that the snapshot is durable or, given None, that it failed."""
-        self._is_saving, self._saved = False, meta
+        self._is_saving, self._saved_snapshot = False, meta
         self._snapshot_bytes = size_bytes or self._snapshot_bytes
 
     # --- loading ---
@@ -202,7 +202,7 @@ class OwnLog:
             stream = iter(pieces(snapshot))
             if next(stream, b"") != SNAPSHOT_HEAD:
                 raise InvalidArgument("a snapshot of another format")
-            objects, seen, horizon = yield from read_copy(map(_PIECE.decode, stream))
+            objects, seen, horizon = yield from read_copy(map(_PIECE_DECODER.decode, stream))
         except CorruptRecord as error:
             self.damage = error
         else:
@@ -213,7 +213,7 @@ class OwnLog:
         """Merge the entries after `saved` into the store. Earlier entries only fill its history."""
         copy: list[Piece] = []
         for entry in found.entries:
-            self._count(entry)
+            self._count_entry(entry)
             if entry.index <= saved:
                 self._logged_bytes = 0
             if entry.index in found.damaged:
@@ -233,8 +233,8 @@ class OwnLog:
         store = self._store
         for number, change in enumerate(run.changes, run.first):
             if store.is_next(run.actor, number):
-                if stored := (yield from store.learn(run.actor, number, change)):
-                    yield from store.after_learning(stored, change)
+                if stored := (yield from store.merge_change(run.actor, number, change)):
+                    yield from store.merge_cost(stored, change)
             elif number <= store.seen.get(run.actor, 0):
                 store.history.add(run.actor, number, change)
         yield 1

@@ -12,7 +12,7 @@ from aegis_replication._core.objects.records import Work
 from aegis_replication._core.objects.service.clients import Clients
 from aegis_replication._core.objects.service.collector import Collector
 from aegis_replication._core.objects.service.gossip import Gossip
-from aegis_replication._core.objects.service.own_log import OwnLog, ReadPieces
+from aegis_replication._core.objects.service.own_log import ObjectLog, ReadPieces
 from aegis_replication._core.objects.service.waits import Waits
 from aegis_replication._core.objects.store import ObjectLimits, ObjectStore
 from aegis_replication._core.protocol import wire
@@ -44,11 +44,11 @@ class ObjectService:
         "_clients",
         "_has_used_turn",
         "_home",
-        "_is_stirred",
+        "_has_new_event",
         "_jobs",
         "_queued_bytes",
         "_waits",
-        "_warn_ms",
+        "_next_warning_ms",
         "_warnings",
         "collector",
         "gossip",
@@ -63,19 +63,19 @@ class ObjectService:
     ) -> None:
         self._home = home
         self.store = ObjectStore(new_actor(random), limits or ObjectLimits(), self._is_upgraded)
-        self.log = OwnLog(home.node, self.store)
+        self.log = ObjectLog(home.node, self.store)
         self.gossip = Gossip(self.store, self.log, random, self._warn, lambda: self.collector.members())
         self.collector: Collector = Collector(home, self.store, self.log, self.gossip)
         self._waits = Waits(home.node, self.store, self.log, self.gossip)
         self._clients = Clients(home, self.store, self.log, self.gossip, self._waits, random, departure)
         self._jobs: deque[tuple[Work, int]] = deque()  # each with its bytes; only the first may have begun
         self._queued_bytes = 0
-        self._is_stirred = False  # whether an event has come since the last `collect`
+        self._has_new_event = False  # whether an event has come since the last `collect`
         self._has_used_turn = False
         self.is_loading = False
         self.warning = ""  # the last one
         self._warnings: list[RoleChanged] = []  # for the node's log
-        self._warn_ms = -inf  # when the next one may be logged
+        self._next_warning_ms = -inf  # when the next one may be logged
 
     def load(self, found: RecoveredGroup, pieces: ReadPieces) -> None:
         """Load the objects from the disk before any other job."""
@@ -93,7 +93,7 @@ class ObjectService:
 
     def handle(self, event: Event, effects: Effects) -> None:
         """Handle an event of the node's own group."""
-        home, self._is_stirred = self._home, True
+        home, self._has_new_event = self._home, True
         match event:
             case Requested():
                 if not self._queue(self._clients.on_request(event), event.body):
@@ -123,15 +123,15 @@ class ObjectService:
     @property
     def has_more(self) -> bool:
         """Whether another turn has work to do without a new event."""
-        return self._is_stirred or (bool(self._jobs) and self.log.has_capacity)
+        return self._has_new_event or (bool(self._jobs) and self.log.has_capacity)
 
     @property
     def deadline_ms(self) -> float:
         """The latest time at which the engine must call `collect`."""
-        return min(self.gossip.due_ms, self._waits.due_ms, self.collector.due_ms) if self._may_speak else inf
+        return min(self.gossip.due_ms, self._waits.due_ms, self.collector.due_ms) if self._may_gossip else inf
 
     @property
-    def _may_speak(self) -> bool:
+    def _may_gossip(self) -> bool:
         """Whether gossip may be sent: the store is consistent, and the disk keeps up."""
         return self.store.is_whole and not self.is_loading and self.log.has_capacity
 
@@ -140,12 +140,12 @@ class ObjectService:
         home = self._home
         if not self.has_more and home.now_ms < self.deadline_ms:
             return
-        self._is_stirred = False
+        self._has_new_event = False
         connected = self._connected()
         self._clients.transfers.forget_idle(home.now_ms)
         if self.log.has_capacity and not self._has_used_turn:
             self._work()
-        if self._may_speak:
+        if self._may_gossip:
             has_updates = self.gossip.has_updates
             self.gossip.advance(connected, home.now_ms, has_capacity=not home.full)
             self._waits.advance(home.raft.configuration.members, connected, home.now_ms, has_updates=has_updates)
@@ -187,8 +187,8 @@ class ObjectService:
         """Show a warning in the node's status, and at most one a minute in its log."""
         home, raft = self._home, self._home.raft
         self.warning = text[:1000]
-        if home.now_ms >= self._warn_ms:
-            self._warn_ms = home.now_ms + _WARNING_PAUSE_MS
+        if home.now_ms >= self._next_warning_ms:
+            self._next_warning_ms = home.now_ms + _WARNING_PAUSE_MS
             self._warnings.append(RoleChanged(home.group, raft.term, raft.role, raft.leader, self.warning, True))
 
     def status(self) -> ObjectStatus:

@@ -11,7 +11,7 @@ import msgspec
 from aegis_replication._core.objects.lifecycle import Horizon
 from aegis_replication._core.objects.records import Piece, Work, metadata_in, set_horizon
 from aegis_replication._core.objects.requests import Export, Import
-from aegis_replication._core.objects.service.own_log import OwnLog
+from aegis_replication._core.objects.service.own_log import ObjectLog
 from aegis_replication._core.objects.store import ObjectStore
 from aegis_replication._core.objects.version_vectors import covers
 from aegis_replication.errors import InvalidArgument, LimitExceeded, Overloaded, Unavailable
@@ -30,7 +30,7 @@ class _Transfer(msgspec.Struct):
     rest: Iterator[Piece] | None = None  # of an export
 
     @property
-    def is_over(self) -> bool:
+    def is_complete(self) -> bool:
         """Whether the last piece has been transferred."""
         return bool(self.pieces) and self.pieces[-1].seen is not None
 
@@ -38,11 +38,11 @@ class _Transfer(msgspec.Struct):
 class Transfers:
     """The exports and imports on one node. Each of their requests may be retried."""
 
-    __slots__ = ("_log", "_open", "_store")
+    __slots__ = ("_log", "_in_progress", "_store")
 
-    def __init__(self, store: ObjectStore, log: OwnLog) -> None:
+    def __init__(self, store: ObjectStore, log: ObjectLog) -> None:
         self._store, self._log = store, log
-        self._open: dict[int, _Transfer] = {}
+        self._in_progress: dict[int, _Transfer] = {}
 
     def give(self, request: Export, now_ms: float) -> Piece:
         """Return the piece that a client asks for."""
@@ -58,14 +58,14 @@ class Transfers:
         """Buffer a piece. After the last one, merge the copy unless the store already has all its changes."""
         piece, size_bytes = request.piece, len(msgspec.msgpack.encode(request.piece))
         if piece.seen is not None and covers(self._store.seen, piece.seen):
-            self._open.pop(request.transfer, None)
+            self._in_progress.pop(request.transfer, None)
             return
         if size_bytes > _PIECE_BYTES_MAX:
             raise LimitExceeded("a piece of an import", size_bytes, _PIECE_BYTES_MAX)
         try:
             horizon = self._check_mergeable(piece)
         except InvalidArgument:
-            self._open.pop(request.transfer, None)
+            self._in_progress.pop(request.transfer, None)
             raise
         transfer = self._find(request.transfer, piece.position, now_ms)
         if piece.position != len(transfer.pieces):
@@ -74,12 +74,12 @@ class Transfers:
         if transfer.size_bytes > self._store.limits.import_bytes:
             raise LimitExceeded("an import", transfer.size_bytes, self._store.limits.import_bytes)
         transfer.pieces.append(piece)
-        if transfer.is_over:
-            del self._open[request.transfer]
+        if transfer.is_complete:
+            del self._in_progress[request.transfer]
             if self._store.can_collect():
                 horizon.imported = {actor: 1 for actor in piece.seen or () if actor not in self._store.seen}
                 set_horizon(piece, horizon)
-            yield from self._log.take_copy(transfer.pieces)
+            yield from self._log.merge_copy(transfer.pieces)
 
     def _check_mergeable(self, piece: Piece) -> Horizon:
         """Return the horizon in a piece. Raises InvalidArgument if an old member or a collection forbids the merge."""
@@ -98,18 +98,20 @@ class Transfers:
 
     def forget_idle(self, now_ms: float) -> None:
         """Drop the transfers whose clients have gone idle."""
-        if self._open:
-            self._open = {id: each for id, each in self._open.items() if now_ms - each.asked_ms < IDLE_MS_MAX}
+        if self._in_progress:
+            self._in_progress = {
+                id: each for id, each in self._in_progress.items() if now_ms - each.asked_ms < IDLE_MS_MAX
+            }
 
     def _find(self, id: int, position: int, now_ms: float) -> _Transfer:
         """Return a transfer; position 0 begins one. Raises Unavailable or Overloaded."""
-        if id not in self._open:
+        if id not in self._in_progress:
             if position:
                 raise Unavailable("the node was restarted, or the transfer timed out: start the transfer again")
-            if len(self._open) >= TRANSFERS_MAX:
-                self._open = {other: each for other, each in self._open.items() if not each.is_over}
-            if len(self._open) >= TRANSFERS_MAX:
+            if len(self._in_progress) >= TRANSFERS_MAX:
+                self._in_progress = {other: each for other, each in self._in_progress.items() if not each.is_complete}
+            if len(self._in_progress) >= TRANSFERS_MAX:
                 raise Overloaded(f"{TRANSFERS_MAX} exports and imports are in progress on this node: try again later")
-            self._open[id] = _Transfer()
-        self._open[id].asked_ms = now_ms
-        return self._open[id]
+            self._in_progress[id] = _Transfer()
+        self._in_progress[id].asked_ms = now_ms
+        return self._in_progress[id]

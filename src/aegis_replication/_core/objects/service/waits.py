@@ -9,7 +9,7 @@ import msgspec
 from aegis_replication._base.ids import NodeId
 from aegis_replication._core.objects.requests import WAIT_MS_MAX, Answer, Wait
 from aegis_replication._core.objects.service.gossip import Gossip
-from aegis_replication._core.objects.service.own_log import OwnLog
+from aegis_replication._core.objects.service.own_log import ObjectLog
 from aegis_replication._core.objects.store import ObjectId, ObjectStore
 from aegis_replication._core.objects.version_vectors import Versions, covers
 from aegis_replication._core.protocol import wire
@@ -39,7 +39,7 @@ class Waits:
 
     __slots__ = ("_ask_ms", "_gossip", "_levels", "_log", "_node", "_store", "_sweep_ms", "_watchers", "_weight")
 
-    def __init__(self, node: NodeId, store: ObjectStore, log: OwnLog, gossip: Gossip) -> None:
+    def __init__(self, node: NodeId, store: ObjectStore, log: ObjectLog, gossip: Gossip) -> None:
         self._node, self._store, self._log, self._gossip = node, store, log, gossip
         self._levels: list[_Waiter] = []
         self._watchers: dict[ObjectId, list[_Waiter]] = {}
@@ -57,7 +57,7 @@ class Waits:
 
     def add(self, caller: Caller, request: Wait, now_ms: float) -> None:
         """Queue a request until its goal is reached or it times out."""
-        waiter = _Waiter(caller, request, now_ms + min(request.wait_ms, WAIT_MS_MAX), self._gossip.question + 1)
+        waiter = _Waiter(caller, request, now_ms + min(request.wait_ms, WAIT_MS_MAX), self._gossip.request_number + 1)
         self._weight += _weight_of(request)
         id = (request.name, request.kind)
         if request.goal != "changed":
@@ -84,7 +84,7 @@ class Waits:
 
     def _end_if_changed(self, waiter: _Waiter, id: ObjectId, now_ms: float) -> bool:
         """Answer a watcher if its object has changed or it has timed out, and return whether it was answered."""
-        shown, marks = waiter.request.marks, self._store.marks_of(id)
+        shown, marks = waiter.request.marks, self._store.versions_of(id)
         was_purged = bool(shown) and not marks and covers(self._store.horizon.floor, shown)
         if was_purged or not covers(shown, marks):
             return self._end(waiter, Answer())
@@ -95,13 +95,13 @@ class Waits:
         request = waiter.request
         if request.level == "one":
             members = (self._node,)
-        missing = [node for node in members if not self._counts(waiter, node)]
+        missing = [node for node in members if not self._meets_goal(waiter, node)]
         if not missing or (request.level != "all" and 2 * len(missing) < len(members)):
-            marks = self._store.marks_of((request.name, request.kind)) if request.goal == "gathered" else {}
+            marks = self._store.versions_of((request.name, request.kind)) if request.goal == "gathered" else {}
             return self._end(waiter, Answer(None, marks))
         return now_ms >= waiter.until_ms and self._end(waiter, Answer(sorted(missing)))
 
-    def _counts(self, waiter: _Waiter, node: NodeId) -> bool:
+    def _meets_goal(self, waiter: _Waiter, node: NodeId) -> bool:
         """Return whether `node` meets the goal of `waiter`."""
         seen, peer = self._store.seen, self._gossip.peers.get(node)
         if node == self._node:

@@ -5,11 +5,11 @@ from functools import cache
 from hashlib import sha256
 from importlib.resources import files
 
-from aegis_replication._server.http.answer import Answer
+from aegis_replication._server.http.answer import HttpResponse
 
 
 @cache
-def document() -> Answer:
+def document() -> HttpResponse:
     """Return the document, which holds no data of the cluster.
 
     The style and the script are inline, because a browser sends no token for the files that a page links to. The
@@ -21,8 +21,8 @@ def document() -> Answer:
     html = html.replace("<script></script>", f'<script type="module">{script}</script>')
     policy = (
         "default-src 'none'",
-        f"style-src {_digest(style)}",
-        f"script-src {_digest(script)}",
+        f"style-src {_csp_hash_source(style)}",
+        f"script-src {_csp_hash_source(script)}",
         "connect-src 'self'",
         "img-src data:",  # the icon
         "base-uri 'none'",
@@ -32,9 +32,9 @@ def document() -> Answer:
         "trusted-types 'none'",
     )
     headers = (("Content-Security-Policy", "; ".join(policy)), ("Referrer-Policy", "no-referrer"))
-    return Answer(200, html.encode(), "text/html; charset=utf-8", headers)
+    return HttpResponse(200, html.encode(), "text/html; charset=utf-8", headers)
 
 
-def _digest(source: str) -> str:
+def _csp_hash_source(source: str) -> str:
     """Return the policy's source expression for an inline style or script."""
     return f"'sha256-{b64encode(sha256(source.encode()).digest()).decode()}'"

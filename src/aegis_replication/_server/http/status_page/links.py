@@ -14,7 +14,7 @@ from aegis_replication.errors import UNDECODABLE, ProtocolError, Unavailable
 from aegis_replication.transport.client_connection import ClientConnection
 
 TIMEOUT_SECONDS: Final = 3.0
-_REQUEST: Final = 1  # the number of every request: a connection has one at a time, and is closed after a failure
+_REQUEST_NUMBER: Final = 1  # the number of every request: a connection has one at a time, and is closed after a failure
 
 
 class NodeLinks:
@@ -61,7 +61,7 @@ class _Link:
         self._reply = asyncio.get_running_loop().create_future()
         if token and self.connection.hello.features & CHECKS_ACCESS:
             self.connection.send(wire.encode_request(wire.LOGIN, 0, 0, token))
-        self.connection.send(wire.encode_request(kind, CATALOG_GROUP, _REQUEST, body))
+        self.connection.send(wire.encode_request(kind, CATALOG_GROUP, _REQUEST_NUMBER, body))
         try:
             async with asyncio.timeout(TIMEOUT_SECONDS):
                 _, status, reply = wire.decode_reply(await self._reply)
@@ -77,7 +77,7 @@ class _Link:
     def on_replies(self, packets: list[bytes]) -> None:
         """Resolve the waiting request. Notices and replies to logins are ignored."""
         for packet in packets:
-            if int.from_bytes(packet[1:9], "little") == _REQUEST and self._reply and not self._reply.done():
+            if int.from_bytes(packet[1:9], "little") == _REQUEST_NUMBER and self._reply and not self._reply.done():
                 self._reply.set_result(packet)
 
     def on_lost(self, reason: str) -> None:

@@ -12,23 +12,23 @@ from aegis_replication._client.rpc.links import Dialer
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.management import Describe, ShardOverview, encode_management
 from aegis_replication._core.protocol.status import StatusReport, parse_status
-from aegis_replication._server.http.answer import Answer, Request, error
-from aegis_replication._server.http.pages import Observed
+from aegis_replication._server.http.answer import HttpResponse, Request, error
+from aegis_replication._server.http.pages import ObservedNode
 from aegis_replication._server.http.status_page.links import NodeLinks
 from aegis_replication._server.http.status_page.state import page_state
 from aegis_replication._server.observability.activity import SLOT_SECONDS, ClusterActivity
 from aegis_replication._server.observability.diagnosis import Diagnosis, catalog_address, diagnose, diagnose_alone
-from aegis_replication._server.observability.survey import Survey
+from aegis_replication._server.observability.survey import StatusSurvey
 from aegis_replication.errors import AegisError, Unavailable
 
-FRESH_SECONDS: Final = 1.0
+STATE_CACHE_SECONDS: Final = 1.0
 """All viewers share one state for this long, so that the load on the cluster doesn't depend on their number."""
 
-IDLE_SECONDS: Final = 10.0
+IDLE_TIMEOUT_SECONDS: Final = 10.0
 """The connections to other nodes are closed when nobody has asked for this long."""
 
 
-class Monitored(Observed, Protocol):
+class MonitoredNode(ObservedNode, Protocol):
     """The node interface that the monitor uses."""
 
     def sample_activity(self) -> None:
@@ -44,12 +44,12 @@ class ClusterMonitor:
     `needs_token` says whether the other nodes require the viewer's token, because this node has no certificate to show.
     """
 
-    def __init__(self, node: Monitored, dialer: Dialer, needs_token: Callable[[], bool]) -> None:
+    def __init__(self, node: MonitoredNode, dialer: Dialer, needs_token: Callable[[], bool]) -> None:
         self._node, self._needs_token = node, needs_token
         self._links = NodeLinks(dialer)
         self._activity = ClusterActivity()
         self._lock = asyncio.Lock()
-        self._answer: Answer
+        self._cached_response: HttpResponse
         self._collected_at = -inf
 
     async def run(self) -> None:
@@ -58,24 +58,24 @@ class ClusterMonitor:
             while True:
                 if self._node.has_started:
                     self._node.sample_activity()
-                if self._age_seconds > IDLE_SECONDS:
+                if self._age_seconds > IDLE_TIMEOUT_SECONDS:
                     self._links.close()
                 await asyncio.sleep(SLOT_SECONDS - time.time() % SLOT_SECONDS + 0.01)  # timers may fire early
         finally:
             self._links.close()
 
-    async def state(self, request: Request) -> Answer:
+    async def state(self, request: Request) -> HttpResponse:
         """Return the state of the cluster, or 503 if the node hasn't started or has failed."""
         if not self._node.has_started:
             return error(503, f"{self._node.id} is still starting")
         if failure := self._node.liveness().get("failed"):  # the program that embeds the node may live on
             return error(503, f"{self._node.id} {failure}")
         async with self._lock:
-            if self._age_seconds >= FRESH_SECONDS:
+            if self._age_seconds >= STATE_CACHE_SECONDS:
                 state = await self._collect(request.token if self._needs_token() else b"")
-                self._answer = Answer(200, msgspec.json.encode(state))
+                self._cached_response = HttpResponse(200, msgspec.json.encode(state))
                 self._collected_at = asyncio.get_running_loop().time()
-        return self._answer
+        return self._cached_response
 
     @property
     def _age_seconds(self) -> float:
@@ -84,7 +84,7 @@ class ClusterMonitor:
 
     async def _collect(self, token: bytes) -> dict[str, Any]:
         """Return the current state of the cluster."""
-        own = self._keep_activity(self._node.status_report(with_activity=True))
+        own = self._extract_activity(self._node.status_report(with_activity=True))
         unlisted = [peer for peer, address in own.addresses.items() if ":" not in address]
         if unlisted:  # nodes inside programs need no client port
             note = f"only {own.node} is shown: there is no client port at {', '.join(unlisted)}"
@@ -95,7 +95,7 @@ class ClusterMonitor:
 
     async def _diagnose(self, own: StatusReport, token: bytes) -> Diagnosis:
         """Ask the other nodes, and return the diagnosis."""
-        survey = Survey([own.client_address])
+        survey = StatusSurvey([own.client_address])
         survey.add([own])
         while survey.waiting:
             survey.add(await asyncio.gather(*(self._ask_status(address, token) for address in survey.waiting)))
@@ -115,11 +115,11 @@ class ClusterMonitor:
         """Return the status of the node at `address`, or the error of the request."""
         try:
             reply = await self._links.ask(address, wire.STATUS, wire.WITH_ACTIVITY, token)
-            return self._keep_activity(parse_status(reply))
+            return self._extract_activity(parse_status(reply))
         except AegisError as failure:
             return failure
 
-    def _keep_activity(self, report: StatusReport) -> StatusReport:
+    def _extract_activity(self, report: StatusReport) -> StatusReport:
         """Record the samples in a node's status, and return the status. Earlier releases send no samples."""
         if report.activity is not msgspec.UNSET:
             self._activity.add(report.node, report.activity, time.time())

@@ -5,16 +5,16 @@ from typing import Any, Final
 
 from aegis_replication._core.protocol.management import ShardOverview
 from aegis_replication._core.protocol.status import StatusReport
-from aegis_replication._server.observability.activity import SLOT_SECONDS, Point
+from aegis_replication._server.observability.activity import SLOT_SECONDS, ActivityPoint
 from aegis_replication._server.observability.diagnosis import Diagnosis
-from aegis_replication._server.observability.shard_map import replica_mark, steps_of
+from aegis_replication._server.observability.shard_map import move_steps, replica_state
 
 SHARDS_MAX: Final = 256
 STEPS_MAX: Final = 12
 _KEY_BYTES_MAX: Final = 80
 
 
-def page_state(own: StatusReport, diagnosis: Diagnosis, points: Sequence[Point | None]) -> dict[str, Any]:
+def page_state(own: StatusReport, diagnosis: Diagnosis, points: Sequence[ActivityPoint | None]) -> dict[str, Any]:
     """Return the state of the cluster for the page of the node whose status is `own`."""
     return {
         "cluster": own.cluster,
@@ -36,7 +36,7 @@ def _shard_map(overview: ShardOverview) -> dict[str, Any]:
     notable = {*moving, *overview.splitting, *overview.under_replicated}
     shown = sorted(overview.shards, key=lambda row: row.leader is not None and row.id not in notable)[:SHARDS_MAX]
     is_range = overview.sharding.strategy == "range"
-    steps = steps_of(overview)
+    steps = move_steps(overview)
     return {
         "strategy": overview.sharding.strategy,
         "replication_factor": overview.sharding.replication_factor,
@@ -50,7 +50,7 @@ def _shard_map(overview: ShardOverview) -> dict[str, Any]:
                 "keys": row.keys,
                 "size_bytes": row.size_bytes,
                 "start": row.start[:_KEY_BYTES_MAX].decode(errors="backslashreplace") if is_range else None,
-                "marks": [replica_mark(node.node, row, moving.get(row.id)) for node in overview.nodes],
+                "marks": [replica_state(node.node, row, moving.get(row.id)) for node in overview.nodes],
             }
             for row in sorted(shown, key=lambda row: row.start if is_range else row.id)
         ],
