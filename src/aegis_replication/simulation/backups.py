@@ -35,8 +35,6 @@ class BackupClient:
     """Takes backups repeatedly, as `Client.backup` does, and keeps the newest on its own disk."""
 
     # fmt: off
-    __slots__ = ("_cluster", "_backup_writer", "_backup_header", "_is_stopped", "_offset", "_operator", "_random", "_since", "disk",
-                 "newest")
     # fmt: on
 
     def __init__(self, cluster: Cluster, random: Random) -> None:

@@ -31,8 +31,6 @@ class BankAsk(Ask, frozen=True):
 class BankWorkload:
     """Generates optimistic transactions as the client does: reads, then one batch conditional on those reads."""
 
-    __slots__ = ("_groups", "_reads_by_client")
-
     def __init__(self, groups: Sequence[GroupId]) -> None:
         self._groups = list(groups)
         self._reads_by_client: dict[int, View] = {}  # of each client's transaction

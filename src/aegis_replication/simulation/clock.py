@@ -9,8 +9,6 @@ from typing import Any
 class NodeClock:
     """A node's monotonic clock, with its own offset and rate."""
 
-    __slots__ = ("_base_ms", "_clock", "_rate_changed_ms", "rate")
-
     def __init__(self, clock: "Clock", base_ms: float = 0.0, rate: float = 1.0) -> None:
         self._clock = clock
         # Local milliseconds per virtual millisecond since `_rate_changed_ms`, when the clock read `_base_ms`.
@@ -39,8 +37,6 @@ def drawn_clock(clock: "Clock", node: str, error: float) -> NodeClock:
 
 class Clock:
     """A discrete-event scheduler. Each step advances virtual time to the next scheduled action."""
-
-    __slots__ = ("seed", "now_ms", "steps", "_queue", "_schedule_count")
 
     def __init__(self, seed: int) -> None:
         self.seed = seed
@@ -90,8 +86,6 @@ class Clock:
 
 class Agenda:
     """A set of scheduled actions that are all cancelled by setting `is_over`."""
-
-    __slots__ = ("_clock", "is_over")
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock

@@ -30,8 +30,6 @@ class PowerCut(BaseException):
 class DiskSpeed:
     """Flush latency: usually about `usual_ms`, occasionally up to `slow_max_ms`."""
 
-    __slots__ = ("slow", "slow_max_ms", "usual_ms")
-
     def __init__(self, usual_ms: float = 0.5, slow: float = 0.0, slow_max_ms: float = 0.0) -> None:
         self.usual_ms = usual_ms
         self.slow = slow  # fraction of the flushes that are slow
@@ -61,10 +59,6 @@ class SimulatedDisk:
     """The Files of one node. Every call counts as a step at which the power may fail."""
 
     # fmt: off
-    __slots__ = ("beside", "calls", "cut_at", "durable_writes", "failed", "failing", "faults", "full", "full_in_place",
-                 "is_awaited", "own", "random", "speed", "spent_ms", "store", "_is_powered_off", "_directories",
-                 "_durable_directories", "_durable_names", "_flipped_bits", "_handles", "_in_memory", "_locks", "_names",
-                 "_next_handle", "_unsynced_name_changes", "_blocking_flush_writes")
     # fmt: on
 
     def __init__(self, random: Random, faults: Counter[str] | None = None, speed: DiskSpeed | None = None) -> None:

@@ -20,8 +20,6 @@ _YIELD_MS_MAX: Final = 5.0  # until a task continues after `sleep(0)`, so that t
 class Callback:
     """A scheduled call."""
 
-    __slots__ = ("arguments", "function", "is_cancelled")
-
     def __init__(self, function: Callable[..., object], arguments: tuple[Any, ...]) -> None:
         self.function, self.arguments, self.is_cancelled = function, arguments, False
 
@@ -196,8 +194,6 @@ class EventLoop:
 
 class Thread:
     """A job that runs between two callbacks, after a random delay, and ends when its flushes have taken their time."""
-
-    __slots__ = ("_job", "_loop", "result")
 
     def __init__(self, loop: EventLoop, job: Callable[[], object]) -> None:
         self._loop, self.result = loop, loop.create_future()

@@ -10,8 +10,6 @@ from aegis_replication.storage.flush import FlushHelperError
 class SimulatedHelper:
     """Implements `storage.flush.Helper`. A flush covers the writes before its request, and takes virtual time."""
 
-    __slots__ = ("_answers", "_disk", "_is_dead", "_loop", "_number", "has_answered")
-
     def __init__(self, loop: EventLoop, disk: SimulatedDisk) -> None:
         self._loop, self._disk = loop, disk
         self._number = 0  # of the last request

@@ -42,34 +42,6 @@ class ProcessId(NamedTuple):
 class Host:
     """The machine of one node. Its disk stays while its processes come and go."""
 
-    __slots__ = (
-        "_had_log",
-        "_random",
-        "clock",
-        "connections",
-        "damage",
-        "disk",
-        "disk_state",
-        "engine",
-        "incarnation",
-        "is_initial_voter",
-        "is_retired",
-        "life",
-        "listening_ms",
-        "node",
-        "own_clock",
-        "peers",
-        "process",
-        "send",
-        "settings",
-        "stall_ms",
-        "state",
-        "storage",
-        "announced_peer_info",
-        "trace",
-        "watcher",
-    )
-
     def __init__(
         self,
         node: NodeId,

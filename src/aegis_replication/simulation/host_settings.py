@@ -55,18 +55,6 @@ class Watcher(Protocol):
 class HostSettings:
     """The settings of a host, apart from its place in the cluster."""
 
-    __slots__ = (
-        "aside",
-        "clock_error",
-        "config",
-        "groups",
-        "lease_ms",
-        "limits",
-        "make_machine",
-        "open_storage",
-        "wall_skew_ms",
-    )
-
     def __init__(
         self,
         config: RaftConfig,

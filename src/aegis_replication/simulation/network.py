@@ -31,8 +31,6 @@ class Network:
     """
 
     # fmt: off
-    __slots__ = ("disks", "faults", "is_orderly", "spoil", "weather", "_clock", "_cut_links", "_deliver", "_extra_ms",
-                 "_captured_packets", "_last_arrival_ms", "_random")
     # fmt: on
 
     def __init__(

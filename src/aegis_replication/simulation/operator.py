@@ -33,8 +33,6 @@ OperatorRequest: TypeAlias = AdminRequest | RawRequest
 class Task:
     """A sequence of related requests. With `must`, each is retried until it succeeds."""
 
-    __slots__ = ("begun_ms", "must", "on_done", "requests")
-
     def __init__(
         self, requests: Sequence[OperatorRequest], on_done: Callable[[Any, bool], None], *, must: bool
     ) -> None:
@@ -46,19 +44,6 @@ class Task:
 
 class Operator:
     """Runs a queue of tasks, one request at a time. It can reach every node."""
-
-    __slots__ = (
-        "_clock",
-        "_nodes",
-        "_random",
-        "_send",
-        "_attempt_number",
-        "answer",
-        "group",
-        "site",
-        "target",
-        "tasks",
-    )
 
     def __init__(
         self,

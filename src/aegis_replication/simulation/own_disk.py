@@ -30,8 +30,6 @@ class _State(NamedTuple):
 class OwnDisk:
     """One machine's storage. Transactions are atomic and ordered; those since the last sync may be lost."""
 
-    __slots__ = ("_disk", "_states")
-
     def __init__(self, disk: SimulatedDisk) -> None:
         self._disk = disk
         # The first is durable, the last is what a process sees.
@@ -60,8 +58,6 @@ class OwnDisk:
 
 class KeyValueOnDisk(KeyValueMachine):
     """A transactional key-value machine. Handlers change memory, and `commit` stores the resulting state."""
-
-    __slots__ = ("disk",)
 
     def __init__(self) -> None:
         super().__init__()

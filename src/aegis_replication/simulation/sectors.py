@@ -12,8 +12,6 @@ Undo: TypeAlias = tuple[int, bytes | int, int]
 class SectorFile:
     """A file on a disk that writes whole sectors, in any order, until it is told to sync."""
 
-    __slots__ = ("content", "durable_bytes", "lost", "settled", "unsynced")
-
     def __init__(self) -> None:
         self.content = bytearray()
         # The durable length. A power cut can't make the file shorter than this.

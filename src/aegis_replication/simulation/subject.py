@@ -135,8 +135,6 @@ def check_size(asked: Ask, segment_bytes: int) -> None:
 class UserWorkload:
     """Draws requests for a user's machine."""
 
-    __slots__ = ("_draw_request", "_groups", "_skew")
-
     def __init__(self, groups: Sequence[GroupId], skew: float, draw: Callable[[Random], tuple[Any, bool]]) -> None:
         self._groups = list(groups)
         self._skew = skew

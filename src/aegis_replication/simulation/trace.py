@@ -21,8 +21,6 @@ class Trace:
     The digest depends only on the seed and the code. Equal digests mean that two runs behaved identically.
     """
 
-    __slots__ = ("_clock", "_digest", "_from_step", "_listener", "_recent_events_max", "_recent_by_site")
-
     def __init__(self, clock: Clock, *, remembered: int = 60) -> None:
         self._clock = clock
         self._digest = xxh3_128()

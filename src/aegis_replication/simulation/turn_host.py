@@ -13,8 +13,6 @@ from aegis_replication.log import LogWrite
 class TurnHost:
     """Executes the effects of one process. Implements `_core.engine.turn.Host` and `SnapshotObserver`."""
 
-    __slots__ = ("_host", "_process", "is_checked")
-
     def __init__(self, host: Any, process: Any) -> None:
         self._host, self._process = host, process
         self.is_checked = False  # whether the checkers have seen the engine in this turn

@@ -49,8 +49,6 @@ def _writes_unique_value(asked: Ask) -> bool:
 class Session:
     """A client's session in one group."""
 
-    __slots__ = ("is_open", "name", "next_sequence")
-
     def __init__(self, name: bytes) -> None:
         self.name = name
         self.is_open = False
@@ -61,8 +59,6 @@ class Pending:
     """A request in flight. Without a session it is a query, or a command that must not be retried."""
 
     # fmt: off
-    __slots__ = ("asked", "called", "called_ms", "deadline_ms", "number", "open_attempts", "sequence", "session",
-                 "since", "turn")
     # fmt: on
 
     def __init__(
@@ -86,8 +82,6 @@ class Pending:
 class Journal:
     """The history of all clients, in one total order of calls and returns."""
 
-    __slots__ = ("acknowledged", "answered", "asked", "operations", "unknown", "_last_position")
-
     def __init__(self) -> None:
         self.operations: list[Operation] = []
         # The request that each operation belongs to.
@@ -106,32 +100,6 @@ class Journal:
 
 class Client:
     """A client with up to `depth` requests in flight, pauses between requests, and one session per group."""
-
-    __slots__ = (
-        "clock",
-        "depth",
-        "index",
-        "is_patient",
-        "journal",
-        "last_failure",
-        "name",
-        "nodes",
-        "on_answer",
-        "on_called",
-        "on_result",
-        "pause_ms",
-        "pending",
-        "send",
-        "sessions",
-        "site",
-        "stopped",
-        "timeout_ms",
-        "without_session",
-        "_choose_request",
-        "_last_request_number",
-        "_random",
-        "_target",
-    )
 
     def __init__(
         self,
@@ -398,8 +366,6 @@ def answers(asked: Ask, result: Any) -> list[tuple[bytes, tuple[Any, ...], Any]]
 
 class KeyValueWorkload:
     """Draws requests on a few keys, so that clients contend."""
-
-    __slots__ = ("groups", "is_uniform", "keys", "seen", "skew")
 
     def __init__(
         self, groups: Sequence[GroupId], key_count: int, *, skew: float = 0.0, is_uniform: bool = False

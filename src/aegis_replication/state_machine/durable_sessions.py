@@ -32,8 +32,6 @@ _ROW_DECODER: msgspec.msgpack.Decoder[_Row] = msgspec.msgpack.Decoder(_Row)
 class DurableSessionMachine(SessionMachine):
     """SessionMachine around a DurableCommandMachine. Together they are a DurableMachine."""
 
-    __slots__ = ("_stored_sessions", "own")
-
     def __init__(self, own: DurableCommandMachine, *, sessions_max: int = SESSIONS_MAX, idle_ms: int = IDLE_MS) -> None:
         super().__init__(cast(CommandMachine, own), sessions_max=sessions_max, idle_ms=idle_ms)
         # The same machine as `inner`, by its own type.

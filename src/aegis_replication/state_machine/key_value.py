@@ -139,25 +139,6 @@ class KeyValueMachine:
     `_delete_range`. `make_tables` returns empty tables when tracking begins or a tracked snapshot is restored.
     """
 
-    __slots__ = (
-        "_handlers",
-        "_limits",
-        "_observer",
-        "_operation_handlers",
-        "_pending_writes",
-        "_queries",
-        "_revision",
-        "_handlers_by_write_type",
-        "handlers",
-        "instances",
-        "kind",
-        "make_tables",
-        "now_ms",
-        "store",
-        "term",
-        "tracked",
-    )
-
     def __init__(self, limits: KeyValueLimits | None = None, store: OrderedStore | None = None) -> None:
         self.kind = KEYS_AND_VALUES
         self._limits = limits or KeyValueLimits()

@@ -174,21 +174,6 @@ class SessionMachine:
     replicas of a group forever.
     """
 
-    __slots__ = (
-        "_all_result_bytes_max",
-        "_result_bytes_max",
-        "_check_logged",
-        "_command_decoder",
-        "_decode_commands",
-        "_decode_at_stack_depth",
-        "_idle_timeout_stamp",
-        "_none_idle_until",
-        "_sessions",
-        "_sessions_max",
-        "inner",
-        "result_bytes",
-    )
-
     def __init__(
         self,
         inner: CommandMachine,

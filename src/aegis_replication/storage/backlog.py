@@ -15,8 +15,6 @@ class Backlog:
     for these writes, such as a flush, and raises DiskFull if there is no space.
     """
 
-    __slots__ = ("_storage", "_write", "reported_free_bytes", "queued_writes")
-
     def __init__(self, storage: Storage, write: Callable[[Sequence[LogWrite]], bool]) -> None:
         self._storage, self._write = storage, write
         # Writes that wait, oldest first. The storage has gathered the first already, and expects it again.

@@ -121,8 +121,6 @@ class RealFiles:
     new handle, a spare one is closed for it. So the log continues while connections use up all handles of the process.
     """
 
-    __slots__ = ("_owned_lock", "_spare_handles", "_sync_after_write")
-
     def __init__(self) -> None:
         # The handle of the lock that was taken as an owner, or -1; and the spare handles, all of the null device.
         self._owned_lock = -1

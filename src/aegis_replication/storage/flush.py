@@ -82,16 +82,6 @@ class Helper(Protocol):
 class HelperProcess:
     """A process that flushes files. `fileno` becomes readable when `read_finished_flushes` has results."""
 
-    __slots__ = (
-        "_channel",
-        "_last_request_number",
-        "_process",
-        "_reaper",
-        "_receive_buffer",
-        "_pending_requests",
-        "has_answered",
-    )
-
     def __init__(self, python: str) -> None:
         """Start the process with the program `python`. Raises OSError if it can't be started."""
         self._channel, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
@@ -190,21 +180,6 @@ def spawn_helper() -> Helper | None:
 
 class Flusher:
     """Decides for a node whether the next flush is done inline, and does background flushes."""
-
-    __slots__ = (
-        "_on_done",
-        "_helper_startup_timer",
-        "_helper",
-        "_loop",
-        "_now",
-        "_helper_backoff_seconds",
-        "_policy",
-        "_flush_position",
-        "_spawn",
-        "_flush_started_at",
-        "_storage",
-        "_helper_retry_at",
-    )
 
     def __init__(
         self,

@@ -26,21 +26,6 @@ _COOLDOWN_FLUSHES_MAX: Final = 65_536
 class FlushPolicy:
     """Decides from the length of each flush how the next one is done. It has no clock, and flushes nothing itself."""
 
-    __slots__ = (
-        "_cooldown_flushes",
-        "_limit_ms",
-        "_over",
-        "_since_change",
-        "_slow_streak",
-        "_recent_durations",
-        "can_change",
-        "count",
-        "durations",
-        "has_helper",
-        "mode",
-        "stall_ms",
-    )
-
     def __init__(self, *, stall_ms: float = 150.0, can_change: bool = True) -> None:
         # One inline flush that takes longer than this changes the mode at once.
         self.stall_ms = stall_ms

@@ -21,18 +21,6 @@ _first = itemgetter(0)
 class GroupRecords:
     """The places of one group's newest hard state, of its base and of each of its entries."""
 
-    __slots__ = (
-        "base",
-        "base_place",
-        "damaged",
-        "hard_place",
-        "hard_state",
-        "places",
-        "entry_sizes",
-        "snapshot",
-        "terms",
-    )
-
     def __init__(self) -> None:
         self.hard_state: HardState | None = None
         # The record that holds it.
@@ -95,8 +83,6 @@ class GroupRecords:
 
 class LiveRecords:
     """The needed records of all groups. Each record is entered here when it gets its place."""
-
-    __slots__ = ("bytes_by_segment", "groups", "total_bytes")
 
     def __init__(self) -> None:
         self.groups: dict[GroupId, GroupRecords] = {}

@@ -26,8 +26,6 @@ class Preallocation:
     free space.
     """
 
-    __slots__ = ("_segments", "full", "is_disk_slow", "jobs", "ready", "segment_bytes")
-
     def __init__(self, segments: SegmentFiles) -> None:
         self._segments = segments
         # How many bytes of records one segment holds.

@@ -227,8 +227,6 @@ def proof_of_flush(end: Position, leftovers: Sequence[Header]) -> Header | None:
 class RecoveredRecords:
     """The state of one group from the records read so far. Its entries may have gaps."""
 
-    __slots__ = ("base", "base_place", "damaged", "entries", "hard_place", "hard_state", "highest", "snapshot")
-
     def __init__(self) -> None:
         self.hard_state: HardState | None = None
         self.hard_place: Place = NO_PLACE
@@ -260,8 +258,6 @@ class RecoveredRecords:
 
 class Replay:
     """The state of all groups, made from the log's records in their order."""
-
-    __slots__ = ("first_segment", "gone", "groups")
 
     def __init__(self) -> None:
         self.groups: dict[GroupId, RecoveredRecords] = {}

@@ -46,16 +46,12 @@ class _FirstSegmentRecord(NamedTuple):
 class _CarryForwardJob:
     """The records still to be carried forward from the oldest segment, which is open for reading."""
 
-    __slots__ = ("handle", "needed_records", "segment")
-
     def __init__(self, handle: int, segment: int, needed: deque[NeededRecord]) -> None:
         self.handle, self.segment, self.needed_records = handle, segment, needed
 
 
 class Recycler:
     """Maintains a log in small steps: a segment is ready before the writer needs it, and old segments are freed."""
-
-    __slots__ = ("_first_segment_record", "_carry_forward_job", "_files", "_jobs", "_last_end", "_wal")
 
     def __init__(self, files: Files, wal: Wal) -> None:
         self._files, self._wal, self._jobs = files, wal, wal.preallocation.jobs

@@ -29,8 +29,6 @@ def _start_thread(job: Callable[[], None]) -> Joinable:
 class SegmentJobs:
     """Runs operations on the segment files, one at a time. Call `is_running` or `wait` before changing those files."""
 
-    __slots__ = ("_error", "_thread", "start_flush", "start_thread")
-
     def __init__(self) -> None:
         # A function that starts a background flush of the log. If None, jobs and flushes run in the calling thread.
         self.start_flush: Callable[[], None] | None = None

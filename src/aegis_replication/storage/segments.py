@@ -99,18 +99,6 @@ def read_segment_header(path: str, data: bytes) -> tuple[Identity, int, int]:
 class SegmentFiles:
     """The directory of the segments of one log."""
 
-    __slots__ = (
-        "_files",
-        "_zero_filled_bytes",
-        "_zero_fill_handle",
-        "_free_files",
-        "damage",
-        "has_reserve",
-        "identity",
-        "path",
-        "segment_bytes",
-    )
-
     def __init__(self, files: Files, path: str, identity: Identity, segment_bytes: int) -> None:
         """`segment_bytes` is the size of new segments. Raises InvalidArgument if it isn't allowed."""
         if not SEGMENT_BYTES_MIN <= segment_bytes <= SEGMENT_BYTES_MAX or segment_bytes % RECORDS_START:

@@ -34,24 +34,6 @@ class Arrival:
     `take` each chunk in order. If one is damaged, only the bytes after `verified` have to come again.
     """
 
-    __slots__ = (
-        "_buffer",
-        "_piece_checksum",
-        "_cluster",
-        "_piece_count",
-        "_expected_checksum",
-        "_group",
-        "_piece_bytes_left",
-        "_meta",
-        "_piece_bytes",
-        "_state",
-        "_total_bytes",
-        "_path",
-        "_file_checksum",
-        "received_bytes",
-        "verified",
-    )
-
     def __init__(self, where: str, group: GroupId, meta: SnapshotMeta, total_bytes: int, *, cluster: str) -> None:
         """`where` names the snapshot in errors. The others are what its head must say; `cluster` may be "" for any."""
         self._path, self._group, self._meta, self._cluster = where, group, meta, cluster

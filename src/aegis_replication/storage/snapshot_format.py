@@ -68,8 +68,6 @@ def pack_head(group: GroupId, meta: SnapshotMeta, cluster: str, version: int = F
 class Framing:
     """Makes the heads of a snapshot's pieces and its trailer, for a file that begins with `head`."""
 
-    __slots__ = ("_piece_bytes", "_piece_count", "_file_checksum")
-
     def __init__(self, head: bytes) -> None:
         self._file_checksum, self._piece_count, self._piece_bytes = crc32(head), 0, 0
 

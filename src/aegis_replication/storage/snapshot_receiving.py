@@ -23,8 +23,6 @@ _DAMAGED_CHUNKS_MAX: Final = 3  # damaged chunks in a row, after which all that 
 class _IncomingSnapshot:
     """One snapshot that is being received."""
 
-    __slots__ = ("verifier", "damaged_chunks", "file", "has_durable_name", "meta", "total_bytes")
-
     def __init__(self, file: AppendedFile, meta: SnapshotMeta, total_bytes: int, arrival: Arrival) -> None:
         self.file, self.meta, self.total_bytes, self.verifier = file, meta, total_bytes, arrival
         # Whether the directory was flushed, so that the file is found again after a power cut.

@@ -14,8 +14,6 @@ _SYNC_EVERY_BYTES: Final = 8 * 1024 * 1024  # so that the last flush is short
 class AppendedFile:
     """A file that is written from its beginning to its end."""
 
-    __slots__ = ("_files", "_synced", "handle", "path", "size")
-
     def __init__(self, files: Files, path: str, *, is_there: bool = False) -> None:
         """Create or replace the file. If `is_there`, open the existing one; `continue_at` says where to continue."""
         self._files, self.path = files, path
@@ -67,8 +65,6 @@ class AppendedFile:
 
 class FileSnapshotWriter:
     """Writes a snapshot of this node's state. `flush` and `publish` may be called in another thread."""
-
-    __slots__ = ("_set_as_newest", "_file", "_framing", "_publish", "_remove")
 
     def __init__(
         self,

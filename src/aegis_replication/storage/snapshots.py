@@ -42,8 +42,6 @@ def _recency_sort_key(snapshot: EntryId) -> tuple[LogIndex, Term]:
 class FileHold:
     """A snapshot's open file. It can be read to its end even if it is deleted meanwhile."""
 
-    __slots__ = ("_files", "_handle", "path", "size")
-
     def __init__(self, files: Files, path: str) -> None:
         self._files, self.path = files, path
         self._handle = files.open(path, "read")

@@ -45,30 +45,6 @@ class Wal:
     is lost, and the same call may be made again.
     """
 
-    __slots__ = (
-        "_buffers",
-        "_buffers_start",
-        "_failure",
-        "_files",
-        "_flushed_position",
-        "_is_flushing_in_background",
-        "_is_last_write_buffered",
-        "_last_checksum",
-        "_last_type",
-        "_limit",
-        "_offset",
-        "_seed",
-        "_segments_to_close",
-        "_unflushed_segments",
-        "_unwritten",
-        "_write_error_guard",
-        "current",
-        "live",
-        "preallocation",
-        "segment_ids",
-        "segments",
-    )
-
     def __init__(self, files: Files, path: str, identity: Identity, segment_bytes: int) -> None:
         """`path` is the directory of the segments. Nothing can be written before `resume_after_chain` was called."""
         self._files = files

@@ -109,23 +109,6 @@ class TcpClientConnection(WatchedProtocol):
     the connection's concurrency, so that the node works on one part while this program prepares the next.
     """
 
-    __slots__ = (
-        "_address",
-        "_is_closed",
-        "_on_lost",
-        "_on_replies",
-        "_own_hello",
-        "_packets",
-        "_part_size",
-        "_reply_bytes_max",
-        "_queued_requests",
-        "_timer",
-        "_unanswered_count",
-        "_up",
-        "hello",
-        "is_up",
-    )
-
     hello: Hello
 
     def __init__(self, address: str, own: Hello, on_replies: OnReplies, on_lost: OnLost) -> None:

@@ -29,17 +29,6 @@ class Reader(Protocol):
 class LargeRequests:
     """The large requests of all clients of one port. They are read first come, first served."""
 
-    __slots__ = (
-        "_queue",
-        "_keepalive_timer",
-        "_turn_bytes",
-        "arriving",
-        "keepalive_clients",
-        "bytes_max",
-        "is_reading_paused",
-        "under_way",
-    )
-
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max = bytes_max  # that may be in progress
         self.under_way = 0  # bytes of large requests that are read or not answered yet

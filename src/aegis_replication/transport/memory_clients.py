@@ -100,20 +100,6 @@ class MemoryClientPort:
 class MemoryClientConnection:
     """A client's connection to a MemoryClientPort. Implements `ClientConnection`."""
 
-    __slots__ = (
-        "features",
-        "hello",
-        "request_bytes_max",
-        "_port",
-        "_connection_number",
-        "_on_replies",
-        "_on_lost",
-        "_requests",
-        "_replies",
-        "_loop",
-        "_is_closed",
-    )
-
     def __init__(self, client_port: MemoryClientPort, number: int, on_replies: OnReplies, on_lost: OnLost) -> None:
         self.hello = client_port.own
         self.request_bytes_max = self.hello.limits.request_bytes

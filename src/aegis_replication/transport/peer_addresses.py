@@ -4,8 +4,6 @@
 class PeerAddresses:
     """One peer's addresses, dialed in turn until the peer answers at one of them. Either may be out of date."""
 
-    __slots__ = ("_from_cluster", "_from_settings", "now")
-
     def __init__(self, by_cluster: str, by_settings: str) -> None:
         self._from_cluster, self._from_settings = by_cluster, by_settings or by_cluster
         self.now = by_cluster  # where the peer is, or is dialed next

@@ -16,8 +16,6 @@ class Reporter:
     Subjects must be few, such as the peers' names and "strangers": never derive one from untrusted input.
     """
 
-    __slots__ = ("_clock", "_last_line_by_subject", "_log", "_prefix", "_suppressed_counts")
-
     def __init__(self, prefix: str, clock: Callable[[], float], log: logging.Logger = LOG) -> None:
         self._log = log
         self._prefix = prefix  # the fields that every line begins with, such as "node=n1"

@@ -75,32 +75,6 @@ class PeerLink:
     dials survives, and each direction fails and recovers by itself.
     """
 
-    __slots__ = (
-        "_backoff",
-        "_bulk_queue",
-        "_bulk_bytes",
-        "_connection",
-        "_credentials",
-        "_bulk_sent_offset",
-        "_handler",
-        "_is_paused",
-        "_transport_kind",
-        "_packet_bytes_max",
-        "_retry_now_event",
-        "_task",
-        "_transport",
-        "_urgent_queue",
-        "_urgent_bytes",
-        "_wrong_hosts",
-        "counts",
-        "hello",
-        "own",
-        "peer",
-        "queue_bytes_max",
-        "report",
-        "where",
-    )
-
     def __init__(
         self,
         own: Hello,

@@ -139,8 +139,6 @@ class Credentials:
     Raises ConfigError when the files can't be used, or if the other nodes would refuse the certificate of `node`.
     """
 
-    __slots__ = ("_ca", "_cert", "_key", "_loaded", "_retry_at", "_file_signatures", "failure", "node", "tls")
-
     def __init__(self, tls: Tls, node: NodeId = "") -> None:
         if not isinstance(tls, Tls):
             raise ConfigError(f"tls is a {type(tls).__name__}: give aegis.Tls('certs/NAME.crt'), or None for no TLS")

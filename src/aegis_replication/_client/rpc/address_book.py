@@ -14,8 +14,6 @@ class AddressBook:
     A given address is still dialed after its node has left, since it may lead to another node later.
     """
 
-    __slots__ = ("_given", "_term", "endpoints", "former", "owners")
-
     def __init__(self, given: Iterable[str]) -> None:
         self.endpoints = list(given)  # the addresses to dial; changed in place
         self.owners: dict[str, NodeId] = {}  # the node that last advertised each endpoint

@@ -10,8 +10,6 @@ class ClusterIdentity:
     The cluster id distinguishes clusters of the same name. Nodes of earlier versions report none.
     """
 
-    __slots__ = ("_name", "has_instances", "is_sharded", "cluster_id")
-
     def __init__(self) -> None:
         self._name: str | None = None
         self.is_sharded: bool | None = None  # None: no node has answered yet

@@ -32,25 +32,6 @@ SUCCESSOR_MAX_SECONDS: Final = 0.5
 class Leadership:
     """A client's view of the leader of one group."""
 
-    __slots__ = (
-        "_exchange",
-        "_hint",
-        "_refresh_due",
-        "_locator",
-        "_on_successor",
-        "_random",
-        "_sender",
-        "_successor_search",
-        "_term",
-        "_timer",
-        "hints_followed",
-        "is_monitoring",
-        "leader",
-        "leader_timeout",
-        "on_found",
-        "last_error",
-    )
-
     def __init__(
         self,
         exchange: Exchange,

@@ -41,17 +41,6 @@ class Connector(NamedTuple):
 class Link:
     """One connection to a node, with its keepalive state."""
 
-    __slots__ = (
-        "address",
-        "keepalive_sent_at",
-        "connection",
-        "received_at",
-        "is_unverified",
-        "notice",
-        "cluster_id",
-        "setup_seconds",
-    )
-
     def __init__(self, address: str, now: float) -> None:
         self.address = address
         self.connection: ClientConnection

@@ -46,18 +46,6 @@ class _CrossLoopConnection:
     Packets cross in one batch per loop iteration. "Near" is the client's loop, and "far" is the node's.
     """
 
-    __slots__ = (
-        "_far",
-        "_far_loop",
-        "_found",
-        "_is_closed",
-        "_near_loop",
-        "_on_lost",
-        "_on_replies",
-        "_waiting",
-        "hello",
-    )
-
     def __init__(self, found: LocalPort, on_replies: OnReplies, on_lost: OnLost) -> None:
         self.hello = found.port.own
         self._found = found

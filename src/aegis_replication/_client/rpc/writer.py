@@ -31,8 +31,6 @@ class Writer:
     group may share a router.
     """
 
-    __slots__ = ("_exchange", "_on_unknown", "_opening", "_queue", "_session", "router")
-
     def __init__(self, exchange: Exchange, locator: Locator, random: Random, router: Router | None = None) -> None:
         self.router = router or Router(exchange, locator, random, on_session_expired=_notify_session_expired)
         self._exchange = exchange

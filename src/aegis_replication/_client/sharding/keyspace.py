@@ -27,8 +27,6 @@ class OnLayout(Protocol):
 class ClusterKeyspace:
     """The Keyspace of a client's transactions."""
 
-    __slots__ = ("_on_layout",)
-
     def __init__(self, on_layout: OnLayout) -> None:
         self._on_layout = on_layout
 

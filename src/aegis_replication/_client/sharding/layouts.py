@@ -142,8 +142,6 @@ class Layout:
 class Layouts:
     """Tracks a client's newest Layout. A call either completes with its initial layout or restarts."""
 
-    __slots__ = ("_layout", "_make_group", "_routes", "groups")
-
     def __init__(self, routes: RouteTable, make_group: Callable[[Shard], Group]) -> None:
         self._routes, self._make_group = routes, make_group
         self._layout: Layout | None = None

@@ -49,8 +49,6 @@ _ALL_TOKENS: Final = Shard(0)
 class ShardedRouter:
     """The KeyRouter of a sharded cluster. A result from several shards is not a consistent snapshot."""
 
-    __slots__ = ("_commits", "_layouts")
-
     def __init__(self, routes: RouteTable, make_group: Callable[[Shard], Group]) -> None:
         self._layouts = Layouts(routes, make_group)
         self._commits = Commits(self._layouts.groups)

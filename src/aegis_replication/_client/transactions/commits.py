@@ -44,8 +44,6 @@ class KeyReserved(Conflict):
 class Commits:
     """The two-phase commits of one client. `name` is used in errors; deadlines are times of the event loop."""
 
-    __slots__ = ("_slots", "resolver")
-
     def __init__(self, groups: Mapping[GroupId, Group]) -> None:
         """`groups` has all known shards. Resolution commands name no keys, so any generation works."""
         self._slots = asyncio.Semaphore(COMMITS_MAX)

@@ -26,8 +26,6 @@ CLOSE_SECONDS: Final = 0.5  # how long a closing client keeps resolving
 class TransactionResolver:
     """Sends resolution steps and their follow-up steps, batched into commands."""
 
-    __slots__ = ("_groups", "_later", "_later_due", "_sent", "_soon")
-
     def __init__(self, groups: Mapping[GroupId, Group]) -> None:
         self._groups = groups
         # Steps that leave in the next iteration of the event loop, and those that leave after FORGET_SECONDS.

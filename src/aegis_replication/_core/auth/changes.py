@@ -17,8 +17,6 @@ PROPAGATION_WAIT_MS: Final = 1_000.0
 class AccessChanges:
     """The `Service` for ACCESS requests: lists users, and logs changes of the access rules."""
 
-    __slots__ = ("_raft", "waiting")
-
     def __init__(self, raft: Raft) -> None:
         self._raft = raft
         # The entry of each change, until when it waits for all members, and who asked. Bounded by SPREAD_MS, since no

@@ -64,8 +64,6 @@ def is_topology_request(kind: int, body: bytes) -> bool:
 class Permissions:
     """The authorization checks of one cluster. `has_keys` is false if the cluster replicates a user's own machine."""
 
-    __slots__ = ("_has_keys", "_generation_prefix_bytes")
-
     def __init__(self, *, has_keys: bool, is_sharded: bool) -> None:
         self._has_keys = has_keys
         self._generation_prefix_bytes = wire.GENERATION.size if is_sharded else 0

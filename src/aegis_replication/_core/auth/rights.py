@@ -14,8 +14,6 @@ from aegis_replication.state_machine.commands import prefix_end
 class Prefixes:
     """A set of keys, defined by prefixes."""
 
-    __slots__ = ("prefixes",)
-
     def __init__(self, prefixes: Iterable[bytes]) -> None:
         self.prefixes = tuple(sorted(prefixes))
 
@@ -36,8 +34,6 @@ class Prefixes:
 class Rights:
     """The rights of one user."""
 
-    __slots__ = ("admin", "is_cluster_admin", "read", "session_prefix", "user", "write")
-
     def __init__(self, user: str, roles: Sequence[Role]) -> None:
         self.user = user
         self.is_cluster_admin = CLUSTER_ADMIN in roles
@@ -50,8 +46,6 @@ class Rights:
 
 class NodeRights(Rights):
     """The rights of a node's certificate. While the node is a member it is an admin; otherwise it has no role."""
-
-    __slots__ = ("node", "was_removed")
 
     def __init__(self, node: NodeId, configuration: Configuration) -> None:
         super().__init__(f"(node:{node})", [CLUSTER_ADMIN] if node in configuration.members else [])

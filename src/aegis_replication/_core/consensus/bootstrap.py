@@ -19,18 +19,6 @@ BOOTSTRAP_WAIT_TIMEOUTS: Final = 10.0
 class Bootstrap:
     """The bootstrap state of a node that started with a new directory, shared by all its groups."""
 
-    __slots__ = (
-        "_reported_nodes",
-        "_is_initial_voter",
-        "_last_tick_ms",
-        "_until_ms",
-        "_unreported_voters",
-        "holders",
-        "is_alone",
-        "is_finished",
-        "is_refused",
-    )
-
     def __init__(self, others: Iterable[NodeId], until_ms: float, *, is_alone: bool = False) -> None:
         """Start waiting for `others`, the other initial voters.
 

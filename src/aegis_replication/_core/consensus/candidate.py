@@ -22,8 +22,6 @@ from aegis_replication._core.consensus.transition import (
 class Campaign(Role):
     """The vote counting that candidates and pre-candidates share."""
 
-    __slots__ = ("votes",)
-
     def __init__(self, state: ReplicaState, transition: Transition) -> None:
         super().__init__(state, transition)
         # Whether each voter has granted its vote, as far as it has answered. An answer that comes twice counts once.
@@ -70,8 +68,6 @@ class Campaign(Role):
 class PreCandidate(Campaign):
     """The role that checks whether it could win an election in the next term, without entering that term."""
 
-    __slots__ = ()
-
     name: ClassVar[str] = PRE_CANDIDATE
 
     def enter(self, transition: Transition) -> Transition | None:
@@ -107,8 +103,6 @@ class PreCandidate(Campaign):
 
 class Candidate(Campaign):
     """The role that starts a new term, votes for itself and requests votes (§5.2)."""
-
-    __slots__ = ()
 
     name: ClassVar[str] = CANDIDATE
 

@@ -151,8 +151,6 @@ def is_address(text: str) -> bool:
 class _ConfigurationDraft:
     """The mutable fields of a configuration during a change. All other fields are taken from `old`."""
 
-    __slots__ = ("addresses", "incarnations", "learners", "old", "origin", "promotions", "voters")
-
     def __init__(self, configuration: Configuration) -> None:
         self.old = configuration
         self.voters, self.learners = set(configuration.voters), set(configuration.learners)

@@ -142,8 +142,6 @@ class ConfigurationStack:
     therefore revert one or more of them.
     """
 
-    __slots__ = ("_held", "current", "has_several", "members")
-
     def __init__(self, at: EntryId = NOTHING, configuration: Configuration | None = None) -> None:
         # Oldest first, never empty; the first one is applied or comes with a snapshot and is never rolled back.
         self._held: list[tuple[EntryId, Configuration]] = [(at, configuration or Configuration())]

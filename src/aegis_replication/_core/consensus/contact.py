@@ -21,8 +21,6 @@ from aegis_replication._core.consensus.replica_state import ReplicaState
 class HeartbeatRounds:
     """The rounds, waiting reads and lease of one leader in one term."""
 
-    __slots__ = ("_matches", "_state", "first_own", "lease", "reads", "responders", "round", "rounds")
-
     def __init__(self, state: ReplicaState, first_own: LogIndex, matches: Mapping[NodeId, LogIndex]) -> None:
         self._state = state
         # Index of this term's first entry, the no-op. Until it is committed nobody knows what a read would have to wait

@@ -18,23 +18,6 @@ from aegis_replication.log import HardState, LogWrite, ReplicatedLog, SnapshotMe
 class PersistentState:
     """A replica's persistent state, its pending writes, and the messages that wait for those writes."""
 
-    __slots__ = (
-        "_hard_state_write",
-        "_held_messages",
-        "_snapshot_point",
-        "_write_number",
-        "_pending_writes",
-        "group",
-        "last_write_ms",
-        "log",
-        "node",
-        "now_ms",
-        "origin",
-        "output",
-        "term",
-        "voted_for",
-    )
-
     def __init__(self, node: NodeId, group: GroupId, now_ms: float, hard_state: HardState, log: ReplicatedLog) -> None:
         self.node = node
         self.group = group

@@ -31,17 +31,6 @@ CONFIGURATION = int(Kind.CONFIGURATION)
 class Follower(Role):
     """The initial role of every replica. It starts a pre-vote if it doesn't hear from a leader (§5.2)."""
 
-    __slots__ = (
-        "_has_deferred",
-        "acknowledged",
-        "asked",
-        "heard_ms",
-        "owes_acknowledgement",
-        "round",
-        "told_commit",
-        "verified",
-    )
-
     name: ClassVar[str] = FOLLOWER
 
     def __init__(self, state: ReplicaState, transition: Transition) -> None:

@@ -18,8 +18,6 @@ _PROOFS_MAX: Final = 64
 class Freshness:
     """The freshness proofs of one replica that no other proof supersedes."""
 
-    __slots__ = ("_applied_since_ms", "_first_leader", "_may_serve_stale", "_proofs", "_last_index_at_start")
-
     def __init__(self, started_at: LogIndex) -> None:
         self._last_index_at_start = started_at  # where the log ended when this process began
         # The first leader of this process: its term, and how far it had committed then.

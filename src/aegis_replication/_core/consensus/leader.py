@@ -49,19 +49,6 @@ DISK_STALL_TIMEOUTS = 4
 class Leader(Role):
     """The role of the one replica in a term that may append new entries."""
 
-    __slots__ = (
-        "_heartbeats_ms",
-        "_is_heartbeat_due",
-        "_is_refused",
-        "_is_membership_step_due",
-        "_succession",
-        "heartbeat_rounds",
-        "first_own",
-        "leadership_transfer",
-        "membership",
-        "replication",
-    )
-
     name: ClassVar[str] = LEADER
 
     def __init__(self, state: ReplicaState, transition: Transition) -> None:

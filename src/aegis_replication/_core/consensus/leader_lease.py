@@ -25,8 +25,6 @@ _ROUNDS_MAX = 1024
 class LeaderLease:
     """The lease of one leader in one term, based on the send time of the latest round that a majority answered."""
 
-    __slots__ = ("_first_round", "_rounds", "_start_ms", "is_revoked")
-
     def __init__(self) -> None:
         # Rounds sent and not yet answered by a majority, oldest first: (round, when it was sent).
         self._rounds: deque[tuple[int, float]] = deque(maxlen=_ROUNDS_MAX)

@@ -20,8 +20,6 @@ _DOUBLINGS_MAX = 6
 class LeadershipTransfer:
     """One leadership transfer. The leader refuses proposals meanwhile, so that the target can catch up."""
 
-    __slots__ = ("deadline_ms", "is_last", "last_index", "target")
-
     def __init__(self, target: NodeId, deadline_ms: float, *, is_last: bool) -> None:
         self.target = target
         # When the attempt is given up: proposals wait, and a target that needs longer isn't the right one.
@@ -43,8 +41,6 @@ class LeadershipTransfer:
 
 class SuccessorChooser:
     """Chooses the target of an automatic transfer: a voter of higher priority, or any voter if the disk is full."""
-
-    __slots__ = ("_declined", "_state", "_progress", "_stable_since_ms")
 
     def __init__(self, state: ReplicaState, progress: Mapping[NodeId, Progress]) -> None:
         self._state, self._progress = state, progress

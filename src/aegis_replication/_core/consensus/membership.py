@@ -26,8 +26,6 @@ from aegis_replication.log import FORMAT_COORDINATION
 class Membership:
     """Decides which configuration a leader may append next, on request or by itself. `Leader` appends it."""
 
-    __slots__ = ("_first_own", "_state", "_progress")
-
     def __init__(self, state: ReplicaState, progress: Mapping[NodeId, Progress], first_own: LogIndex) -> None:
         self._state = state
         self._progress = progress

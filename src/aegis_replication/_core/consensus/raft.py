@@ -45,8 +45,6 @@ ROLES = {kind.name: kind for kind in _ROLE_CLASSES}
 class Raft(ReplicaView):
     """The Raft state machine of one replica of one group. Its read-only properties are defined in ReplicaView."""
 
-    __slots__ = ("_first_configuration", "_ticket", "repair")
-
     def __init__(
         self,
         *,

@@ -27,8 +27,6 @@ class ReadQueue:
     as when each read arrived.
     """
 
-    __slots__ = ("_follower_reads", "_rounds", "freshness_proof", "waiting")
-
     def __init__(self) -> None:
         # Tickets that wait for the next round.
         self.waiting: list[Ticket] = []

@@ -27,8 +27,6 @@ _FORMAT_TOO_OLD_MESSAGE = f"can't serve repairs without format {FORMAT_NEEDED}: 
 class Repair:
     """The repair state of one replica: its outstanding requests, and the members that have no intact copy."""
 
-    __slots__ = ("_last_request_ms", "_peers_without_copy", "_state", "_unsupported_peers")
-
     def __init__(self, state: ReplicaState) -> None:
         self._state = state
         # When all were asked last.

@@ -28,31 +28,6 @@ _ELECTION_STRETCH_MAX = 8.0
 class ReplicaState(PersistentState):
     """The persistent state, plus the volatile state that survives role changes."""
 
-    __slots__ = (
-        "applied_to",
-        "config",
-        "configurations",
-        "log_conflict",
-        "dropped_messages",
-        "bootstrap_guard",
-        "freshness",
-        "newer_non_members",
-        "heard_ms",
-        "peer_infos",
-        "refuses_new_members",
-        "is_halted",
-        "known_committed",
-        "leader",
-        "accepts_all_peers",
-        "priority_transfer_attempts",
-        "random",
-        "repaired_entries",
-        "role_name",
-        "free_bytes",
-        "started_ms",
-        "state_damage",
-    )
-
     def __init__(
         self,
         node: NodeId,

@@ -20,8 +20,6 @@ STALL_TIMEOUTS: Final = 10
 class Replication:
     """Tracks each follower's progress and decides what to send next."""
 
-    __slots__ = ("_state", "matches", "progress")
-
     def __init__(self, state: ReplicaState) -> None:
         self._state = state
         # What is known of each other member. Invariant: its keys are the members of all configurations held but this

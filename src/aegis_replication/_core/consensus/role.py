@@ -16,8 +16,6 @@ Handler = Callable[[Any, NodeId, Any], Transition | None]
 class Role:
     """One role of one replica in one term. Each role change creates a new object."""
 
-    __slots__ = ("deadline_ms", "state")
-
     name: ClassVar[str]
     handlers: ClassVar[dict[type, Handler]]  # by type of message
 

@@ -17,8 +17,6 @@ from aegis_replication.log import EntryId, ReplicatedLog, SnapshotMeta
 class ReplicaView:
     """The read-only properties of `Raft`."""
 
-    __slots__ = ("_state", "config", "configurations", "current_role", "group", "is_leader", "log", "node")
-
     def __init__(self, state: ReplicaState, role: Role) -> None:
         self._state = state
         # The object that handles messages and timeouts in the current role.

@@ -58,32 +58,6 @@ _NOT_FOR_REPLICAS: Final = (wire.Gossip, Report, Settle)
 class ReplicationEngine:
     """All replicas of one node. A host calls `handle` for each event, then `take_effects` until there are none."""
 
-    __slots__ = (
-        "_digest_rate_limiter",
-        "_dirty",
-        "_effects",
-        "_handlers",
-        "_others_due_ms",
-        "_own_peer_info",
-        "_snapshot_rate_limiter",
-        "_random",
-        "_refusing_peers",
-        "_published_peers",
-        "_value_bytes",
-        "_wall_clock",
-        "addresses",
-        "bootstrap_guard",
-        "has_log",
-        "home",
-        "node",
-        "now_ms",
-        "objects",
-        "objects_seed",
-        "origin",
-        "recorder",
-        "replicas",
-    )
-
     is_sharded: ClassVar[bool] = False
 
     def __init__(

@@ -8,8 +8,6 @@ from aegis_replication._core.replica.events import Event
 class Recorder:
     """Keeps the last `limit` events, each with the time at which it came. With limit 0 it keeps none."""
 
-    __slots__ = ("_events", "limit")
-
     def __init__(self, limit: int) -> None:
         self.limit = limit
         self._events: deque[tuple[float, Event]] = deque(maxlen=max(limit, 1))

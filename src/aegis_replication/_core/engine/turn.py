@@ -51,8 +51,6 @@ class Host(Protocol):
 class Turn:
     """The turns of one node. The host appends its input to the three lists, and then calls the methods in order."""
 
-    __slots__ = ("_host", "engine", "from_clients", "from_disk", "from_peers")
-
     def __init__(self, engine: ReplicationEngine, host: Host) -> None:
         self.engine, self._host = engine, host
         self.from_disk: list[Event] = []

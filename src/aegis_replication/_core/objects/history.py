@@ -19,8 +19,6 @@ class _ActorChanges:
 class History:
     """A buffer of at most `bytes_max` of changes for all peers. The oldest are dropped even if still needed."""
 
-    __slots__ = ("_bytes_max", "_order", "_tails", "size_bytes")
-
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
         self._tails: dict[str, _ActorChanges] = {}

@@ -87,22 +87,6 @@ class ObjectStore:
     Invariant: while `is_whole`, the objects hold exactly the changes up to `seen`. So equal `seen` means equal objects.
     """
 
-    __slots__ = (
-        "_frozen",
-        "_purged_dots",
-        "actor",
-        "can_collect",
-        "deleted",
-        "history",
-        "horizon",
-        "is_whole",
-        "limits",
-        "objects",
-        "seen",
-        "touched",
-        "unswept",
-    )
-
     def __init__(self, actor: str, limits: ObjectLimits, can_collect: Callable[[], bool] = lambda: True) -> None:
         self.can_collect = can_collect  # whether all members can read deletes and collections
         self.actor, self.limits = actor, limits

@@ -32,8 +32,6 @@ Replies = list[Reply]
 class Administration:
     """The `Service` for ADMIN requests: membership changes, leadership transfers and the member list."""
 
-    __slots__ = ("_addresses", "_changes", "_transfers", "_raft", "_refused")
-
     def __init__(self, raft: Raft, addresses: dict[NodeId, str]) -> None:
         self._raft = raft
         # Where the clients of each other node connect.

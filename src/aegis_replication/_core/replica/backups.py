@@ -17,8 +17,6 @@ WAITING_MAX: Final = 16
 class Backups:
     """The `Service` for BACKUP requests that ask for a new snapshot."""
 
-    __slots__ = ("_raft", "_snapshots", "waiting")
-
     def __init__(self, raft: Raft, snapshots: Snapshots) -> None:
         self._raft, self._snapshots = raft, snapshots
         # Each request, with the index of the entry that its snapshot must hold.

@@ -45,8 +45,6 @@ def install_store(
 class Checkpoints(Snapshots):
     """The checkpoints and the exported snapshot of one group on this node."""
 
-    __slots__ = ("_exported", "_exporting", "_is_export_wanted", "_store")
-
     is_state_on_disk = True
 
     def __init__(self, group: GroupId, raft: Raft, recovered: RecoveredGroup, store: PersistentStore) -> None:

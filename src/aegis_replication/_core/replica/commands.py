@@ -42,28 +42,6 @@ class _ProposedEntry(msgspec.Struct, frozen=True):
 class Commands:
     """The commands of one group on this node, and how far the machine has applied them."""
 
-    __slots__ = (
-        "_apply_in_steps",
-        "_commit_ms",
-        "_comparison",
-        "_limits",
-        "_machine",
-        "_raft",
-        "_snapshots",
-        "_stamp_clock",
-        "_proposed_entries",
-        "applied",
-        "halted",
-        "held_until",
-        "intake",
-        "pauses",
-        "proposals",
-        "unapplied",
-        "unfinished_entry",
-        "waits",
-        "write_in_flight",
-    )
-
     def __init__(
         self,
         raft: Raft,

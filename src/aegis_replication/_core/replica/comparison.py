@@ -57,8 +57,6 @@ REPORTED_NODES_MAX: Final = 16
 class DigestRateLimiter:
     """The rate limiter for the digests of all replicas of a node, so that they don't delay requests and heartbeats."""
 
-    __slots__ = ("_free_ms",)
-
     def __init__(self) -> None:
         self._free_ms = -inf  # when all reserved steps are paid for
 
@@ -75,31 +73,6 @@ class DigestRateLimiter:
 
 class StateComparison:
     """One replica's part in state comparisons. It computes digests and, as leader, requests and compares them."""
-
-    __slots__ = (
-        "_applied",
-        "_applied_ms",
-        "_requester",
-        "_began_ms",
-        "_last_warning",
-        "_current",
-        "_due_ms",
-        "_every_ms",
-        "_format",
-        "_initial_values",
-        "_machine",
-        "_pace",
-        "_pieces",
-        "_raft",
-        "_rested_ms",
-        "_step_cost",
-        "_hasher",
-        "advance_ms",
-        "last_compared_index",
-        "differing",
-        "resume_ms",
-        "requested_index",
-    )
 
     def __init__(
         self, raft: Raft, machine: Machine, every_ms: float, pace: DigestRateLimiter, step_cost: int = 1
@@ -330,8 +303,6 @@ class StateComparison:
 
 class Comparison:
     """The leader's record of one comparison: the digests after entry `index` of this node and of the nodes `asked`."""
-
-    __slots__ = ("answers", "asked", "index", "pause_ms", "until_ms")
 
     def __init__(self, index: LogIndex, asked: frozenset[NodeId]) -> None:
         self.index, self.asked = index, asked

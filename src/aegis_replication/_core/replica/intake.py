@@ -19,18 +19,6 @@ class Intake:
     configuration entries are never refused, because earlier entries could not be committed without them.
     """
 
-    __slots__ = (
-        "_full_bytes",
-        "_limits",
-        "_raft",
-        "callers",
-        "commands",
-        "has_cached_capacity",
-        "refused",
-        "size_bytes",
-        "accepted_count",
-    )
-
     def __init__(self, raft: Raft, limits: ReplicaLimits) -> None:
         self._raft, self._limits = raft, limits
         self.commands: list[bytes] = []

@@ -52,20 +52,6 @@ class Owner(ReplicaView, Leader, Protocol):
 class KeyServices:
     """The features of keys in one replica. The replica calls it for new commands, after entries, and after reads."""
 
-    __slots__ = (
-        "_overtaken",
-        "_queues",
-        "_replica",
-        "due_ms",
-        "gates",
-        "machine",
-        "reservations",
-        "services",
-        "ticker",
-        "waits",
-        "watches",
-    )
-
     def __init__(self, replica: Owner, machine: KeyValueMachine) -> None:
         self._replica, self.machine = replica, machine
         self.waits = LockWaits(machine.intents) if isinstance(machine, Participant) else None  # only shards have locks

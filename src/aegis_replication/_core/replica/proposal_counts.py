@@ -6,8 +6,6 @@ from aegis_replication._base.histogram import Histogram
 class ProposalCounts:
     """The outcomes of the commands that one replica has received since it started."""
 
-    __slots__ = ("durations", "failed", "proposed", "refused")
-
     def __init__(self) -> None:
         # Commands that this replica put into entries as leader.
         self.proposed = 0

@@ -42,26 +42,6 @@ _UNFINISHED_MAX: Final = 16
 class Reads:
     """The reads of one replica that have no answer yet."""
 
-    __slots__ = (
-        "_any_replica",
-        "_awaiting_read_index",
-        "_bounded_staleness",
-        "_by_round",
-        "_bytes",
-        "_confirming",
-        "_leader_only",
-        "_limits",
-        "_machine",
-        "_raft",
-        "count",
-        "is_waiting",
-        "leased",
-        "ready",
-        "unfinished",
-        "waits",
-        "watches",
-    )
-
     def __init__(self, raft: Raft, machine: Machine, limits: ReplicaLimits) -> None:
         self._raft, self._machine, self._limits = raft, machine, limits
         # Where reads wait for a lock, and for a change. KeyServices sets both.

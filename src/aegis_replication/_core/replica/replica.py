@@ -46,38 +46,6 @@ from aegis_replication.state_machine.key_value import key_value_of
 class Replica:
     """This node's replica of one group. The engine gives it events, and then `collect` does what follows from them."""
 
-    __slots__ = (
-        "_configuration",
-        "_has_machine_mismatch",
-        "_led_term",
-        "_members",
-        "_pending_kinds",
-        "_services",
-        "_warned_pythons",
-        "addresses",
-        "administration",
-        "backups",
-        "commands",
-        "comparison",
-        "full",
-        "group",
-        "has_new_members",
-        "intake",
-        "key_services",
-        "machine",
-        "node",
-        "now_ms",
-        "programs",
-        "proposals",
-        "raft",
-        "reads",
-        "sending",
-        "snapshot_flow",
-        "snapshots",
-        "store",
-        "wall_ms",
-    )
-
     def __init__(
         self,
         node: NodeId,

@@ -17,8 +17,6 @@ _PIECES_AT_START: Final = 8
 class SnapshotLoad:
     """A snapshot load in progress. The machine keeps its previous state until the last step."""
 
-    __slots__ = ("_steps", "_loaded_bytes", "_total_bytes", "cleanup", "index", "installed")
-
     def __init__(
         self,
         machine: Machine,

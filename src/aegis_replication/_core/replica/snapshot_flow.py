@@ -20,20 +20,6 @@ from aegis_replication.state_machine.base import Machine
 class SnapshotFlow:
     """Takes a replica's snapshots, sends them to followers, and loads those received from a leader."""
 
-    __slots__ = (
-        "_commands",
-        "_machine",
-        "_stall_timeout_ms",
-        "_raft",
-        "_restore_pieces",
-        "is_state_lost",
-        "least_index",
-        "received_bytes",
-        "restoring",
-        "sending",
-        "snapshots",
-    )
-
     def __init__(
         self,
         raft: Raft,

@@ -28,8 +28,6 @@ _REWINDS_MAX: Final = 3
 class SnapshotRateLimiter:
     """The rate limiter for all snapshot transfers of a node."""
 
-    __slots__ = ("_bytes_per_ms", "_waiting", "ready_ms")
-
     def __init__(self, bytes_per_second: int) -> None:
         """Create a limiter for `bytes_per_second`; 0 means unlimited."""
         self._bytes_per_ms = bytes_per_second / 1000.0
@@ -63,18 +61,6 @@ class SnapshotRateLimiter:
 class _Transfer:
     """The transfer of one snapshot to one follower."""
 
-    __slots__ = (
-        "acknowledged",
-        "highest_offset",
-        "rewind_count",
-        "rewound_to",
-        "is_reading",
-        "meta",
-        "last_progress_ms",
-        "sent",
-        "total_bytes",
-    )
-
     def __init__(self, meta: SnapshotMeta, now_ms: float) -> None:
         self.meta = meta
         # Bytes that the follower has, as it said last, and where the next read begins.
@@ -101,8 +87,6 @@ class _Transfer:
 
 class SnapshotSending:
     """The snapshots of one group that this node, as leader, sends to followers."""
-
-    __slots__ = ("_chunk_bytes", "_group", "_pace", "transfers")
 
     def __init__(self, group: GroupId, pace: SnapshotRateLimiter, chunk_bytes: int) -> None:
         self._group, self._pace, self._chunk_bytes = group, pace, pace.limit_chunk_bytes(chunk_bytes)

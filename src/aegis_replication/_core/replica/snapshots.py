@@ -16,18 +16,6 @@ from aegis_replication.state_machine.base import DurableMachine, Machine
 class Snapshots:
     """The snapshots of one group on this node. A snapshot counts only after the host has reported it as durable."""
 
-    __slots__ = (
-        "_group",
-        "_initial_bytes",
-        "_raft",
-        "applied_bytes",
-        "applied_commands",
-        "newest",
-        "planned",
-        "saving",
-        "size_bytes",
-    )
-
     # A state in memory never stalls and can't be damaged. Checkpoints overrides these, and describes them.
     is_state_on_disk: ClassVar[bool] = False
     is_stalled = needs_checkpoint = False

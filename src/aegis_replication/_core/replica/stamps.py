@@ -17,8 +17,6 @@ SLEW_RATE: Final = 0.9
 class SteadyWallClock:
     """A node's wall clock, with brief jumps filtered out, such as those caused by a faulty time server."""
 
-    __slots__ = ("_leapt_at_ms", "_leapt_offset_ms", "_offset_ms", "_reported_ms", "ms")
-
     def __init__(self) -> None:
         # The time in ms since 1970.
         self.ms = 0
@@ -51,8 +49,6 @@ class SteadyWallClock:
 
 class StampClock:
     """The clock for the timestamps of one group's entries. A new leader continues from its predecessors' timestamps."""
-
-    __slots__ = ("_at_ms", "_ms")
 
     def __init__(self, stamp: int, now_ms: float) -> None:
         # The time that stamps have reached, and the monotonic time at which they reached it.

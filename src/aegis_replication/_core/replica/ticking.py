@@ -49,8 +49,6 @@ class ReplicaView(Protocol):
 class Ticker:
     """Queues the Track and Tick commands of one replica in its intake, in order with the commands of clients."""
 
-    __slots__ = ("_caller", "_clock", "_machine", "_queued", "_replica", "due_ms", "pending")
-
     def __init__(self, replica: ReplicaView, machine: KeyValueMachine) -> None:
         self._replica, self._machine = replica, machine
         self._caller = (_CONNECTION - replica.group, 0)

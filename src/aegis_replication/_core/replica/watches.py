@@ -42,8 +42,6 @@ _HISTORY_NOT_READY: Final = Failure(
 class Watches:
     """The queries of one replica that wait for a change, or for tracking to begin."""
 
-    __slots__ = ("_awaiting_tracking_bytes", "_replica", "_term", "_ticker", "awaiting_tracking", "machine", "polls")
-
     def __init__(self, replica: ReplicaView, machine: KeyValueMachine, ticker: Ticker) -> None:
         self._replica, self.machine, self._ticker = replica, machine, ticker
         self.polls = Polls()

@@ -41,8 +41,6 @@ CHUNK_BYTES: Final = 512 * 1024
 class ShardBackups:
     """The backups that one node serves. `touch` returns a group's replica, and schedules it for `collect`."""
 
-    __slots__ = ("_replicas", "_saved", "_touch", "due_ms", "running")
-
     def __init__(
         self, replicas: Mapping[GroupId, Replica], touch: Callable[[GroupId], Replica | None], saved: SavedCatalog
     ) -> None:
@@ -168,8 +166,6 @@ class _Backup(msgspec.Struct):
 
 class FrozenGroup:
     """One group in one backup. Once frozen, it stays readable even if its replica changes or is closed."""
-
-    __slots__ = ("_chunks", "_offset", "_proposed", "_round_index", "_term", "part", "replica")
 
     def __init__(self, replica: Replica) -> None:
         self.replica = replica

@@ -24,8 +24,6 @@ _TARGET_BYTES: Final = 256 * 1024
 class Batching:
     """The commands that one node has delayed and not yet dispatched to their shards."""
 
-    __slots__ = ("_target_count", "_size_bytes", "_until_ms", "commands", "count", "due_ms")
-
     def __init__(self) -> None:
         self.commands: list[Requested] = []
         self.count = self._size_bytes = 0

@@ -37,8 +37,6 @@ def revision_command(old: Catalog, new: Catalog) -> Revise:
 class CatalogMachine:
     """The CommandMachine that holds the catalog."""
 
-    __slots__ = ("_index", "catalog", "handlers", "kind")
-
     def __init__(self) -> None:
         self.kind = "catalog"
         self.catalog = Catalog()

@@ -54,27 +54,6 @@ class ShardedEngine(ReplicationEngine):
     Once per period (the maximum election timeout), it compares its replicas with the catalog and sends a report.
     """
 
-    __slots__ = (
-        "_applied_splits",
-        "_unopened_groups",
-        "_empty_spec",
-        "_batching",
-        "_transfer_retry_ms",
-        "_peer_infos",
-        "_is_leaving",
-        "_next_period_ms",
-        "_options",
-        "_reported_term",
-        "_requests",
-        "_disk_space",
-        "_period_ms",
-        "_saved_catalog",
-        "_resolver",
-        "backups",
-        "freeing",
-        "manager",
-    )
-
     is_sharded = True
 
     def __init__(

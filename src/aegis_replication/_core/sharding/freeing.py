@@ -17,8 +17,6 @@ class ReplicaDeletion:
     This keeps late disk completions and messages of a closed replica from reaching a new one.
     """
 
-    __slots__ = ("_pause_ms", "_cleanups", "until_ms")
-
     def __init__(self, pause_ms: float) -> None:
         self._pause_ms = pause_ms
         # By shard: when its pause ends; infinite while the disk holds something of it.

@@ -32,8 +32,6 @@ _DEFAULT_RATE: Final[int] = DEFAULTS["snapshot_bytes_per_second"]
 class Manager:
     """The decisions of the catalog's leader. It proposes one revision at a time, each from a fully applied log."""
 
-    __slots__ = ("_due_ms", "_initial_sharding", "_home", "_requests", "_node_reports", "_term", "_unanswered")
-
     def __init__(self, home: Replica, initial_sharding: Sharding | None) -> None:
         self._home, self._initial_sharding = home, initial_sharding
         # The term that `_node_reports` is of; 0: this node doesn't lead.

@@ -15,8 +15,6 @@ ANSWER_PERIODS: Final = 5
 class NodeReports:
     """The reports received during one leader's term. A new leader starts with none, and with all silences at 0."""
 
-    __slots__ = ("_heard_ms", "_now_ms", "age_ms", "last_plan", "reports", "period_ms")
-
     def __init__(self, period_ms: float, now_ms: float) -> None:
         self.period_ms, self._now_ms = period_ms, now_ms
         # For how long this leader has listened. Time in which its process stood still doesn't count.

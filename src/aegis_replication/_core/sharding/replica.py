@@ -32,19 +32,6 @@ _UNFLUSHED_BYTES_MAX: Final = 512 * 1024  # before a split
 class ShardReplica(Replica):
     """A Replica that holds a range of tokens. It can split, and can start from the keys of another's split."""
 
-    __slots__ = (
-        "_generation",
-        "_inherited",
-        "_is_new",
-        "_released_at",
-        "_saved",
-        "_split_off",
-        "_splitter",
-        "_trimmed",
-        "has_split",
-        "state",
-    )
-
     key_services: KeyServices
 
     def __init__(self, saved: SavedCatalog, *arguments: Any, **options: Any) -> None:

@@ -22,8 +22,6 @@ _GROUP_KINDS: Final = wire.routed_to("group")
 class ShardRequests:
     """Answers requests for routes, and passes others on to the manager or to a replica."""
 
-    __slots__ = ("_home", "_manager", "_map", "_revision", "_shards")
-
     def __init__(self, home: Replica, manager: Manager) -> None:
         self._home, self._manager = home, manager
         self._map: ShardMap | None = None

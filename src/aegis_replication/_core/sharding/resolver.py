@@ -42,8 +42,6 @@ class Resolver:
     if it has one, and schedules it for `collect`.
     """
 
-    __slots__ = ("_home", "_number", "_random", "_replicas", "_saved", "_touch", "due_ms", "pending")
-
     def __init__(
         self,
         home: Replica,

@@ -14,8 +14,6 @@ from aegis_replication.shard.catalog import Catalog
 class SavedCatalog:
     """Saves each revision of the catalog, and exposes it once it is durable."""
 
-    __slots__ = ("_damaged_index", "_home", "_retry_ms", "_unsaved", "catalog")
-
     def __init__(self, home: Replica, damaged_index: LogIndex) -> None:
         """`damaged_index` is the end of a damaged snapshot. The node may have acted on it, so none older is used."""
         self._home, self._damaged_index = home, damaged_index

@@ -145,8 +145,6 @@ class SplitOff(msgspec.Struct, frozen=True):
 class ShardState(Participant):
     """A Participant that counts its splits, and keeps the keys of the last split until they are released."""
 
-    __slots__ = ("_entry_format", "generation", "split_off")
-
     def __init__(
         self,
         limits: KeyValueLimits | None,

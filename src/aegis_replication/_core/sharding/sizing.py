@@ -12,8 +12,6 @@ _TURN_KEYS: Final = 1_000
 class Sizing:
     """One pass over a shard's keys, about a thousand per step. Writes continue, so the results are estimates."""
 
-    __slots__ = ("_runs", "_strategy", "_weights", "is_done", "split_token", "order", "size_bytes", "smaller_bytes")
-
     def __init__(self, state: ShardState, strategy: Strategy, order: int) -> None:
         self._runs, self._strategy = state.measure_key_runs(), strategy
         self.order = order  # the number of the order to split for which it was begun; 0: none

@@ -19,8 +19,6 @@ _REMEASURE_SHARE: Final = 8
 class Splitter:
     """The split work of one term and generation. Its successor starts again from the catalog and the shard's state."""
 
-    __slots__ = ("_count", "_counted", "_replica", "_state", "_sizing", "_written_bytes", "is_draining", "term")
-
     def __init__(self, replica: Replica, state: ShardState) -> None:
         self._replica, self._state, self.term = replica, state, replica.raft.term
         self._sizing: Sizing | None = None

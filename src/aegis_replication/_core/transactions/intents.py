@@ -28,8 +28,6 @@ class Record(msgspec.Struct, frozen=True, gc=False, array_like=True):
 class Intents:
     """The unresolved transactions of one shard, the oldest first. Keys that are only read are locked in shared mode."""
 
-    __slots__ = ("_ranges", "_readers", "_writers", "locks", "prepared", "records", "releases")
-
     def __init__(self) -> None:
         self.prepared: dict[TransactionId, Intent] = {}
         self.records: dict[TransactionId, Record] = {}

@@ -63,20 +63,6 @@ class LockWaits:
     locked forever, or some key of a range.
     """
 
-    __slots__ = (
-        "_now_ms",
-        "_releases",
-        "_since_ms",
-        "_size_bytes",
-        "_stuck",
-        "_requested_locks",
-        "due_ms",
-        "intents",
-        "votes",
-        "waited",
-        "waiters",
-    )
-
     def __init__(self, intents: Intents) -> None:
         self.intents = intents
         self.due_ms = inf  # no timer is needed: the resolver wakes a replica that has waiters

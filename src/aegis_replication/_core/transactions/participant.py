@@ -63,8 +63,6 @@ class Participant(KeyValueMachine):
     the sessions around this machine.
     """
 
-    __slots__ = ("_close", "_lock_checking_handlers", "intents")
-
     def __init__(
         self,
         limits: KeyValueLimits | None,

@@ -118,8 +118,6 @@ class Leader(Protocol):
 class Reservations:
     """The service for RESERVE requests on one leader, and the writes that wait for its reservations."""
 
-    __slots__ = ("_by_owner", "_clock_us", "_due_ms", "_leader", "_size_bytes", "_writes", "active")
-
     def __init__(self, leader: Leader) -> None:
         self._leader = leader
         self._by_owner: dict[int, _Reservation] = {}

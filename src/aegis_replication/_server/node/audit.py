@@ -25,8 +25,6 @@ _OUTCOMES: Final = {wire.OK: "done", wire.UNKNOWN: "unknown"}
 class Audit:
     """Logs the admin requests that a node accepts, with the requesting user."""
 
-    __slots__ = ("_node", "pending_requests")
-
     def __init__(self, node: NodeId) -> None:
         self._node = node
         # The user, address and text of each admin request. Bounded like the requests that wait in the engine.

@@ -21,8 +21,6 @@ STAYS_UNSHARDED_TEXT: Final = (
 class CatalogNotifications:
     """Logs each notification once. The node calls `check` after each turn."""
 
-    __slots__ = ("_engine", "_has_compared_settings", "_settings", "_was_decommissioned")
-
     def __init__(self, engine: ShardedEngine, settings: ShardSettings) -> None:
         self._engine, self._settings = engine, settings
         self._has_compared_settings = self._was_decommissioned = False

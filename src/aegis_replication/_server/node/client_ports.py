@@ -27,8 +27,6 @@ class RequestHandler(Protocol):
 class PortHandler:
     """Forwards one port's events to the node, with node-wide connection ids."""
 
-    __slots__ = ("_port_count", "_node", "_port_index")
-
     def __init__(self, node: RequestHandler, position: int, count: int) -> None:
         self._node, self._port_index, self._port_count = node, position, count
 

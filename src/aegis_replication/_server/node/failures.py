@@ -19,8 +19,6 @@ Reason = Literal["unauthenticated", "denied"]
 class AuthFailures:
     """The failures of one node's callers. `clock` returns seconds."""
 
-    __slots__ = ("_clock", "_delays", "_report", "counts")
-
     def __init__(self, node: NodeId, clock: Callable[[], float]) -> None:
         self._clock = clock
         self._report = Reporter(f"node={node}", clock, logging.getLogger("aegis.audit"))

@@ -18,24 +18,6 @@ log = logging.getLogger("aegis.node")
 class Notifications:
     """Reports each change once, to the log, to observers and to event streams. Nothing here is called per command."""
 
-    __slots__ = (
-        "_last_unsaved",
-        "_leaders",
-        "_members",
-        "_node",
-        "_no_members_text",
-        "total_elections",
-        "elections",
-        "leader_changes",
-        "loop_lag",
-        "observers",
-        "requests",
-        "snapshot_durations",
-        "snapshot_failures",
-        "streams",
-        "written_bytes",
-    )
-
     def __init__(self, node: NodeId, *, joins: bool = False) -> None:
         """`joins` is true if the node's directory was created to join a cluster, not to bootstrap one."""
         self._node = node

@@ -72,8 +72,6 @@ def liveness_checks(*, failure: BaseException | None, overdue_seconds: float, fl
 class Readiness:
     """Checks whether clients should be sent to a node, and remembers which replicas have caught up since its start."""
 
-    __slots__ = ("_catch_up_indexes",)
-
     def __init__(self) -> None:
         # By group: the index that the replica has to apply before it counts as caught up, from the moment at which it
         # is known. 0 once the replica has applied it: a replica that falls behind later stays ready.

@@ -17,8 +17,6 @@ log = logging.getLogger("aegis.node")
 class NodeSettings:
     """Applies the settings to a node's machines and client ports. Like members, they take effect when appended."""
 
-    __slots__ = ("_effective_settings", "_engine", "_explicit_settings", "_options", "_ports", "cluster_settings")
-
     def __init__(self, options: NodeOptions, engine: ReplicationEngine, ports: Sequence[ClientPort]) -> None:
         self._options, self._engine = options, engine
         self._ports = [port for port in ports if isinstance(port, ReportsSettings)]

@@ -20,8 +20,6 @@ from aegis_replication.transport.base import ClientPort, PeerTransport, ReportsO
 class TurnHost:
     """Executes the effects of a real node. Implements `_core.engine.turn.Host`."""
 
-    __slots__ = ("_audit", "_client_ports", "_engine", "_log_work", "_notifications", "_peers", "_snapshot_work")
-
     def __init__(
         self,
         engine: ReplicationEngine,

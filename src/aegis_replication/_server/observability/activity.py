@@ -55,8 +55,6 @@ def slot_of(wall_seconds: float) -> int:
 class NodeActivity:
     """The recent samples of one node."""
 
-    __slots__ = ("_last_proposal_counts", "_last_request_count", "_sampled_at", "_samples")
-
     def __init__(self) -> None:
         self._samples: deque[Sample] = deque(maxlen=SLOT_COUNT + 1)  # the newest may not be shown yet
         self._sampled_at: float | None = None
@@ -92,8 +90,6 @@ class NodeActivity:
 
 class ClusterActivity:
     """The samples of all nodes. A node's samples outlive its process, until they leave the window."""
-
-    __slots__ = ("_first_slots", "_samples")
 
     def __init__(self) -> None:
         self._samples: dict[int, dict[NodeId, Sample]] = {}  # by slot on the local clock

@@ -27,8 +27,6 @@ _encode = msgspec.msgpack.Encoder().encode
 class _PinnedSnapshot:
     """A snapshot that is kept for backups, and when it was last asked for."""
 
-    __slots__ = ("file", "used_at")
-
     def __init__(self, file: SnapshotHold, used_at: float) -> None:
         self.file, self.used_at = file, used_at  # the time in seconds, on the node's clock
 

@@ -20,20 +20,6 @@ SAME_ITERATION_SECONDS: Final = 0.0001
 class TurnScheduler:
     """Calls `take_turn` from the event loop, never recursively. An error in a turn is passed to `on_failed`."""
 
-    __slots__ = (
-        "_light_load_turns_needed",
-        "_defer_until",
-        "_is_running",
-        "_loop",
-        "_may_run_at_once",
-        "_now",
-        "_on_failed",
-        "_take_turn",
-        "is_open",
-        "is_scheduled",
-        "iterations_to_skip",
-    )
-
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,

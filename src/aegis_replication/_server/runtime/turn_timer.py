@@ -13,8 +13,6 @@ TOLERANCE_SECONDS: Final = 0.001
 class TurnTimer:
     """Calls `on_due` once at the time for which it was armed, with the milliseconds by which the call is late."""
 
-    __slots__ = ("_due_seconds", "_handle", "_loop", "_now", "_on_due")
-
     def __init__(
         self, loop: asyncio.AbstractEventLoop, on_due: Callable[[float], None], clock: Callable[[], float] = now_seconds
     ) -> None:

@@ -23,8 +23,6 @@ from aegis_replication.simulation.checkers.durability import DurabilityChecker
 class ObservedState:
     """The last observed term and indexes of one process. They are reset when the node restarts."""
 
-    __slots__ = ("applied", "committed", "configuration", "term")
-
     def __init__(self) -> None:
         self.term: Term = 0
         self.committed: LogIndex = 0
@@ -35,18 +33,6 @@ class ObservedState:
 
 class AgreementChecker:
     """Watches all replicas of one group from outside."""
-
-    __slots__ = (
-        "committed",
-        "durability",
-        "elections",
-        "entries",
-        "group",
-        "leaders",
-        "seen",
-        "highest_sent_terms",
-        "votes",
-    )
 
     def __init__(self, group: GroupId, durability: DurabilityChecker) -> None:
         self.group = group

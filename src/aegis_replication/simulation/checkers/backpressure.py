@@ -15,8 +15,6 @@ class BackpressureChecker:
     nothing else is in flight, which could otherwise never be accepted.
     """
 
-    __slots__ = ("_backlog_at_election",)
-
     def __init__(self) -> None:
         # By leader: its term, and its uncommitted and unapplied bytes at election.
         self._backlog_at_election: dict[NodeId, tuple[Term, int, int]] = {}

@@ -13,8 +13,6 @@ from aegis_replication.shard.catalog import Catalog
 class CatalogChecker:
     """Knows each revision of the catalog, and the committed members of each group. Raises InvariantBroken."""
 
-    __slots__ = ("_revisions_in_use", "_commit_indexes", "_revisions", "members", "newest")
-
     def __init__(self) -> None:
         self.newest = Catalog()  # that any node has applied
         self._revisions: dict[LogIndex, Catalog] = {0: self.newest}

@@ -24,8 +24,6 @@ from aegis_replication.log import NOTHING, Entry, EntryId, HardState, LogWrite, 
 class DurableModel:
     """The durable state of one replica, and its writes in flight."""
 
-    __slots__ = ("base_index", "damaged", "hard_state", "named", "snapshot", "terms", "under_way")
-
     def __init__(self) -> None:
         self.hard_state = HardState()
         self.base_index: LogIndex = 0  # entries up to here are in a snapshot
@@ -104,8 +102,6 @@ def _records_in_write(write: LogWrite) -> Iterator[HardState | Entry | tuple[Sna
 
 class DurabilityChecker:
     """The shadows of all replicas."""
-
-    __slots__ = ("_lost_disk_models", "models")
 
     def __init__(self) -> None:
         # The shadow of each replica's last lost disk, whose acknowledgements may still be in flight.

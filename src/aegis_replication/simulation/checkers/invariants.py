@@ -44,22 +44,6 @@ _DATA_LOSING_FAULTS = ("older_copy", "rot_tail", "disk_wiped")
 class InvariantChecker:
     """The checkers of one run. Each of its methods raises InvariantBroken when a promise was broken."""
 
-    __slots__ = (
-        "acknowledged",
-        "agreement",
-        "durability",
-        "foreign",
-        "groups",
-        "hosts",
-        "monotonic_reads",
-        "machines",
-        "members",
-        "backpressure",
-        "stamps",
-        "_make_machine",
-        "_make_model",
-    )
-
     def __init__(
         self,
         groups: Sequence[GroupId],

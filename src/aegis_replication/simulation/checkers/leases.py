@@ -29,8 +29,6 @@ def check_leases(host: Host, change: RoleChanged, hosts: Mapping[NodeId, Host]) 
 class AcknowledgedIndexes:
     """The highest acknowledged index over time, which is the lower bound for bounded-staleness reads."""
 
-    __slots__ = ("_indexes", "_times_ms")
-
     def __init__(self) -> None:
         self._times_ms: list[float] = []
         self._indexes: list[LogIndex] = []  # rising

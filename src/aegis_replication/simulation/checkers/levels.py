@@ -8,8 +8,6 @@ from aegis_replication.errors import InvariantBroken
 class MonotonicReadChecker:
     """The newest state of one group that each node was ready to show to readers who take any committed state."""
 
-    __slots__ = ("_readable_indexes",)
-
     def __init__(self) -> None:
         self._readable_indexes: dict[NodeId, LogIndex] = {}
 

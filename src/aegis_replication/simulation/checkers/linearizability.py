@@ -173,8 +173,6 @@ class _VisitedStates:
     configurations. But one that has spent fewer of them can do whatever an otherwise equal one can.
     """
 
-    __slots__ = ("_minimal_masks", "_unanswered_mask", "count")
-
     def __init__(self, unanswered: int) -> None:
         self._unanswered_mask = unanswered
         self._minimal_masks: dict[SearchState, list[int]] = {}

@@ -27,8 +27,6 @@ DIGEST_INTERVAL_ENTRIES = 16  # entries; a digest costs as much as the whole sta
 class MachineChecker:
     """Compares the machines of one group with the first to apply each entry, and that one with the model."""
 
-    __slots__ = ("acknowledged", "altered", "digests", "entries", "group", "last_checked_index", "model", "results")
-
     def __init__(self, group: GroupId, model: SessionModel) -> None:
         self.group = group
         self.model = model
@@ -119,8 +117,6 @@ class MachineChecker:
 class CheckedMachine:
     """Wraps a machine and reports each applied entry to the checker."""
 
-    __slots__ = ("_checker", "_node", "applied", "inner")
-
     def __init__(self, inner: Machine, node: NodeId, checker: MachineChecker) -> None:
         self.inner = inner
         self._node = node
@@ -161,8 +157,6 @@ class CheckedMachine:
 
 class CheckedDurableMachine(CheckedMachine):
     """A WatchedMachine for a machine with its own storage."""
-
-    __slots__ = ()
 
     inner: DurableMachine
 

@@ -16,8 +16,6 @@ from aegis_replication.simulation.checkers.durability import DurabilityChecker
 class MembersChecker:
     """Watches the configurations of one group from outside."""
 
-    __slots__ = ("_learner_added_indexes", "_durability", "_format_highest", "_group", "_removed")
-
     def __init__(self, group: GroupId, durability: DurabilityChecker, format_highest: Callable[[NodeId], int]) -> None:
         # The newest format that the program of a node knows, or, while it is down, that of its next start.
         self._format_highest = format_highest

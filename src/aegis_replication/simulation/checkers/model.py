@@ -34,8 +34,6 @@ def to_model_answer(result: Any) -> Answer:
 class _ModelSession:
     """A session with the results of all its commands."""
 
-    __slots__ = ("answers", "floor", "last_used_stamp", "used")
-
     def __init__(self) -> None:
         self.floor = 0
         self.used = 0  # position of the last command that used it, and its entry's stamp
@@ -45,17 +43,6 @@ class _ModelSession:
 
 class SessionModel:
     """The base class of models. It deduplicates commands by session, so that each takes effect once."""
-
-    __slots__ = (
-        "answers",
-        "idle_ms",
-        "sessionless_positions",
-        "apply_positions",
-        "sessions",
-        "sessions_max",
-        "_last_position",
-        "_stamp",
-    )
 
     promise: ClassVar[str] = "commands have their effect exactly once"
     """The invariant to report if the machine's result differs from the model's."""
@@ -133,8 +120,6 @@ class SessionModel:
 
 class KeyValueModel(SessionModel):
     """The state of keys and values after each entry, from the documented meaning of each command."""
-
-    __slots__ = ("history", "items", "revision")
 
     def __init__(self, sessions_max: int, idle_ms: int) -> None:
         super().__init__(sessions_max, idle_ms)

@@ -20,8 +20,6 @@ _decode = msgspec.msgpack.Decoder(list[tuple[bytes, int, int, _Body | Track | De
 class RangeModel(ShardModel):
     """A ShardModel for batches that begin with range checks, or mark a revision."""
 
-    __slots__ = ("history_id", "seen")
-
     def __init__(self, ledger: TransactionLedger, sessions_max: int, idle_ms: int) -> None:
         super().__init__(ledger, sessions_max, idle_ms)
         self.history_id = 0

@@ -13,8 +13,6 @@ _SMALL_LEAPS = 5
 class StampChecker:
     """The newest command entry of each leader of one group, and when it was made by that leader's monotonic clock."""
 
-    __slots__ = ("_last_stamp_by_leader",)
-
     def __init__(self) -> None:
         self._last_stamp_by_leader: dict[NodeId, tuple[Term, LogIndex, int, float]] = {}
 

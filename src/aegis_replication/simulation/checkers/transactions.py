@@ -67,8 +67,6 @@ class TransactionLedger:
 class ShardModel(KeyValueModel):
     """What a shard's machine must answer, and the states of its keys in the serial order."""
 
-    __slots__ = ("_last_split", "_ledger", "prepared", "records", "serial_states", "split_off")
-
     promise: ClassVar[str] = "shards obey locks and sessions"
 
     def __init__(self, ledger: TransactionLedger, sessions_max: int, idle_ms: int) -> None:

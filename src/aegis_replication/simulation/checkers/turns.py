@@ -12,8 +12,6 @@ _TURNS_PER_MS_MAX: Final = 20_000
 class TurnChecker:
     """Watches the turns of one process. Only acknowledgements that commit nothing may wait for the timer."""
 
-    __slots__ = ("_committed", "_deferred", "_driver", "_millisecond", "_node", "_turns")
-
     def __init__(self, node: NodeId, driver: TurnDriver) -> None:
         self._node, self._driver = node, driver
         self._deferred = 0  # the number of events from peers that waited when the event loop was last idle

@@ -25,8 +25,6 @@ class Query(msgspec.Struct, frozen=True):
 class UserModel(SessionModel):
     """A model that runs the user's class with the session handling of SessionModel."""
 
-    __slots__ = ("_decode", "_entries", "_make_machine", "_queries", "machine")
-
     promise: ClassVar[str] = (
         "machines agree (does a command depend on time, chance or anything else beside state and arguments?)"
     )

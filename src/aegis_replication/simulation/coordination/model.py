@@ -49,18 +49,6 @@ class _ExpiringItem(tuple[bytes, int]):
 class CoordinationModel(RangeModel):
     """A model of a tracked machine, which predicts its results and the changes that watchers see."""
 
-    __slots__ = (
-        "_retained_changes",
-        "_rows_max",
-        "changes",
-        "clock_ms",
-        "expired",
-        "floor",
-        "leases",
-        "reached",
-        "term",
-    )
-
     promise: ClassVar[str] = "leases, ttls and transactions follow the log"
 
     def __init__(self, ledger: TransactionLedger, sessions_max: int, idle_ms: int) -> None:

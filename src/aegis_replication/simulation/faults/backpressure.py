@@ -15,8 +15,6 @@ FAULT_COUNTERS: Final = ("followers_hung", "command_refused")
 class Overload:
     """Pauses a leader's followers while clients send the leader far more than its limit."""
 
-    __slots__ = ("_cluster", "_later", "_random")
-
     def __init__(self, cluster: Cluster, random: Random, later: Callable[..., None]) -> None:
         self._cluster = cluster
         self._random = random

@@ -19,8 +19,6 @@ from aegis_replication.storage.records import HEADER_BYTES
 class BitRot:
     """Corrupts the disks of nodes, always leaving an intact copy of the data that must be recovered."""
 
-    __slots__ = ("_cluster", "_random", "corrupted_nodes")
-
     def __init__(self, cluster: Cluster, random: Random) -> None:
         self._cluster, self._random = cluster, random
         # Nodes whose disks may still be corrupt. No other disk is corrupted until they are repaired.

@@ -38,8 +38,6 @@ _COUNTER_BY_CHANGE_TYPE = {
 class MembershipChurn:
     """An operator that requests random membership changes, and always completes the repair of a wiped node."""
 
-    __slots__ = ("_cluster", "_is_stopped", "_operator", "_random", "wiped_node")
-
     def __init__(self, cluster: Cluster, random: Random) -> None:
         self._cluster = cluster
         self._random = random

@@ -14,8 +14,6 @@ FAULT_COUNTERS: Final = ("foreign_data",)
 class ForeignData:
     """Adds a node with foreign data, and later removes, wipes and re-adds it."""
 
-    __slots__ = ("_cluster", "_operator", "_random")
-
     def __init__(self, cluster: Cluster, random: Random) -> None:
         self._cluster, self._random = cluster, random
         self._operator = cluster.add_operator()

@@ -16,8 +16,6 @@ FAULT_COUNTERS: Final = ("leader_forsaken",)
 class IsolatedLeader:
     """Isolates a leader from its peers but not its clients, and changes the membership meanwhile."""
 
-    __slots__ = ("_churn", "_cluster", "_is_active", "_later", "_random")
-
     def __init__(self, cluster: Cluster, random: Random, later: Callable[..., None], churn: MembershipChurn) -> None:
         self._cluster, self._random = cluster, random
         self._later = later  # (delay_ms, action, *arguments); skipped if the faults have ended

@@ -19,8 +19,6 @@ class LinkFaults:
     further faults into an isolated leader.
     """
 
-    __slots__ = ("_alone", "_cluster", "_later", "_plan", "_random", "_election_timeout_ms", "_choose_victim")
-
     def __init__(
         self,
         cluster: Cluster,

@@ -13,8 +13,6 @@ FAULT_COUNTERS: Final = ("majority_unmounted", "unmounted_alone")
 class MountFaults:
     """Starts nodes on empty directories, and after a while on their own again."""
 
-    __slots__ = ("_cluster", "_random")
-
     def __init__(self, cluster: Cluster, random: Random) -> None:
         self._cluster, self._random = cluster, random
 

@@ -31,27 +31,6 @@ from aegis_replication.simulation.workload import Client
 class Nemesis:
     """Injects faults at random times. Each fault ends after a random duration, or when the cluster is healed."""
 
-    __slots__ = (
-        "churn",
-        "clock_faults",
-        "cluster",
-        "stale_acks",
-        "link_faults",
-        "older_copies",
-        "plan",
-        "overload",
-        "random",
-        "rot",
-        "isolated_leader",
-        "transfer_faults",
-        "_scheduler",
-        "_restarting_nodes",
-        "_fault_kinds",
-        "_later",
-        "_election_timeout_ms",
-        "_fault_weights",
-    )
-
     def __init__(self, cluster: Cluster, plan: Plan, clock_plan: ClockPlan, transfers: TransferPlan) -> None:
         self.cluster = cluster
         self.plan = plan

@@ -15,8 +15,6 @@ FAULT_COUNTERS: Final = ("older_copy",)
 class DiskRollbacks:
     """Copies a follower's disk, and puts the copy in its place later."""
 
-    __slots__ = ("_cluster", "_saved_copy", "_random")
-
     def __init__(self, cluster: Cluster, random: Random) -> None:
         self._cluster, self._random = cluster, random
         self._saved_copy: tuple[NodeId, Callable[[], None]] | None = None

@@ -68,8 +68,6 @@ def rate_limited_transfer_ms(cluster: Cluster) -> float:
 class TransferFaults:
     """Makes a follower lag, and injects a fault during the snapshot transfer that catches it up."""
 
-    __slots__ = ("_scheduler", "_cluster", "_later", "_bit_rot_random", "_plan", "_random", "_bit_rot")
-
     def __init__(self, cluster: Cluster, plan: TransferPlan, random: Random, rot: BitRot) -> None:
         self._cluster, self._plan, self._random, self._bit_rot = cluster, plan, random, rot
         self._bit_rot_random = cluster.clock.random("rot in what is sent")

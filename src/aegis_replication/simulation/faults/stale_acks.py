@@ -21,8 +21,6 @@ class StaleAcks:
     stays short and the old acknowledgements refer to indexes that now hold different entries.
     """
 
-    __slots__ = ("_scheduler", "_cluster", "_captured_packets", "_later", "_operator", "_random", "is_active")
-
     def __init__(self, cluster: Cluster, random: Random) -> None:
         self._cluster = cluster
         self._random = random

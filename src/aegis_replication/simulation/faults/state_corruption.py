@@ -25,8 +25,6 @@ def compare_every_ms(random: Random) -> float:
 class StateCorruption:
     """Corrupts the state of node "a", waits for the divergence to be reported, then wipes and re-adds the node."""
 
-    __slots__ = ("_cluster", "_compare_interval_ms", "_is_repaired", "_operator", "_random")
-
     def __init__(self, cluster: Cluster, random: Random, every_ms: float) -> None:
         self._cluster, self._random, self._compare_interval_ms = cluster, random, every_ms
         self._operator = cluster.add_operator()

@@ -79,8 +79,6 @@ class ClockFaults:
     """Injects clock drift, process stalls and lease faults."""
 
     # fmt: off
-    __slots__ = ("_scheduler", "_cluster", "_clock_error", "_is_race", "_later", "_operator", "_random", "is_overtaking",
-                 "is_quiet")
     # fmt: on
 
     def __init__(self, cluster: Cluster, plan: ClockPlan, random: Random) -> None:

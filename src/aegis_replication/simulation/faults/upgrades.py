@@ -29,8 +29,6 @@ def draw_upgrade_plan(random: Random, *, is_off: bool) -> UpgradePlan:
 class RollingUpgrade:
     """Performs a rolling upgrade by stopping one node at a time."""
 
-    __slots__ = ("_cluster", "_is_stopped", "_plan", "_random")
-
     def __init__(self, cluster: Cluster, plan: UpgradePlan, random: Random) -> None:
         self._cluster, self._plan, self._random = cluster, plan, random
         self._is_stopped = False

@@ -61,8 +61,6 @@ class InstanceLedger(TransactionLedger):
 class InstanceModel(ShardModel):
     """The model of a shard that holds instances beside its keys."""
 
-    __slots__ = ()
-
     promise: ClassVar[str] = (
         "an instance acts as one object (does a command depend on anything besides its state and arguments?)"
     )

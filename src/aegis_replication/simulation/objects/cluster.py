@@ -47,7 +47,6 @@ class _CheckedObjectService(ObjectService):
 class ObjectHost(Host):
     """A node that serves objects within `object_limits`."""
 
-    __slots__ = ("object_limits",)
     object_limits: ObjectLimits
     watcher: ObjectChecker
 

@@ -28,17 +28,6 @@ from aegis_replication.storage.base import FORMAT_OBJECTS
 class ObjectChecker(InvariantChecker):
     """Checks objects instead of Raft groups."""
 
-    __slots__ = (
-        "_changes",
-        "_collections",
-        "_merged_copy_counts",
-        "_flushed",
-        "_folded",
-        "_inexact_objects",
-        "_observed_by_delete",
-        "durable",
-    )
-
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         self.durable: defaultdict[NodeId, Versions] = defaultdict(dict)  # the changes that each disk surely holds

@@ -22,8 +22,6 @@ _Script: TypeAlias = Generator[Mapping[NodeId, ask.BackupRequest], dict[NodeId, 
 class ShardBackupClient(Operator):
     """Takes one backup after another, as `Client.backup` does. At times it is slow, or dies during the pause."""
 
-    __slots__ = ("_answers", "_nodes_by_request", "_cluster", "_script")
-
     def __init__(self, cluster: ShardedCluster) -> None:
         cluster.add_operator()  # the first one has other work
         index = 900 + len(cluster.operators)

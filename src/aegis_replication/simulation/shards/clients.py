@@ -21,8 +21,6 @@ _ROUTES_REQUEST_NUMBER: Final = 0
 class RoutingClient(Client):
     """A client that asks only the nodes which ROUTES, MOVED or a hint to the leader have named for a shard."""
 
-    __slots__ = ("_next_refresh_ms", "_routes_revision", "_shards", "map")
-
     def __init__(self, index: int, **options: Any) -> None:
         super().__init__(index, **options)
         self.map: ShardMap | None = None  # of the newest routes
@@ -78,8 +76,6 @@ class RoutingClient(Client):
 
 class ShardWorkload:
     """Draws the requests of a KeyValueWorkload for each shard in the map of the client that asks."""
-
-    __slots__ = ("_initial_shard_map", "_per_shard_workload", "_skew", "keys")
 
     def __init__(self, shards: ShardMap, skew: float) -> None:
         self._initial_shard_map = shards

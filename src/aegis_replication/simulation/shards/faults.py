@@ -57,20 +57,6 @@ FAULT_COUNTERS: Final = (
 class ShardFaults:
     """Injects a fault every few periods, from a subset of the kinds that is drawn for each run."""
 
-    __slots__ = (
-        "_scheduler",
-        "_absent_nodes",
-        "_cluster",
-        "_crash_chance_by_step",
-        "_fault_kinds",
-        "_lost",
-        "_operators",
-        "_random",
-        "_bit_rot",
-        "replication_factors",
-        "split_keys",
-    )
-
     def __init__(self, cluster: ShardedCluster, random: Random, rot: BitRot) -> None:
         self._cluster, self._random, self._bit_rot = cluster, random, rot
         self._scheduler = Agenda(cluster.clock)

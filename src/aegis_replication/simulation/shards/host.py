@@ -23,8 +23,6 @@ from aegis_replication.state_machine.base import Machine
 class CheckedEngine(ShardedEngine):
     """The production engine with watched machines. It notes which replicas it has worked on, for the checkers."""
 
-    __slots__ = ("_make_machine", "opened_replicas", "touched_replicas")
-
     def __init__(self, make_machine: Callable[[NodeId, GroupId], Machine], **arguments: Any) -> None:
         self._make_machine = make_machine
         self.opened_replicas: dict[GroupId, Replica] = {}  # the newest replica of each group, also if it is closed
@@ -47,8 +45,6 @@ class CheckedEngine(ShardedEngine):
 
 class ShardedHost(Host):
     """A host whose processes run the catalog's group, and the shards that the catalog places there."""
-
-    __slots__ = ("commands", "options")
 
     engine: CheckedEngine
     options: ShardOptions

@@ -26,8 +26,6 @@ ShardChangeStep: TypeAlias = Literal["revising", "steering", "freeing", "splitti
 class ShardInvariantChecker(InvariantChecker):
     """The checkers of one sharded run. Each of its methods raises InvariantBroken when a promise was broken."""
 
-    __slots__ = ("_freed_replicas", "_freeing_replicas", "_open_replicas", "catalog", "on_step")
-
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         self.catalog = CatalogChecker()

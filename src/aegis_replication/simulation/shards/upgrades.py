@@ -27,8 +27,6 @@ _PLAIN_COMMANDS_DECODER: Final = msgspec.msgpack.Decoder(list[tuple[bytes, int, 
 class _OlderMachine(CheckedMachine):
     """The machine of a shard in a program that reads only plain commands."""
 
-    __slots__ = ()
-
     def check(self, command: bytes) -> Any:
         """Return a command decoded. Raises InvalidCommand for a command of two-phase commit."""
         if not _has_only_plain_commands(self.join([command])):

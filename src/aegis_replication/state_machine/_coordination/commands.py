@@ -29,8 +29,6 @@ EXPIRIES_PER_TICK: Final = 1_000
 class TrackingCommands:
     """Applies commands to the tracked state of `machine`. While tracking is off, they are refused."""
 
-    __slots__ = ("_machine",)
-
     def __init__(self, machine: TrackingMachine) -> None:
         self._machine = machine
 

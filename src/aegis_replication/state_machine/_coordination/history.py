@@ -16,21 +16,6 @@ _SMALL_PUT_BYTES: Final = 4_096
 class History:
     """All changes above the revision `floor`. Beyond either limit, the oldest revisions are trimmed whole."""
 
-    __slots__ = (
-        "_last_multi_row_revision",
-        "appended_bytes",
-        "by_key",
-        "bytes_max",
-        "count",
-        "floor",
-        "id",
-        "rows",
-        "rows_max",
-        "size_bytes",
-        "split_off",
-        "trimmed",
-    )
-
     def __init__(self, rows: RowQueue, id: int, floor: int, rows_max: int, bytes_max: int) -> None:
         self.rows, self.id, self.floor = rows, id, floor
         self.by_key = KeyChanges()  # Invariant: it has exactly the rows of `rows`.

@@ -18,8 +18,6 @@ class KeyChanges:
     Only removed keys are kept in order, because the store lists all others. A put therefore costs one dict update.
     """
 
-    __slots__ = ("_last_removals", "_removed", "_rows")
-
     def __init__(self) -> None:
         self._rows: dict[bytes, Any] = {}
         # Invariant: both have the same keys.

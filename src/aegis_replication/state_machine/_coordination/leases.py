@@ -11,8 +11,6 @@ from aegis_replication.state_machine.coordination import ANY_OWNER, Lease
 class LeaseTable:
     """Leases, ordered by id and by deadline. The table changes only through `put` and `remove`."""
 
-    __slots__ = ("_deadlines", "_ids", "_leases", "clock_ms")
-
     def __init__(self) -> None:
         self.clock_ms = 0  # only a Tick advances it
         self._leases: dict[int, Lease] = {}

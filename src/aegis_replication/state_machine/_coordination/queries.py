@@ -38,8 +38,6 @@ SCANNED_ROWS_MAX: Final = 20_000
 class TrackingQueries:
     """Answers queries from the tracked state of `machine`."""
 
-    __slots__ = ("_machine",)
-
     def __init__(self, machine: TrackingMachine) -> None:
         self._machine = machine
 

@@ -18,8 +18,6 @@ NOT_TRACKED: Final = Failure(REFUSED, "the group hasn't begun to track changes y
 class TrackedState:
     """The history, the leases, and the indexes of the keys that have a lease or a ttl."""
 
-    __slots__ = ("_by_expiry", "_by_lease", "history", "is_expiry_blocked", "leases", "scanned_rows")
-
     def __init__(self, tables: Tables, history_id: int, floor: int, rows_max: int, bytes_max: int) -> None:
         self.history = History(tables.history, history_id, floor, rows_max, bytes_max)
         self.leases = LeaseTable()

@@ -34,17 +34,6 @@ class Trimmed:
     lost, but never understates it.
     """
 
-    __slots__ = (
-        "_dropped_revision",
-        "_keys",
-        "_newest",
-        "_ranges",
-        "_size_bytes",
-        "_watched",
-        "horizon_revision",
-        "rows",
-    )
-
     def __init__(self, horizon: int) -> None:
         self.horizon_revision = self._newest = horizon  # `_newest` is the highest summarized revision
         self.rows: list[HistoryRow] = []  # in the order of the history

@@ -39,8 +39,6 @@ class InstanceOwner(Protocol):
 class Instances:
     """A table for each class that has instances in this group."""
 
-    __slots__ = ("_is_comparing", "_owner", "classes", "defers_commands", "requires_classes", "residency", "tables")
-
     def __init__(self, owner: InstanceOwner) -> None:
         self._owner = owner
         self.classes: Mapping[str, InstanceClass] = {}

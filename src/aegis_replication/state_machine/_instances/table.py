@@ -35,18 +35,6 @@ class ResidencyLimits(NamedTuple):
 class InstanceTable:
     """The rows and residents of one class. Without `cls`, the table can only be restored, split and frozen."""
 
-    __slots__ = (
-        "_decode_cached",
-        "active",
-        "attribute_names",
-        "cls",
-        "deferred_commands",
-        "oversized",
-        "residency",
-        "rows",
-        "work",
-    )
-
     def __init__(
         self,
         rows: OrderedStore,

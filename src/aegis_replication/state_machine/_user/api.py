@@ -222,20 +222,6 @@ class ReplicationState:
 class Method:
     """A marked method as messages: its arguments are a tagged array, its result is encoded by its annotation."""
 
-    __slots__ = (
-        "_decode",
-        "_parameter_forms",
-        "_post_init_codecs",
-        "_shorter_message_types",
-        "arguments",
-        "has_records",
-        "kind",
-        "name",
-        "positional_count_range",
-        "result",
-        "signature",
-    )
-
     def __init__(self, function: Callable[..., Any]) -> None:
         kind = getattr(function, MARK, None)
         if kind is None:

@@ -29,8 +29,6 @@ M = TypeVar("M", bound=Machine)
 class ClassRunner(UserMachine):
     """The InstanceClass for a user's class. One object of the class runs all calls, with each instance's values."""
 
-    __slots__ = ("_decode_command", "_initial_encoded_values", "_initial_row", "_row_codecs")
-
     def __init__(self, cls: type[StateMachine]) -> None:
         super().__init__(instantiate(cls), DefaultFillingCodec)
         commands: Any = Union[(*self.handlers,)]

@@ -227,18 +227,6 @@ class _DictAttribute:
 class UserMachine:
     """The CommandMachine that runs the commands and queries of a user's StateMachine."""
 
-    __slots__ = (
-        "_attributes",
-        "_journal",
-        "_queries",
-        "_query_decoder",
-        "initial_parts",
-        "handlers",
-        "kind",
-        "machine",
-        "with_records",
-    )
-
     def __init__(self, machine: StateMachine, codec: type[Codec] = Codec) -> None:
         self.kind = type(machine).__name__
         self.machine = machine

@@ -198,22 +198,6 @@ class Program:
 class MemberPrograms:
     """The commands that each member of a group can decode. A leader checks them before logging a command."""
 
-    __slots__ = (
-        "_classes",
-        "_decode",
-        "_descriptions",
-        "_differing_programs",
-        "_has_defaults",
-        "_machine",
-        "_member_count",
-        "_other_machines",
-        "_own_description",
-        "_own_program",
-        "_command_types_by_tag",
-        "_user_machine",
-        "kind",
-    )
-
     def __init__(self, machine: Machine) -> None:
         # The kind of this node's machine: the name of a user's class, or "key-value".
         self.kind: str = getattr(getattr(machine, "inner", None), "kind", type(machine).__name__)

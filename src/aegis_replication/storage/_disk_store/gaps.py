@@ -10,8 +10,6 @@ GAPS_MAX: Final = 4096
 class Gaps:
     """Disjoint ranges without keys. Beyond GAPS_MAX, all are forgotten, which costs only time."""
 
-    __slots__ = ("bounds",)
-
     def __init__(self) -> None:
         self.bounds: list[bytes] = []  # the start and the end of each gap, in ascending order
 

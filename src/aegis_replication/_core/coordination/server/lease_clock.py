@@ -12,8 +12,6 @@ class LeaseClock:
     The interval between Ticks doubles from `interval_ms`, so that even a short term advances the replicated clock.
     """
 
-    __slots__ = ("_at_ms", "_interval_ms", "_stall_ms_max", "is_running", "ms", "term", "ticked_at_ms")
-
     def __init__(self, term: int, start_ms: int, now_ms: float, *, interval_ms: float, stall_ms_max: float) -> None:
         self.term, self.ms = term, float(start_ms)
         self.is_running = True

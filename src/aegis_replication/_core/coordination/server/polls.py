@@ -40,18 +40,6 @@ class _Poll(msgspec.Struct, frozen=True, gc=False):
 class Polls:
     """Parked polls, indexed by prefix, so that the cost of a write doesn't grow with the number of idle watchers."""
 
-    __slots__ = (
-        "_by_prefix",
-        "_deadlines",
-        "_history",
-        "_last_poll_number",
-        "_revision",
-        "_size_bytes",
-        "_turnover",
-        "_written_bytes",
-        "parked",
-    )
-
     def __init__(self) -> None:
         self.parked: dict[int, _Poll] = {}  # by number, in the order of arrival
         self._by_prefix: dict[int, dict[bytes, set[int]]] = {}  # by the length of the prefix, then by the prefix

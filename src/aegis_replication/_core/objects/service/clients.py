@@ -84,19 +84,6 @@ class Clients:
     directory may be an older copy while the peers have the change.
     """
 
-    __slots__ = (
-        "_gossip",
-        "_home",
-        "_log",
-        "_random",
-        "_sessions",
-        "_store",
-        "_waits",
-        "_departure",
-        "_leaving_until_ms",
-        "transfers",
-    )
-
     def __init__(
         self,
         home: Replica,

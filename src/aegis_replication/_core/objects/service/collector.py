@@ -53,8 +53,6 @@ class _Plan(msgspec.Struct):
 class Collector:
     """Runs rounds while objects change, and sweeps those objects after each."""
 
-    __slots__ = ("_due_ms", "_gossip", "_home", "_is_sweeping", "_log", "_probe_number", "_plans", "_round", "_store")
-
     def __init__(self, home: Replica, store: ObjectStore, log: ObjectLog, gossip: Gossip) -> None:
         self._home, self._store, self._log, self._gossip = home, store, log, gossip
         self._probe_number = gossip.request_number  # random, so that no report to an earlier process fits

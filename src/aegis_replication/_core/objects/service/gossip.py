@@ -110,21 +110,6 @@ class _Fetch(msgspec.Struct):
 class Gossip:
     """One node's gossip state. `warn` is called when a peer sends something that this node can't merge."""
 
-    __slots__ = (
-        "_fetch",
-        "_log",
-        "_members",
-        "_unpushed_changes",
-        "_random",
-        "_round_due_ms",
-        "_store",
-        "_warn",
-        "copies",
-        "has_updates",
-        "peers",
-        "request_number",
-    )
-
     def __init__(
         self,
         store: ObjectStore,

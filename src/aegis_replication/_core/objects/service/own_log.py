@@ -37,27 +37,6 @@ def snapshot_meta(node: NodeId, index: LogIndex = 1) -> SnapshotMeta:
 class ObjectLog:
     """The durable log of an object store. Nothing is written before the first change."""
 
-    __slots__ = (
-        "_durable_write_number",
-        "_held",
-        "_held_bytes",
-        "_index",
-        "_is_saving",
-        "_logged_bytes",
-        "_next_effects",
-        "_next_bytes",
-        "_node",
-        "_records",
-        "_saved_snapshot",
-        "_snapshot_bytes",
-        "_store",
-        "_tail",
-        "_tail_bytes",
-        "_last_write_number",
-        "damage",
-        "sent_bytes",
-    )
-
     def __init__(self, node: NodeId, store: ObjectStore) -> None:
         self._node, self._store = node, store
         self._index: LogIndex = 0  # of the last entry

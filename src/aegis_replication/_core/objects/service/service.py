@@ -40,24 +40,6 @@ class ObjectService:
     node is leaving the cluster, or "".
     """
 
-    __slots__ = (
-        "_clients",
-        "_has_used_turn",
-        "_home",
-        "_has_new_event",
-        "_jobs",
-        "_queued_bytes",
-        "_waits",
-        "_next_warning_ms",
-        "_warnings",
-        "collector",
-        "gossip",
-        "is_loading",
-        "log",
-        "store",
-        "warning",
-    )
-
     def __init__(
         self, home: Replica, random: Random, departure: Callable[[], str], limits: ObjectLimits | None = None
     ) -> None:

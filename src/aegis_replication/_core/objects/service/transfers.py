@@ -38,8 +38,6 @@ class _Transfer(msgspec.Struct):
 class Transfers:
     """The exports and imports on one node. Each of their requests may be retried."""
 
-    __slots__ = ("_log", "_in_progress", "_store")
-
     def __init__(self, store: ObjectStore, log: ObjectLog) -> None:
         self._store, self._log = store, log
         self._in_progress: dict[int, _Transfer] = {}

@@ -37,8 +37,6 @@ def _weight_of(request: Wait) -> int:
 class Waits:
     """The requests that wait at one node."""
 
-    __slots__ = ("_ask_ms", "_gossip", "_levels", "_log", "_node", "_store", "_sweep_ms", "_watchers", "_weight")
-
     def __init__(self, node: NodeId, store: ObjectStore, log: ObjectLog, gossip: Gossip) -> None:
         self._node, self._store, self._log, self._gossip = node, store, log, gossip
         self._levels: list[_Waiter] = []
