@@ -197,7 +197,8 @@ class Writer:
     def function(self, original: Function, source: "Source") -> str:
         twin = ast.unparse(original.returns).strip("'") if original.returns else "None"
         self.need(source, original)
-        thread = "CurrentBackground" if original.name == "connect" else "background"  # only clients survive a fork
+        # Only clients survive a fork.
+        thread = "BackgroundThreadProxy" if original.name == "connect" else "background_thread"
         self.needed.add(f"from aegis_replication._base.loop_thread import {thread}")
         made = f"{source.alias}.{original.name}({call_arguments(original)})"
         is_awaited = isinstance(original, ast.AsyncFunctionDef)
@@ -231,11 +232,11 @@ class Writer:
             return around
         original = next(method for method in methods if method.name == "__init__")
         self.need(source, original)
-        self.needed.add("from aegis_replication._base.loop_thread import background")
+        self.needed.add("from aegis_replication._base.loop_thread import background_thread")
         return (
             f"{around}\n\n    def __init__(self, {signature(original)}) -> None:\n"
             f"        self._inner = {source.alias}.{name}({call_arguments(original)})\n"
-            "        self._thread = background()"
+            "        self._thread = background_thread()"
         )
 
     def method(self, owner: str, method: Function, source: "Source") -> str | None:

@@ -142,7 +142,7 @@ _MODULES = (
 
 __all__ = ["__version__", *_HOMES]
 
-_aliases.install()
+_aliases.install_alias_importer()
 
 
 def __getattr__(name: str) -> Any:

@@ -8,7 +8,7 @@ from types import TracebackType
 from typing import Any, Self, cast, overload
 
 from aegis_replication._base.ids import GroupId
-from aegis_replication._base.loop_thread import CurrentBackground, LoopThread
+from aegis_replication._base.loop_thread import BackgroundThreadProxy, LoopThread
 from aegis_replication._base.options import ObjectLevel, ReadLevel, ReadReplica, WriteLevel
 from aegis_replication._client import client, instances
 from aegis_replication._client.arguments import LEADER, TIMEOUT_SECONDS, Result, Text, blocking_result
@@ -735,5 +735,5 @@ def connect(
     """
     return Client.around(
         client.connect(addresses, cluster=cluster, timeout=timeout, tls=tls, token=token, insecure=insecure),
-        CurrentBackground(),
+        BackgroundThreadProxy(),
     )

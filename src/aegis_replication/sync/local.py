@@ -9,7 +9,7 @@ from types import TracebackType
 from typing import Any, Self, Unpack
 
 from aegis_replication._base.ids import NodeId
-from aegis_replication._base.loop_thread import LoopThread, background
+from aegis_replication._base.loop_thread import LoopThread, background_thread
 from aegis_replication._client.arguments import TIMEOUT_SECONDS
 from aegis_replication._core.consensus.cluster_settings import DefaultLevel
 from aegis_replication._server import local
@@ -164,7 +164,7 @@ class LocalCluster:
             value_bytes=value_bytes,
             **raft,
         )
-        self._thread = background()
+        self._thread = background_thread()
 
     def __enter__(self) -> Self:
         self._thread.call(self._inner.__aenter__())
@@ -355,7 +355,7 @@ def open(
             value_bytes=value_bytes,
             **raft,
         ),
-        background(),
+        background_thread(),
     )
 
 
@@ -384,6 +384,6 @@ def restore(
     Returns what was restored. Raises StorageError, and changes nothing, if `path` isn't empty, and CorruptRecord if the
     backup is damaged.
     """
-    return background().call(
+    return background_thread().call(
         local.restore(backup, path, cluster=cluster, node_id=node_id, nodes=nodes, same_cluster=same_cluster)
     )
