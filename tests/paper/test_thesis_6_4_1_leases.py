@@ -159,7 +159,7 @@ def test_lease_counts_only_voters_with_durable_lease_setting() -> None:
 
     raft.step("b", AppendReply(raft.term, beat(raft), switched.index - 1))
     before = is_leased(raft)
-    raft.step("b", AppendReply(raft.term, raft.current_role.contact.round, switched.index))  # type: ignore[attr-defined]
+    raft.step("b", AppendReply(raft.term, raft.current_role.heartbeat_rounds.round, switched.index))  # type: ignore[attr-defined]
     raft.step("b", AppendReply(raft.term, beat(raft), switched.index))
 
     assert not before
@@ -222,7 +222,7 @@ def test_read_without_lease_falls_back_to_heartbeat_round() -> None:
     ticket = raft.read_by_round()
     sent = only(settle(raft), AppendEntries)
 
-    assert {message.round for message in sent} == {raft.current_role.contact.round}  # type: ignore[attr-defined]
+    assert {message.round for message in sent} == {raft.current_role.heartbeat_rounds.round}  # type: ignore[attr-defined]
     raft.step("c", AppendReply(raft.term, sent[0].round, raft.log.last_index))
     assert raft.take_output().reads == [(ticket, raft.log.committed)]
 

@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 from aegis_replication._client.objects import signatures
-from aegis_replication._core.objects.methods import CHANGES, QUERIES, is_query
+from aegis_replication._core.objects.methods import MUTATING_METHODS, QUERY_METHODS, is_query
 from aegis_replication.crdt import KINDS
 
 STUB = Path(signatures.__file__).with_suffix(".pyi").read_text(encoding="utf-8")
@@ -21,7 +21,7 @@ def declared() -> dict[tuple[str, str], list[str]]:
             self, *positional = method.args.args
             names = [each.arg for each in (*positional, method.args.vararg, *method.args.kwonlyargs) if each]
             owners = ast.unparse(self.annotation.slice).replace("_Set", sets) if self.annotation else "Replica"
-            for kind in CHANGES:
+            for kind in MUTATING_METHODS:
                 if {base.__name__ for base in KINDS[kind].__mro__} & {*owners.split(" | ")}:
                     found[kind, method.name] = names
     return found
@@ -30,9 +30,9 @@ def declared() -> dict[tuple[str, str], list[str]]:
 def accepted() -> dict[tuple[str, str], list[str]]:
     """Return the parameters of the methods that clients may call on each type. `value` is the handle's own."""
     found = {}
-    for kind, changes in CHANGES.items():
-        for name in (*changes, *(query for query in QUERIES if is_query(kind, query) and query != "value")):
-            method = getattr(KINDS[kind], QUERIES.get(name, name))
+    for kind, changes in MUTATING_METHODS.items():
+        for name in (*changes, *(query for query in QUERY_METHODS if is_query(kind, query) and query != "value")):
+            method = getattr(KINDS[kind], QUERY_METHODS.get(name, name))
             found[kind, name] = [*inspect.signature(getattr(method, "fget", method)).parameters][1:]
     return found
 

@@ -11,9 +11,9 @@ from aegis_replication.cli.output import shell_quote
 
 SCRIPT = """
 import sys
-from aegis_replication.cli.output import print_record, report
+from aegis_replication.cli.output import print_record, reporting_result
 
-with report("the write is done"):
+with reporting_result("the write is done"):
     print_record({"version": 1}, sys.argv[1])
 """
 

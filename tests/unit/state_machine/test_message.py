@@ -64,7 +64,7 @@ def test_command_is_routed_to_shard_that_owns_its_keys():
 
 def test_routing_rejects_non_operation_with_key_attribute():
     with pytest.raises(InvalidCommand, match="not a condition or an operation"):
-        LAYOUT.ids_of_piece(msgspec.defstruct("Other", ["key"])(b"a"))
+        LAYOUT.ids_of_batch_item(msgspec.defstruct("Other", ["key"])(b"a"))
 
 
 @pytest.mark.parametrize(

@@ -100,7 +100,8 @@ def test_changes_before_restore_or_revision_lift_are_compacted():
 
 @pytest.mark.parametrize("seed", range(4))
 def test_range_query_returns_all_changes_or_compacted_error(seed, monkeypatch):
-    for name, limit in {"KEYS_MAX": 20, "RANGES_MAX": 32, "WATCHED_MAX": 6, "_EXAMINED_MAX": 4}.items():
+    limits = {"UNSUMMARIZED_KEYS_MAX": 20, "SUMMARY_RANGES_MAX": 32, "WATCHED_RANGES_MAX": 6, "_EXAMINED_KEYS_MAX": 4}
+    for name, limit in limits.items():
         monkeypatch.setattr(trimmed, name, limit)
     random, shard, unasked, rows, answered = Random(seed), Shard(80), Shard(80), [], 0
     spans = [(b"%03d" % first, b"%03d" % (first + random.choice((1, 3, 100)))) for first in range(0, 300, 30)]

@@ -250,7 +250,7 @@ def test_bulk_load_matches_regular_batches_and_can_be_rolled_back():
     for _ in range(3):
         before, reference = dict(store.items()), lab.checkpoint(store)
         batch = Batch(tuple(Put(b"%d" % random.randrange(500), random.randbytes(3)) for _ in range(200)))
-        assert finish(bulk.inner._batch(batch)) == finish(observed.inner._batch(batch))
+        assert finish(bulk.inner._apply_batch(batch)) == finish(observed.inner._apply_batch(batch))
 
     assert list(bulk.freeze()) == list(observed.freeze())
     assert_holds(store, dict(observed.inner.store.items()))

@@ -226,7 +226,7 @@ async def test_handshake_burst_is_spread_over_event_loop_iterations(certs):
 
     for _ in range(5):
         layer = acceptor()
-        layer.take_step = lambda: steps.append(1)
+        layer.advance_handshake = lambda: steps.append(1)
         layer.data_received(BEGUN)
     for _ in range(3):
         await asyncio.sleep(0)

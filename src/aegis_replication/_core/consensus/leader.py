@@ -464,7 +464,7 @@ class Leader(Role):
             self.replication.progress.get(leadership_transfer.target), state.log.last_index
         ):
             leadership_transfer.last_index = state.log.last_index
-            self.heartbeat_rounds.lease.revoke()  # from now on another may lead at any time
+            self.heartbeat_rounds.lease.give_up()  # from now on another may lead at any time
             state.send(leadership_transfer.target, TimeoutNow(state.term))
 
     def _is_transfer_over(self, leadership_transfer: LeadershipTransfer) -> bool:

@@ -33,7 +33,7 @@ class LeaderLease:
         # The first round that counts: earlier ones were answered under another configuration.
         self._first_round = 0
         # Whether another node was asked to take over. It may lead at any time, for the rest of this term.
-        self.is_revoked = False
+        self.is_given_up = False
 
     def on_sent(self, round_: int, now_ms: float) -> None:
         """Record that `round_` is being sent, no earlier than `now_ms`."""
@@ -52,13 +52,13 @@ class LeaderLease:
         self._start_ms = NEVER
         self._first_round = first_round
 
-    def revoke(self) -> None:
+    def give_up(self) -> None:
         """End the lease for the rest of this term, because of a leadership transfer (thesis §3.10)."""
-        self.is_revoked = True
+        self.is_given_up = True
 
     def until_ms(self, lease_ms: float) -> float:
         """Return the local time at which a lease of `lease_ms` expires."""
-        return NEVER if self.is_revoked or not lease_ms else self._start_ms + lease_ms * SAFE_LEASE_FRACTION
+        return NEVER if self.is_given_up or not lease_ms else self._start_ms + lease_ms * SAFE_LEASE_FRACTION
 
     # Names of earlier releases.
     sent = Renamed("on_sent")

@@ -6,10 +6,9 @@ Threads and the flush helper do only blocking work, and return their results as 
 Reading order:
 
 1. `startup`, `node`: the construction of the engine from the recovered data, and the node's life cycle.
-2. `turn_scheduler`, `turn_timer`, `turn_host`: when a turn runs, and the I/O that it performs.
-3. `log_work`, `snapshot_work`, `store_work`, `backup_work`: the disk work between turns.
-4. `client_ports`, `guard`, `failures`, `audit`: client connections and access control.
-5. `notifications`, `event_streams`, `probes`, `metrics`: what operators and programs can observe.
+2. `turn_host`: the I/O of a turn. `_server.runtime` decides when turns run, and does the disk work between them.
+3. `client_ports`, `guard`, `failures`, `audit`: client connections and access control.
+4. `notifications`, `event_streams`, `probes`, `metrics`: what operators and programs can observe.
 
 Invariants:
 

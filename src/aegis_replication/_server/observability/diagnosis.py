@@ -47,7 +47,7 @@ class Diagnosis(msgspec.Struct, frozen=True):
 
 
 def diagnose(nodes: list[SurveyedNode], shards: ShardOverview | Exception | None) -> Diagnosis:
-    """Return the diagnosis for the result of `Survey.nodes`.
+    """Return the diagnosis for the result of `StatusSurvey.nodes`.
 
     `shards` is the overview from the node at `catalog_address`, the error of that request, or None without an address.
     """

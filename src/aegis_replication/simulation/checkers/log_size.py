@@ -14,6 +14,9 @@ _LAG_FLUSHES: Final = 10
 class LogSizeChecker:
     """Watches the log directory of one process, which must not grow beyond the bound and the permitted lag."""
 
+    def __init__(self, storage: DirectoryStorage, files: Files, delay_seconds: float = 0.0) -> None:
+        """`delay_seconds` is how long maintenance may take to notice new writes."""
+        self._delay_seconds = delay_seconds
         self._node, self._wal, self._files = storage.identity.node, storage._wal, files
         self._segment_count = self._wal.segment_count
         # The most that was needed since the log was last within the bound. A snapshot lowers the need at once.

@@ -153,12 +153,12 @@ READ_MUTANTS = (
     Mutant(
         "lease_kept_after_handover",
         "a leader that told another to take over goes on using its lease",
-        (instead(LeaderLease, "revoke", lambda lease: None),),
+        (instead(LeaderLease, "give_up", lambda lease: None),),
     ),
     Mutant(
         "lease_without_margin",
         "a lease counts on clocks that run equally fast",
-        (Patch(lease, "SAFE_PART", lambda original: 1.0),),
+        (Patch(lease, "SAFE_LEASE_FRACTION", lambda original: 1.0),),
     ),
     Mutant(
         "lease_not_checked_again",

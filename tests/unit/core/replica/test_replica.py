@@ -454,7 +454,7 @@ def test_two_simultaneous_follower_data_loss_reports_do_not_end_leadership(clust
     cluster.run()
     for follower in cluster.cut:
         held = raft.current_role.replication.progress[follower].match  # type: ignore[attr-defined]
-        lost = AppendReply(raft.term, raft.current_role.contact.round, 0, held, EntryId(1, 1))  # type: ignore[attr-defined]
+        lost = AppendReply(raft.term, raft.current_role.heartbeat_rounds.round, 0, held, EntryId(1, 1))  # type: ignore[attr-defined]
         cluster.tell(leader, Received(follower, GROUP, lost))
     cluster.run()
     told = [change.why for _, change in cluster.changes if "which it had acknowledged" in change.why]

@@ -16,7 +16,7 @@ from aegis_replication._core.transactions.intents import Intent, Intents
 from aegis_replication._core.transactions.lock_waits import LockWaits
 from aegis_replication._core.transactions.message_sets import AnyCommand, AnyQuery
 from aegis_replication.errors import InvalidCommand
-from aegis_replication.state_machine._persistent import Totals
+from aegis_replication.state_machine._references import RowTotals
 from aegis_replication.state_machine.commands import Batch, Get, GetMany, Lift, Put, encode_command, encode_query
 from aegis_replication.state_machine.coordination import AsOf, Tick, Track
 from aegis_replication.state_machine.footprints import locks_of
@@ -29,7 +29,7 @@ LEADER_ONLY = [
     Tick(1, 1),
     Defer(b"k"),
     Split("range", b"m"),
-    CountedSplit("range", b"m", Totals(0, 0)),
+    CountedSplit("range", b"m", RowTotals(0, 0)),
     Release(),
     Outdated(),
 ]
