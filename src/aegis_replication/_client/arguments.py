@@ -96,13 +96,13 @@ async def awaitable_result(work: Callable[[Any], Awaitable[Result]], tx: Attempt
     """Await `work(tx)` for the async `transact`. Raises InvalidArgument if that is impossible or the result is lazy."""
     result: object = work(tx)
     if not isawaitable(result):
-        _refuse_lazy(work, result, tx)
+        _refuse_lazy_result(work, result, tx)
         raise InvalidArgument(
             f"transact: {name_of(work)} returned {shortened(result)}, which can't be awaited; nothing was written: "
             "write the function with async def, and await each call of the transaction"
         )
     value: Result = await result
-    _refuse_lazy(work, value, tx)
+    _refuse_lazy_result(work, value, tx)
     return value
 
 
@@ -115,11 +115,11 @@ def blocking_result(work: Callable[[Any], Result], tx: Attempt) -> Result:
             f"transact: {name_of(work)} is an async function, but this client is synchronous; nothing was written: "
             "write it with def, and call the transaction without await"
         )
-    _refuse_lazy(work, result, tx)
+    _refuse_lazy_result(work, result, tx)
     return result
 
 
-def _refuse_lazy(work: Callable[..., Any], result: object, tx: Attempt) -> None:
+def _refuse_lazy_result(work: Callable[..., Any], result: object, tx: Attempt) -> None:
     """Raise InvalidArgument if `result` holds unfinished work, unless `work` has ended the transaction itself."""
     parts = lazy_parts(result)
     if not parts or tx.state is not TransactionState.PREPARING:

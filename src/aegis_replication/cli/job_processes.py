@@ -34,7 +34,7 @@ _UNFORWARDED_SIGNALS: Final = {
 }
 _FORWARDED_SIGNALS: Final = signal.valid_signals() - _UNFORWARDED_SIGNALS
 _TO_GROUP: Final = 0x80  # a flag in the signal number that the relay sends
-_SIGNAL_MERGE_SECONDS: Final = 0.05  # timeout(1) signals first its child and then the group, which counts as one signal
+_SIGNAL_DEBOUNCE_SECONDS: Final = 0.05  # timeout(1) signals first its child and then the group, which counts as one signal
 
 
 @dataclass(slots=True)
@@ -161,7 +161,7 @@ def _fork_lock_holder(from_front: socket.socket, to_front: socket.socket) -> soc
     _receive(to_holder)
     _take_pending_signals()  # these may have arrived before the command was forked
     while to_holder not in select.select([from_front, to_holder], [], [])[0]:
-        time.sleep(_SIGNAL_MERGE_SECONDS)
+        time.sleep(_SIGNAL_DEBOUNCE_SECONDS)
         if not (numbers := _receive(from_front)):
             _close_inherited_fds()
             break

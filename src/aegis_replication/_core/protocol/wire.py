@@ -548,7 +548,7 @@ class Request(NamedTuple):
 
 def encode_request(kind: int, group: GroupId, number: int, body: bytes) -> bytes:
     """Encode a client's request as a packet with its length prefix."""
-    return b"".join((LENGTH.pack(REQUEST_HEAD.size + len(body)), REQUEST_HEAD.pack(kind, group, number), body))
+    return REQUEST_START.pack(REQUEST_HEAD.size + len(body), kind, group, number) + body
 
 
 def encode_read(max_staleness_ms: int, query: bytes) -> bytes:
