@@ -68,7 +68,7 @@ async def test_no_timer_is_due_during_a_background_flush(monkeypatch: pytest.Mon
     assert after < float("inf")
 
 
-async def test_maintenance_can_start_one_background_flush(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_start_flush_is_ignored_while_a_background_flush_runs(monkeypatch: pytest.MonkeyPatch) -> None:
     disk, lab = SlowDisk(monkeypatch), Lab()
     lab.start()
     log_work([], [], lab.storage)
