@@ -11,7 +11,7 @@ import pytest
 
 from aegis_replication.simulation import MUTANTS
 from aegis_replication.simulation.mutants import find
-from aegis_replication.simulation.mutants.mutant import Mutant, around, instead
+from aegis_replication.simulation.mutants.mutant import Mutant, MutantGroup, around, instead
 from tools.find_mutants import find_seed, read_table
 
 ROOT = Path(__file__).parents[2]
@@ -111,6 +111,25 @@ def test_mutant_with_incompatible_signature_is_rejected() -> None:
             pass
 
     assert effects == ["it by n1"]
+
+
+def test_decorator_declares_mutant_from_function_name_and_docstring() -> None:
+    table = {"double": lambda number: 2 * number, "limit": 1}
+    bugs = MutantGroup(shards=2, scenario="shards")
+
+    @bugs.around(table, "double", also=instead(table, "limit", 0), shards=3)
+    def off_by_one(double: Any, number: int) -> Any:
+        """A result of Double is too high."""
+        return double(number) + 1
+
+    (mutant,) = bugs.mutants
+    assert mutant == Mutant("off_by_one", "a result of Double is too high", mutant.patches, 3, scenario="shards")
+    with mutant.applied():
+        assert (table["double"](2), table["limit"]) == (5, 0)
+
+
+def test_every_mutant_has_a_one_line_description() -> None:
+    assert [mutant.name for mutant in MUTANTS if len(mutant.leaves_out.splitlines()) != 1] == []
 
 
 def test_mutant_patches_are_undone_after_exception() -> None:

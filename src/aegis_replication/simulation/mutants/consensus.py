@@ -23,38 +23,53 @@ from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.replica.restoring import load_snapshot
 from aegis_replication._core.replica.snapshot_flow import SnapshotFlow
 from aegis_replication.log import Entry, EntryId, ReplicatedLog, SnapshotMeta
-from aegis_replication.simulation.mutants.mutant import Mutant, around, instead
+from aegis_replication.simulation.mutants.mutant import MutantGroup, around, instead
+
+bugs = MutantGroup()
+
 
 # --- votes and promises ---------------------------------------------------------------------------------------------
 
 
-def _vote_without_persisting(state: PersistentState, candidate: NodeId) -> None:
+@bugs.instead(PersistentState, "vote_for")
+def vote_not_persisted(state: PersistentState, candidate: NodeId) -> None:
+    """A vote is not written down."""
     state.voted_for = candidate
 
 
-def _reply_before_flush(state: PersistentState, target: NodeId, message: Message) -> None:
+@bugs.instead(PersistentState, "reply")
+def vote_before_flush(state: PersistentState, target: NodeId, message: Message) -> None:
+    """Votes and terms are told before they are flushed."""
     if target == state.node:
         state._held_messages.append((state._write_number + 1, target, message))
     else:
         state.output.messages.append((target, message))
 
 
-def _acknowledge_unflushed(follower: Follower, leader: NodeId) -> None:
+@bugs.instead(Follower, "_acknowledge")
+def ack_before_flush(follower: Follower, leader: NodeId) -> None:
+    """A follower acknowledges entries that it has not flushed."""
     follower.state.reply(leader, AppendReply(follower.state.term, follower.round, follower.verified))
 
 
-def _acknowledge_unverified(follower: Follower, leader: NodeId) -> None:
+@bugs.instead(Follower, "_acknowledge")
+def ack_more_than_asked(follower: Follower, leader: NodeId) -> None:
+    """A follower acknowledges all it holds, not only what this leader has shown to match."""
     state = follower.state
     state.reply(leader, AppendReply(state.term, follower.round, state.log.durable))
 
 
-def _forget_vote(change_role: Any, raft: Raft, transition: Transition | None, **options: Any) -> None:
+@bugs.around(Raft, "_change_role")
+def vote_forgotten(change_role: Any, raft: Raft, transition: Transition | None, **options: Any) -> None:
+    """A node that steps down forgets its vote."""
     change_role(raft, transition, **options)
     if transition is not None and transition.role == FOLLOWER:
         raft._state.voted_for = None
 
 
-def _half_wins(voters: Collection[NodeId], outgoing: Collection[NodeId], votes: Mapping[NodeId, bool]) -> bool | None:
+@bugs.instead(candidate, "election_outcome")
+def half_wins(voters: Collection[NodeId], outgoing: Collection[NodeId], votes: Mapping[NodeId, bool]) -> bool | None:
+    """Half of the votes win an election."""
     granted = sum(votes.get(voter, False) for voter in voters)
     refused = sum(not votes.get(voter, True) for voter in voters)
     if granted * 2 >= len(voters):
@@ -62,40 +77,70 @@ def _half_wins(voters: Collection[NodeId], outgoing: Collection[NodeId], votes: 
     return False if refused * 2 > len(voters) else None
 
 
+bugs.add(
+    "stale_log_wins",
+    "a voter doesn't ask whether the candidate's log is up to date",
+    instead(voting, "would_vote", lambda state, last: True),
+)
+bugs.add(
+    "election_outruns_disk",
+    "the election timeout ignores how long a vote takes to flush",
+    instead(replica_state, "_ELECTION_STRETCH_MAX", 1.0),
+)
+
+
 # --- the log --------------------------------------------------------------------------------------------------------
 
 
-def _commit_old_term_by_count(leader: Leader) -> None:
+@bugs.instead(Leader, "_commit")
+def old_term_committed(leader: Leader) -> None:
+    """A leader commits an earlier term's entry by counting its copies."""
     configuration = leader.state.configurations.current
     matches = leader.replication.matches
     leader.state.log.commit_to(quorum.jointly_committed(configuration.voters, configuration.outgoing, matches))
 
 
-def _adopt_and_cut(adopt: Any, log: ReplicatedLog, previous: EntryId, entries: tuple[Entry, ...]) -> LogIndex:
-    """Truncate the log after the appended entries even without a conflict, so a delayed append removes too much."""
+@bugs.around(ReplicatedLog, "adopt")
+def cut_without_conflict(adopt: Any, log: ReplicatedLog, previous: EntryId, entries: tuple[Entry, ...]) -> LogIndex:
+    """An append cuts off everything after its entries, in conflict or not."""
+    # Truncate the log after the appended entries even without a conflict, so a delayed append removes too much.
     last: LogIndex = adopt(log, previous, entries)
     if entries and log.first <= last < log.last_index:
         log._truncate(last + 1)
     return last
 
 
-def _match_leaders_last_index(on_append_reply: Any, leader: Leader, source: NodeId, message: AppendReply) -> Any:
+@bugs.around(Leader.handlers, AppendReply)
+def match_is_own_last(on_append_reply: Any, leader: Leader, source: NodeId, message: AppendReply) -> Any:
+    """Any acknowledgement counts up to the leader's own last entry."""
     if message.matched:
         message = msgspec.structs.replace(message, matched=leader.state.log.last_index)
     return on_append_reply(leader, source, message)
 
 
-def _never_doubt(refuse: Any, leader: Leader, source: NodeId, progress: Progress, message: AppendReply) -> None:
+@bugs.around(Leader, "_on_refusal")
+def lost_acknowledgement_believed(
+    refuse: Any, leader: Leader, source: NodeId, progress: Progress, message: AppendReply
+) -> None:
+    """A leader believes an acknowledgement whatever the follower says later."""
     progress.match_round = message.round
     refuse(leader, source, progress, message)
 
 
-def _half_commits(voters: Collection[NodeId], matches: Mapping[NodeId, LogIndex]) -> LogIndex:
+@bugs.instead(quorum, "committed")
+def half_commits(voters: Collection[NodeId], matches: Mapping[NodeId, LogIndex]) -> LogIndex:
+    """Half of an even cluster commits."""
     held = sorted([matches.get(voter, 0) for voter in voters], reverse=True)
     return held[(len(held) - 1) // 2]
 
 
-def _accept_non_member_acks(step: Any, raft: Raft, source: NodeId, message: Message) -> None:
+def _count_non_members_in_quorum(voters: Collection[NodeId], matches: Mapping[NodeId, LogIndex]) -> LogIndex:
+    return sorted(matches.values(), reverse=True)[len(voters) // 2]
+
+
+@bugs.around(Raft, "step", also=instead(quorum, "committed", _count_non_members_in_quorum))
+def strangers_count(step: Any, raft: Raft, source: NodeId, message: Message) -> None:
+    """Acknowledgements of nodes that are no members count."""
     role = raft.current_role
     is_stranger = source not in raft.configuration.members
     if is_stranger and isinstance(role, Leader) and isinstance(message, AppendReply) and message.term == raft.term:
@@ -105,18 +150,18 @@ def _accept_non_member_acks(step: Any, raft: Raft, source: NodeId, message: Mess
         step(raft, source, message)
 
 
-def _accept_old_term_acks(step: Any, raft: Raft, source: NodeId, message: Message) -> None:
-    """Accept the match index, but not the heartbeat round, of an acknowledgement from an earlier term."""
+@bugs.around(Raft, "step")
+def late_acks_count(step: Any, raft: Raft, source: NodeId, message: Message) -> None:
+    """A leader counts acknowledgements of an earlier term."""
+    # Accept the match index, but not the heartbeat round, of an acknowledgement from an earlier term.
     if raft.is_leader and isinstance(message, AppendReply) and message.term < raft.term:
         message = msgspec.structs.replace(message, term=raft.term, round=0)
     step(raft, source, message)
 
 
-def _count_non_members_in_quorum(voters: Collection[NodeId], matches: Mapping[NodeId, LogIndex]) -> LogIndex:
-    return sorted(matches.values(), reverse=True)[len(voters) // 2]
-
-
-def _commit_unverified(on_append_entries: Any, follower: Follower, source: NodeId, message: AppendEntries) -> Any:
+@bugs.around(Follower.handlers, AppendEntries)
+def commit_not_bounded(on_append_entries: Any, follower: Follower, source: NodeId, message: AppendEntries) -> Any:
+    """A follower commits as far as the leader says, beyond what it has verified."""
     result = on_append_entries(follower, source, message)
     log = follower.state.log
     if follower.state.leader == source and log.matches(message.previous):
@@ -124,14 +169,18 @@ def _commit_unverified(on_append_entries: Any, follower: Follower, source: NodeI
     return result
 
 
-def _mark_replaced_entries_durable(truncate: Any, log: ReplicatedLog, first: LogIndex) -> None:
+@bugs.around(ReplicatedLog, "_truncate")
+def old_write_marks_new_bytes(truncate: Any, log: ReplicatedLog, first: LogIndex) -> None:
+    """The end of an earlier write makes entries count as flushed that have replaced its own."""
     marks = [write[1] for write in log._in_flight]
     truncate(log, first)
     for write, mark in zip(log._in_flight, marks, strict=True):
         write[1] = mark
 
 
-def _count_own_unflushed_entry(propose: Any, leader: Leader, *arguments: Any, **options: Any) -> Entry:
+@bugs.around(Leader, "propose")
+def reply_before_flush(propose: Any, leader: Leader, *arguments: Any, **options: Any) -> Entry:
+    """A leader counts its own copy before it is flushed."""
     entry: Entry = propose(leader, *arguments, **options)
     leader.replication.matches[leader.state.node] = entry.index
     leader._commit()
@@ -141,7 +190,9 @@ def _count_own_unflushed_entry(propose: Any, leader: Leader, *arguments: Any, **
 # --- applying and reading -------------------------------------------------------------------------------------------
 
 
-def _apply_unflushed(take_output: Any, raft: Raft) -> Output:
+@bugs.around(Raft, "take_output")
+def apply_before_flush(take_output: Any, raft: Raft) -> Output:
+    """A replica applies what its own disk doesn't hold."""
     log = raft.log
     durable, log.durable = log.durable, max(log.durable, log.committed)
     output: Output = take_output(raft)
@@ -149,7 +200,9 @@ def _apply_unflushed(take_output: Any, raft: Raft) -> Output:
     return output
 
 
-def _apply_uncommitted(take_output: Any, raft: Raft) -> Output:
+@bugs.around(Raft, "take_output")
+def reply_before_commit(take_output: Any, raft: Raft) -> Output:
+    """A leader applies and answers what only its own disk holds."""
     output: Output = take_output(raft)
     log, state = raft.log, raft._state
     if raft.is_leader and log.durable > state.applied_to:
@@ -158,13 +211,17 @@ def _apply_uncommitted(take_output: Any, raft: Raft) -> Output:
     return output
 
 
-def _read_before_no_op_commits(before_output: Any, leader: Leader) -> None:
+@bugs.around(Leader, "before_output")
+def read_before_no_op(before_output: Any, leader: Leader) -> None:
+    """A new leader serves reads before an entry of its term is committed."""
     first_own, leader.heartbeat_rounds.first_own = leader.first_own, 0
     before_output(leader)
     leader.heartbeat_rounds.first_own = first_own
 
 
-def _read_without_quorum_round(contact: HeartbeatRounds, ticket: int, *, by_lease: bool = True) -> None:
+@bugs.instead(HeartbeatRounds, "read")
+def read_without_round(contact: HeartbeatRounds, ticket: int, *, by_lease: bool = True) -> None:
+    """A leader serves reads without asking whether it still leads."""
     state = contact._state
     if state.log.committed >= contact.first_own:
         state.output.reads.append((ticket, state.log.committed))
@@ -172,8 +229,10 @@ def _read_without_quorum_round(contact: HeartbeatRounds, ticket: int, *, by_leas
         contact.reads.add(ticket)
 
 
-def _report_unknown_as_dropped(give_up: Any, replica: Replica, effects: Any) -> None:
-    """Report commands that are in the log as dropped instead of unknown."""
+@bugs.around(Replica, "_fail_pending")
+def unknown_called_dropped(give_up: Any, replica: Replica, effects: Any) -> None:
+    """A deposed leader says that commands in its log had no effect."""
+    # Report commands that are in the log as dropped instead of unknown.
     first = len(effects.replies)
     give_up(replica, effects)
     for position in range(first, len(effects.replies)):
@@ -183,11 +242,6 @@ def _report_unknown_as_dropped(give_up: Any, replica: Replica, effects: Any) -> 
 
 
 # --- snapshots ------------------------------------------------------------------------------------------------------
-
-
-def _accept_stale_snapshot(follower: Follower, source: NodeId, message: InstallSnapshot) -> None:
-    if follower._follow(source):
-        follower.state.output.received_chunks.append((source, message))
 
 
 def _restore_stale_snapshot(on_chunk_stored: Any, flow: SnapshotFlow, event: ChunkStored, effects: Effects) -> None:
@@ -200,130 +254,19 @@ def _restore_stale_snapshot(on_chunk_stored: Any, flow: SnapshotFlow, event: Chu
     on_chunk_stored(flow, event, effects)
 
 
-def _keep_conflicting_log(on_snapshot_installed: Any, raft: Raft, source: NodeId, meta: SnapshotMeta) -> bool:
+@bugs.instead(Follower.handlers, InstallSnapshot, also=around(SnapshotFlow, "on_chunk_stored", _restore_stale_snapshot))
+def stale_snapshot_installed(follower: Follower, source: NodeId, message: InstallSnapshot) -> None:
+    """A snapshot older than the state replaces it."""
+    if follower._follow(source):
+        follower.state.output.received_chunks.append((source, message))
+
+
+@bugs.around(Raft, "on_snapshot_installed")
+def conflicting_log_kept(on_snapshot_installed: Any, raft: Raft, source: NodeId, meta: SnapshotMeta) -> bool:
+    """A log that contradicts an installed snapshot is kept after it."""
     log = raft.log
     held = log.term_at(meta.index)
     if held is not None and held != meta.term and meta.index > raft.applied_to:
         meta = msgspec.structs.replace(meta, term=held)
     result: bool = on_snapshot_installed(raft, source, meta)
     return result
-
-
-CONSENSUS_MUTANTS = (
-    Mutant(
-        "vote_not_persisted",
-        "a vote is not written down",
-        (instead(PersistentState, "vote_for", _vote_without_persisting),),
-    ),
-    Mutant(
-        "vote_before_flush",
-        "votes and terms are told before they are flushed",
-        (instead(PersistentState, "reply", _reply_before_flush),),
-    ),
-    Mutant(
-        "ack_before_flush",
-        "a follower acknowledges entries that it has not flushed",
-        (instead(Follower, "_acknowledge", _acknowledge_unflushed),),
-    ),
-    Mutant(
-        "ack_more_than_asked",
-        "a follower acknowledges all it holds, not only what this leader has shown to match",
-        (instead(Follower, "_acknowledge", _acknowledge_unverified),),
-    ),
-    Mutant("vote_forgotten", "a node that steps down forgets its vote", (around(Raft, "_change_role", _forget_vote),)),
-    Mutant("half_wins", "half of the votes win an election", (instead(candidate, "election_outcome", _half_wins),)),
-    Mutant(
-        "stale_log_wins",
-        "a voter doesn't ask whether the candidate's log is up to date",
-        (instead(voting, "would_vote", lambda state, last: True),),
-    ),
-    Mutant(
-        "old_term_committed",
-        "a leader commits an earlier term's entry by counting its copies",
-        (instead(Leader, "_commit", _commit_old_term_by_count),),
-    ),
-    Mutant(
-        "cut_without_conflict",
-        "an append cuts off everything after its entries, in conflict or not",
-        (around(ReplicatedLog, "adopt", _adopt_and_cut),),
-    ),
-    Mutant(
-        "match_is_own_last",
-        "any acknowledgement counts up to the leader's own last entry",
-        (around(Leader.handlers, AppendReply, _match_leaders_last_index),),
-    ),
-    Mutant(
-        "lost_acknowledgement_believed",
-        "a leader believes an acknowledgement whatever the follower says later",
-        (around(Leader, "_on_refusal", _never_doubt),),
-    ),
-    Mutant("half_commits", "half of an even cluster commits", (instead(quorum, "committed", _half_commits),)),
-    Mutant(
-        "strangers_count",
-        "acknowledgements of nodes that are no members count",
-        (around(Raft, "step", _accept_non_member_acks), instead(quorum, "committed", _count_non_members_in_quorum)),
-    ),
-    Mutant(
-        "late_acks_count",
-        "a leader counts acknowledgements of an earlier term",
-        (around(Raft, "step", _accept_old_term_acks),),
-    ),
-    Mutant(
-        "commit_not_bounded",
-        "a follower commits as far as the leader says, beyond what it has verified",
-        (around(Follower.handlers, AppendEntries, _commit_unverified),),
-    ),
-    Mutant(
-        "old_write_marks_new_bytes",
-        "the end of an earlier write makes entries count as flushed that have replaced its own",
-        (around(ReplicatedLog, "_truncate", _mark_replaced_entries_durable),),
-    ),
-    Mutant(
-        "reply_before_flush",
-        "a leader counts its own copy before it is flushed",
-        (around(Leader, "propose", _count_own_unflushed_entry),),
-    ),
-    Mutant(
-        "apply_before_flush",
-        "a replica applies what its own disk doesn't hold",
-        (around(Raft, "take_output", _apply_unflushed),),
-    ),
-    Mutant(
-        "reply_before_commit",
-        "a leader applies and answers what only its own disk holds",
-        (around(Raft, "take_output", _apply_uncommitted),),
-    ),
-    Mutant(
-        "read_before_no_op",
-        "a new leader serves reads before an entry of its term is committed",
-        (around(Leader, "before_output", _read_before_no_op_commits),),
-    ),
-    Mutant(
-        "read_without_round",
-        "a leader serves reads without asking whether it still leads",
-        (instead(HeartbeatRounds, "read", _read_without_quorum_round),),
-    ),
-    Mutant(
-        "unknown_called_dropped",
-        "a deposed leader says that commands in its log had no effect",
-        (around(Replica, "_fail_pending", _report_unknown_as_dropped),),
-    ),
-    Mutant(
-        "stale_snapshot_installed",
-        "a snapshot older than the state replaces it",
-        (
-            instead(Follower.handlers, InstallSnapshot, _accept_stale_snapshot),
-            around(SnapshotFlow, "on_chunk_stored", _restore_stale_snapshot),
-        ),
-    ),
-    Mutant(
-        "conflicting_log_kept",
-        "a log that contradicts an installed snapshot is kept after it",
-        (around(Raft, "on_snapshot_installed", _keep_conflicting_log),),
-    ),
-    Mutant(
-        "election_outruns_disk",
-        "the election timeout ignores how long a vote takes to flush",
-        (instead(replica_state, "_ELECTION_STRETCH_MAX", 1.0),),
-    ),
-)

@@ -12,7 +12,7 @@ from aegis_replication._core.protocol import wire
 from aegis_replication._core.replica.reads import Reads
 from aegis_replication._core.replica.ticking import Ticker
 from aegis_replication._core.transactions.participant import Participant
-from aegis_replication.simulation.mutants.mutant import Mutant, Patch, around, instead
+from aegis_replication.simulation.mutants.mutant import MutantGroup, around, instead
 from aegis_replication.state_machine._coordination.commands import TrackingCommands
 from aegis_replication.state_machine._coordination.history import History
 from aegis_replication.state_machine._coordination.items import expiry_of
@@ -28,156 +28,122 @@ from aegis_replication.state_machine.message import Footprint
 
 _POLL_PREFIX = encode_query(Changes(b"", None, 1))[:2]  # the length of the array, and the tag
 
+bugs = MutantGroup(scenario="coordination")
 
-def _publish_at_reserved_version(publish: Any, machine: KeyValueMachine, writes: Any, cause: int) -> Steps:
-    """Record the rows of a resolved transaction under its reserved version."""
+
+@bugs.around(KeyValueMachine, "_publish_changes", scenario="coordination-shards")
+def rows_under_reserved_version(publish: Any, machine: KeyValueMachine, writes: Any, cause: int) -> Steps:
+    """A resolved transaction enters the history under its reserved version."""
     if machine.tracked is None or not writes.is_decided:
         yield from publish(machine, writes, cause)
     else:
         yield from machine.tracked.record_changes(writes.version, writes.changes, cause)
 
 
-def _record_rolled_back_writes(roll_back: Any, machine: KeyValueMachine, changes: list[Any]) -> Any:
-    """Append the rows of writes that are rolled back."""
+@bugs.around(KeyValueMachine, "_roll_back", scenario="coordination-shards")
+def trial_leaves_rows(roll_back: Any, machine: KeyValueMachine, changes: list[Any]) -> Any:
+    """The trial of a Prepare leaves rows in the history."""
     for position, (key, before, after) in enumerate(changes if machine.tracked else ()):
         assert machine.tracked is not None, "tracking has ended"
         machine.tracked.history.append((machine.revision, position, key, before, after, 0 if after else DELETE))
     return roll_back(machine, changes)
 
 
-def _drop_history_on_split(extract: Any, history: History, is_moved: Callable[[bytes], bool]) -> Steps:
-    """Remove the rows of the keys that leave, and hand none on."""
+@bugs.around(History, "extract_moved_rows", scenario="coordination-shards")
+def split_drops_history(extract: Any, history: History, is_moved: Callable[[bytes], bool]) -> Steps:
+    """A shard that is split off has no history."""
+    # Remove the rows of the keys that leave, and hand none on.
     yield from extract(history, is_moved)
     return []
 
 
-def _expire_by_wall_clock(tick: Any, commands: TrackingCommands, state: TrackedState, command: Tick) -> Any:
-    """Take the lease clock from the entry's stamp."""
+bugs.add(
+    "lost_rows_leave_no_trace",
+    "a watch skips the trimmed changes of its own range",
+    instead(Trimmed, "lose", lambda trimmed, row: None),
+)
+bugs.add(
+    "floor_ends_all_watches",
+    "a watch below the floor is refused although its range has lost nothing",
+    instead(Trimmed, "has_lost", lambda trimmed, start, end, revision: True),
+)
+bugs.add(
+    "later_pages_read_the_present",
+    "the initial keys are read at the current revision",
+    instead(
+        TrackingQueries, "_items_at", lambda queries, state, start, end, _: queries._machine.store.items(start, end)
+    ),
+)
+
+
+@bugs.around(TrackingCommands, "_tick")
+def leases_go_by_stamps(tick: Any, commands: TrackingCommands, state: TrackedState, command: Tick) -> Any:
+    """Leases expire by the leader's wall clock."""
+    # Take the lease clock from the entry's stamp.
     return tick(commands, state, replace(command, lease_clock_ms=commands._machine.now_ms))
 
 
-def _keep_deadline(reindex: Any, state: TrackedState, key: bytes, before: Any, after: Any) -> None:
-    """Leave a key in the index of deadlines when a plain put replaces it."""
+bugs.add(
+    "no_tick_before_renew",
+    "a renewal counts from the last Tick",
+    around(Ticker, "admit", lambda admit, ticker, command: None if type(command) is Renew else admit(ticker, command)),
+)
+bugs.add(
+    "trust_counted_from_reply",
+    "a client trusts a lease from the time of the reply",
+    around(Validity, "on_acknowledged", lambda record, lease, shard, _, now_ms: record(lease, shard, now_ms, now_ms)),
+)
+bugs.add(
+    "new_leader_restarts_ttls",
+    "each leader counts the lease clock from zero",
+    around(
+        LeaseClock, "__init__", lambda init, clock, term, _, now_ms, **limits: init(clock, term, 0, now_ms, **limits)
+    ),
+)
+
+
+@bugs.around(TrackedState, "reindex")
+def put_keeps_old_deadline(reindex: Any, state: TrackedState, key: bytes, before: Any, after: Any) -> None:
+    """A plain put keeps a key's ttl."""
+    # Leave a key in the index of deadlines when a plain put replaces it.
     if after is None or any(expiry_of(after)) or not expiry_of(before)[1]:
         reindex(state, key, before, after)
 
 
-def _ignore_shared_locks(machine: Participant, key: bytes) -> bool:
-    """Return whether a transaction writes `key`."""
+@bugs.instead(Participant, "is_key_locked", scenario="coordination-shards")
+def expiry_ignores_shared_lock(machine: Participant, key: bytes) -> bool:
+    """The key of a fence expires while a prepared transaction relies on it."""
+    # Count the key as locked only if a transaction writes it.
     return machine.intents.holder(LockSet(Footprint(read=(key,)))) is not None
 
 
-def _refuse_committed_lease_write(store: Any, machine: KeyValueMachine, command: Store) -> Any:
-    """Refuse a write under an ended lease, even in a transaction that has committed."""
+@bugs.around(KeyValueMachine, "_store", scenario="coordination-shards")
+def resolve_checks_lease(store: Any, machine: KeyValueMachine, command: Store) -> Any:
+    """A shard drops its part of a committed transaction if a lease has ended."""
     if machine.tracked and command.lease and not machine.tracked.leases.get(command.lease):
         return Failure(LEASE_NOT_FOUND, "the lease has ended")
     return store(machine, command)
 
 
-def _poll_at_any_age(add: Any, reads: Reads, kind: int, body: bytes, *rest: Any) -> None:
-    """Remove the staleness bound of each poll."""
+@bugs.around(Reads, "add")
+def polls_accept_any_age(add: Any, reads: Reads, kind: int, body: bytes, *rest: Any) -> None:
+    """A stale replica answers polls."""
+    # Remove the staleness bound of each poll.
     if kind == wire.READ and (query := bytes(wire.decode_read(body)[1])).startswith(_POLL_PREFIX):
         body = wire.encode_read(wire.ANY_AGE_MS, query)
     add(reads, kind, body, *rest)
 
 
-def _hand_over_without_fence(acquired: Any, *arguments: Any) -> Acquired:
-    """Remove the holder's fence from its handoff."""
+bugs.add(
+    "late_poll_stays_parked",
+    "a poll that a stalled replica has accepted by an old time stays parked",
+    instead(Reads, "confirm_late", lambda reads, queries: reads.confirm_by_round(queries)),
+)
+
+
+@bugs.around(Recipe, "_acquired")
+def handoff_without_fence(acquired: Any, *arguments: Any) -> Acquired:
+    """A holder that has lost its lock still hands it over."""
+    # Remove the holder's fence from its handoff.
     fence, handoff = acquired(*arguments)
     return Acquired(fence, handoff and replace(handoff, conditions=handoff.conditions[1:]))
-
-
-def _mutant(name: str, leaves_out: str, patch: Patch, *, needs_shards: bool = False) -> Mutant:
-    """Return a mutant of one of the coordination scenarios."""
-    return Mutant(name, leaves_out, (patch,), scenario="coordination-shards" if needs_shards else "coordination")
-
-
-COORDINATION_MUTANTS = (
-    _mutant(
-        "rows_under_reserved_version",
-        "a resolved transaction enters the history under its reserved version",
-        around(KeyValueMachine, "_publish_changes", _publish_at_reserved_version),
-        needs_shards=True,
-    ),
-    _mutant(
-        "trial_leaves_rows",
-        "the trial of a Prepare leaves rows in the history",
-        around(KeyValueMachine, "_roll_back", _record_rolled_back_writes),
-        needs_shards=True,
-    ),
-    _mutant(
-        "split_drops_history",
-        "a shard that is split off has no history",
-        around(History, "extract_moved_rows", _drop_history_on_split),
-        needs_shards=True,
-    ),
-    _mutant(
-        "lost_rows_leave_no_trace",
-        "a watch skips the trimmed changes of its own range",
-        instead(Trimmed, "lose", lambda trimmed, row: None),
-    ),
-    _mutant(
-        "floor_ends_all_watches",
-        "a watch below the floor is refused although its range has lost nothing",
-        instead(Trimmed, "has_lost", lambda trimmed, start, end, revision: True),
-    ),
-    _mutant(
-        "later_pages_read_the_present",
-        "the initial keys are read at the current revision",
-        instead(
-            TrackingQueries, "_items_at", lambda queries, state, start, end, _: queries._machine.store.items(start, end)
-        ),
-    ),
-    _mutant(
-        "leases_go_by_stamps",
-        "leases expire by the leader's wall clock",
-        around(TrackingCommands, "_tick", _expire_by_wall_clock),
-    ),
-    _mutant(
-        "no_tick_before_renew",
-        "a renewal counts from the last Tick",
-        around(
-            Ticker, "admit", lambda admit, ticker, command: None if type(command) is Renew else admit(ticker, command)
-        ),
-    ),
-    _mutant(
-        "trust_counted_from_reply",
-        "a client trusts a lease from the time of the reply",
-        around(
-            Validity, "on_acknowledged", lambda record, lease, shard, _, now_ms: record(lease, shard, now_ms, now_ms)
-        ),
-    ),
-    _mutant(
-        "new_leader_restarts_ttls",
-        "each leader counts the lease clock from zero",
-        around(
-            LeaseClock,
-            "__init__",
-            lambda init, clock, term, _, now_ms, **limits: init(clock, term, 0, now_ms, **limits),
-        ),
-    ),
-    _mutant("put_keeps_old_deadline", "a plain put keeps a key's ttl", around(TrackedState, "reindex", _keep_deadline)),
-    _mutant(
-        "expiry_ignores_shared_lock",
-        "the key of a fence expires while a prepared transaction relies on it",
-        instead(Participant, "is_key_locked", _ignore_shared_locks),
-        needs_shards=True,
-    ),
-    _mutant(
-        "resolve_checks_lease",
-        "a shard drops its part of a committed transaction if a lease has ended",
-        around(KeyValueMachine, "_store", _refuse_committed_lease_write),
-        needs_shards=True,
-    ),
-    _mutant("polls_accept_any_age", "a stale replica answers polls", around(Reads, "add", _poll_at_any_age)),
-    _mutant(
-        "late_poll_stays_parked",
-        "a poll that a stalled replica has accepted by an old time stays parked",
-        instead(Reads, "confirm_late", lambda reads, queries: reads.confirm_by_round(queries)),
-    ),
-    _mutant(
-        "handoff_without_fence",
-        "a holder that has lost its lock still hands it over",
-        around(Recipe, "_acquired", _hand_over_without_fence),
-    ),
-)

@@ -23,20 +23,21 @@ from aegis_replication._core.consensus.transition import Transition
 from aegis_replication._core.engine.engine import ReplicationEngine
 from aegis_replication._core.replica.commands import Commands
 from aegis_replication.log import HardState, ReplicatedLog
-from aegis_replication.simulation.mutants.mutant import Mutant, around, instead
+from aegis_replication.simulation.mutants.mutant import MutantGroup, around, instead
+
+bugs = MutantGroup()
+
 
 # --- when a change may begin ----------------------------------------------------------------------------------------
 
 
-def _change_before_own_term_commit(change_refusal: Any, membership: Membership) -> str:
+@bugs.around(Membership, "change_refusal")
+def change_before_own_commit(change_refusal: Any, membership: Membership) -> str:
+    """A new leader changes members before it has committed an entry of its own term."""
     first_own, membership._first_own = membership._first_own, 0
     why_not: str = change_refusal(membership)
     membership._first_own = first_own
     return why_not
-
-
-def _change_at_any_time(membership: Membership) -> str:
-    return "no own entry is committed" if membership._state.log.committed < membership._first_own else ""
 
 
 def _decide_anything(decide: Any, membership: Membership, change: MemberChange, **options: Any) -> Any:
@@ -44,7 +45,21 @@ def _decide_anything(decide: Any, membership: Membership, change: MemberChange, 
     return None if state.configuration.is_joint else decide(membership, change, **options)
 
 
-def _leave_at_once(next_step: Any, membership: Membership) -> Configuration | None:
+@bugs.instead(Membership, "change_refusal", also=around(Membership, "decide", _decide_anything))
+def two_changes_pending(membership: Membership) -> str:
+    """A change of members begins while another one isn't committed."""
+    return "no own entry is committed" if membership._state.log.committed < membership._first_own else ""
+
+
+def _append_and_step(append: Any, leader: Leader, configuration: Configuration) -> Any:
+    entry = append(leader, configuration)
+    leader._is_membership_step_due = True
+    return entry
+
+
+@bugs.around(Membership, "next_step", also=around(Leader, "_append", _append_and_step))
+def joint_left_at_once(next_step: Any, membership: Membership) -> Configuration | None:
+    """A joint configuration is left before it is committed."""
     state = membership._state
     if not state.configuration.is_joint or state.log.committed < membership._first_own:
         return next_step(membership)  # type: ignore[no-any-return]
@@ -56,17 +71,12 @@ def _leave_at_once(next_step: Any, membership: Membership) -> Configuration | No
     return wanted
 
 
-def _append_and_step(append: Any, leader: Leader, configuration: Configuration) -> Any:
-    entry = append(leader, configuration)
-    leader._is_membership_step_due = True
-    return entry
-
-
 # --- who counts -----------------------------------------------------------------------------------------------------
 
 
-def _count_learners(commit: Any, leader: Leader) -> None:
-    """Count the acknowledgements of learners toward the voters' majority."""
+@bugs.around(Leader, "_commit")
+def learner_counts(commit: Any, leader: Leader) -> None:
+    """A learner's acknowledgement commits."""
     configuration = leader.state.configurations.current
     held = sorted([leader.replication.matches.get(node, 0) for node in configuration.members], reverse=True)
     index = held[len(configuration.voters) // 2]
@@ -75,14 +85,17 @@ def _count_learners(commit: Any, leader: Leader) -> None:
         leader.state.log.commit_to(index)
 
 
-def _commit_without_old_voters(
+@bugs.instead(leading, "jointly_committed")
+def new_half_commits(
     voters: Collection[NodeId], outgoing: Collection[NodeId], matches: Mapping[NodeId, LogIndex]
 ) -> LogIndex:
+    """In a joint configuration the new half commits alone."""
     return quorum.committed(voters, matches)
 
 
-def _count_removed_leader(commit: Any, leader: Leader) -> None:
-    """Count a leader that isn't a voter toward the majority."""
+@bugs.around(Leader, "_commit")
+def removed_leader_counts(commit: Any, leader: Leader) -> None:
+    """A leader that is no voter any more counts itself."""
     state = leader.state
     configuration = state.configurations.current
     if configuration.is_voter(state.node) or configuration.is_joint:
@@ -96,43 +109,63 @@ def _count_removed_leader(commit: Any, leader: Leader) -> None:
         state.log.commit_to(index)
 
 
-def _treat_learner_as_caught_up(check_catching_up: Any, progress: Progress, *arguments: Any) -> None:
+@bugs.around(Progress, "check_catching_up")
+def lagging_learner_promoted(check_catching_up: Any, progress: Progress, *arguments: Any) -> None:
+    """A learner becomes a voter before it has caught up."""
     check_catching_up(progress, *arguments)
     progress.has_caught_up = True
 
 
-def _keep_truncated_configuration(stack: ConfigurationStack, log: ReplicatedLog) -> bool:
+@bugs.instead(ConfigurationStack, "roll_back")
+def configuration_not_rolled_back(stack: ConfigurationStack, log: ReplicatedLog) -> bool:
+    """A configuration stays in force although its entry was cut away."""
     return False
 
 
-def _keep_leading_after_removal(take_step: Any, leader: Leader) -> Transition | None:
+@bugs.around(Leader, "_advance_membership_change")
+def removed_leader_stays(take_step: Any, leader: Leader) -> Transition | None:
+    """A leader whose removal is committed goes on leading."""
     if leader.membership.is_leader_removed:
         return None
     transition: Transition | None = take_step(leader)
     return transition
 
 
+bugs.add(
+    "refusal_not_heard",
+    "a leader that was removed while it was cut off takes no notice of those who refuse it",
+    instead(Leader, "on_refused", lambda leader: None),
+)
+
 # --- disks made anew ------------------------------------------------------------------------------------------------
 
 
-def _accept_any_incarnation(stack: ConfigurationStack, node: NodeId, peer_info: PeerInfo) -> None:
-    return None
+@bugs.instead(ConfigurationStack, "member_refusal")
+def wiped_voter_votes(stack: ConfigurationStack, node: NodeId, peer_info: PeerInfo) -> None:
+    """A voter with a wiped disk is accepted as its earlier incarnation."""
+    return
 
 
 # --- data of another cluster ----------------------------------------------------------------------------------------
 
 
-def _accept_any_cluster_id(peer_refusal: Any, engine: ReplicationEngine, node: NodeId, peer_info: PeerInfo) -> Any:
+@bugs.around(ReplicationEngine, "peer_refusal")
+def origin_not_asked(peer_refusal: Any, engine: ReplicationEngine, node: NodeId, peer_info: PeerInfo) -> Any:
+    """A node is taken in although its data is of another cluster."""
     return peer_refusal(engine, node, msgspec.structs.replace(peer_info, origin=0))
 
 
-def _forget_cluster_id_on_start(
+@bugs.around(PersistentState, "__init__")
+def origin_forgotten(
     begin: Any, state: PersistentState, node: Any, group: Any, now_ms: float, hard_state: HardState, log: Any
 ) -> None:
+    """A node that has just started doesn't know which cluster its data is of."""
     begin(state, node, group, now_ms, msgspec.structs.replace(hard_state, origin=0), log)
 
 
-def _take_origin_from_old_entries(note_origin: Any, state: ReplicaState) -> None:
+@bugs.around(ReplicaState, "adopt_cluster_id")
+def origin_by_first_entries(note_origin: Any, state: ReplicaState) -> None:
+    """A new node takes its cluster id from entries that predate a recovery."""
     leader, state.leader = state.leader, state.node
     note_origin(state)
     state.leader = leader
@@ -141,11 +174,21 @@ def _take_origin_from_old_entries(note_origin: Any, state: ReplicaState) -> None
 # --- handing over ---------------------------------------------------------------------------------------------------
 
 
-def _send_at_once(leadership_transfer: LeadershipTransfer, progress: Progress | None, last_index: LogIndex) -> bool:
+@bugs.instead(LeadershipTransfer, "may_send_timeout_now")
+def handover_without_catch_up(
+    leadership_transfer: LeadershipTransfer, progress: Progress | None, last_index: LogIndex
+) -> bool:
+    """A leader transfers leadership to a node that doesn't hold the whole log."""
     return not leadership_transfer.is_sent and progress is not None
 
 
-def _propose_on(propose: Any, leader: Leader, *arguments: Any, **options: Any) -> Any:
+def _may_always_propose(may_propose: Any, commands: Commands) -> bool:
+    return not commands.write_in_flight and commands._raft.is_leader
+
+
+@bugs.around(Leader, "propose", also=around(Commands, "may_propose", _may_always_propose))
+def proposals_while_handing_over(propose: Any, leader: Leader, *arguments: Any, **options: Any) -> Any:
+    """A leader accepts proposals during a leadership transfer."""
     leadership_transfer, leader.leadership_transfer = leader.leadership_transfer, None
     try:
         return propose(leader, *arguments, **options)
@@ -153,26 +196,37 @@ def _propose_on(propose: Any, leader: Leader, *arguments: Any, **options: Any) -
         leader.leadership_transfer = leadership_transfer
 
 
-def _stand_only_if_sole_voter(state: ReplicaState) -> bool:
+@bugs.instead(voting, "_is_last_resort")
+def priority_0_never_stands(state: ReplicaState) -> bool:
+    """A node of priority 0 doesn't stand for election, however long nobody else leads."""
     return state.configuration.voters == (state.node,) and not state.configuration.is_joint
 
 
-def _may_always_propose(may_propose: Any, commands: Commands) -> bool:
-    return not commands.write_in_flight and commands._raft.is_leader
+bugs.add(
+    "founded_without_asking",
+    "initial voters whose directories are new elect one another without asking who holds entries",
+    instead(Bootstrap, "may_elect", lambda bootstrap_guard, last_index, now_ms, *, is_known: True),
+)
 
 
-def _elect_despite_refusal(bootstrap_guard: Bootstrap, last_index: LogIndex, now_ms: float, *, is_known: bool) -> bool:
+@bugs.instead(Bootstrap, "may_elect")
+def refused_founder_elects(bootstrap_guard: Bootstrap, last_index: LogIndex, now_ms: float, *, is_known: bool) -> bool:
+    """A node with a new directory helps to elect a leader although others know it with another one."""
     return last_index > 1 or bootstrap_guard.may_bootstrap(now_ms)
 
 
-def _bootstrap_without_listening(has_asked: Any, bootstrap_guard: Bootstrap, now_ms: float) -> bool:
+@bugs.around(Bootstrap, "has_all_reports")
+def founded_without_listening(has_asked: Any, bootstrap_guard: Bootstrap, now_ms: float) -> bool:
+    """An empty node without a peer list bootstraps before members of an earlier cluster can connect."""
     return bootstrap_guard.is_alone or has_asked(bootstrap_guard, now_ms)
 
 
 # --- a newer format -------------------------------------------------------------------------------------------------
 
 
-def _raise_format_by_majority(configuration: Configuration, peer_infos: Mapping[NodeId, PeerInfo]) -> Configuration:
+@bugs.instead(changing, "raise_format")
+def format_raised_by_majority(configuration: Configuration, peer_infos: Mapping[NodeId, PeerInfo]) -> Configuration:
+    """A leader turns to a format that a majority of the members knows, and not all."""
     wanted = configuration.format + 1
     able = [node for node, told in peer_infos.items() if told.format_highest >= wanted]
     if 2 * len(configuration.members.intersection(able)) > len(configuration.members):
@@ -180,118 +234,10 @@ def _raise_format_by_majority(configuration: Configuration, peer_infos: Mapping[
     return configuration
 
 
-def _raise_format_ignoring_absent(raise_format: Any, configuration: Configuration, peer_infos: Any) -> Configuration:
+@bugs.around(changing, "raise_format")
+def format_raised_without_absent(raise_format: Any, configuration: Configuration, peer_infos: Any) -> Configuration:
+    """A leader raises the format without waiting for absent members."""
     members = tuple(node for node in configuration.members if node in peer_infos)
     here = msgspec.structs.replace(configuration, voters=members, outgoing=(), learners=())
     wanted = raise_format(here, peer_infos).format
     return configuration if wanted == configuration.format else msgspec.structs.replace(configuration, format=wanted)
-
-
-MEMBERSHIP_MUTANTS = (
-    Mutant(
-        "change_before_own_commit",
-        "a new leader changes members before it has committed an entry of its own term",
-        (around(Membership, "change_refusal", _change_before_own_term_commit),),
-    ),
-    Mutant(
-        "two_changes_pending",
-        "a change of members begins while another one isn't committed",
-        (instead(Membership, "change_refusal", _change_at_any_time), around(Membership, "decide", _decide_anything)),
-    ),
-    Mutant(
-        "joint_left_at_once",
-        "a joint configuration is left before it is committed",
-        (around(Membership, "next_step", _leave_at_once), around(Leader, "_append", _append_and_step)),
-    ),
-    Mutant("learner_counts", "a learner's acknowledgement commits", (around(Leader, "_commit", _count_learners),)),
-    Mutant(
-        "new_half_commits",
-        "in a joint configuration the new half commits alone",
-        (instead(leading, "jointly_committed", _commit_without_old_voters),),
-    ),
-    Mutant(
-        "removed_leader_counts",
-        "a leader that is no voter any more counts itself",
-        (around(Leader, "_commit", _count_removed_leader),),
-    ),
-    Mutant(
-        "removed_leader_stays",
-        "a leader whose removal is committed goes on leading",
-        (around(Leader, "_advance_membership_change", _keep_leading_after_removal),),
-    ),
-    Mutant(
-        "refusal_not_heard",
-        "a leader that was removed while it was cut off takes no notice of those who refuse it",
-        (instead(Leader, "on_refused", lambda leader: None),),
-    ),
-    Mutant(
-        "lagging_learner_promoted",
-        "a learner becomes a voter before it has caught up",
-        (around(Progress, "check_catching_up", _treat_learner_as_caught_up),),
-    ),
-    Mutant(
-        "configuration_not_rolled_back",
-        "a configuration stays in force although its entry was cut away",
-        (instead(ConfigurationStack, "roll_back", _keep_truncated_configuration),),
-    ),
-    Mutant(
-        "wiped_voter_votes",
-        "a voter with a wiped disk is accepted as its earlier incarnation",
-        (instead(ConfigurationStack, "member_refusal", _accept_any_incarnation),),
-    ),
-    Mutant(
-        "origin_not_asked",
-        "a node is taken in although its data is of another cluster",
-        (around(ReplicationEngine, "peer_refusal", _accept_any_cluster_id),),
-    ),
-    Mutant(
-        "origin_forgotten",
-        "a node that has just started doesn't know which cluster its data is of",
-        (around(PersistentState, "__init__", _forget_cluster_id_on_start),),
-    ),
-    Mutant(
-        "origin_by_first_entries",
-        "a new node takes its cluster id from entries that predate a recovery",
-        (around(ReplicaState, "adopt_cluster_id", _take_origin_from_old_entries),),
-    ),
-    Mutant(
-        "handover_without_catch_up",
-        "a leader transfers leadership to a node that doesn't hold the whole log",
-        (instead(LeadershipTransfer, "may_send_timeout_now", _send_at_once),),
-    ),
-    Mutant(
-        "proposals_while_handing_over",
-        "a leader accepts proposals during a leadership transfer",
-        (around(Leader, "propose", _propose_on), around(Commands, "may_propose", _may_always_propose)),
-    ),
-    Mutant(
-        "priority_0_never_stands",
-        "a node of priority 0 doesn't stand for election, however long nobody else leads",
-        (instead(voting, "_is_last_resort", _stand_only_if_sole_voter),),
-    ),
-    Mutant(
-        "founded_without_asking",
-        "initial voters whose directories are new elect one another without asking who holds entries",
-        (instead(Bootstrap, "may_elect", lambda bootstrap_guard, last_index, now_ms, *, is_known: True),),
-    ),
-    Mutant(
-        "founded_without_listening",
-        "an empty node without a peer list bootstraps before members of an earlier cluster can connect",
-        (around(Bootstrap, "has_all_reports", _bootstrap_without_listening),),
-    ),
-    Mutant(
-        "refused_founder_elects",
-        "a node with a new directory helps to elect a leader although others know it with another one",
-        (instead(Bootstrap, "may_elect", _elect_despite_refusal),),
-    ),
-    Mutant(
-        "format_raised_by_majority",
-        "a leader turns to a format that a majority of the members knows, and not all",
-        (instead(changing, "raise_format", _raise_format_by_majority),),
-    ),
-    Mutant(
-        "format_raised_without_absent",
-        "a leader raises the format without waiting for absent members",
-        (around(changing, "raise_format", _raise_format_ignoring_absent),),
-    ),
-)

@@ -1,9 +1,12 @@
-"""Temporary patches that inject a bug into production code."""
+"""Temporary patches that inject a bug into production code, and the decorators that declare them."""
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from inspect import Parameter, signature
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypedDict, TypeVar, Unpack
+
+_Function = TypeVar("_Function", bound=Callable[..., Any])
 
 
 class Patch(NamedTuple):
@@ -49,6 +52,54 @@ class Mutant(NamedTuple):
             for patch in self.patches:
                 stack.enter_context(patch.applied())
             yield
+
+
+class RunDefaults(TypedDict, total=False):
+    """The fields of `Mutant` that select its runs."""
+
+    shards: int
+    transactions: bool
+    crdt: bool
+    scenario: str
+
+
+class MutantGroup:
+    """The mutants that one module declares. Each declaration can override the group's `defaults`.
+
+    A decorated function gives the mutant its name, and its one-sentence docstring is the description. `also` is a
+    second patch that the bug needs.
+    """
+
+    def __init__(self, **defaults: Unpack[RunDefaults]) -> None:
+        self.mutants: list[Mutant] = []
+        self._defaults = defaults
+
+    def add(self, name: str, leaves_out: str, *patches: Patch, **overrides: Unpack[RunDefaults]) -> None:
+        """Declare a mutant that needs no function of its own."""
+        self.mutants.append(Mutant(name, leaves_out, patches, **self._defaults | overrides))
+
+    def instead(
+        self, owner: Any, name: Any, *, also: Patch | None = None, **overrides: Unpack[RunDefaults]
+    ) -> Callable[[_Function], _Function]:
+        """Declare a mutant whose function replaces `name` in `owner`."""
+        return self._decorator(partial(instead, owner, name), also, overrides)
+
+    def around(
+        self, owner: Any, name: Any, *, also: Patch | None = None, **overrides: Unpack[RunDefaults]
+    ) -> Callable[[_Function], _Function]:
+        """Declare a mutant whose function wraps `name` in `owner`, and receives the original as its first argument."""
+        return self._decorator(partial(around, owner, name), also, overrides)
+
+    def _decorator(
+        self, make_patch: Callable[[Any], Patch], also: Patch | None, overrides: RunDefaults
+    ) -> Callable[[_Function], _Function]:
+        def declare(function: _Function) -> _Function:
+            sentence = function.__doc__ or ""  # python -OO removes docstrings
+            clause = sentence[:1].lower() + sentence[1:].removesuffix(".")
+            self.add(function.__name__, clause, make_patch(function), *([also] if also else []), **overrides)
+            return function
+
+        return declare
 
 
 def instead(owner: Any, name: Any, replacement: Any) -> Patch:

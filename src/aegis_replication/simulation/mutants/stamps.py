@@ -2,30 +2,19 @@
 
 from aegis_replication._core.replica.stamps import StampClock, SteadyWallClock
 from aegis_replication.events import ClockLeapt
-from aegis_replication.simulation.mutants.mutant import Mutant, instead
+from aegis_replication.simulation.mutants.mutant import MutantGroup, instead
+
+bugs = MutantGroup()
 
 
-def _follow_wall_clock_jumps(clock: SteadyWallClock, now_ms: float, wall_ms: int) -> ClockLeapt | None:
+@bugs.instead(SteadyWallClock, "tick")
+def leap_followed_at_once(clock: SteadyWallClock, now_ms: float, wall_ms: int) -> ClockLeapt | None:
+    """Stamps follow the wall clock when it leaps, though it may be put right a moment later."""
     clock.ms = wall_ms
     return None
 
 
-def _stall_stamps_when_ahead(clock: StampClock, now_ms: float, least_ms: int) -> int:
+@bugs.instead(StampClock, "advance", also=instead(SteadyWallClock, "tick", leap_followed_at_once))
+def time_stands_still(clock: StampClock, now_ms: float, least_ms: int) -> int:
+    """Stamps that are ahead of the wall clock wait until it has caught up."""
     return least_ms
-
-
-STAMP_MUTANTS = (
-    Mutant(
-        "leap_followed_at_once",
-        "stamps follow the wall clock when it leaps, though it may be put right a moment later",
-        (instead(SteadyWallClock, "tick", _follow_wall_clock_jumps),),
-    ),
-    Mutant(
-        "time_stands_still",
-        "stamps that are ahead of the wall clock wait until it has caught up",
-        (
-            instead(StampClock, "advance", _stall_stamps_when_ahead),
-            instead(SteadyWallClock, "tick", _follow_wall_clock_jumps),
-        ),
-    ),
-)

@@ -11,7 +11,7 @@ from aegis_replication._core.replica.restoring import MachineStart
 from aegis_replication.errors import CorruptRecord, DiskFull
 from aegis_replication.log import NOTHING, Entry, EntryId, RecoveredGroup, ReplicatedLog
 from aegis_replication.log.damage import Stage
-from aegis_replication.simulation.mutants.mutant import Mutant, around, instead
+from aegis_replication.simulation.mutants.mutant import MutantGroup, around, instead
 from aegis_replication.state_machine.base import Machine
 from aegis_replication.storage import records as record_format
 from aegis_replication.storage import recovery, wal_opening
@@ -26,16 +26,21 @@ from aegis_replication.storage.snapshot_writing import AppendedFile
 from aegis_replication.storage.snapshots import FileSnapshots
 from aegis_replication.storage.wal import Wal
 
+bugs = MutantGroup()
 
-def _write_plainly(write_gathered: Any, wal: Wal, *, durable: bool) -> None:
-    """Report writes as durable without flushing them."""
+
+@bugs.around(Wal, "write_buffered")
+def log_not_flushed(write_gathered: Any, wal: Wal, *, durable: bool) -> None:
+    """The log is written and not flushed."""
     write_gathered(wal, durable=False)
     if durable:
         wal._mark_flushed(wal.end)
 
 
-def _retry_failed_flush(write_gathered: Any, wal: Wal, *, durable: bool) -> None:
-    """Retry a failed flush. The retry falsely succeeds, because the system has marked the lost pages clean."""
+@bugs.around(Wal, "write_buffered")
+def failed_flush_repeated(write_gathered: Any, wal: Wal, *, durable: bool) -> None:
+    """A flush that failed is tried again, instead of stopping the node."""
+    # Retry a failed flush. The retry falsely succeeds, because the system has marked the lost pages clean.
     try:
         write_gathered(wal, durable=durable)
     except OSError:
@@ -45,8 +50,9 @@ def _retry_failed_flush(write_gathered: Any, wal: Wal, *, durable: bool) -> None
         wal._sync()
 
 
-def _ignore_disk_full_error(write_gathered: Any, wal: Wal, *, durable: bool) -> None:
-    """Discard writes that fail on a full disk, and report them as durable."""
+@bugs.around(Wal, "write_buffered")
+def written_without_room(write_gathered: Any, wal: Wal, *, durable: bool) -> None:
+    """A write that failed on a full disk counts as written."""
     try:
         write_gathered(wal, durable=durable)
     except DiskFull:
@@ -54,31 +60,57 @@ def _ignore_disk_full_error(write_gathered: Any, wal: Wal, *, durable: bool) -> 
         wal._mark_flushed(wal.end)
 
 
-def _never_regain_disk_space(wal: Wal) -> None:
+@bugs.instead(Wal, "regain_space")
+def full_for_ever(wal: Wal) -> None:
+    """A full disk is never checked for free space again."""
     raise DiskFull("the disk was full once")
 
 
-def _treat_damage_as_torn_write(end: Position, leftovers: Sequence[Header]) -> Header | None:
+@bugs.instead(recovery, "proof_of_flush")
+def damage_taken_for_torn(end: Position, leftovers: Sequence[Header]) -> Header | None:
+    """Any bad record ends the log, also one that was flushed."""
     return None
 
 
-def _treat_torn_write_as_damage(end: Position, leftovers: Sequence[Header]) -> Header | None:
+@bugs.instead(recovery, "proof_of_flush")
+def torn_taken_for_damage(end: Position, leftovers: Sequence[Header]) -> Header | None:
+    """A bad record counts as damage as soon as a good one follows it."""
     return leftovers[0] if leftovers else None
+
+
+bugs.add(
+    "torn_record_believed",
+    "a record counts as soon as its header is whole",
+    instead(recovery, "body_fault", lambda header, data: None),
+)
 
 
 def _follow_anything(header: Header, previous: int | None) -> bool:
     return True
 
 
-def _keep_torn_tail(files: Files, segments: SegmentFiles, chain: recovery.Chain) -> None:
-    pass
+@bugs.instead(wal_opening, "cut_unfinished_write")
+def tail_not_cut(files: Files, segments: SegmentFiles, chain: recovery.Chain) -> None:
+    """Data past the log's end after a crash is left in place."""
 
 
-def _in_any_segment(of_segment: int, of_offset: int, segment: int, offset: int) -> bool:
+bugs.add(
+    "tail_believed",
+    "data past the log's end is left in place, and records don't say which one they were written after",
+    instead(wal_opening, "cut_unfinished_write", tail_not_cut),
+    instead(recovery, "follows", _follow_anything),
+)
+
+
+@bugs.instead(record_format, "is_in_place", also=instead(recovery, "follows", _follow_anything))
+def old_segment_believed(of_segment: int, of_offset: int, segment: int, offset: int) -> bool:
+    """Records of a segment's earlier life are taken for part of the log."""
     return of_offset == offset
 
 
-def _lose_vote_on_recycling(recycler: Recycler, oldest: int, group: GroupId, records: GroupRecords) -> int:
+@bugs.instead(Recycler, "_rewrite_hard_state")
+def vote_not_carried(recycler: Recycler, oldest: int, group: GroupId, records: GroupRecords) -> int:
+    """A segment is used again although the newest term and vote lie in it."""
     position, size = records.hard_place
     state = records.hard_state
     if position >> 32 != oldest or state is None:
@@ -89,9 +121,11 @@ def _lose_vote_on_recycling(recycler: Recycler, oldest: int, group: GroupId, rec
     return size
 
 
-def _lose_entries_on_recycling(
+@bugs.instead(Recycler, "_rewrite_entry")
+def entries_not_carried(
     recycler: Recycler, handle: int, oldest: int, group: GroupId, records: GroupRecords, index: int
 ) -> int:
+    """A segment is used again although entries without a snapshot lie in it."""
     at = index - records.base.index - 1
     if not 0 <= at < len(records.places) or records.places[at] >> 32 != oldest:
         return 0
@@ -99,11 +133,34 @@ def _lose_entries_on_recycling(
     return records.entry_sizes[at]
 
 
-def _starve_recycling(free_oldest: Any, recycler: Recycler) -> bool:
+bugs.add(
+    "freed_before_flush",
+    "a segment is used again before what was carried out of it is flushed",
+    instead(Recycler, "_log_segment_obsolete", lambda recycler, oldest: True),
+)
+
+
+@bugs.around(Recycler, "_free_oldest")
+def recycling_starved(free_oldest: Any, recycler: Recycler) -> bool:
+    """No segment is freed while background flushes follow each other without a pause."""
     return not recycler._wal.is_flushing_in_background and free_oldest(recycler)
 
 
-def _recycle_before_flush_ends(flush_to: Any, recycler: Recycler, end: Position) -> bool:
+bugs.add(
+    "recycling_outrun",
+    "a step of recycling does the same work however much was written",
+    instead(Recycler, "_catch_up", lambda recycler, start, end: None),
+)
+bugs.add(
+    "snapshot_not_flushed",
+    "the log is cut although the snapshot's bytes are not flushed",
+    instead(AppendedFile, "sync", lambda file: None),
+)
+
+
+@bugs.around(Recycler, "_flush_to")
+def freed_during_flush(flush_to: Any, recycler: Recycler, end: Position) -> bool:
+    """A segment is freed before the background flush of its carried records has ended."""
     flush_to(recycler, end)
     return True
 
@@ -121,7 +178,9 @@ class _WithoutDirectorySync:
         pass
 
 
-def _skip_snapshot_directory_sync(publish: Any, snapshots: FileSnapshots, *arguments: Any) -> None:
+@bugs.around(FileSnapshots, "publish")
+def snapshot_name_not_flushed(publish: Any, snapshots: FileSnapshots, *arguments: Any) -> None:
+    """The log is cut although the snapshot's name is not flushed."""
     files = snapshots._files
     snapshots._files = _WithoutDirectorySync(files)
     try:
@@ -130,19 +189,27 @@ def _skip_snapshot_directory_sync(publish: Any, snapshots: FileSnapshots, *argum
         snapshots._files = files
 
 
-def _count_damaged_as_durable(log: ReplicatedLog) -> None:
+@bugs.instead(ReplicatedLog, "_update_durable")
+def damaged_entry_counts(log: ReplicatedLog) -> None:
+    """A damaged entry is acknowledged and applied as if it were whole."""
     log.durable = log._written_index
 
 
-def _lead_with_damaged_log(state: ReplicaState) -> bool:
+@bugs.instead(voting, "may_lead")
+def damaged_node_leads(state: ReplicaState) -> bool:
+    """A node stands for election although entries of its log are damaged."""
     return state.config.priority > 0 and state.configurations.may_vote(state.node)
 
 
-def _lead_with_damaged_snapshot(state: ReplicaState) -> bool:
-    return not state.log.is_damaged and _lead_with_damaged_log(state)
+@bugs.instead(voting, "may_lead")
+def node_without_state_leads(state: ReplicaState) -> bool:
+    """A node stands for election although its snapshot is damaged."""
+    return not state.log.is_damaged and damaged_node_leads(state)
 
 
-def _skip_snapshot_checksums(reader: SnapshotReader) -> Iterator[bytes]:
+@bugs.instead(SnapshotReader, "pieces")
+def damaged_snapshot_believed(reader: SnapshotReader) -> Iterator[bytes]:
+    """The pieces of a snapshot are taken as they are read."""
     offset, end = len(reader._head), reader.size - TRAILER_BYTES
     while offset < end:
         size, _ = PIECE.unpack(reader._read(PIECE.size, offset))
@@ -150,9 +217,11 @@ def _skip_snapshot_checksums(reader: SnapshotReader) -> Iterator[bytes]:
         offset += PIECE.size + size
 
 
-def _use_damaged_snapshot(
+@bugs.around(replica, "restore_machine")
+def damaged_state_used(
     stand: Any, machine: Machine, group: GroupId, recovered: RecoveredGroup, pieces: Any, size_bytes: int
 ) -> Any:
+    """A node whose snapshot is damaged goes on with what could be read of it."""
     try:
         return stand(machine, group, recovered, pieces, size_bytes)
     except CorruptRecord:
@@ -163,136 +232,20 @@ def _is_entry_missing(log: ReplicatedLog, index: LogIndex) -> bool:
     return log.damage.stages.get(index) is Stage.MISSING
 
 
-def _has_that_index(log: ReplicatedLog, entry: EntryId) -> bool:
-    return log.first <= entry.index <= log.last_index and not _is_entry_missing(log, entry.index)
-
-
 def _take_any(repair: Any, log: ReplicatedLog, entry: Entry) -> Any:
     if _is_entry_missing(log, entry.index):
         log._entries[entry.index - log.first] = entry
     return repair(log, entry)
 
 
-STORAGE_MUTANTS = (
-    Mutant("log_not_flushed", "the log is written and not flushed", (around(Wal, "write_buffered", _write_plainly),)),
-    Mutant(
-        "failed_flush_repeated",
-        "a flush that failed is tried again, instead of stopping the node",
-        (around(Wal, "write_buffered", _retry_failed_flush),),
-    ),
-    Mutant(
-        "written_without_room",
-        "a write that failed on a full disk counts as written",
-        (around(Wal, "write_buffered", _ignore_disk_full_error),),
-    ),
-    Mutant(
-        "full_for_ever",
-        "a full disk is never checked for free space again",
-        (instead(Wal, "regain_space", _never_regain_disk_space),),
-    ),
-    Mutant(
-        "damage_taken_for_torn",
-        "any bad record ends the log, also one that was flushed",
-        (instead(recovery, "proof_of_flush", _treat_damage_as_torn_write),),
-    ),
-    Mutant(
-        "torn_taken_for_damage",
-        "a bad record counts as damage as soon as a good one follows it",
-        (instead(recovery, "proof_of_flush", _treat_torn_write_as_damage),),
-    ),
-    Mutant(
-        "torn_record_believed",
-        "a record counts as soon as its header is whole",
-        (instead(recovery, "body_fault", lambda header, data: None),),
-    ),
-    Mutant(
-        "tail_not_cut",
-        "data past the log's end after a crash is left in place",
-        (instead(wal_opening, "cut_unfinished_write", _keep_torn_tail),),
-    ),
-    Mutant(
-        "tail_believed",
-        "data past the log's end is left in place, and records don't say which one they were written after",
-        (instead(wal_opening, "cut_unfinished_write", _keep_torn_tail), instead(recovery, "follows", _follow_anything)),
-    ),
-    Mutant(
-        "old_segment_believed",
-        "records of a segment's earlier life are taken for part of the log",
-        (instead(record_format, "is_in_place", _in_any_segment), instead(recovery, "follows", _follow_anything)),
-    ),
-    Mutant(
-        "vote_not_carried",
-        "a segment is used again although the newest term and vote lie in it",
-        (instead(Recycler, "_rewrite_hard_state", _lose_vote_on_recycling),),
-    ),
-    Mutant(
-        "entries_not_carried",
-        "a segment is used again although entries without a snapshot lie in it",
-        (instead(Recycler, "_rewrite_entry", _lose_entries_on_recycling),),
-    ),
-    Mutant(
-        "freed_before_flush",
-        "a segment is used again before what was carried out of it is flushed",
-        (instead(Recycler, "_log_segment_obsolete", lambda recycler, oldest: True),),
-    ),
-    Mutant(
-        "freed_during_flush",
-        "a segment is freed before the background flush of its carried records has ended",
-        (around(Recycler, "_flush_to", _recycle_before_flush_ends),),
-    ),
-    Mutant(
-        "recycling_starved",
-        "no segment is freed while background flushes follow each other without a pause",
-        (around(Recycler, "_free_oldest", _starve_recycling),),
-    ),
-    Mutant(
-        "recycling_outrun",
-        "a step of recycling does the same work however much was written",
-        (instead(Recycler, "_catch_up", lambda recycler, start, end: None),),
-    ),
-    Mutant(
-        "snapshot_not_flushed",
-        "the log is cut although the snapshot's bytes are not flushed",
-        (instead(AppendedFile, "sync", lambda file: None),),
-    ),
-    Mutant(
-        "snapshot_name_not_flushed",
-        "the log is cut although the snapshot's name is not flushed",
-        (around(FileSnapshots, "publish", _skip_snapshot_directory_sync),),
-    ),
-    Mutant(
-        "damaged_node_leads",
-        "a node stands for election although entries of its log are damaged",
-        (instead(voting, "may_lead", _lead_with_damaged_log),),
-    ),
-    Mutant(
-        "damaged_entry_counts",
-        "a damaged entry is acknowledged and applied as if it were whole",
-        (instead(ReplicatedLog, "_update_durable", _count_damaged_as_durable),),
-    ),
-    Mutant(
-        "node_without_state_leads",
-        "a node stands for election although its snapshot is damaged",
-        (instead(voting, "may_lead", _lead_with_damaged_snapshot),),
-    ),
-    Mutant(
-        "damaged_snapshot_believed",
-        "the pieces of a snapshot are taken as they are read",
-        (instead(SnapshotReader, "pieces", _skip_snapshot_checksums),),
-    ),
-    Mutant(
-        "damaged_state_used",
-        "a node whose snapshot is damaged goes on with what could be read of it",
-        (around(replica, "restore_machine", _use_damaged_snapshot),),
-    ),
-    Mutant(
-        "repaired_by_another_entry",
-        "a damaged entry is replaced by whatever another node holds at its index",
-        (instead(ReplicatedLog, "has_whole", _has_that_index), around(ReplicatedLog, "repair", _take_any)),
-    ),
-    Mutant(
-        "older_program_asked",
-        "a damaged node also asks members whose program ends the connection for it",
-        (instead(repair, "FORMAT_NEEDED", 1),),
-    ),
+@bugs.instead(ReplicatedLog, "has_whole", also=around(ReplicatedLog, "repair", _take_any))
+def repaired_by_another_entry(log: ReplicatedLog, entry: EntryId) -> bool:
+    """A damaged entry is replaced by whatever another node holds at its index."""
+    return log.first <= entry.index <= log.last_index and not _is_entry_missing(log, entry.index)
+
+
+bugs.add(
+    "older_program_asked",
+    "a damaged node also asks members whose program ends the connection for it",
+    instead(repair, "FORMAT_NEEDED", 1),
 )
