@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+from collections.abc import Callable
 from typing import Final
 
 from aegis_replication._client.client import Client, TcpDialer
@@ -29,6 +30,7 @@ ATTEMPT_TIMEOUT_SECONDS: Final = 5.0
 CONNECT_TIMEOUT_SECONDS: Final = 10.0  # to reach the leader, which may take two connections to a distant cluster
 RETRY_PAUSE_SECONDS: Final = 0.5
 REFUSED_PAUSE_SECONDS: Final = 5.0  # after a refusal that lasts until an operator does something
+PROMOTION_TIMEOUT_SECONDS: Final = 5.0
 _POLL_SECONDS: Final = 0.05
 
 _NEEDS_ADMIN_TEXT: Final = "the cluster has users: give an admin's token in --join-token-file, or run `aegis node add`"
@@ -38,8 +40,9 @@ async def join(node: Node, config: NodeConfig) -> None:
     """Ask the cluster at `cluster.join` to add `node`, and return when it has joined or failed.
 
     The node is added as a learner. Unless `node.learner` is set or a catalog has enough voters, it becomes a voter as
-    soon as it has caught up, and this function waits for that. A node that was removed waits until an operator adds it
-    again. A cluster with users asks for the node's certificate or an admin's token; after a removal, for the token.
+    soon as it has caught up. This function waits at most PROMOTION_TIMEOUT_SECONDS for that, because a learner can
+    already serve clients. A node that was removed waits until an operator adds it again. A cluster with users asks for
+    the node's certificate or an admin's token; after a removal, for the token.
 
     Raises IncompatibleVersion if the cluster writes a newer format, NoPeerPort if its leader can't reach other
     processes, and WrongIdentity if the node's directory holds a cluster of its own. Other errors are logged once, and
@@ -61,7 +64,7 @@ async def join(node: Node, config: NodeConfig) -> None:
             *(node.id, node.id, node.options.peer_info.peer_address),
         )
         while not (_is_member(node) or node.failure):
-            await _wait_until_member(node, REFUSED_PAUSE_SECONDS)
+            await _wait_until(_is_member, node, REFUSED_PAUSE_SECONDS)
     while not _is_member(node):
         if node.failure:
             return
@@ -92,11 +95,11 @@ async def join(node: Node, config: NodeConfig) -> None:
                 said = str(error)
                 why = _NEEDS_ADMIN_TEXT if isinstance(error, Unauthenticated) else error
                 log.warning("node=%s: not a member yet, retrying: %s", node.id, why)
-        await _wait_until_member(node, pause)
+        await _wait_until(_is_member, node, pause)
     log.info("node=%s: joined %s", node.id, ", ".join(sorted(node.replica().raft.configuration.members)))
     # A restart doesn't wait: the nodes that it would need may be started after it.
-    while not (was_member or node.failure) and node.id in node.replica().raft.configuration.promotions:  # noqa: ASYNC110
-        await asyncio.sleep(_POLL_SECONDS)
+    if not (was_member or await _wait_until(_has_final_role, node, PROMOTION_TIMEOUT_SECONDS) or node.failure):
+        log.warning("node=%s: still a learner: it becomes a voter once it has caught up with a leader", node.id)
 
 
 def should_join_as_voter(node: Node, members: MemberList) -> bool:
@@ -120,9 +123,15 @@ def _is_member(node: Node) -> bool:
     return node.id in node.replica().raft.configuration.members
 
 
-async def _wait_until_member(node: Node, seconds: float) -> None:
-    """Wait until `node` is a member, at most for `seconds`."""
+def _has_final_role(node: Node) -> bool:
+    """Whether the node's own log has no pending promotion for it."""
+    return node.id not in node.replica().raft.configuration.promotions
+
+
+async def _wait_until(condition: Callable[[Node], bool], node: Node, seconds: float) -> bool:
+    """Wait at most `seconds` until `node` meets `condition` or fails. Return whether it meets the condition."""
     waited = 0.0
-    while waited < seconds and not _is_member(node):
+    while waited < seconds and not (condition(node) or node.failure):
         await asyncio.sleep(_POLL_SECONDS)
         waited += _POLL_SECONDS
+    return condition(node)

@@ -56,7 +56,10 @@ def with_stored_names(config: NodeConfig) -> NodeConfig:
 
 def directory_of(storage: object) -> str:
     """Return the data directory that a `path` or `storage` argument names; "" for other storage."""
-    return os.fspath(storage) if isinstance(storage, str | os.PathLike) and storage != "memory" else ""
+    if storage == "memory" or not isinstance(storage, str | os.PathLike):
+        return ""
+    directory: str = os.fspath(storage)
+    return "./memory" if directory == "memory" else directory  # a Path is always a directory, and drops its "./"
 
 
 def stored_identity(directory: str) -> Identity | None:

@@ -2,11 +2,14 @@
 
 import asyncio
 import socket
+from pathlib import Path
 
 import pytest
 
 import aegis_replication as aegis
 from aegis_replication._core.protocol import wire
+from aegis_replication._server import joining
+from aegis_replication._server.assembly import preflight
 from aegis_replication.config.remembered import load_node_config
 from aegis_replication.errors import ConfigError, Refused
 from aegis_replication.transport.client_connection import connect_tcp
@@ -32,7 +35,8 @@ async def test_port_in_use_leaves_no_new_directory(argument, tmp_path):
     assert not (tmp_path / "new").exists()
 
 
-async def test_join_returns_as_a_voter_with_ports_that_the_system_chose():
+async def test_join_returns_as_a_voter_with_ports_that_the_system_chose(monkeypatch):
+    monkeypatch.setattr(joining, "PROMOTION_TIMEOUT_SECONDS", 60)
     listen, peer = addresses(2)
     ports = {"listen": "127.0.0.1:0", "peer_listen": "127.0.0.1:0"}
 
@@ -47,10 +51,11 @@ async def test_join_waits_for_the_promotion(monkeypatch, caplog):
     caplog.set_level("INFO")
     listen, peer = addresses(2)
     monkeypatch.setattr("aegis_replication._core.consensus.membership.Membership.next_step", lambda self: None)
-    joining = aegis.open(node_id="n2", join=listen, listen="127.0.0.1:0", peer_listen="127.0.0.1:0")
+    monkeypatch.setattr(joining, "PROMOTION_TIMEOUT_SECONDS", 60)
+    second = aegis.open(node_id="n2", join=listen, listen="127.0.0.1:0", peer_listen="127.0.0.1:0")
 
     async with aegis.open(listen=listen, peer_listen=peer, timeout=60) as first:
-        starting = asyncio.create_task(joining.start())
+        starting = asyncio.create_task(second.start())
         while "node=n2: joined" not in caplog.text:  # noqa: ASYNC110
             await asyncio.sleep(0.005)
         await first.members()
@@ -58,6 +63,33 @@ async def test_join_waits_for_the_promotion(monkeypatch, caplog):
         monkeypatch.undo()
 
         await (await starting).close()
+
+
+async def test_join_returns_as_a_usable_learner_if_the_promotion_is_late(monkeypatch, caplog):
+    listen, peer = addresses(2)
+    monkeypatch.setattr("aegis_replication._core.consensus.membership.Membership.next_step", lambda self: None)
+    monkeypatch.setattr(joining, "PROMOTION_TIMEOUT_SECONDS", 0)
+    second = aegis.open(node_id="n2", join=listen, listen="127.0.0.1:0", peer_listen="127.0.0.1:0", timeout=60)
+
+    async with aegis.open(listen=listen, peer_listen=peer), asyncio.timeout(60), second:
+        assert await second.increment("n") == 1
+        assert [row.role for row in (await second.members()).members] == ["voter", "joining"]
+        assert "node=n2: still a learner" in caplog.text
+
+
+def test_command_refuses_to_keep_its_data_in_memory():
+    with pytest.raises(ConfigError, match="would keep nothing on disk"):
+        preflight(aegis.load_config(flags={"node.data": "memory"}, environment={}))
+
+
+@pytest.mark.parametrize("path", ["./memory", Path("memory")], ids=["str", "Path"])
+async def test_directory_named_memory_keeps_its_data_and_cluster_name(path, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    async with aegis.open(path, cluster="shop", timeout=60) as db:
+        await db.increment("n")
+
+    async with aegis.open(path, timeout=60) as db:
+        assert await db.increment("n") == 2
 
 
 async def test_probes_are_answered_while_waiting_for_the_cluster(caplog):
