@@ -4,6 +4,7 @@ import signal
 import socket
 import subprocess
 import sys
+from itertools import takewhile
 from random import Random
 
 import pytest
@@ -128,6 +129,17 @@ def test_data_path_that_is_a_file_is_rejected(tmp_path):
     assert ran.returncode == 1
     assert str(tmp_path / "file") in ran.stderr
     assert ran.stderr.count("\n") == 1
+
+
+def test_node_with_data_in_memory_warns_and_does_not_claim_durability(tmp_path):
+    command = [sys.executable, "-m", "aegis_replication.cli", "node", "start", *PORTS, *ALONE, "--data", "memory"]
+    with subprocess.Popen([*command, "--name", "n1"], cwd=tmp_path, stderr=subprocess.PIPE, text=True) as node:
+        lines = [*takewhile(lambda line: "leader" not in line, node.stderr)]
+        node.terminate()
+        text = "".join(lines) + node.communicate(timeout=HUNG_SECONDS)[1]
+
+    assert "'memory' keeps nothing on disk" in text
+    assert "its data is discarded" in text
 
 
 def test_sigterm_stops_a_node_with_exit_code_0_and_a_final_log_line(single):

@@ -5,10 +5,11 @@ import pytest
 from aegis_replication._core.consensus.bootstrap import Bootstrap
 from aegis_replication._core.consensus.changes import AddLearner, Remove
 from aegis_replication._core.consensus.configuration import make_configuration
-from aegis_replication._core.consensus.messages import AppendReply, RequestVote
+from aegis_replication._core.consensus.messages import AppendEntries, AppendReply, RequestVote, StateWanted
 from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.consensus.progress import SNAPSHOT
 from aegis_replication._core.protocol.admin import Transfer
+from aegis_replication._core.replica.effects import Effects
 from aegis_replication.log import EntryId
 from aegis_replication.simulation import Cluster
 from aegis_replication.simulation.cluster import CALM_CONFIG, GROUP
@@ -50,6 +51,34 @@ def test_node_replaced_during_digest_comparison_is_not_reported_as_diverged() ->
     cluster.wait_until(lambda: comparison._current is None, "end of the comparison", within_ms=20_000.0)
 
     assert comparison.differing == {}
+
+
+def test_new_directory_ignores_a_delayed_report_that_its_predecessor_diverged() -> None:
+    cluster = Cluster(3, seed=5)
+    assert cluster.administer(Transfer("a"))
+    assert cluster.administer(Remove("c"))
+    cluster.wipe("c")
+    cluster.start("c")
+    replica = cluster.hosts["c"].replica(GROUP)
+    replica.raft.step("a", AppendEntries(cluster.hosts["a"].replica(GROUP).raft.term, EntryId(0, 0), 0, 0))
+    assert replica.raft.leader == "a"
+
+    replica.on_message("a", StateWanted(0, (("c", 3),)), Effects())
+
+    assert replica.comparison.differing == {}
+
+
+def test_overtaken_digest_request_does_not_clear_a_reported_divergence() -> None:
+    cluster = Cluster(3, seed=5, compare_every_ms=100.0)
+    assert cluster.administer(Transfer("a"))
+    cluster.put("k", "v")
+    cluster.alter_state("c")
+    replica = cluster.hosts["c"].replica(GROUP)
+    cluster.wait_until(lambda: replica.comparison.differing, "report of the divergence")
+
+    replica.on_message("a", StateWanted(replica.comparison.last_compared_index - 1, ()), Effects())
+
+    assert list(replica.comparison.differing) == ["c"]
 
 
 def test_previously_refused_voter_campaigns_while_its_removal_is_uncommitted() -> None:

@@ -191,11 +191,6 @@ def preflight(config: NodeConfig) -> None:
 
     Raises ConfigError or StorageError.
     """
-    if not directory_of(config.node.data):
-        raise ConfigError(
-            "node.data = 'memory' would keep nothing on disk, which only an embedded node may do: give a directory, "
-            "such as ./memory"
-        )
     config.raft_config()
     parse_address(config.node.listen, what="client address", any_port=True)  # only an embedded node may lack a port
     parse_address(config.peer_listen, what="peer address", any_port=True)

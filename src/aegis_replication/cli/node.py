@@ -23,7 +23,7 @@ from aegis_replication.cli.node_signals import NodeSignals
 from aegis_replication.cli.options import examples
 from aegis_replication.config import NodeConfig
 from aegis_replication.config.paths import path_warnings
-from aegis_replication.config.remembered import load_node_config
+from aegis_replication.config.remembered import directory_of, load_node_config
 from aegis_replication.errors import ConfigError
 from aegis_replication.storage.base import StoreKind
 from aegis_replication.transport.kinds import TransportKind
@@ -244,6 +244,9 @@ async def _serve(settings: NodeConfig, lines: LineWriter) -> int:
     tell = _make_reporter(settings, lines)
     for note in settings.notes() + path_warnings(settings):
         tell("", note, level=logging.WARNING)
+    is_durable = bool(directory_of(settings.node.data))
+    if not is_durable:
+        tell("", "node.data = 'memory' keeps nothing on disk: for a directory, write ./memory", level=logging.WARNING)
     preflight(settings)
     member = EmbeddedNode(settings, NodeParts())
     signals.credentials = member.parts.credentials
@@ -275,7 +278,7 @@ async def _serve(settings: NodeConfig, lines: LineWriter) -> int:
     await member.stop()
     if member.has_kept_leadership:
         tell(node.id, "could not transfer leadership: the others will elect a leader after it stops")
-    tell(node.id, "stopped; everything acknowledged is on disk")
+    tell(node.id, "stopped; everything acknowledged is on disk" if is_durable else "stopped; its data is discarded")
     return exit_codes.OK
 
 

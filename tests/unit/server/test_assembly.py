@@ -9,7 +9,6 @@ import pytest
 import aegis_replication as aegis
 from aegis_replication._core.protocol import wire
 from aegis_replication._server import joining
-from aegis_replication._server.assembly import preflight
 from aegis_replication.config.remembered import load_node_config
 from aegis_replication.errors import ConfigError, Refused
 from aegis_replication.transport.client_connection import connect_tcp
@@ -75,11 +74,6 @@ async def test_join_returns_as_a_usable_learner_if_the_promotion_is_late(monkeyp
         assert await second.increment("n") == 1
         assert [row.role for row in (await second.members()).members] == ["voter", "joining"]
         assert "node=n2: still a learner" in caplog.text
-
-
-def test_command_refuses_to_keep_its_data_in_memory():
-    with pytest.raises(ConfigError, match="would keep nothing on disk"):
-        preflight(aegis.load_config(flags={"node.data": "memory"}, environment={}))
 
 
 @pytest.mark.parametrize("path", ["./memory", Path("memory")], ids=["str", "Path"])

@@ -117,12 +117,16 @@ class StateComparison:
         """Handle the leader's request for a digest, or a follower's digest."""
         self.advance_ms = -inf
         if isinstance(message, StateWanted):
-            if source == self._raft.leader:
+            # A request that was overtaken would cancel the current digest, and bring back an outdated result.
+            if source == self._raft.leader and not 0 < message.index < self.last_compared_index:
                 if message.index:
                     self._schedule_digest(message.index, source)
                 # A delayed message may name a member whose directory was replaced by a later configuration.
                 since, known = self._raft.configuration_index, self.differing
                 named = {node: index for node, index in message.differing if index >= since or node in known}
+                # A new directory doesn't know that configuration yet, but it knows that the digest wasn't its own.
+                if self._raft.node not in known and named.get(self._raft.node, 0) > self.last_compared_index:
+                    del named[self._raft.node]
                 self._set_differing(named, effects)
         elif self._current is not None and source in self._current.asked and message.index == self._current.index:
             is_comparable = message.digest and message.format == self._format

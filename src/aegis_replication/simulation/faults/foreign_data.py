@@ -4,7 +4,7 @@ from random import Random
 from typing import Final
 
 from aegis_replication._core.consensus.changes import AddLearner, Remove
-from aegis_replication.simulation.cluster import Cluster
+from aegis_replication.simulation.cluster import GROUP, Cluster
 from aegis_replication.simulation.host import Host
 from aegis_replication.simulation.operator import Task
 
@@ -37,7 +37,8 @@ class ForeignData:
             segment_bytes=cluster.segment_bytes,
         )
         other.wait_until(lambda: all(each.engine.origin for each in other.hosts.values()), "cluster that knows itself")
-        other.run(config.heartbeat_interval_ms)
+        # Until its cluster id is durable, a directory can't be recognized as foreign.
+        other.wait_until(lambda: other.hosts[host.node].replica(GROUP).raft._state.is_term_durable, "stored cluster id")
         other.crash(host.node, losing="unsynced")
         cluster.wipe(host.node)
         cluster.watch.on_foreign_disk(host.node, other.watch)

@@ -13,8 +13,8 @@ from aegis_replication.simulation.operator import Task
 
 FAULT_COUNTERS: Final = ("states_compared", "state_altered")
 
-DETECTION_INTERVALS_MAX: Final = 10.0
-"""How long a divergence may stay undetected, in comparison intervals."""
+DETECTION_CHECKS_MAX: Final = 4
+"""How often to look for the report of a divergence. Each lost message delays it by a comparison's timeout."""
 
 
 def compare_every_ms(random: Random) -> float:
@@ -26,7 +26,7 @@ class StateCorruption:
     """Corrupts the state of node "a", waits for the divergence to be reported, then wipes and re-adds the node."""
 
     def __init__(self, cluster: Cluster, random: Random, every_ms: float) -> None:
-        self._cluster, self._random, self._compare_interval_ms = cluster, random, every_ms
+        self._cluster, self._random, self._check_interval_ms = cluster, random, 10.0 * every_ms + 500.0
         self._operator = cluster.add_operator()
         self._is_repaired = False
 
@@ -41,14 +41,16 @@ class StateCorruption:
             self.begin()
             return
         cluster.alter_state(host.node)
-        cluster.clock.after(
-            DETECTION_INTERVALS_MAX * self._compare_interval_ms + 500.0, self._check_divergence_reported, host
-        )
+        cluster.clock.after(self._check_interval_ms, self._check_divergence_reported, host, DETECTION_CHECKS_MAX)
 
-    def _check_divergence_reported(self, host: Host) -> None:
+    def _check_divergence_reported(self, host: Host, checks_left: int) -> None:
         """Check that every node reports `host`, and only `host`, as divergent. Then start the repair."""
         for other in self._cluster.hosts.values():
             if list(_comparison(other).differing) != [host.node]:
+                if checks_left > 1:
+                    check = self._check_divergence_reported
+                    self._cluster.clock.after(self._check_interval_ms, check, host, checks_left - 1)
+                    return
                 named = ", ".join(_comparison(other).differing) or "nobody"
                 raise InvariantBroken("a difference is noticed", f"{host.node} was altered, {other.node} names {named}")
         self._cluster.faults["state_altered"] += 1
