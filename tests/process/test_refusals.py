@@ -132,7 +132,7 @@ def test_data_path_that_is_a_file_is_rejected(tmp_path):
 
 
 def test_node_with_data_in_memory_warns_and_does_not_claim_durability(tmp_path):
-    command = [sys.executable, "-m", "aegis_replication.cli", "node", "start", *PORTS, *ALONE, "--data", "memory"]
+    command = [sys.executable, "-m", "aegis_replication.cli.main", "node", "start", *PORTS, *ALONE, "--data", "memory"]
     with subprocess.Popen([*command, "--name", "n1"], cwd=tmp_path, stderr=subprocess.PIPE, text=True) as node:
         lines = [*takewhile(lambda line: "leader" not in line, node.stderr)]
         node.terminate()

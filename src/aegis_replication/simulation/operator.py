@@ -119,6 +119,9 @@ class Operator:
         if is_final and not self.tasks[0].must:
             self._finish(done=False)
             return
+        if is_final and "already a voter: demote" in str(detail):  # the reply was lost, and the node promoted since
+            self._finish(done=True)
+            return
         self._attempt_number += 1
         self._clock.after(20.0 + 60.0 * self._random.random(), self._try_again, self._attempt_number)
 
