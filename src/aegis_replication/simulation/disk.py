@@ -330,6 +330,10 @@ class SimulatedDisk:
             self._in_memory.append((inode, offset))
         return True
 
+    def has_flipped_bit(self, path: str) -> bool:
+        """Return whether `flip` has corrupted the file at `path`."""
+        return any(inode is self._names.get(path) for inode, _ in self._flipped_bits.values())
+
     def durable_files(self, directory: str) -> dict[str, int]:
         """Return the size of each file in `directory` whose name is durable, by path."""
         return {

@@ -12,6 +12,8 @@ from aegis_replication.log import SnapshotMeta
 
 def check_published_snapshot(host: Any, group: GroupId, meta: SnapshotMeta) -> None:
     """Check that a snapshot is intact when it gets its final name, since it isn't verified again until needed."""
+    if host.disk.has_flipped_bit(host.storage.snapshots.path_of(group, meta.id)):
+        return  # a fault has corrupted the file between its renaming and this report
     found = host.storage.snapshots.newest(group)
     if found is not None and found.index > meta.index:
         return  # a newer snapshot from the leader has already replaced it

@@ -85,7 +85,7 @@ class BitRot:
 
     def claim_state(self, host: Host) -> bool:
         """Return whether the states on `host` may be corrupted now. If so, no other node's are until their repair."""
-        is_allowed = self._is_state_sent and self._may_corrupt([host])
+        is_allowed = self._is_state_sent and self._may_corrupt([host], keeps_running=True)
         if is_allowed:
             self.corrupted_nodes.add(host.node)
         return is_allowed
@@ -130,16 +130,21 @@ class BitRot:
         hosts = self._random.sample(up, min(count, len(up)))
         return hosts if self._may_corrupt(hosts) else []
 
-    def _may_corrupt(self, hosts: Sequence[Host]) -> bool:
+    def _may_corrupt(self, hosts: Sequence[Host], *, keeps_running: bool = False) -> bool:
         """Return whether the other nodes could elect a leader and repair `hosts` in every group."""
         if not hosts or not self.is_all_repaired:
             return False
         names = {host.node for host in hosts}
         others = [host for host in self._cluster.hosts.values() if host.is_up and host.node not in names]
-        return all(self._can_elect_without(group, hosts, others) for group in self._cluster.watch.groups)
+        return all(self._can_elect_without(group, hosts, others, keeps_running) for group in self._cluster.watch.groups)
 
-    def _can_elect_without(self, group: GroupId, hosts: Sequence[Host], others: Sequence[Host]) -> bool:
-        """Return whether `others` are a majority, or one has a durable log as up to date as any of `hosts`."""
+    def _can_elect_without(
+        self, group: GroupId, hosts: Sequence[Host], others: Sequence[Host], keeps_running: bool
+    ) -> bool:
+        """Return whether `others` are a majority, or one has a durable log as up to date as any of `hosts`.
+
+        A host that keeps running appends entries until it detects the damage, so then only a majority is enough.
+        """
         hosts, others = holding(hosts, group), holding(others, group)
         if not hosts:
             return True
@@ -152,6 +157,8 @@ class BitRot:
             return False
         if all(is_supported(each.voters, each.outgoing, _effective_voters(each, others)) for each in configurations):
             return True
+        if keeps_running:
+            return False
         if any(host.settings.config.format_highest < FORMAT_NEEDED for host in (*hosts, *others)):
             return False  # the others are no majority, and some node doesn't support repair
         last = max(host.replica(group).raft.log.last for host in hosts)

@@ -170,6 +170,8 @@ class MembershipChurn:
         wanted = self._cluster.hosts[node].peer_info.incarnation
         if not all(host.is_up for host in hosts):
             return False
+        if any(host.disk.store is not None and host.disk.store.needs_repair for host in hosts):
+            return False  # its replicas may not have detected the damage yet
         rafts = [host.replica(GROUP).raft for host in hosts]
         return all(
             not raft.repair.is_needed and raft.configurations.oldest.incarnations.get(node) == wanted for raft in rafts

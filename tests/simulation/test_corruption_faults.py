@@ -1,0 +1,54 @@
+"""Injected corruption stays within what a cluster is guaranteed to survive, and isn't reported as a bug."""
+
+from random import Random
+
+import pytest
+
+from aegis_replication.errors import InvariantBroken
+from aegis_replication.simulation import Cluster
+from aegis_replication.simulation.checkers.transfers import check_published_snapshot
+from aegis_replication.simulation.cluster import CALM_CONFIG, GROUP
+from aegis_replication.simulation.faults.bit_rot import BitRot
+from aegis_replication.simulation.faults.churn import MembershipChurn
+from aegis_replication.simulation.store_engine import SimulatedEngine
+
+
+def settled_cluster(nodes: int) -> Cluster:
+    """Return a cluster whose nodes have equal logs and a snapshot each."""
+    cluster = Cluster(nodes, seed=1, config=CALM_CONFIG.replace(snapshot_threshold=10))
+    for number in range(25):
+        cluster.put("key", str(number))
+    cluster.run(1_000)
+    return cluster
+
+
+@pytest.mark.parametrize(("nodes", "is_allowed"), [(2, False), (3, True)])
+def test_running_store_is_corrupted_only_if_the_other_nodes_are_a_majority(nodes: int, is_allowed: bool) -> None:
+    cluster = settled_cluster(nodes)
+
+    assert BitRot(cluster, Random(1)).claim_state(cluster.hosts[cluster.leader()]) is is_allowed
+
+
+@pytest.mark.parametrize("needs_repair", [False, True])
+def test_disk_is_wiped_only_if_no_store_has_undetected_damage(needs_repair: bool) -> None:
+    cluster = settled_cluster(3)
+    store = cluster.hosts["a"].disk.store = SimulatedEngine()
+    store.needs_repair = needs_repair
+
+    MembershipChurn(cluster, Random(1)).wipe_without_partition()
+
+    assert cluster.faults["disk_wiped"] == (0 if needs_repair else 1)
+
+
+def test_snapshot_check_excuses_only_injected_corruption() -> None:
+    host = settled_cluster(3).hosts["a"]
+    meta = host.storage.snapshots.newest(GROUP)
+    path = host.storage.snapshots.path_of(GROUP, meta.id)
+
+    host.disk.flip(path, 20)
+    check_published_snapshot(host, GROUP, meta)
+
+    host.disk.put_back()
+    host.disk.pwritev(host.disk.open(path, "write"), [b"garbage"], 20)
+    with pytest.raises(InvariantBroken, match="named snapshots are whole"):
+        check_published_snapshot(host, GROUP, meta)
