@@ -1,6 +1,7 @@
 """Scripted faults on a simulated sharded cluster, during moves and splits."""
 
 from itertools import takewhile
+from random import Random
 
 import pytest
 
@@ -11,8 +12,10 @@ from aegis_replication._core.protocol.management import ManagementRequest, MoveR
 from aegis_replication._core.sharding.shard_machine import shard_state_of
 from aegis_replication.shard.catalog import Sharding
 from aegis_replication.simulation.disk import SNAPSHOTS
+from aegis_replication.simulation.faults.bit_rot import BitRot
 from aegis_replication.simulation.operator import Task
 from aegis_replication.simulation.shards.cluster import ShardedCluster, order
+from aegis_replication.simulation.shards.faults import ShardFaults
 from aegis_replication.simulation.store_engine import SimulatedEngine
 
 SHARD = 2  # it begins on a, b and c, and a leads it
@@ -136,3 +139,15 @@ def test_draining_high_priority_node_does_not_reclaim_catalog_leadership() -> No
     cluster.run(3_000)
 
     assert cluster.watch.elections == elections
+
+
+def test_healing_adds_node_for_decommission_that_takes_effect_late() -> None:
+    cluster = ShardedCluster(4, Sharding(shard_count=1, replace_after_ms=1000), config=CONFIG)
+    cluster.recover()
+    cluster.retire("d")
+    ShardFaults(cluster, Random(1), BitRot(cluster, Random(1))).add_missing_nodes()
+
+    manage(cluster, SetNodeState("c", "leaving"))
+    cluster.recover(within_ms=10_000)
+
+    assert set(cluster.catalog.shards[0].voters) == {"a", "b", "e"}

@@ -91,8 +91,14 @@ class ShardFaults:
             self._bring_back(self._absent_nodes[0])
 
     def add_missing_nodes(self) -> None:
-        """Add nodes until as many stay as the replication factor needs."""
+        """Add nodes until as many stay as the replication factor needs, and check again in every period.
+
+        A request to decommission a node can still take effect after its operator has given up.
+        """
         cluster, rows = self._cluster, self._cluster.catalog.nodes
+        cluster.clock.after(cluster.period_ms, self.add_missing_nodes)
+        if not all(operator.is_idle for operator in self._operators):
+            return  # a node is being added
         staying = [node for node in self._active_members() if node not in rows or rows[node].wanted != "leaving"]
         sharding = cluster.catalog.sharding if cluster.catalog.revision else cluster.sharding
         for _ in range(sharding.replication_factor - len(staying)):
