@@ -31,4 +31,4 @@ class LeaseClock:
 
     def tick_due_ms(self, deadline_ms: int) -> float:
         """Return the monotonic time of the next Tick, given the earliest deadline of any lease."""
-        return min(self.ticked_at_ms + self._interval_ms, self._at_ms + deadline_ms - int(self.ms))
+        return min(self.ticked_at_ms + self._interval_ms, self._at_ms + (deadline_ms - int(self.ms)))
