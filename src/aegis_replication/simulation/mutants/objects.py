@@ -1,4 +1,4 @@
-"""Mutants of storing, exchanging and serving objects. Each description states the rule that the mutant breaks."""
+"""Mutants of storing, exchanging and serving objects."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -23,75 +23,74 @@ bugs = MutantGroup(crdt=True)
 
 bugs.add(
     "absent_member_skipped",
-    "collection waits for every member",
+    "garbage collection doesn't wait for an absent member",
     instead(Collector, "_unconfirmed_peers", lambda collector, round: []),
 )
 bugs.add(
     "cut_not_seen",
-    "every member has the cut",
+    "a member that lacks the cut confirms it",
     instead(Collector, "_confirms", lambda collector, round, report: report.members == round.members),
 )
 bugs.add(
     "joiner_not_counted",
-    "all members agree on who must have the cut",
+    "a member confirms a cut although it knows of further members",
     instead(Collector, "_confirms", lambda collector, round, report: covers(report.seen, round.cut)),
 )
 bugs.add(
     "learner_not_counted",
-    "collection waits for learners",
+    "garbage collection doesn't wait for learners",
     instead(Collector, "members", lambda collector: sorted(collector._home.raft.configuration.voters)),
 )
 bugs.add(
     "running_actor_retired",
-    "only ended processes are retired",
+    "the actor of a running process is retired",
     instead(Collector, "_ended_actors", lambda collector, round: set(round.cut)),
 )
 bugs.add(
     "purged_dots_reused",
-    "an object that is made again uses new dots",
+    "a re-created object reuses the dots of the purged one",
     instead(ObjectStore, "_empty", lambda store, kind: Stored(methods.type_of(kind)(store.actor))),
 )
 
 
 @bugs.around(ObjectService, "__init__")
 def actor_kept(init: Any, objects: ObjectService, home: Any, *rest: Any) -> None:
-    """Each process changes objects under a new name."""
-    # Write under the node's name in every process.
+    """Every process of a node uses the node's name as its actor."""
     init(objects, home, *rest)
     objects.store.actor = home.node
 
 
 @bugs.around(ObjectLog, "release")
 def change_told_early(release: Any, log: ObjectLog) -> Any:
-    """A change is flushed before anybody hears of it."""
-    # Take all that is written for durable.
+    """A change is acknowledged and gossiped before it is flushed."""
     log.on_persisted(log._last_write_number)
     return release(log)
 
 
 @bugs.around(ObjectLog, "add_change")
 def learned_not_logged(add_change: Any, log: ObjectLog, actor: str, number: int, change: bytes) -> None:
-    """Learned changes are logged, too."""
-    # Keep the changes of others in memory only.
+    """The changes of other nodes are kept only in memory."""
     if actor == log._store.actor:
         add_change(log, actor, number, change)
 
 
 @bugs.around(Gossip, "_merge_copy")
 def half_copy_counts(take_copy: Any, gossip: Gossip, source: str, peer: Any, pieces: list[Any]) -> Any:
-    """A copy counts only with all its pieces."""
-    # Take the end of a copy for all of it.
+    """The last piece of a copy is merged as if it were the whole copy."""
     return take_copy(gossip, source, peer, pieces[-1:])
 
 
-bugs.add("copies_mixed", "all pieces are of one copy", instead(_Fetch, "is_other_copy", lambda fetch, found: False))
-bugs.add("copy_not_frozen", "a copy of objects is of one moment", instead(_Frozen, "keep", lambda frozen, id: None))
+bugs.add(
+    "copies_mixed",
+    "the pieces of two copies are combined",
+    instead(_Fetch, "is_other_copy", lambda fetch, found: False),
+)
+bugs.add("copy_not_frozen", "a copy includes later changes", instead(_Frozen, "keep", lambda frozen, id: None))
 
 
 @bugs.around(Clients, "_update_once")
 def update_counted_again(update_once: Any, clients: Clients, update: Any) -> Any:
-    """An update that comes again is recognised."""
-    # Carry out an update each time it comes.
+    """A retried update is applied again."""
     for session in clients._sessions.values():
         session.refusals.clear()
     return update_once(clients, update)
@@ -99,40 +98,39 @@ def update_counted_again(update_once: Any, clients: Clients, update: Any) -> Any
 
 bugs.add(
     "behind_node_answers",
-    "a node serves a client only if it has what that client has seen",
+    "a node serves a client although it lacks changes that the client has seen",
     instead(Clients, "_check_not_behind_client", lambda clients, request: None),
 )
 bugs.add(
     "any_peer_counts",
-    "a peer counts for a level only by its answer",
+    "a peer counts for a consistency level without having answered",
     instead(Waits, "_meets_goal", lambda waits, waiter, node: node in waits._gossip.peers),
 )
 bugs.add(
     "format_not_raised",
-    "a directory's format rises before its first object",
+    "a directory keeps its old format after its first object",
     instead(DirectoryStorage, "_upgrade_format", lambda storage: None),
 )
 bugs.add(
     "any_method_called",
-    "only changes can be called as updates",
+    "any method can be called as an update",
     instead(methods, "check_change", lambda kind, method: None),
 )
 bugs.add(
     "gossip_to_all",
-    "gossip goes only to programs that know it",
+    "gossip is sent to versions that don't support it",
     instead(ObjectService, "_connected", lambda objects: [*objects._home.raft.peer_addresses]),
 )
 bugs.add(
     "history_unbounded",
-    "old changes are dropped, whoever lacks them",
+    "old changes are never dropped",
     around(History, "__init__", lambda init, history, bytes_max: init(history, 2**60)),
 )
 
 
 @bugs.around(ObjectLog, "_replay_run")
 def replay_mints_dots(replay_run: Any, log: ObjectLog, run: Any) -> Iterator[int]:
-    """A replay makes no dots of its own."""
-    # Count each replayed increment under a new dot, too.
+    """A replay counts each increment again under a new dot."""
     yield from replay_run(log, run)
     for stored in log._store.objects.values():
         if hasattr(stored.replica, "increment"):
@@ -141,8 +139,7 @@ def replay_mints_dots(replay_run: Any, log: ObjectLog, run: Any) -> Iterator[int
 
 @bugs.around(ObjectService, "_load")
 def replay_stamps_anew(load: Any, objects: ObjectService, found: Any, pieces: Any) -> Iterator[int]:
-    """A replayed register keeps its stamp."""
-    # Give each loaded register the time of the start.
+    """A replay gives each register the time of the restart."""
     yield from load(objects, found, pieces)
     for stored in objects.store.objects.values():
         if stored.replica.NAME == "LWWRegister":
@@ -153,49 +150,47 @@ def replay_stamps_anew(load: Any, objects: ObjectService, found: Any, pieces: An
 
 bugs.add(
     "gap_skipped",
-    "an actor's changes are taken without a gap",
+    "an actor's changes are merged despite a gap",
     instead(ObjectStore, "is_next", lambda store, actor, number: number > store.seen.get(actor, 0)),
 )
 
 
 @bugs.around(ReplicationEngine, "open_objects")
 def objects_found_cluster(open_objects: Any, engine: ReplicationEngine) -> Any:
-    """The own group says nothing of the cluster."""
-    # Treat objects as evidence that the cluster was bootstrapped.
+    """Stored objects count as evidence that the cluster was bootstrapped."""
     engine._end_bootstrap()
     return open_objects(engine)
 
 
 @bugs.around(ObjectStore, "find")
 def tombstone_keeps_type(find: Any, store: ObjectStore, name: str, kind: str) -> Any:
-    """A deleted object's name is free for another type."""
-    # Treat deleted objects as existing ones.
+    """A deleted object's name stays reserved for its type."""
     store.deleted.clear()
     return find(store, name, kind)
 
 
 bugs.add(
     "deleted_total_returns",
-    "a concurrent increment doesn't bring back the deleted total",
+    "a concurrent increment brings back the deleted total",
     instead(Stored, "deleted_count", lambda stored: 0),
 )
 bugs.add(
     "old_disk_resurrects",
-    "a copy doesn't bring back what was purged",
+    "a copy brings back what was purged",
     around(Stored, "merge_copy", lambda merge, stored, copied, *_: merge(stored, copied, Horizon(), Horizon())),
 )
 bugs.add(
     "diverged_export_merged",
-    "an export that diverged before a collection is refused",
+    "an export that diverged before a collection is merged",
     instead(Horizon, "conflicts", lambda *_: False),
 )
 bugs.add(
     "delete_overtakes",
-    "a delete is merged after the changes that it observed",
+    "a delete is merged before the changes that it observed",
     instead(ObjectStore, "_is_ready", lambda store, control: True),
 )
 bugs.add(
     "update_overtakes_delete",
-    "the first update after a delete is merged after that delete",
+    "the first update after a delete is merged before that delete",
     around(ObjectStore, "_recreate_after_delete", lambda start_over, *given: Control({}, start_over(*given).lifecycle)),
 )
