@@ -245,6 +245,6 @@ class AcceptedPeer(WatchedProtocol):
         return [bytes(pieces)]
 
     def _answer_keepalive(self) -> None:
-        """Answer a keepalive, unless too many answers wait already."""
-        if self.transport.get_write_buffer_size() < ANSWER_BYTES_MAX:
+        """Answer a keepalive, unless too many answers wait already or the connection is lost."""
+        if not self.transport.is_closing() and self.transport.get_write_buffer_size() < ANSWER_BYTES_MAX:
             self.transport.write(ALIVE_PACKET)

@@ -271,6 +271,19 @@ async def test_keepalives_are_answered(sandbox: Any) -> None:
     assert await peer.read(3 * len(ALIVE_PACKET)) == ALIVE_PACKET * 3
 
 
+async def test_keepalives_are_not_answered_on_a_lost_connection(sandbox, until, caplog):
+    """A node that resumes after a pause reads many keepalives of a peer that has given up."""
+    transport = await sandbox.peers_port()
+    await sandbox.peer(transport.address)
+    await until(lambda: transport.accepted)
+    [connection] = transport.accepted.values()
+    connection.transport.abort()
+
+    connection.data_received(ALIVE_PACKET * 20)
+
+    assert "socket.send() raised exception" not in caplog.text
+
+
 async def test_peer_without_keepalives_is_disconnected(sandbox: Any) -> None:
     transport = await sandbox.peers_port()
     peer = await sandbox.peer(transport.address)
