@@ -31,8 +31,9 @@ from aegis_replication._client.client import NodeStatus as NodeStatus
 from aegis_replication._client.client import connect as connect
 from aegis_replication._client.collections.codecs import Codec as Codec
 from aegis_replication._client.collections.collection import Collection as Collection
+from aegis_replication._client.collections.pages import Entry as Entry
+from aegis_replication._client.collections.pages import EntryPage as EntryPage
 from aegis_replication._client.collections.round_trip import Lossy as Lossy
-from aegis_replication._client.collections.schema import Entry as Entry
 from aegis_replication._client.collections.schema import EntryChange as EntryChange
 from aegis_replication._client.collections.streams import CollectionMirror as CollectionMirror
 from aegis_replication._client.collections.streams import CollectionWatch as CollectionWatch

@@ -26,12 +26,12 @@ Result = TypeVar("Result")
 
 def key_range(prefix: Text | None, start: Text | None, end: Text | None) -> tuple[bytes, bytes | None]:
     """Return the inclusive start and the exclusive end of a range. An end of None means no upper bound."""
-    if prefix is not None:
-        if start is not None or end is not None:
-            raise InvalidArgument("prefix= can't be combined with start= or end=: give one or the other")
-        first = text_key(prefix)
-        return first, prefix_end(first)
-    return b"" if start is None else text_key(start), None if end is None else text_key(end)
+    low, high = b"" if start is None else text_key(start), None if end is None else text_key(end)
+    if prefix is None:
+        return low, high
+    first = text_key(prefix)
+    after = min([each for each in (prefix_end(first), high) if each is not None], default=None)
+    return (max(first, low), after) if after is None or max(first, low) < after else (first, first)
 
 
 def page_limit(limit: int) -> int:

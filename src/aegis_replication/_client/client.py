@@ -33,6 +33,7 @@ from aegis_replication._client.arguments import (
 from aegis_replication._client.batch import WriteBatch
 from aegis_replication._client.collections.codecs import Codec, T
 from aegis_replication._client.collections.collection import Collection
+from aegis_replication._client.collections.generics import K
 from aegis_replication._client.collections.schema import Schema
 from aegis_replication._client.coordination.calls import CoordinationClient
 from aegis_replication._client.counters import write_counters
@@ -519,10 +520,16 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
     # --- typed values ---
 
     @overload
-    def collection(self, prefix: Text, kind: type[T], *, codec: Codec[T] | None = None) -> Collection[T]: ...
+    def collection(
+        self, prefix: Text, kind: type[T], *, key: type[K] = ..., codec: Codec[T] | None = None
+    ) -> Collection[T, K]: ...
     @overload
-    def collection(self, prefix: Text, kind: object, *, codec: Codec[Any] | None = None) -> Collection[Any]: ...
-    def collection(self, prefix: Text, kind: object, *, codec: Codec[Any] | None = None) -> Collection[Any]:
+    def collection(
+        self, prefix: Text, kind: object, *, key: type[K] = ..., codec: Codec[Any] | None = None
+    ) -> Collection[Any, K]: ...
+    def collection(
+        self, prefix: Text, kind: object, *, key: object = str, codec: Codec[Any] | None = None
+    ) -> Collection[Any, Any]:
         """Return a view of the keys that begin with `prefix`, whose values are objects of the type `kind`.
 
             orders = db.collection("orders/", Order)
@@ -530,8 +537,11 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
 
         `kind` is a dataclass, a msgspec struct, a pydantic model, or a plain type such as `list[Decimal]`. Values are
         stored as JSON, unless `codec` provides `encode(value)` and `decode(data)`. This call sends nothing.
+
+        `key` is the type of the keys: `str`, `int`, `UUID`, `datetime`, or a tuple of them such as `tuple[str, int]`.
+        Keys sort in the natural order of their type.
         """
-        return Collection(self, Schema(prefix, kind, codec), lambda: self.timeout)
+        return Collection(self, Schema(prefix, kind, codec, key), lambda: self.timeout)
 
     # --- batches and transactions ---
 

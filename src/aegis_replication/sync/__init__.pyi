@@ -23,6 +23,7 @@ from aegis_replication import DirectoryInUse as DirectoryInUse
 from aegis_replication import DiskFull as DiskFull
 from aegis_replication import Entry as Entry
 from aegis_replication import EntryChange as EntryChange
+from aegis_replication import EntryPage as EntryPage
 from aegis_replication import GCounter as GCounter
 from aegis_replication import HashRing as HashRing
 from aegis_replication import IncompatibleVersion as IncompatibleVersion

@@ -14,6 +14,7 @@ from aegis_replication._client import client, instances
 from aegis_replication._client.arguments import LEADER, TIMEOUT_SECONDS, Result, Text, blocking_result
 from aegis_replication._client.client import NamesAndTypes
 from aegis_replication._client.collections.codecs import Codec, T
+from aegis_replication._client.collections.generics import K
 from aegis_replication._client.collections.schema import Schema
 from aegis_replication._client.guards import LeaseLike
 from aegis_replication._client.machines import M
@@ -483,12 +484,18 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         return Snapshot.around(self._inner.snapshot(prefix=prefix, start=start, end=end, timeout=timeout), self._thread)
 
     @overload
-    def collection(self, prefix: Text, kind: type[T], *, codec: Codec[T] | None = None) -> Collection[T]: ...
+    def collection(
+        self, prefix: Text, kind: type[T], *, key: type[K] = ..., codec: Codec[T] | None = None
+    ) -> Collection[T, K]: ...
 
     @overload
-    def collection(self, prefix: Text, kind: object, *, codec: Codec[Any] | None = None) -> Collection[Any]: ...
+    def collection(
+        self, prefix: Text, kind: object, *, key: type[K] = ..., codec: Codec[Any] | None = None
+    ) -> Collection[Any, K]: ...
 
-    def collection(self, prefix: Text, kind: object, *, codec: Codec[Any] | None = None) -> Collection[Any]:
+    def collection(
+        self, prefix: Text, kind: object, *, key: object = str, codec: Codec[Any] | None = None
+    ) -> Collection[Any, Any]:
         """Return a view of the keys that begin with `prefix`, whose values are objects of the type `kind`.
 
             orders = db.collection("orders/", Order)
@@ -496,8 +503,11 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
 
         `kind` is a dataclass, a msgspec struct, a pydantic model, or a plain type such as `list[Decimal]`. Values are
         stored as JSON, unless `codec` provides `encode(value)` and `decode(data)`. This call sends nothing.
+
+        `key` is the type of the keys: `str`, `int`, `UUID`, `datetime`, or a tuple of them such as `tuple[str, int]`.
+        Keys sort in the natural order of their type.
         """
-        return Collection(self, Schema(prefix, kind, codec), lambda: self._inner.timeout)
+        return Collection(self, Schema(prefix, kind, codec, key), lambda: self._inner.timeout)
 
     def batch(self) -> WriteBatch:
         """Return an empty batch, whose writes are applied atomically.

@@ -57,7 +57,9 @@ class CoordinationClient:
             self._thread,
         )
 
-    def mirror(self, prefix: Text, *, timeout: float | None = None) -> Mirror:
+    def mirror(
+        self, prefix: Text, *, start: Text | None = None, end: Text | None = None, timeout: float | None = None
+    ) -> Mirror:
         """Return a read-only mapping of the keys that begin with `prefix`, which stays current during its block.
 
             with db.mirror("cfg/") as config:
@@ -65,8 +67,9 @@ class CoordinationClient:
 
         The mirror recovers from outages and from Compacted automatically. Entering the block raises Unavailable if
         the keys aren't loaded within `timeout` seconds. Without `timeout`, the first request has the client's timeout.
+        `start` and `end` narrow the range as in `list`.
         """
-        return Mirror.around(self._inner.mirror(prefix, timeout=timeout), self._thread)
+        return Mirror.around(self._inner.mirror(prefix, start=start, end=end, timeout=timeout), self._thread)
 
     def ttl(self, key: Text, *, timeout: float | None = None) -> float | None:
         """Return the seconds until `key` expires: `math.inf` if it never does, and None if it is absent.

@@ -192,7 +192,6 @@ async def test_batch_is_atomic(aegis_cluster: LocalCluster) -> None:
         (lambda db: db.put("k", 5), InvalidArgument, "a value of type int"),
         (lambda db: db.put("k" * 70_000, "v"), LimitExceeded, "a key has 70,000 bytes, the limit is 65,536"),
         (lambda db: db.put("k", bytes(1_100_000)), LimitExceeded, "a value has 1,100,000 bytes"),
-        (lambda db: db.list(prefix="a", start="b"), InvalidArgument, "one or the other"),
         (lambda db: db.list(limit=0), InvalidArgument, "limit = 0: give 1 to 10,000"),
         (lambda db: db.list(limit=True), InvalidArgument, "whole number"),
         (lambda db: db.cas("k", "v", expect_version="3"), InvalidArgument, "expect_version = '3': give a whole number"),

@@ -310,7 +310,6 @@ async def test_invalid_collection_arguments_raise_a_descriptive_error(db: aegis.
         (lambda: orders.key("\ud800"), "UTF-8"),
         (lambda: orders.within(db), "give a transaction"),
         (lambda: orders.watch("1", prefix="1"), "one or the other"),
-        (lambda: orders.watch(prefix="1", end="2"), "one or the other"),
     ]:
         with pytest.raises(aegis.InvalidArgument, match=message):
             call()

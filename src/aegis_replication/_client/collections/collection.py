@@ -1,7 +1,7 @@
 """Collection, a typed view of the keys under a prefix."""
 
 from collections.abc import AsyncIterator, Callable, Iterable
-from typing import Any, Generic, Protocol, Unpack, overload
+from typing import Any, Protocol, Unpack, overload
 
 from aegis_replication._base import clock
 from aegis_replication._base.arguments import several
@@ -9,7 +9,10 @@ from aegis_replication._base.options import ReadOptions, WriteOptions
 from aegis_replication._client.arguments import TIMEOUT_SECONDS
 from aegis_replication._client.batch import WriteBatch
 from aegis_replication._client.collections.codecs import T
-from aegis_replication._client.collections.schema import Entry, Schema
+from aegis_replication._client.collections.generics import K, Keyed
+from aegis_replication._client.collections.keys import Bound
+from aegis_replication._client.collections.pages import Entry
+from aegis_replication._client.collections.schema import Schema
 from aegis_replication._client.collections.streams import CollectionMirror, CollectionWatch
 from aegis_replication._client.collections.views import CollectionBatch, CollectionReader, CollectionTransaction
 from aegis_replication._client.coordination.mirror import Mirror
@@ -21,42 +24,42 @@ from aegis_replication.errors import InvalidArgument
 from aegis_replication.state_machine.commands import KeyValue, Swap
 
 
-class Collection(Generic[T]):
+class Collection(Keyed[T, K]):
     """The objects of one type under a key prefix. Create one with `db.collection()`.
 
         orders = db.collection("orders/", Order)
         await orders.put("17", Order("teapot"))
         order = await orders.get("17")
 
-    Keys are text without the prefix. The calls have the guarantees, options and errors of the Client's calls of the
-    same name. If a new or a stored value doesn't match the type, they raise InvalidValue. So does a write whose
-    value would be read back as another one; see `Lossy`.
+    Keys have the type given as `key=`, and omit the prefix. The calls have the guarantees, options and errors of the
+    Client's calls of the same name. If a new value, a stored value or a stored key doesn't match its type, they raise
+    InvalidValue. So does a write whose value would be read back as another one; see `Lossy`.
     """
 
     def __init__(
-        self, client: "_Client", schema: Schema[T], default_timeout: Callable[[], float] = lambda: TIMEOUT_SECONDS
+        self, client: "_Client", schema: Schema[T, K], default_timeout: Callable[[], float] = lambda: TIMEOUT_SECONDS
     ) -> None:
         self._client, self._schema, self._default_timeout = client, schema, default_timeout
 
     def __repr__(self) -> str:
         return f"<Collection {self._schema!r}>"
 
-    def key(self, key: str) -> bytes:
+    def key(self, key: K) -> bytes:
         """Return `key` with the collection's prefix, for calls such as `db.ttl` and `db.touch`."""
         return self._schema.whole_key(key)
 
     # --- reads ---
 
-    async def get(self, key: str, **options: Unpack[ReadOptions]) -> T | None:
+    async def get(self, key: K, **options: Unpack[ReadOptions]) -> T | None:
         """Return the object at `key`, or None if the key is absent."""
         return self._schema.value(await self._client.get(self.key(key), **options))
 
-    async def get_entry(self, key: str, **options: Unpack[ReadOptions]) -> Entry[T] | None:
+    async def get_entry(self, key: K, **options: Unpack[ReadOptions]) -> Entry[T, K] | None:
         """Return the object at `key` with its version, or None if the key is absent."""
         found = await self._client.get(self.key(key), **options)
         return None if found is None else self._schema.entry(found)
 
-    async def get_many(self, keys: Iterable[str], **options: Unpack[ReadOptions]) -> list[T | None]:
+    async def get_many(self, keys: Iterable[K], **options: Unpack[ReadOptions]) -> list[T | None]:
         """Return the object at each of `keys`, in their order; None for absent ones."""
         names = [self.key(key) for key in several("keys", keys)]
         return [self._schema.value(found) for found in await self._client.get_many(names, **options)]
@@ -64,13 +67,13 @@ class Collection(Generic[T]):
     async def scan(
         self,
         *,
-        prefix: str | None = None,
-        start: str | None = None,
-        end: str | None = None,
+        prefix: Bound[K] = None,
+        start: Bound[K] = None,
+        end: Bound[K] = None,
         limit: int = 1_000,
         reverse: bool = False,
         **options: Unpack[ReadOptions],
-    ) -> AsyncIterator[Entry[T]]:
+    ) -> AsyncIterator[Entry[T, K]]:
         """Iterate over the entries in bytewise key order, fetching `limit` at a time.
 
         `prefix`, or `start` (inclusive) and `end` (exclusive), select a range within the collection.
@@ -82,9 +85,9 @@ class Collection(Generic[T]):
     async def count(
         self,
         *,
-        prefix: str | None = None,
-        start: str | None = None,
-        end: str | None = None,
+        prefix: Bound[K] = None,
+        start: Bound[K] = None,
+        end: Bound[K] = None,
         **options: Unpack[ReadOptions],
     ) -> int:
         """Return the number of keys in the collection, or in a range of it that is given as in `scan`."""
@@ -94,7 +97,7 @@ class Collection(Generic[T]):
 
     async def put(
         self,
-        key: str,
+        key: K,
         value: T,
         *,
         ttl: float | None = None,
@@ -107,7 +110,7 @@ class Collection(Generic[T]):
 
     async def cas(
         self,
-        key: str,
+        key: K,
         new: T | None,
         *,
         expect: T | None = None,
@@ -134,7 +137,7 @@ class Collection(Generic[T]):
             name, data, expect=stored, expect_version=expect_version, ttl=ttl, lease=lease, **options
         )
 
-    async def delete(self, key: str, **options: Unpack[WriteOptions]) -> int:
+    async def delete(self, key: K, **options: Unpack[WriteOptions]) -> int:
         """Remove `key`, and return the version that it had; 0 if it was absent."""
         return await self._client.delete(self.key(key), **options)
 
@@ -142,15 +145,15 @@ class Collection(Generic[T]):
 
     def watch(
         self,
-        key: str | None = None,
+        key: K | None = None,
         *,
-        prefix: str | None = None,
-        start: str | None = None,
-        end: str | None = None,
+        prefix: Bound[K] = None,
+        start: Bound[K] = None,
+        end: Bound[K] = None,
         initial: bool = False,
         since: str | None = None,
         timeout: float | None = None,
-    ) -> CollectionWatch[T]:
+    ) -> CollectionWatch[T, K]:
         """Return the stream of changes of the collection, of `key`, or of a range that is given as in `scan`.
 
             async with orders.watch(initial=True) as changes:
@@ -164,19 +167,20 @@ class Collection(Generic[T]):
         keys = self._schema.bounds(prefix, start, end) if key is None else {"key": self.key(key)}
         return CollectionWatch(self._client.watch(**keys, initial=initial, since=since, timeout=timeout), self._schema)
 
-    def mirror(self, prefix: str = "", *, timeout: float | None = None) -> CollectionMirror[T]:
+    def mirror(self, prefix: Bound[K] = None, *, timeout: float | None = None) -> CollectionMirror[T, K]:
         """Return a mapping of the collection, or of its keys with `prefix`, that stays current during its block."""
-        return CollectionMirror(self._client.mirror(self.key(prefix), timeout=timeout), self._schema)
+        bounds = self._schema.bounds(prefix, None, None)
+        return CollectionMirror(self._client.mirror(b"", **bounds, timeout=timeout), self._schema)
 
     # --- batches, transactions and snapshots ---
 
     @overload
-    def within(self, scope: Transaction) -> CollectionTransaction[T]: ...
+    def within(self, scope: Transaction) -> CollectionTransaction[T, K]: ...
     @overload
-    def within(self, scope: WriteBatch) -> CollectionBatch[T]: ...
+    def within(self, scope: WriteBatch) -> CollectionBatch[T, K]: ...
     @overload
-    def within(self, scope: Snapshot) -> CollectionReader[T]: ...
-    def within(self, scope: object) -> CollectionBatch[T] | CollectionReader[T]:
+    def within(self, scope: Snapshot) -> CollectionReader[T, K]: ...
+    def within(self, scope: object) -> CollectionBatch[T, K] | CollectionReader[T, K]:
         """Return this collection as part of a transaction, a batch or a snapshot.
 
             async with db.transaction() as tx:

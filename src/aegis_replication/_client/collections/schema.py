@@ -1,36 +1,30 @@
 """The conversion between a collection's keys and objects and the stored bytes."""
 
 from dataclasses import dataclass, field
-from typing import Any, Generic, TypedDict
+from typing import Any, TypedDict
 
 from aegis_replication._client.arguments import Text
 from aegis_replication._client.collections.codecs import Codec, T, json_codec, name_of
 from aegis_replication._client.collections.field_errors import FieldError
+from aegis_replication._client.collections.generics import K, Keyed
+from aegis_replication._client.collections.keys import Bound, KeyCodec
+from aegis_replication._client.collections.pages import Entry
 from aegis_replication._client.collections.round_trip import ValueChanged
 from aegis_replication._core.coordination.client.feed import Change, Kind
 from aegis_replication.errors import InvalidArgument, InvalidValue
-from aegis_replication.state_machine.commands import KeyValue, prefix_end, text_key
+from aegis_replication.state_machine.commands import KeyValue, text_key
 
 
 @dataclass(frozen=True)
-class Entry(Generic[T]):
-    """An object of a collection, with its key (without the collection's prefix) and its version."""
-
-    key: str
-    value: T
-    version: int
-
-
-@dataclass(frozen=True)
-class EntryChange(Generic[T]):
+class EntryChange(Keyed[T, K]):
     """One change in a collection. `raw` is the underlying Change, with the stored bytes and the revision."""
 
     kind: Kind
-    key: str
+    key: K
     value: T | None  # None: the key was removed
     version: int
     raw: Change = field(repr=False, compare=False)
-    _schema: "Schema[T]" = field(repr=False, compare=False)
+    _schema: "Schema[T, K]" = field(repr=False, compare=False)
 
     @property
     def previous(self) -> T | None:
@@ -50,15 +44,16 @@ class Bounds(TypedDict):
     end: bytes | None
 
 
-class Schema(Generic[T]):
-    """The prefix, type and codec of a collection."""
+class Schema(Keyed[T, K]):
+    """The prefix, key type, value type and codec of a collection."""
 
-    __slots__ = ("prefix", "_codec", "_type_name")
+    __slots__ = ("prefix", "keys", "_codec", "_type_name")
 
-    def __init__(self, prefix: Text, kind: Any, codec: Codec[T] | None) -> None:
+    def __init__(self, prefix: Text, kind: Any, codec: Codec[T] | None, key: Any = str) -> None:
         if codec is not None and not _is_codec(codec):
             raise InvalidArgument(f"codec = {codec!r:.60}: give an object with encode(value) and decode(data)")
         self.prefix = text_key(prefix)
+        self.keys: KeyCodec[K] = KeyCodec(self.prefix, key)
         self._codec: Codec[T] = json_codec(kind) if codec is None else codec
         self._type_name = name_of(kind)
 
@@ -67,28 +62,18 @@ class Schema(Generic[T]):
 
     # --- keys ---
 
-    def whole_key(self, key: str) -> bytes:
+    def whole_key(self, key: K) -> bytes:
         """Return the stored key for the collection's `key`."""
-        if not isinstance(key, str):
-            raise InvalidArgument(f"key {key!r:.60} has the type {type(key).__name__}: give text, such as str(key)")
-        try:
-            return self.prefix + key.encode(errors="surrogateescape")
-        except UnicodeEncodeError:
-            raise InvalidArgument(f"key {key!r:.60} can't be encoded as UTF-8: remove its surrogates") from None
+        return self.keys.encode(key)
 
-    def short_key(self, whole_key: bytes) -> str:
-        """Return the collection's key for a stored key. Bytes that aren't UTF-8 are escaped as in file names."""
-        return whole_key[len(self.prefix) :].decode(errors="surrogateescape")
+    def short_key(self, whole_key: bytes) -> K:
+        """Return the collection's key for a stored key. Raises InvalidValue if it has another type."""
+        return self.keys.decode(whole_key)
 
-    def bounds(self, prefix: str | None, start: str | None, end: str | None) -> Bounds:
+    def bounds(self, prefix: Bound[K], start: Bound[K], end: Bound[K]) -> Bounds:
         """Return the stored range for a range of the collection's keys; by default, the whole collection."""
-        if prefix is not None and (start is not None or end is not None):
-            raise InvalidArgument("prefix= can't be combined with start= or end=: give one or the other")
-        first = self.prefix if prefix is None else self.whole_key(prefix)
-        return {
-            "start": first if start is None else self.whole_key(start),
-            "end": prefix_end(first) if end is None else self.whole_key(end),
-        }
+        first, after = self.keys.span(prefix, start, end)
+        return {"start": first, "end": after}
 
     # --- values ---
 
@@ -123,11 +108,11 @@ class Schema(Generic[T]):
         """Return the object of a read's result, or None if the key was absent."""
         return None if found is None else self.decode(found.key, found.value)
 
-    def entry(self, found: KeyValue) -> Entry[T]:
+    def entry(self, found: KeyValue) -> Entry[T, K]:
         """Return the Entry for a read's result."""
         return Entry(self.short_key(found.key), self.decode(found.key, found.value), found.version)
 
-    def change(self, raw: Change) -> EntryChange[T]:
+    def change(self, raw: Change) -> EntryChange[T, K]:
         """Return the EntryChange for a watch's change."""
         value = None if raw.value is None else self.decode(raw.key, raw.value)
         return EntryChange(raw.kind, self.short_key(raw.key), value, raw.version, raw, self)

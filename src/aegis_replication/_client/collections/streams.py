@@ -1,21 +1,23 @@
 """Watches and mirrors of a collection."""
 
 from collections.abc import ItemsView, Iterator, Mapping, ValuesView
-from typing import Generic, Self
+from typing import Self
 
 from aegis_replication._client.collections.codecs import T
+from aegis_replication._client.collections.generics import K, Keyed
 from aegis_replication._client.collections.schema import EntryChange, Schema
 from aegis_replication._client.coordination.mirror import Mirror
 from aegis_replication._client.coordination.watch import Watch
+from aegis_replication.errors import InvalidArgument
 
 
-class CollectionWatch(Generic[T]):
+class CollectionWatch(Keyed[T, K]):
     """An iterator over the changes of a collection. Create one with `Collection.watch`.
 
     If a change has an invalid value, the iteration raises InvalidValue, and may continue with the next change.
     """
 
-    def __init__(self, watch: Watch, schema: Schema[T]) -> None:
+    def __init__(self, watch: Watch, schema: Schema[T, K]) -> None:
         self._watch, self._schema = watch, schema
 
     @property
@@ -42,18 +44,18 @@ class CollectionWatch(Generic[T]):
     def __aiter__(self) -> Self:
         return self
 
-    async def __anext__(self) -> EntryChange[T]:
+    async def __anext__(self) -> EntryChange[T, K]:
         return self._schema.change(await self._watch.__anext__())
 
 
-class CollectionMirror(Mapping[str, T]):
+class CollectionMirror(Keyed[T, K], Mapping[K, T]):
     """A read-only mapping from a collection's keys to its objects. Create one with `Collection.mirror`.
 
     Each lookup decodes a new object, so changing it affects no other reader. An invalid value raises InvalidValue when
     it is read, and doesn't stop the mirror.
     """
 
-    def __init__(self, mirror: Mirror, schema: Schema[T]) -> None:
+    def __init__(self, mirror: Mirror, schema: Schema[T, K]) -> None:
         self._mirror, self._schema = mirror, schema
 
     @property
@@ -65,7 +67,7 @@ class CollectionMirror(Mapping[str, T]):
         """Wait until the contents have changed since the previous call or the start. Return False on timeout."""
         return await self._mirror.changed(timeout=timeout)
 
-    def items(self) -> ItemsView[str, T]:
+    def items(self) -> ItemsView[K, T]:
         """Return a copy of the keys and objects, in key order."""
         schema = self._schema
         return {schema.short_key(key): schema.decode(key, data) for key, data in self._mirror.items()}.items()
@@ -74,16 +76,19 @@ class CollectionMirror(Mapping[str, T]):
         """Return a copy of the objects, in key order."""
         return dict(self.items()).values()
 
-    def __getitem__(self, key: str) -> T:
+    def __getitem__(self, key: K) -> T:
         name = self._schema.whole_key(key)
         if (data := self._mirror.get(name)) is None:
             raise KeyError(key)
         return self._schema.decode(name, data)
 
     def __contains__(self, key: object) -> bool:
-        return isinstance(key, str) and self._schema.whole_key(key) in self._mirror
+        try:
+            return self._schema.keys.encode(key) in self._mirror
+        except InvalidArgument:
+            return False
 
-    def __iter__(self) -> Iterator[str]:
+    def __iter__(self) -> Iterator[K]:
         return map(self._schema.short_key, self._mirror)
 
     def __len__(self) -> int:

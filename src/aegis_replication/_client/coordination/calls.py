@@ -80,7 +80,9 @@ class CoordinationClient(ClientBase):
             )
         return Watch(connect, watched, since=positions, timeout=seconds)
 
-    def mirror(self, prefix: Text, *, timeout: float | None = None) -> Mirror:
+    def mirror(
+        self, prefix: Text, *, start: Text | None = None, end: Text | None = None, timeout: float | None = None
+    ) -> Mirror:
         """Return a read-only mapping of the keys that begin with `prefix`, which stays current during its block.
 
             async with db.mirror("cfg/") as config:
@@ -88,8 +90,9 @@ class CoordinationClient(ClientBase):
 
         The mirror recovers from outages and from Compacted automatically. Entering the block raises Unavailable if
         the keys aren't loaded within `timeout` seconds. Without `timeout`, the first request has the client's timeout.
+        `start` and `end` narrow the range as in `list`.
         """
-        seconds, span = None if timeout is None else seconds_of(timeout), key_range(text_key(prefix), None, None)
+        seconds, span = None if timeout is None else seconds_of(timeout), key_range(text_key(prefix), start, end)
         return Mirror(partial(Watch, partial(self._topology, "watch", seconds), span, initial=True), seconds)
 
     async def ttl(self, key: Text, *, timeout: float | None = None) -> float | None:

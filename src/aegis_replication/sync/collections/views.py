@@ -4,54 +4,57 @@ Written by `make sync` (tools/make_sync.py) from the async twins: change those.
 """
 
 from collections.abc import Iterable, Iterator
-from typing import Generic, Self
+from typing import Self
 
 from aegis_replication._base.arguments import several
 from aegis_replication._client.collections.codecs import T
-from aegis_replication._client.collections.schema import Entry, Schema
+from aegis_replication._client.collections.generics import K, Keyed
+from aegis_replication._client.collections.keys import Bound
+from aegis_replication._client.collections.pages import Entry
+from aegis_replication._client.collections.schema import Schema
 from aegis_replication._client.guards import LeaseLike
 from aegis_replication.sync.transactions import Snapshot, Transaction, WriteBatch
 
 
-class CollectionBatch(Generic[T]):
+class CollectionBatch(Keyed[T, K]):
     """Adds a collection's writes to a batch, which sends them at its commit. Create one with `Collection.within`."""
 
-    def __init__(self, batch: WriteBatch, schema: Schema[T]) -> None:
+    def __init__(self, batch: WriteBatch, schema: Schema[T, K]) -> None:
         self._batch, self._schema = batch, schema
 
-    def require(self, key: str, *, expect_version: int) -> Self:
+    def require(self, key: K, *, expect_version: int) -> Self:
         """Apply the batch only if `key` has the version `expect_version`; 0 means that it must be absent."""
         self._batch.require(self._schema.whole_key(key), expect_version=expect_version)
         return self
 
-    def put(self, key: str, value: T, *, ttl: float | None = None, lease: LeaseLike | None = None) -> Self:
+    def put(self, key: K, value: T, *, ttl: float | None = None, lease: LeaseLike | None = None) -> Self:
         """Set `key` to `value`. `ttl` and `lease` are those of `Client.put`."""
         name = self._schema.whole_key(key)
         self._batch.put(name, self._schema.encode(name, value), ttl=ttl, lease=lease)
         return self
 
-    def delete(self, key: str) -> Self:
+    def delete(self, key: K) -> Self:
         """Remove `key`."""
         self._batch.delete(self._schema.whole_key(key))
         return self
 
 
-class CollectionReader(Generic[T]):
+class CollectionReader(Keyed[T, K]):
     """Reads a collection in a snapshot or a transaction. Create one with `Collection.within`."""
 
-    def __init__(self, source: Snapshot | Transaction, schema: Schema[T]) -> None:
+    def __init__(self, source: Snapshot | Transaction, schema: Schema[T, K]) -> None:
         self._source, self._schema = source, schema
 
-    def get(self, key: str) -> T | None:
+    def get(self, key: K) -> T | None:
         """Return the object at `key`, or None if the key is absent."""
         return self._schema.value(self._source.get(self._schema.whole_key(key)))
 
-    def get_entry(self, key: str) -> Entry[T] | None:
+    def get_entry(self, key: K) -> Entry[T, K] | None:
         """Return the object at `key` with its version, or None if the key is absent."""
         found = self._source.get(self._schema.whole_key(key))
         return None if found is None else self._schema.entry(found)
 
-    def get_many(self, keys: Iterable[str]) -> list[T | None]:
+    def get_many(self, keys: Iterable[K]) -> list[T | None]:
         """Return the object at each of `keys`, in their order; None for absent ones."""
         names = [self._schema.whole_key(key) for key in several("keys", keys)]
         return [self._schema.value(found) for found in self._source.get_many(names)]
@@ -59,40 +62,40 @@ class CollectionReader(Generic[T]):
     def scan(
         self,
         *,
-        prefix: str | None = None,
-        start: str | None = None,
-        end: str | None = None,
+        prefix: Bound[K] = None,
+        start: Bound[K] = None,
+        end: Bound[K] = None,
         limit: int = 1_000,
         reverse: bool = False,
-    ) -> Iterator[Entry[T]]:
+    ) -> Iterator[Entry[T, K]]:
         """Iterate over the entries in key order. The arguments are those of `Collection.scan`."""
         for found in self._source.scan(**self._schema.bounds(prefix, start, end), limit=limit, reverse=reverse):
             yield self._schema.entry(found)
 
-    def count(self, *, prefix: str | None = None, start: str | None = None, end: str | None = None) -> int:
+    def count(self, *, prefix: Bound[K] = None, start: Bound[K] = None, end: Bound[K] = None) -> int:
         """Return the number of keys in the collection, or in a range of it."""
         return self._source.count(**self._schema.bounds(prefix, start, end))
 
 
-class CollectionTransaction(CollectionReader[T]):
+class CollectionTransaction(CollectionReader[T, K]):
     """Reads and writes a collection in a transaction. Create one with `Collection.within`."""
 
-    def __init__(self, transaction: Transaction, schema: Schema[T]) -> None:
+    def __init__(self, transaction: Transaction, schema: Schema[T, K]) -> None:
         super().__init__(transaction, schema)
         self._transaction = transaction
 
-    def put(self, key: str, value: T, *, ttl: float | None = None, lease: LeaseLike | None = None) -> None:
+    def put(self, key: K, value: T, *, ttl: float | None = None, lease: LeaseLike | None = None) -> None:
         """Set `key` to `value` when the transaction commits. `ttl` and `lease` are those of `Client.put`."""
         name = self._schema.whole_key(key)
         self._transaction.put(name, self._schema.encode(name, value), ttl=ttl, lease=lease)
 
-    def delete(self, key: str) -> None:
+    def delete(self, key: K) -> None:
         """Remove `key` when the transaction commits."""
         self._transaction.delete(self._schema.whole_key(key))
 
     def cas(
         self,
-        key: str,
+        key: K,
         new: T | None,
         *,
         expect: T | None = None,

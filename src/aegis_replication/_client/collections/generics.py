@@ -1,0 +1,15 @@
+"""The type parameter for a collection's keys. This module's stub declares its default for type checkers."""
+
+from typing import Any, Generic, TypeVar
+
+from aegis_replication._client.collections.codecs import T
+
+K = TypeVar("K")
+
+
+class Keyed(Generic[T, K]):
+    """The base of the classes that are generic in a value type and a key type. The key type defaults to `str`."""
+
+    def __class_getitem__(cls, arguments: Any) -> Any:
+        given = arguments if isinstance(arguments, tuple) else (arguments,)
+        return super().__class_getitem__((*given, str) if cls.__parameters__[len(given) :] == (K,) else given)

@@ -1,0 +1,92 @@
+"""The conversion between a collection's keys and the stored keys."""
+
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import Any, Final, Generic, TypeAlias, get_args, get_origin
+from uuid import UUID
+
+from aegis_replication._base.arguments import as_whole_number
+from aegis_replication._client.collections.annotations import unaliased
+from aegis_replication._client.collections.codecs import name_of
+from aegis_replication._client.collections.generics import K
+from aegis_replication._client.spans import intersection
+from aegis_replication.errors import CorruptKey, InvalidArgument, InvalidValue, UnorderableKey
+from aegis_replication.partition import encoding
+from aegis_replication.state_machine.commands import prefix_end
+from aegis_replication.state_machine.message import Span
+
+_PART_TYPES: Final = (str, int, UUID, datetime)
+
+Bound: TypeAlias = K | tuple[str | int | UUID | datetime, ...] | None
+"""A `prefix`, `start` or `end` in a collection: a key, or the leading parts of a tuple key."""
+
+
+class KeyCodec(Generic[K]):
+    """The prefix and key type of a collection. Text is stored as UTF-8, other types in the encoding of `partition`."""
+
+    __slots__ = ("_is_text", "_is_tuple", "_parts", "_prefix", "_type_name")
+
+    def __init__(self, prefix: bytes, kind: Any) -> None:
+        self._prefix, self._type_name, kind = prefix, name_of(kind), unaliased(kind)
+        self._is_text, self._is_tuple = kind is str, get_origin(kind) is tuple
+        self._parts = [unaliased(part) for part in get_args(kind)] if self._is_tuple else [kind]
+        if not self._parts or not all(part in _PART_TYPES for part in self._parts):
+            raise InvalidArgument(
+                f"key = {self._type_name}: give str, int, UUID, datetime, or a tuple of them such as tuple[str, int]"
+            )
+
+    def encode(self, key: Any, *, is_bound: bool = False) -> bytes:
+        """Return the stored key for `key`. With `is_bound`, return where the keys that begin with a tuple start."""
+        if self._is_text and isinstance(key, str):
+            try:
+                return self._prefix + key.encode(errors="surrogateescape")
+            except UnicodeEncodeError:
+                raise InvalidArgument(f"key {key!r:.60} can't be encoded as UTF-8: remove its surrogates") from None
+        try:
+            if (problem := self._mismatch(key, is_bound=is_bound)) is None:
+                return self._prefix + (encoding.encode_all if is_bound and self._is_tuple else encoding.encode)(key)
+        except (UnorderableKey, OverflowError) as error:
+            problem = f"can't be stored: {error}"
+        raise InvalidArgument(f"key {key!r:.200} {problem}")
+
+    def decode(self, stored: bytes) -> K:
+        """Return the key for a stored key. Raises InvalidValue if it has another type.
+
+        A datetime is returned in UTC. In text keys, bytes that aren't UTF-8 are escaped as in file names.
+        """
+        data = stored[len(self._prefix) :]
+        with suppress(CorruptKey):
+            key: Any = data.decode(errors="surrogateescape") if self._is_text else encoding.decode(data)
+            if self._is_text or self._mismatch(key) is None:
+                return key  # type: ignore[no-any-return]
+        raise InvalidValue(
+            f"key {stored!r:.200}: the stored key is not a valid {self._type_name}; delete it through the client, "
+            "adapt key=, or give the collection a prefix of its own",
+            stored.decode(errors="surrogateescape"),
+            "",
+        )
+
+    def span(self, prefix: Bound[K], start: Bound[K], end: Bound[K]) -> Span:
+        """Return the stored range of the keys that begin with `prefix` and lie from `start` to `end`."""
+        if prefix is not None and not (self._is_text or self._is_tuple):
+            raise InvalidArgument(f"prefix= needs text or tuple keys, not {self._type_name}: give start= and end=")
+        first = self._prefix if prefix is None else self.encode(prefix, is_bound=True)
+        after = encoding.after_composite_prefix if self._is_tuple and prefix is not None else prefix_end
+        low = first if start is None else self.encode(start, is_bound=True)
+        high = None if end is None else self.encode(end, is_bound=True)
+        return intersection((first, after(first)), (low, high)) or (first, first)
+
+    def _mismatch(self, key: Any, *, is_bound: bool = False) -> str | None:
+        """Return how `key` differs from the key type, or None if it doesn't."""
+        advice = "give text, such as str(key)" if self._is_text else f"this collection's keys are {self._type_name}"
+        if self._is_tuple and not isinstance(key, tuple):
+            return f"has the type {type(key).__name__}: {advice}"
+        parts = key if self._is_tuple else (key,)
+        if len(parts) > len(self._parts) or (len(parts) < len(self._parts) and not is_bound):
+            return f"has the length {len(parts)}: {advice}"
+        for position, (part, kind) in enumerate(zip(parts, self._parts, strict=False)):
+            if as_whole_number(part) is None if kind is int else not isinstance(part, kind):
+                return f"has the type {type(part).__name__}{f' at index {position}' * self._is_tuple}: {advice}"
+            if kind is datetime and part.utcoffset() is not None:
+                part.astimezone(UTC)  # raises OverflowError for a time that could be stored but not read
+        return None

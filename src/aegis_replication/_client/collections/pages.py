@@ -1,0 +1,72 @@
+"""The entries and pages of a collection, and the cursors that continue a query."""
+
+from base64 import urlsafe_b64decode, urlsafe_b64encode
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from hashlib import blake2b
+from os.path import commonprefix
+from typing import Final
+
+from aegis_replication._client.collections.codecs import T
+from aegis_replication._client.collections.generics import K, Keyed
+from aegis_replication.errors import InvalidArgument
+from aegis_replication.partition.encoding import encode
+from aegis_replication.state_machine.message import Span
+
+_CURSOR_FORMAT: Final = b"\x01"
+_CHECKSUM_BYTES: Final = 8
+
+
+@dataclass(frozen=True)
+class Entry(Keyed[T, K]):
+    """An object of a collection, with its key (without the collection's prefix) and its version."""
+
+    key: K
+    value: T
+    version: int
+
+
+@dataclass(frozen=True)
+class EntryPage(Keyed[T, K]):
+    """One page of a collection's entries. Iterating over it yields its `items`.
+
+    `cursor` is URL-safe text that continues the same query, or None after the last page. It isn't encrypted: its holder
+    can read the position in it, but can't use it to reach entries outside the query.
+    """
+
+    items: tuple[Entry[T, K], ...]
+    cursor: str | None
+
+    def __iter__(self) -> Iterator[Entry[T, K]]:
+        return iter(self.items)
+
+
+def encode_cursor(span: Span, reverse: bool, position: bytes | None) -> str | None:
+    """Return the text for `position`, the cursor of a Page of the stored range `span`; None for None."""
+    if position is None:
+        return None
+    query = encode((span[0], span[1] or b"", int(bool(reverse)), position))
+    checksum = blake2b(query, digest_size=_CHECKSUM_BYTES).digest()
+    return urlsafe_b64encode(_CURSOR_FORMAT + checksum + position.removeprefix(_shared(span))).decode().rstrip("=")
+
+
+def decode_cursor(span: Span, reverse: bool, cursor: object) -> bytes | None:
+    """Return the position within `span` that `encode_cursor` was given. Raises InvalidArgument for any other text."""
+    if cursor is None:
+        return None
+    if isinstance(cursor, str):
+        with suppress(ValueError):
+            position = _shared(span) + urlsafe_b64decode(cursor + "==")[len(_CURSOR_FORMAT) + _CHECKSUM_BYTES :]
+            is_inside = span[0] <= position and (span[1] is None or position <= span[1])
+            if is_inside and encode_cursor(span, reverse, position) == cursor:
+                return position
+    raise InvalidArgument(
+        f"cursor {cursor!r:.60} is damaged or belongs to another query: pass page.cursor unchanged, with the same "
+        "range and direction, or omit it to get the first page"
+    )
+
+
+def _shared(span: Span) -> bytes:
+    """Return the bytes with which all positions in `span` begin."""
+    return commonprefix([span[0], span[1] or b""]) or b""  # noqa: RUF071  # these are keys, not paths
