@@ -1,6 +1,7 @@
 """Check the arguments of the client's calls: keys, values, ranges and timeouts."""
 
 import asyncio
+import warnings
 from collections.abc import Awaitable, Callable
 from inspect import isawaitable, iscoroutine
 from reprlib import repr as shortened
@@ -34,11 +35,22 @@ def key_range(prefix: Text | None, start: Text | None, end: Text | None) -> tupl
     return (max(first, low), after) if after is None or max(first, low) < after else (first, first)
 
 
-def page_limit(limit: int) -> int:
+def range_to_delete(prefix: Text | None, start: Text | None, end: Text | None) -> tuple[bytes, bytes | None]:
+    """Return `key_range` for `delete_range`, which needs a range. An empty prefix is often an unset variable."""
+    if start is None and end is None:
+        if prefix is None:
+            raise InvalidArgument("no range was given: use prefix=, or start= and end= (start='' for all keys)")
+        if not text_key(prefix):
+            message = "delete_range(prefix='') removes all keys: if that is intended, write start=''"
+            warnings.warn(message, RuntimeWarning, stacklevel=3)
+    return key_range(prefix, start, end)
+
+
+def page_limit(limit: int, name: str = "limit") -> int:
     """Return `limit` as an int. Raises InvalidArgument unless a page may have so many keys."""
-    limit = whole("limit", limit)
+    limit = whole(name, limit)
     if not 1 <= limit <= KEYS_PER_REPLY_MAX:
-        raise InvalidArgument(f"limit = {limit}: give 1 to {KEYS_PER_REPLY_MAX:,} keys per page")
+        raise InvalidArgument(f"{name} = {limit}: give 1 to {KEYS_PER_REPLY_MAX:,} keys per page")
     return limit
 
 

@@ -5,7 +5,7 @@ from typing import Protocol, Self, TypeAlias
 
 from aegis_replication._base.options import WriteLevel
 from aegis_replication._client.arguments import TIMEOUT_SECONDS, value_bytes, whole
-from aegis_replication._client.guards import Fence, Guards, LeaseLike, ttl_ms_of
+from aegis_replication._client.guards import Fence, Guards, LeaseLike, Ttl, ttl_ms_of
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.state_machine.commands import (
     Batch,
@@ -88,7 +88,7 @@ class WriteBatch:
         return self
 
     def put(
-        self, key: bytes | str, value: bytes | str, *, ttl: float | None = None, lease: LeaseLike | None = None
+        self, key: bytes | str, value: bytes | str, *, ttl: Ttl | None = None, lease: LeaseLike | None = None
     ) -> Self:
         """Set `key` to `value`. `ttl` and `lease` are those of `Client.put`."""
         self._operations.append(self._guards.put(text_key(key), value_bytes(value), ttl, lease))
@@ -99,7 +99,7 @@ class WriteBatch:
         self._operations.append(Delete(text_key(key)))
         return self
 
-    def increment(self, key: bytes | str, by: int = 1, *, ttl: float | None = None) -> Self:
+    def increment(self, key: bytes | str, by: int = 1, *, ttl: Ttl | None = None) -> Self:
         """Add `by` to the decimal integer that `key` holds; an absent key counts as 0.
 
         An existing key keeps its expiry, and a new one expires after `ttl` seconds. If the key holds anything but an

@@ -25,6 +25,7 @@ from aegis_replication._client.arguments import (
     Text,
     awaitable_result,
     key_range,
+    range_to_delete,
     seconds_of,
     seconds_until,
     value_bytes,
@@ -37,11 +38,11 @@ from aegis_replication._client.collections.generics import K
 from aegis_replication._client.collections.schema import Schema
 from aegis_replication._client.coordination.calls import CoordinationClient
 from aegis_replication._client.counters import write_counters
-from aegis_replication._client.guards import Guards, LeaseLike, ttl_ms_of
+from aegis_replication._client.guards import Guards, LeaseLike, Ttl, ttl_ms_of
 from aegis_replication._client.instances import InstancesClient
 from aegis_replication._client.objects.signatures import Kind
 from aegis_replication._client.rpc.calls import describe
-from aegis_replication._client.rpc.endpoints import parse_endpoints
+from aegis_replication._client.rpc.endpoints import joined_addresses, parse_endpoints
 from aegis_replication._client.rpc.exchange import ASK_SECONDS
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS, ReadOptions, read_options
 from aegis_replication._client.rpc.links import Dialer
@@ -52,7 +53,7 @@ from aegis_replication._client.rpc.tokens import Login
 from aegis_replication._client.sharding.key_router import scan_range
 from aegis_replication._client.sharding.keyspace import ClusterKeyspace
 from aegis_replication._client.sharding.snapshot import Snapshot
-from aegis_replication._client.spans import range_query
+from aegis_replication._client.spans import at_most, range_query, scan_query
 from aegis_replication._client.transactions.decisions import LogKeys
 from aegis_replication._client.transactions.own_writes import running
 from aegis_replication._client.transactions.recovery import Recovery, RecoveryReport
@@ -103,7 +104,7 @@ NamesAndTypes: TypeAlias = list[tuple[str, str]]
 
 
 def connect(
-    addresses: str,
+    addresses: str | Iterable[str] | None = None,
     *,
     cluster: str = "",
     timeout: float = TIMEOUT_SECONDS,
@@ -117,7 +118,8 @@ def connect(
             await db.put("greeting", "hello")
 
     One address is enough, because the client discovers the other nodes; give several in case one is down. The default
-    port is 7480. Use "grpc://" for gRPC nodes. The client connects on its first call.
+    port is 7480. Use "grpc://" for gRPC nodes. The client connects on its first call. `addresses` may also be a
+    list, and defaults to the environment variable AEGIS_ENDPOINTS.
 
     * `cluster`: the expected cluster name, or "" for any. If the name differs, calls raise Refused.
     * `timeout`: the default timeout of each call, in seconds.
@@ -127,6 +129,7 @@ def connect(
 
     Raises InvalidArgument if `addresses` is malformed, and ConfigError if the files of `tls` are unusable.
     """
+    addresses = joined_addresses(addresses)
     endpoints = parse_endpoints(addresses)
     dialer = TcpDialer(cluster, load_credentials(tls), kind=kind_of(addresses))
     client = Client(dialer, endpoints, timeout=timeout, login=Login(token, tls, insecure=insecure))
@@ -231,7 +234,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         key: Text,
         value: Text,
         *,
-        ttl: float | None = None,
+        ttl: Ttl | None = None,
         lease: LeaseLike | None = None,
         consistency: WriteLevel | None = None,
         timeout: float | None = None,
@@ -326,7 +329,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         *,
         expect: Text | None = None,
         expect_version: int | None = None,
-        ttl: float | None = None,
+        ttl: Ttl | None = None,
         lease: LeaseLike | None = None,
         consistency: WriteLevel | None = None,
         timeout: float | None = None,
@@ -365,7 +368,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         key: Text,
         by: int = 1,
         *,
-        ttl: float | None = None,
+        ttl: Ttl | None = None,
         consistency: WriteLevel | None = None,
         timeout: float | None = None,
     ) -> int:
@@ -420,8 +423,8 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
             page = await db.list(prefix="user/")
             more = await db.list(prefix="user/", cursor=page.cursor)  # unless page.cursor is None: that was the last
 
-        The range is the keys that begin with `prefix`, the keys from `start` (inclusive) to `end` (exclusive), or by
-        default all keys. A page ends after `limit` keys (at most 10,000) or about 1 MiB per shard. Each page is a
+        The range is the keys that begin with `prefix` and lie from `start` (inclusive) to `end` (exclusive); each is
+        optional. A page ends after `limit` keys (at most 10,000) or about 1 MiB per shard. Each page is a
         separate read. `reverse=True` lists the same range in descending order. The other options are those of `get`.
 
         No `cursor` can widen the range: one before it gives the first page, and one after it gives an empty page.
@@ -437,8 +440,10 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         prefix: Text | None = None,
         start: Text | None = None,
         end: Text | None = None,
-        limit: int = 1_000,
+        page_size: int | None = None,
+        max_items: int | None = None,
         reverse: bool = False,
+        limit: int | None = None,
         consistency: ReadLevel | None = None,
         replica: ReadReplica = LEADER,
         max_staleness: float | None = None,
@@ -449,13 +454,14 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
             async for item in db.scan(prefix="user/"):
                 print(item.key, item.value)
 
-        The range and the options are those of `list`. The keys are fetched in pages of `limit`, and `timeout` is for
-        each page. A key that is written meanwhile appears if its page was not fetched yet.
+        The range and the options are those of `list`. The scan ends after `max_items` keys, if that is given. The keys
+        are fetched in pages of `page_size` (1,000 by default), and `timeout` is for each page. A key that is written
+        meanwhile appears if its page was not fetched yet. `limit` is another name for `page_size`.
         """
-        query = range_query(key_range(prefix, start, end), limit, reverse)
+        query = scan_query(key_range(prefix, start, end), reverse, page_size, max_items, limit)
         options = read_options(consistency, replica, max_staleness)
         router, _ = await self._route(query, timeout)
-        async for item in scan_range(router, query, options, self._seconds(timeout)):
+        async for item in at_most(max_items, scan_range(router, query, options, self._seconds(timeout))):
             yield item
 
     async def count(
@@ -486,16 +492,13 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
     ) -> int:
         """Remove the keys of a range, and return how many there were.
 
-        The range is the keys that begin with `prefix`, or the keys from `start` (inclusive) to `end` (exclusive). With
-        `limit`, only the first `limit` keys are removed. Raises InvalidArgument if no range is given; `start=""`
-        removes everything.
+        The range is given as in `list`. With `limit`, only the first `limit` keys are removed. Raises InvalidArgument
+        if no range is given. `start=""` removes everything; so does `prefix=""`, with a RuntimeWarning.
 
         The deletion is not atomic across shards. If only some shards succeed, OutcomeUnknown is raised.
         """
-        if prefix is None and start is None and end is None:
-            raise InvalidArgument("no range was given: use prefix=, or start= and end= (start='' for all keys)")
         total: int = await self._write(
-            DeleteRange(*key_range(prefix, start, end), limit=whole("limit", limit)), consistency, timeout
+            DeleteRange(*range_to_delete(prefix, start, end), limit=whole("limit", limit)), consistency, timeout
         )
         return total
 

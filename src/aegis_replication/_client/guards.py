@@ -1,6 +1,7 @@
 """The ttls, leases and fences of writes."""
 
 import asyncio
+from datetime import timedelta
 from math import ceil
 from typing import Protocol, TypeAlias
 
@@ -35,11 +36,13 @@ class Fence(Protocol):
 
 
 LeaseLike: TypeAlias = Attachable | int
+Ttl: TypeAlias = float | timedelta
+"""A time to live: a number of seconds, or a timedelta."""
 
 
-def ttl_ms_of(ttl: float, least_ms: int = 1) -> int:
-    """Return `ttl` in milliseconds. Raises InvalidArgument unless it is a number of seconds within the limits."""
-    seconds = as_real_number(ttl)
+def ttl_ms_of(ttl: Ttl, least_ms: int = 1) -> int:
+    """Return `ttl` in milliseconds. Raises InvalidArgument unless it is within the limits."""
+    seconds = ttl.total_seconds() if isinstance(ttl, timedelta) else as_real_number(ttl)
     if seconds is None or not least_ms <= seconds * 1000 <= TTL_MS_MAX:
         raise InvalidArgument(f"ttl = {ttl!r}: give seconds, from {least_ms / 1000:g} up to 100 years, such as 60")
     return ceil(seconds * 1000)
@@ -54,11 +57,11 @@ class Guards:
         self._leased: list[tuple[Attachable, bytes]] = []
         self.fences: list[Condition] = []
 
-    def put(self, key: bytes, value: bytes, ttl: float | None, lease: LeaseLike | None) -> Put | Store:
+    def put(self, key: bytes, value: bytes, ttl: Ttl | None, lease: LeaseLike | None) -> Put | Store:
         """Return the operation that sets `key` with the given expiry."""
         return Put(key, value) if ttl is None and lease is None else Store(key, value, *self.expiry(key, ttl, lease))
 
-    def expiry(self, key: bytes, ttl: float | None, lease: LeaseLike | None) -> tuple[int, int]:
+    def expiry(self, key: bytes, ttl: Ttl | None, lease: LeaseLike | None) -> tuple[int, int]:
         """Validate the expiry of `key`, and return its lease id and its ttl in milliseconds (0: none)."""
         if lease is None:
             return 0, 0 if ttl is None else ttl_ms_of(ttl)

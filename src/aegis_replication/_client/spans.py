@@ -6,7 +6,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from aegis_replication._base.loop_thread import page_items
-from aegis_replication._client.arguments import page_limit
+from aegis_replication._client.arguments import page_limit, whole
+from aegis_replication.errors import InvalidArgument
 from aegis_replication.state_machine.commands import KeyValue, Page, Range, ReverseRange, text_key
 from aegis_replication.state_machine.message import Span
 
@@ -19,6 +20,27 @@ def range_query(span: Span, limit: int, reverse: bool, cursor: bytes | None = No
     return (
         query if cursor is None else resumed(query, bytes(cursor) if isinstance(cursor, _BUFFERS) else text_key(cursor))
     )
+
+
+def scan_query(span: Span, reverse: bool, page_size: int | None, max_items: int | None, limit: int | None) -> Range:
+    """Return the query for the first page of a scan. `limit` is another name for `page_size`."""
+    if limit is not None and page_size is not None:
+        raise InvalidArgument("limit= is another name for page_size=: omit it, or bound the scan with max_items=")
+    if max_items is not None and whole("max_items", max_items) < 0:
+        raise InvalidArgument(f"max_items = {max_items}: give 0 or more, or None for all items")
+    size = page_limit(1_000 if limit is None else limit) if page_size is None else page_limit(page_size, "page_size")
+    return range_query(span, min(size, max_items or size), reverse)
+
+
+def at_most(count: int | None, items: AsyncIterator[KeyValue]) -> AsyncIterator[KeyValue]:
+    """Return the first `count` of `items`, or all for None. Nothing is read after the last of them."""
+
+    async def first(count: int) -> AsyncIterator[KeyValue]:
+        while count and (item := await anext(items, None)) is not None:
+            count -= 1
+            yield item
+
+    return items if count is None else first(count)
 
 
 def resumed(query: Range, cursor: bytes) -> Range:

@@ -20,6 +20,7 @@ from aegis_replication.cli.output import (
     say,
     shell_quote,
     shown,
+    shown_key,
     text_or_base64,
 )
 from aegis_replication.cli.streams import open_input, read_up_to
@@ -311,18 +312,18 @@ def list_(
         The consistency level. one: a possibly stale read. quorum: a linearizable read. all: a linearizable read that
         also waits until the result is visible on every voter. Default: the cluster's setting.
     """
-    if prefix and (start is not None or end is not None):
-        raise InvalidArgument("PREFIX can't be combined with --start or --end")
     if limit < 1:
         raise InvalidArgument(f"--limit {limit}: give 1 or more")
     items, more = _with_client(options, lambda db: _read_range(db, prefix, start, end, after, limit, consistency))
     if options.output == "table":
-        rows = [{"key": shown(item.key), "version": item.version, "value": shown(item.value)} for item in items]
+        rows = [{"key": shown_key(item.key), "version": item.version, "value": shown(item.value)} for item in items]
         print_rows(rows, "table", columns=["key"] if keys_only else ["key", "version", "value"])
     else:
         lines = [_key_value_record(item.key, None if keys_only else item.value, item.version) for item in items]
         print_rows(lines, options.output, columns=[])
-    if more:
+    if more and b"\0" in items[-1].key:  # no argument of a command can hold a zero byte
+        say("aegis: there are more keys: raise --limit")
+    elif more:
         last = os.fsdecode(items[-1].key)
         joint = "=" if last.startswith("-") else " "  # else the key would be taken for an option
         say(f"aegis: there are more keys: continue with --after{joint}{shell_quote(last)}, or raise --limit")
@@ -361,8 +362,8 @@ def watch(
         ) as changes:
             async for change in changes:
                 if options.output == "table":
-                    parts = [shown(each, VALUE_BYTES_MAX) for each in (change.key, change.value) if each is not None]
-                    print_bytes("\t".join([change.kind, *parts]).encode())
+                    parts = [] if change.value is None else [shown(change.value, VALUE_BYTES_MAX)]
+                    print_bytes("\t".join([change.kind, shown_key(change.key, VALUE_BYTES_MAX), *parts]).encode())
                 else:
                     line = {"kind": change.kind, **_key_value_record(change.key, change.value, change.version)}
                     print_record({**line, "revision": change.revision, "cursor": change.cursor}, "jsonl")

@@ -4,7 +4,7 @@ A command or query is a msgpack array whose first element is its tag. Results ha
 it asked. Tags are part of the format forever: never reuse one.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, TypeAlias
 
 import msgspec
@@ -63,6 +63,9 @@ class Page(_Result, frozen=True):
 
     items: tuple[KeyValue, ...]
     cursor: bytes | None
+
+    def __iter__(self) -> Iterator[KeyValue]:
+        return iter(self.items)
 
 
 class KeyPage(_Result, frozen=True):

@@ -16,7 +16,7 @@ from aegis_replication._client.client import NamesAndTypes
 from aegis_replication._client.collections.codecs import Codec, T
 from aegis_replication._client.collections.generics import K
 from aegis_replication._client.collections.schema import Schema
-from aegis_replication._client.guards import LeaseLike
+from aegis_replication._client.guards import LeaseLike, Ttl
 from aegis_replication._client.machines import M
 from aegis_replication._client.objects.signatures import Kind
 from aegis_replication._client.rpc.statuses import NodeStatus
@@ -211,7 +211,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         key: Text,
         value: Text,
         *,
-        ttl: float | None = None,
+        ttl: Ttl | None = None,
         lease: LeaseLike | None = None,
         consistency: WriteLevel | None = None,
         timeout: float | None = None,
@@ -293,7 +293,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         *,
         expect: Text | None = None,
         expect_version: int | None = None,
-        ttl: float | None = None,
+        ttl: Ttl | None = None,
         lease: LeaseLike | None = None,
         consistency: WriteLevel | None = None,
         timeout: float | None = None,
@@ -327,7 +327,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         key: Text,
         by: int = 1,
         *,
-        ttl: float | None = None,
+        ttl: Ttl | None = None,
         consistency: WriteLevel | None = None,
         timeout: float | None = None,
     ) -> int:
@@ -361,8 +361,8 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
             page = db.list(prefix="user/")
             more = db.list(prefix="user/", cursor=page.cursor)  # unless page.cursor is None: that was the last
 
-        The range is the keys that begin with `prefix`, the keys from `start` (inclusive) to `end` (exclusive), or by
-        default all keys. A page ends after `limit` keys (at most 10,000) or about 1 MiB per shard. Each page is a
+        The range is the keys that begin with `prefix` and lie from `start` (inclusive) to `end` (exclusive); each is
+        optional. A page ends after `limit` keys (at most 10,000) or about 1 MiB per shard. Each page is a
         separate read. `reverse=True` lists the same range in descending order. The other options are those of `get`.
 
         No `cursor` can widen the range: one before it gives the first page, and one after it gives an empty page.
@@ -388,8 +388,10 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         prefix: Text | None = None,
         start: Text | None = None,
         end: Text | None = None,
-        limit: int = 1000,
+        page_size: int | None = None,
+        max_items: int | None = None,
         reverse: bool = False,
+        limit: int | None = None,
         consistency: ReadLevel | None = None,
         replica: ReadReplica = LEADER,
         max_staleness: float | None = None,
@@ -400,16 +402,19 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
             for item in db.scan(prefix="user/"):
                 print(item.key, item.value)
 
-        The range and the options are those of `list`. The keys are fetched in pages of `limit`, and `timeout` is for
-        each page. A key that is written meanwhile appears if its page was not fetched yet.
+        The range and the options are those of `list`. The scan ends after `max_items` keys, if that is given. The keys
+        are fetched in pages of `page_size` (1,000 by default), and `timeout` is for each page. A key that is written
+        meanwhile appears if its page was not fetched yet. `limit` is another name for `page_size`.
         """
         return self._thread.iterate(
             self._inner.scan(
                 prefix=prefix,
                 start=start,
                 end=end,
-                limit=limit,
+                page_size=page_size,
+                max_items=max_items,
                 reverse=reverse,
+                limit=limit,
                 consistency=consistency,
                 replica=replica,
                 max_staleness=max_staleness,
@@ -453,9 +458,8 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
     ) -> int:
         """Remove the keys of a range, and return how many there were.
 
-        The range is the keys that begin with `prefix`, or the keys from `start` (inclusive) to `end` (exclusive). With
-        `limit`, only the first `limit` keys are removed. Raises InvalidArgument if no range is given; `start=""`
-        removes everything.
+        The range is given as in `list`. With `limit`, only the first `limit` keys are removed. Raises InvalidArgument
+        if no range is given. `start=""` removes everything; so does `prefix=""`, with a RuntimeWarning.
 
         The deletion is not atomic across shards. If only some shards succeed, OutcomeUnknown is raised.
         """
@@ -719,7 +723,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
 
 
 def connect(
-    addresses: str,
+    addresses: str | Iterable[str] | None = None,
     *,
     cluster: str = "",
     timeout: float = TIMEOUT_SECONDS,
@@ -733,7 +737,8 @@ def connect(
             db.put("greeting", "hello")
 
     One address is enough, because the client discovers the other nodes; give several in case one is down. The default
-    port is 7480. Use "grpc://" for gRPC nodes. The client connects on its first call.
+    port is 7480. Use "grpc://" for gRPC nodes. The client connects on its first call. `addresses` may also be a
+    list, and defaults to the environment variable AEGIS_ENDPOINTS.
 
     * `cluster`: the expected cluster name, or "" for any. If the name differs, calls raise Refused.
     * `timeout`: the default timeout of each call, in seconds.

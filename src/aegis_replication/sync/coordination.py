@@ -10,6 +10,7 @@ from aegis_replication._base.options import WriteLevel
 from aegis_replication._client.arguments import Text
 from aegis_replication._client.coordination import calls
 from aegis_replication._client.coordination.calls import ROOT, TTL_SECONDS
+from aegis_replication._client.guards import Ttl
 from aegis_replication.sync.locks import Election, Lease, Lock
 from aegis_replication.sync.watch import Mirror, Watch
 
@@ -50,7 +51,8 @@ class CoordinationClient:
 
         Raises Compacted if an undelivered change of these keys has left the history. Raises Unavailable if the start
         takes `timeout` seconds, or if no current replica answers for that long later. Without `timeout`, the start has
-        the client's timeout, and the iteration outlasts any outage.
+        the client's timeout, and the iteration outlasts any outage. To limit the wait for a change, call the watch's
+        `get(timeout=)`.
         """
         return Watch.around(
             self._inner.watch(key, prefix=prefix, start=start, end=end, initial=initial, since=since, timeout=timeout),
@@ -79,7 +81,7 @@ class CoordinationClient:
         return self._thread.call(self._inner.ttl(key, timeout=timeout))
 
     def touch(
-        self, key: Text, ttl: float | None, *, consistency: WriteLevel | None = None, timeout: float | None = None
+        self, key: Text, ttl: Ttl | None, *, consistency: WriteLevel | None = None, timeout: float | None = None
     ) -> int:
         """Set `key` to expire `ttl` seconds from now (None: never). Return its new version, or 0 if it is absent.
 
@@ -87,7 +89,7 @@ class CoordinationClient:
         """
         return self._thread.call(self._inner.touch(key, ttl, consistency=consistency, timeout=timeout))
 
-    def lease(self, ttl: float = TTL_SECONDS) -> Lease:
+    def lease(self, ttl: Ttl = TTL_SECONDS) -> Lease:
         """Return a lease, whose keys are deleted at the end of its block, or `ttl` seconds after its last renewal.
 
             with db.lease(ttl=10) as lease:
@@ -97,7 +99,7 @@ class CoordinationClient:
         """
         return Lease.around(self._inner.lease(ttl), self._thread)
 
-    def lock(self, name: Text, *, ttl: float = TTL_SECONDS, timeout: float | None = None, root: Text = ROOT) -> Lock:
+    def lock(self, name: Text, *, ttl: Ttl = TTL_SECONDS, timeout: float | None = None, root: Text = ROOT) -> Lock:
         """Return a fair lock that is held during its block, under a lease of `ttl` seconds. It is not reentrant.
 
             with db.lock("nightly", timeout=60) as held:
@@ -110,7 +112,7 @@ class CoordinationClient:
         return Lock.around(self._inner.lock(name, ttl=ttl, timeout=timeout, root=root), self._thread)
 
     def semaphore(
-        self, name: Text, slots: int, *, ttl: float = TTL_SECONDS, timeout: float | None = None, root: Text = ROOT
+        self, name: Text, slots: int, *, ttl: Ttl = TTL_SECONDS, timeout: float | None = None, root: Text = ROOT
     ) -> Lock:
         """Return a lock that admits `slots` holders at a time. The other arguments are those of `lock`.
 
@@ -119,7 +121,7 @@ class CoordinationClient:
         """
         return Lock.around(self._inner.semaphore(name, slots, ttl=ttl, timeout=timeout, root=root), self._thread)
 
-    def election(self, name: Text, *, ttl: float = TTL_SECONDS, root: Text = ROOT) -> Election:
+    def election(self, name: Text, *, ttl: Ttl = TTL_SECONDS, root: Text = ROOT) -> Election:
         """Return the election `name`: a lock whose holder publishes a value.
 
             with db.election("scheduler").campaign("worker-1") as held:

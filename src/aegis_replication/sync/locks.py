@@ -12,6 +12,7 @@ from aegis_replication._client.arguments import Text
 from aegis_replication._client.coordination import election, lease, lock
 from aegis_replication._client.coordination.election import Leader
 from aegis_replication._client.coordination.statements import tracked
+from aegis_replication._client.guards import Ttl
 from aegis_replication.sync._blocks import Block
 from aegis_replication.sync._twin import Twin
 
@@ -85,7 +86,7 @@ class Lock(Twin[lock.Lock]):
 class Election(Twin[election.Election]):
     """An election among the clients that use the same name. Create one with `db.election()`."""
 
-    def campaign(self, value: Text, *, ttl: float | None = None, timeout: float | None = None) -> Lock:
+    def campaign(self, value: Text, *, ttl: Ttl | None = None, timeout: float | None = None) -> Lock:
         """Return a context manager that waits for the leadership, publishes `value`, and resigns at its end."""
         return Lock(self._inner.campaign(value, ttl=ttl, timeout=timeout), self._thread)
 

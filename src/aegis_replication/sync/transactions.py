@@ -11,7 +11,7 @@ from aegis_replication._base.loop_thread import LoopThread
 from aegis_replication._base.options import WriteLevel
 from aegis_replication._client import batch
 from aegis_replication._client.arguments import Text
-from aegis_replication._client.guards import Fence, LeaseLike
+from aegis_replication._client.guards import Fence, LeaseLike, Ttl
 from aegis_replication._client.sharding import snapshot
 from aegis_replication._client.transactions import transaction
 from aegis_replication._client.transactions.resources import Resource
@@ -60,7 +60,7 @@ class WriteBatch:
         return self
 
     def put(
-        self, key: bytes | str, value: bytes | str, *, ttl: float | None = None, lease: LeaseLike | None = None
+        self, key: bytes | str, value: bytes | str, *, ttl: Ttl | None = None, lease: LeaseLike | None = None
     ) -> Self:
         """Set `key` to `value`. `ttl` and `lease` are those of `Client.put`."""
         self._inner.put(key, value, ttl=ttl, lease=lease)
@@ -71,7 +71,7 @@ class WriteBatch:
         self._inner.delete(key)
         return self
 
-    def increment(self, key: bytes | str, by: int = 1, *, ttl: float | None = None) -> Self:
+    def increment(self, key: bytes | str, by: int = 1, *, ttl: Ttl | None = None) -> Self:
         """Add `by` to the decimal integer that `key` holds; an absent key counts as 0.
 
         An existing key keeps its expiry, and a new one expires after `ttl` seconds. If the key holds anything but an
@@ -167,14 +167,26 @@ class Transaction:
         prefix: Text | None = None,
         start: Text | None = None,
         end: Text | None = None,
-        limit: int = 1000,
+        page_size: int | None = None,
+        max_items: int | None = None,
         reverse: bool = False,
+        limit: int | None = None,
     ) -> Iterator[KeyValue]:
-        """Iterate over a range in pages of `limit` keys, each of which is read and validated as by `list`.
+        """Iterate over a range as in `Client.scan`. Each page is read and validated as by `list`.
 
         A write made during the iteration appears only if its page has not been fetched yet.
         """
-        return self._thread.iterate(self._inner.scan(prefix=prefix, start=start, end=end, limit=limit, reverse=reverse))
+        return self._thread.iterate(
+            self._inner.scan(
+                prefix=prefix,
+                start=start,
+                end=end,
+                page_size=page_size,
+                max_items=max_items,
+                reverse=reverse,
+                limit=limit,
+            )
+        )
 
     def count(self, *, prefix: Text | None = None, start: Text | None = None, end: Text | None = None) -> int:
         """Return the number of keys in a range, including this transaction's writes.
@@ -190,7 +202,7 @@ class Transaction:
         """
         return self._thread.call(self._inner.delete_range(prefix=prefix, start=start, end=end))
 
-    def put(self, key: Text, value: Text, *, ttl: float | None = None, lease: LeaseLike | None = None) -> None:
+    def put(self, key: Text, value: Text, *, ttl: Ttl | None = None, lease: LeaseLike | None = None) -> None:
         """Set `key` to `value` when the transaction commits. `ttl` and `lease` are those of `Client.put`."""
         self._thread.call(self._inner.put(key, value, ttl=ttl, lease=lease))
 
@@ -210,7 +222,7 @@ class Transaction:
         *,
         expect: Text | None = None,
         expect_version: int | None = None,
-        ttl: float | None = None,
+        ttl: Ttl | None = None,
         lease: LeaseLike | None = None,
     ) -> bool:
         """Compare and set: set `key` to `new` if it holds `expect`, or has the version `expect_version`.
@@ -223,7 +235,7 @@ class Transaction:
             self._inner.cas(key, new, expect=expect, expect_version=expect_version, ttl=ttl, lease=lease)
         )
 
-    def increment(self, key: Text, by: int = 1, *, ttl: float | None = None) -> int:
+    def increment(self, key: Text, by: int = 1, *, ttl: Ttl | None = None) -> int:
         """Add `by` to the decimal integer that `key` holds, and return the sum. An absent key counts as 0.
 
         An existing key keeps its ttl or lease, and a new one expires `ttl` seconds after the commit.
@@ -331,11 +343,23 @@ class Snapshot:
         prefix: Text | None = None,
         start: Text | None = None,
         end: Text | None = None,
-        limit: int = 1000,
+        page_size: int | None = None,
+        max_items: int | None = None,
         reverse: bool = False,
+        limit: int | None = None,
     ) -> Iterator[KeyValue]:
-        """Iterate over a range, fetching `limit` keys at a time. The arguments are those of `Client.scan`."""
-        return self._thread.iterate(self._inner.scan(prefix=prefix, start=start, end=end, limit=limit, reverse=reverse))
+        """Iterate over a range. The arguments are those of `Client.scan`."""
+        return self._thread.iterate(
+            self._inner.scan(
+                prefix=prefix,
+                start=start,
+                end=end,
+                page_size=page_size,
+                max_items=max_items,
+                reverse=reverse,
+                limit=limit,
+            )
+        )
 
     def count(self, *, prefix: Text | None = None, start: Text | None = None, end: Text | None = None) -> int:
         """Return the number of keys in a range."""

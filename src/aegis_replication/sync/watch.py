@@ -27,6 +27,10 @@ class Watch(Twin[watch.Watch]):
         """Whether the watch has started, and all initial keys have been delivered."""
         return self._inner.is_synced
 
+    def get(self, *, timeout: float | None = None) -> Change | None:
+        """Return the next change, or None after `timeout` seconds. Raises Unavailable if the watch is closed."""
+        return self._thread.call(self._inner.get(timeout=timeout))
+
     def close(self) -> None:
         """Stop polling, and end the iteration. Any thread may call this method."""
         self._close(self._inner.close())

@@ -151,7 +151,6 @@ def test_version_prints_package_and_protocol_versions(aegis):
         (["kv", "cas", "a", "b", "--absent", "--expect", "c"], "--absent can't be combined"),
         (["kv", "incr", "a", "--by", "much"], '"much"'),
         (["kv", "list", "--limit", "0"], "--limit 0"),
-        (["kv", "list", "a", "--end", "b"], "PREFIX can't be combined"),
         (["import", os.devnull], "unknown file format"),
         (["import", "data.jsonl", "--from-line", "0"], "--from-line 0"),
         (["import", "data.jsonl", "--in-flight", "5000"], "--in-flight 5000"),

@@ -1,5 +1,6 @@
 """Collection, a typed view of the keys under a prefix."""
 
+import builtins
 from collections.abc import AsyncIterator, Callable, Iterable
 from typing import Any, Protocol, Unpack, overload
 
@@ -11,17 +12,18 @@ from aegis_replication._client.batch import WriteBatch
 from aegis_replication._client.collections.codecs import T
 from aegis_replication._client.collections.generics import K, Keyed
 from aegis_replication._client.collections.keys import Bound
-from aegis_replication._client.collections.pages import Entry
+from aegis_replication._client.collections.outcomes import settled_as
+from aegis_replication._client.collections.pages import Entry, EntryPage, PageQuery
 from aegis_replication._client.collections.schema import Schema
 from aegis_replication._client.collections.streams import CollectionMirror, CollectionWatch
 from aegis_replication._client.collections.views import CollectionBatch, CollectionReader, CollectionTransaction
 from aegis_replication._client.coordination.mirror import Mirror
 from aegis_replication._client.coordination.watch import Watch
-from aegis_replication._client.guards import LeaseLike
+from aegis_replication._client.guards import LeaseLike, Ttl
 from aegis_replication._client.sharding.snapshot import Snapshot
 from aegis_replication._client.transactions.transaction import Transaction
 from aegis_replication.errors import InvalidArgument
-from aegis_replication.state_machine.commands import KeyValue, Swap
+from aegis_replication.state_machine.commands import KeyValue, Page, Swap
 
 
 class Collection(Keyed[T, K]):
@@ -59,10 +61,31 @@ class Collection(Keyed[T, K]):
         found = await self._client.get(self.key(key), **options)
         return None if found is None else self._schema.entry(found)
 
-    async def get_many(self, keys: Iterable[K], **options: Unpack[ReadOptions]) -> list[T | None]:
+    async def get_many(self, keys: Iterable[K], **options: Unpack[ReadOptions]) -> builtins.list[T | None]:
         """Return the object at each of `keys`, in their order; None for absent ones."""
         names = [self.key(key) for key in several("keys", keys)]
         return [self._schema.value(found) for found in await self._client.get_many(names, **options)]
+
+    async def list(
+        self,
+        *,
+        prefix: Bound[K] = None,
+        start: Bound[K] = None,
+        end: Bound[K] = None,
+        limit: int = 1_000,
+        cursor: str | None = None,
+        reverse: bool = False,
+        **options: Unpack[ReadOptions],
+    ) -> EntryPage[T, K]:
+        """Return one page of at most `limit` entries in key order. Pass its `cursor` to get the next one.
+
+        `prefix`, `start` (inclusive) and `end` (exclusive) select a range. With tuple keys, each may be a shorter
+        tuple. Raises InvalidArgument if `cursor` is damaged, or is from another range or direction.
+        """
+        query = PageQuery(self._schema.keys.span(prefix, start, end), reverse)
+        return query.page(
+            await self._client.list(**query.arguments(cursor), limit=limit, **options), self._schema.entry
+        )
 
     async def scan(
         self,
@@ -70,16 +93,17 @@ class Collection(Keyed[T, K]):
         prefix: Bound[K] = None,
         start: Bound[K] = None,
         end: Bound[K] = None,
-        limit: int = 1_000,
+        page_size: int | None = None,
+        max_items: int | None = None,
         reverse: bool = False,
+        limit: int | None = None,
         **options: Unpack[ReadOptions],
     ) -> AsyncIterator[Entry[T, K]]:
-        """Iterate over the entries in bytewise key order, fetching `limit` at a time.
-
-        `prefix`, or `start` (inclusive) and `end` (exclusive), select a range within the collection.
-        """
+        """Iterate over the entries of a range that is given as in `list`. The rest is as in `Client.scan`."""
         bounds = self._schema.bounds(prefix, start, end)
-        async for found in self._client.scan(**bounds, limit=limit, reverse=reverse, **options):
+        async for found in self._client.scan(
+            **bounds, page_size=page_size, max_items=max_items, reverse=reverse, limit=limit, **options
+        ):
             yield self._schema.entry(found)
 
     async def count(
@@ -90,7 +114,7 @@ class Collection(Keyed[T, K]):
         end: Bound[K] = None,
         **options: Unpack[ReadOptions],
     ) -> int:
-        """Return the number of keys in the collection, or in a range of it that is given as in `scan`."""
+        """Return the number of keys in the collection, or in a range of it that is given as in `list`."""
         return await self._client.count(**self._schema.bounds(prefix, start, end), **options)
 
     # --- writes ---
@@ -100,7 +124,7 @@ class Collection(Keyed[T, K]):
         key: K,
         value: T,
         *,
-        ttl: float | None = None,
+        ttl: Ttl | None = None,
         lease: LeaseLike | None = None,
         **options: Unpack[WriteOptions],
     ) -> int:
@@ -115,7 +139,7 @@ class Collection(Keyed[T, K]):
         *,
         expect: T | None = None,
         expect_version: int | None = None,
-        ttl: float | None = None,
+        ttl: Ttl | None = None,
         lease: LeaseLike | None = None,
         **options: Unpack[WriteOptions],
     ) -> Swap:
@@ -127,12 +151,10 @@ class Collection(Keyed[T, K]):
         name, stored = self.key(key), None
         data = None if new is None else self._schema.encode(name, new)
         if expect is not None:
-            timeout, began = options.get("timeout"), clock.now_seconds()
-            found = await self._client.get(name, consistency="quorum", timeout=timeout)
+            found = await self._read_before_write(name, options)
             if found is None or not self._schema.holds(found, expect):
                 return Swap(False, 0 if found is None else found.version)
-            stored, seconds = found.value, float(self._default_timeout() if timeout is None else timeout)
-            options["timeout"] = max(began + seconds - clock.now_seconds(), 0.001)
+            stored = found.value
         return await self._client.cas(
             name, data, expect=stored, expect_version=expect_version, ttl=ttl, lease=lease, **options
         )
@@ -140,6 +162,41 @@ class Collection(Keyed[T, K]):
     async def delete(self, key: K, **options: Unpack[WriteOptions]) -> int:
         """Remove `key`, and return the version that it had; 0 if it was absent."""
         return await self._client.delete(self.key(key), **options)
+
+    async def take(self, key: K, **options: Unpack[WriteOptions]) -> T | None:
+        """Remove `key`, and return its object; None if it was absent. A read first checks that the object is valid."""
+        name = self.key(key)
+        self._schema.value(await self._read_before_write(name, options))
+        with settled_as(self._schema.taken):
+            return self._schema.taken(await self._client.take(name, **options))
+
+    async def increment(
+        self: "Collection[int, K]", key: K, by: int = 1, *, ttl: Ttl | None = None, **options: Unpack[WriteOptions]
+    ) -> int:
+        """Add `by` to the number at `key` in a collection of `int`, and return the sum. A new key gets `ttl`."""
+        return await self._client.increment(self._schema.counter_key(key), by, ttl=ttl, **options)
+
+    async def delete_range(
+        self,
+        *,
+        prefix: Bound[K] = None,
+        start: Bound[K] = None,
+        end: Bound[K] = None,
+        all_keys: bool = False,
+        limit: int = 0,
+        **options: Unpack[WriteOptions],
+    ) -> int:
+        """Remove the keys of a range that is given as in `list`, or `all_keys`, and return how many there were."""
+        bounds = self._schema.bounds_to_delete(prefix, start, end, all_keys)
+        return await self._client.delete_range(**bounds, limit=limit, **options)
+
+    async def _read_before_write(self, name: bytes, options: WriteOptions) -> KeyValue | None:
+        """Read the stored key `name`, and leave the rest of the timeout in `options`."""
+        timeout, began = options.get("timeout"), clock.now_seconds()
+        found = await self._client.get(name, consistency="quorum", timeout=timeout)
+        seconds = float(self._default_timeout() if timeout is None else timeout)
+        options["timeout"] = max(began + seconds - clock.now_seconds(), 0.001)
+        return found
 
     # --- changes ---
 
@@ -154,7 +211,7 @@ class Collection(Keyed[T, K]):
         since: str | None = None,
         timeout: float | None = None,
     ) -> CollectionWatch[T, K]:
-        """Return the stream of changes of the collection, of `key`, or of a range that is given as in `scan`.
+        """Return the stream of changes of the collection, of `key`, or of a range that is given as in `list`.
 
             async with orders.watch(initial=True) as changes:
                 async for change in changes:
@@ -202,7 +259,11 @@ class _Client(Protocol):
     """The calls of Client that a collection makes."""
 
     async def get(self, *args: Any, **options: Any) -> KeyValue | None: ...
-    async def get_many(self, *args: Any, **options: Any) -> list[KeyValue | None]: ...
+    async def get_many(self, *args: Any, **options: Any) -> builtins.list[KeyValue | None]: ...
+    async def list(self, *args: Any, **options: Any) -> Page: ...
+    async def take(self, *args: Any, **options: Any) -> KeyValue | None: ...
+    async def increment(self, *args: Any, **options: Any) -> int: ...
+    async def delete_range(self, *args: Any, **options: Any) -> int: ...
     async def count(self, *args: Any, **options: Any) -> int: ...
     async def put(self, *args: Any, **options: Any) -> int: ...
     async def cas(self, *args: Any, **options: Any) -> Swap: ...

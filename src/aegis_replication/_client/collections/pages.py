@@ -1,17 +1,18 @@
 """The entries and pages of a collection, and the cursors that continue a query."""
 
 from base64 import urlsafe_b64decode, urlsafe_b64encode
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from hashlib import blake2b
 from os.path import commonprefix
-from typing import Final
+from typing import Any, Final, NamedTuple
 
 from aegis_replication._client.collections.codecs import T
 from aegis_replication._client.collections.generics import K, Keyed
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.partition.encoding import encode
+from aegis_replication.state_machine.commands import KeyValue, Page
 from aegis_replication.state_machine.message import Span
 
 _CURSOR_FORMAT: Final = b"\x01"
@@ -40,6 +41,22 @@ class EntryPage(Keyed[T, K]):
 
     def __iter__(self) -> Iterator[Entry[T, K]]:
         return iter(self.items)
+
+
+class PageQuery(NamedTuple):
+    """The stored range and the direction of a collection's `list`."""
+
+    span: Span
+    reverse: bool
+
+    def arguments(self, cursor: str | None) -> dict[str, Any]:
+        """Return the arguments with which the client lists the page at `cursor`."""
+        position = decode_cursor(self.span, self.reverse, cursor)
+        return {"start": self.span[0], "end": self.span[1], "reverse": self.reverse, "cursor": position}
+
+    def page(self, stored: Page, entry: Callable[[KeyValue], Entry[T, K]]) -> EntryPage[T, K]:
+        """Return the EntryPage for the client's page."""
+        return EntryPage(tuple(map(entry, stored.items)), encode_cursor(self.span, self.reverse, stored.cursor))
 
 
 def encode_cursor(span: Span, reverse: bool, position: bytes | None) -> str | None:

@@ -47,7 +47,7 @@ class Bounds(TypedDict):
 class Schema(Keyed[T, K]):
     """The prefix, key type, value type and codec of a collection."""
 
-    __slots__ = ("prefix", "keys", "_codec", "_type_name")
+    __slots__ = ("prefix", "keys", "_codec", "_holds_counters", "_type_name")
 
     def __init__(self, prefix: Text, kind: Any, codec: Codec[T] | None, key: Any = str) -> None:
         if codec is not None and not _is_codec(codec):
@@ -55,7 +55,7 @@ class Schema(Keyed[T, K]):
         self.prefix = text_key(prefix)
         self.keys: KeyCodec[K] = KeyCodec(self.prefix, key)
         self._codec: Codec[T] = json_codec(kind) if codec is None else codec
-        self._type_name = name_of(kind)
+        self._type_name, self._holds_counters = name_of(kind), kind is int and codec is None
 
     def __repr__(self) -> str:
         return f"{self.prefix.decode(errors='replace')!r} of {self._type_name}"
@@ -74,6 +74,18 @@ class Schema(Keyed[T, K]):
         """Return the stored range for a range of the collection's keys; by default, the whole collection."""
         first, after = self.keys.span(prefix, start, end)
         return {"start": first, "end": after}
+
+    def bounds_to_delete(self, prefix: Bound[K], start: Bound[K], end: Bound[K], all_keys: bool) -> Bounds:
+        """Return `bounds` for `delete_range`, which doesn't take an omitted range for the whole collection."""
+        if bool(all_keys) != (prefix in (None, "", ()) and start is None and end is None):
+            raise InvalidArgument("give either a range (a nonempty prefix=, start= or end=) or all_keys=True")
+        return self.bounds(prefix, start, end)
+
+    def counter_key(self, key: K) -> bytes:
+        """Return `whole_key` for `increment`. Raises InvalidArgument unless the values are plain integers."""
+        if not self._holds_counters:
+            raise InvalidArgument(f"increment needs a collection of int without a codec, not {self!r}: use transact")
+        return self.whole_key(key)
 
     # --- values ---
 
@@ -107,6 +119,14 @@ class Schema(Keyed[T, K]):
     def value(self, found: KeyValue | None) -> T | None:
         """Return the object of a read's result, or None if the key was absent."""
         return None if found is None else self.decode(found.key, found.value)
+
+    def taken(self, found: KeyValue | None) -> T | None:
+        """Return the object of a removed key. If it is invalid, the error has a note with its bytes."""
+        try:
+            return self.value(found)
+        except InvalidValue as error:
+            error.add_note(f"another writer stored this value during take(), which has removed it: {found!r}")
+            raise
 
     def entry(self, found: KeyValue) -> Entry[T, K]:
         """Return the Entry for a read's result."""

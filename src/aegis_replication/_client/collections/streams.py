@@ -30,6 +30,11 @@ class CollectionWatch(Keyed[T, K]):
         """Whether the watch has started, and all initial keys have been delivered."""
         return self._watch.is_synced
 
+    async def get(self, *, timeout: float | None = None) -> EntryChange[T, K] | None:
+        """Return the next change, or None after `timeout` seconds. Raises Unavailable if the watch is closed."""
+        change = await self._watch.get(timeout=timeout)
+        return None if change is None else self._schema.change(change)
+
     async def close(self) -> None:
         """End the iteration. Leaving the block calls this method."""
         await self._watch.close()

@@ -1,5 +1,6 @@
 """A collection inside a batch, a snapshot or a transaction."""
 
+import builtins
 from collections.abc import AsyncIterator, Iterable
 from typing import Self
 
@@ -8,9 +9,9 @@ from aegis_replication._client.batch import WriteBatch
 from aegis_replication._client.collections.codecs import T
 from aegis_replication._client.collections.generics import K, Keyed
 from aegis_replication._client.collections.keys import Bound
-from aegis_replication._client.collections.pages import Entry
+from aegis_replication._client.collections.pages import Entry, EntryPage, PageQuery
 from aegis_replication._client.collections.schema import Schema
-from aegis_replication._client.guards import LeaseLike
+from aegis_replication._client.guards import LeaseLike, Ttl
 from aegis_replication._client.sharding.snapshot import Snapshot
 from aegis_replication._client.transactions.transaction import Transaction
 
@@ -26,7 +27,7 @@ class CollectionBatch(Keyed[T, K]):
         self._batch.require(self._schema.whole_key(key), expect_version=expect_version)
         return self
 
-    def put(self, key: K, value: T, *, ttl: float | None = None, lease: LeaseLike | None = None) -> Self:
+    def put(self, key: K, value: T, *, ttl: Ttl | None = None, lease: LeaseLike | None = None) -> Self:
         """Set `key` to `value`. `ttl` and `lease` are those of `Client.put`."""
         name = self._schema.whole_key(key)
         self._batch.put(name, self._schema.encode(name, value), ttl=ttl, lease=lease)
@@ -35,6 +36,13 @@ class CollectionBatch(Keyed[T, K]):
     def delete(self, key: K) -> Self:
         """Remove `key`."""
         self._batch.delete(self._schema.whole_key(key))
+        return self
+
+    def increment(
+        self: "CollectionBatch[int, K]", key: K, by: int = 1, *, ttl: Ttl | None = None
+    ) -> "CollectionBatch[int, K]":
+        """Add `by` to the number at `key` in a collection of `int`. A new key gets `ttl`."""
+        self._batch.increment(self._schema.counter_key(key), by, ttl=ttl)
         return self
 
 
@@ -53,10 +61,24 @@ class CollectionReader(Keyed[T, K]):
         found = await self._source.get(self._schema.whole_key(key))
         return None if found is None else self._schema.entry(found)
 
-    async def get_many(self, keys: Iterable[K]) -> list[T | None]:
+    async def get_many(self, keys: Iterable[K]) -> builtins.list[T | None]:
         """Return the object at each of `keys`, in their order; None for absent ones."""
         names = [self._schema.whole_key(key) for key in several("keys", keys)]
         return [self._schema.value(found) for found in await self._source.get_many(names)]
+
+    async def list(
+        self,
+        *,
+        prefix: Bound[K] = None,
+        start: Bound[K] = None,
+        end: Bound[K] = None,
+        limit: int = 1_000,
+        cursor: str | None = None,
+        reverse: bool = False,
+    ) -> EntryPage[T, K]:
+        """Return one page of entries in key order. The arguments are those of `Collection.list`."""
+        query = PageQuery(self._schema.keys.span(prefix, start, end), reverse)
+        return query.page(await self._source.list(**query.arguments(cursor), limit=limit), self._schema.entry)
 
     async def scan(
         self,
@@ -64,11 +86,16 @@ class CollectionReader(Keyed[T, K]):
         prefix: Bound[K] = None,
         start: Bound[K] = None,
         end: Bound[K] = None,
-        limit: int = 1_000,
+        page_size: int | None = None,
+        max_items: int | None = None,
         reverse: bool = False,
+        limit: int | None = None,
     ) -> AsyncIterator[Entry[T, K]]:
         """Iterate over the entries in key order. The arguments are those of `Collection.scan`."""
-        async for found in self._source.scan(**self._schema.bounds(prefix, start, end), limit=limit, reverse=reverse):
+        bounds = self._schema.bounds(prefix, start, end)
+        async for found in self._source.scan(
+            **bounds, page_size=page_size, max_items=max_items, reverse=reverse, limit=limit
+        ):
             yield self._schema.entry(found)
 
     async def count(self, *, prefix: Bound[K] = None, start: Bound[K] = None, end: Bound[K] = None) -> int:
@@ -83,7 +110,7 @@ class CollectionTransaction(CollectionReader[T, K]):
         super().__init__(transaction, schema)
         self._transaction = transaction
 
-    async def put(self, key: K, value: T, *, ttl: float | None = None, lease: LeaseLike | None = None) -> None:
+    async def put(self, key: K, value: T, *, ttl: Ttl | None = None, lease: LeaseLike | None = None) -> None:
         """Set `key` to `value` when the transaction commits. `ttl` and `lease` are those of `Client.put`."""
         name = self._schema.whole_key(key)
         await self._transaction.put(name, self._schema.encode(name, value), ttl=ttl, lease=lease)
@@ -92,6 +119,22 @@ class CollectionTransaction(CollectionReader[T, K]):
         """Remove `key` when the transaction commits."""
         await self._transaction.delete(self._schema.whole_key(key))
 
+    async def take(self, key: K) -> T | None:
+        """Remove `key` when the transaction commits, and return its object; None if it is absent."""
+        value = await self.get(key)
+        await self.delete(key)
+        return value
+
+    async def increment(self: "CollectionTransaction[int, K]", key: K, by: int = 1, *, ttl: Ttl | None = None) -> int:
+        """Add `by` to the number at `key` in a collection of `int`, and return the sum. A new key gets `ttl`."""
+        return await self._transaction.increment(self._schema.counter_key(key), by, ttl=ttl)
+
+    async def delete_range(
+        self, *, prefix: Bound[K] = None, start: Bound[K] = None, end: Bound[K] = None, all_keys: bool = False
+    ) -> int:
+        """Remove the keys of a range, or `all_keys`, when the transaction commits, and return their `count`."""
+        return await self._transaction.delete_range(**self._schema.bounds_to_delete(prefix, start, end, all_keys))
+
     async def cas(
         self,
         key: K,
@@ -99,7 +142,7 @@ class CollectionTransaction(CollectionReader[T, K]):
         *,
         expect: T | None = None,
         expect_version: int | None = None,
-        ttl: float | None = None,
+        ttl: Ttl | None = None,
         lease: LeaseLike | None = None,
     ) -> bool:
         """Compare and set as in `Collection.cas`, and return whether the commit is going to set the key."""

@@ -14,7 +14,7 @@ from aegis_replication._client.coordination.lock import Lock
 from aegis_replication._client.coordination.mirror import Mirror
 from aegis_replication._client.coordination.renewal import Renewals
 from aegis_replication._client.coordination.watch import Watch
-from aegis_replication._client.guards import ttl_ms_of
+from aegis_replication._client.guards import Ttl, ttl_ms_of
 from aegis_replication._client.rpc.address_book import AddressBook
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS
 from aegis_replication._core.coordination.client.cursors import decode_cursor
@@ -59,14 +59,18 @@ class CoordinationClient(ClientBase):
 
         Raises Compacted if an undelivered change of these keys has left the history. Raises Unavailable if the start
         takes `timeout` seconds, or if no current replica answers for that long later. Without `timeout`, the start has
-        the client's timeout, and the iteration outlasts any outage.
+        the client's timeout, and the iteration outlasts any outage. To limit the wait for a change, call the watch's
+        `get(timeout=)`.
         """
         has_range = (prefix, start, end) != (None, None, None)
         if key is not None and has_range:
             raise InvalidArgument("key= can't be combined with prefix=, start= or end=: give one or the other")
         span = key_range(prefix, start, end) if key is None else (text_key(key), text_key(key) + b"\0")
         if span[1] is not None and span[1] <= span[0]:
-            raise InvalidArgument(f"the range from {start!r} to {end!r} is empty: give an end after the start")
+            raise InvalidArgument(
+                f"the range from {start!r} to {end!r} is empty{' within the prefix' * bool(prefix)}: "
+                "give an end after the start"
+            )
         seconds = None if timeout is None else seconds_of(timeout)
         connect = partial(self._topology, "watch", seconds)
         if since is None:
@@ -106,7 +110,7 @@ class CoordinationClient(ClientBase):
         return await time_to_live(topology, name)
 
     async def touch(
-        self, key: Text, ttl: float | None, *, consistency: WriteLevel | None = None, timeout: float | None = None
+        self, key: Text, ttl: Ttl | None, *, consistency: WriteLevel | None = None, timeout: float | None = None
     ) -> int:
         """Set `key` to expire `ttl` seconds from now (None: never). Return its new version, or 0 if it is absent.
 
@@ -114,7 +118,7 @@ class CoordinationClient(ClientBase):
         """
         return int(await self._write(Touch(text_key(key), 0 if ttl is None else ttl_ms_of(ttl)), consistency, timeout))
 
-    def lease(self, ttl: float = TTL_SECONDS) -> Lease:
+    def lease(self, ttl: Ttl = TTL_SECONDS) -> Lease:
         """Return a lease, whose keys are deleted at the end of its block, or `ttl` seconds after its last renewal.
 
             async with db.lease(ttl=10) as lease:
@@ -124,7 +128,7 @@ class CoordinationClient(ClientBase):
         """
         return self._lease(ttl_ms_of(ttl, LEASE_TTL_MS_MIN))
 
-    def lock(self, name: Text, *, ttl: float = TTL_SECONDS, timeout: float | None = None, root: Text = ROOT) -> Lock:
+    def lock(self, name: Text, *, ttl: Ttl = TTL_SECONDS, timeout: float | None = None, root: Text = ROOT) -> Lock:
         """Return a fair lock that is held during its block, under a lease of `ttl` seconds. It is not reentrant.
 
             async with db.lock("nightly", timeout=60) as held:
@@ -137,7 +141,7 @@ class CoordinationClient(ClientBase):
         return self.semaphore(name, 1, ttl=ttl, timeout=timeout, root=root)
 
     def semaphore(
-        self, name: Text, slots: int, *, ttl: float = TTL_SECONDS, timeout: float | None = None, root: Text = ROOT
+        self, name: Text, slots: int, *, ttl: Ttl = TTL_SECONDS, timeout: float | None = None, root: Text = ROOT
     ) -> Lock:
         """Return a lock that admits `slots` holders at a time. The other arguments are those of `lock`.
 
@@ -146,7 +150,7 @@ class CoordinationClient(ClientBase):
         """
         return self._lock(Recipe(text_key(root), text_key(name), whole("slots", slots)), name, b"", ttl, timeout)
 
-    def election(self, name: Text, *, ttl: float = TTL_SECONDS, root: Text = ROOT) -> Election:
+    def election(self, name: Text, *, ttl: Ttl = TTL_SECONDS, root: Text = ROOT) -> Election:
         """Return the election `name`: a lock whose holder publishes a value.
 
             async with db.election("scheduler").campaign("worker-1") as held:
@@ -166,7 +170,7 @@ class CoordinationClient(ClientBase):
         """Return a new lease. `label` is used in errors."""
         return Lease(partial(self._topology, label or "lease"), self._renewals, ttl_ms, label)
 
-    def _lock(self, recipe: Recipe, name: Text, value: bytes, ttl: float, timeout: float | None) -> Lock:
+    def _lock(self, recipe: Recipe, name: Text, value: bytes, ttl: Ttl, timeout: float | None) -> Lock:
         """Return the lock of `recipe`, whose holder stores `value`."""
         label = f"lock {text_key(name).decode(errors='replace')!r}"
         make_lease = partial(self._lease, ttl_ms_of(ttl, LEASE_TTL_MS_MIN), label)

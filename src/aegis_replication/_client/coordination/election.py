@@ -6,6 +6,7 @@ from typing import NamedTuple
 from aegis_replication._client.arguments import Text, value_bytes
 from aegis_replication._client.coordination.lock import Lock, pause_after
 from aegis_replication._client.coordination.watch import Watch
+from aegis_replication._client.guards import Ttl
 from aegis_replication.errors import Compacted, Retryable
 from aegis_replication.state_machine.commands import Item
 
@@ -22,13 +23,13 @@ class Election:
 
     def __init__(
         self,
-        lock: Callable[[bytes, float | None, float | None], Lock],
+        lock: Callable[[bytes, Ttl | None, float | None], Lock],
         read: Callable[[float | None], Awaitable[Item | None]],
         watch: Callable[[], Watch],
     ) -> None:
         self._lock, self._read, self._watch = lock, read, watch
 
-    def campaign(self, value: Text, *, ttl: float | None = None, timeout: float | None = None) -> Lock:
+    def campaign(self, value: Text, *, ttl: Ttl | None = None, timeout: float | None = None) -> Lock:
         """Return a context manager that waits for the leadership, publishes `value`, and resigns at its end.
 
         `ttl` defaults to the election's. `timeout` and the errors are those of `Client.lock`.

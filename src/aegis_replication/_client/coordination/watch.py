@@ -8,6 +8,7 @@ from typing import Any, Final, Self
 
 from msgspec.structs import replace
 
+from aegis_replication._client.arguments import seconds_of
 from aegis_replication._client.rpc.calls import ShardSplit
 from aegis_replication._client.rpc.links import ignore_error
 from aegis_replication._client.rpc.timeouts import RETRY_SECONDS
@@ -67,6 +68,19 @@ class Watch:
     def is_synced(self) -> bool:
         """Whether the watch has started, and all initial keys have been delivered."""
         return bool(self._positions) and all(each.listing is None for each in self._positions.values())
+
+    async def get(self, *, timeout: float | None = None) -> Change | None:
+        """Return the next change, or None after `timeout` seconds. Raises Unavailable if the watch is closed."""
+        limit = asyncio.timeout(None if timeout is None else seconds_of(timeout))
+        try:
+            async with limit:
+                return await anext(self)
+        except StopAsyncIteration:
+            raise Unavailable("this watch is closed: call watch() again, with since= to resume") from None
+        except TimeoutError:
+            if not limit.expired():
+                raise
+            return None
 
     async def close(self) -> None:
         """Stop polling, and end the iteration. Leaving the block calls this method."""

@@ -1,5 +1,7 @@
 """Parse node addresses such as "aegis://n1:7480,n2:7480"."""
 
+import os
+from collections.abc import Iterable
 from typing import Final
 
 from aegis_replication.errors import InvalidArgument
@@ -8,6 +10,20 @@ from aegis_replication.transport.kinds import SCHEMES
 
 DEFAULT_PORT: Final = 7480
 ENDPOINTS_MAX: Final = 64
+
+
+def joined_addresses(addresses: str | Iterable[str] | None) -> str:
+    """Return the argument of `connect` as one text: a list joined under its scheme, or AEGIS_ENDPOINTS for None."""
+    if addresses is None and not (addresses := os.environ.get("AEGIS_ENDPOINTS")):
+        raise InvalidArgument("no addresses were given: pass some, such as 'n1:7480,n2:7480', or set AEGIS_ENDPOINTS")
+    if isinstance(addresses, str | bytes) or not isinstance(addresses, Iterable):
+        return addresses
+    listed = list(addresses)
+    endpoints = ",".join(endpoint for each in listed for endpoint in parse_endpoints(each))
+    schemes = {each.partition("://")[0] + "://" for each in listed if "://" in each}
+    if len(schemes) > 1:
+        raise InvalidArgument(f"addresses {listed!r} have different schemes: give the same one for all nodes")
+    return "".join(schemes) + endpoints
 
 
 def parse_endpoints(text: str) -> tuple[str, ...]:

@@ -16,7 +16,7 @@ from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS, ReadOptio
 from aegis_replication._client.sharding.keyspace import OnLayout, count_keys, read_page
 from aegis_replication._client.sharding.layouts import Layout
 from aegis_replication._client.sharding.shards import read_keys
-from aegis_replication._client.spans import contains, intersection, range_query, scan_pages
+from aegis_replication._client.spans import at_most, contains, intersection, range_query, scan_pages, scan_query
 from aegis_replication._client.transactions.transaction import Found
 from aegis_replication.errors import Compacted, Conflict, DeadlineExceeded, InvalidArgument, OutcomeUnknown
 from aegis_replication.shard.map import Shard
@@ -79,11 +79,14 @@ class Snapshot:
         prefix: Text | None = None,
         start: Text | None = None,
         end: Text | None = None,
-        limit: int = 1_000,
+        page_size: int | None = None,
+        max_items: int | None = None,
         reverse: bool = False,
+        limit: int | None = None,
     ) -> AsyncIterator[KeyValue]:
-        """Iterate over a range, fetching `limit` keys at a time. The arguments are those of `Client.scan`."""
-        async for item in scan_pages(range_query(self._range(prefix, start, end), limit, reverse), self._page):
+        """Iterate over a range. The arguments are those of `Client.scan`."""
+        query = scan_query(self._range(prefix, start, end), reverse, page_size, max_items, limit)
+        async for item in at_most(max_items, scan_pages(query, self._page)):
             yield item
 
     async def count(self, *, prefix: Text | None = None, start: Text | None = None, end: Text | None = None) -> int:

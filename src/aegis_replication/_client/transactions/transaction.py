@@ -12,10 +12,10 @@ from typing import Any, Final, Protocol, Self, TypeAlias
 from msgspec.structs import astuple, replace
 
 from aegis_replication._base.arguments import several
-from aegis_replication._client.arguments import Text, Write, key_range, value_bytes, whole
-from aegis_replication._client.guards import Fence, Guards, LeaseLike, ttl_ms_of
+from aegis_replication._client.arguments import Text, Write, key_range, range_to_delete, value_bytes, whole
+from aegis_replication._client.guards import Fence, Guards, LeaseLike, Ttl, ttl_ms_of
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS, ReadOptions
-from aegis_replication._client.spans import contains, intersection, range_query, scan_pages
+from aegis_replication._client.spans import at_most, contains, intersection, range_query, scan_pages, scan_query
 from aegis_replication._client.transactions.decisions import LogKeys
 from aegis_replication._client.transactions.enlistment import Enlistment
 from aegis_replication._client.transactions.ranges import Keyspace, Ranges
@@ -244,14 +244,17 @@ class Transaction:
         prefix: Text | None = None,
         start: Text | None = None,
         end: Text | None = None,
-        limit: int = 1_000,
+        page_size: int | None = None,
+        max_items: int | None = None,
         reverse: bool = False,
+        limit: int | None = None,
     ) -> AsyncIterator[KeyValue]:
-        """Iterate over a range in pages of `limit` keys, each of which is read and validated as by `list`.
+        """Iterate over a range as in `Client.scan`. Each page is read and validated as by `list`.
 
         A write made during the iteration appears only if its page has not been fetched yet.
         """
-        async for item in scan_pages(range_query(key_range(prefix, start, end), limit, reverse), self._page):
+        query = scan_query(key_range(prefix, start, end), reverse, page_size, max_items, limit)
+        async for item in at_most(max_items, scan_pages(query, self._page)):
             yield item
 
     async def count(self, *, prefix: Text | None = None, start: Text | None = None, end: Text | None = None) -> int:
@@ -275,9 +278,7 @@ class Transaction:
 
         Raises InvalidArgument if no range is given; `start=""` removes everything.
         """
-        if prefix is None and start is None and end is None:
-            raise InvalidArgument("no range was given: use prefix=, or start= and end= (start='' for all keys)")
-        span = key_range(prefix, start, end)
+        span = range_to_delete(prefix, start, end)
         if total := await self.count(prefix=prefix, start=start, end=end):
             self._require_capacity(1)
             self._ranges.cleared.append(span)
@@ -295,7 +296,7 @@ class Transaction:
 
     # --- writes ---
 
-    async def put(self, key: Text, value: Text, *, ttl: float | None = None, lease: LeaseLike | None = None) -> None:
+    async def put(self, key: Text, value: Text, *, ttl: Ttl | None = None, lease: LeaseLike | None = None) -> None:
         """Set `key` to `value` when the transaction commits. `ttl` and `lease` are those of `Client.put`."""
         self._write(text_key(key), value_bytes(value), ttl, lease)
 
@@ -316,7 +317,7 @@ class Transaction:
         *,
         expect: Text | None = None,
         expect_version: int | None = None,
-        ttl: float | None = None,
+        ttl: Ttl | None = None,
         lease: LeaseLike | None = None,
     ) -> bool:
         """Compare and set: set `key` to `new` if it holds `expect`, or has the version `expect_version`.
@@ -339,7 +340,7 @@ class Transaction:
         self._write(name, value, ttl, lease)
         return True
 
-    async def increment(self, key: Text, by: int = 1, *, ttl: float | None = None) -> int:
+    async def increment(self, key: Text, by: int = 1, *, ttl: Ttl | None = None) -> int:
         """Add `by` to the decimal integer that `key` holds, and return the sum. An absent key counts as 0.
 
         An existing key keeps its ttl or lease, and a new one expires `ttl` seconds after the commit.
@@ -365,9 +366,7 @@ class Transaction:
             self._written[name] = b"%d" % total
         return total
 
-    def _write(
-        self, name: bytes, value: bytes | None, ttl: float | None = None, lease: LeaseLike | None = None
-    ) -> None:
+    def _write(self, name: bytes, value: bytes | None, ttl: Ttl | None = None, lease: LeaseLike | None = None) -> None:
         """Buffer a write until the commit; None removes the key."""
         self._require_open()
         if name not in self._written:

@@ -101,5 +101,7 @@ class AppendClient:
             for item in (await reader.list(prefix=prefix, limit=1, reverse=True)).items:
                 return ListRead(name, int(item.key.split(b"/")[2]) + 1, (int(item.value),))
             return ListRead(name, 0)
-        elements = [int(item.value) async for item in reader.scan(prefix=prefix, limit=12, reverse=how == "reverse")]
+        elements = [
+            int(item.value) async for item in reader.scan(prefix=prefix, page_size=12, reverse=how == "reverse")
+        ]
         return ListRead(name, len(elements), tuple(reversed(elements) if how == "reverse" else elements))

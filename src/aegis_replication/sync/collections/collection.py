@@ -3,6 +3,7 @@
 Written by `make sync` (tools/make_sync.py) from the async twins: change those.
 """
 
+import builtins
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Protocol, Unpack, overload
 
@@ -13,11 +14,12 @@ from aegis_replication._client.arguments import TIMEOUT_SECONDS
 from aegis_replication._client.collections.codecs import T
 from aegis_replication._client.collections.generics import K, Keyed
 from aegis_replication._client.collections.keys import Bound
-from aegis_replication._client.collections.pages import Entry
+from aegis_replication._client.collections.outcomes import settled_as
+from aegis_replication._client.collections.pages import Entry, EntryPage, PageQuery
 from aegis_replication._client.collections.schema import Schema
-from aegis_replication._client.guards import LeaseLike
+from aegis_replication._client.guards import LeaseLike, Ttl
 from aegis_replication.errors import InvalidArgument
-from aegis_replication.state_machine.commands import KeyValue, Swap
+from aegis_replication.state_machine.commands import KeyValue, Page, Swap
 from aegis_replication.sync.collections.streams import CollectionMirror, CollectionWatch
 from aegis_replication.sync.collections.views import CollectionBatch, CollectionReader, CollectionTransaction
 from aegis_replication.sync.transactions import Snapshot, Transaction, WriteBatch
@@ -59,10 +61,29 @@ class Collection(Keyed[T, K]):
         found = self._client.get(self.key(key), **options)
         return None if found is None else self._schema.entry(found)
 
-    def get_many(self, keys: Iterable[K], **options: Unpack[ReadOptions]) -> list[T | None]:
+    def get_many(self, keys: Iterable[K], **options: Unpack[ReadOptions]) -> builtins.list[T | None]:
         """Return the object at each of `keys`, in their order; None for absent ones."""
         names = [self.key(key) for key in several("keys", keys)]
         return [self._schema.value(found) for found in self._client.get_many(names, **options)]
+
+    def list(
+        self,
+        *,
+        prefix: Bound[K] = None,
+        start: Bound[K] = None,
+        end: Bound[K] = None,
+        limit: int = 1_000,
+        cursor: str | None = None,
+        reverse: bool = False,
+        **options: Unpack[ReadOptions],
+    ) -> EntryPage[T, K]:
+        """Return one page of at most `limit` entries in key order. Pass its `cursor` to get the next one.
+
+        `prefix`, `start` (inclusive) and `end` (exclusive) select a range. With tuple keys, each may be a shorter
+        tuple. Raises InvalidArgument if `cursor` is damaged, or is from another range or direction.
+        """
+        query = PageQuery(self._schema.keys.span(prefix, start, end), reverse)
+        return query.page(self._client.list(**query.arguments(cursor), limit=limit, **options), self._schema.entry)
 
     def scan(
         self,
@@ -70,16 +91,17 @@ class Collection(Keyed[T, K]):
         prefix: Bound[K] = None,
         start: Bound[K] = None,
         end: Bound[K] = None,
-        limit: int = 1_000,
+        page_size: int | None = None,
+        max_items: int | None = None,
         reverse: bool = False,
+        limit: int | None = None,
         **options: Unpack[ReadOptions],
     ) -> Iterator[Entry[T, K]]:
-        """Iterate over the entries in bytewise key order, fetching `limit` at a time.
-
-        `prefix`, or `start` (inclusive) and `end` (exclusive), select a range within the collection.
-        """
+        """Iterate over the entries of a range that is given as in `list`. The rest is as in `Client.scan`."""
         bounds = self._schema.bounds(prefix, start, end)
-        for found in self._client.scan(**bounds, limit=limit, reverse=reverse, **options):
+        for found in self._client.scan(
+            **bounds, page_size=page_size, max_items=max_items, reverse=reverse, limit=limit, **options
+        ):
             yield self._schema.entry(found)
 
     def count(
@@ -90,7 +112,7 @@ class Collection(Keyed[T, K]):
         end: Bound[K] = None,
         **options: Unpack[ReadOptions],
     ) -> int:
-        """Return the number of keys in the collection, or in a range of it that is given as in `scan`."""
+        """Return the number of keys in the collection, or in a range of it that is given as in `list`."""
         return self._client.count(**self._schema.bounds(prefix, start, end), **options)
 
     # --- writes ---
@@ -100,7 +122,7 @@ class Collection(Keyed[T, K]):
         key: K,
         value: T,
         *,
-        ttl: float | None = None,
+        ttl: Ttl | None = None,
         lease: LeaseLike | None = None,
         **options: Unpack[WriteOptions],
     ) -> int:
@@ -115,7 +137,7 @@ class Collection(Keyed[T, K]):
         *,
         expect: T | None = None,
         expect_version: int | None = None,
-        ttl: float | None = None,
+        ttl: Ttl | None = None,
         lease: LeaseLike | None = None,
         **options: Unpack[WriteOptions],
     ) -> Swap:
@@ -127,12 +149,10 @@ class Collection(Keyed[T, K]):
         name, stored = self.key(key), None
         data = None if new is None else self._schema.encode(name, new)
         if expect is not None:
-            timeout, began = options.get("timeout"), clock.now_seconds()
-            found = self._client.get(name, consistency="quorum", timeout=timeout)
+            found = self._read_before_write(name, options)
             if found is None or not self._schema.holds(found, expect):
                 return Swap(False, 0 if found is None else found.version)
-            stored, seconds = found.value, float(self._default_timeout() if timeout is None else timeout)
-            options["timeout"] = max(began + seconds - clock.now_seconds(), 0.001)
+            stored = found.value
         return self._client.cas(
             name, data, expect=stored, expect_version=expect_version, ttl=ttl, lease=lease, **options
         )
@@ -140,6 +160,41 @@ class Collection(Keyed[T, K]):
     def delete(self, key: K, **options: Unpack[WriteOptions]) -> int:
         """Remove `key`, and return the version that it had; 0 if it was absent."""
         return self._client.delete(self.key(key), **options)
+
+    def take(self, key: K, **options: Unpack[WriteOptions]) -> T | None:
+        """Remove `key`, and return its object; None if it was absent. A read first checks that the object is valid."""
+        name = self.key(key)
+        self._schema.value(self._read_before_write(name, options))
+        with settled_as(self._schema.taken):
+            return self._schema.taken(self._client.take(name, **options))
+
+    def increment(
+        self: "Collection[int, K]", key: K, by: int = 1, *, ttl: Ttl | None = None, **options: Unpack[WriteOptions]
+    ) -> int:
+        """Add `by` to the number at `key` in a collection of `int`, and return the sum. A new key gets `ttl`."""
+        return self._client.increment(self._schema.counter_key(key), by, ttl=ttl, **options)
+
+    def delete_range(
+        self,
+        *,
+        prefix: Bound[K] = None,
+        start: Bound[K] = None,
+        end: Bound[K] = None,
+        all_keys: bool = False,
+        limit: int = 0,
+        **options: Unpack[WriteOptions],
+    ) -> int:
+        """Remove the keys of a range that is given as in `list`, or `all_keys`, and return how many there were."""
+        bounds = self._schema.bounds_to_delete(prefix, start, end, all_keys)
+        return self._client.delete_range(**bounds, limit=limit, **options)
+
+    def _read_before_write(self, name: bytes, options: WriteOptions) -> KeyValue | None:
+        """Read the stored key `name`, and leave the rest of the timeout in `options`."""
+        timeout, began = options.get("timeout"), clock.now_seconds()
+        found = self._client.get(name, consistency="quorum", timeout=timeout)
+        seconds = float(self._default_timeout() if timeout is None else timeout)
+        options["timeout"] = max(began + seconds - clock.now_seconds(), 0.001)
+        return found
 
     # --- changes ---
 
@@ -154,7 +209,7 @@ class Collection(Keyed[T, K]):
         since: str | None = None,
         timeout: float | None = None,
     ) -> CollectionWatch[T, K]:
-        """Return the stream of changes of the collection, of `key`, or of a range that is given as in `scan`.
+        """Return the stream of changes of the collection, of `key`, or of a range that is given as in `list`.
 
             with orders.watch(initial=True) as changes:
                 for change in changes:
@@ -202,7 +257,11 @@ class _Client(Protocol):
     """The calls of Client that a collection makes."""
 
     def get(self, *args: Any, **options: Any) -> KeyValue | None: ...
-    def get_many(self, *args: Any, **options: Any) -> list[KeyValue | None]: ...
+    def get_many(self, *args: Any, **options: Any) -> builtins.list[KeyValue | None]: ...
+    def list(self, *args: Any, **options: Any) -> Page: ...
+    def take(self, *args: Any, **options: Any) -> KeyValue | None: ...
+    def increment(self, *args: Any, **options: Any) -> int: ...
+    def delete_range(self, *args: Any, **options: Any) -> int: ...
     def count(self, *args: Any, **options: Any) -> int: ...
     def put(self, *args: Any, **options: Any) -> int: ...
     def cas(self, *args: Any, **options: Any) -> Swap: ...

@@ -32,6 +32,11 @@ class CollectionWatch(Keyed[T, K]):
         """Whether the watch has started, and all initial keys have been delivered."""
         return self._watch.is_synced
 
+    def get(self, *, timeout: float | None = None) -> EntryChange[T, K] | None:
+        """Return the next change, or None after `timeout` seconds. Raises Unavailable if the watch is closed."""
+        change = self._watch.get(timeout=timeout)
+        return None if change is None else self._schema.change(change)
+
     def close(self) -> None:
         """End the iteration. Leaving the block calls this method."""
         self._watch.close()

@@ -3,6 +3,7 @@
 Written by `make sync` (tools/make_sync.py) from the async twins: change those.
 """
 
+import builtins
 from collections.abc import Iterable, Iterator
 from typing import Self
 
@@ -10,9 +11,9 @@ from aegis_replication._base.arguments import several
 from aegis_replication._client.collections.codecs import T
 from aegis_replication._client.collections.generics import K, Keyed
 from aegis_replication._client.collections.keys import Bound
-from aegis_replication._client.collections.pages import Entry
+from aegis_replication._client.collections.pages import Entry, EntryPage, PageQuery
 from aegis_replication._client.collections.schema import Schema
-from aegis_replication._client.guards import LeaseLike
+from aegis_replication._client.guards import LeaseLike, Ttl
 from aegis_replication.sync.transactions import Snapshot, Transaction, WriteBatch
 
 
@@ -27,7 +28,7 @@ class CollectionBatch(Keyed[T, K]):
         self._batch.require(self._schema.whole_key(key), expect_version=expect_version)
         return self
 
-    def put(self, key: K, value: T, *, ttl: float | None = None, lease: LeaseLike | None = None) -> Self:
+    def put(self, key: K, value: T, *, ttl: Ttl | None = None, lease: LeaseLike | None = None) -> Self:
         """Set `key` to `value`. `ttl` and `lease` are those of `Client.put`."""
         name = self._schema.whole_key(key)
         self._batch.put(name, self._schema.encode(name, value), ttl=ttl, lease=lease)
@@ -36,6 +37,13 @@ class CollectionBatch(Keyed[T, K]):
     def delete(self, key: K) -> Self:
         """Remove `key`."""
         self._batch.delete(self._schema.whole_key(key))
+        return self
+
+    def increment(
+        self: "CollectionBatch[int, K]", key: K, by: int = 1, *, ttl: Ttl | None = None
+    ) -> "CollectionBatch[int, K]":
+        """Add `by` to the number at `key` in a collection of `int`. A new key gets `ttl`."""
+        self._batch.increment(self._schema.counter_key(key), by, ttl=ttl)
         return self
 
 
@@ -54,10 +62,24 @@ class CollectionReader(Keyed[T, K]):
         found = self._source.get(self._schema.whole_key(key))
         return None if found is None else self._schema.entry(found)
 
-    def get_many(self, keys: Iterable[K]) -> list[T | None]:
+    def get_many(self, keys: Iterable[K]) -> builtins.list[T | None]:
         """Return the object at each of `keys`, in their order; None for absent ones."""
         names = [self._schema.whole_key(key) for key in several("keys", keys)]
         return [self._schema.value(found) for found in self._source.get_many(names)]
+
+    def list(
+        self,
+        *,
+        prefix: Bound[K] = None,
+        start: Bound[K] = None,
+        end: Bound[K] = None,
+        limit: int = 1_000,
+        cursor: str | None = None,
+        reverse: bool = False,
+    ) -> EntryPage[T, K]:
+        """Return one page of entries in key order. The arguments are those of `Collection.list`."""
+        query = PageQuery(self._schema.keys.span(prefix, start, end), reverse)
+        return query.page(self._source.list(**query.arguments(cursor), limit=limit), self._schema.entry)
 
     def scan(
         self,
@@ -65,11 +87,16 @@ class CollectionReader(Keyed[T, K]):
         prefix: Bound[K] = None,
         start: Bound[K] = None,
         end: Bound[K] = None,
-        limit: int = 1_000,
+        page_size: int | None = None,
+        max_items: int | None = None,
         reverse: bool = False,
+        limit: int | None = None,
     ) -> Iterator[Entry[T, K]]:
         """Iterate over the entries in key order. The arguments are those of `Collection.scan`."""
-        for found in self._source.scan(**self._schema.bounds(prefix, start, end), limit=limit, reverse=reverse):
+        bounds = self._schema.bounds(prefix, start, end)
+        for found in self._source.scan(
+            **bounds, page_size=page_size, max_items=max_items, reverse=reverse, limit=limit
+        ):
             yield self._schema.entry(found)
 
     def count(self, *, prefix: Bound[K] = None, start: Bound[K] = None, end: Bound[K] = None) -> int:
@@ -84,7 +111,7 @@ class CollectionTransaction(CollectionReader[T, K]):
         super().__init__(transaction, schema)
         self._transaction = transaction
 
-    def put(self, key: K, value: T, *, ttl: float | None = None, lease: LeaseLike | None = None) -> None:
+    def put(self, key: K, value: T, *, ttl: Ttl | None = None, lease: LeaseLike | None = None) -> None:
         """Set `key` to `value` when the transaction commits. `ttl` and `lease` are those of `Client.put`."""
         name = self._schema.whole_key(key)
         self._transaction.put(name, self._schema.encode(name, value), ttl=ttl, lease=lease)
@@ -93,6 +120,22 @@ class CollectionTransaction(CollectionReader[T, K]):
         """Remove `key` when the transaction commits."""
         self._transaction.delete(self._schema.whole_key(key))
 
+    def take(self, key: K) -> T | None:
+        """Remove `key` when the transaction commits, and return its object; None if it is absent."""
+        value = self.get(key)
+        self.delete(key)
+        return value
+
+    def increment(self: "CollectionTransaction[int, K]", key: K, by: int = 1, *, ttl: Ttl | None = None) -> int:
+        """Add `by` to the number at `key` in a collection of `int`, and return the sum. A new key gets `ttl`."""
+        return self._transaction.increment(self._schema.counter_key(key), by, ttl=ttl)
+
+    def delete_range(
+        self, *, prefix: Bound[K] = None, start: Bound[K] = None, end: Bound[K] = None, all_keys: bool = False
+    ) -> int:
+        """Remove the keys of a range, or `all_keys`, when the transaction commits, and return their `count`."""
+        return self._transaction.delete_range(**self._schema.bounds_to_delete(prefix, start, end, all_keys))
+
     def cas(
         self,
         key: K,
@@ -100,7 +143,7 @@ class CollectionTransaction(CollectionReader[T, K]):
         *,
         expect: T | None = None,
         expect_version: int | None = None,
-        ttl: float | None = None,
+        ttl: Ttl | None = None,
         lease: LeaseLike | None = None,
     ) -> bool:
         """Compare and set as in `Collection.cas`, and return whether the commit is going to set the key."""
