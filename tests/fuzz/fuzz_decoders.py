@@ -11,6 +11,8 @@ from zlib import compress, crc32, decompress
 
 import msgspec
 
+from aegis_replication._client.collections import pages
+from aegis_replication._client.collections.keys import KeyCodec
 from aegis_replication._client.rpc.calls import decode_leader_hint, final_error, reply_text
 from aegis_replication._client.rpc.endpoints import parse_endpoints
 from aegis_replication._core.auth import rules
@@ -34,6 +36,7 @@ from aegis_replication.errors import (
     ContextNotSeen,
     IncompatibleVersion,
     InvalidArgument,
+    InvalidValue,
     ProtocolError,
     StorageError,
 )
@@ -338,6 +341,14 @@ DECODERS = {
     "configuration-file": Decoder(_settings, SETTINGS, (ConfigError,)),
     "addresses": Decoder(
         lambda data: parse_endpoints(_text(data)), [b"aegis://n1:7480,n2", b"[::1]:1,127.0.0.1:2"], (InvalidArgument,)
+    ),
+    "page-cursor": Decoder(
+        lambda data: pages.decode_cursor((b"c/", b"c0"), False, _text(data)),
+        [str(pages.encode_cursor((b"c/", b"c0"), False, b"c/key")).encode()],
+        (InvalidArgument,),
+    ),
+    "collection-key": Decoder(
+        KeyCodec(b"", tuple[str, int]).decode, [b"\x05\x02York\x00\x16\x01\x2c\x00"], (InvalidValue,)
     ),
     "certificate-name": Decoder(
         _subject, [b"commonName=n1/organizationalUnitName=aegis-" + role for role in (b"node", b"client")]

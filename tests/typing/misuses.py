@@ -52,6 +52,18 @@ async def collections(db: aegis.Client, blocking: sync.Client) -> None:
     blocking.collection("orders/", Order).put("1", "cup")  # wrong
 
 
+async def typed_keys(db: aegis.Client, blocking: sync.Client) -> None:
+    lines = db.collection("lines/", Order, key=tuple[str, int])
+    await lines.get("York")  # wrong
+    await lines.get(("York",))  # wrong
+    await lines.put(("York", "1"), Order("cup"))  # wrong
+    await lines.list(prefix="York")  # wrong
+    await lines.list(cursor=b"")  # wrong
+    await lines.increment(("York", 1))  # wrong
+    await lines.within(db.transaction()).take(1)  # wrong
+    blocking.collection("orders/", Order, key=int).get("1")  # wrong
+
+
 async def objects(db: aegis.Client, blocking: sync.Client) -> None:
     await db.crdt("v", PNCounter).incremnt()  # wrong
     await db.crdt("v", PNCounter).increment("1")  # wrong

@@ -21,6 +21,19 @@ async def options(level: aegis.ReadLevel) -> None:
         assert_type(cluster.client(), aegis.Client)
 
 
+async def typed_keys(db: aegis.Client, blocking: sync.Client) -> None:
+    lines = db.collection("lines/", Order, key=tuple[str, int])
+    assert_type(lines, aegis.Collection[Order, tuple[str, int]])
+    assert_type(await lines.list(prefix=("York",)), aegis.EntryPage[Order, tuple[str, int]])
+    assert_type([entry.key for entry in await lines.list()], list[tuple[str, int]])
+    assert_type(await lines.take(("York", 1)), Order | None)
+    assert_type(list(lines.mirror()), list[tuple[str, int]])
+    assert_type(await lines.watch().get(timeout=1), aegis.EntryChange[Order, tuple[str, int]] | None)
+    assert_type(await db.collection("hits/", int, key=int).increment(1, ttl=timedelta(minutes=1)), int)
+    assert_type(blocking.collection("orders/", Order, key=int).list().items[0].key, int)
+    assert_type([item.key for item in await aegis.connect(["n1", "n2"]).list()], list[bytes])
+
+
 async def collections(db: aegis.Client) -> None:
     orders = db.collection("orders/", Order)
     assert_type(await orders.get("1", consistency="one"), Order | None)

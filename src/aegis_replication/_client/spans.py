@@ -35,12 +35,12 @@ def scan_query(span: Span, reverse: bool, page_size: int | None, max_items: int 
 def at_most(count: int | None, items: AsyncIterator[KeyValue]) -> AsyncIterator[KeyValue]:
     """Return the first `count` of `items`, or all for None. Nothing is read after the last of them."""
 
-    async def first(count: int) -> AsyncIterator[KeyValue]:
+    async def _first(count: int) -> AsyncIterator[KeyValue]:
         while count and (item := await anext(items, None)) is not None:
             count -= 1
             yield item
 
-    return items if count is None else first(count)
+    return items if count is None else _first(count)
 
 
 def resumed(query: Range, cursor: bytes) -> Range:

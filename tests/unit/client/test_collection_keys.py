@@ -14,6 +14,7 @@ import aegis_replication as aegis
 from aegis_replication import sync
 from aegis_replication._client.collections.pages import encode_cursor
 from aegis_replication.partition import hash_tag
+from aegis_replication.shard.catalog import Sharding
 
 NOON = datetime(2026, 1, 1, 12, tzinfo=UTC)
 CITIES = ["Yor", "York", "York\0", "York/East", "Yorkshire"]
@@ -219,7 +220,7 @@ def test_the_key_type_defaults_to_str_at_run_time() -> None:
 
 
 def test_the_blocking_api_has_typed_keys_and_pages() -> None:
-    with sync.open(shards=2) as db:
+    with sync.open(shards=Sharding("range")) as db:
         counters = db.collection("c/", int, key=int)
         with counters.watch() as changes:
             assert changes.get(timeout=0.01) is None

@@ -12,15 +12,15 @@ from aegis_replication.errors import OutcomeUnknown, Settled
 def settled_as(convert: Callable[[Any], Any]) -> Iterator[None]:
     """Make an OutcomeUnknown from the block settle to `convert(result)`, in the async and in the blocking API."""
 
-    def converted(outcome: Any) -> Any:
-        return awaited(outcome) if isawaitable(outcome) else outcome._replace(result=convert(outcome.result))
+    def _converted(outcome: Any) -> Any:
+        return _awaited(outcome) if isawaitable(outcome) else outcome._replace(result=convert(outcome.result))
 
-    async def awaited(outcome: Awaitable[Settled]) -> Any:
-        return converted(await outcome)
+    async def _awaited(outcome: Awaitable[Settled]) -> Any:
+        return _converted(await outcome)
 
     try:
         yield
     except OutcomeUnknown as error:
         if (settler := error.settler) is not None:
-            error.settler = lambda timeout: converted(settler(timeout))
+            error.settler = lambda timeout: _converted(settler(timeout))
         raise

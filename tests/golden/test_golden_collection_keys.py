@@ -1,0 +1,33 @@
+"""Tests that the keys and cursors of collections keep their encoding."""
+
+import json
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+from uuid import UUID
+
+import pytest
+
+from aegis_replication._client.collections.keys import KeyCodec
+from aegis_replication._client.collections.pages import decode_cursor, encode_cursor
+
+NOON = datetime(2026, 1, 1, 12, tzinfo=UTC)
+KEYS: dict[str, tuple[Any, Any]] = {
+    "str": (str, "Zürich"),
+    "int": (int, -300),
+    "UUID": (UUID, UUID(int=7)),
+    "datetime": (datetime, NOON),
+    "tuple": (tuple[str, int, UUID, datetime], ("a\0b", 300, UUID(int=7), NOON)),
+}
+
+
+@pytest.mark.parametrize("name", KEYS)
+def test_keys_and_cursors_match_the_golden_file(name: str) -> None:
+    golden = json.loads(Path(__file__).with_name("collection-keys-1.json").read_text())[name]
+    (kind, key), stored = KEYS[name], bytes.fromhex(golden["key"])
+    codec: KeyCodec[Any] = KeyCodec(b"c/", kind)
+    span = codec.span(None, None, None)
+
+    assert (codec.encode(key), codec.decode(stored)) == (stored, key)
+    for reverse, cursor in zip((False, True), golden["cursors"], strict=True):
+        assert (encode_cursor(span, reverse, stored), decode_cursor(span, reverse, cursor)) == (cursor, stored)
