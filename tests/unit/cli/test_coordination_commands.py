@@ -1,5 +1,6 @@
 """Locks, leases and expiry work from the command line and through the blocking API."""
 
+from base64 import b64decode
 from itertools import product
 from pathlib import Path
 from typing import Any
@@ -71,6 +72,20 @@ def test_kv_list_stays_in_range_for_any_after_argument(aegis: Any, served: sync.
     for bounds, after in product((["m/"], ["--start", "m", "--end", "n"]), ("", "0", "m/1", "n")):
         listed = aegis("kv", "list", *bounds, "--after", after, "-o", "json").json
         assert [row["key"] for row in listed] == [key for key in keys[1:3] if key > after], (bounds, after)
+
+
+def test_kv_list_shows_typed_keys_and_json_keeps_their_bytes(aegis: Any, served: sync.Client) -> None:
+    stock = served.collection("stock/", int, key=tuple[str, int])
+    for number in (200, 300):
+        stock.put(("York", number), 1)
+
+    table = aegis("kv", "list", "stock/", "--start", "a", "--limit", "1")
+    first, second = aegis("kv", "list", "stock/", "-o", "json").json
+
+    assert "stock/('York', 200)" in table.out
+    assert "more keys: raise --limit" in table.err
+    assert b64decode(first["key_base64"]) == stock.key(("York", 200))
+    assert second["key"].encode() == stock.key(("York", 300))
 
 
 def test_kv_incr_and_cas_set_a_ttl(aegis: Any, served: sync.Client) -> None:
