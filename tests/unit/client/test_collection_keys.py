@@ -220,7 +220,7 @@ def test_the_key_type_defaults_to_str_at_run_time() -> None:
 
 
 def test_the_blocking_api_has_typed_keys_and_pages() -> None:
-    with sync.open(shards=Sharding("range")) as db:
+    with sync.open(shards=Sharding("range", replication_factor=1)) as db:
         counters = db.collection("c/", int, key=int)
         with counters.watch() as changes:
             assert changes.get(timeout=0.01) is None

@@ -62,6 +62,7 @@ READS: Calls = {
     "Collection.get_entry": lambda c: c.numbers.get_entry("0", **c.options),
     "Collection.get_many": lambda c: c.numbers.get_many([*"0123456789"], **c.options),
     "Collection.count": lambda c: c.numbers.count(**c.options),
+    "Collection.list": lambda c: c.numbers.list(**c.options),
     "ObjectHandle.value": lambda c: c.counter.value(consistency="quorum", **c.options),
 }
 WRITES: Calls = {
@@ -86,6 +87,9 @@ WRITES: Calls = {
     "Collection.put": lambda c: c.numbers.put("0", 2, **c.options),
     "Collection.cas": lambda c: c.numbers.cas("0", 2, expect=1, **c.options),
     "Collection.delete": lambda c: c.numbers.delete("0", **c.options),
+    "Collection.take": lambda c: c.numbers.take("0", **c.options),
+    "Collection.increment": lambda c: c.numbers.increment("0", ttl=60, **c.options),
+    "Collection.delete_range": lambda c: c.numbers.delete_range(all_keys=True, **c.options),
     "WriteBatch.commit at all": lambda c: c.batch().commit(consistency="all", **c.options),
     "WriteBatch.commit with a lease": lambda c: c.batch().put(c.key, "2", lease=c.lease).commit(**c.options),
     "WriteBatch.commit with a ttl": lambda c: c.batch().increment(c.prefix + "new", ttl=600).commit(**c.options),
