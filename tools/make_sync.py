@@ -73,6 +73,7 @@ TWINS = {
     "MachineProxy": "aegis_replication.sync.machines",
     "ObjectHandle": "aegis_replication.sync.objects",
     "Collection": "aegis_replication.sync.collections.collection",
+    "on_loop": "aegis_replication.sync._on_loop",
     "Database": "aegis_replication.sync.local",
     "LocalCluster": "aegis_replication.sync.local",
 }
@@ -86,6 +87,7 @@ COPIED = {
     "transact": "from aegis_replication._client.arguments import blocking_result\n"
     "from aegis_replication._client.transactions.own_writes import running",
     "collection": f"from {TWINS['Collection']} import Collection\n"
+    "from aegis_replication._client.collections.indexes.layout import IndexSet\n"
     "from aegis_replication._client.collections.schema import Schema",
 }
 

@@ -47,6 +47,12 @@ _HOMES = {
     "Lossy": "_client.collections.round_trip",
     "Codec": "_client.collections.codecs",
     "InvalidValue": "errors",
+    "Index": "_client.collections.indexes.layout",
+    "Interval": "_client.collections.indexes.lookups",
+    "IndexProgress": "_client.collections.indexes.maintenance",
+    "IndexReport": "_client.collections.indexes.maintenance",
+    "IndexNotReady": "errors",
+    "UniqueViolation": "errors",
     # cluster management and transactions
     "Cluster": "cluster",
     "Transaction": "transaction",

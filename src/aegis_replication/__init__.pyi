@@ -31,6 +31,10 @@ from aegis_replication._client.client import NodeStatus as NodeStatus
 from aegis_replication._client.client import connect as connect
 from aegis_replication._client.collections.codecs import Codec as Codec
 from aegis_replication._client.collections.collection import Collection as Collection
+from aegis_replication._client.collections.indexes.layout import Index as Index
+from aegis_replication._client.collections.indexes.lookups import Interval as Interval
+from aegis_replication._client.collections.indexes.maintenance import IndexProgress as IndexProgress
+from aegis_replication._client.collections.indexes.maintenance import IndexReport as IndexReport
 from aegis_replication._client.collections.pages import Entry as Entry
 from aegis_replication._client.collections.pages import EntryPage as EntryPage
 from aegis_replication._client.collections.round_trip import Lossy as Lossy
@@ -73,6 +77,7 @@ from aegis_replication.errors import DeadlineExceeded as DeadlineExceeded
 from aegis_replication.errors import DirectoryInUse as DirectoryInUse
 from aegis_replication.errors import DiskFull as DiskFull
 from aegis_replication.errors import IncompatibleVersion as IncompatibleVersion
+from aegis_replication.errors import IndexNotReady as IndexNotReady
 from aegis_replication.errors import InvalidArgument as InvalidArgument
 from aegis_replication.errors import InvalidCommand as InvalidCommand
 from aegis_replication.errors import InvalidValue as InvalidValue
@@ -97,6 +102,7 @@ from aegis_replication.errors import StorageError as StorageError
 from aegis_replication.errors import TransactionEnded as TransactionEnded
 from aegis_replication.errors import Unauthenticated as Unauthenticated
 from aegis_replication.errors import Unavailable as Unavailable
+from aegis_replication.errors import UniqueViolation as UniqueViolation
 from aegis_replication.errors import UnreadableResult as UnreadableResult
 from aegis_replication.errors import WrongIdentity as WrongIdentity
 from aegis_replication.errors import WrongObjectType as WrongObjectType

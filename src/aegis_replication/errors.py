@@ -82,6 +82,22 @@ class InvalidValue(InvalidArgument):
         self.key, self.field = key, field
 
 
+class UniqueViolation(AegisError):
+    """The object at `key` has the same values in the unique `index` as the one at `other_key`.
+
+    A write that raises this error had no effect. `duplicates` lists such pairs of keys; a build reports up to 1,000.
+    """
+
+    def __init__(self, message: str, index: Any, key: Any, other_key: Any) -> None:
+        super().__init__(message)
+        self.index, self.key, self.other_key = index, key, other_key
+        self.duplicates: tuple[tuple[Any, Any], ...] = ((key, other_key),)
+
+
+class IndexNotReady(AegisError):
+    """A lookup needs an index whose build hasn't completed, or that was dropped. Call `build_indexes`."""
+
+
 class LevelNotSupported(InvalidArgument):
     """The call doesn't support this consistency level. The message lists the supported levels."""
 

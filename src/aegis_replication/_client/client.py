@@ -35,6 +35,7 @@ from aegis_replication._client.batch import WriteBatch
 from aegis_replication._client.collections.codecs import Codec, T
 from aegis_replication._client.collections.collection import Collection
 from aegis_replication._client.collections.generics import K
+from aegis_replication._client.collections.indexes.layout import Index, IndexSet
 from aegis_replication._client.collections.schema import Schema
 from aegis_replication._client.coordination.calls import CoordinationClient
 from aegis_replication._client.counters import write_counters
@@ -524,14 +525,32 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
 
     @overload
     def collection(
-        self, prefix: Text, kind: type[T], *, key: type[K] = ..., codec: Codec[T] | None = None
+        self,
+        prefix: Text,
+        kind: type[T],
+        *,
+        key: type[K] = ...,
+        indexes: Iterable[Index] = (),
+        codec: Codec[T] | None = None,
     ) -> Collection[T, K]: ...
     @overload
     def collection(
-        self, prefix: Text, kind: object, *, key: type[K] = ..., codec: Codec[Any] | None = None
+        self,
+        prefix: Text,
+        kind: object,
+        *,
+        key: type[K] = ...,
+        indexes: Iterable[Index] = (),
+        codec: Codec[Any] | None = None,
     ) -> Collection[Any, K]: ...
     def collection(
-        self, prefix: Text, kind: object, *, key: object = str, codec: Codec[Any] | None = None
+        self,
+        prefix: Text,
+        kind: object,
+        *,
+        key: object = str,
+        indexes: Iterable[Index] = (),
+        codec: Codec[Any] | None = None,
     ) -> Collection[Any, Any]:
         """Return a view of the keys that begin with `prefix`, whose values are objects of the type `kind`.
 
@@ -542,9 +561,11 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         stored as JSON, unless `codec` provides `encode(value)` and `decode(data)`. This call sends nothing.
 
         `key` is the type of the keys: `str`, `int`, `UUID`, `datetime`, or a tuple of them such as `tuple[str, int]`.
-        Keys sort in the natural order of their type.
+        Keys sort in the natural order of their type. Every write maintains `indexes`, which serve `find` once
+        `build_indexes` has completed.
         """
-        return Collection(self, Schema(prefix, kind, codec, key), lambda: self.timeout)
+        schema: Schema[Any, Any] = Schema(prefix, kind, codec, key)
+        return Collection(self, schema, lambda: self.timeout, IndexSet(self, schema, kind, indexes))
 
     # --- batches and transactions ---
 

@@ -45,7 +45,7 @@ async def write_counters(
         try:
             result = await write(Batch(planned, batch.conditions), seconds)
         except OutcomeUnknown as error:
-            raise _with_result(error, finish) from None
+            raise with_result(error, finish) from None
         if (answer := finish(result)) is not None:
             return answer
         if asyncio.get_running_loop().time() >= deadline:
@@ -99,7 +99,7 @@ def _result_of(
     return BatchResult(True, results) if isinstance(command, Batch) else results[0]
 
 
-def _with_result(error: OutcomeUnknown, finish: Callable[[BatchResult], Any]) -> OutcomeUnknown:
+def with_result(error: OutcomeUnknown, finish: Callable[[BatchResult], Any]) -> OutcomeUnknown:
     """Return `error` with a `settle` that reports the caller's result instead of that of the planned operations."""
 
     async def settle(timeout: float | None) -> Settled:
@@ -107,7 +107,7 @@ def _with_result(error: OutcomeUnknown, finish: Callable[[BatchResult], Any]) ->
         try:
             settled = await error.settle(timeout=timeout)
         except OutcomeUnknown as again:
-            raise _with_result(again, finish) from None
+            raise with_result(again, finish) from None
         return Settled(settled.is_applied, None if settled.result is None else finish(settled.result))
 
     return OutcomeUnknown(error.what, error.why, error.settler and settle)

@@ -27,6 +27,11 @@ from aegis_replication import EntryPage as EntryPage
 from aegis_replication import GCounter as GCounter
 from aegis_replication import HashRing as HashRing
 from aegis_replication import IncompatibleVersion as IncompatibleVersion
+from aegis_replication import Index as Index
+from aegis_replication import IndexNotReady as IndexNotReady
+from aegis_replication import IndexProgress as IndexProgress
+from aegis_replication import IndexReport as IndexReport
+from aegis_replication import Interval as Interval
 from aegis_replication import InvalidArgument as InvalidArgument
 from aegis_replication import InvalidCommand as InvalidCommand
 from aegis_replication import InvalidValue as InvalidValue
@@ -69,6 +74,7 @@ from aegis_replication import TransactionEnded as TransactionEnded
 from aegis_replication import TwoPhaseCommit as TwoPhaseCommit
 from aegis_replication import Unauthenticated as Unauthenticated
 from aegis_replication import Unavailable as Unavailable
+from aegis_replication import UniqueViolation as UniqueViolation
 from aegis_replication import UnreadableResult as UnreadableResult
 from aegis_replication import VectorClock as VectorClock
 from aegis_replication import WriteLevel as WriteLevel

@@ -15,6 +15,7 @@ from aegis_replication._client.arguments import LEADER, TIMEOUT_SECONDS, Result,
 from aegis_replication._client.client import NamesAndTypes
 from aegis_replication._client.collections.codecs import Codec, T
 from aegis_replication._client.collections.generics import K
+from aegis_replication._client.collections.indexes.layout import Index, IndexSet
 from aegis_replication._client.collections.schema import Schema
 from aegis_replication._client.guards import LeaseLike, Ttl
 from aegis_replication._client.machines import M
@@ -489,16 +490,34 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
 
     @overload
     def collection(
-        self, prefix: Text, kind: type[T], *, key: type[K] = ..., codec: Codec[T] | None = None
+        self,
+        prefix: Text,
+        kind: type[T],
+        *,
+        key: type[K] = ...,
+        indexes: Iterable[Index] = (),
+        codec: Codec[T] | None = None,
     ) -> Collection[T, K]: ...
 
     @overload
     def collection(
-        self, prefix: Text, kind: object, *, key: type[K] = ..., codec: Codec[Any] | None = None
+        self,
+        prefix: Text,
+        kind: object,
+        *,
+        key: type[K] = ...,
+        indexes: Iterable[Index] = (),
+        codec: Codec[Any] | None = None,
     ) -> Collection[Any, K]: ...
 
     def collection(
-        self, prefix: Text, kind: object, *, key: object = str, codec: Codec[Any] | None = None
+        self,
+        prefix: Text,
+        kind: object,
+        *,
+        key: object = str,
+        indexes: Iterable[Index] = (),
+        codec: Codec[Any] | None = None,
     ) -> Collection[Any, Any]:
         """Return a view of the keys that begin with `prefix`, whose values are objects of the type `kind`.
 
@@ -509,9 +528,11 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         stored as JSON, unless `codec` provides `encode(value)` and `decode(data)`. This call sends nothing.
 
         `key` is the type of the keys: `str`, `int`, `UUID`, `datetime`, or a tuple of them such as `tuple[str, int]`.
-        Keys sort in the natural order of their type.
+        Keys sort in the natural order of their type. Every write maintains `indexes`, which serve `find` once
+        `build_indexes` has completed.
         """
-        return Collection(self, Schema(prefix, kind, codec, key), lambda: self._inner.timeout)
+        schema: Schema[Any, Any] = Schema(prefix, kind, codec, key)
+        return Collection(self, schema, lambda: self._inner.timeout, IndexSet(self, schema, kind, indexes))
 
     def batch(self) -> WriteBatch:
         """Return an empty batch, whose writes are applied atomically.

@@ -1,7 +1,7 @@
 """Read-only views of all shards at one point of the serial order."""
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from types import TracebackType
@@ -42,10 +42,21 @@ class Snapshot:
     InvalidArgument, and omitted bounds default to those of that range.
     """
 
-    __slots__ = ("_marks", "_on_layout", "_span", "_timeout", "_write")
+    __slots__ = ("_deadline", "_marks", "_on_layout", "_parts", "_span", "_timeout", "_write")
 
-    def __init__(self, on_layout: OnLayout, write: Write, span: Span, timeout: float) -> None:
+    def __init__(
+        self,
+        on_layout: OnLayout,
+        write: Write,
+        span: Span,
+        timeout: float,
+        *,
+        parts: Sequence[Span] = (),
+        deadline: float | None = None,
+    ) -> None:
         self._on_layout, self._write, self._span, self._timeout = on_layout, write, span, timeout
+        self._parts = parts or [span]  # the ranges that are going to be read
+        self._deadline = deadline  # if set, all reads share it
         self._marks: _Marks = {}  # empty outside the block
 
     async def get(self, key: Text) -> KeyValue | None:
@@ -112,13 +123,13 @@ class Snapshot:
 
     async def _mark(self, layout: Layout, seconds: float) -> _Marks:
         """Read the revisions of all shards concerned in one transaction, which locks the range until it commits."""
-        shards = [layout.map[shard] for shard in layout.ids_of_range(*self._span)]
-        batch = Batch(tuple(MarkRevision(shard.id, shard.generation, *self._span) for shard in shards))
+        parts = [(layout.map[shard], span) for span in self._parts for shard in layout.ids_of_range(*span)]
+        batch = Batch(tuple(MarkRevision(shard.id, shard.generation, *span) for shard, span in parts))
         try:
             done = await self._write(batch, QUORUM, seconds, name=_OPEN)
         except OutcomeUnknown as error:  # the batch writes nothing
             raise DeadlineExceeded(f"{_OPEN}: {error.why}") from None
-        return dict(zip(shards, done.results, strict=True))
+        return {shard: mark for (shard, _), mark in zip(parts, done.results, strict=True)}
 
     def _range(self, prefix: Text | None, start: Text | None, end: Text | None) -> Span:
         """Return the range that the arguments of a read name."""
@@ -146,8 +157,9 @@ class Snapshot:
         """Run `read` on a layout whose shards answer as of the snapshot."""
         if not (marks := self._marks):
             raise InvalidArgument("this snapshot is not open: read it inside its `with` block")
+        seconds = self._timeout if self._deadline is None else seconds_until(self._deadline)
         try:
-            return await self._on_layout(lambda layout, left: read(_past(layout, marks), left), self._timeout, _READ)
+            return await self._on_layout(lambda layout, left: read(_past(layout, marks), left), seconds, _READ)
         except Compacted as error:
             error.args = ("the snapshot is older than the change history: take a new one, or keep a longer history",)
             raise

@@ -4,15 +4,19 @@ Written by `make sync` (tools/make_sync.py) from the async twins: change those.
 """
 
 import builtins
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Protocol, Unpack, overload
 
 from aegis_replication._base import clock
 from aegis_replication._base.arguments import several
-from aegis_replication._base.options import ReadOptions, WriteOptions
+from aegis_replication._base.options import ReadLevel, ReadOptions, ReadReplica, WriteOptions
 from aegis_replication._client.arguments import TIMEOUT_SECONDS
 from aegis_replication._client.collections.codecs import T
 from aegis_replication._client.collections.generics import K, Keyed
+from aegis_replication._client.collections.indexes.layout import IndexSet
+from aegis_replication._client.collections.indexes.lookups import Lookups
+from aegis_replication._client.collections.indexes.maintenance import IndexProgress, IndexReport, Maintenance
+from aegis_replication._client.collections.indexes.writes import ClientWrites
 from aegis_replication._client.collections.keys import Bound
 from aegis_replication._client.collections.outcomes import settled_as
 from aegis_replication._client.collections.pages import Entry, EntryPage, PageQuery
@@ -20,6 +24,7 @@ from aegis_replication._client.collections.schema import Schema
 from aegis_replication._client.guards import LeaseLike, Ttl
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.state_machine.commands import KeyValue, Page, Swap
+from aegis_replication.sync._on_loop import on_loop
 from aegis_replication.sync.collections.streams import CollectionMirror, CollectionWatch
 from aegis_replication.sync.collections.views import CollectionBatch, CollectionReader, CollectionTransaction
 from aegis_replication.sync.transactions import Snapshot, Transaction, WriteBatch
@@ -39,15 +44,22 @@ class Collection(Keyed[T, K]):
     """
 
     def __init__(
-        self, client: "_Client", schema: Schema[T, K], default_timeout: Callable[[], float] = lambda: TIMEOUT_SECONDS
+        self,
+        client: "_Client",
+        schema: Schema[T, K],
+        default_timeout: Callable[[], float] = lambda: TIMEOUT_SECONDS,
+        indexes: IndexSet | None = None,
     ) -> None:
         self._client, self._schema, self._default_timeout = client, schema, default_timeout
+        self._indexes = indexes = indexes or IndexSet(client, schema)
+        self._writes: _Client = on_loop(client, ClientWrites(indexes)) if indexes.declared else client
+        self._lookups = on_loop(client, Lookups(indexes))
 
     def __repr__(self) -> str:
         return f"<Collection {self._schema!r}>"
 
     def key(self, key: K) -> bytes:
-        """Return `key` with the collection's prefix, for calls such as `db.ttl` and `db.touch`."""
+        """Return `key` with the collection's prefix, for calls such as `db.ttl`."""
         return self._schema.whole_key(key)
 
     # --- reads ---
@@ -106,14 +118,64 @@ class Collection(Keyed[T, K]):
 
     def count(
         self,
+        fields: Mapping[str, object] | None = None,
+        /,
         *,
         prefix: Bound[K] = None,
         start: Bound[K] = None,
         end: Bound[K] = None,
-        **options: Unpack[ReadOptions],
+        consistency: ReadLevel | None = None,
+        replica: ReadReplica = "leader",
+        max_staleness: float | None = None,
+        timeout: float | None = None,
+        **values: object,
     ) -> int:
-        """Return the number of keys in the collection, or in a range of it that is given as in `list`."""
-        return self._client.count(**self._schema.bounds(prefix, start, end), **options)
+        """Return the number of keys in the collection, in a range as in `list`, or with field values as in `find`.
+
+        A count by field values reads each object that it counts.
+        """
+        if fields is None and not values:
+            bounds = self._schema.bounds(prefix, start, end)
+            return self._client.count(
+                **bounds, consistency=consistency, replica=replica, max_staleness=max_staleness, timeout=timeout
+            )
+        others = prefix, start, end, consistency, max_staleness, None if replica == "leader" else replica
+        return int(self._lookups.count(fields, values, others, timeout))
+
+    def find(
+        self,
+        fields: Mapping[str, object] | None = None,
+        /,
+        *,
+        limit: int = 1_000,
+        cursor: str | None = None,
+        reverse: bool = False,
+        timeout: float | None = None,
+        **values: object,
+    ) -> EntryPage[T, K]:
+        """Return one page of the entries that have the given field values, in the order of the index and then by key.
+
+            page = users.find(city="York", joined=aegis.Interval(start=monday), limit=20)
+
+        The fields must be the first ones of an index, and the last of them may have an Interval. Give dotted fields,
+        and those named like an argument, in the mapping `fields`. The read is always linearizable.
+
+        Raises InvalidArgument if no index serves the query, and IndexNotReady if that index isn't built.
+        """
+        page: EntryPage[T, K] = self._lookups.find(fields, values, limit, cursor, reverse, timeout)
+        return page
+
+    def find_one(
+        self,
+        fields: Mapping[str, object] | None = None,
+        /,
+        *,
+        reverse: bool = False,
+        timeout: float | None = None,
+        **values: object,
+    ) -> Entry[T, K] | None:
+        """Return the first entry that `find` would return, or None."""
+        return next(iter(self._lookups.find(fields, values, 1, None, reverse, timeout)), None)
 
     # --- writes ---
 
@@ -128,7 +190,7 @@ class Collection(Keyed[T, K]):
     ) -> int:
         """Set `key` to `value`, and return the key's new version. The key expires after `ttl` or with `lease`."""
         name = self.key(key)
-        return self._client.put(name, self._schema.encode(name, value), ttl=ttl, lease=lease, **options)
+        return self._writes.put(name, self._schema.encode(name, value), ttl=ttl, lease=lease, **options)
 
     def cas(
         self,
@@ -153,20 +215,24 @@ class Collection(Keyed[T, K]):
             if found is None or not self._schema.holds(found, expect):
                 return Swap(False, 0 if found is None else found.version)
             stored = found.value
-        return self._client.cas(
+        return self._writes.cas(
             name, data, expect=stored, expect_version=expect_version, ttl=ttl, lease=lease, **options
         )
 
     def delete(self, key: K, **options: Unpack[WriteOptions]) -> int:
         """Remove `key`, and return the version that it had; 0 if it was absent."""
-        return self._client.delete(self.key(key), **options)
+        return self._writes.delete(self.key(key), **options)
 
     def take(self, key: K, **options: Unpack[WriteOptions]) -> T | None:
         """Remove `key`, and return its object; None if it was absent. A read first checks that the object is valid."""
         name = self.key(key)
         self._schema.value(self._read_before_write(name, options))
         with settled_as(self._schema.taken):
-            return self._schema.taken(self._client.take(name, **options))
+            return self._schema.taken(self._writes.take(name, **options))
+
+    def touch(self, key: K, ttl: Ttl | None, **options: Unpack[WriteOptions]) -> int:
+        """Set `key` to expire after `ttl` (None: never). Return its new version, or 0 if it is absent."""
+        return self._writes.touch(self.key(key), ttl, **options)
 
     def increment(
         self: "Collection[int, K]", key: K, by: int = 1, *, ttl: Ttl | None = None, **options: Unpack[WriteOptions]
@@ -184,9 +250,12 @@ class Collection(Keyed[T, K]):
         limit: int = 0,
         **options: Unpack[WriteOptions],
     ) -> int:
-        """Remove the keys of a range that is given as in `list`, or `all_keys`, and return how many there were."""
+        """Remove the keys of a range that is given as in `list`, or `all_keys`, and return how many there were.
+
+        With indexes, each atomic step removes up to 1,000 objects. If a later step fails, it raises OutcomeUnknown.
+        """
         bounds = self._schema.bounds_to_delete(prefix, start, end, all_keys)
-        return self._client.delete_range(**bounds, limit=limit, **options)
+        return self._writes.delete_range(**bounds, limit=limit, **options)
 
     def _read_before_write(self, name: bytes, options: WriteOptions) -> KeyValue | None:
         """Read the stored key `name`, and leave the rest of the timeout in `options`."""
@@ -195,6 +264,36 @@ class Collection(Keyed[T, K]):
         seconds = float(self._default_timeout() if timeout is None else timeout)
         options["timeout"] = max(began + seconds - clock.now_seconds(), 0.001)
         return found
+
+    # --- indexes ---
+
+    def build_indexes(self, *, progress: Callable[[IndexProgress], object] | None = None) -> None:
+        """Index the existing objects, and enable lookups. Call it once all writers declare the indexes.
+
+        The build runs beside writers and other builds, resumes where it was interrupted, and skips built indexes. It
+        calls `progress` after each step, and each step has the client's timeout. Raises UniqueViolation with the
+        `duplicates` of unique indexes, and InvalidValue for an invalid object: correct these, and call it again.
+        """
+        self._maintain(Maintenance.build, progress)
+
+    def check_indexes(
+        self, *, repair: bool = False, progress: Callable[[IndexProgress], object] | None = None
+    ) -> IndexReport:
+        """Compare the indexes with the objects. With `repair`, add the missing entries and remove the stale ones."""
+        return (self._maintain(lambda job: job.check(repair), progress)).report
+
+    def drop_undeclared_indexes(
+        self, *, progress: Callable[[IndexProgress], object] | None = None
+    ) -> builtins.list[str]:
+        """Remove the stored indexes that this collection doesn't declare, and return their names."""
+        return (self._maintain(Maintenance.drop, progress)).dropped
+
+    def _maintain(self, work: Any, progress: Callable[[IndexProgress], object] | None) -> Maintenance:
+        """Take all steps of `work`, a method of Maintenance."""
+        job = Maintenance(self._indexes, work, progress)
+        while step := on_loop(self._client, job).step():
+            job.progress(step)
+        return job
 
     # --- changes ---
 
@@ -244,11 +343,11 @@ class Collection(Keyed[T, K]):
         One scope may serve several collections, and plain keys too.
         """
         if isinstance(scope, Transaction):
-            return CollectionTransaction(scope, self._schema)
+            return CollectionTransaction(scope, self._schema, self._indexes)
         if isinstance(scope, WriteBatch):
-            return CollectionBatch(scope, self._schema)
+            return CollectionBatch(scope, self._schema, self._indexes)
         if isinstance(scope, Snapshot):
-            return CollectionReader(scope, self._schema)
+            return CollectionReader(scope, self._schema, self._indexes)
         kind = f"{type(scope).__module__}.{type(scope).__name__}"
         raise InvalidArgument(f"within() got a {kind}: give a transaction, batch or snapshot of the same client")
 
@@ -265,6 +364,7 @@ class _Client(Protocol):
     def count(self, *args: Any, **options: Any) -> int: ...
     def put(self, *args: Any, **options: Any) -> int: ...
     def cas(self, *args: Any, **options: Any) -> Swap: ...
+    def touch(self, *args: Any, **options: Any) -> int: ...
     def delete(self, *args: Any, **options: Any) -> int: ...
     def scan(self, *args: Any, **options: Any) -> Iterator[KeyValue]: ...
     def watch(self, *args: Any, **options: Any) -> Watch: ...

@@ -4,24 +4,28 @@ Written by `make sync` (tools/make_sync.py) from the async twins: change those.
 """
 
 import builtins
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Self
 
 from aegis_replication._base.arguments import several
 from aegis_replication._client.collections.codecs import T
 from aegis_replication._client.collections.generics import K, Keyed
+from aegis_replication._client.collections.indexes.layout import IndexSet
+from aegis_replication._client.collections.indexes.lookups import Lookups
+from aegis_replication._client.collections.indexes.writes import TransactionWrites
 from aegis_replication._client.collections.keys import Bound
 from aegis_replication._client.collections.pages import Entry, EntryPage, PageQuery
 from aegis_replication._client.collections.schema import Schema
 from aegis_replication._client.guards import LeaseLike, Ttl
+from aegis_replication.sync._on_loop import on_loop
 from aegis_replication.sync.transactions import Snapshot, Transaction, WriteBatch
 
 
 class CollectionBatch(Keyed[T, K]):
     """Adds a collection's writes to a batch, which sends them at its commit. Create one with `Collection.within`."""
 
-    def __init__(self, batch: WriteBatch, schema: Schema[T, K]) -> None:
-        self._batch, self._schema = batch, schema
+    def __init__(self, batch: WriteBatch, schema: Schema[T, K], indexes: IndexSet | None = None) -> None:
+        self._batch, self._schema, self._indexes = batch, schema, indexes or IndexSet(None, schema)
 
     def require(self, key: K, *, expect_version: int) -> Self:
         """Apply the batch only if `key` has the version `expect_version`; 0 means that it must be absent."""
@@ -30,13 +34,13 @@ class CollectionBatch(Keyed[T, K]):
 
     def put(self, key: K, value: T, *, ttl: Ttl | None = None, lease: LeaseLike | None = None) -> Self:
         """Set `key` to `value`. `ttl` and `lease` are those of `Client.put`."""
-        name = self._schema.whole_key(key)
+        name = self._indexes.key_for_batch(key)
         self._batch.put(name, self._schema.encode(name, value), ttl=ttl, lease=lease)
         return self
 
     def delete(self, key: K) -> Self:
         """Remove `key`."""
-        self._batch.delete(self._schema.whole_key(key))
+        self._batch.delete(self._indexes.key_for_batch(key))
         return self
 
     def increment(
@@ -50,8 +54,9 @@ class CollectionBatch(Keyed[T, K]):
 class CollectionReader(Keyed[T, K]):
     """Reads a collection in a snapshot or a transaction. Create one with `Collection.within`."""
 
-    def __init__(self, source: Snapshot | Transaction, schema: Schema[T, K]) -> None:
+    def __init__(self, source: Snapshot | Transaction, schema: Schema[T, K], indexes: IndexSet | None = None) -> None:
         self._source, self._schema = source, schema
+        self._lookups = on_loop(source, Lookups(indexes or IndexSet(None, schema), source))
 
     def get(self, key: K) -> T | None:
         """Return the object at `key`, or None if the key is absent."""
@@ -99,17 +104,50 @@ class CollectionReader(Keyed[T, K]):
         ):
             yield self._schema.entry(found)
 
-    def count(self, *, prefix: Bound[K] = None, start: Bound[K] = None, end: Bound[K] = None) -> int:
-        """Return the number of keys in the collection, or in a range of it."""
-        return self._source.count(**self._schema.bounds(prefix, start, end))
+    def count(
+        self,
+        fields: Mapping[str, object] | None = None,
+        /,
+        *,
+        prefix: Bound[K] = None,
+        start: Bound[K] = None,
+        end: Bound[K] = None,
+        **values: object,
+    ) -> int:
+        """Return the number of keys in the collection, in a range of it, or with field values as in `find`."""
+        if fields is None and not values:
+            return self._source.count(**self._schema.bounds(prefix, start, end))
+        return int(self._lookups.count(fields, values, (prefix, start, end)))
+
+    def find(
+        self,
+        fields: Mapping[str, object] | None = None,
+        /,
+        *,
+        limit: int = 1_000,
+        cursor: str | None = None,
+        reverse: bool = False,
+        **values: object,
+    ) -> EntryPage[T, K]:
+        """Return one page of the entries with these field values. The arguments are those of `Collection.find`."""
+        page: EntryPage[T, K] = self._lookups.find(fields, values, limit, cursor, reverse)
+        return page
+
+    def find_one(
+        self, fields: Mapping[str, object] | None = None, /, *, reverse: bool = False, **values: object
+    ) -> Entry[T, K] | None:
+        """Return the first entry that `find` would return, or None."""
+        return next(iter(self._lookups.find(fields, values, 1, None, reverse)), None)
 
 
 class CollectionTransaction(CollectionReader[T, K]):
     """Reads and writes a collection in a transaction. Create one with `Collection.within`."""
 
-    def __init__(self, transaction: Transaction, schema: Schema[T, K]) -> None:
-        super().__init__(transaction, schema)
+    def __init__(self, transaction: Transaction, schema: Schema[T, K], indexes: IndexSet | None = None) -> None:
+        super().__init__(transaction, schema, indexes)
         self._transaction = transaction
+        if indexes and indexes.declared:
+            self._transaction = on_loop(transaction, TransactionWrites(indexes, transaction))
 
     def put(self, key: K, value: T, *, ttl: Ttl | None = None, lease: LeaseLike | None = None) -> None:
         """Set `key` to `value` when the transaction commits. `ttl` and `lease` are those of `Client.put`."""
@@ -150,7 +188,7 @@ class CollectionTransaction(CollectionReader[T, K]):
         name, stored = self._schema.whole_key(key), None
         data = None if new is None else self._schema.encode(name, new)
         if expect is not None:
-            found = self._transaction.get(name)
+            found = self._source.get(name)
             if found is None or not self._schema.holds(found, expect):
                 return False
             stored = found.value

@@ -1,0 +1,1 @@
+"""The secondary indexes of collections."""

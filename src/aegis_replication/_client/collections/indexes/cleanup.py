@@ -1,0 +1,60 @@
+"""The removal of stale index entries."""
+
+from collections.abc import Callable, Coroutine, Sequence
+from contextlib import suppress
+from contextvars import Context
+from typing import Any, Final
+
+from aegis_replication._client.collections.indexes.layout import IndexSet, StoredIndex
+from aegis_replication._client.transactions.transaction import Transaction
+from aegis_replication.errors import AegisError
+from aegis_replication.state_machine.commands import KeyValue
+
+STEP_ENTRIES: Final = 500
+WRITES_PER_SWEEP: Final = 64
+
+
+async def find_stale(source: Any, index: StoredIndex, entries: Sequence[KeyValue]) -> list[bytes]:
+    """Return the keys of those `entries` that are stale in `source`, a client or a transaction."""
+    owners = await source.get_many([index.owner_of(entry) for entry in entries])
+    return [entry.key for entry, owner in zip(entries, owners, strict=True) if index.is_stale(entry.key, owner)]
+
+
+async def confirm_stale(client: Any, index: StoredIndex, suspects: list[bytes], *, remove: bool) -> int:
+    """Return how many of the entries `suspects` are stale at one moment, and optionally remove those."""
+
+    async def confirm(tx: Transaction) -> int:
+        """Read the entries and their records again."""
+        stale = await find_stale(tx, index, [entry for entry in await tx.get_many(suspects) if entry])
+        for key in stale if remove else ():
+            await tx.delete(key)
+        return len(stale)
+
+    return int(await client.transact(confirm)) if suspects else 0
+
+
+async def sweep(indexes: IndexSet) -> None:
+    """Remove the stale entries in the next part of each index. All clients share the position."""
+    client = indexes.client
+    for index in indexes.declared:
+        position = await client.get(index.sweep_key)
+        page = await client.list(prefix=index.entries, cursor=position and position.value, limit=STEP_ENTRIES)
+        await confirm_stale(client, index, await find_stale(client, index, page.items), remove=True)
+        if page.cursor or position:
+            await (client.put(index.sweep_key, page.cursor) if page.cursor else client.delete(index.sweep_key))
+
+
+def clean_in_background(indexes: IndexSet, clean: Callable[[], Coroutine[Any, Any, object]]) -> None:
+    """Start `clean` unless a cleanup is running. No result depends on it, so it may fail, as for a read-only user."""
+
+    async def run() -> None:
+        """Run the cleanup, and allow the next one."""
+        try:
+            with suppress(AegisError):
+                await clean()
+        finally:
+            indexes.is_cleaning = False
+
+    if not indexes.is_cleaning and not indexes.client._exchange.is_closed:
+        indexes.is_cleaning = True
+        Context().run(indexes.client._exchange.spawn, run())  # outside the caller's transaction and lease

@@ -1,0 +1,123 @@
+"""The declarations of indexes, and the keys in which they are stored. docs/data-files.md describes the layout.
+
+Every record has its entries. An entry whose record is absent or doesn't match is stale: it is ignored, and may be
+replaced or removed.
+"""
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from types import TracebackType
+from typing import Any, Final
+
+from aegis_replication._client.collections.indexes.values import NONE, Field, encode_value
+from aegis_replication._client.collections.schema import Schema
+from aegis_replication.errors import InvalidArgument, InvalidValue, PermissionDenied, UniqueViolation
+from aegis_replication.state_machine.commands import KeyValue
+from aegis_replication.state_machine.limits import KEY_BYTES_HIGHEST
+
+ROOT: Final = b"__aegis__/index/"
+PERMANENT, EXPIRING = b"p", b"x"  # the first byte of an entry's value; the record's key follows
+READY_COPIES: Final = 8  # a lookup reads any one, so that no hash shard serves all lookups
+
+
+@dataclass(frozen=True, init=False, repr=False)
+class Index:
+    """An index of a collection on one or more fields, such as `Index("address.city", "joined")`.
+
+    With `unique`, no two objects may have the same values, unless one of these values is None.
+    """
+
+    fields: tuple[str, ...]
+    unique: bool
+
+    def __init__(self, *fields: str, unique: bool = False) -> None:
+        if not fields or not all(isinstance(each, str) for each in fields) or len({*fields}) < len(fields):
+            raise InvalidArgument(f"Index{fields!r:.200}: give the names of different fields, as in Index('a', 'b')")
+        vars(self).update(fields=fields, unique=bool(unique))
+
+    def __repr__(self) -> str:
+        return f"Index({', '.join(map(repr, self.fields))}{', unique=True' * self.unique})"
+
+
+class StoredIndex:
+    """The keys of one index. Its `name` states the whole definition, so a changed definition is a new index."""
+
+    def __init__(self, declared: Index, schema: Schema[Any, Any], kind: Any, root: bytes) -> None:
+        self.declared, self.schema = declared, schema
+        self.fields = [Field(kind, path) for path in declared.fields]
+        self.name = "unique " * declared.unique + ",".join(f"{each.path}:{each.type_name}" for each in self.fields)
+        base = root + self.name.encode() + b"\0"
+        self.entries, self.build_key, self.sweep_key = base + b"e", base + b"build", base + b"cursor"
+        self.ready_keys = [base + b"%d" % copy for copy in range(READY_COPIES)]
+        self.ready_token: bytes | None = None  # the value of the ready keys when a lookup last read one
+
+    def __str__(self) -> str:
+        return f"{self.declared!r} of {self.schema!r}"
+
+    def entry_of(self, key: bytes, record: object) -> tuple[bytes, bool]:
+        """Return the key of the entry for `record` at `key`, and whether it is unique. Raises InvalidValue."""
+        try:
+            values = [encode_value(field.read(record)) for field in self.fields]
+            entry, is_unique = self.entries + b"".join(values), self.declared.unique and NONE not in values
+            entry += b"" if is_unique else b"\0" + key[len(self.schema.prefix) :]
+            if len(entry) <= KEY_BYTES_HIGHEST:
+                return entry, is_unique
+            why = f"its entry needs {len(entry):,} bytes, the limit is {KEY_BYTES_HIGHEST:,}: index a hash instead"
+        except InvalidArgument as error:
+            why = str(error)
+        text = key.decode(errors="surrogateescape")
+        raise InvalidValue(f"key {text!r:.200} doesn't fit {self}: {why}", text, self.declared.fields[0])
+
+    def value_of(self, key: bytes, lifetime: bytes = PERMANENT) -> bytes:
+        """Return the value of an entry for the record at `key`."""
+        return lifetime + key[len(self.schema.prefix) :]
+
+    def owner_of(self, entry: KeyValue) -> bytes:
+        """Return the key of the record to which `entry` refers."""
+        return self.schema.prefix + entry.value[1:]
+
+    def is_stale(self, entry: bytes, owner: KeyValue | None) -> bool:
+        """Return whether `entry` doesn't belong to `owner`. An undecodable owner may be valid for a newer program."""
+        try:
+            return owner is None or self.entry_of(owner.key, self.schema.value(owner))[0] != entry
+        except InvalidValue:
+            return False
+
+    def violation(self, key: bytes, other: bytes, advice: str) -> UniqueViolation:
+        """Return the error for two records with the same unique values."""
+        one, two = self.schema.short_key(key), self.schema.short_key(other)
+        return UniqueViolation(
+            f"{self}: key {one!r:.200} has the same {' and '.join(self.declared.fields)} as key {two!r:.200}; {advice}",
+            self.declared,
+            one,
+            two,
+        )
+
+
+class IndexSet:
+    """The declared indexes of a collection. As a context manager, it adds the role to grant to a PermissionDenied."""
+
+    def __init__(self, client: Any, schema: Schema[Any, Any], kind: Any = None, declared: object = ()) -> None:
+        self.client: Any = getattr(client, "_inner", client)  # the async Client, also in the blocking API
+        self.schema, self.root = schema, ROOT + schema.prefix.replace(b"\0", b"\0\xff") + b"\0"
+        given = [*declared] if isinstance(declared, Iterable) else None
+        if given is None or not all(isinstance(each, Index) for each in given):
+            raise InvalidArgument(f"indexes = {declared!r:.200}: give a list such as [aegis.Index('email')]")
+        if given and (ROOT.startswith(schema.prefix) or schema.prefix.startswith(ROOT)):
+            raise InvalidArgument(f"{schema!r} would contain its own indexes: give it a prefix such as 'users/'")
+        self.declared = [StoredIndex(each, schema, kind, self.root) for each in dict.fromkeys(given)]
+        self.is_cleaning = False
+
+    def key_for_batch(self, key: object) -> bytes:
+        """Return the stored key for a write in a batch. Raises InvalidArgument if the collection has indexes."""
+        if self.declared:
+            raise InvalidArgument(f"a batch can't maintain the indexes of {self.schema!r}: write in a transaction")
+        return self.schema.whole_key(key)
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: TracebackType | None) -> None:
+        if isinstance(error, PermissionDenied) and ROOT.decode() in str(error):
+            prefix = self.root[:-1].decode(errors="backslashreplace")
+            error.args = (f"{error}. The indexes of {self.schema!r} need that role on the prefix {prefix!r}",)

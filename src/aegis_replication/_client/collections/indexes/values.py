@@ -1,0 +1,114 @@
+"""The values that an index can hold, and their order-preserving encoding, which extends that of `partition`."""
+
+from collections.abc import Iterator, Mapping
+from datetime import UTC, date, datetime
+from decimal import Decimal
+from enum import Enum
+from types import NoneType, UnionType
+from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin
+from uuid import UUID
+
+from msgspec import UNSET, UnsetType
+
+from aegis_replication._client.collections.annotations import field_types, unaliased
+from aegis_replication._client.collections.codecs import name_of
+from aegis_replication.errors import InvalidArgument
+from aegis_replication.partition.encoding import encode
+
+NONE: Final = b"\x00"
+_NUMBER, _NAIVE_TIME, _DATE = b"\x41", b"\x42", b"\x43"
+_MINUS_INFINITY, _NEGATIVE, _ZERO, _POSITIVE, _INFINITY, _NAN = (_NUMBER + bytes([each]) for each in range(1, 7))
+_COMPLEMENT: Final = bytes(range(255, -1, -1))
+
+_KINDS: Final = (bool, int, float, Decimal, str, bytes, UUID, datetime, date)  # each before its base class
+_PYDANTIC_KINDS: Final = {"EmailStr": str, "PastDate": date, "FutureDate": date} | {
+    f"{each}Datetime": datetime for each in ("Aware", "Naive", "Past", "Future")
+}
+
+
+class Field:
+    """An indexed field. Raises InvalidArgument if the type `record` has no such field, or its values have no order."""
+
+    def __init__(self, record: Any, path: str) -> None:
+        self.path, self._steps, hints = path, path.split("."), [*_alternatives(record)]
+        for step in self._steps:
+            known = [field_types(hint) or {} for hint in hints]
+            if not (found := [each[step] for each in known if step in each]):
+                names = ", ".join(name for each in known for name in each) or "it has none"
+                raise InvalidArgument(f"index on {path!r}: {name_of(hints[0])} has no field {step!r} ({names})")
+            hints = [each for hint in found for each in _alternatives(hint)]
+        self._enums = tuple(hint for hint in hints if isinstance(hint, type) and issubclass(hint, Enum))
+        hints = [each for hint in hints for each in _value_types(hint) if each not in (NoneType, UnsetType)]
+        if unsupported := [name_of(hint) for hint in hints if _kind_of(hint) is None]:
+            raise InvalidArgument(
+                f"index on {path!r}: values of the type {unsupported[0]} can't be indexed: choose a field of "
+                f"{', '.join(kind.__name__ for kind in _KINDS)} or an enum"
+            )
+        self._kinds = {kind for kind in _KINDS if kind in map(_kind_of, hints)}
+        self.type_name = "|".join(kind.__name__ for kind in _KINDS if kind in self._kinds)
+
+    def read(self, record: Any) -> object:
+        """Return the value of this field in `record`; None if the field or an object on its path is missing."""
+        for step in self._steps:
+            record = record.get(step) if isinstance(record, Mapping) else getattr(record, step, None)
+        return None if record is UNSET else record
+
+    def encode_query(self, value: object) -> bytes:
+        """Return the encoding of a query's value. Raises InvalidArgument if the field holds another type."""
+        kind = _kind_of(type(value.value if isinstance(value, self._enums) else value))
+        if value is None or kind in self._kinds or (kind is int and self._kinds & {float, Decimal}):
+            return encode_value(value)
+        expected = " or ".join(each.__name__ for each in self._enums) or self.type_name
+        raise InvalidArgument(f"{self.path} = {value!r:.60} has the type {type(value).__name__}: give {expected}")
+
+
+def encode_value(value: Any) -> bytes:
+    """Return bytes that compare as the values do. The first byte is the same for all values that Python can order."""
+    if isinstance(value, Enum):
+        value = value.value
+    if value is None:
+        return NONE
+    if isinstance(value, int | float | Decimal):
+        return _encode_number(Decimal(value))
+    if isinstance(value, datetime):
+        return _NAIVE_TIME + encode(value.replace(tzinfo=UTC)) if value.utcoffset() is None else encode(value)
+    return _DATE + encode(value.toordinal()) if isinstance(value, date) else encode(value)
+
+
+def _encode_number(number: Decimal) -> bytes:
+    """Return the sign, the exponent and the significant digits of `number`. NaN sorts last, as in PostgreSQL."""
+    if not number.is_finite():
+        return _NAN if number.is_nan() else _INFINITY if number > 0 else _MINUS_INFINITY
+    if not number:
+        return _ZERO
+    digits = f"{number:e}".partition("e")[0].replace(".", "").strip("-0")
+    magnitude = encode(number.adjusted()) + digits.encode() + b"\0"
+    return _POSITIVE + magnitude if number > 0 else _NEGATIVE + magnitude.translate(_COMPLEMENT)
+
+
+def _alternatives(hint: Any) -> Iterator[Any]:
+    """Yield the members of a union, or else `hint`, without aliases and annotations."""
+    origin = get_origin(hint)
+    if origin in (Union, UnionType):
+        for member in get_args(hint):
+            yield from _alternatives(member)
+    elif origin is Annotated or getattr(origin, "_name", "") in ("Required", "NotRequired", "Final", "ReadOnly"):
+        yield from _alternatives(get_args(hint)[0])
+    else:
+        yield from [hint] if unaliased(hint) is hint else _alternatives(unaliased(hint))
+
+
+def _value_types(hint: Any) -> list[Any]:
+    """Return the types of the values of an enum or a Literal, or else `hint`."""
+    is_enum = isinstance(hint, type) and issubclass(hint, Enum)
+    members = [*hint] if is_enum else get_args(hint) if get_origin(hint) is Literal else ()
+    return [type(each.value if isinstance(each, Enum) else each) for each in members] or [hint]
+
+
+def _kind_of(hint: Any) -> type | None:
+    """Return the supported type to which the class `hint` belongs, or None."""
+    if not isinstance(hint, type):
+        return None
+    if hint.__module__.startswith("pydantic.") and hint.__name__ in _PYDANTIC_KINDS:
+        return _PYDANTIC_KINDS[hint.__name__]
+    return next((kind for kind in _KINDS if issubclass(hint, kind)), None)

@@ -1,0 +1,303 @@
+"""The writes of an indexed collection. They have the signatures of the client's and the transaction's writes."""
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, Final
+
+from aegis_replication._client.arguments import seconds_until, whole
+from aegis_replication._client.collections.indexes.cleanup import WRITES_PER_SWEEP, clean_in_background, sweep
+from aegis_replication._client.collections.indexes.layout import EXPIRING, PERMANENT, IndexSet, StoredIndex
+from aegis_replication._client.counters import with_result
+from aegis_replication._client.guards import Guards, LeaseLike, Ttl, ttl_ms_of
+from aegis_replication._client.transactions.transaction import Transaction
+from aegis_replication.errors import AegisError, InvalidArgument, InvalidValue, NotEverywhere, OutcomeUnknown
+from aegis_replication.state_machine.commands import Batch, BatchResult, Condition, KeyValue, Swap, keys_of
+from aegis_replication.state_machine.limits import TTL_MS_MAX
+
+TTL_MARGIN_MS: Final = 1_000  # keys with one deadline may be removed in several steps
+DELETE_STEP_KEYS: Final = 2_000  # records and entries
+
+_Entries = dict[bytes, tuple[StoredIndex, bool]]  # by its key, the index of an entry and whether the entry is unique
+_Expiry = tuple[Ttl | None, LeaseLike | None]
+
+
+class TransactionWrites:
+    """Adds records to a transaction, together with the changes of their entries."""
+
+    def __init__(self, indexes: IndexSet, tx: Any) -> None:
+        self._indexes = indexes
+        self._tx: Transaction = getattr(tx, "_inner", tx)
+
+    async def put(
+        self, key: bytes, data: bytes | None, *, ttl: Ttl | None = None, lease: LeaseLike | None = None
+    ) -> None:
+        """Set the record at `key`, or remove it if `data` is None. After an error, the transaction is unchanged."""
+        await self._write(key, data, _entries_of(self._indexes, key, data), (ttl, lease))
+
+    async def delete(self, key: bytes) -> KeyValue | None:
+        """Remove the record at `key`, and return it."""
+        return await self._write(key, None, {}, (None, None))
+
+    async def cas(
+        self, key: bytes, new: bytes | None, *, expect: bytes | None, expect_version: int | None, **expiry: Any
+    ) -> bool:
+        """Call `put` if the record is as expected, and return whether it was."""
+        _check_comparison(expect, expect_version)
+        found, entries = await self._tx.get(key), _entries_of(self._indexes, key, new)
+        is_expected = partial(_is_expected, expect, expect_version)
+        return is_expected(found) and is_expected(
+            await self._write(key, new, entries, (expiry["ttl"], expiry["lease"]), is_expected)
+        )
+
+    async def touch(self, key: bytes, ttl: Ttl | None) -> KeyValue | None:
+        """Give the record at `key` and its entries a new ttl, and return the record."""
+        if found := await self._tx.get(key):
+            await self._write(key, found.value, _stored_entries(self._indexes, found), (ttl, None))
+        return found
+
+    async def delete_range(self, *, start: bytes, end: bytes | None, limit: int | None = None) -> int:
+        """Remove the records of a range, or the first `limit` of them, and return their number."""
+        keys = [each.key async for each in self._tx.scan(start=start, end=end, page_size=limit, max_items=limit)]
+        found = [each for each in await self._tx.get_many(keys) if each]
+        with self._indexes:  # one request reads all unique entries
+            entries = [pair for each in found for pair in _stored_entries(self._indexes, each).items()]
+            await self._tx.get_many([entry for entry, (_, is_unique) in entries if is_unique])
+        for key in keys:
+            await self.delete(key)
+        return len(keys)
+
+    async def _write(
+        self,
+        key: bytes,
+        data: bytes | None,
+        new: _Entries,
+        expiry: _Expiry,
+        is_expected: Callable[[KeyValue | None], bool] = lambda found: True,
+    ) -> KeyValue | None:
+        """Replace the record at `key` and its entries if the record `is_expected`. Return the previous record."""
+        Guards().expiry(key, *expiry)
+        tx, (found, old, owners) = self._tx, await self._read(key, new)
+        if not is_expected(found[key]):
+            return found[key]
+        for entry, (index, _) in new.items():
+            if (owner := owners.get(entry, key)) != key and not index.is_stale(entry, found[owner]):
+                raise index.violation(key, owner, "nothing was written")
+        tx._require_capacity(1 + len(old | new))
+        lifetime, ttl, lease = _expiry_of_entries(self._indexes, *expiry)
+        await (tx.delete(key) if data is None else tx.put(key, data, ttl=expiry[0], lease=expiry[1]))
+        for entry, (index, _) in new.items():
+            value, held = index.value_of(key, lifetime), found[entry]
+            if held is None or held.value != value or lifetime == EXPIRING:
+                await tx.put(entry, value, ttl=ttl, lease=lease)
+        for entry in old:
+            if entry not in new and owners.get(entry, key) == key:
+                await tx.delete(entry)
+        return found[key]
+
+    async def _read(
+        self, key: bytes, new: _Entries
+    ) -> tuple[dict[bytes, KeyValue | None], _Entries, dict[bytes, bytes]]:
+        """Return the items on which a write depends, the record's old entries, and the owner of each entry read.
+
+        The last round reads all items again from the transaction, so that none of its other tasks can intervene.
+        """
+        needed = [key, *new]
+        while True:
+            with self._indexes:
+                found = dict(zip(needed, await self._tx.get_many(needed), strict=True))
+            old = _stored_entries(self._indexes, found[key])
+            owners = {
+                each: index.owner_of(held) for each, (index, _) in (old | new).items() if (held := found.get(each))
+            }
+            unique = [entry for entry, (_, is_unique) in old.items() if is_unique]
+            needed = [key, *new, *unique, *[owners[entry] for entry in new if entry in owners]]
+            if found.keys() >= {*needed}:
+                return found, old, owners
+
+
+class ClientWrites:
+    """Writes each record with its entries in one atomic batch."""
+
+    def __init__(self, indexes: IndexSet) -> None:
+        self._indexes, self._client = indexes, indexes.client
+
+    async def put(self, key: bytes, value: bytes, **options: Any) -> Any:
+        """Set a record, and return its version."""
+        return await self._set(key, value, None, lambda _, version: version, **options)
+
+    async def cas(
+        self, key: bytes, new: bytes | None, *, expect: bytes | None, expect_version: int | None, **options: Any
+    ) -> Any:
+        """Set or remove a record if it is as expected, and return a Swap."""
+        _check_comparison(expect, expect_version)
+        if new is None and (options["ttl"], options["lease"]) != (None, None):
+            raise InvalidArgument("new=None removes the key: omit ttl= and lease=")
+        is_expected = partial(_is_expected, expect, expect_version)
+
+        def swap(found: KeyValue | None, version: int) -> Swap:
+            """Return the result for the record that was compared."""
+            return (
+                Swap(True, 0 if new is None else version)
+                if is_expected(found)
+                else Swap(False, found.version if found else 0)
+            )
+
+        return await self._set(key, new, is_expected, swap, **options)
+
+    async def delete(self, key: bytes, **options: Any) -> Any:
+        """Remove a record, and return the version that it had."""
+        return await self._run(key, lambda tx: tx.delete(key), lambda old, _: old.version if old else 0, **options)
+
+    async def take(self, key: bytes, **options: Any) -> Any:
+        """Remove a record, and return it."""
+        return await self._run(key, lambda tx: tx.delete(key), lambda old, _: old, **options)
+
+    async def touch(self, key: bytes, ttl: Ttl | None, **options: Any) -> Any:
+        """Give a record a new ttl, and return its new version."""
+        Guards().expiry(key, ttl, None)
+        return await self._run(key, lambda tx: tx.touch(key, ttl), lambda _, version: version, **options)
+
+    async def delete_range(
+        self, *, start: bytes, end: bytes | None, limit: int, consistency: str | None = None, timeout: Any = None
+    ) -> int:
+        """Remove the records of a range in atomic steps, and return their number."""
+        if whole("limit", limit) < 0:
+            raise InvalidArgument(f"limit = {limit}: give 0 (all) or more")
+        total, deadline = 0, self._client._deadline(timeout)
+        step = max(DELETE_STEP_KEYS // (1 + len(self._indexes.declared)), 1)
+        while size := min(step, limit - total if limit else step):
+            work = partial(TransactionWrites.delete_range, start=start, end=end, limit=size)
+            try:
+                removed = await self._run(start, work, lambda count, _: count, consistency, seconds_until(deadline))
+            except AegisError as error:
+                if isinstance(error, NotEverywhere) or not (total or isinstance(error, OutcomeUnknown)):
+                    raise
+                raise OutcomeUnknown("delete_range", f"it stopped after {total:,} keys: {error}") from error
+            total += removed
+            if removed < size:
+                break
+        return total
+
+    async def _set(
+        self,
+        key: bytes,
+        data: bytes | None,
+        is_expected: Callable[[KeyValue | None], bool] | None,
+        result: Callable[[Any, int], Any],
+        *,
+        ttl: Ttl | None,
+        lease: LeaseLike | None,
+        consistency: str | None = None,
+        timeout: float | None = None,
+    ) -> Any:
+        """Try an insert, which needs no read, and otherwise write in a transaction."""
+        client, entries = self._client, _entries_of(self._indexes, key, data)
+        deadline, is_expected = client._deadline(timeout), is_expected or (lambda found: True)
+        if data is not None and is_expected(None):
+            guards = Guards()
+            record = guards.put(key, data, ttl, lease)
+            if client._key_router is None:
+                await client._route(record, timeout)
+            lifetime, *expiry = _expiry_of_entries(self._indexes, ttl, lease)
+            batch = Batch(
+                (record, *[guards.put(e, index.value_of(key, lifetime), *expiry) for e, (index, _) in entries.items()]),
+                tuple([Condition(each, None, 0) for each in (key, *[e for e in entries if entries[e][1]])]),
+            )
+            seconds = await guards.prepare(seconds_until(deadline))
+            if done := await self._send(batch, key, partial(result, None), consistency, seconds):
+                return result(None, done.results[0])
+        work = partial(
+            TransactionWrites._write, key=key, data=data, new=entries, expiry=(ttl, lease), is_expected=is_expected
+        )
+        return await self._run(key, work, result, consistency, seconds_until(deadline))
+
+    async def _run(
+        self,
+        key: bytes,
+        work: Callable[[TransactionWrites], Awaitable[Any]],
+        result: Callable[[Any, int], Any],
+        consistency: str | None = None,
+        timeout: float | None = None,
+    ) -> Any:
+        """Run `work` in a transaction until it commits. Return `result` of its outcome and of the version of `key`."""
+        tx: Transaction = self._client.transaction(timeout=self._client._seconds(timeout))
+        outcome, version = None, 0
+
+        async def commit(command: Any, level: object, timeout: float | None, *, name: str) -> BatchResult:
+            """Send the transaction's batch at the caller's level, and keep the record's version."""
+            nonlocal version
+            done = await self._send(command, key, partial(result, outcome), consistency, timeout, name)
+            version = _version_of(key, command, done)
+            return done
+
+        tx._write_batch = commit  # type: ignore[assignment]
+        while True:
+            try:
+                async with tx:
+                    outcome = await work(TransactionWrites(self._indexes, tx))
+                    if not tx._written:  # the outcome follows from one read, which needs no validation
+                        await tx.rollback()
+                return result(outcome, version)
+            except AegisError as error:
+                await tx.restart_after(error)
+
+    async def _send(
+        self, batch: Batch, key: bytes, result: Callable[[int], Any], level: str | None, seconds: Any, name: str = ""
+    ) -> BatchResult:
+        """Send `batch`. If its outcome is unknown, `settle` gives `result` of the version of `key`."""
+        try:
+            with self._indexes:
+                done: BatchResult = await self._client._write(batch, level, seconds, name=name)
+        except OutcomeUnknown as error:
+            raise with_result(error, lambda done: result(_version_of(key, batch, done)) if done else None) from None
+        return done
+
+
+def _version_of(key: bytes, batch: Batch, done: BatchResult) -> int:
+    """Return the result of the operation on `key` in `batch`; 0 if there is none."""
+    return next((each for op, each in zip(batch.operations, done.results, strict=False) if key in keys_of(op)), 0)
+
+
+def _entries_of(indexes: IndexSet, key: bytes, data: bytes | None) -> _Entries:
+    """Return the entries for the object that readers get from `data`. Raises InvalidValue."""
+    if data is None:
+        return {}
+    record = indexes.schema.decode(key, data)
+    pairs = [(index, index.entry_of(key, record)) for index in indexes.declared]
+    return {entry: (index, is_unique) for index, (entry, is_unique) in pairs}
+
+
+def _stored_entries(indexes: IndexSet, found: KeyValue | None) -> _Entries:
+    """Return the entries of a stored record. Those of an invalid record are unknown, and are left to become stale."""
+    try:
+        return {} if found is None else _entries_of(indexes, found.key, found.value)
+    except InvalidValue:
+        return {}
+
+
+def _expiry_of_entries(indexes: IndexSet, ttl: Ttl | None, lease: LeaseLike | None) -> tuple[bytes, Any, Any]:
+    """Return the lifetime, the ttl and the lease for the entries of a record with this expiry.
+
+    Shards expire keys independently, so an entry in another shard could vanish before its record. With shards, entries
+    are therefore permanent, and the writers of expiring records sweep the indexes.
+    """
+    if ttl is None and lease is None:
+        return PERMANENT, None, None
+    if indexes.client._routes.map is None:
+        ttl_ms = 0 if ttl is None else ttl_ms_of(ttl) + TTL_MARGIN_MS
+        return EXPIRING, ttl_ms / 1000 if 0 < ttl_ms <= TTL_MS_MAX else None, lease
+    if indexes.client._random.randrange(WRITES_PER_SWEEP) == 0:
+        clean_in_background(indexes, partial(sweep, indexes))
+    return PERMANENT, None, None
+
+
+def _check_comparison(expect: bytes | None, expect_version: int | None) -> None:
+    """Raise InvalidArgument unless a compare-and-set expects a value or a valid version."""
+    if expect is None if expect_version is None else whole("expect_version", expect_version) < 0:
+        raise InvalidArgument("nothing to compare with: give expect=, or expect_version= (0: the key is absent)")
+
+
+def _is_expected(expect: bytes | None, expect_version: int | None, found: KeyValue | None) -> bool:
+    """Return whether `found` passes a compare-and-set. A transaction's own write has no version that could pass."""
+    value, version = (None, 0) if found is None else (found.value, found.version or None)
+    return expect in (None, value) and expect_version in (None, version)

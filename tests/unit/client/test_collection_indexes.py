@@ -1,0 +1,531 @@
+"""Indexed collections: writes, lookups, expiry, builds, checks and drops, and their numbers of requests."""
+
+import asyncio
+import math
+from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
+import pytest
+
+import aegis_replication as aegis
+from aegis_replication import Index, Interval, sync
+from aegis_replication._client.collections.indexes import maintenance, writes
+from aegis_replication._client.rpc.groups import Group
+from aegis_replication.errors import OutcomeUnknown, Settled
+from aegis_replication.state_machine.commands import GetMany, Swap
+
+ROOT = "__aegis__/index/"
+BY_EMAIL, BY_CITY = Index("email", unique=True), Index("city", "age")
+
+
+@dataclass
+class User:
+    email: str | None
+    city: str = "York"
+    age: int | None = 30
+
+
+Users = aegis.Collection[User]
+
+
+@pytest.fixture(params=[{}, {"shards": 3}], ids=["one group", "shards"])
+async def db(request: pytest.FixtureRequest) -> AsyncIterator[aegis.Client]:
+    async with aegis.open(**request.param) as database:
+        yield database
+
+
+one_group = pytest.mark.parametrize("db", [{}], indirect=True, ids=["one group"])
+shards = pytest.mark.parametrize("db", [{"shards": 3}], indirect=True, ids=["shards"])
+
+
+def declare(db: Any, *indexes: Index) -> Any:
+    return db.collection("users/", User, indexes=indexes)
+
+
+@pytest.fixture
+async def users(db: aegis.Client) -> Users:
+    users = declare(db, BY_EMAIL, BY_CITY)
+    await users.build_indexes()
+    return users
+
+
+@pytest.fixture
+def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(maintenance, "STEP_RECORDS", 10)
+
+
+async def fill(users: Users, count: int) -> list[str]:
+    """Store `count` users of York, whose keys and ages have the same order, and return their keys."""
+    keys = [f"{age:03}" for age in range(count)]
+    await asyncio.gather(*[users.put(key, User(f"{key}@x", age=int(key))) for key in keys])
+    return keys
+
+
+async def found(source: Any, **query: Any) -> list[str]:
+    return [entry.key for entry in await source.find(**query)]
+
+
+async def entries(db: aegis.Client) -> list[bytes]:
+    return [each.key async for each in db.scan(prefix=ROOT) if each.key.split(b"\0")[2].startswith(b"e")]
+
+
+async def cleaned(db: aegis.Client, users: Users) -> None:
+    """Wait for the collection's background cleanup."""
+    while users._indexes.is_cleaning:
+        await db.get("any")
+
+
+def before_records_are_read(db: Any, monkeypatch: pytest.MonkeyPatch, change: Callable[[], Awaitable[Any]]) -> None:
+    """Run `change` once, between a lookup's read of the entries and its read of the records."""
+    get_many, pending = db.get_many, [change]
+
+    async def delayed(keys: Any, **options: Any) -> Any:
+        if pending:
+            await pending.pop()()
+        return await get_many(keys, **options)
+
+    monkeypatch.setattr(db, "get_many", delayed)
+
+
+class Interrupted(Exception):
+    pass
+
+
+def interrupt(step: aegis.IndexProgress) -> None:
+    raise Interrupted
+
+
+# --- writes ---
+
+
+async def test_a_duplicate_is_refused_with_the_index_and_the_other_key(users: Users) -> None:
+    await users.put("ada", User("a@x"))
+
+    with pytest.raises(aegis.UniqueViolation, match=r"Index\('email', unique=True\).*'bob'.*'ada'") as raised:
+        await users.put("bob", User("a@x"))
+
+    assert (raised.value.index, raised.value.key, raised.value.other_key) == (BY_EMAIL, "bob", "ada")
+    assert await found(users, city="York") == ["ada"]
+
+
+async def test_none_is_indexed_and_not_unique(users: Users) -> None:
+    await users.put("ada", User(None, age=None))
+    await users.put("bob", User(None))
+
+    assert await found(users, email=None) == await found(users, city="York", age=Interval()) == ["ada", "bob"]
+    assert await found(users, city="York", age=Interval(end=99)) == ["bob"]
+
+
+async def test_every_write_returns_its_usual_result_and_leaves_no_stale_entry(db: aegis.Client, users: Users) -> None:
+    keys = await fill(users, 7)
+
+    version = await users.put("000", User("new@x", "Bath"))
+    assert await users.find_one(email="new@x") == aegis.Entry("000", User("new@x", "Bath"), version)
+    assert await users.cas("000", User("z@x"), expect_version=0) == Swap(False, version)
+    swap = await users.cas("000", User("z@x"), expect_version=version)
+    assert await users.delete("000") == swap.version
+    assert await users.delete("000") == await users.touch("000", 5) == 0
+    assert await users.cas("001", None, expect=User("001@x", age=1)) == Swap(True, 0)
+    assert await users.take("002") == User("002@x", age=2)
+    assert await users.delete_range(start=keys[3], limit=3) == 3
+    assert await users.delete_range(all_keys=True) == 1
+    assert await entries(db) == []
+
+
+async def test_concurrent_writers_of_one_key_all_finish(db: aegis.Client, users: Users) -> None:
+    versions = await asyncio.gather(*[users.put("ada", User(f"{n}@x", age=n)) for n in range(24)])
+
+    assert len({*versions}) == 24
+    assert len(await entries(db)) == 2
+
+
+async def test_one_of_several_concurrent_claims_of_a_unique_value_succeeds(users: Users) -> None:
+    results = await asyncio.gather(*[users.put(f"{n}", User("a@x")) for n in range(8)], return_exceptions=True)
+
+    assert sorted(type(each).__name__ for each in results) == ["UniqueViolation"] * 7 + ["int"]
+
+
+async def test_concurrent_tasks_of_one_transaction_cannot_share_a_unique_value(db: aegis.Client, users: Users) -> None:
+    async with db.transaction() as tx:
+        await asyncio.gather(*[users.within(tx).put(key, User("a@x")) for key in "ab"], return_exceptions=True)
+
+    assert await users.count() == 1
+
+
+async def test_a_write_that_changes_no_indexed_field_touches_no_entry(db: aegis.Client) -> None:
+    users = declare(db, BY_EMAIL, Index("city"))
+    await users.put("ada", User("a@x"))
+    before = await db.list(prefix=ROOT)
+
+    await users.put("ada", User("a@x", age=31))
+
+    assert await db.list(prefix=ROOT) == before
+
+
+@one_group
+async def test_an_invalid_stored_value_can_be_overwritten_and_deleted(db: aegis.Client, users: Users) -> None:
+    for key in await fill(users, 2):
+        await db.put(users.key(key), "[]")
+
+    with pytest.raises(aegis.InvalidValue, match="users/000"):
+        await users.find(city="York")
+    await users.put("000", User("001@y"))
+    await users.delete("001")
+
+    assert await found(users, city="York") == ["000"]
+
+
+@one_group
+async def test_a_value_too_long_for_a_key_is_refused(users: Users) -> None:
+    with pytest.raises(aegis.InvalidValue, match=r"Index\('email'.*the limit is 65,536"):
+        await users.put("ada", User("a" * 70_000))
+
+    assert await users.count() == 0
+
+
+@one_group
+async def test_a_batch_refuses_to_write_to_an_indexed_collection(db: aegis.Client, users: Users) -> None:
+    view = users.within(db.batch()).require("ada", expect_version=0)
+
+    for write in (lambda: view.put("ada", User("a@x")), lambda: view.delete("ada")):
+        with pytest.raises(aegis.InvalidArgument, match="write in a transaction"):
+            write()
+
+
+@one_group
+async def test_settle_gives_the_result_of_the_call(db: Any, users: Users, monkeypatch: pytest.MonkeyPatch) -> None:
+    write = db._write
+
+    async def lose_reply(*arguments: Any, **options: Any) -> Any:
+        async def settle(timeout: float | None) -> Settled:
+            return Settled(True, result)
+
+        if result := await write(*arguments, **options):
+            raise OutcomeUnknown("batch", "no reply", settle)
+        return result
+
+    async def settled(call: Awaitable[Any]) -> Any:
+        with pytest.raises(OutcomeUnknown) as raised:
+            await call
+        return (await raised.value.settle()).result
+
+    monkeypatch.setattr(db, "_write", lose_reply)
+
+    for email in ("a@x", "b@x"):
+        assert await settled(users.put("ada", User(email))) == (version := (await db.get("users/ada")).version)
+    assert await settled(users.cas("ada", User("c@x"), expect_version=version)) == Swap(True, version + 1)
+    assert await settled(users.take("ada")) == User("c@x")
+
+
+# --- lookups ---
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+async def test_stale_entries_change_neither_pages_nor_counts(db: aegis.Client, users: Users, reverse: bool) -> None:
+    keys = await fill(users, 16)
+    for key in keys[3:9]:
+        await db.delete(users.key(key))
+    query: dict[str, Any] = {"city": "York", "age": Interval(1, 12)}
+
+    async with db.snapshot() as view:
+        for source in (users.within(view), users):
+            first = await source.find(**query, limit=4, reverse=reverse)
+            rest = await source.find(**query, limit=4, reverse=reverse, cursor=first.cursor)
+
+            assert [each.key for each in (*first, *rest)] == sorted(keys[1:3] + keys[9:12], reverse=reverse)
+            assert (len(first.items), rest.cursor, await source.count(**query)) == (4, None, 5)
+
+
+async def test_a_lookup_removes_the_stale_entries_that_it_meets(db: aegis.Client, users: Users) -> None:
+    await fill(users, 3)
+    await db.delete_range(prefix="users/")
+
+    await users.count(city="York")
+    await cleaned(db, users)
+
+    assert [b"unique" in key for key in await entries(db)] == [True] * 3
+
+
+async def test_a_record_that_moves_during_a_lookup_is_returned_once(db: Any, users: Users, monkeypatch: Any) -> None:
+    await fill(users, 3)
+    await users.find(city="York")
+    before_records_are_read(db, monkeypatch, lambda: users.put("002", User("002@x", age=-1)))
+
+    assert await found(users, city="York") == ["002", "000", "001"]
+
+
+@shards
+async def test_a_page_is_one_moment_in_all_shards(db: Any, users: Users) -> None:
+    async def move() -> None:
+        for age in range(30):
+            await users.put("ada", User("a@x", age=age))
+
+    await users.put("ada", User("a@x"))
+    mover, pages = asyncio.create_task(move()), []
+    while not mover.done():
+        pages.append(await found(users, city="York"))
+    await mover
+
+    assert pages == [["ada"]] * len(pages)
+
+
+async def test_a_unique_value_that_changes_its_owner_is_always_found(db: Any, users: Users, monkeypatch: Any) -> None:
+    async def hand_over(tx: aegis.Transaction) -> None:
+        await users.within(tx).delete("ada")
+        await users.within(tx).put("bob", User("a@x"))
+
+    await users.put("ada", User("a@x"))
+    await users.find(email="a@x")
+    before_records_are_read(db, monkeypatch, lambda: db.transact(hand_over))
+
+    assert await found(users, email="a@x") == ["bob"]
+
+
+async def test_a_lookup_notices_that_its_index_was_dropped_or_rebuilt(db: Any, users: Users, monkeypatch: Any) -> None:
+    keys = await fill(users, 3)
+    await users.find(city="York", age=1)
+    await declare(db).drop_undeclared_indexes()
+    before_records_are_read(db, monkeypatch, declare(db, BY_CITY).build_indexes)
+
+    assert await found(users, city="York") == keys
+    with pytest.raises(aegis.IndexNotReady, match="build_indexes"):
+        await users.find(email="001@x")
+
+
+async def test_a_transaction_sees_its_own_writes_and_admits_no_phantom(db: aegis.Client, users: Users) -> None:
+    await fill(users, 3)
+    view = users.within(tx := db.transaction())
+    await view.put("000", User("a@x", age=9))
+    assert await view.cas("001", None, expect=User("001@x", age=1))
+    assert await view.delete_range(prefix="002") == 1
+    assert (await found(view, city="York"), await view.find_one(email="000@x")) == (["000"], None)
+
+    await users.put("bob", User("b@x"))
+
+    with pytest.raises(aegis.Conflict):
+        await tx.commit()
+
+
+@one_group
+@pytest.mark.parametrize(
+    ("query", "message"),
+    [
+        ({"age": 3}, r"declare and build Index\('age'\)"),
+        ({"city": Interval("A"), "age": 3}, r"declare and build Index\('age', 'city'\)"),
+        ({"city": Interval(), "age": Interval()}, "at most one"),
+        ({}, "one or more fields"),
+        ({"city": 3}, "city = 3 has the type int: give str"),
+        ({"city": "York", "age": Interval(True)}, "type bool: give int"),
+        ({"city": "York", "limit": 0}, "limit = 0"),
+        ({"city": "York", "cursor": "x"}, "damaged"),
+    ],
+)
+async def test_a_bad_query_is_refused(users: Users, query: dict[str, Any], message: str) -> None:
+    with pytest.raises(aegis.InvalidArgument, match=message):
+        await users.find(**query)
+
+
+@one_group
+async def test_collections_with_nested_prefixes_have_separate_indexes(db: aegis.Client, users: Users) -> None:
+    archive = db.collection("users/archive/", User, indexes=[BY_EMAIL])
+    await archive.build_indexes()
+    await archive.put("ada", User("a@x"))
+    await users.put("ada", User("a@x"))
+
+    assert await declare(db).drop_undeclared_indexes() == ["city:str,age:int", "unique email:str"]
+    assert await found(archive, email="a@x") == ["ada"]
+    with pytest.raises(aegis.InvalidArgument, match="would contain its own indexes"):
+        db.collection("", User, indexes=[BY_EMAIL])
+
+
+@one_group
+@pytest.mark.parametrize("size", [30, 300])
+async def test_calls_need_a_fixed_number_of_requests(users: Users, size: int, monkeypatch: Any) -> None:
+    async def requests(call: Awaitable[Any]) -> list[Any]:
+        sent.clear()
+        await call
+        return [len(each.keys) if type(each) is GetMany else type(each).__name__ for each in sent]
+
+    def record(send: Any) -> Any:
+        return lambda request, *arguments, **options: (sent.append(request), send(request, *arguments, **options))[1]
+
+    await fill(users, size)
+    await asyncio.gather(users.find(email=""), users.find(city=""))
+    sent: list[Any] = []
+    router = users._indexes.client._key_router
+    group: Group = router.read.__self__
+    for owner, method in ((router, "write"), (router, "read"), (group, "read")):
+        monkeypatch.setattr(owner, method, record(getattr(owner, method)))
+
+    assert await requests(users.put("ada", User("a@x"))) == ["Batch"]
+    assert await requests(users.find_one(email="a@x")) == ["Get", 2]
+    assert await requests(users.find(city="York", limit=20)) == ["Range", 21]
+
+
+# --- expiry ---
+
+
+@one_group
+async def test_entries_follow_the_expiry_of_their_record(db: Any, users: Users) -> None:
+    async def ttls() -> list[float]:
+        return [await db.ttl(key) for key in await entries(db)]
+
+    await users.put("ada", User("a@x"), ttl=100)
+    assert all(ttl < 102 for ttl in await ttls())
+    assert min(await ttls()) > await db.ttl("users/ada")
+    await users.touch("ada", 5_000)
+    assert all(4_000 < ttl < 5_002 for ttl in await ttls())
+    await users.put("ada", User("a@x"))
+    assert await ttls() == [math.inf] * 2
+    async with db.lease() as lease:
+        await users.put("ada", User("a@x"), lease=lease)
+    assert await entries(db) == []
+
+
+@shards
+async def test_with_shards_entries_outlive_their_record_until_a_sweep(db: Any, users: Users, monkeypatch: Any) -> None:
+    monkeypatch.setattr(writes, "WRITES_PER_SWEEP", 1)
+    async with db.lease() as lease:
+        await users.put("ada", User("a@x"), lease=lease)
+        await cleaned(db, users)
+    assert [await db.ttl(key) for key in await entries(db)] == [math.inf] * 2
+
+    await users.put("bob", User("b@x"), ttl=100)
+    await cleaned(db, users)
+
+    assert len(await entries(db)) == 2
+
+
+async def test_a_removed_record_does_not_block_its_unique_value(db: aegis.Client, users: Users) -> None:
+    await users.put("ada", User("a@x"))
+    await db.delete("users/ada")
+
+    await users.put("bob", User("a@x"))
+
+    assert await found(users, email="a@x") == ["bob"]
+
+
+# --- builds, checks and drops ---
+
+
+@pytest.mark.usefixtures("small_steps")
+async def test_an_interrupted_build_resumes_and_serves_no_lookup_meanwhile(db: aegis.Client) -> None:
+    keys, steps = await fill(declare(db), 25), []
+    with pytest.raises(Interrupted):
+        await declare(db, BY_CITY).build_indexes(progress=interrupt)
+    users = declare(db, BY_CITY)
+    with pytest.raises(aegis.IndexNotReady):
+        await users.count(city="York")
+
+    await users.build_indexes(progress=steps.append)
+
+    assert [(each.done, each.total) for each in steps] == [(20, 25), (25, 25)]
+    assert await found(users, city="York") == keys
+
+
+@pytest.mark.usefixtures("small_steps")
+async def test_two_builders_finish_beside_writers(db: aegis.Client) -> None:
+    keys, users = await fill(declare(db), 30), declare(db, BY_EMAIL, BY_CITY)
+
+    moves = [users.put(key, User(f"{key}@y", "Bath")) for key in keys[::3]]
+    await asyncio.gather(users.build_indexes(), declare(db, BY_CITY, BY_EMAIL).build_indexes(), *moves)
+
+    assert await users.check_indexes() == aegis.IndexReport()
+    assert await found(users, city="Bath") == keys[::3]
+
+
+@pytest.mark.usefixtures("small_steps")
+async def test_a_unique_build_lists_all_duplicates_and_resumes_before_them(db: aegis.Client) -> None:
+    await fill(plain := declare(db), 25)
+    await plain.put("001", User("000@x"))
+    await plain.put("024", User("012@x"))
+    users = declare(db, BY_EMAIL, BY_CITY)
+
+    with pytest.raises(aegis.UniqueViolation) as raised:
+        await users.build_indexes()
+    assert raised.value.duplicates == (("001", "000"), ("024", "012"))
+    assert (await users.check_indexes()).unbuilt == ["unique email:str"]
+    await users.delete("000")
+    await users.delete("024")
+    await users.build_indexes()
+
+    assert await found(users, email="000@x") + await found(users, email="012@x") == ["001", "012"]
+
+
+@one_group
+async def test_a_build_names_an_invalid_record(db: aegis.Client) -> None:
+    await db.put("users/ada", "[]")
+
+    with pytest.raises(aegis.InvalidValue, match="users/ada"):
+        await declare(db, BY_CITY).build_indexes()
+
+
+@one_group
+async def test_a_build_halves_steps_that_are_too_large(db: aegis.Client, monkeypatch: Any) -> None:
+    keys, users = await fill(declare(db), 40), declare(db, BY_CITY)
+    monkeypatch.setattr("aegis_replication._client.transactions.transaction.OPERATIONS_PER_BATCH_MAX", 40)
+
+    await users.build_indexes()
+
+    assert await found(users, city="York") == keys
+
+
+async def test_a_check_finds_and_repairs_what_plain_writes_have_bypassed(db: aegis.Client, users: Users) -> None:
+    await fill(users, 3)
+    await db.put("users/000", msgspec.json.encode(User("001@x", "Bath")))
+    await db.put("users/bad", "[]")
+
+    for repair in (False, True):
+        report = await users.check_indexes(repair=repair)
+        assert (bool(report), report.missing, report.stale) == (False, 1, 2)
+        assert [(each.key, each.other_key) for each in report.duplicates] == [("000", "001")]
+        assert [each.key for each in report.invalid] == ["users/bad"]
+
+    report = await users.check_indexes()
+    assert (report.missing, report.stale, await found(users, city="Bath")) == (0, 0, ["000"])
+
+
+@pytest.mark.usefixtures("small_steps")
+async def test_only_an_explicit_drop_removes_an_undeclared_index(db: aegis.Client, users: Users) -> None:
+    keys, changed = await fill(users, 12), declare(db, Index("email"))
+    await changed.build_indexes()
+    assert await found(users, city="York") == keys
+
+    with pytest.raises(Interrupted):
+        await changed.drop_undeclared_indexes(progress=interrupt)
+    with pytest.raises(aegis.IndexNotReady):
+        await users.find(city="York")
+    await changed.drop_undeclared_indexes()
+
+    assert len(await entries(db)) == await changed.count(email=Interval()) == 12
+
+
+@one_group
+@pytest.mark.usefixtures("small_steps")
+async def test_a_drop_stops_when_its_index_is_built_again(db: aegis.Client, users: Users) -> None:
+    keys, drop = await fill(users, 12), maintenance.Maintenance.drop
+    job = maintenance.Maintenance(declare(db, BY_EMAIL)._indexes, drop, None)
+    await job.step()
+
+    await users.build_indexes()
+    while await job.step():
+        pass
+
+    assert await found(users, city="York") == keys
+
+
+def test_the_blocking_api_has_the_same_calls() -> None:
+    with sync.open(shards=2) as db:
+        declare(db).put("ada", User("a@x"))
+        users, counts = declare(db, BY_EMAIL, BY_CITY), []
+
+        users.build_indexes(progress=lambda step: counts.append(users.count()))
+        db.transact(lambda tx: users.within(tx).put("bob", User("b@x", age=users.within(tx).count(city="York"))))
+        users.touch("ada", 100)
+
+        assert [each.key for each in users.find(city="York")] == ["bob", "ada"]
+        with db.snapshot() as view:
+            assert users.within(view).find_one(email="b@x").value == User("b@x", age=1)
+        assert (counts, bool(users.check_indexes()), users.drop_undeclared_indexes()) == ([1, 1], True, [])
