@@ -7,7 +7,7 @@ from multiprocessing import get_context
 
 import pytest
 
-from aegis_replication import errors
+from aegis_replication import Index, errors
 from aegis_replication.crdt import BoundedCounter
 from aegis_replication.partition import HashStrategy, RangeStrategy, TimeStrategy
 
@@ -32,6 +32,7 @@ MADE = [
     errors.SpreadNotMet(()),
     errors.TransactionEnded("committed"),
     errors.UnencodableValue("value[0]", "JSON", "it is bytes"),
+    errors.UniqueViolation("the same email", Index("email", unique=True), "bob", "ada"),
     errors.UnreadableResult("advance", "Invalid enum value", is_applied=True),
 ]
 

@@ -11,7 +11,7 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication import Index, Interval, sync
-from aegis_replication._client.collections.indexes import maintenance, writes
+from aegis_replication._client.collections.indexes import lookups, maintenance, writes
 from aegis_replication._client.rpc.groups import Group
 from aegis_replication.errors import OutcomeUnknown, Settled
 from aegis_replication.state_machine.commands import GetMany, Swap
@@ -77,16 +77,16 @@ async def cleaned(db: aegis.Client, users: Users) -> None:
         await db.get("any")
 
 
-def before_records_are_read(db: Any, monkeypatch: pytest.MonkeyPatch, change: Callable[[], Awaitable[Any]]) -> None:
+def before_records_are_read(monkeypatch: pytest.MonkeyPatch, change: Callable[[], Awaitable[Any]]) -> None:
     """Run `change` once, between a lookup's read of the entries and its read of the records."""
-    get_many, pending = db.get_many, [change]
+    get_many, pending = lookups._Live.get_many, [change]
 
-    async def delayed(keys: Any, **options: Any) -> Any:
+    async def delayed(live: Any, keys: Any) -> Any:
         if pending:
             await pending.pop()()
-        return await get_many(keys, **options)
+        return await get_many(live, keys)
 
-    monkeypatch.setattr(db, "get_many", delayed)
+    monkeypatch.setattr(lookups._Live, "get_many", delayed)
 
 
 class Interrupted(Exception):
@@ -248,16 +248,16 @@ async def test_a_lookup_removes_the_stale_entries_that_it_meets(db: aegis.Client
     assert [b"unique" in key for key in await entries(db)] == [True] * 3
 
 
-async def test_a_record_that_moves_during_a_lookup_is_returned_once(db: Any, users: Users, monkeypatch: Any) -> None:
+async def test_a_record_that_moves_during_a_lookup_is_returned_once(users: Users, monkeypatch: Any) -> None:
     await fill(users, 3)
     await users.find(city="York")
-    before_records_are_read(db, monkeypatch, lambda: users.put("002", User("002@x", age=-1)))
+    before_records_are_read(monkeypatch, lambda: users.put("002", User("002@x", age=-1)))
 
     assert await found(users, city="York") == ["002", "000", "001"]
 
 
 @shards
-async def test_a_page_is_one_moment_in_all_shards(db: Any, users: Users) -> None:
+async def test_a_page_is_one_moment_in_all_shards(users: Users) -> None:
     async def move() -> None:
         for age in range(30):
             await users.put("ada", User("a@x", age=age))
@@ -278,7 +278,7 @@ async def test_a_unique_value_that_changes_its_owner_is_always_found(db: Any, us
 
     await users.put("ada", User("a@x"))
     await users.find(email="a@x")
-    before_records_are_read(db, monkeypatch, lambda: db.transact(hand_over))
+    before_records_are_read(monkeypatch, lambda: db.transact(hand_over))
 
     assert await found(users, email="a@x") == ["bob"]
 
@@ -287,7 +287,7 @@ async def test_a_lookup_notices_that_its_index_was_dropped_or_rebuilt(db: Any, u
     keys = await fill(users, 3)
     await users.find(city="York", age=1)
     await declare(db).drop_undeclared_indexes()
-    before_records_are_read(db, monkeypatch, declare(db, BY_CITY).build_indexes)
+    before_records_are_read(monkeypatch, declare(db, BY_CITY).build_indexes)
 
     assert await found(users, city="York") == keys
     with pytest.raises(aegis.IndexNotReady, match="build_indexes"):
@@ -529,3 +529,26 @@ def test_the_blocking_api_has_the_same_calls() -> None:
         with db.snapshot() as view:
             assert users.within(view).find_one(email="b@x").value == User("b@x", age=1)
         assert (counts, bool(users.check_indexes()), users.drop_undeclared_indexes()) == ([1, 1], True, [])
+
+
+def test_a_denial_names_the_prefix_whose_role_suffices(aegis_cluster_sync: Any) -> None:
+    admin = aegis_cluster_sync.client()
+    admin = aegis_cluster_sync.client(token=admin.add_user("root", "admin"))
+    users, readable = (
+        declare(aegis_cluster_sync.client(token=admin.add_user(role, role, prefix="users/")), BY_EMAIL, BY_CITY)
+        for role in ("write", "read")
+    )
+    for call in (lambda: users.put("ada", User("a@x")), lambda: users.find(city="York"), users.build_indexes):
+        with pytest.raises(aegis.PermissionDenied, match="on the prefix '__aegis__/index/users/'"):
+            call()
+
+    for role in ("write", "read"):
+        admin.grant_role(role, role, prefix=f"{ROOT}users/")
+    users.build_indexes()
+    users.put("ada", User("a@x"))
+    users.put("bob", User("b@x"))
+    admin.delete("users/ada")
+
+    assert [each.key for each in readable.find(city="York")] == ["bob"]
+    assert readable.check_indexes().stale == 2
+    assert users.drop_undeclared_indexes() == []

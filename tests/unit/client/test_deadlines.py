@@ -32,6 +32,7 @@ from tests.support.virtual_time import run
 TIMEOUT = 2.0
 CLEANUP_SECONDS = 0.25
 NODES = ("n1", "n2", "n3")
+BY_TEXT = aegis.Index("text", unique=True)
 
 Calls = dict[str, Callable[["Caller"], Awaitable[Any]]]
 """Calls by their method's name, which a description of the variant may follow."""
@@ -63,6 +64,9 @@ READS: Calls = {
     "Collection.get_many": lambda c: c.numbers.get_many([*"0123456789"], **c.options),
     "Collection.count": lambda c: c.numbers.count(**c.options),
     "Collection.list": lambda c: c.numbers.list(**c.options),
+    "Collection.find with an index": lambda c: c.forms.find(text=aegis.Interval(), **c.options),
+    "Collection.find_one with an index": lambda c: c.forms.find_one(text="a", **c.options),
+    "Collection.count with an index": lambda c: c.forms.count(text=aegis.Interval(), **c.options),
     "ObjectHandle.value": lambda c: c.counter.value(consistency="quorum", **c.options),
 }
 WRITES: Calls = {
@@ -70,6 +74,9 @@ WRITES: Calls = {
     "Client.put at all": lambda c: c.db.put(c.key, "2", consistency="all", **c.options),
     "Client.put with a lease": lambda c: c.db.put(c.key, "2", lease=c.lease, **c.options),
     "Client.cas with a lease": lambda c: c.db.cas(c.key, "2", expect="1", lease=c.lease, **c.options),
+    "Collection.put with an index": lambda c: c.forms.put("a", Form("b"), **c.options),
+    "Collection.touch with an index": lambda c: c.forms.touch("a", 600, **c.options),
+    "Collection.delete_range with an index": lambda c: c.forms.delete_range(all_keys=True, **c.options),
     "Client.delete": lambda c: c.db.delete(c.key, **c.options),
     "Client.take": lambda c: c.db.take(c.key, **c.options),
     "Client.touch": lambda c: c.db.touch(c.key, 600, **c.options),
@@ -183,6 +190,7 @@ class Caller:
         self.keys = [f"{self.prefix}{number}" for number in range(10)]
         self.key = self.keys[0]
         self.numbers, self.counter = self.db.collection(self.prefix, int), self.db.crdt(self.key, PNCounter)
+        self.forms = self.db.collection(self.prefix + "forms/", Form, indexes=[BY_TEXT])
         self.lease = self.db.lease(600)
         self.error: aegis.AegisError | None = None
 
@@ -192,6 +200,10 @@ class Caller:
         await admin.write_batch([Put(key.encode(), b"1") for key in self.keys])
         await admin.instance(Notes, self.key).write("", "1")
         await admin.crdt(self.key, PNCounter).increment(consistency="all")
+        if "index" in self.name:
+            forms = admin.collection(self.prefix + "forms/", Form, indexes=[BY_TEXT])
+            await forms.put("a", Form("a"))
+            await forms.build_indexes()
         if "leased" in self.name:
             await admin.put(self.prefix + "leased", "1", lease=await admin.lease(600).__aenter__())
         if self.name in CHANGES:

@@ -106,6 +106,7 @@ class IndexSet:
         if given and (ROOT.startswith(schema.prefix) or schema.prefix.startswith(ROOT)):
             raise InvalidArgument(f"{schema!r} would contain its own indexes: give it a prefix such as 'users/'")
         self.declared = [StoredIndex(each, schema, kind, self.root) for each in dict.fromkeys(given)]
+        self.chosen: dict[object, StoredIndex] = {}  # by the fields of a query
         self.is_cleaning = False
 
     def key_for_batch(self, key: object) -> bytes:

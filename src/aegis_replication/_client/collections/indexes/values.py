@@ -1,6 +1,6 @@
 """The values that an index can hold, and their order-preserving encoding, which extends that of `partition`."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from enum import Enum
@@ -50,12 +50,13 @@ class Field:
     def read(self, record: Any) -> object:
         """Return the value of this field in `record`; None if the field or an object on its path is missing."""
         for step in self._steps:
-            record = record.get(step) if isinstance(record, Mapping) else getattr(record, step, None)
+            record = record.get(step) if isinstance(record, dict) else getattr(record, step, None)
         return None if record is UNSET else record
 
     def encode_query(self, value: object) -> bytes:
         """Return the encoding of a query's value. Raises InvalidArgument if the field holds another type."""
-        kind = _kind_of(type(value.value if isinstance(value, self._enums) else value))
+        if (kind := type(value)) not in self._kinds:
+            kind = _kind_of(type(value.value) if isinstance(value, self._enums) else kind) or kind
         if value is None or kind in self._kinds or (kind is int and self._kinds & {float, Decimal}):
             return encode_value(value)
         expected = " or ".join(each.__name__ for each in self._enums) or self.type_name
@@ -64,6 +65,8 @@ class Field:
 
 def encode_value(value: Any) -> bytes:
     """Return bytes that compare as the values do. The first byte is the same for all values that Python can order."""
+    if type(value) is str:
+        return encode(value)
     if isinstance(value, Enum):
         value = value.value
     if value is None:

@@ -1,0 +1,74 @@
+"""Tests that the indexes of collections keep their layout, and that stored indexes stay usable."""
+
+import json
+from dataclasses import dataclass, replace
+from datetime import UTC, date, datetime
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+from uuid import UUID
+
+import pytest
+
+import aegis_replication as aegis
+from aegis_replication._client.collections.indexes import maintenance
+
+GOLDEN = Path(__file__).with_name("indexes-1.json")
+NOON = datetime(2026, 1, 1, 12, tzinfo=UTC)
+ID, DAY = UUID(int=7), NOON.date()
+
+
+@dataclass
+class Record:
+    name: str | None
+    flag: bool = True
+    count: int = -1200
+    ratio: float = 0.25
+    price: Decimal = Decimal("19.90")
+    data: bytes = b"\0"
+    id: UUID = ID
+    day: date = DAY
+    time: datetime = NOON
+
+
+RECORDS = {"a": Record("Zürich"), "b": replace(Record(None), count=0, time=NOON.replace(tzinfo=None))}
+BUILT = [aegis.Index("name", unique=True), aegis.Index("flag", "count", "ratio", "price", "data", "id", "day", "time")]
+UNFINISHED = aegis.Index("count")
+
+
+def collection(db: aegis.Client, *indexes: aegis.Index) -> aegis.Collection[Record]:
+    return db.collection("r/", Record, indexes=indexes)
+
+
+async def written(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
+    """Return all keys and values of two built indexes and an interrupted one."""
+
+    def interrupt(step: Any) -> None:
+        raise InterruptedError
+
+    monkeypatch.setattr(maintenance, "token_bytes", bytes)
+    monkeypatch.setattr(maintenance, "STEP_RECORDS", 1)
+    async with aegis.open() as db:
+        await collection(db, *BUILT).put("a", RECORDS["a"])
+        await collection(db, *BUILT).put("b", RECORDS["b"], ttl=1_000)
+        await collection(db, *BUILT).build_indexes()
+        with pytest.raises(InterruptedError):
+            await collection(db, UNFINISHED).build_indexes(progress=interrupt)
+        return {each.key.decode("latin-1"): each.value.decode("latin-1") async for each in db.scan()}
+
+
+async def test_indexes_are_written_as_in_the_golden_file(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert await written(monkeypatch) == json.loads(GOLDEN.read_text())
+
+
+async def test_the_golden_indexes_serve_lookups_and_resume_their_build() -> None:
+    async with aegis.open() as db:
+        for key, value in json.loads(GOLDEN.read_text()).items():
+            await db.put(key.encode("latin-1"), value.encode("latin-1"))
+        records, steps = collection(db, *BUILT, UNFINISHED), []
+
+        await records.build_indexes(progress=steps.append)
+
+        assert [(each.name, each.done) for each in steps] == [("count:int", 2)]
+        assert {each.key: each.value for each in await records.find(flag=True)} == RECORDS
+        assert await records.check_indexes() == aegis.IndexReport()
