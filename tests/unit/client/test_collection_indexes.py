@@ -384,6 +384,23 @@ async def test_entries_follow_the_expiry_of_their_record(db: Any, users: Users) 
     assert await entries(db) == []
 
 
+@one_group
+@pytest.mark.parametrize("remedy", ["build", "repair"])
+async def test_entries_stop_expiring_if_a_raw_write_has_extended_their_record(db: Any, remedy: str) -> None:
+    users = declare(db, BY_EMAIL, BY_CITY)
+    if remedy == "repair":
+        await users.build_indexes()
+    for key in ("ada", "bob", "eve"):
+        await users.put(key, User(f"{key}@x"), ttl=100)
+    await declare(db).put("ada", User("ada@x"))
+    await db.touch("users/bob", 5_000)
+
+    await (users.build_indexes() if remedy == "build" else users.check_indexes(repair=True))
+
+    assert [await db.ttl(key) == math.inf for key in await entries(db)] == [True, True, False] * 2
+    assert await users.check_indexes()
+
+
 @shards
 async def test_with_shards_entries_outlive_their_record_until_a_sweep(db: Any, users: Users, monkeypatch: Any) -> None:
     monkeypatch.setattr(writes, "WRITES_PER_SWEEP", 1)

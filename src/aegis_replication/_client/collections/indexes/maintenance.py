@@ -8,7 +8,7 @@ from secrets import token_bytes
 from typing import Any, Final, Literal, NamedTuple
 
 from aegis_replication._client.collections.indexes.cleanup import STEP_ENTRIES, confirm_stale, find_stale
-from aegis_replication._client.collections.indexes.layout import IndexSet, StoredIndex
+from aegis_replication._client.collections.indexes.layout import EXPIRING, IndexSet, StoredIndex
 from aegis_replication._client.transactions.transaction import Transaction
 from aegis_replication.errors import InvalidArgument, InvalidValue, LimitExceeded, UniqueViolation
 from aegis_replication.state_machine.commands import prefix_end
@@ -167,7 +167,10 @@ class Maintenance:
                 found.invalid.append(error)
         stored = await tx.get_many([entry for _, entry in wanted])
         foreign = [held for (key, _), held in zip(wanted, stored, strict=True) if held and index.owner_of(held) != key]
-        stale = {*await find_stale(tx, index, foreign)}
+        stale, versions = {*await find_stale(tx, index, foreign)}, {each.key: each.version for each in page.items}
+        for held in stored:  # a record that was rewritten without its expiring entry may outlive that entry
+            if held and held.value[:1] == EXPIRING and versions.get(index.owner_of(held), held.version) != held.version:
+                stale.add(held.key)
         owners = {held.key: index.owner_of(held) for held in stored if held and held.key not in stale}
         for key, entry in wanted:
             if entry not in owners:
