@@ -1,0 +1,50 @@
+"""Mutants of indexed collections. They patch the client, which the simulator doesn't run."""
+
+from typing import Any
+
+from aegis_replication._client.collections.indexes import lookups, writes
+from aegis_replication._client.collections.indexes.layout import PERMANENT, StoredIndex
+from aegis_replication._client.collections.indexes.maintenance import Maintenance
+from aegis_replication.state_machine.commands import Batch
+
+_check, _bounds, _expiry_of_entries = Maintenance.check, lookups._bounds, writes._expiry_of_entries
+_send = writes.ClientWrites._send
+
+
+def _halved_ttl(indexes: Any, ttl: float | None, lease: Any) -> Any:
+    return _expiry_of_entries(indexes, ttl and ttl / 2, lease)
+
+
+def _inclusive_end(*arguments: Any) -> tuple[bytes, bytes]:
+    low, high = _bounds(*arguments)
+    return low, high + b"\xff"
+
+
+def _is_insert(arguments: tuple[Any, ...]) -> bool:
+    return len(arguments) == 4  # a transaction's commit also passes its name
+
+
+def _only_first_condition(self: Any, batch: Batch, *arguments: Any) -> Any:
+    return _send(self, Batch(batch.operations, batch.conditions[:1]) if _is_insert(arguments) else batch, *arguments)
+
+
+def _unvalidated_reads(self: Any, batch: Batch, *arguments: Any) -> Any:
+    return _send(self, batch if _is_insert(arguments) else Batch(batch.operations, ()), *arguments)
+
+
+Patch = tuple[object, str, Any]
+"""The arguments of `monkeypatch.setattr`."""
+
+SEQUENTIAL: dict[str, Patch] = {
+    "a unique value is taken over": (StoredIndex, "is_stale", lambda *_: True),
+    "a stale entry blocks its value": (StoredIndex, "is_stale", lambda *_: False),
+    "entries expire before their record": (writes, "_expiry_of_entries", _halved_ttl),
+    "a permanent record keeps expiring entries": (writes, "EXPIRING", PERMANENT),
+    "an interval includes its end": (lookups, "_bounds", _inclusive_end),
+    "a repair changes nothing": (Maintenance, "check", lambda job, _: _check(job, False)),
+}
+CONCURRENT: dict[str, Patch] = {
+    "old entries stay": (writes, "_stored_entries", lambda *_: {}),
+    "an insert ignores unique entries": (writes.ClientWrites, "_send", _only_first_condition),
+    "an update doesn't validate its reads": (writes.ClientWrites, "_send", _unvalidated_reads),
+}
