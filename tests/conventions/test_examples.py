@@ -21,6 +21,7 @@ LAST = {
     "bank.py": "sum of all accounts: 1000",
     "offline_cart.py": "merged, the laptop: ['tea', 'eggs', 'bread', 'honey']",
     "typed_orders.py": "revenue: teapot 39.80",
+    "directory.py": "after a move, York has 4 and Leeds 2",
     "levels.py": "one node's answer, perhaps old: hello again",
     "secure_cluster.py": "after the renewal alice counts: 2",
     "sharded_accounts.py": "each deposit was counted once: True",
