@@ -24,6 +24,10 @@ async def options(level: aegis.ReadLevel) -> None:
 async def typed_keys(db: aegis.Client, blocking: sync.Client) -> None:
     lines = db.collection("lines/", Order, key=tuple[str, int])
     assert_type(lines, aegis.Collection[Order, tuple[str, int]])
+    assert_type(await lines.find(item="cup", limit=5), aegis.EntryPage[Order, tuple[str, int]])
+    assert_type(
+        blocking.collection("o/", Order, indexes=[aegis.Index("item")]).find_one(item="cup"), aegis.Entry[Order] | None
+    )
     assert_type(await lines.list(prefix=("York",)), aegis.EntryPage[Order, tuple[str, int]])
     assert_type([entry.key for entry in await lines.list()], list[tuple[str, int]])
     assert_type(await lines.take(("York", 1)), Order | None)

@@ -13,8 +13,9 @@ import aegis_replication as aegis
 from aegis_replication import Index, Interval, sync
 from aegis_replication._client.collections.indexes import lookups, maintenance, writes
 from aegis_replication._client.rpc.groups import Group
+from aegis_replication._client.sharding.layouts import Layout
 from aegis_replication.errors import OutcomeUnknown, Settled
-from aegis_replication.state_machine.commands import GetMany, Swap
+from aegis_replication.state_machine.commands import GetMany, Range, Swap
 
 ROOT = "__aegis__/index/"
 BY_EMAIL, BY_CITY = Index("email", unique=True), Index("city", "age")
@@ -257,18 +258,20 @@ async def test_a_record_that_moves_during_a_lookup_is_returned_once(users: Users
 
 
 @shards
-async def test_a_page_is_one_moment_in_all_shards(users: Users) -> None:
-    async def move() -> None:
-        for age in range(30):
-            await users.put("ada", User("a@x", age=age))
+async def test_a_page_has_a_record_that_moves_between_shards(users: Users, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def move_after_each_shard(layout: Layout, queries: Any, *arguments: Any) -> dict[Any, Any]:
+        replies: dict[Any, Any] = {}
+        for shard, query in queries.items():
+            replies |= await read_each(layout, {shard: query}, *arguments)
+            if type(query) is Range:
+                await users.put("ada", User("a@x", age=next(ages)))
+        return replies
 
     await users.put("ada", User("a@x"))
-    mover, pages = asyncio.create_task(move()), []
-    while not mover.done():
-        pages.append(await found(users, city="York"))
-    await mover
+    read_each, ages = Layout.read_each, iter(range(1_000))
+    monkeypatch.setattr(Layout, "read_each", move_after_each_shard)
 
-    assert pages == [["ada"]] * len(pages)
+    assert [await found(users, city="York") for _ in range(8)] == [["ada"]] * 8
 
 
 async def test_a_unique_value_that_changes_its_owner_is_always_found(db: Any, users: Users, monkeypatch: Any) -> None:
