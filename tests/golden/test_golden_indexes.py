@@ -63,8 +63,10 @@ async def test_indexes_are_written_as_in_the_golden_file(monkeypatch: pytest.Mon
 
 async def test_the_golden_indexes_serve_lookups_and_resume_their_build() -> None:
     async with aegis.open() as db:
+        batch = db.batch()  # an expiring entry has the version of its record
         for key, value in json.loads(GOLDEN.read_text()).items():
-            await db.put(key.encode("latin-1"), value.encode("latin-1"))
+            batch.put(key.encode("latin-1"), value.encode("latin-1"))
+        await batch.commit()
         records, steps = collection(db, *BUILT, UNFINISHED), []
 
         await records.build_indexes(progress=steps.append)
