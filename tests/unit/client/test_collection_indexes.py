@@ -492,6 +492,25 @@ async def test_a_build_halves_steps_that_are_too_large(db: aegis.Client, monkeyp
     assert await found(users, city="York") == keys
 
 
+@one_group
+async def test_long_entries_are_deleted_and_repaired_in_smaller_steps(db: aegis.Client, users: Users) -> None:
+    for number in range(100):
+        await users.put(f"{number % 2}/{number}", User(f"{number:060000}"))
+    await db.delete_range(prefix="users/0/")
+
+    assert await users.delete_range(prefix="1/") == 50
+    assert (await users.check_indexes(repair=True)).stale == 100
+    assert await entries(db) == []
+
+
+async def test_an_unbuilt_index_takes_no_query_from_an_earlier_one(db: aegis.Client) -> None:
+    await declare(db, Index("email")).build_indexes()
+    users = declare(db, Index("email"), BY_EMAIL)
+    await users.put("ada", User("a@x"))
+
+    assert await found(users, email="a@x") == ["ada"]
+
+
 async def test_a_check_finds_and_repairs_what_plain_writes_have_bypassed(db: aegis.Client, users: Users) -> None:
     await fill(users, 3)
     await db.put("users/000", msgspec.json.encode(User("001@x", "Bath")))

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass, make_dataclass
 from datetime import UTC, date, datetime, timedelta, timezone
-from decimal import Decimal
+from decimal import Decimal, FloatOperation, localcontext
 from enum import Enum
 from math import inf
 from typing import Annotated, Any, Literal, NewType, NotRequired, TypedDict
@@ -121,3 +121,10 @@ async def test_a_validated_value_is_indexed() -> None:
 def test_a_bad_declaration_is_refused_at_once(indexes: Any, message: str) -> None:
     with pytest.raises(aegis.InvalidArgument, match=message):
         aegis.open().collection("p/", Person, indexes=indexes())
+
+
+def test_a_float_is_encoded_in_a_program_that_traps_its_conversion_to_decimal() -> None:
+    expected = encode_value(Decimal("0.5"))
+
+    with localcontext(traps=[FloatOperation]):
+        assert encode_value(0.5) == expected

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from aegis_replication._client.collections.indexes.layout import IndexSet, StoredIndex
 from aegis_replication._client.transactions.transaction import Transaction
-from aegis_replication.errors import AegisError
+from aegis_replication.errors import AegisError, LimitExceeded
 from aegis_replication.state_machine.commands import KeyValue
 
 STEP_ENTRIES: Final = 500
@@ -30,7 +30,12 @@ async def confirm_stale(client: Any, index: StoredIndex, suspects: list[bytes], 
             await tx.delete(key)
         return len(stale)
 
-    return int(await client.transact(confirm)) if suspects else 0
+    try:
+        return int(await client.transact(confirm)) if suspects else 0
+    except LimitExceeded:
+        if not (half := len(suspects) // 2):
+            raise
+    return sum([await confirm_stale(client, index, part, remove=remove) for part in (suspects[:half], suspects[half:])])
 
 
 async def sweep(indexes: IndexSet) -> None:

@@ -197,13 +197,13 @@ class _Live:
 
 
 def _choose_index(indexes: IndexSet, names: tuple[str, ...], ranged: tuple[str, ...]) -> StoredIndex:
-    """Return the index for a query on the fields `names`: a unique one on just these, or else the first that fits."""
+    """Return the first declared index that serves a query on `names`, so that a later, unbuilt one isn't chosen."""
     if index := indexes.chosen.get((names, ranged)):
         return index
     if not names or ranged[1:]:
         raise InvalidArgument("give the values of one or more fields, of which at most one is an Interval")
     equal = [name for name in names if name not in ranged]
-    for index in sorted(indexes.declared, key=lambda each: not each.declared.unique or len(each.fields) > len(equal)):
+    for index in indexes.declared:
         fields = index.declared.fields
         if {*fields[: len(equal)]} == {*equal} and fields[len(equal) : len(names)] == ranged:
             return indexes.chosen.setdefault((names, ranged), index)

@@ -72,7 +72,7 @@ def encode_value(value: Any) -> bytes:
     if value is None:
         return NONE
     if isinstance(value, int | float | Decimal):
-        return _encode_number(Decimal(value))
+        return _encode_number(value if isinstance(value, Decimal) else Decimal.from_float(value))  # never trapped
     if isinstance(value, datetime):
         return _NAIVE_TIME + encode(value.replace(tzinfo=UTC)) if value.utcoffset() is None else encode(value)
     return _DATE + encode(value.toordinal()) if isinstance(value, date) else encode(value)

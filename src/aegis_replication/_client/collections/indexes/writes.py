@@ -10,7 +10,14 @@ from aegis_replication._client.collections.indexes.layout import EXPIRING, PERMA
 from aegis_replication._client.counters import with_result
 from aegis_replication._client.guards import Guards, LeaseLike, Ttl, ttl_ms_of
 from aegis_replication._client.transactions.transaction import Transaction
-from aegis_replication.errors import AegisError, InvalidArgument, InvalidValue, NotEverywhere, OutcomeUnknown
+from aegis_replication.errors import (
+    AegisError,
+    InvalidArgument,
+    InvalidValue,
+    LimitExceeded,
+    NotEverywhere,
+    OutcomeUnknown,
+)
 from aegis_replication.state_machine.commands import Batch, BatchResult, Condition, KeyValue, Swap, keys_of
 from aegis_replication.state_machine.limits import TTL_MS_MAX
 
@@ -170,6 +177,8 @@ class ClientWrites:
             try:
                 removed = await self._run(start, work, lambda count, _: count, consistency, seconds_until(deadline))
             except AegisError as error:
+                if isinstance(error, LimitExceeded) and (step := size // 2):
+                    continue
                 if isinstance(error, NotEverywhere) or not (total or isinstance(error, OutcomeUnknown)):
                     raise
                 raise OutcomeUnknown("delete_range", f"it stopped after {total:,} keys: {error}") from error
