@@ -2,11 +2,13 @@
 
 import os
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Any, Literal, TypeVar
 
 from cyclopts import App, Parameter
 
+from aegis_replication._client.arguments import key_range
 from aegis_replication._client.client import Client
 from aegis_replication.cli import exit_codes
 from aegis_replication.cli.leases import parse_lease_id
@@ -20,14 +22,16 @@ from aegis_replication.cli.output import (
     say,
     shell_quote,
     shown,
-    shown_key,
     text_or_base64,
 )
 from aegis_replication.cli.streams import open_input, read_up_to
 from aegis_replication.cli.target import CLIENT_OPTIONS, ClientOptions, Target
+from aegis_replication.cli.typed_keys import parse_key, shown_key
 from aegis_replication.config.settings import VALUE_BYTES_MAX
 from aegis_replication.errors import InvalidArgument
+from aegis_replication.partition.encoding import after_composite_prefix
 from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX, KeyValue
+from aegis_replication.state_machine.message import Span
 
 app = App(
     name="kv",
@@ -50,6 +54,14 @@ WriteConsistency = Annotated[
     ),
 ]
 File = Annotated[Path | None, Parameter(allow_leading_hyphen=True)]  # "-" is standard input
+Typed = Annotated[
+    bool,
+    Parameter(
+        negative=(),
+        help="Read keys as `kv list` shows those of a typed collection: stock/('York', 9). In a prefix or a range, "
+        "a shorter tuple such as stock/('York',) stands for the keys that begin with it.",
+    ),
+]
 
 
 @app.command(
@@ -107,6 +119,7 @@ def get(
     key: str,
     /,
     *,
+    typed: Typed = False,
     consistency: ReadLevel = None,
     replica: Literal["leader", "any"] = "leader",
     max_staleness: float | None = None,
@@ -127,16 +140,16 @@ def get(
     max_staleness
         Allow any node to serve the read if its state is at most this many seconds stale.
     """
+    name = parse_key(key, typed)
     item = _with_client(
-        options,
-        lambda db: db.get(os.fsencode(key), consistency=consistency, replica=replica, max_staleness=max_staleness),
+        options, lambda db: db.get(name, consistency=consistency, replica=replica, max_staleness=max_staleness)
     )
     if item is None:
         return _report_not_found(key)
     if options.output == "table":
         print_bytes(item.value)
     else:
-        print_record(_key_value_record(os.fsencode(key), item.value, item.version), options.output)
+        print_record(_key_value_record(name, item.value, item.version), options.output)
     return exit_codes.OK
 
 
@@ -146,6 +159,7 @@ def delete(
     /,
     *,
     prefix: str | None = None,
+    typed: Typed = False,
     consistency: WriteConsistency = None,
     options: ClientOptions = CLIENT_OPTIONS,
 ) -> int:
@@ -159,13 +173,14 @@ def delete(
         Delete all keys with this prefix. In a sharded cluster, each shard deletes its keys separately.
     """
     if key is None and prefix is not None:
-        return _delete_prefix(prefix, consistency, options)
+        return _delete_prefix(prefix, typed, consistency, options)
     if key is None or prefix is not None:
         raise InvalidArgument("give either KEY or --prefix PREFIX")
-    version = _with_client(options, lambda db: db.delete(os.fsencode(key), consistency=consistency))
+    name = parse_key(key, typed)
+    version = _with_client(options, lambda db: db.delete(name, consistency=consistency))
     if not version:
         return _report_not_found(key)
-    _print_written_version({"key": key, "removed_version": version}, options)
+    _print_written_version({"key": name, "removed_version": version}, options)
     return exit_codes.OK
 
 
@@ -287,6 +302,7 @@ def list_(
     start: str | None = None,
     end: str | None = None,
     after: str | None = None,
+    typed: Typed = False,
     limit: int = 1000,
     keys_only: Annotated[bool, Parameter(negative=())] = False,
     consistency: ReadLevel = None,
@@ -314,19 +330,16 @@ def list_(
     """
     if limit < 1:
         raise InvalidArgument(f"--limit {limit}: give 1 or more")
-    items, more = _with_client(options, lambda db: _read_range(db, prefix, start, end, after, limit, consistency))
+    span, cursor = _parse_range(prefix, start, end, typed), None if after is None else parse_key(after, typed) + b"\0"
+    items, more = _with_client(options, lambda db: _read_range(db, span, cursor, limit, consistency))
     if options.output == "table":
         rows = [{"key": shown_key(item.key), "version": item.version, "value": shown(item.value)} for item in items]
         print_rows(rows, "table", columns=["key"] if keys_only else ["key", "version", "value"])
     else:
         lines = [_key_value_record(item.key, None if keys_only else item.value, item.version) for item in items]
         print_rows(lines, options.output, columns=[])
-    if more and b"\0" in items[-1].key:  # no argument of a command can hold a zero byte
-        say("aegis: there are more keys: raise --limit")
-    elif more:
-        last = os.fsdecode(items[-1].key)
-        joint = "=" if last.startswith("-") else " "  # else the key would be taken for an option
-        say(f"aegis: there are more keys: continue with --after{joint}{shell_quote(last)}, or raise --limit")
+    if more:
+        say(f"aegis: there are more keys: {_continuation(items[-1].key)}raise --limit")
 
 
 @app.command(help_epilogue=examples("aegis kv watch cfg/ --initial -o jsonl"))
@@ -371,11 +384,12 @@ def watch(
     _with_client(options, follow)
 
 
-def _delete_prefix(prefix: str, consistency: WriteLevel, options: ClientOptions) -> int:
+def _delete_prefix(prefix: str, typed: bool, consistency: WriteLevel, options: ClientOptions) -> int:
     """Remove the keys that begin with `prefix`, report their number, and return the exit code."""
     if not prefix:  # often an unset shell variable
         raise InvalidArgument("--prefix is empty, which would remove every key: give at least one character")
-    count = _with_client(options, lambda db: db.delete_range(prefix=os.fsencode(prefix), consistency=consistency))
+    start, end = _parse_range(prefix, None, None, typed)
+    count = _with_client(options, lambda db: db.delete_range(start=start, end=end, consistency=consistency))
     if not count:
         raise exit_codes.NotFound(f"no key begins with {prefix!r}")
     done = f"removed {count:,} key{'' if count == 1 else 's'}"
@@ -387,27 +401,34 @@ def _delete_prefix(prefix: str, consistency: WriteLevel, options: ClientOptions)
     return exit_codes.OK
 
 
+def _parse_range(prefix: str, start: str | None, end: str | None, typed: bool) -> Span:
+    """Return the stored range of the keys that begin with `prefix` and lie from `start` to `end`."""
+    first = parse_key(prefix, typed, is_bound=True)
+    low, high = (None if each is None else parse_key(each, typed, is_bound=True) for each in (start, end))
+    if first != os.fsencode(prefix):
+        after = after_composite_prefix(first)
+        high = after if high is None else min(high, after)
+    return key_range(first, low, high)
+
+
+def _continuation(key: bytes) -> str:
+    """Return the advice on how to list the keys after `key`, or "" if no argument can name it."""
+    text, flag = os.fsdecode(key), "--after"
+    with suppress(InvalidArgument):
+        if not text.isprintable() and parse_key(notation := shown_key(key, VALUE_BYTES_MAX), True) == key:
+            text, flag = notation, "--typed --after"
+    joint = "=" if text.startswith("-") else " "  # else the key would be taken for an option
+    return "" if "\0" in text else f"continue with {flag}{joint}{shell_quote(text)}, or "
+
+
 async def _read_range(
-    db: Client,
-    prefix: str,
-    start: str | None,
-    end: str | None,
-    after: str | None,
-    limit: int,
-    consistency: ReadLevel,
+    db: Client, span: Span, cursor: bytes | None, limit: int, consistency: ReadLevel
 ) -> tuple[list[KeyValue], bool]:
-    """Return up to `limit` keys of the range, and whether there are more."""
+    """Return up to `limit` keys of the range from `cursor` on, and whether there are more."""
     items: list[KeyValue] = []
-    cursor = None if after is None else os.fsencode(after) + b"\0"
     while True:
-        page = await db.list(
-            prefix=os.fsencode(prefix) if prefix else None,
-            start=None if start is None else os.fsencode(start),
-            end=None if end is None else os.fsencode(end),
-            limit=min(limit - len(items), KEYS_PER_REPLY_MAX),
-            cursor=cursor,
-            consistency=consistency,
-        )
+        size = min(limit - len(items), KEYS_PER_REPLY_MAX)
+        page = await db.list(start=span[0], end=span[1], limit=size, cursor=cursor, consistency=consistency)
         items += page.items
         cursor = page.cursor
         if cursor is None or len(items) >= limit:
@@ -439,7 +460,8 @@ def _read_value(value: str | None, file: Path | None) -> bytes:
 
 
 def _report_not_found(key: str) -> int:
-    say(f"aegis: key {key!r} doesn't exist")
+    hint = "; for the key of a typed collection, use --typed" if key.endswith(")") else ""
+    say(f"aegis: key {key!r} doesn't exist{hint}")
     return exit_codes.NOT_FOUND
 
 

@@ -10,15 +10,11 @@ import shlex
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
-from itertools import takewhile
 from typing import Any
-from uuid import UUID
 
 import msgspec
 
 from aegis_replication._server.observability.writing import print_stderr, printable
-from aegis_replication.errors import CorruptKey
-from aegis_replication.partition.encoding import decode
 
 WIDTH_WITHOUT_TERMINAL = 200
 _NON_ASCII_PATTERN = re.compile(r"[^\x00-\x7e]")  # and DEL; the encoder escapes the other controls of ASCII
@@ -132,23 +128,6 @@ def shown(value: bytes, characters_max: int = 80) -> str:
         text = repr(value)[2:-1]
     text = printable(text)
     return text if len(text) <= characters_max else text[: characters_max - 1] + "…"
-
-
-def shown_key(key: bytes, characters_max: int = 80) -> str:
-    """Return a key as `shown` does, but the typed key of a collection as its values, as in `visits/('York', 17)`."""
-    text = key.decode(errors="surrogateescape")
-    plain = len([*takewhile(str.isprintable, text)])
-    # The tags of UUIDs and datetimes are printable, and so may be some of the at most 16 bytes after them.
-    for length in range(plain, max(plain - 17, -1), -1) if plain < len(text) else ():
-        with contextlib.suppress(CorruptKey):
-            value = decode(key[len(text[:length].encode()) :])
-            parts = [_format_key_part(part) for part in (value if isinstance(value, tuple) else (value,))]
-            return shown(f"{text[:length]}({', '.join(parts)})".encode(), max(characters_max, 160))
-    return shown(key, characters_max)
-
-
-def _format_key_part(part: object) -> str:
-    return part.isoformat() if isinstance(part, datetime) else str(part) if isinstance(part, UUID) else repr(part)
 
 
 def _format_cell(value: Any) -> str:

@@ -7,7 +7,8 @@ import msgspec
 
 from aegis_replication._core.protocol.management import NodeRow, ShardOverview, ShardRow
 from aegis_replication._server.observability.shard_map import Step, move_steps, named_shards, replica_state
-from aegis_replication.cli.output import print_bytes, print_json, print_rows, say, shown, text_or_base64
+from aegis_replication.cli.output import print_bytes, print_json, print_rows, say, text_or_base64
+from aegis_replication.cli.typed_keys import shown_key
 
 _GRID_NODES_MAX = 12  # with more, a column for each node is wider than a terminal
 _LEGEND = "L leader, o follower, + being added, - being removed, ! missing"
@@ -70,7 +71,7 @@ def _print_shards(overview: ShardOverview) -> None:
         marks = {column: replica_state(node, row, moving.get(row.id)) for column, node in titles.items()}
         if len(marks) > _GRID_NODES_MAX:
             marks = {"nodes": ", ".join(f"{titles[column]} {mark}" for column, mark in marks.items() if mark != ".")}
-        start = {"from key": shown(row.start) or None} if is_range else {}
+        start = {"from key": shown_key(row.start) or None} if is_range else {}
         rows.append({"shard": row.id, **marks, "keys": row.keys, "size": format_size(row.size_bytes), **start})
     print_rows(rows, "table", columns=list(rows[0]), titles=titles)
     print_bytes(f" {_LEGEND}".encode())

@@ -15,6 +15,7 @@ from aegis_replication._core.transactions.commands import IGNORING_LOCKS
 from aegis_replication._server.offline.backup_contents import count_backup_objects
 from aegis_replication.cli.options import FORMAT, Format, examples
 from aegis_replication.cli.output import print_record, print_rows, say, shell_quote, shown, text_or_base64
+from aegis_replication.cli.typed_keys import shown_key
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.log import SnapshotMeta
 from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX, Count, KeyValue, Range, encode_query
@@ -202,7 +203,7 @@ def _print_contents(pieces: Iterable[bytes], output: str) -> None:
     rows: Iterator[dict[str, Any]]
     if output == "table":
         rows = (
-            {"key": shown(item.key), "version": item.version, "value": shown(item.value)}
+            {"key": shown_key(item.key), "version": item.version, "value": shown(item.value)}
             for item in _scan_key_values(machine)
         )
         print_rows(list(rows), output, columns=("key", "version", "value"))

@@ -9,8 +9,9 @@ from aegis_replication._client.transactions.unresolved import UnsettledTransacti
 from aegis_replication.cli import exit_codes
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.options import FORMAT, Format, examples
-from aegis_replication.cli.output import print_record, print_rows, reporting_result, say, shown
+from aegis_replication.cli.output import print_record, print_rows, reporting_result, say
 from aegis_replication.cli.target import TARGET, Target
+from aegis_replication.cli.typed_keys import shown_key
 
 app = App(
     name="tx",
@@ -83,7 +84,7 @@ async def _resolve(target: Target, id: str) -> bool | None:
 
 def _transaction_row(transaction: UnsettledTransaction) -> dict[str, Any]:
     """Return a transaction as it is printed."""
-    return msgspec.structs.asdict(transaction) | {"keys": [shown(key) for key in transaction.keys]}
+    return msgspec.structs.asdict(transaction) | {"keys": [shown_key(key) for key in transaction.keys]}
 
 
 def _report_not_found(id: str) -> int:

@@ -1,5 +1,6 @@
 """Locks, leases and expiry work from the command line and through the blocking API."""
 
+import shlex
 from base64 import b64decode
 from itertools import product
 from pathlib import Path
@@ -83,9 +84,27 @@ def test_kv_list_shows_typed_keys_and_json_keeps_their_bytes(aegis: Any, served:
     first, second = aegis("kv", "list", "stock/", "-o", "json").json
 
     assert "stock/('York', 200)" in table.out
-    assert "more keys: raise --limit" in table.err
     assert b64decode(first["key_base64"]) == stock.key(("York", 200))
     assert second["key"].encode() == stock.key(("York", 300))
+
+
+def test_kv_list_get_and_del_read_typed_keys(aegis: Any, served: sync.Client) -> None:
+    stock = served.collection("stock/", int, key=tuple[str, int])
+    for value, key in enumerate([("Bath", 1), ("York", 0), ("York", 256), ("York", 300), ("York\0", 1)]):
+        stock.put(key, value)
+
+    def values(*arguments: str) -> list[str]:
+        return [row["value"] for row in aegis("kv", "list", *arguments, "-o", "json").json]
+
+    advice = aegis("kv", "list", "stock/", "--limit", "3").err.partition("continue with ")[2].partition(", or ")[0]
+
+    assert values("stock/", *shlex.split(advice)) == ["3", "4"]
+    assert values("--typed", "stock/('York',)", "--start", "stock/('York', 256)") == ["2", "3"]
+    assert "use --typed" in aegis("kv", "get", "stock/('York', 256)").err
+    assert aegis("kv", "get", "--typed", "stock/('York', 256)").out.strip() == "2"
+    assert aegis("kv", "del", "--typed", "stock/('Bath', 1)", "-o", "json").code == 0
+    assert aegis("kv", "del", "--typed", "--prefix", "stock/('York',)").code == 0
+    assert [entry.key for entry in stock.list()] == [("York\0", 1)]
 
 
 def test_kv_incr_and_cas_set_a_ttl(aegis: Any, served: sync.Client) -> None:
