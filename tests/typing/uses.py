@@ -5,12 +5,14 @@
 from collections.abc import Mapping
 from datetime import timedelta
 from decimal import Decimal
-from typing import Any, assert_type
+from typing import Any, NewType, assert_type
 
 import aegis_replication as aegis
 from aegis_replication import sync
 from aegis_replication.crdt import Bag, GCounter, LWWMap, MinRegister, ORMap, ORSet, PNCounter, Text
 from tests.typing.subjects import Inventory, Order, TextCodec, Warehouse
+
+UserId = NewType("UserId", int)
 
 
 async def options(level: aegis.ReadLevel) -> None:
@@ -34,6 +36,7 @@ async def typed_keys(db: aegis.Client, blocking: sync.Client) -> None:
     assert_type(list(lines.mirror()), list[tuple[str, int]])
     assert_type(await lines.watch().get(timeout=1), aegis.EntryChange[Order, tuple[str, int]] | None)
     assert_type(await db.collection("hits/", int, key=int).increment(1, ttl=timedelta(minutes=1)), int)
+    assert_type(await db.collection("hits/", int, key=UserId).get(UserId(1)), int | None)
     assert_type(blocking.collection("orders/", Order, key=int).list().items[0].key, int)
     assert_type([item.key for item in await aegis.connect(["n1", "n2"]).list()], list[bytes])
 

@@ -529,7 +529,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         prefix: Text,
         kind: type[T],
         *,
-        key: type[K] = ...,
+        key: type[K] | Callable[[Any], K] = ...,
         indexes: Iterable[Index] = (),
         codec: Codec[T] | None = None,
     ) -> Collection[T, K]: ...
@@ -539,7 +539,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         prefix: Text,
         kind: object,
         *,
-        key: type[K] = ...,
+        key: type[K] | Callable[[Any], K] = ...,
         indexes: Iterable[Index] = (),
         codec: Codec[Any] | None = None,
     ) -> Collection[Any, K]: ...
