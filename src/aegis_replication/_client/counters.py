@@ -11,8 +11,9 @@ from functools import partial
 from typing import Any
 
 from aegis_replication._client.arguments import seconds_until
+from aegis_replication._client.outcomes import settled_as
 from aegis_replication._client.spans import contains
-from aegis_replication.errors import OutcomeUnknown, Settled, Unavailable
+from aegis_replication.errors import Unavailable
 from aegis_replication.state_machine.commands import (
     Batch,
     BatchResult,
@@ -42,10 +43,8 @@ async def write_counters(
     while True:
         planned, positions = _plan(operations, ttls_ms, absent)
         finish = partial(_result_of, command, planned, positions)
-        try:
+        with settled_as(finish):
             result = await write(Batch(planned, batch.conditions), seconds)
-        except OutcomeUnknown as error:
-            raise with_result(error, finish) from None
         if (answer := finish(result)) is not None:
             return answer
         if asyncio.get_running_loop().time() >= deadline:
@@ -97,17 +96,3 @@ def _result_of(
     sums = {at: int(each.value) for at, each in enumerate(planned) if type(each) is CompareAndStore}
     results = tuple(sums.get(at, result.results[at]) for at in positions)
     return BatchResult(True, results) if isinstance(command, Batch) else results[0]
-
-
-def with_result(error: OutcomeUnknown, finish: Callable[[BatchResult], Any]) -> OutcomeUnknown:
-    """Return `error` with a `settle` that reports the caller's result instead of that of the planned operations."""
-
-    async def settle(timeout: float | None) -> Settled:
-        """Return the outcome of the planned operations."""
-        try:
-            settled = await error.settle(timeout=timeout)
-        except OutcomeUnknown as again:
-            raise with_result(again, finish) from None
-        return Settled(settled.is_applied, None if settled.result is None else finish(settled.result))
-
-    return OutcomeUnknown(error.what, error.why, error.settler and settle)

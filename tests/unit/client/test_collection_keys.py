@@ -186,6 +186,34 @@ async def test_an_unknown_take_settles_to_the_object(db: aegis.Client, visits: V
     assert await raised.value.settle() == (True, 10)
 
 
+async def test_a_take_that_is_unknown_twice_settles_to_the_object(
+    db: aegis.Client, visits: Visits, monkeypatch: Any
+) -> None:
+    outcomes = [aegis.Settled(True, await db.get(visits.key(("York", 10)))), None, None]
+
+    async def attempt(*arguments: Any, **options: Any) -> aegis.Settled:
+        if (outcome := outcomes.pop()) is None:
+            raise aegis.OutcomeUnknown("take", "no reply", attempt)
+        return outcome
+
+    monkeypatch.setattr(db, "take", attempt)
+    with pytest.raises(aegis.OutcomeUnknown) as first:
+        await visits.take(("York", 10))
+    with pytest.raises(aegis.OutcomeUnknown) as second:
+        await first.value.settle()
+
+    assert await second.value.settle() == (True, 10)
+
+
+async def test_invalid_value_names_a_typed_key_by_its_parts(db: aegis.Client, visits: Visits) -> None:
+    await db.put(stored := visits.key(("York", 200)), "many")
+
+    with pytest.raises(aegis.InvalidValue, match=r"^key \('York', 200\) of '\w+/': the stored value") as raised:
+        await visits.list()
+
+    assert raised.value.key.encode(errors="surrogateescape") == stored
+
+
 async def test_increment_gives_only_a_new_key_its_ttl(db: aegis.Client, visits: Visits) -> None:
     hour, batch = timedelta(hours=1), db.batch()
 

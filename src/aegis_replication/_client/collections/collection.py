@@ -17,7 +17,6 @@ from aegis_replication._client.collections.indexes.lookups import Lookups
 from aegis_replication._client.collections.indexes.maintenance import IndexProgress, IndexReport, Maintenance
 from aegis_replication._client.collections.indexes.writes import ClientWrites
 from aegis_replication._client.collections.keys import Bound
-from aegis_replication._client.collections.outcomes import settled_as
 from aegis_replication._client.collections.pages import Entry, EntryPage, PageQuery
 from aegis_replication._client.collections.schema import Schema
 from aegis_replication._client.collections.streams import CollectionMirror, CollectionWatch
@@ -25,6 +24,7 @@ from aegis_replication._client.collections.views import CollectionBatch, Collect
 from aegis_replication._client.coordination.mirror import Mirror
 from aegis_replication._client.coordination.watch import Watch
 from aegis_replication._client.guards import LeaseLike, Ttl
+from aegis_replication._client.outcomes import settled_as
 from aegis_replication._client.sharding.snapshot import Snapshot
 from aegis_replication._client.transactions.transaction import Transaction
 from aegis_replication.errors import InvalidArgument

@@ -66,6 +66,13 @@ class KeyCodec(Generic[K]):
             "",
         )
 
+    def describe(self, stored: bytes) -> str:
+        """Return a stored key for a message: a typed key as its value and the prefix, any other as text."""
+        with suppress(InvalidValue):
+            if not self._is_text:
+                return f"{self.decode(stored)!r:.200} of {self._prefix.decode(errors='replace')!r}"
+        return f"{stored.decode(errors='surrogateescape')!r:.200}"
+
     def span(self, prefix: Bound[K], start: Bound[K], end: Bound[K]) -> Span:
         """Return the stored range of the keys that begin with `prefix` and lie from `start` to `end`."""
         if prefix is not None and not (self._is_text or self._is_tuple):

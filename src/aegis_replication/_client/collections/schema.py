@@ -141,7 +141,7 @@ class Schema(Keyed[T, K]):
         """Return the InvalidValue for an error of the codec."""
         key, path = whole_key.decode(errors="surrogateescape"), error.field if isinstance(error, FieldError) else ""
         reason = error.reason if isinstance(error, FieldError) else str(error) or type(error).__name__
-        where = f"key {key!r:.200}, field {path!r}" if path else f"key {key!r:.200}"
+        where = f"key {self.keys.describe(whole_key)}" + (f", field {path!r}" if path else "")
         problem = "can't be stored as" if isinstance(error, ValueChanged) else "is not a valid"
         return InvalidValue(f"{where}: {which} {problem} {self._type_name} ({reason}); {advice}", key, path)
 

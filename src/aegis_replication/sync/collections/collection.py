@@ -18,10 +18,10 @@ from aegis_replication._client.collections.indexes.lookups import Lookups
 from aegis_replication._client.collections.indexes.maintenance import IndexProgress, IndexReport, Maintenance
 from aegis_replication._client.collections.indexes.writes import ClientWrites
 from aegis_replication._client.collections.keys import Bound
-from aegis_replication._client.collections.outcomes import settled_as
 from aegis_replication._client.collections.pages import Entry, EntryPage, PageQuery
 from aegis_replication._client.collections.schema import Schema
 from aegis_replication._client.guards import LeaseLike, Ttl
+from aegis_replication._client.outcomes import settled_as
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.state_machine.commands import KeyValue, Page, Swap
 from aegis_replication.sync._on_loop import on_loop

@@ -7,8 +7,8 @@ from typing import Any, Final
 from aegis_replication._client.arguments import seconds_until, whole
 from aegis_replication._client.collections.indexes.cleanup import WRITES_PER_SWEEP, clean_in_background, sweep
 from aegis_replication._client.collections.indexes.layout import EXPIRING, PERMANENT, IndexSet, StoredIndex
-from aegis_replication._client.counters import with_result
 from aegis_replication._client.guards import Guards, LeaseLike, Ttl, ttl_ms_of
+from aegis_replication._client.outcomes import settled_as
 from aegis_replication._client.transactions.transaction import Transaction
 from aegis_replication.errors import (
     AegisError,
@@ -254,11 +254,8 @@ class ClientWrites:
         self, batch: Batch, key: bytes, result: Callable[[int], Any], level: str | None, seconds: Any, name: str = ""
     ) -> BatchResult:
         """Send `batch`. If its outcome is unknown, `settle` gives `result` of the version of `key`."""
-        try:
-            with self._indexes:
-                done: BatchResult = await self._client._write(batch, level, seconds, name=name)
-        except OutcomeUnknown as error:
-            raise with_result(error, lambda done: result(_version_of(key, batch, done)) if done else None) from None
+        with settled_as(lambda done: result(_version_of(key, batch, done)) if done else None), self._indexes:
+            done: BatchResult = await self._client._write(batch, level, seconds, name=name)
         return done
 
 

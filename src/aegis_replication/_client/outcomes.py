@@ -1,4 +1,4 @@
-"""The results that `settle` returns for a collection's writes."""
+"""The results that `settle` returns for calls whose result differs from that of their write."""
 
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
@@ -13,14 +13,17 @@ def settled_as(convert: Callable[[Any], Any]) -> Iterator[None]:
     """Make an OutcomeUnknown from the block settle to `convert(result)`, in the async and in the blocking API."""
 
     def _converted(outcome: Any) -> Any:
-        return _awaited(outcome) if isawaitable(outcome) else outcome._replace(result=convert(outcome.result))
+        if isawaitable(outcome):
+            return _awaited(outcome)
+        return outcome if outcome.result is None else outcome._replace(result=convert(outcome.result))
 
     async def _awaited(outcome: Awaitable[Settled]) -> Any:
-        return _converted(await outcome)
+        with settled_as(convert):  # `settle` can raise OutcomeUnknown in turn
+            return _converted(await outcome)
 
     try:
         yield
     except OutcomeUnknown as error:
         if (settler := error.settler) is not None:
-            error.settler = lambda timeout: _converted(settler(timeout))
+            error.settler = settled_as(convert)(lambda timeout: _converted(settler(timeout)))
         raise
