@@ -47,13 +47,14 @@ class Bounds(TypedDict):
 class Schema(Keyed[T, K]):
     """The prefix, key type, value type and codec of a collection."""
 
-    __slots__ = ("prefix", "keys", "_codec", "_holds_counters", "_type_name")
+    __slots__ = ("prefix", "keys", "whole_key", "short_key", "_codec", "_holds_counters", "_type_name")
 
     def __init__(self, prefix: Text, kind: Any, codec: Codec[T] | None, key: Any = str) -> None:
         if codec is not None and not _is_codec(codec):
             raise InvalidArgument(f"codec = {codec!r:.60}: give an object with encode(value) and decode(data)")
         self.prefix = text_key(prefix)
         self.keys: KeyCodec[K] = KeyCodec(self.prefix, key)
+        self.whole_key, self.short_key = self.keys.encode, self.keys.decode
         self._codec: Codec[T] = json_codec(kind) if codec is None else codec
         self._type_name, self._holds_counters = name_of(kind), kind is int and codec is None
 
@@ -61,14 +62,6 @@ class Schema(Keyed[T, K]):
         return f"{self.prefix.decode(errors='replace')!r} of {self._type_name}"
 
     # --- keys ---
-
-    def whole_key(self, key: K) -> bytes:
-        """Return the stored key for the collection's `key`."""
-        return self.keys.encode(key)
-
-    def short_key(self, whole_key: bytes) -> K:
-        """Return the collection's key for a stored key. Raises InvalidValue if it has another type."""
-        return self.keys.decode(whole_key)
 
     def bounds(self, prefix: Bound[K], start: Bound[K], end: Bound[K]) -> Bounds:
         """Return the stored range for a range of the collection's keys; by default, the whole collection."""
