@@ -269,9 +269,9 @@ class Transaction:
         """If another client's write caused `error`, reserve the keys and return a new attempt. The deadline stays.
 
         `transact` calls this; call it only in a retry loop of your own. This transaction stays ended, so tasks or
-        threads that still use it get TransactionEnded. Besides a Conflict, an exception of your own code is retried if
-        the transaction had read outdated values. Raises `error` if it has another cause, if the timeout leaves no time,
-        and always after a commit, including one of unknown outcome.
+        threads that still use it get TransactionEnded. Besides a Conflict, a UniqueViolation or an exception of your
+        own code is retried if the transaction had read outdated values. Raises `error` if it has another cause, if the
+        timeout leaves no time, and always after a commit, including one of unknown outcome.
         """
         return Transaction.around(self._thread.call(self._inner.next_attempt(error)), self._thread)
 

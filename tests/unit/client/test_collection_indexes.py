@@ -3,7 +3,9 @@
 import asyncio
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextvars import Context
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -11,9 +13,11 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication import Index, Interval, sync
-from aegis_replication._client.collections.indexes import lookups, maintenance, writes
+from aegis_replication._client.collections.indexes import cleanup, lookups, maintenance, writes
 from aegis_replication._client.rpc.groups import Group
+from aegis_replication._client.rpc.interruptions import InterruptedWrites
 from aegis_replication._client.sharding.layouts import Layout
+from aegis_replication._client.transactions import transaction
 from aegis_replication.errors import OutcomeUnknown, Settled
 from aegis_replication.state_machine.commands import GetMany, Range, Swap
 
@@ -72,9 +76,9 @@ async def entries(db: aegis.Client) -> list[bytes]:
     return [each.key async for each in db.scan(prefix=ROOT) if each.key.split(b"\0")[2].startswith(b"e")]
 
 
-async def cleaned(db: aegis.Client, users: Users) -> None:
-    """Wait for the collection's background cleanup."""
-    while users._indexes.is_cleaning:
+async def cleaned(db: aegis.Client) -> None:
+    """Wait for the client's background cleanups."""
+    while cleanup.STARTED.get(db._exchange):
         await db.get("any")
 
 
@@ -153,6 +157,74 @@ async def test_concurrent_tasks_of_one_transaction_cannot_share_a_unique_value(d
         await asyncio.gather(*[users.within(tx).put(key, User("a@x")) for key in "ab"], return_exceptions=True)
 
     assert await users.count() == 1
+
+
+async def test_transact_retries_a_duplicate_that_came_from_an_outdated_read(db: aegis.Client, users: Users) -> None:
+    async def register(key: str, tx: aegis.Transaction) -> None:
+        number = await tx.increment("number")
+        if (key, number) == ("ada", 1):
+            await asyncio.create_task(db.transact(partial(register, "bob")), context=Context())
+        await users.within(tx).put(key, User(f"{number}@x"))
+
+    await db.transact(partial(register, "ada"))
+
+    assert await users.get_many(["bob", "ada"]) == [User("1@x"), User("2@x")]
+
+
+async def test_only_one_task_of_a_transaction_takes_a_record(db: aegis.Client, users: Users) -> None:
+    await users.put("ada", User("a@x"))
+
+    async with db.transaction() as tx:
+        taken = await asyncio.gather(*[users.within(tx).take("ada") for _ in range(2)])
+
+    assert [each for each in taken if each] == [User("a@x")]
+
+
+@one_group
+async def test_a_range_too_large_for_a_transaction_stays_whole(db: Any, users: Users, monkeypatch: Any) -> None:
+    await fill(users, 10)
+    monkeypatch.setattr(transaction, "OPERATIONS_PER_BATCH_MAX", 40)
+
+    async with db.transaction() as tx:
+        with pytest.raises(aegis.LimitExceeded):
+            await users.within(tx).delete_range(all_keys=True)
+
+    assert await users.count() == 10
+
+
+@one_group
+async def test_a_partial_delete_range_is_not_reported_as_committed(db: Any, users: Users, monkeypatch: Any) -> None:
+    async def lag(group: Group, name: str, deadline: float) -> None:
+        raise aegis.NotEverywhere(name, ("n3",), "no answer in time")
+
+    await fill(users, 3)
+    monkeypatch.setattr(writes, "DELETE_STEP_KEYS", 1)
+    monkeypatch.setattr(Group, "wait_applied", lag)
+
+    with pytest.raises(OutcomeUnknown):
+        await users.delete_range(all_keys=True, consistency="all")
+
+    assert await users.count() == 2
+
+
+@one_group
+async def test_a_lease_lost_between_steps_of_delete_range_is_reported(db: Any, users: Users, monkeypatch: Any) -> None:
+    async def cancel_second_step(*arguments: Any, **options: Any) -> int:
+        if await users.count() < 3:
+            raise asyncio.CancelledError
+        return await step(*arguments, **options)
+
+    await fill(users, 3)
+    step, block = writes.TransactionWrites.delete_range, InterruptedWrites()
+    monkeypatch.setattr(writes, "DELETE_STEP_KEYS", 1)
+    monkeypatch.setattr(writes.TransactionWrites, "delete_range", cancel_second_step)
+    block.begin()
+    block.is_lost = True
+
+    with pytest.raises(asyncio.CancelledError):
+        await users.delete_range(all_keys=True)
+
+    assert [error.what for error in block.errors] == ["delete_range"]
 
 
 async def test_a_write_that_changes_no_indexed_field_touches_no_entry(db: aegis.Client) -> None:
@@ -244,7 +316,7 @@ async def test_a_lookup_removes_the_stale_entries_that_it_meets(db: aegis.Client
     await db.delete_range(prefix="users/")
 
     await users.count(city="York")
-    await cleaned(db, users)
+    await cleaned(db)
 
     assert [b"unique" in key for key in await entries(db)] == [True] * 3
 
@@ -284,6 +356,39 @@ async def test_a_unique_value_that_changes_its_owner_is_always_found(db: Any, us
     before_records_are_read(monkeypatch, lambda: db.transact(hand_over))
 
     assert await found(users, email="a@x") == ["bob"]
+
+
+@one_group
+async def test_a_value_that_passes_to_another_record_is_always_found(db: Any, monkeypatch: Any) -> None:
+    async def hand_over(tx: aegis.Transaction) -> None:
+        await users.within(tx).put("ada", User("a@x", "Hull"))
+        await users.within(tx).put("bob", User("b@x"))
+
+    users = declare(db, Index("city"))
+    await users.build_indexes()
+    await users.put("ada", User("a@x"))
+    await users.find(city="York")
+    before_records_are_read(monkeypatch, lambda: db.transact(hand_over))
+
+    assert await found(users, city="York") == ["bob"]
+
+
+@one_group
+async def test_a_client_whose_cleanup_is_denied_tries_no_other(db: Any, users: Users, monkeypatch: Any) -> None:
+    async def deny(*arguments: Any, **options: Any) -> None:
+        denied.append(arguments)
+        raise aegis.PermissionDenied("no role")
+
+    await users.put("ada", User("a@x"))
+    await db.delete("users/ada")
+    denied: list[Any] = []
+    monkeypatch.setattr(lookups, "confirm_stale", deny)
+
+    for _ in range(3):
+        assert await found(declare(db, BY_CITY), city="York") == []
+        await db.get("any")
+
+    assert len(denied) == 1
 
 
 async def test_a_lookup_notices_that_its_index_was_dropped_or_rebuilt(db: Any, users: Users, monkeypatch: Any) -> None:
@@ -409,11 +514,11 @@ async def test_with_shards_entries_outlive_their_record_until_a_sweep(db: Any, u
     monkeypatch.setattr(writes, "WRITES_PER_SWEEP", 1)
     async with db.lease() as lease:
         await users.put("ada", User("a@x"), lease=lease)
-        await cleaned(db, users)
+        await cleaned(db)
     assert [await db.ttl(key) for key in await entries(db)] == [math.inf] * 2
 
     await users.put("bob", User("b@x"), ttl=100)
-    await cleaned(db, users)
+    await cleaned(db)
 
     assert len(await entries(db)) == 2
 

@@ -159,9 +159,12 @@ class CollectionTransaction(CollectionReader[T, K]):
 
     async def take(self, key: K) -> T | None:
         """Remove `key` when the transaction commits, and return its object; None if it is absent."""
-        value = await self.get(key)
-        await self.delete(key)
-        return value
+        name = self._schema.whole_key(key)
+        while found := await self._source.get(name):  # another task of the transaction may change it meanwhile
+            value = self._schema.value(found)
+            if await self._transaction.cas(name, None, expect=found.value):
+                return value
+        return None
 
     async def increment(self: "CollectionTransaction[int, K]", key: K, by: int = 1, *, ttl: Ttl | None = None) -> int:
         """Add `by` to the number at `key` in a collection of `int`, and return the sum. A new key gets `ttl`."""

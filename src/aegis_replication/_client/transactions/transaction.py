@@ -34,6 +34,7 @@ from aegis_replication.errors import (
     OutcomeUnknown,
     TransactionEnded,
     Unavailable,
+    UniqueViolation,
 )
 from aegis_replication.state_machine.commands import (
     OPERATIONS_PER_BATCH_MAX,
@@ -473,9 +474,9 @@ class Transaction:
         """If another client's write caused `error`, reserve the keys and return a new attempt. The deadline stays.
 
         `transact` calls this; call it only in a retry loop of your own. This transaction stays ended, so tasks or
-        threads that still use it get TransactionEnded. Besides a Conflict, an exception of your own code is retried if
-        the transaction had read outdated values. Raises `error` if it has another cause, if the timeout leaves no time,
-        and always after a commit, including one of unknown outcome.
+        threads that still use it get TransactionEnded. Besides a Conflict, a UniqueViolation or an exception of your
+        own code is retried if the transaction had read outdated values. Raises `error` if it has another cause, if the
+        timeout leaves no time, and always after a commit, including one of unknown outcome.
         """
         attempt = copy(self)
         await attempt.restart_after(error)
@@ -510,9 +511,10 @@ class Transaction:
                 f"key that they had read: {OWN_WRITE_ADVICE}"
             ) from None
         keys = self._keys_to_reserve()
+        is_final = isinstance(error, AegisError) and not isinstance(error, UniqueViolation)
         if isinstance(error, Conflict):
             self._conflict = error
-        elif isinstance(error, AegisError) or not await self._is_outdated():
+        elif is_final or not await self._is_outdated():
             raise error
         self._tries += 1
         is_reserved = await self._reserve(keys)

@@ -158,7 +158,8 @@ class Collection(Keyed[T, K]):
             page = users.find(city="York", joined=aegis.Interval(start=monday), limit=20)
 
         The fields must be the first ones of an index, and the last of them may have an Interval. Give dotted fields,
-        and those named like an argument, in the mapping `fields`. The read is always linearizable.
+        and those named like an argument, in the mapping `fields`. The read goes to leaders: it misses no object that
+        matches throughout the call, and returns none twice. For several objects as of one moment, use a snapshot.
 
         Raises InvalidArgument if no index serves the query, and IndexNotReady if that index isn't built.
         """

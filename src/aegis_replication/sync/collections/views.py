@@ -160,9 +160,12 @@ class CollectionTransaction(CollectionReader[T, K]):
 
     def take(self, key: K) -> T | None:
         """Remove `key` when the transaction commits, and return its object; None if it is absent."""
-        value = self.get(key)
-        self.delete(key)
-        return value
+        name = self._schema.whole_key(key)
+        while found := self._source.get(name):  # another task of the transaction may change it meanwhile
+            value = self._schema.value(found)
+            if self._transaction.cas(name, None, expect=found.value):
+                return value
+        return None
 
     def increment(self: "CollectionTransaction[int, K]", key: K, by: int = 1, *, ttl: Ttl | None = None) -> int:
         """Add `by` to the number at `key` in a collection of `int`, and return the sum. A new key gets `ttl`."""

@@ -1,17 +1,21 @@
 """The removal of stale index entries."""
 
-from collections.abc import Callable, Coroutine, Sequence
-from contextlib import suppress
+from collections.abc import Coroutine, Sequence
 from contextvars import Context
+from functools import partial
 from typing import Any, Final
+from weakref import WeakKeyDictionary
 
 from aegis_replication._client.collections.indexes.layout import IndexSet, StoredIndex
 from aegis_replication._client.transactions.transaction import Transaction
-from aegis_replication.errors import AegisError, LimitExceeded
+from aegis_replication.errors import AegisError, LimitExceeded, PermissionDenied
 from aegis_replication.state_machine.commands import KeyValue
 
 STEP_ENTRIES: Final = 500
 WRITES_PER_SWEEP: Final = 64
+
+STARTED: Final = WeakKeyDictionary[object, set[object]]()
+"""The running and the denied cleanups of each client's Exchange. A forked child has a new one."""
 
 
 async def find_stale(source: Any, index: StoredIndex, entries: Sequence[KeyValue]) -> list[bytes]:
@@ -49,17 +53,20 @@ async def sweep(indexes: IndexSet) -> None:
             await (client.put(index.sweep_key, page.cursor) if page.cursor else client.delete(index.sweep_key))
 
 
-def clean_in_background(indexes: IndexSet, clean: Callable[[], Coroutine[Any, Any, object]]) -> None:
-    """Start `clean` unless a cleanup is running. No result depends on it, so it may fail, as for a read-only user."""
+def clean_in_background(indexes: IndexSet, clean: partial[Coroutine[Any, Any, Any]]) -> None:
+    """Start `clean`, unless the client runs it for this collection or was denied it. No result depends on it."""
+    exchange, job = indexes.client._exchange, (indexes.root, clean.func)
 
     async def run() -> None:
         """Run the cleanup, and allow the next one."""
         try:
-            with suppress(AegisError):
-                await clean()
-        finally:
-            indexes.is_cleaning = False
+            await clean()
+        except PermissionDenied:  # as for a read-only user; each further attempt would count as an auth failure
+            return
+        except AegisError:
+            pass
+        started.remove(job)
 
-    if not indexes.is_cleaning and not indexes.client._exchange.is_closed:
-        indexes.is_cleaning = True
-        Context().run(indexes.client._exchange.spawn, run())  # outside the caller's transaction and lease
+    if job not in (started := STARTED.setdefault(exchange, set())) and not exchange.is_closed:
+        started.add(job)
+        Context().run(exchange.spawn, run())  # outside the caller's transaction and lease

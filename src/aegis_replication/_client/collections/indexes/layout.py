@@ -107,7 +107,6 @@ class IndexSet:
             raise InvalidArgument(f"{schema!r} would contain its own indexes: give it a prefix such as 'users/'")
         self.declared = [StoredIndex(each, schema, kind, self.root) for each in dict.fromkeys(given)]
         self.chosen: dict[object, StoredIndex] = {}  # by the fields of a query
-        self.is_cleaning = False
 
     def key_for_batch(self, key: object) -> bytes:
         """Return the stored key for a write in a batch. Raises InvalidArgument if the collection has indexes."""

@@ -116,7 +116,9 @@ class Lookups:
         """Return the matches without a scope. A snapshot is taken only if plain reads could miss a moving record."""
         try:
             if query.is_fixed or query.is_point:
-                return await self._collect(query, paging, live, live, is_tentative=query.is_point)
+                # A page from one shard also notices a value that has passed from one record to another.
+                is_tentative = query.is_point or bool(paging.limit and not live.spans_shards(query.span))
+                return await self._collect(query, paging, live, live, is_tentative=is_tentative)
             if not live.spans_shards(query.span):
                 found = await self._collect(query, paging, live, live, is_tentative=True)
                 if not live.spans_shards(query.span):  # a split may have divided the read
@@ -132,7 +134,7 @@ class Lookups:
     async def _collect(
         self, query: _Query, paging: _Paging, entries: Any, records: Any, *, is_tentative: bool = False
     ) -> _Matches:
-        """Return the matches in two sources. If `is_tentative`, a stale entry or a second page raises _Unsure."""
+        """Return the matches in two sources. If `is_tentative`, raise _Unsure if a record may have been missed."""
         index, (start, end), (limit, cursor, reverse) = query.stored, query.span, paging
         items: list[Entry[Any, Any]] = []
         schema, count, size = index.schema, 0, limit or STEP_ENTRIES
@@ -153,7 +155,7 @@ class Lookups:
                     count += 1
                     items += [Entry(schema.short_key(owner.key), record, owner.version)] if limit else ()
             is_done = cursor is None or count == limit
-            if is_tentative and (stale or not is_done):
+            if is_tentative and (stale or not (is_done or query.is_fixed)):
                 raise _Unsure
             if stale and self._scope is None:
                 remove = partial(confirm_stale, self._client, index, stale[:STEP_ENTRIES], remove=True)

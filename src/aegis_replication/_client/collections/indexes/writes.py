@@ -1,6 +1,7 @@
 """The writes of an indexed collection. They have the signatures of the client's and the transaction's writes."""
 
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 from functools import partial
 from typing import Any, Final
 
@@ -9,6 +10,7 @@ from aegis_replication._client.collections.indexes.cleanup import WRITES_PER_SWE
 from aegis_replication._client.collections.indexes.layout import EXPIRING, PERMANENT, IndexSet, StoredIndex
 from aegis_replication._client.guards import Guards, LeaseLike, Ttl, ttl_ms_of
 from aegis_replication._client.outcomes import settled_as
+from aegis_replication._client.rpc.interruptions import unknown_if_interrupted
 from aegis_replication._client.transactions.transaction import Transaction
 from aegis_replication.errors import (
     AegisError,
@@ -18,7 +20,15 @@ from aegis_replication.errors import (
     NotEverywhere,
     OutcomeUnknown,
 )
-from aegis_replication.state_machine.commands import Batch, BatchResult, Condition, KeyValue, Swap, keys_of
+from aegis_replication.state_machine.commands import (
+    OPERATIONS_PER_BATCH_MAX,
+    Batch,
+    BatchResult,
+    Condition,
+    KeyValue,
+    Swap,
+    keys_of,
+)
 from aegis_replication.state_machine.limits import TTL_MS_MAX
 
 TTL_MARGIN_MS: Final = 1_000  # keys with one deadline may be removed in several steps
@@ -46,14 +56,14 @@ class TransactionWrites:
         return await self._write(key, None, {}, (None, None))
 
     async def cas(
-        self, key: bytes, new: bytes | None, *, expect: bytes | None, expect_version: int | None, **expiry: Any
+        self, key: bytes, new: bytes | None, *, expect: bytes | None, expect_version: int | None = None, **expiry: Any
     ) -> bool:
         """Call `put` if the record is as expected, and return whether it was."""
         _check_comparison(expect, expect_version)
         found, entries = await self._tx.get(key), _entries_of(self._indexes, key, new)
         is_expected = partial(_is_expected, expect, expect_version)
         return is_expected(found) and is_expected(
-            await self._write(key, new, entries, (expiry["ttl"], expiry["lease"]), is_expected)
+            await self._write(key, new, entries, (expiry.get("ttl"), expiry.get("lease")), is_expected)
         )
 
     async def touch(self, key: bytes, ttl: Ttl | None) -> KeyValue | None:
@@ -63,12 +73,14 @@ class TransactionWrites:
         return found
 
     async def delete_range(self, *, start: bytes, end: bytes | None, limit: int | None = None) -> int:
-        """Remove the records of a range, or the first `limit` of them, and return their number."""
-        keys = [each.key async for each in self._tx.scan(start=start, end=end, page_size=limit, max_items=limit)]
+        """Remove the records of a range, or the first `limit` of them, all or none, and return their number."""
+        most = limit or OPERATIONS_PER_BATCH_MAX + 1  # enough to exceed the transaction's capacity
+        keys = [each.key async for each in self._tx.scan(start=start, end=end, page_size=limit, max_items=most)]
         found = [each for each in await self._tx.get_many(keys) if each]
         with self._indexes:  # one request reads all unique entries
             entries = [pair for each in found for pair in _stored_entries(self._indexes, each).items()]
             await self._tx.get_many([entry for entry, (_, is_unique) in entries if is_unique])
+        self._tx._require_capacity(len(keys) + len(entries))
         for key in keys:
             await self.delete(key)
         return len(keys)
@@ -175,13 +187,14 @@ class ClientWrites:
         while size := min(step, limit - total if limit else step):
             work = partial(TransactionWrites.delete_range, start=start, end=end, limit=size)
             try:
-                removed = await self._run(start, work, lambda count, _: count, consistency, seconds_until(deadline))
+                with unknown_if_interrupted("delete_range") if total else nullcontext():
+                    removed = await self._run(start, work, lambda count, _: count, consistency, seconds_until(deadline))
             except AegisError as error:
                 if isinstance(error, LimitExceeded) and (step := size // 2):
                     continue
-                if isinstance(error, NotEverywhere) or not (total or isinstance(error, OutcomeUnknown)):
+                if not (total or isinstance(error, OutcomeUnknown | NotEverywhere)):
                     raise
-                raise OutcomeUnknown("delete_range", f"it stopped after {total:,} keys: {error}") from error
+                raise OutcomeUnknown("delete_range", f"it stopped after at least {total:,} keys: {error}") from error
             total += removed
             if removed < size:
                 break
