@@ -16,12 +16,14 @@ from aegis_replication.errors import IncompatibleVersion, ProtocolError
 FORMAT_LOWEST = 1
 FORMAT_COORDINATION = 3  # also has the revision lift, and a split-off shard inherits the format of its parent
 FORMAT_COUNTED_SPLITS = 4
+FORMAT_QUEUES = 5
 
 ENTRY_FORMATS = {
     FORMAT_LOWEST: "commands and configurations",
     2: "size limits on the results in sessions",
     FORMAT_COORDINATION: "watches, leases, expiring keys, instances, and ranges in transactions",
     FORMAT_COUNTED_SPLITS: "splits that carry their totals",
+    FORMAT_QUEUES: "queues",
 }
 """The entry formats that this release reads and writes, with what each adds, as error messages name it.
 

@@ -83,6 +83,7 @@ from aegis_replication.state_machine.limits import KeyValueLimits, incremented
 from aegis_replication.state_machine.memory_store import MemoryStore
 from aegis_replication.state_machine.message import Message
 from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES, misdirected
+from aegis_replication.state_machine.queues import Claim, apply_claim
 from aegis_replication.state_machine.store import Change, OrderedStore, Row, Stored
 from aegis_replication.state_machine.txn import Txn
 
@@ -177,6 +178,7 @@ class KeyValueMachine:
         }
         self._handlers |= TrackingCommands(self).handlers()
         self._handlers[Txn] = partial(apply_txn, self, self._transact)
+        self._handlers[Claim] = partial(apply_claim, self, self._transact)
         self._handlers |= self.instances.command_handlers()
         self.handlers: Mapping[type, Callable[[Any], Any]] = self._handlers
         self._queries: dict[type, Callable[[Any], Any]] = {

@@ -11,7 +11,10 @@ from aegis_replication.state_machine._instances.messages import InstanceCommand
 from aegis_replication.state_machine.commands import Command
 from aegis_replication.state_machine.coordination import HistoryCommand, LeaseCommand
 from aegis_replication.state_machine.key_value import KeyValueQuery
+from aegis_replication.state_machine.queues import Claim
 from aegis_replication.state_machine.txn import Txn
 
-AnyCommand: TypeAlias = Command | LeaseCommand | HistoryCommand | InstanceCommand | Txn | Prepare | Commit | Resolution
+AnyCommand: TypeAlias = (
+    Command | LeaseCommand | HistoryCommand | InstanceCommand | Txn | Claim | Prepare | Commit | Resolution
+)
 AnyQuery: TypeAlias = KeyValueQuery | Unsettled

@@ -1,0 +1,140 @@
+"""The layout of a queue's jobs, and the command that claims them.
+
+A job is an ordinary key: a prefix, its due time, and a suffix. Its value is a header followed by a body that only
+clients read. All times are Unix milliseconds of the entries' stamps.
+"""
+
+from collections.abc import Callable, Iterable
+from math import inf
+from struct import Struct
+from typing import Final
+
+from aegis_replication.errors import InvalidCommand
+from aegis_replication.log import FORMAT_QUEUES
+from aegis_replication.state_machine._coordination.state import TrackingMachine
+from aegis_replication.state_machine.base import Steps
+from aegis_replication.state_machine.commands import KeyValue, Put, _Result, prefix_end
+from aegis_replication.state_machine.coordination import WAIT_MS_MAX
+from aegis_replication.state_machine.limits import TTL_MS_MAX, KeyValueLimits, check_between
+from aegis_replication.state_machine.message import Footprint, Message
+
+DUE_BYTES: Final = 8
+JOBS_PER_CLAIM_MAX: Final = 256
+
+CLAIM_COST_MAX: Final = 1_024
+_BYTES_PER_COST: Final = 1_024
+"""A claim examines rows up to this cost: 1 per row, and 1 per KiB. Replicated state depends on both: never change."""
+
+_LOCKED_RETRY_MS: Final = 100
+_HEADER: Final = Struct(">BIQ")  # format, attempt, claimed-until
+_JOB_FORMAT: Final = 1
+_ATTEMPT_HIGHEST: Final = 2**32 - 1
+
+
+def job_key(prefix: bytes, due_ms: int, suffix: bytes = b"") -> bytes:
+    """Return the key of a job that is due at `due_ms`."""
+    return prefix + due_ms.to_bytes(DUE_BYTES, "big") + suffix
+
+
+def due_ms_of(prefix: bytes, key: bytes) -> int:
+    """Return the due time in a job's key. A short key is padded with zeros, so that times ascend with the keys."""
+    return int.from_bytes(key[len(prefix) : len(prefix) + DUE_BYTES].ljust(DUE_BYTES, b"\0"), "big")
+
+
+def encode_job(attempt: int, claimed_until_ms: int, body: bytes) -> bytes:
+    """Return the value of a job. A new job has attempt 0, and an unclaimed one has `claimed_until_ms` 0."""
+    return _HEADER.pack(_JOB_FORMAT, min(attempt, _ATTEMPT_HIGHEST), claimed_until_ms) + body
+
+
+def decode_job(value: bytes) -> tuple[int, int, bytes]:
+    """Return the arguments of `encode_job`. A value without a header is the body of a new job."""
+    if len(value) < _HEADER.size or value[0] != _JOB_FORMAT:
+        return 0, 0, value
+    _, attempt, claimed_until_ms = _HEADER.unpack_from(value)
+    return attempt, claimed_until_ms, value[_HEADER.size :]
+
+
+class Claimed(_Result, frozen=True):
+    """The time of a claim, and the jobs that it took, with their new values and versions."""
+
+    now_ms: int
+    jobs: tuple[KeyValue, ...] = ()
+
+
+class Claim(Message, frozen=True, tag=64):
+    """Claim the first `count` available jobs of [start, end) for `visibility_ms`, and count an attempt for each.
+
+    A job is available if it is due, has no current claim, and isn't locked. The result may have fewer jobs than are
+    available. If there is none, the leader holds the command for up to `wait_ms`. Result: Claimed.
+    """
+
+    prefix: bytes
+    start: bytes
+    end: bytes
+    count: int
+    visibility_ms: int
+    wait_ms: int = 0
+
+    result = Claimed
+    format_lowest = FORMAT_QUEUES
+
+    def footprint(self) -> Footprint:
+        """Return the range, as written. The handler skips locked keys instead of waiting for them."""
+        return Footprint(cleared=((self.start, self.end),))
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Check the range, the count and the times."""
+        limits.check(self.prefix)
+        if not self.prefix <= self.start <= self.end <= (prefix_end(self.prefix) or b""):
+            raise InvalidCommand(f"the range of a claim must lie within its prefix {self.prefix[:100]!r}")
+        check_between("count", self.count, 0, JOBS_PER_CLAIM_MAX)
+        check_between("visibility_ms", self.visibility_ms, min(self.count, 1), TTL_MS_MAX)
+        check_between("wait_ms", self.wait_ms, 0, WAIT_MS_MAX)
+
+
+class JobScan:
+    """One pass over the jobs of [start, end) as of `now_ms`. The next write to the machine invalidates it."""
+
+    def __init__(self, machine: TrackingMachine, prefix: bytes, start: bytes, end: bytes, now_ms: int) -> None:
+        self._rows, self._is_locked = machine.store.items(start, end), machine.is_key_locked
+        self._prefix, self._now_ms = prefix, now_ms
+        self.position = start  # the lower keys have been examined
+        self.cost = 0
+        self.is_finished = False  # whether all due jobs have been examined
+        # When the first of the skipped jobs may become available, and when the first delayed job is due.
+        self.lapse_ms = self.due_ms = inf
+
+    def take(self, count: int) -> list[tuple[bytes, int, bytes]]:
+        """Return the key, attempt and body of the next `count` available jobs, or of those within CLAIM_COST_MAX."""
+        jobs: list[tuple[bytes, int, bytes]] = []
+        cost_max = self.cost + CLAIM_COST_MAX
+        while len(jobs) < count and self.cost < cost_max and not self.is_finished:
+            if (row := next(self._rows, None)) is None:
+                self.is_finished = True
+            elif (due_ms := due_ms_of(self._prefix, row[0])) > self._now_ms:
+                self.is_finished, self.due_ms = True, due_ms
+            else:
+                key, value = row[0], row[1][0]
+                self.position = key + b"\0"
+                self.cost += 1 + (len(key) + len(value)) // _BYTES_PER_COST
+                attempt, claimed_until_ms, body = decode_job(value)
+                if claimed_until_ms > self._now_ms:
+                    self.lapse_ms = min(self.lapse_ms, claimed_until_ms)
+                elif self._is_locked(key):
+                    self.lapse_ms = min(self.lapse_ms, self._now_ms + _LOCKED_RETRY_MS)
+                else:
+                    jobs.append((key, attempt, body))
+        return jobs
+
+
+def apply_claim(machine: TrackingMachine, transact: Callable[[Iterable[Put], int], Steps], command: Claim) -> Steps:
+    """Apply a Claim. All of its jobs get the same version."""
+    now_ms, version = machine.now_ms, machine.revision + 1
+    if not command.count:
+        return Claimed(now_ms)
+    scan = JobScan(machine, command.prefix, command.start, command.end, now_ms)
+    until_ms = now_ms + command.visibility_ms
+    puts = [Put(key, encode_job(attempt + 1, until_ms, body)) for key, attempt, body in scan.take(command.count)]
+    yield scan.cost
+    yield from transact(puts, version)
+    return Claimed(now_ms, tuple([KeyValue(put.key, put.value, version) for put in puts]))
