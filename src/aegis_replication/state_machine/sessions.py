@@ -109,6 +109,14 @@ def head_without_sessions(kind: str) -> bytes:
     return _ENCODER.encode(_Head(kind, FORMAT_VERSION, 0, 0))
 
 
+def has_result(machine: object, command: SessionCommand[Any]) -> bool:
+    """Return whether the SessionMachine that `machine` is or wraps remembers a result of `command`."""
+    while not isinstance(machine, SessionMachine):
+        machine = machine.inner  # type: ignore[attr-defined]
+    session = machine._sessions.get(command.session)
+    return session is not None and command.sequence in session.results
+
+
 _HEAD_DECODER = msgspec.msgpack.Decoder(_Head)
 _PARTS_DECODER = msgspec.msgpack.Decoder(tuple[bytes, int, int, msgspec.Raw])
 _ALL_PARTS_DECODER = msgspec.msgpack.Decoder(list[tuple[bytes, int, int, msgspec.Raw]])

@@ -1,11 +1,12 @@
-"""The features that a replica offers if its group holds keys: expiry, watches, lock waits and reservations."""
+"""The features that a replica offers if its group holds keys: expiry, watches, claims, lock waits and reservations."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Sequence, Sized
 from math import inf
 from typing import Any, Protocol, TypeAlias
 
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import Caller, Reply, reply_with
+from aegis_replication._core.replica.claims import Claims
 from aegis_replication._core.replica.effects import Effects
 from aegis_replication._core.replica.entry_format import format_refusal
 from aegis_replication._core.replica.reads import Reads
@@ -14,13 +15,14 @@ from aegis_replication._core.replica.ticking import ReplicaView, Ticker
 from aegis_replication._core.replica.watches import Watches
 from aegis_replication._core.transactions.lock_waits import LockWaits, Waiter, decode_command
 from aegis_replication._core.transactions.participant import Participant
-from aegis_replication._core.transactions.reservations import Leader, Reservations
+from aegis_replication._core.transactions.reservations import Reservations
 from aegis_replication.log import FORMAT_LOWEST
 from aegis_replication.state_machine._instances.messages import CallInstance, DeleteInstance
 from aegis_replication.state_machine._user.member_programs import MemberPrograms
 from aegis_replication.state_machine.base import SessionCommand
 from aegis_replication.state_machine.coordination import Renew
 from aegis_replication.state_machine.key_value import KeyValueMachine
+from aegis_replication.state_machine.queues import Claim
 
 Gate: TypeAlias = Callable[[SessionCommand[Any], bytes, Caller, list[Reply]], bool]
 """Receives a new command, decoded and encoded. Returns True if it has answered the command or keeps it waiting."""
@@ -29,8 +31,11 @@ Gate: TypeAlias = Callable[[SessionCommand[Any], bytes, Caller, list[Reply]], bo
 class WaitQueue(Protocol):
     """Requests that wait in a leader's memory until the state or the time lets them proceed."""
 
-    waiters: list[Waiter]
     due_ms: float  # while there are waiters: when `take_ready` must be called, even if no entry is applied
+
+    @property
+    def waiters(self) -> Sized:
+        """The waiters, in any form. While this is empty, `take_ready` isn't called."""
 
     def hold_back(self, command: SessionCommand[Any], body: bytes, caller: Caller, replies: list[Reply]) -> bool:
         """Queue or answer a new command, and return True; or return False to let it pass. This is a Gate."""
@@ -42,7 +47,7 @@ class WaitQueue(Protocol):
         """Remove and return all waiters."""
 
 
-class Owner(ReplicaView, Leader, Protocol):
+class Owner(ReplicaView, Protocol):
     """The part of a Replica that its KeyServices use."""
 
     reads: Reads
@@ -60,7 +65,8 @@ class KeyServices:
         self.reservations = Reservations(replica)
         self.services: dict[int, Service] = {wire.RESERVE: self.reservations}
         self.gates: list[Gate] = []  # each new command passes them in this order
-        self._queues: list[WaitQueue] = []
+        self.claims = Claims(replica, machine)
+        self._queues: list[WaitQueue] = [self.claims]  # not a gate, which would cost each write a call
         self.due_ms = inf  # when `after_apply` must be called at the latest
         self._overtaken = 0  # the number of replies that those of woken polls will be moved ahead of
         replica.commands.waits = replica.reads.waits = self.waits
@@ -86,7 +92,9 @@ class KeyServices:
         for hold_back in self.gates:
             if hold_back(command, body, caller, replies):
                 return
-        if not (self.reservations.active and self.reservations.hold_back(command, body, caller, replies)):
+        if type(message) is Claim:
+            self.claims.hold_back(command, body, caller, replies)
+        elif not (self.reservations.active and self.reservations.hold_back(command, body, caller, replies)):
             replica.admit(body, caller, replies, is_urgent=type(message) is Renew)
 
     def after_apply(self, effects: Effects) -> None:

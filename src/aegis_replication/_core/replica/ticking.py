@@ -3,8 +3,7 @@
 from math import inf
 from typing import Final, Protocol
 
-from aegis_replication._base.ids import GroupId, LogIndex, NodeId
-from aegis_replication._core.consensus.raft import Raft
+from aegis_replication._base.ids import GroupId, NodeId
 from aegis_replication._core.coordination.server.lease_clock import LeaseClock
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import Reply
@@ -12,8 +11,9 @@ from aegis_replication._core.replica.commands import Commands
 from aegis_replication._core.replica.entry_format import format_refusal
 from aegis_replication._core.replica.intake import Intake
 from aegis_replication._core.transactions.participant import Participant
+from aegis_replication._core.transactions.reservations import Leader
 from aegis_replication.state_machine._coordination.state import TrackedState
-from aegis_replication.state_machine.base import Failure
+from aegis_replication.state_machine.base import Failure, Machine
 from aegis_replication.state_machine.commands import NO_SESSION, encode_command
 from aegis_replication.state_machine.coordination import HISTORY_BYTES, SHARD_HISTORY_BYTES, Grant, Renew, Tick, Track
 from aegis_replication.state_machine.key_value import KeyValueMachine, make_history_id
@@ -26,21 +26,15 @@ _BLOCKED_RETRY_MS: Final = 250.0
 """The time between two Ticks while all due keys are locked."""
 
 
-class ReplicaView(Protocol):
-    """The part of a Replica that its Ticker and its Watches use."""
+class ReplicaView(Leader, Protocol):
+    """The part of a Replica that its Ticker, its Watches and its Claims use."""
 
     node: NodeId
     group: GroupId
-    raft: Raft
+    machine: Machine
     commands: Commands
     intake: Intake
     full: str
-    now_ms: float
-    wall_ms: int
-
-    @property
-    def applied(self) -> LogIndex:
-        """The index of the last applied entry."""
 
     def leader_hint(self) -> tuple[NodeId | None, str | None]:
         """Return the detail of a NOT_LEADER reply."""
