@@ -154,6 +154,12 @@ class Claims:
         self._claim_count -= 1
         return queue.claims.pop(name)
 
+    def drop_connection(self, connection: int) -> None:
+        """Remove the waiting claims of a connection that has closed."""
+        for queue in self.waiters.values():
+            for name in [name for name, (caller, _, _) in queue.claims.items() if caller[0] == connection]:
+                self._remove(queue, name)
+
     def take_all(self) -> list[Waiter]:
         """Remove and return all waiters, and forget all queues."""
         held = [Waiter(each[0], b"", LockSet()) for queue in self.waiters.values() for each in queue.claims.values()]

@@ -387,8 +387,11 @@ class Node:
             self._driver.scheduler.schedule()
 
     def on_client_gone(self, connection: int) -> None:
-        """Forget a client's connection."""
+        """Forget a client's connection, and its waiting claims, which would take jobs that nobody receives."""
         self.guard.forget(connection)
+        for replica in self.engine.replicas.values():
+            if replica.key_services is not None:
+                replica.key_services.claims.drop_connection(connection)
 
     # --- events from the disk and from this node itself ---
 

@@ -1,10 +1,12 @@
 """Tests of the claims that wait on a leader for jobs."""
 
+import asyncio
 from itertools import product
 
 import msgspec
 import pytest
 
+from aegis_replication import LocalCluster
 from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.replica import claims
@@ -25,8 +27,8 @@ def claim(count=1, *, visibility_ms=60_000, wait_ms=5000, name=b"q"):
     return Claim(name + b"/", name + b"/", name + b"0", count, visibility_ms, wait_ms)
 
 
-def job(number, due_ms=0, *, until_ms=0, size=0):
-    return kv.Put(job_key(b"q/", due_ms, b"%06d" % number), encode_job(0, until_ms, (b"%d" % number).ljust(size)))
+def job(number, due_ms=0, *, until_ms=0):
+    return kv.Put(job_key(b"q/", due_ms, b"%06d" % number), encode_job(0, until_ms, b"%d" % number))
 
 
 class Cluster(Engines):
@@ -212,6 +214,22 @@ def test_a_retried_claim_replaces_its_waiting_attempt(cluster):
     cluster.do(job(1))
 
     assert (cluster.answer(first)[0], cluster.jobs(second)) == (wire.DROPPED, [1])
+
+
+async def test_a_waiter_whose_connection_has_closed_takes_no_job():
+    async with LocalCluster(1) as local:
+        db, leaving = local.client(), local.client()
+        await db.put("other", "")
+        waiting = local.nodes[await local.wait_leader()].replica().key_services.claims.waiters
+        request = asyncio.ensure_future(leaving._write(claim(), None, None))
+        while not waiting:
+            await db.get("other")
+
+        request.cancel()
+        await leaving.close()
+        await db.put(job(1).key, job(1).value)
+
+        assert len((await db._write(claim(wait_ms=0), None, None)).jobs) == 1
 
 
 def test_a_job_goes_to_the_next_waiter_if_its_claim_is_refused(cluster):
