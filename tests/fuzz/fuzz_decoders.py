@@ -46,6 +46,7 @@ from aegis_replication.shard.catalog import Catalog
 from aegis_replication.state_machine import commands, coordination, txn
 from aegis_replication.state_machine._instances.messages import InstanceCommand, InstanceQuery
 from aegis_replication.state_machine._user.member_programs import Program, describe_commands
+from aegis_replication.state_machine.queues import Claim
 from aegis_replication.storage import records
 from aegis_replication.storage import snapshot_format as snapshots
 from aegis_replication.storage.backup_file import BackupHead, BackupReader
@@ -95,7 +96,7 @@ MESSAGES = [
 ]
 PEER_PACKETS = [wire.encode_message(1, message) for message in (*FRAMED, *MESSAGES)]
 COMMANDS = samples_of(
-    tuple[bytes, int, int, commands.Command | two_phase.Prepare | two_phase.Commit | two_phase.Resolution]
+    tuple[bytes, int, int, commands.Command | two_phase.Prepare | two_phase.Commit | two_phase.Resolution | Claim]
 ) + samples_of(
     tuple[bytes, int, int, coordination.LeaseCommand | coordination.HistoryCommand | InstanceCommand | txn.Txn]
 )

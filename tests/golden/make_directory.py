@@ -7,6 +7,7 @@ python tests/golden/make_directory.py tests/golden/directory-4
 python tests/golden/make_directory.py tests/golden/frames-2 2
 python tests/golden/make_directory.py tests/golden/frames-3 3
 python tests/golden/make_directory.py tests/golden/frames-4 4
+python tests/golden/make_directory.py tests/golden/frames-5 5
 """
 
 import json

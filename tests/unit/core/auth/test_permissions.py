@@ -17,6 +17,7 @@ from aegis_replication._core.transactions import commands as tx
 from aegis_replication._core.transactions.reservations import Reserve
 from aegis_replication.state_machine import commands as kv
 from aegis_replication.state_machine import coordination as co
+from aegis_replication.state_machine.queues import Claim
 
 SHOP = Rights("shop", [Role("read", b"r"), Role("write", b"w"), Role("admin", b"a")])
 OWN, OTHERS = (each.session_prefix.ljust(16, b".") for each in (SHOP, Rights("bank", [])))
@@ -96,6 +97,13 @@ def test_reads_and_conditions_need_read_role(key: bytes) -> None:
         objections.append(SHARDED.check(SHOP, wire.READ, GENERATION + wire.encode_read(5, query)))
 
     assert {each is None for each in objections} == {key.startswith((b"r", b"w", b"a"))}
+
+
+@pytest.mark.parametrize("prefix", [b"w", b"a1", b"r", b"x"])
+def test_a_claim_needs_write_role_on_its_range(prefix: bytes) -> None:
+    denial = check(Claim(prefix, prefix, prefix + b"z", 1, 1000))
+
+    assert (denial is None) == prefix.startswith((b"w", b"a"))
 
 
 def test_range_is_allowed_only_if_all_its_keys_are() -> None:
