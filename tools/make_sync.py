@@ -73,6 +73,7 @@ TWINS = {
     "MachineProxy": "aegis_replication.sync.machines",
     "ObjectHandle": "aegis_replication.sync.objects",
     "Collection": "aegis_replication.sync.collections.collection",
+    "Queue": "aegis_replication.sync.queues",
     "on_loop": "aegis_replication.sync._on_loop",
     "Database": "aegis_replication.sync.local",
     "LocalCluster": "aegis_replication.sync.local",

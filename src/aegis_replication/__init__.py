@@ -71,6 +71,13 @@ _HOMES = {
     "Compacted": "errors",
     "LeaseLost": "errors",
     "NotAcquired": "errors",
+    # queues
+    "Queue": "_client.queues.queue",
+    "QueueTransaction": "_client.queues.queue",
+    "QueueStats": "_client.queues.queue",
+    "DeadLetter": "_client.queues.queue",
+    "Job": "_client.queues.job",
+    "ClaimLost": "errors",
     # custom state machines
     "StateMachine": "state_machine._user.api",
     "command": "state_machine._user.api",

@@ -52,6 +52,11 @@ from aegis_replication._client.coordination.lock import Lock as Lock
 from aegis_replication._client.coordination.mirror import Mirror as Mirror
 from aegis_replication._client.coordination.watch import Watch as Watch
 from aegis_replication._client.objects.handle import ObjectHandle as ObjectHandle
+from aegis_replication._client.queues.job import Job as Job
+from aegis_replication._client.queues.queue import DeadLetter as DeadLetter
+from aegis_replication._client.queues.queue import Queue as Queue
+from aegis_replication._client.queues.queue import QueueStats as QueueStats
+from aegis_replication._client.queues.queue import QueueTransaction as QueueTransaction
 from aegis_replication._client.sharding.snapshot import Snapshot as Snapshot
 from aegis_replication._core.consensus.config import RaftConfig as RaftConfig
 from aegis_replication._core.coordination.client.feed import Change as Change
@@ -68,6 +73,7 @@ from aegis_replication.crdt import ORSet as ORSet
 from aegis_replication.errors import AegisError as AegisError
 from aegis_replication.errors import ChangePending as ChangePending
 from aegis_replication.errors import ChangeRefused as ChangeRefused
+from aegis_replication.errors import ClaimLost as ClaimLost
 from aegis_replication.errors import CommandFailed as CommandFailed
 from aegis_replication.errors import Compacted as Compacted
 from aegis_replication.errors import ConfigError as ConfigError

@@ -145,6 +145,13 @@ class LeaseLost(AegisError):
     """
 
 
+class ClaimLost(AegisError):
+    """A job can't be acknowledged or retried, because another worker has taken it over or it has already ended.
+
+    Nothing was written, not even by the transaction that was to end the job. `transact` doesn't retry it.
+    """
+
+
 # --- retryable errors
 
 

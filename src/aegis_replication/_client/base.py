@@ -42,6 +42,7 @@ class ClientBase:
         self._routes = RouteTable(self._exchange, self._random)
         self._home = Group(self._exchange, self._replicas, HomeLocator(self._exchange), self._random)
         self._key_router: KeyRouter | None = None  # None: no node has reported yet whether there are shards
+        self._queue_state: dict[object, Any] = {}  # the clocks and claimers of queues
 
     def _seconds(self, timeout: float | None) -> float:
         """Return the validated `timeout` of a call, or the client's default for None."""

@@ -42,6 +42,9 @@ from aegis_replication._client.counters import write_counters
 from aegis_replication._client.guards import Guards, LeaseLike, Ttl, ttl_ms_of
 from aegis_replication._client.instances import InstancesClient
 from aegis_replication._client.objects.signatures import Kind
+from aegis_replication._client.queues.layout import ROOT, QueueKeys
+from aegis_replication._client.queues.queue import Queue, queue_names
+from aegis_replication._client.queues.shared import QueueSettings, finish_claims
 from aegis_replication._client.rpc.calls import describe
 from aegis_replication._client.rpc.endpoints import joined_addresses, parse_endpoints
 from aegis_replication._client.rpc.exchange import ASK_SECONDS
@@ -101,6 +104,7 @@ if TYPE_CHECKING:
     from aegis_replication._client.objects.calls import ObjectCalls
     from aegis_replication._client.objects.handle import ObjectHandle
 
+Names: TypeAlias = list[str]
 NamesAndTypes: TypeAlias = list[tuple[str, str]]
 
 
@@ -567,6 +571,31 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         schema: Schema[Any, Any] = Schema(prefix, kind, codec, key)
         return Collection(self, schema, lambda: self.timeout, IndexSet(self, schema, kind, indexes))
 
+    # --- queues ---
+
+    def queue(
+        self,
+        name: Text,
+        kind: type[T] | Any,
+        *,
+        visibility: Ttl = 30,
+        attempts: int = 5,
+        backoff: Ttl = 1,
+        codec: Codec[T] | None = None,
+        root: Text = ROOT,
+    ) -> Queue[T]:
+        """Return the work queue `name`, whose keys begin with `root`. `kind` and `codec` are those of `collection`.
+
+        A job is delivered again if its worker neither ends nor extends the claim for `visibility` seconds. A failed job
+        waits `backoff` seconds, doubled each time up to an hour, and becomes a dead letter after `attempts` deliveries.
+        """
+        keys = QueueKeys(root, name)
+        return Queue(QueueSettings(self, keys, visibility, attempts, backoff), Schema(keys.prefix, kind, codec))
+
+    async def queues(self, *, root: Text = ROOT, timeout: float | None = None) -> Names:
+        """Return the sorted names of the queues in `root` that have jobs or dead letters."""
+        return await queue_names(self, root, self._deadline(timeout))
+
     # --- batches and transactions ---
 
     def batch(self) -> WriteBatch:
@@ -848,6 +877,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
     async def _close_on_own_loop(self) -> None:
         """Release the locks of the last transactions, close everything, and wait for the background tasks to end."""
         try:
+            await finish_claims(self)
             if self._key_router is not None:
                 await self._key_router.close()
         finally:

@@ -40,11 +40,11 @@ Ttl: TypeAlias = float | timedelta
 """A time to live: a number of seconds, or a timedelta."""
 
 
-def ttl_ms_of(ttl: Ttl, least_ms: int = 1) -> int:
+def ttl_ms_of(ttl: Ttl, least_ms: int = 1, name: str = "ttl") -> int:
     """Return `ttl` in milliseconds. Raises InvalidArgument unless it is within the limits."""
     seconds = ttl.total_seconds() if isinstance(ttl, timedelta) else as_real_number(ttl)
     if seconds is None or not least_ms <= seconds * 1000 <= TTL_MS_MAX:
-        raise InvalidArgument(f"ttl = {ttl!r}: give seconds, from {least_ms / 1000:g} up to 100 years, such as 60")
+        raise InvalidArgument(f"{name} = {ttl!r}: give seconds, from {least_ms / 1000:g} up to 100 years, such as 60")
     return ceil(seconds * 1000)
 
 

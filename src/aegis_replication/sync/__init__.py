@@ -28,6 +28,9 @@ from aegis_replication.sync.locks import Lock as Lock
 from aegis_replication.sync.machines import InstanceProxy as InstanceProxy
 from aegis_replication.sync.machines import MachineProxy as MachineProxy
 from aegis_replication.sync.objects import ObjectHandle as ObjectHandle
+from aegis_replication.sync.queues import Job as Job
+from aegis_replication.sync.queues import Queue as Queue
+from aegis_replication.sync.queues import QueueTransaction as QueueTransaction
 from aegis_replication.sync.transactions import Snapshot as Snapshot
 from aegis_replication.sync.transactions import Transaction as Transaction
 from aegis_replication.sync.transactions import WriteBatch as WriteBatch

@@ -12,12 +12,14 @@ from aegis_replication import BatchResult as BatchResult
 from aegis_replication import Change as Change
 from aegis_replication import ChangePending as ChangePending
 from aegis_replication import ChangeRefused as ChangeRefused
+from aegis_replication import ClaimLost as ClaimLost
 from aegis_replication import Codec as Codec
 from aegis_replication import CommandFailed as CommandFailed
 from aegis_replication import Compacted as Compacted
 from aegis_replication import ConfigError as ConfigError
 from aegis_replication import Conflict as Conflict
 from aegis_replication import CorruptRecord as CorruptRecord
+from aegis_replication import DeadLetter as DeadLetter
 from aegis_replication import DeadlineExceeded as DeadlineExceeded
 from aegis_replication import DirectoryInUse as DirectoryInUse
 from aegis_replication import DiskFull as DiskFull
@@ -59,6 +61,7 @@ from aegis_replication import OutcomeUnknown as OutcomeUnknown
 from aegis_replication import Overloaded as Overloaded
 from aegis_replication import Page as Page
 from aegis_replication import PermissionDenied as PermissionDenied
+from aegis_replication import QueueStats as QueueStats
 from aegis_replication import RaftConfig as RaftConfig
 from aegis_replication import ReadLevel as ReadLevel
 from aegis_replication import Refused as Refused
@@ -100,6 +103,9 @@ from aegis_replication.sync.locks import Held as Held
 from aegis_replication.sync.locks import Lease as Lease
 from aegis_replication.sync.locks import Lock as Lock
 from aegis_replication.sync.objects import ObjectHandle as ObjectHandle
+from aegis_replication.sync.queues import Job as Job
+from aegis_replication.sync.queues import Queue as Queue
+from aegis_replication.sync.queues import QueueTransaction as QueueTransaction
 from aegis_replication.sync.transactions import Snapshot as Snapshot
 from aegis_replication.sync.transactions import Transaction as Transaction
 from aegis_replication.sync.transactions import WriteBatch as WriteBatch

@@ -12,7 +12,7 @@ from aegis_replication._base.loop_thread import BackgroundThreadProxy, LoopThrea
 from aegis_replication._base.options import ObjectLevel, ReadLevel, ReadReplica, WriteLevel
 from aegis_replication._client import client, instances
 from aegis_replication._client.arguments import LEADER, TIMEOUT_SECONDS, Result, Text, blocking_result
-from aegis_replication._client.client import NamesAndTypes
+from aegis_replication._client.client import Names, NamesAndTypes
 from aegis_replication._client.collections.codecs import Codec, T
 from aegis_replication._client.collections.generics import K
 from aegis_replication._client.collections.indexes.layout import Index, IndexSet
@@ -20,6 +20,7 @@ from aegis_replication._client.collections.schema import Schema
 from aegis_replication._client.guards import LeaseLike, Ttl
 from aegis_replication._client.machines import M
 from aegis_replication._client.objects.signatures import Kind
+from aegis_replication._client.queues.layout import ROOT
 from aegis_replication._client.rpc.statuses import NodeStatus
 from aegis_replication._client.transactions.own_writes import running
 from aegis_replication._client.transactions.recovery import RecoveryReport
@@ -36,6 +37,7 @@ from aegis_replication.sync.coordination import CoordinationClient
 from aegis_replication.sync.machines import InstanceProxy, MachineProxy
 from aegis_replication.sync.objects import ObjectHandle
 from aegis_replication.sync.operations import BackupClient, UsersClient
+from aegis_replication.sync.queues import Queue
 from aegis_replication.sync.transactions import Snapshot, Transaction, WriteBatch
 from aegis_replication.transport.tls import Tls
 
@@ -533,6 +535,33 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         """
         schema: Schema[Any, Any] = Schema(prefix, kind, codec, key)
         return Collection(self, schema, lambda: self._inner.timeout, IndexSet(self, schema, kind, indexes))
+
+    def queue(
+        self,
+        name: Text,
+        kind: type[T] | Any,
+        *,
+        visibility: Ttl = 30,
+        attempts: int = 5,
+        backoff: Ttl = 1,
+        codec: Codec[T] | None = None,
+        root: Text = ROOT,
+    ) -> Queue[T]:
+        """Return the work queue `name`, whose keys begin with `root`. `kind` and `codec` are those of `collection`.
+
+        A job is delivered again if its worker neither ends nor extends the claim for `visibility` seconds. A failed job
+        waits `backoff` seconds, doubled each time up to an hour, and becomes a dead letter after `attempts` deliveries.
+        """
+        return Queue.around(
+            self._inner.queue(
+                name, kind, visibility=visibility, attempts=attempts, backoff=backoff, codec=codec, root=root
+            ),
+            self._thread,
+        )
+
+    def queues(self, *, root: Text = ROOT, timeout: float | None = None) -> Names:
+        """Return the sorted names of the queues in `root` that have jobs or dead letters."""
+        return self._thread.call(self._inner.queues(root=root, timeout=timeout))
 
     def batch(self) -> WriteBatch:
         """Return an empty batch, whose writes are applied atomically.

@@ -35,6 +35,7 @@ from aegis_replication.errors import (
 )
 from aegis_replication.state_machine._instances.messages import DeleteInstance, QueryInstance
 from aegis_replication.state_machine.commands import SESSION_BYTES, DeleteRange, Get, Operation, encode_command, keys_of
+from aegis_replication.state_machine.queues import Claim
 from aegis_replication.transport.addresses import is_unreachable
 
 Refusal: TypeAlias = Callable[[], AegisError]
@@ -143,6 +144,11 @@ class Call:
         if self.kind == wire.MANAGE:
             return not getattr(self.request, "is_dry_run", False)
         return wire.REQUESTS[self.kind].mutates and self.sender is not None
+
+    @property
+    def is_held(self) -> bool:
+        """Whether the leader may hold the request, so that a late reply says nothing about the leader."""
+        return type(self.request) is Claim and self.request.wait_ms > 0
 
     @property
     def what(self) -> str:

@@ -163,7 +163,7 @@ class Exchange:
             return
         call.link = link
         sender = call.sender
-        if sender is not None and not sender.leader_timeout.timed_call:
+        if sender is not None and not sender.leader_timeout.timed_call and not call.is_held:
             sender.leader_timeout.start_timing(call.number, self.loop.time())
         body = generation + call.body if generation and kind.route == "machine" else call.body
         try:
@@ -213,8 +213,9 @@ class Exchange:
     # --- calls on one connection ---
 
     def oldest_call(self, link: Link, sender: Sender) -> Call | None:
-        """Return the oldest call of `sender` that is in flight on `link`."""
-        return next((call for call in self.calls.values() if call.link is link and call.sender is sender), None)
+        """Return the oldest call of `sender` that is in flight on `link`, and whose reply is due."""
+        calls = (call for call in self.calls.values() if call.link is link and call.sender is sender)
+        return next((call for call in calls if not call.is_held), None)
 
     def has_calls(self, sender: Sender) -> bool:
         """Whether `sender` has a pending call."""

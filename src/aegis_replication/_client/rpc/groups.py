@@ -1,7 +1,8 @@
 """A client's writes and reads in one Raft group, at each consistency level."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import cached_property, partial
 from random import Random
 from typing import Any, Final
@@ -44,6 +45,7 @@ class Group:
         self.writer = Writer(exchange, locator, random)
         self._make_writer = partial(Writer, exchange, locator, random, self.writer.router)
         self.router = self.writer.router
+        self._spare_writers: list[Writer] = []
         self._replicas = replicas
         self._voters = Voters(self.members, self._read_at)
         # Set for a shard: waits in the resulting shards once this one has split.
@@ -63,6 +65,15 @@ class Group:
     def lease_writer(self) -> Writer:
         """The writer of lease commands, which must not queue after a full window of plain writes."""
         return self._make_writer()
+
+    @contextmanager
+    def spare_writer(self) -> Iterator[Writer]:
+        """Lend a writer for one command that the leader holds, and that would stall the window of a shared session."""
+        writer = self._spare_writers.pop() if self._spare_writers else self._make_writer()
+        try:
+            yield writer
+        finally:
+            self._spare_writers.append(writer)
 
     def is_level_all(self, consistency: str | None) -> bool:
         """Whether a write at this level must wait for every voter. None means the cluster's default level."""

@@ -122,6 +122,7 @@ class Transaction:
         "_ticket",
         "_tries",
         "_write_batch",
+        "_write_commit",
         "_written",
     )
 
@@ -160,6 +161,7 @@ class Transaction:
         # The new value of each key that is to be written; None: it is to be removed.
         self._written: dict[bytes, bytes | None] = {}
         self._enlistment: Enlistment | None = None
+        self._write_commit: Write | None = None  # replaces `_write_batch` if the commit also ends jobs of a queue
         self._ranges = Ranges()
         self._ahead: ReadAhead | None = None
         self._begun_at: float | None = None  # the time of this attempt's first request
@@ -411,7 +413,8 @@ class Transaction:
         OutcomeUnknown is raised: the writes may have been applied, or may still be.
         """
         self._require_open()
-        if not (self._written or self._ranges.cleared or self._enlistment or self._needs_validation()):
+        has_writes = self._written or self._ranges.cleared or self._enlistment or self._write_commit
+        if not (has_writes or self._needs_validation()):
             self._state = TransactionState.COMMITTED
             self._release()
             return
@@ -453,7 +456,8 @@ class Transaction:
             operations += self._ticket.priorities()
         try:
             command = Batch(tuple(operations), tuple(conditions))
-            result: BatchResult = await self._write_batch(command, None, self._time_left(), name=COMMIT)
+            write = self._write_commit or self._write_batch
+            result: BatchResult = await write(command, None, self._time_left(), name=COMMIT)
         except LimitExceeded as error:
             raise _too_large(error, "a transaction") from None
         if not result:
@@ -578,6 +582,7 @@ class Transaction:
             return False
         self._written.clear()
         self._ranges.cleared.clear()
+        self._write_commit = None
         try:
             await self._submit()
         except Conflict:

@@ -1,0 +1,1 @@
+"""Durable work queues: their keys, claims and jobs."""

@@ -1,0 +1,186 @@
+"""The Claim requests that the callers of `get` in one client share."""
+
+import asyncio
+from collections import deque
+from collections.abc import Coroutine, Iterable
+from contextlib import nullcontext, suppress
+from contextvars import Context
+from functools import partial
+from math import ceil, inf
+from typing import Any, Final
+
+from aegis_replication._client.base import ClientBase
+from aegis_replication._client.queues.layout import QueueKeys, parse, span_of
+from aegis_replication._client.rpc.calls import ShardSplit
+from aegis_replication._client.rpc.timeouts import RETRY_SECONDS
+from aegis_replication._client.sharding.topology import Topology
+from aegis_replication.errors import AegisError, DeadlineExceeded, OutcomeUnknown, Retryable, Unavailable
+from aegis_replication.shard.map import Shard
+from aegis_replication.state_machine.commands import CompareAndSet, KeyValue
+from aegis_replication.state_machine.coordination import WAIT_MS_MAX
+from aegis_replication.state_machine.queues import JOBS_PER_CLAIM_MAX, Claim, Claimed
+
+REQUEST_SECONDS_MIN: Final = 0.5  # a shorter timeout limits only the wait, so that it can get a job that is due
+_CLOSED: Final = "this client is closed: create a new one"
+OUTAGE: Final = (Retryable, DeadlineExceeded, OutcomeUnknown)
+
+
+class ClientClosed(Unavailable):
+    """The client was closed while a caller waited for a job."""
+
+
+class Claimer:
+    """Claims jobs for the waiting callers, and serves those in their order of arrival.
+
+    One task runs rounds, each of which claims a job for every caller without waiting. If callers remain, each shard of
+    the queue gets one Claim that waits for a single job, and its reply starts the next round.
+    """
+
+    def __init__(self, client: ClientBase, keys: QueueKeys, visibility_ms: int) -> None:
+        self._client, self._keys, self._visibility_ms = client, keys, visibility_ms
+        self._callers: dict[asyncio.Future[KeyValue], float] = {}  # with their deadlines
+        self._next_round: asyncio.Future[AegisError | None] | None = None  # ends with the outage that it met, if any
+        self._rounds: asyncio.Task[None] | None = None
+        self._waits: dict[Shard, asyncio.Task[None]] = {}
+        self._releases: set[asyncio.Task[None]] = set()
+
+    async def get(self, seconds: float | None) -> KeyValue | None:
+        """Return a claimed job, or None after `seconds`. With 0, try once, and raise the error of an outage."""
+        loop = self._client._exchange.check_usable()
+        caller: asyncio.Future[KeyValue] = loop.create_future()
+        self._callers[caller] = inf if seconds is None else loop.time() + seconds
+        try:
+            if seconds is None:
+                if not self._waits:
+                    self._request_round()
+                return await caller
+            either: list[asyncio.Future[Any]] = [caller, first_round := self._request_round()]
+            limit = max(seconds, REQUEST_SECONDS_MIN) if seconds else None
+            await asyncio.wait(either, timeout=limit, return_when=asyncio.FIRST_COMPLETED)
+            if not caller.done() and (left := self._callers[caller] - loop.time()) > 0:
+                await asyncio.wait([caller], timeout=left)
+            if not caller.done() and not seconds and (outage := first_round.result()):
+                raise outage
+            return caller.result() if caller.done() else None
+        except asyncio.CancelledError:
+            if caller.done() and not caller.cancelled() and not caller.exception():
+                self._deliver([caller.result()])
+            raise
+        finally:
+            self._callers.pop(caller, None)
+
+    async def finish(self) -> None:
+        """Before the client closes, fail the callers, and release the jobs that are on their way to them."""
+        self._fail(ClientClosed(_CLOSED))
+        with suppress(AegisError):
+            if self._waits:  # a Claim that the leader has already logged is answered before this one
+                topology = await self._client._topology(self._keys.label)
+                await topology.each(partial(self._claim, topology, count=0), shards=[*self._waits])
+        if self._rounds is not None:
+            await asyncio.wait([self._rounds])
+        if self._releases:
+            await asyncio.wait(self._releases)
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Run `work` until the client closes, outside the transactions and leases of the current caller."""
+        task = Context().run(self._client._exchange.spawn, work)
+        task.add_done_callback(lambda task: self._fail(ClientClosed(_CLOSED)) if task.cancelled() else None)
+        return task
+
+    def _seconds_left(self) -> float:
+        """Return the time until the last caller's deadline, which is not positive if nobody is going to wait."""
+        return max(self._callers.values(), default=-inf) - asyncio.get_running_loop().time()
+
+    def _request_round(self) -> "asyncio.Future[AegisError | None]":
+        """Return the future of a round that begins after this call."""
+        if self._next_round is None:
+            self._next_round = asyncio.get_running_loop().create_future()
+        if self._rounds is None or self._rounds.done():
+            self._rounds = self._spawn(self._run_rounds())
+        return self._next_round
+
+    async def _run_rounds(self) -> None:
+        """Run the requested rounds. After an outage, pause and request another."""
+        while (ended := self._next_round) is not None:
+            self._next_round, outage = None, None
+            try:
+                await self._round()
+            except OUTAGE as error:
+                outage = Unavailable(f"{error.what}: {error.why}") if isinstance(error, OutcomeUnknown) else error
+                if self._client._key_router is None:  # no node has ever answered: more likely a wrong address
+                    self._fail(error)
+            except Exception as error:
+                self._fail(error)
+            ended.set_result(outage)
+            if outage and self._seconds_left() > 0:
+                await asyncio.sleep(RETRY_SECONDS)
+                self._request_round()
+
+    async def _round(self) -> None:
+        """Claim the available jobs for the callers, in key order, and begin to wait if there are too few."""
+        if self._releases:
+            await asyncio.wait(self._releases)
+        topology = await self._client._topology(self._keys.label)
+        shards = deque(topology.shards(span_of(self._keys.jobs)))
+        try:
+            while shards and self._callers:
+                shard = shards.popleft()
+                try:
+                    count = min(len(self._callers) - (shard in self._waits), JOBS_PER_CLAIM_MAX)
+                    if await self._claim(topology, shard, count):
+                        shards.appendleft(shard)
+                except ShardSplit:
+                    shards.extendleft(reversed(await topology.parts(shard, span_of(self._keys.jobs))))
+        finally:
+            for shard in topology.shards(span_of(self._keys.jobs)):
+                if shard not in self._waits and self._seconds_left() > 0 and not topology.exchange.is_closed:
+                    self._waits[shard] = self._spawn(self._wait(topology, shard))
+
+    async def _wait(self, topology: Topology, shard: Shard) -> None:
+        """Wait in `shard` until it has a job, or the callers' time is up. A round finds and handles any error again."""
+        try:
+            while (left := self._seconds_left()) > 0:
+                if await self._claim(topology, shard, 1, ceil(min(left * 1000, WAIT_MS_MAX))):
+                    break
+        except AegisError:
+            await asyncio.sleep(RETRY_SECONDS)
+        finally:
+            del self._waits[shard]
+        if self._seconds_left() > 0:
+            self._request_round()
+
+    async def _claim(self, topology: Topology, shard: Shard, count: int, wait_ms: int = 0) -> bool:
+        """Claim up to `count` jobs in `shard`, deliver them, and return whether there were any."""
+        start, end = self._keys.jobs, self._keys.jobs[:-1] + b"0"
+        if topology.layout.map.strategy == "range":
+            start, end = max(start, shard.start), min(end, shard.end or end)
+        claim, group = Claim(self._keys.jobs, start, end, count, self._visibility_ms, wait_ms), topology.group(shard)
+        seconds = topology.seconds + 2 * wait_ms / 1000  # a new leader begins the wait anew
+        with group.spare_writer() if wait_ms else nullcontext(group.writer) as writer:
+            claimed: Claimed = Claim.decode_result(await writer.write(claim, seconds, topology.name).future)
+        self._deliver(claimed.jobs)
+        return bool(claimed.jobs)
+
+    def _deliver(self, jobs: Iterable[KeyValue]) -> None:
+        """Give each job to the next caller, or release it if there is none."""
+        for job in jobs:
+            if caller := next((each for each in self._callers if not each.done()), None):
+                del self._callers[caller]
+                caller.set_result(job)
+            elif not self._client._exchange.is_closed:
+                self._releases.add(task := self._spawn(self._release(job)))
+                task.add_done_callback(self._releases.discard)
+
+    async def _release(self, job: KeyValue) -> None:
+        """Undo the claim of `job`, including its attempt. If that fails, the claim lapses."""
+        attempt, body = parse(job)
+        with suppress(AegisError):
+            undo = CompareAndSet(job.key, body.stored(attempt - 1), None, job.version)
+            await self._client._write(undo, "quorum", None)
+
+    def _fail(self, error: Exception) -> None:
+        """Raise `error` in all callers."""
+        callers, self._callers = self._callers, {}
+        for caller in callers:
+            if not caller.done():
+                caller.set_exception(error)

@@ -1,0 +1,116 @@
+"""Blocking queues and jobs. A background thread extends the claim of a job while its block runs."""
+
+import asyncio
+import sys
+from collections.abc import Iterator
+from typing import Any, Generic, Self
+
+from aegis_replication._base.loop_thread import LoopThread
+from aegis_replication._client.collections.codecs import T
+from aegis_replication._client.coordination.statements import tracked
+from aegis_replication._client.guards import Ttl
+from aegis_replication._client.queues import job, queue
+from aegis_replication._client.queues.queue import DeadLetter, QueueStats
+from aegis_replication.sync._blocks import Block
+from aegis_replication.sync._twin import Twin
+from aegis_replication.sync.transactions import Transaction
+
+
+class Job(Twin[job.Job[T]], Generic[T]):
+    """A job that `Queue.get` has claimed, with its `value`, its `id` and the number of this `attempt`, from 1.
+
+    `with job` extends the claim until the block ends, and then acknowledges the job. If the block raises an
+    Exception, the job is retried with backoff, and the exception is logged and suppressed. So is a failure to
+    acknowledge; call `ack` in the block to see it. Ctrl-C returns the job at once, and propagates.
+    """
+
+    def __init__(self, inner: job.Job[T], thread: LoopThread) -> None:
+        super().__init__(inner, thread)
+        self.value, self.id, self.attempt = inner.value, inner.id, inner.attempt
+
+    def __repr__(self) -> str:
+        return repr(self._inner)
+
+    def ack(self, *, timeout: float | None = None) -> None:
+        """Remove the job from the queue. Raises ClaimLost if another worker has taken it over."""
+        self._thread.call(self._inner.ack(timeout=timeout))
+
+    def retry(self, *, delay: Ttl | None = None, timeout: float | None = None) -> None:
+        """Queue the job again after `delay` seconds, by default the backoff; after its last attempt, bury it."""
+        self._thread.call(self._inner.retry(delay=delay, timeout=timeout))
+
+    def __enter__(self) -> Self:
+        block = Block(self, sys._getframe(1))
+        block.enter(self._thread, self._inner.__aenter__, lambda: self._inner._leave(asyncio.CancelledError()))
+        return self
+
+    @tracked
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
+        self._close(self._inner._leave(error))
+        return isinstance(error, Exception)
+
+
+class Queue(Twin[queue.Queue[T]], Generic[T]):
+    """A durable queue whose jobs are delivered at least once, in order of due time. Create one with `db.queue()`.
+
+    `for job in queue` outlasts any outage, and ends when the client is closed. Threads may share a queue.
+    """
+
+    def put(self, value: T, *, delay: Ttl = 0, id: str | None = None, timeout: float | None = None) -> str | None:
+        """Add a job that is due after `delay` seconds, and return its id; None if a job with `id` is still queued."""
+        return self._thread.call(self._inner.put(value, delay=delay, id=id, timeout=timeout))
+
+    def get(self, *, timeout: float | None = None) -> Job[T] | None:
+        """Claim the next job, or return None after `timeout` seconds. 0 tries once, and None waits indefinitely."""
+        claimed = self._thread.call(self._inner.get(timeout=timeout))
+        return None if claimed is None else Job(claimed, self._thread)
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Job[T]:
+        try:
+            return Job(self._thread.call(self._inner.__anext__()), self._thread)
+        except StopAsyncIteration:
+            raise StopIteration from None
+
+    def within(self, transaction: Transaction) -> "QueueTransaction[T]":
+        """Return this queue as part of `transaction`, so that its writes commit with the transaction or not at all."""
+        return QueueTransaction(self._inner.within(_inner_of(transaction)), self._thread)
+
+    def stats(self, *, timeout: float | None = None) -> QueueStats:
+        """Count the jobs. This reads all that are due, page by page; `timeout` applies to each request."""
+        return self._thread.call(self._inner.stats(timeout=timeout))
+
+    def dead_letters(self, *, timeout: float | None = None) -> Iterator[DeadLetter[T]]:
+        """Iterate over the dead letters in order of their ids. `timeout` applies to each page."""
+        return self._thread.iterate(self._inner.dead_letters(timeout=timeout))
+
+    def retry_dead(self, id: str | None = None, *, timeout: float | None = None) -> int:
+        """Queue the dead letters with `id`, or all, unless their ids are queued. Return how many were queued."""
+        return self._thread.call(self._inner.retry_dead(id, timeout=timeout))
+
+    def purge_dead(self, id: str | None = None, *, timeout: float | None = None) -> int:
+        """Remove the dead letters with `id`, or all, and return their number. `timeout` applies to each request."""
+        return self._thread.call(self._inner.purge_dead(id, timeout=timeout))
+
+
+class QueueTransaction(Twin[queue.QueueTransaction[T]], Generic[T]):
+    """Adds and ends jobs when a transaction commits, which raises ClaimLost if a job has been taken over."""
+
+    def put(self, value: T, *, delay: Ttl = 0, id: str | None = None) -> str | None:
+        """Add a job as `Queue.put` does. `delay` counts from this call."""
+        return self._thread.call(self._inner.put(value, delay=delay, id=id))
+
+    def ack(self, job: Job[Any]) -> None:
+        """Remove `job` from the queue."""
+        self._thread.call(self._inner.ack(_inner_of(job)))
+
+    def retry(self, job: Job[Any], *, delay: Ttl | None = None) -> None:
+        """Queue `job` again as `Job.retry` does."""
+        self._thread.call(self._inner.retry(_inner_of(job), delay=delay))
+
+
+def _inner_of(twin: object) -> Any:
+    """Return the async form of an argument. Anything else is passed on, for the async method to refuse."""
+    return getattr(twin, "_inner", twin)
