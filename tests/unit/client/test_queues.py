@@ -1,14 +1,15 @@
 """Tests of the client's work queues, with real nodes in virtual time."""
 
 import asyncio
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
 
-import aegis_replication as aegis
 from aegis_replication import ClaimLost, DeadLetter, LocalCluster, QueueStats
 from aegis_replication._client.rpc.writer import Writer
 from aegis_replication.state_machine.queues import Claim
@@ -23,6 +24,14 @@ LAYOUTS = ONE_GROUP | {"hash": {"shards": 2}}
 @dataclass
 class Mail:
     to: str
+
+
+@pytest.fixture(autouse=True)
+def wall_clock(monkeypatch):
+    """Make the nodes' wall clock follow virtual time, years away from the client's. A test can set its `offset`."""
+    clock = SimpleNamespace(offset=10**9, time=lambda: clock.offset + now(), time_ns=lambda: int(clock.time() * 1e9))
+    monkeypatch.setattr("aegis_replication._server.node.node.time", SimpleNamespace(**vars(time) | vars(clock)))
+    return clock
 
 
 def story(size=1, layouts=ONE_GROUP):

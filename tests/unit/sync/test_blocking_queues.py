@@ -28,7 +28,7 @@ def test_claim_is_extended_while_the_thread_blocks_and_returned_at_ctrl_c(aegis_
     db = aegis_cluster_sync.client()
     db.queue("q", int).put(1)
 
-    with db.watch(prefix="queues/") as changes, pytest.raises(KeyboardInterrupt):  # noqa: PT012
+    with db.watch(prefix="queues/") as changes, pytest.raises(KeyboardInterrupt):  # noqa: PT012, SIM117
         with db.queue("q", int, visibility=0.3).get():
             assert [next(changes).kind for _ in ("claim", "extension")] == ["put", "put"]
             raise KeyboardInterrupt

@@ -5,13 +5,15 @@ from collections import deque
 from collections.abc import Coroutine, Iterable
 from contextlib import nullcontext, suppress
 from contextvars import Context
-from functools import partial
 from math import ceil, inf
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from aegis_replication._client.base import ClientBase
 from aegis_replication._client.queues.layout import QueueKeys, parse, span_of
-from aegis_replication._client.rpc.calls import ShardSplit
+from aegis_replication._client.rpc.calls import Call, ShardSplit
+from aegis_replication._client.rpc.router import Router
 from aegis_replication._client.rpc.timeouts import RETRY_SECONDS
 from aegis_replication._client.sharding.topology import Topology
 from aegis_replication.errors import AegisError, DeadlineExceeded, OutcomeUnknown, Retryable, Unavailable
@@ -42,6 +44,7 @@ class Claimer:
         self._next_round: asyncio.Future[AegisError | None] | None = None  # ends with the outage that it met, if any
         self._rounds: asyncio.Task[None] | None = None
         self._waits: dict[Shard, asyncio.Task[None]] = {}
+        self._held: dict[Call, Router] = {}  # the requests of `_waits`
         self._releases: set[asyncio.Task[None]] = set()
 
     async def get(self, seconds: float | None) -> KeyValue | None:
@@ -67,17 +70,16 @@ class Claimer:
                 self._deliver([caller.result()])
             raise
         finally:
-            self._callers.pop(caller, None)
+            is_early = self._callers.pop(caller, inf) > loop.time()  # otherwise the waits end by themselves
+            if is_early and not self._callers:
+                self._withdraw()
 
     async def finish(self) -> None:
         """Before the client closes, fail the callers, and release the jobs that are on their way to them."""
         self._fail(ClientClosed(_CLOSED))
-        with suppress(AegisError):
-            if self._waits:  # a Claim that the leader has already logged is answered before this one
-                topology = await self._client._topology(self._keys.label)
-                await topology.each(partial(self._claim, topology, count=0), shards=[*self._waits])
+        self._withdraw()
         if self._rounds is not None:
-            await asyncio.wait([self._rounds])
+            await asyncio.wait([self._rounds, *self._waits.values()])
         if self._releases:
             await asyncio.wait(self._releases)
 
@@ -157,9 +159,23 @@ class Claimer:
         claim, group = Claim(self._keys.jobs, start, end, count, self._visibility_ms, wait_ms), topology.group(shard)
         seconds = topology.seconds + 2 * wait_ms / 1000  # a new leader begins the wait anew
         with group.spare_writer() if wait_ms else nullcontext(group.writer) as writer:
-            claimed: Claimed = Claim.decode_result(await writer.write(claim, seconds, topology.name).future)
+            call = writer.write(claim, seconds, topology.name)
+            self._held |= {call: group.router} if wait_ms else {}
+            try:
+                claimed: Claimed = Claim.decode_result(await call.future)
+            finally:
+                self._held.pop(call, None)
         self._deliver(claimed.jobs)
         return bool(claimed.jobs)
+
+    def _withdraw(self) -> None:
+        """End the waiting claims: send each again with a count of 0. Its session applies only the first to arrive."""
+        while self._held:
+            call, router = self._held.popitem()
+            call.request = replace(call.request, count=0, wait_ms=0)
+            call.encode_again()
+            if call.link is not None and not call.future.done():
+                router.send(call)
 
     def _deliver(self, jobs: Iterable[KeyValue]) -> None:
         """Give each job to the next caller, or release it if there is none."""

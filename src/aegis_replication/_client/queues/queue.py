@@ -1,6 +1,7 @@
 """A queue's calls for producers, workers and operators."""
 
 import asyncio
+import time
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -23,7 +24,15 @@ from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS
 from aegis_replication._client.sharding.key_router import scan_range
 from aegis_replication._client.transactions.transaction import Transaction
 from aegis_replication._core.coordination.client.cursors import Span
-from aegis_replication.errors import ClaimLost, InvalidArgument, InvalidValue, OutcomeUnknown, Unavailable
+from aegis_replication.errors import (
+    ClaimLost,
+    DiskFull,
+    InvalidArgument,
+    InvalidValue,
+    OutcomeUnknown,
+    PermissionDenied,
+    Unavailable,
+)
 from aegis_replication.state_machine.commands import (
     KEYS_PER_REPLY_MAX,
     Batch,
@@ -138,7 +147,10 @@ class Queue(Generic[T]):
     async def stats(self, *, timeout: float | None = None) -> QueueStats:
         """Count the jobs. This reads all that are due, page by page; `timeout` applies to each request."""
         jobs, waiting, claimed, age = self._keys.jobs, 0, 0, None
-        now_ms = await self._settings.clock.now_ms(self._client._deadline(timeout), 0.0)
+        try:
+            now_ms = await self._settings.clock.now_ms(self._client._deadline(timeout), 0.0)
+        except (PermissionDenied, DiskFull):  # reading the cluster's clock is a write
+            now_ms = time.time_ns() // 1_000_000
         async for found in self._scan((jobs, delayed := job_key(jobs, now_ms + 1)), timeout):
             if decode_job(found.value)[1] > now_ms:
                 claimed += 1
