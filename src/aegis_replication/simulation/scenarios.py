@@ -12,6 +12,7 @@ from aegis_replication.simulation.disk_store import DiskStoreRun
 from aegis_replication.simulation.driver import Options, Scenario
 from aegis_replication.simulation.instances.scenario import InstanceRun
 from aegis_replication.simulation.objects.scenario import ObjectRun
+from aegis_replication.simulation.queues.scenario import make_queue_run
 from aegis_replication.simulation.replication import ReplicationRun
 from aegis_replication.simulation.shards.ranges import RangeRun
 from aegis_replication.simulation.shards.replication_factor import ReplicationFactorRun
@@ -61,6 +62,7 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
         shards_min=2,
         shards_default=3,
     ),
+    "queue": Scenario("producers and workers of queues, on both stores", make_queue_run, shards_min=2, shards_default=3),
     "crdt": Scenario("replicated objects on a lossy network", ObjectRun),
 }
 
