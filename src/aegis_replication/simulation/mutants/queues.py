@@ -1,0 +1,49 @@
+"""Mutants of claims, and of the leader's waiting for jobs."""
+
+from math import inf
+from typing import Any
+
+from aegis_replication._core.replica.claims import Claims
+from aegis_replication.simulation.mutants.mutant import MutantGroup, around, instead
+from aegis_replication.state_machine import queues
+from aegis_replication.state_machine.queues import JobScan
+
+bugs = MutantGroup(scenario="queue")
+
+bugs.add("job_claimed_early", "a delayed job is claimed at once", instead(queues, "due_ms_of", lambda prefix, key: 0))
+bugs.add(
+    "job_claimed_twice",
+    "a job is claimed while another claim lasts",
+    around(queues, "decode_job", lambda decode, value: (decode(value)[0], 0, decode(value)[2])),
+)
+bugs.add(
+    "jobs_out_of_order",
+    "a claim returns the latest of its jobs first",
+    around(JobScan, "take", lambda take, scan, count: take(scan, count)[::-1]),
+)
+bugs.add(
+    "new_job_wakes_nobody",
+    "the leader doesn't look at a queue after a write",
+    instead(Claims, "_on_written", lambda claims, version, changes: None),
+)
+
+
+@bugs.around(JobScan, "take")
+def locked_job_claimed(take: Any, scan: JobScan, count: int) -> Any:
+    """A claim takes a job that a prepared transaction has locked."""
+    scan._is_locked = lambda key: False
+    return take(scan, count)
+
+
+@bugs.around(JobScan, "take")
+def due_job_wakes_nobody(take: Any, scan: JobScan, count: int) -> Any:
+    """The leader sets no timer for a delayed job."""
+    jobs, scan.due_ms = take(scan, count), inf
+    return jobs
+
+
+@bugs.around(Claims, "_assign")
+def lapsed_job_overlooked(assign: Any, claims: Claims, jobs: Any, stamp_ms: int, replies: Any) -> Any:
+    """The leader doesn't return to a job whose claim has lapsed."""
+    jobs.lapse_ms = inf
+    return assign(claims, jobs, stamp_ms, replies)
