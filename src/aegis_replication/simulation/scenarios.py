@@ -62,7 +62,7 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
         shards_min=2,
         shards_default=3,
     ),
-    "queue": Scenario("producers and workers of queues, on both stores", make_queue_run, shards_min=2, shards_default=3),
+    "queue": Scenario("producers and workers of queues", make_queue_run, shards_min=2, shards_default=2),
     "crdt": Scenario("replicated objects on a lossy network", ObjectRun),
 }
 
