@@ -1,4 +1,4 @@
-"""The reference model of a shard with queues. It follows the documented layout of jobs, without the production codec."""
+"""The reference model of a shard with queues. It parses jobs without the production codec."""
 
 from typing import Any, ClassVar, Final
 
