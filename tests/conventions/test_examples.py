@@ -22,6 +22,7 @@ LAST = {
     "offline_cart.py": "merged, the laptop: ['tea', 'eggs', 'bread', 'honey']",
     "typed_orders.py": "revenue: teapot 39.80",
     "directory.py": "after a move, York has 4 and Leeds 2",
+    "outbox.py": "to bob, attempt 2: Your cup is on its way.",
     "levels.py": "one node's answer, perhaps old: hello again",
     "secure_cluster.py": "after the renewal alice counts: 2",
     "sharded_accounts.py": "each deposit was counted once: True",

@@ -1,0 +1,113 @@
+"""`aegis queue` lists queues, and shows, retries and purges dead letters."""
+
+import io
+import sys
+from typing import Any
+
+import pytest
+
+from aegis_replication import sync
+
+
+def add_dead_letter(db: sync.Client, id: str, value: bytes = b"v", error: str = "refused", **options: Any) -> None:
+    queue = db.queue("mail", bytes, attempts=1, **options)
+    queue.put(value, id=id)
+    with queue.get():
+        raise ConnectionError(error)
+
+
+def dead_ids(aegis: Any, *words: str) -> list[str]:
+    return sorted(row["id"] for row in aegis("queue", "dead", "mail", "-o", "json", *words).json)
+
+
+@pytest.mark.parametrize("served", [None, 4], indirect=True)
+def test_list_counts_the_waiting_claimed_and_dead_jobs_of_each_queue(aegis: Any, served: sync.Client) -> None:
+    assert aegis("queue", "list", "-o", "json").json == []
+    add_dead_letter(served, "a")
+    mail = served.queue("mail", bytes, visibility=3600)
+    for _ in range(5):
+        mail.put(b"v")
+    assert all([mail.get(), mail.get()])
+    served.queue("reports", int).put(1)
+
+    rows, table = aegis("queue", "list", "-o", "json").json, aegis("queue").out
+
+    assert all(row.pop("oldest_age_s") >= 0 for row in rows)
+    assert rows == [
+        {"queue": "mail", "waiting": 3, "claimed": 2, "dead": 1},
+        {"queue": "reports", "waiting": 1, "claimed": 0, "dead": 0},
+    ]
+    assert table.splitlines()[1].split()[:4] == ["mail", "3", "2", "1"]
+
+
+def test_dead_escapes_and_shortens_in_a_table_but_not_in_json(aegis: Any, served: sync.Client) -> None:
+    error = "\x1b[2J\n[bold]" + "x" * 200
+    add_dead_letter(served, "a\x1b", b"\xff\x1b", error)
+
+    table, [row] = aegis("queue", "dead", "mail").out, aegis("queue", "dead", "mail", "-o", "json").json
+
+    assert (len(table.splitlines()), "\x1b" in table, "[bold]" in table, "x…" in table) == (2, False, True, True)
+    assert row == {"id": "a\x1b", "attempts": 1, "error": f"ConnectionError: {error}", "value_base64": "/xs="}
+
+
+def test_retry_requeues_one_dead_letter_or_all(aegis: Any, served: sync.Client) -> None:
+    for id in "abc":
+        add_dead_letter(served, id)
+
+    one = aegis("queue", "retry", "mail", "--id", "b", "-o", "json")
+
+    assert (one.json, dead_ids(aegis)) == ({"queue": "mail", "retried_jobs": 1}, ["a", "c"])
+    job = served.queue("mail", bytes).get()
+    assert (job.id, job.value, job.attempt) == ("b", b"v", 1)
+    assert aegis("queue", "retry", "mail") == (0, "", "aegis: retried 2 dead letters of queue 'mail'\n")
+    assert served.queue("mail", bytes).stats().waiting == 2
+
+
+def test_purge_deletes_only_dead_letters_and_only_after_confirmation(
+    aegis: Any, served: sync.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for id in "abc":
+        add_dead_letter(served, id)
+    served.queue("mail", bytes).put(b"waiting")
+    monkeypatch.setattr(sys, "stdin", io.StringIO("no\nmail\n"))
+
+    assert "add --yes" in aegis("queue", "purge", "mail").err
+    monkeypatch.setattr(sys.stdin, "isatty", lambda: True)
+    assert (aegis("queue", "purge", "mail").code, dead_ids(aegis)) == (2, ["a", "b", "c"])
+    assert (aegis("queue", "purge", "mail", "--id", "a").code, dead_ids(aegis)) == (0, ["b", "c"])
+    assert aegis("queue", "purge", "mail", "--yes", "-o", "json").json == {"queue": "mail", "purged_jobs": 2}
+
+    stats = served.queue("mail", bytes).stats()
+    assert (stats.waiting, stats.dead) == (1, 0)
+
+
+@pytest.mark.parametrize("words", [("retry",), ("purge", "--yes")])
+def test_unknown_or_empty_id_changes_nothing(aegis: Any, served: sync.Client, words: tuple[str, ...]) -> None:
+    add_dead_letter(served, "ab")
+
+    unknown, empty = (aegis("queue", *words, "mail", "--id", id) for id in ("a", ""))
+
+    assert (unknown.code, empty.code, dead_ids(aegis)) == (4, 2, ["ab"])
+    assert "has no dead letter 'a'" in unknown.err
+
+
+def test_root_selects_the_queues_under_another_prefix(aegis: Any, served: sync.Client) -> None:
+    root = ("--root", "shop/queues")
+    for id in "ab":
+        add_dead_letter(served, id, root="shop/queues")
+
+    assert (aegis("queue", "-o", "json").json, dead_ids(aegis), dead_ids(aegis, *root)) == ([], [], ["a", "b"])
+    assert aegis("queue", "retry", "mail", "--id", "a", *root).code == 0
+    assert aegis("queue", "purge", "mail", "--yes", *root).code == 0
+    assert [(row["waiting"], row["dead"]) for row in aegis("queue", "-o", "json", *root).json] == [(1, 0)]
+
+
+def test_read_role_inspects_queues_but_cannot_change_them(
+    aegis: Any, served: sync.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    add_dead_letter(served, "a")
+    served.add_user("root", "admin")
+    monkeypatch.setenv("AEGIS_TOKEN", served.add_user("viewer", "read", prefix="queues/"))
+
+    assert (aegis("queue", "retry", "mail").code, aegis("queue", "purge", "mail", "--yes").code) == (8, 8)
+    assert (aegis("queue", "-o", "json").json[0]["dead"], dead_ids(aegis)) == (1, ["a"])
