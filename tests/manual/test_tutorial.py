@@ -43,7 +43,7 @@ def test_tutorial_works_as_shown(project):
     api = next(command for command, _ in steps if command.startswith("api()"))
 
     def expect(command: str, shown: str) -> None:
-        """Run a command until it prints `shown`. The scheduler, mirrors and expiry act asynchronously."""
+        """Run a command until it prints `shown`. Shipping, mirrors and expiry act asynchronously."""
         until(f"{command} prints {shown!r}", lambda: project.run(f"{api}\n{command}").stdout == shown)
 
     demo_log = project.start(f"{start_demo} --port {demo_port}")
@@ -61,12 +61,12 @@ def test_tutorial_works_as_shown(project):
         else:
             project.run(command).check_returncode()
 
-    # The page's claims that it shows no command for: the other worker takes over, and no quorum gives 503.
-    scheduler = int(re.search(r"worker (\d+)", project.run("aegis kv list locks/").stdout)[1])
-    assert f"[{scheduler}]" in service_log()
-    os.kill(scheduler, signal.SIGKILL)
-    project.run("aegis kv put unshipped/ada/9 true").check_returncode()
-    expect("aegis kv get shipped", "4\n")
+    # The page's claims that it shows no command for: shipping outlives a worker, and no quorum gives 503.
+    os.kill(int(re.search(r"Started server process \[(\d+)\]", service_log())[1]), signal.SIGKILL)
+    project.run("aegis kv put stock/teapot 1 && aegis kv put settings/login_seconds 3600").check_returncode()
+    order = """api PUT /orders/6 '{"item": "teapot", "quantity": 1}'"""
+    expect(f"api POST /login/ada; {order}", '"hello, ada"\n"placed"\n')
+    expect("aegis kv get shipped/teapot", "11\n")
     project.run("aegis demo kill n1 && aegis demo kill n2").check_returncode()
     expect("api POST /login/ada", '{"detail":"try again"}\n')
     assert len(steps) > 15
