@@ -181,8 +181,8 @@ async def test_shards_stay_linearizable_while_a_node_is_replaced(tmp_path, kind,
 
 @pytest.mark.usefixtures("all_nodes_copied")
 @pytest.mark.long
-@pytest.mark.parametrize(("workload", "shards"), [("watch", 2), ("lock", None)])
-async def test_watches_and_locks_hold_while_nodes_and_clients_are_killed_and_paused(tmp_path, workload, shards):
+@pytest.mark.parametrize(("workload", "shards"), [("watch", 2), ("lock", None), ("queue", 2)])
+async def test_coordination_holds_while_nodes_and_clients_are_killed_and_paused(tmp_path, workload, shards):
     schedule = [Fault("pause", 0.5, 1.0, 0, 2, True), Fault("kill", 2.0, 0.2, 0, 2, True, "one")]
     options = {"workload": workload, "shards": shards, "clients": 3, "keys": 3}
     plan = VerifyPlan(seconds=3.0, faults=("kill", "pause"), seed=SEED, **options)

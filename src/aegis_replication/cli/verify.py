@@ -36,7 +36,7 @@ app = App(
 )
 
 
-_DEFAULT_KEY_COUNTS = {"register": 5, "bank": 20, "append": 8, "crdt": 2, "watch": 12, "lock": 3}
+_DEFAULT_KEY_COUNTS = {"register": 5, "bank": 20, "append": 8, "crdt": 2, "watch": 12, "lock": 3, "queue": 2}
 
 
 @app.default
@@ -44,7 +44,7 @@ def verify(
     *,
     local: int = 3,
     shards: int | None = None,
-    workload: Literal["register", "bank", "append", "crdt", "watch", "lock"] = "register",
+    workload: Literal["register", "bank", "append", "crdt", "watch", "lock", "queue"] = "register",
     seconds: float = 60.0,
     faults: str = "kill,pause,partition",
     seed: int = 0,
@@ -73,7 +73,8 @@ def verify(
     workload
         The client workload. register: get, put, cas and increment on a few keys. bank: transactions that transfer money
         between accounts or sum all accounts. append: transactions and snapshot reads on lists stored as key ranges.
-        crdt: updates of a counter and a set on varying nodes.
+        crdt: updates of a counter and a set on varying nodes. watch, lock and queue: watchers, lock holders or queue
+        workers in processes that are also killed and paused.
     seconds
         The duration of the workload in seconds.
     faults
@@ -89,7 +90,7 @@ def verify(
     clients
         The number of clients. Each sends one request at a time.
     keys
-        The number of registers, accounts or lists. Default: 5 registers, 20 accounts or 8 lists.
+        The number of registers, accounts, lists or queues. Default: 5 registers, 20 accounts, 8 lists or 2 queues.
     history
         Write all requests and responses to this file, as JSON Lines.
     check

@@ -28,7 +28,7 @@ _TTL_SECONDS_MAX: Final = 0.2
 
 
 class WorkloadSetup(NamedTuple):
-    """The parameters of one run of a watch or lock workload."""
+    """The parameters of one run of a watch, lock or queue workload."""
 
     url: str
     directory: Path  # for the workers' logs

@@ -28,6 +28,7 @@ from aegis_replication._tools.verify.judgement import LinearizabilityResult, che
 from aegis_replication._tools.verify.nemesis import Nemesis
 from aegis_replication._tools.verify.objects import UNSUPPORTED_FAULTS, ObjectClient, ObjectOutcomes
 from aegis_replication._tools.verify.plan import KINDS, NODES_MIN_BY_FAULT, Fault, draw_faults
+from aegis_replication._tools.verify.queues import QueueWorkload
 from aegis_replication._tools.verify.register import TIMEOUT_SECONDS, RegisterClient
 from aegis_replication._tools.verify.stalls import explain_longest_stall
 from aegis_replication.errors import InvalidArgument, Unavailable
@@ -60,7 +61,7 @@ class VerifyPlan(msgspec.Struct, frozen=True, kw_only=True):
     loop: str = "auto"
     transport: TransportKind = "tcp"
     store: StoreKind = "auto"
-    workload: str = "register"  # or "bank", "append", "crdt", "watch" or "lock"
+    workload: str = "register"  # or "bank", "append", "crdt", "watch", "lock" or "queue"
     shards: int | None = None
 
 
@@ -157,11 +158,11 @@ class ObjectReport(Report, frozen=True, kw_only=True):
 
 
 class CoordinationReport(Report, frozen=True, kw_only=True):
-    """The results common to the watch and lock workloads."""
+    """The results common to the watch, lock and queue workloads."""
 
-    operations: int  # writes of a key; or acquisitions and fenced writes
+    operations: int  # writes of a key; acquisitions and fenced writes; or puts and deliveries
     violations: int
-    clients_paused: int  # watchers or holders
+    clients_paused: int  # watchers, holders or consumers
     clients_killed: int
 
     @property
@@ -186,9 +187,18 @@ class LockReport(CoordinationReport, frozen=True, kw_only=True):
     writes_fenced_off: int  # of former holders
 
 
+class QueueReport(CoordinationReport, frozen=True, kw_only=True):
+    """The results of the queue workload."""
+
+    jobs_accepted: int
+    deliveries: int
+    acks_refused: int  # acknowledgements and retries without effect, mostly because the claim was taken over
+
+
 _COORDINATION_WORKLOADS: Final[dict[str, tuple[Callable[[WorkloadSetup], Workload[Any]], type[CoordinationReport]]]] = {
     "watch": (WatchWorkload, WatchReport),
     "lock": (LockWorkload, LockReport),
+    "queue": (QueueWorkload, QueueReport),
 }
 
 
@@ -439,7 +449,7 @@ class _Run:
         )
 
     def coordination_report(self, workload: Workload[Any], not_live: str) -> CoordinationReport:
-        """Return the report of the watch or the lock workload."""
+        """Return the report of the watch, lock or queue workload."""
         violations = workload.violations()
         return _COORDINATION_WORKLOADS[self.plan.workload][1](
             violations=len(violations),
