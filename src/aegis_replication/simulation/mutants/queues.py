@@ -47,3 +47,11 @@ def lapsed_job_overlooked(assign: Any, claims: Claims, jobs: Any, stamp_ms: int,
     """The leader doesn't return to a job whose claim has lapsed."""
     jobs.lapse_ms = inf
     return assign(claims, jobs, stamp_ms, replies)
+
+
+@bugs.around(Claims, "_log")
+def first_job_overtaken(log: Any, claims: Claims, jobs: Any, name: object, start: bytes, replies: Any) -> None:
+    """The leader starts a claim after its first job if another one is available."""
+    machine = claims._machine
+    later = JobScan(machine, jobs.prefix, start + b"\0", jobs.end, machine.now_ms).take(1)
+    log(claims, jobs, name, later[0][0] if later else start, replies)

@@ -4,14 +4,18 @@ from typing import Any, ClassVar, Final
 
 import msgspec
 
+from aegis_replication.errors import InvariantBroken
 from aegis_replication.simulation.checkers.model import Answer
-from aegis_replication.simulation.checkers.transactions import _Body
+from aegis_replication.simulation.checkers.transactions import TransactionLedger, _Body
 from aegis_replication.simulation.coordination.model import CoordinationModel
 from aegis_replication.state_machine import commands
 from aegis_replication.state_machine.queues import Claim
 
 _ATTEMPT: Final = slice(1, 5)
 _CLAIMED_UNTIL: Final = slice(5, 13)
+
+_OVERTAKEN_MS_MAX: Final = 400
+"""The leader chooses a claim's `start` before the entry is applied, so it may miss a job that has just appeared."""
 
 _decode = msgspec.msgpack.Decoder(list[tuple[bytes, int, int, _Body | Claim]]).decode
 
@@ -20,6 +24,10 @@ class QueueModel(CoordinationModel):
     """A model that also predicts the result of each Claim."""
 
     promise: ClassVar[str] = "a claim takes the first available jobs"
+
+    def __init__(self, ledger: TransactionLedger, sessions_max: int, idle_ms: int) -> None:
+        super().__init__(ledger, sessions_max, idle_ms)
+        self._overtaken_ms: dict[tuple[bytes, int], int] = {}  # when a claim first skipped a job, by key and version
 
     def decode(self, payload: memoryview) -> list[tuple[bytes, int, int, Any]]:
         """Return the commands of an entry."""
@@ -47,5 +55,19 @@ class QueueModel(CoordinationModel):
             value[_ATTEMPT] = (int.from_bytes(value[_ATTEMPT], "big") + 1).to_bytes(4, "big")
             value[_CLAIMED_UNTIL] = (self._now_ms + body.visibility_ms).to_bytes(8, "big")
             puts.append(commands.Put(key, bytes(value)))
+        if puts:
+            self._check_overtaken(msgspec.structs.replace(body, start=body.prefix, end=body.start))
         self._write(commands.batch(puts))
         return [self._now_ms, [[put.key, *self.items[put.key]] for put in puts]]
+
+    def _check_overtaken(self, skipped: Claim) -> None:
+        """Raise InvariantBroken if claims keep skipping an available job in the range of `skipped`."""
+        for key in self.available_jobs(skipped):
+            since_ms = self._overtaken_ms.setdefault((key, self.items[key][1]), self._now_ms)
+            if self._now_ms > since_ms + _OVERTAKEN_MS_MAX:
+                raise InvariantBroken("jobs are claimed in order", f"claims have skipped {key!r} since {since_ms}")
+
+    def _resolve_transaction(self, transaction: bytes, is_committed: bool) -> bool:
+        """End a transaction. The leader may take a moment to return to the jobs that it has unlocked."""
+        self._overtaken_ms = {job: ms for job, ms in self._overtaken_ms.items() if not self._is_locked(job[0])}
+        return super()._resolve_transaction(transaction, is_committed)
