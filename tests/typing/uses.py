@@ -23,6 +23,11 @@ async def options(level: aegis.ReadLevel) -> None:
         assert_type(cluster.client(), aegis.Client)
 
 
+async def queues(db: aegis.Client, blocking: sync.Client) -> None:
+    assert_type(await db.queue("orders", Order).get(), aegis.Job[Order] | None)
+    assert_type([job.value for job in blocking.queue("orders", Order)], list[Order])
+
+
 async def typed_keys(db: aegis.Client, blocking: sync.Client) -> None:
     lines = db.collection("lines/", Order, key=tuple[str, int])
     assert_type(lines, aegis.Collection[Order, tuple[str, int]])

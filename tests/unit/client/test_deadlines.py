@@ -50,6 +50,7 @@ READS: Calls = {
     "Client.instance query": lambda c: c.db.instance(Notes, c.key, **c.options).read(""),
     "Client.instance query sent twice": lambda c: c.db.instance(NewForms, c.key, **c.options).total(NewForm()),
     "Client.crdts": lambda c: c.db.crdts(**c.options),
+    "Client.queues": lambda c: c.db.queues(**c.options),
     "Client.shard_map": lambda c: c.db.shard_map(**c.options),
     "Client.shard_of": lambda c: c.db.shard_of(c.key, **c.options),
     "Client.manage": lambda c: c.db.manage(Describe(), **c.options) if c.is_sharded else asyncio.sleep(0),

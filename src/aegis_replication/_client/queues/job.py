@@ -9,13 +9,14 @@ from typing import Any, Final, Generic, Self
 
 from msgspec.structs import replace
 
-from aegis_replication._client.arguments import Write, deadline_in, seconds_until
+from aegis_replication._client.arguments import Attempt, Write, deadline_in, seconds_until
 from aegis_replication._client.collections.codecs import T
 from aegis_replication._client.guards import Ttl, ttl_ms_of
 from aegis_replication._client.outcomes import settled_as
 from aegis_replication._client.queues.claimer import OUTAGE
 from aegis_replication._client.queues.layout import parse
 from aegis_replication._client.queues.shared import RELEASE_SECONDS, QueueSettings
+from aegis_replication._core.transactions.atomic_commit import TransactionState
 from aegis_replication.errors import (
     AegisError,
     ClaimLost,
@@ -52,6 +53,7 @@ class Job(Generic[T]):
         self._writing = asyncio.Lock()  # held by each write to the key, since an extension changes the version
         self._unsettled: OutcomeUnknown | None = None  # of an extension
         self._timer: asyncio.TimerHandle | None = None  # set during the block
+        self._transaction: Attempt | None = None  # the last one that was told to end the job
         self._is_ended = False
 
     def __repr__(self) -> str:
@@ -87,7 +89,8 @@ class Job(Generic[T]):
         deadline = deadline_in(max(self._queue.visibility_ms / 1000, self._queue.client.timeout))
         if isinstance(error, Exception):
             log.error("%s: attempt %d has failed", self._label, self.attempt, exc_info=error)
-        if self._is_ended:
+        is_pending = self._transaction is not None and self._transaction.state is TransactionState.PREPARING
+        if self._is_ended or (is_pending and error is None):  # a transaction around the block commits after it
             return
         try:
             if error is None:

@@ -265,6 +265,7 @@ class QueueTransaction(Generic[T]):
         if job in commit.jobs:
             raise InvalidArgument(f"this transaction already ends {job._label}: call ack() or retry() once")
         commit.jobs.append(job)
+        job._transaction = transaction
         for each in writes:
             transaction._write(each.key, each.value if isinstance(each, Put) else None)
 
