@@ -189,8 +189,8 @@ sync: install ## write the blocking API, src/aegis_replication/sync/, from the a
 lock: $(LOCK_VENV)/bin/uv ## resolve requirements/*.txt anew, with hashes (LOCK_ARGS=--upgrade for newer versions)
 	$(LOCK) $(LOCK_ARGS) pyproject.toml --extra all --extra test --group dev -o requirements/dev.txt
 	$(LOCK) $(LOCK_ARGS) --group build -c requirements/dev.txt -o requirements/build.txt
-	$(LOCK) $(LOCK_ARGS) --group bench -c requirements/dev.txt -o requirements/bench.txt
 	$(LOCK) $(LOCK_ARGS) --group docs -c requirements/dev.txt -o requirements/docs.txt
+	$(LOCK) $(LOCK_ARGS) --group bench -c requirements/docs.txt -c requirements/dev.txt -o requirements/bench.txt
 	$(LOCK) $(LOCK_ARGS) --group acceptance -c requirements/docs.txt -c requirements/dev.txt -o requirements/acceptance.txt
 	$(LOCK) $(LOCK_ARGS) --group interop -o requirements/interop.txt
 	$(LOCK) $(LOCK_ARGS) --group postgres -c requirements/bench.txt -c requirements/docs.txt -o requirements/postgres.txt
