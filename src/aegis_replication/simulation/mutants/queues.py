@@ -16,16 +16,7 @@ bugs.add(
     "a job is claimed while another claim lasts",
     around(queues, "decode_job", lambda decode, value: (decode(value)[0], 0, decode(value)[2])),
 )
-bugs.add(
-    "jobs_out_of_order",
-    "a claim returns the latest of its jobs first",
-    around(JobScan, "take", lambda take, scan, count: take(scan, count)[::-1]),
-)
-bugs.add(
-    "new_job_wakes_nobody",
-    "the leader doesn't look at a queue after a write",
-    instead(Claims, "_on_written", lambda claims, version, changes: None),
-)
+bugs.add("new_job_wakes_nobody", "the leader ignores writes of jobs", instead(Claims, "_on_written", lambda *_: None))
 
 
 @bugs.around(JobScan, "take")
