@@ -44,7 +44,7 @@ from aegis_replication._client.instances import InstancesClient
 from aegis_replication._client.objects.signatures import Kind
 from aegis_replication._client.queues.layout import ROOT, QueueKeys
 from aegis_replication._client.queues.queue import Queue, queue_names
-from aegis_replication._client.queues.shared import QueueSettings, finish_claims
+from aegis_replication._client.queues.settings import QueueSettings, finish_claims
 from aegis_replication._client.rpc.calls import describe
 from aegis_replication._client.rpc.endpoints import joined_addresses, parse_endpoints
 from aegis_replication._client.rpc.exchange import ASK_SECONDS

@@ -12,7 +12,7 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication import ClaimLost, DeadLetter, LocalCluster, QueueStats
-from aegis_replication._client.queues import shared
+from aegis_replication._client.queues import settings
 from aegis_replication._client.rpc.leadership import Leadership
 from aegis_replication._client.rpc.writer import Writer
 from aegis_replication.shard.catalog import Sharding
@@ -165,7 +165,8 @@ async def test_delay_counts_from_the_clusters_clock_after_it_has_jumped(cluster,
     queue = db.queue("q", str)
     await queue.put("now")
     with patch("aegis_replication._server.node.node.time.time_ns", lambda: int((10**9 + 3600 + now()) * 1e9)):
-        await queue.put("later", delay=60)
+        await asyncio.sleep(9)  # the stamps catch up gradually
+        await queue.put("later", delay=0.5)
 
         assert await drain(queue) == ["now"]
 
@@ -473,7 +474,9 @@ async def test_queue_keeps_its_order_ids_and_waiting_workers_through_splits(clus
     await split(db, keys[4])
 
     assert await queue.put(9, id="5") is None
-    assert await drain(other) == [*range(6)]
+    with recorded_claims() as claims:
+        assert await drain(other) == [*range(6)]
+    assert (keys[2], keys[4]) in [(each.start, each.end) for each in claims]
     waiting = asyncio.create_task(other.get(timeout=20))
     await asyncio.sleep(1)
     await split(db, keys[5])
@@ -484,7 +487,7 @@ async def test_queue_keeps_its_order_ids_and_waiting_workers_through_splits(clus
 
 @story()
 async def test_client_keeps_the_state_of_a_limited_number_of_queues(cluster, db):
-    with patch.object(shared, "SHARED_MAX", 2):
+    with patch.object(settings, "SHARED_MAX", 2):
         for name in "abca":
             await db.queue(name, str).put(name)
 

@@ -15,7 +15,7 @@ from aegis_replication._client.guards import Ttl, ttl_ms_of
 from aegis_replication._client.outcomes import settled_as
 from aegis_replication._client.queues.claimer import OUTAGE
 from aegis_replication._client.queues.layout import parse
-from aegis_replication._client.queues.shared import RELEASE_SECONDS, QueueSettings
+from aegis_replication._client.queues.settings import RELEASE_SECONDS, QueueSettings
 from aegis_replication._core.transactions.atomic_commit import TransactionState
 from aegis_replication.errors import (
     AegisError,
@@ -27,7 +27,7 @@ from aegis_replication.errors import (
     Unavailable,
     readable,
 )
-from aegis_replication.state_machine.commands import Batch, BatchResult, CompareAndSet, Delete, KeyValue, Put
+from aegis_replication.state_machine.commands import Batch, BatchResult, CompareAndSet, Delete, KeyValue, Put, Swap
 
 ERROR_CHARACTERS_MAX: Final = 1_000
 BACKOFF_MS_MAX: Final = 3_600_000
@@ -182,6 +182,9 @@ class Job(Generic[T]):
 
     async def _acquire(self, deadline: float) -> None:
         """Acquire `_writing`, and make sure that `_version` is the current receipt."""
+        if not (self._writing.locked() or self._unsettled):  # the usual case needs no timer
+            await self._writing.acquire()
+            return
         try:
             async with asyncio.timeout_at(deadline):
                 await self._writing.acquire()
@@ -209,7 +212,8 @@ class JobCommit:
                 await job._acquire(deadline)
                 held.append(job)
             deletions = [CompareAndSet(job._key, None, None, job._version) for job in held]
-            batch = Batch((*deletions, *command.operations), command.conditions)
+            is_alone = not (deletions[1:] or command.operations or command.conditions)  # a batch would cost more
+            batch = deletions[0] if is_alone else Batch((*deletions, *command.operations), command.conditions)
             with settled_as(self._note):
                 result = self._note(await self._write(batch, consistency, seconds_until(deadline), name=name))
         except NotEverywhere:  # it is committed
@@ -224,11 +228,11 @@ class JobCommit:
             raise held[position]._lost()
         return replace(result, failed=result.failed - len(held))
 
-    def _note(self, result: BatchResult) -> BatchResult:
-        """Mark the jobs as ended if the batch was applied, and return `result`."""
+    def _note(self, result: BatchResult | Swap) -> BatchResult:
+        """Mark the jobs as ended if the write was applied, and return its result as that of a batch."""
         for job in self.jobs:
             job._is_ended |= result.succeeded
-        return result
+        return BatchResult(result.succeeded, (), None if result else 0) if isinstance(result, Swap) else result
 
 
 def error_text(error: BaseException) -> str:

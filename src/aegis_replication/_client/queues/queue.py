@@ -5,7 +5,7 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Generic, Self
+from typing import Any, Final, Generic, Self
 
 from msgspec.structs import replace
 
@@ -19,7 +19,7 @@ from aegis_replication._client.outcomes import settled_as
 from aegis_replication._client.queues.claimer import OUTAGE, REQUEST_SECONDS_MIN, ClientClosed
 from aegis_replication._client.queues.job import Job, JobCommit, error_text, log
 from aegis_replication._client.queues.layout import SUFFIX_BYTES, Body, names_prefix, parse, span_of
-from aegis_replication._client.queues.shared import QueueSettings
+from aegis_replication._client.queues.settings import QueueSettings
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS
 from aegis_replication._client.sharding.key_router import scan_range
 from aegis_replication._client.transactions.transaction import Transaction
@@ -47,7 +47,7 @@ from aegis_replication.state_machine.commands import (
 )
 from aegis_replication.state_machine.queues import decode_job, due_ms_of, job_key
 
-_REVIVALS_MAX = 64  # concurrent writes of `retry_dead`
+_REVIVALS_MAX: Final = 64  # concurrent writes of `retry_dead`
 
 
 @dataclass(frozen=True)
