@@ -31,11 +31,10 @@ class Mail:
 
 
 @pytest.fixture(autouse=True)
-def wall_clock(monkeypatch):
-    """Make the nodes' wall clock follow virtual time, years away from the client's. A test can set its `offset`."""
-    clock = SimpleNamespace(offset=10**9, time=lambda: clock.offset + now(), time_ns=lambda: int(clock.time() * 1e9))
+def _virtual_wall_clock(monkeypatch):
+    """Make the nodes' wall clock follow virtual time, years away from the client's."""
+    clock = SimpleNamespace(time=lambda: 10**9 + now(), time_ns=lambda: int(clock.time() * 1e9))
     monkeypatch.setattr("aegis_replication._server.node.node.time", SimpleNamespace(**vars(time) | vars(clock)))
-    return clock
 
 
 def story(size=1, layouts=ONE_GROUP):
@@ -161,14 +160,14 @@ async def test_failing_job_is_retried_with_backoff_and_becomes_a_dead_letter(clu
 
 
 @story()
-async def test_delay_counts_from_the_clusters_clock_after_it_has_jumped(cluster, db):
+async def test_delayed_job_is_not_early_if_the_clients_clock_is_slow(cluster, db):
     queue = db.queue("q", str)
-    await queue.put("now")
-    with patch("aegis_replication._server.node.node.time.time_ns", lambda: int((10**9 + 3600 + now()) * 1e9)):
-        await asyncio.sleep(9)  # the stamps catch up gradually
-        await queue.put("later", delay=0.5)
+    with patch("aegis_replication._client.queues.clock._MS_PER_SECOND", 500):
+        await queue.put("now")
+        await asyncio.sleep(9)
+        await queue.put("later", delay=2)
 
-        assert await drain(queue) == ["now"]
+    assert await drain(queue) == ["now"]
 
 
 @story(layouts=LAYOUTS)
