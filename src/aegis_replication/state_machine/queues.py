@@ -85,8 +85,8 @@ class Claim(Message, frozen=True, tag=64):
     def validate(self, limits: KeyValueLimits) -> None:
         """Check the range, the count and the times."""
         limits.check(self.prefix)
-        if not self.prefix <= self.start <= self.end <= (prefix_end(self.prefix) or b""):
-            raise InvalidCommand(f"the range of a claim must lie within its prefix {self.prefix[:100]!r}")
+        if not self.prefix <= self.start < self.end <= (prefix_end(self.prefix) or b""):
+            raise InvalidCommand(f"the range of a claim must be a nonempty part of its prefix {self.prefix[:100]!r}")
         check_between("count", self.count, 0, JOBS_PER_CLAIM_MAX)
         check_between("visibility_ms", self.visibility_ms, min(self.count, 1), TTL_MS_MAX)
         check_between("wait_ms", self.wait_ms, 0, WAIT_MS_MAX)

@@ -496,7 +496,7 @@ async def test_client_keeps_the_state_of_a_limited_number_of_queues(cluster, db)
 @story()
 async def test_invalid_arguments_are_named_and_write_nothing(cluster, db):
     queue = db.queue("q", int)
-    for name, value in [("name", "a}"), ("visibility", 0), ("attempts", 0), ("backoff", -1)]:
+    for name, value in [("name", "a}"), ("name", "x" * 1024), ("visibility", 0), ("attempts", 0), ("backoff", -1)]:
         with pytest.raises(aegis.InvalidArgument, match=f"{name} = "):
             db.queue(**{"name": "q", "kind": int, name: value})
     for name, value in [("delay", -1), ("delay", "1"), ("id", ""), ("id", 7), ("id", "x" * 257), ("timeout", 0)]:
@@ -513,3 +513,17 @@ async def test_invalid_arguments_are_named_and_write_nothing(cluster, db):
         await queue.within(db.transaction()).ack("a")
 
     assert await db.count() == 0
+
+
+@story()
+async def test_worker_pauses_between_claims_that_the_leader_does_not_hold(cluster, db):
+    replica = cluster.nodes[await cluster.wait_leader()].replica()
+    logged = replica.proposals.proposed
+    with patch("aegis_replication._core.replica.claims._HELD_BYTES_MAX", 0):
+        waiting = asyncio.ensure_future(db.queue("q", int).get(timeout=1))
+        while not waiting.done() and replica.proposals.proposed < logged + 100:
+            await db.get("other")
+            await asyncio.wait([waiting], timeout=0.01)
+
+    assert replica.proposals.proposed < logged + 100
+    assert await waiting is None

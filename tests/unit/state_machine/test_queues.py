@@ -106,6 +106,7 @@ def test_a_claim_is_bounded_in_rows_and_bytes():
         Claim(b"q/", b"q", b"q0", 1, 1),
         Claim(b"q/", b"q/", b"q1", 1, 1),
         Claim(b"q/", b"q/b", b"q/a", 1, 1),
+        Claim(b"q/", b"q/", b"q/", 1, 1),  # an empty range needs no role
         Claim(b"q/", b"q/", b"q0", -1, 1),
         Claim(b"q/", b"q/", b"q0", JOBS_PER_CLAIM_MAX + 1, 1),
         Claim(b"q/", b"q/", b"q0", 1, 0),

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from aegis_replication._client.arguments import deadline_in
 from aegis_replication._client.base import ClientBase
 from aegis_replication._client.queues.layout import QueueKeys, parse, span_of
 from aegis_replication._client.rpc.calls import Call, ShardSplit
@@ -142,8 +143,11 @@ class Claimer:
         """Wait in `shard` until it has a job, or the callers' time is up. A round finds and handles any error again."""
         try:
             while (left := self._seconds_left()) > 0:
+                earliest = deadline_in(min(left, RETRY_SECONDS))  # the leader doesn't hold every claim
                 if await self._claim(topology, shard, 1, ceil(min(left * 1000, WAIT_MS_MAX))):
                     break
+                if self._callers:
+                    await asyncio.sleep(earliest - deadline_in(0))
         except AegisError:
             await asyncio.sleep(RETRY_SECONDS)
         finally:

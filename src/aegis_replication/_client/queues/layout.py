@@ -12,6 +12,7 @@ from aegis_replication.state_machine.queues import decode_job, encode_job
 
 ROOT: Final = "queues"
 ID_BYTES_MAX: Final = 256
+NAME_BYTES_MAX: Final = 512  # a leader doesn't hold claims with much longer keys
 SUFFIX_BYTES: Final = 14  # of a job's key: the producer's sequence number (6), and its random name (8)
 
 
@@ -52,8 +53,8 @@ class QueueKeys:
 
     def __init__(self, root: Text, name: Text) -> None:
         tag = text_key(name)
-        if not tag or b"}" in tag:
-            raise InvalidArgument(f"name = {name[:60]!r}: give at least one character, and no closing brace")
+        if not 0 < len(tag) <= NAME_BYTES_MAX or b"}" in tag:
+            raise InvalidArgument(f"name = {name[:60]!r}: give 1 to {NAME_BYTES_MAX} bytes, without a closing brace")
         self.label = f"queue {tag.decode(errors='replace')!r}"
         self.prefix = names_prefix(root) + tag + b"}/"
         self.jobs = self.prefix + b"job/"

@@ -53,6 +53,10 @@ class Claims:
         """Queue, log or refuse a Claim, and return True. Claims ignore reservations."""
         replica, claim = self._replica, command.body
         queue = self.waiters.get(claim.prefix) or _Queue(claim, replica.last_admitted)
+        name, deadline_ms = command[:2] if command.session else caller, replica.now_ms + claim.wait_ms
+        # A client withdraws a claim by sending it again with a count of 0, and expects one reply for both.
+        if name in queue.claims and (earlier := self._remove(queue, name)[0]) != caller:
+            replies.append(reply_with(earlier, wire.DROPPED, "the claim was sent again"))
         is_unusual = len(body) > _HELD_BYTES_MAX or (queue.start, queue.end) != (claim.start, claim.end)
         if is_unusual or not claim.count or has_result(replica.machine, command):
             replica.admit(body, caller, replies)
@@ -63,9 +67,6 @@ class Claims:
                 self._machine.observe(self._on_written)
             self.waiters[claim.prefix], self._changed[queue] = queue, None
             self._prefix_lengths.add(len(claim.prefix))
-            name, deadline_ms = command[:2] if command.session else caller, replica.now_ms + claim.wait_ms
-            if name in queue.claims:
-                replies.append(reply_with(self._remove(queue, name)[0], wire.DROPPED, "the claim was sent again"))
             queue.claims[name] = caller, command, deadline_ms
             self._claim_count += 1
             # An earlier attempt of this claim may be in the entries up to the barrier.

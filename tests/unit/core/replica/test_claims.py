@@ -216,6 +216,18 @@ def test_a_retried_claim_replaces_its_waiting_attempt(cluster):
     assert (cluster.answer(first)[0], cluster.jobs(second)) == (wire.DROPPED, [1])
 
 
+def test_a_withdrawn_claim_is_not_offered_the_next_job(cluster):
+    waiter = cluster.do(claim())
+    for sequence in range(1, 21):
+        cluster.do(claim(), sequence)
+        cluster.do(claim(0, wait_ms=0), sequence)
+    logged = cluster.logged
+
+    cluster.do(job(1))
+
+    assert (cluster.jobs(waiter), cluster.logged) == ([1], logged + 2)
+
+
 async def test_a_waiter_whose_connection_has_closed_takes_no_job():
     async with LocalCluster(1) as local:
         db, leaving = local.client(), local.client()
