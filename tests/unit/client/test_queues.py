@@ -278,7 +278,7 @@ async def test_job_is_acknowledged_after_an_extension_of_unknown_outcome(cluster
 
 @story()
 async def test_abandoned_and_undecodable_jobs_become_dead_letters_and_block_no_other(cluster, db):
-    queue = db.queue("q", int, visibility=1, attempts=2)
+    queue = db.queue("q", int, visibility=1, attempts=2, backoff=0)
     await queue.put(1, id="killer")
     assert [(await queue.get()).attempt for _ in range(2)] == [1, 2]
     await db.queue("q", str).put("text", id="other type")
@@ -290,7 +290,18 @@ async def test_abandoned_and_undecodable_jobs_become_dead_letters_and_block_no_o
     foreign, killer, other = [each async for each in queue.dead_letters()]
     assert (killer.value, killer.attempts, other.value, foreign.value) == (1, 2, b'"text"', b"no job")
     assert "attempt 2 was not finished" in killer.error
-    assert "can't be decoded" in other.error
+    assert (other.attempts, other.error[:32]) == (2, "it can't be decoded: FieldError:")
+
+
+@story()
+async def test_job_that_an_old_worker_cannot_decode_is_retried_for_a_new_worker(cluster, db):
+    old, new = db.queue("q", str), db.queue("q", Mail)
+    await new.put(Mail("ada"))
+
+    assert await old.get(timeout=0) is None
+    job = await new.get(timeout=5)
+
+    assert (job.value, job.attempt) == (Mail("ada"), 2)
 
 
 @story(layouts={"small values": {"value_bytes": 1024}})
@@ -325,6 +336,7 @@ async def test_stats_and_names_describe_each_queue_also_to_a_reader(cluster, db)
         await db.queue(name, int).put(1)
     await db.queue("a", int).put(1, delay=100)
     await db.queue("z", int, root="other/").put(1)
+    await db.put("queues/{}/x", "no queue")
     await db.queue("a", int).get()
     await asyncio.sleep(5)
 

@@ -237,4 +237,5 @@ class JobCommit:
 
 def error_text(error: BaseException) -> str:
     """Return the type and message of `error`, as a job records them."""
-    return readable("".join(format_exception_only(error)).strip())[:ERROR_CHARACTERS_MAX]
+    text = "".join(format_exception_only(error)).strip().removeprefix(f"{type(error).__module__}.")
+    return readable(text)[:ERROR_CHARACTERS_MAX]

@@ -108,19 +108,20 @@ class Queue(Generic[T]):
         deadline = deadline_in(seconds) if seconds else None
         while claimed := await self._settings.claimer.get(seconds_until(deadline) if deadline else seconds):
             job: Job[T] = Job(self._settings, claimed)
-            attempts, error = job.attempt - 1, f"attempt {job.attempt - 1} was not finished: its worker stopped or hung"
-            if attempts >= self._settings.attempts:
+            error = f"attempt {job.attempt - 1} was not finished: its worker stopped or hung"
+            if is_spent := job.attempt > self._settings.attempts:
                 error += f"; before that: {job._body.error}" * bool(job._body.error)
             else:
                 try:
                     job.value = self._schema.decode(self._keys.prefix, job._body.data)
                     return job
-                except InvalidValue as invalid:
-                    attempts, error = job.attempt, f"it can't be decoded: {error_text(invalid.__cause__ or invalid)}"
-            log.error("%s becomes a dead letter: %s", job._label, error)
+                except InvalidValue as invalid:  # a worker of another version may be able to decode it
+                    error = f"it can't be decoded: {error_text(invalid.__cause__ or invalid)}"
+            log.error("%s %s: %s", job._label, "becomes a dead letter" if is_spent else "has failed", error)
             limit = self._client._deadline(deadline and max(seconds_until(deadline), REQUEST_SECONDS_MIN))
             with suppress(ClaimLost, *OUTAGE):  # the next worker tries again
-                await job._end(job._burial(error, attempts), limit)
+                writes = job._burial(error, job.attempt - 1) if is_spent else await job._retrial(error, None, limit)
+                await job._end(writes, limit)
             if deadline and deadline <= deadline_in(0):
                 break
         return None
@@ -275,6 +276,6 @@ async def queue_names(client: ClientBase, root: Text, deadline: float) -> list[s
     names, (start, end) = list[str](), span_of(prefix := names_prefix(root))
     while items := (await client._read(Range(start, end, 1), None, seconds_until(deadline))).items:
         name, separator, _ = items[0].key.removeprefix(prefix).partition(b"}/")
-        names += [name.decode(errors="replace")] if separator else []
+        names += [name.decode(errors="replace")] if name and separator else []
         start = prefix + name + (b"}0" if separator else b"\0")
     return sorted(names)
