@@ -1,6 +1,7 @@
 """The commands of `aegis queue`."""
 
 from collections.abc import Awaitable, Callable
+from types import SimpleNamespace
 from typing import Annotated
 
 from cyclopts import App, Parameter
@@ -45,7 +46,8 @@ def dead(name: Name, /, *, root: Root = "queues", options: ClientOptions = CLIEN
     """Show a queue's dead letters with their last errors. The table shortens values and errors; JSON doesn't."""
 
     async def read(db: Client) -> list[Row]:
-        queue: Queue[bytes] = db.queue(name, bytes, root=root)
+        as_stored = SimpleNamespace(encode=bytes, decode=bytes)  # the JSON codec would read a string as base64
+        queue: Queue[bytes] = db.queue(name, bytes, codec=as_stored, root=root)
         return [row_of(letter) async for letter in queue.dead_letters()]
 
     def row_of(letter: DeadLetter[bytes]) -> Row:

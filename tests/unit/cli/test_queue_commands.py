@@ -2,6 +2,7 @@
 
 import io
 import sys
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -42,12 +43,20 @@ def test_list_counts_the_waiting_claimed_and_dead_jobs_of_each_queue(aegis: Any,
 
 def test_dead_escapes_and_shortens_in_a_table_but_not_in_json(aegis: Any, served: sync.Client) -> None:
     error = "\x1b[2J\n[bold]" + "x" * 200
-    add_dead_letter(served, "a\x1b", b"\xff\x1b", error)
+    add_dead_letter(served, "a\x1b", b"\xff\x1b", error, codec=SimpleNamespace(encode=bytes, decode=bytes))
 
     table, [row] = aegis("queue", "dead", "mail").out, aegis("queue", "dead", "mail", "-o", "json").json
 
     assert (len(table.splitlines()), "\x1b" in table, "[bold]" in table, "x…" in table) == (2, False, True, True)
     assert row == {"id": "a\x1b", "attempts": 1, "error": f"ConnectionError: {error}", "value_base64": "/xs="}
+
+
+def test_dead_shows_a_string_that_is_valid_base64_as_stored(aegis: Any, served: sync.Client) -> None:
+    queue = served.queue("mail", str, attempts=1)
+    queue.put("mail")
+    queue.get().retry()
+
+    assert aegis("queue", "dead", "mail", "-o", "json").json[0]["value"] == '"mail"'
 
 
 def test_retry_requeues_one_dead_letter_or_all(aegis: Any, served: sync.Client) -> None:
