@@ -539,3 +539,14 @@ async def test_worker_pauses_between_claims_that_the_leader_does_not_hold(cluste
 
     assert replica.proposals.proposed < logged + 100
     assert await waiting is None
+
+
+@story(layouts=RANGES)
+async def test_job_stays_due_in_a_shard_that_splits_off_after_the_clock_was_set_back(cluster, db):
+    queue = db.queue("q", int)
+    await queue.put(1)
+    with patch("aegis_replication._server.node.node.time.time_ns", lambda: int((10**9 - 86_400 + now()) * 1e9)):
+        await asyncio.sleep(70)
+        await split(db, b"queues/")
+
+        assert await queue.get(timeout=5)

@@ -206,7 +206,8 @@ class ShardReplica(Replica):
         is_empty = not self.raft.log.last_index and self.raft.leader is None
         if is_empty and self._inherited is None and split_off and split_off.at == self._placement.shard.start:
             self._inherited, self._trimmed = split_off, None if tracked is None else tracked.history.split_off
-            self.snapshots.save_first(first_snapshot(self._placement, split_off), split_off.first_snapshot(), effects)
+            meta = first_snapshot(self._placement, split_off, parent.raft.log.last_stamp)  # time must not go back
+            self.snapshots.save_first(meta, split_off.first_snapshot(), effects)
 
     def on_message(self, source: NodeId, message: Message, effects: Effects) -> None:
         """Handle a peer's message. A leader's snapshot is ignored while the first snapshot is being written."""

@@ -79,12 +79,12 @@ def first_configuration(placement: Placement) -> Configuration | None:
     return None if placement.settled_version else Configuration(placement.settled_voters, placement=1)
 
 
-def first_snapshot(placement: Placement, split_off: SplitOff) -> SnapshotMeta:
+def first_snapshot(placement: Placement, split_off: SplitOff, stamp: int) -> SnapshotMeta:
     """Return the metadata of the snapshot from which a split-off shard starts, in place of a bootstrap entry."""
     configuration = first_configuration(placement)
     assert configuration is not None, f"shard {placement.shard.id} isn't new"
     configuration = replace(configuration, format=split_off.entry_format, needs_lift=split_off.needs_lift)
-    return SnapshotMeta(FIRST_ENTRY.term, FIRST_ENTRY.index, 1, configuration.encode(), FIRST_ENTRY.index)
+    return SnapshotMeta(FIRST_ENTRY.term, FIRST_ENTRY.index, stamp, configuration.encode(), FIRST_ENTRY.index)
 
 
 def shard_peer_info(peer_info: PeerInfo) -> PeerInfo:
