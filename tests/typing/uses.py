@@ -24,6 +24,8 @@ async def options(level: aegis.ReadLevel) -> None:
 
 
 async def queues(db: aegis.Client, blocking: sync.Client) -> None:
+    numbers = db.queue("numbers", int)
+    assert_type(numbers, aegis.Queue[int])
     assert_type(await db.queue("orders", Order).get(), aegis.Job[Order] | None)
     assert_type([job.value for job in blocking.queue("orders", Order)], list[Order])
 

@@ -573,17 +573,41 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
 
     # --- queues ---
 
+    @overload
     def queue(
         self,
         name: Text,
-        kind: type[T] | Any,
+        kind: type[T],
         *,
         visibility: Ttl = 30,
         attempts: int = 5,
         backoff: Ttl = 1,
         codec: Codec[T] | None = None,
         root: Text = ROOT,
-    ) -> Queue[T]:
+    ) -> Queue[T]: ...
+    @overload
+    def queue(
+        self,
+        name: Text,
+        kind: object,
+        *,
+        visibility: Ttl = 30,
+        attempts: int = 5,
+        backoff: Ttl = 1,
+        codec: Codec[Any] | None = None,
+        root: Text = ROOT,
+    ) -> Queue[Any]: ...
+    def queue(
+        self,
+        name: Text,
+        kind: object,
+        *,
+        visibility: Ttl = 30,
+        attempts: int = 5,
+        backoff: Ttl = 1,
+        codec: Codec[Any] | None = None,
+        root: Text = ROOT,
+    ) -> Queue[Any]:
         """Return the work queue `name`, whose keys begin with `root`. `kind` and `codec` are those of `collection`.
 
         A job is delivered again if its worker neither ends nor extends the claim for `visibility` seconds. A failed job

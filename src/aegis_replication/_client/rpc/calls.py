@@ -259,7 +259,9 @@ def final_error(status: int, body: bytes) -> AegisError | None:
 
 
 def explain_old_node(error: AegisError, hello: wire.Hello) -> AegisError:
-    """Return `error`, or a clearer one if a node without watches and leases has failed to decode a request."""
+    """Return `error`, or a clearer one if a node of an earlier release has failed to decode a request."""
+    if "key-value machine: Invalid value 64 " in str(error) or "key-value has no command Claim" in str(error):
+        return InvalidCommand(f"queues need entry format 5 on all members: upgrade {hello.node} and all other nodes")
     if hello.features & wire.TRACKS_CHANGES or "key-value machine: Invalid value" not in str(error):
         return error
     return InvalidCommand(
