@@ -174,7 +174,7 @@ print(db.get("n").value)
 
 def test_parents_event_loop_does_not_run_in_a_forked_child(project, db):
     program = """
-from aegis_replication._base.loop_thread import background
+from aegis_replication._base.loop_thread import background_thread
 
 db, parent, ticks = sync.connect(os.environ["AEGIS_ENDPOINTS"], timeout=60), os.getpid(), set()
 
@@ -182,7 +182,7 @@ def tick():
     ticks.add(os.getpid())
     asyncio.get_running_loop().call_later(0.0001, tick)
 
-background().call_function(tick)
+background_thread().call_function(tick)
 db.increment("n")
 if child := os.fork():
     os.waitpid(child, 0)
