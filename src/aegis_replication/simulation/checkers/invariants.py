@@ -135,7 +135,8 @@ class InvariantChecker:
             check_leases(host, change, self.hosts)
 
     def on_durable(self, host: Host, write: LogWrite) -> None:
-        if any(path.startswith(LOG) for path in host.disk.failed):  # a repeated flush would falsely succeed
+        # A repeated flush would falsely succeed. A segment that is still being prepared holds no record.
+        if any(path.startswith(LOG) and not path.endswith("/fill.tmp") for path in host.disk.failed):
             raise InvariantBroken("a failed flush is the last", f"{host.node} goes on with write {write.number}")
         self.durability.model_of(host.node, write.group).settle(write.number)
 
