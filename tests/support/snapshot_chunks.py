@@ -8,7 +8,7 @@ from aegis_replication.errors import CorruptRecord, DiskFull
 from aegis_replication.storage.base import SnapshotStore
 
 UNFLUSHED_BYTES_MAX: Final = 600
-"""How much of a leader's snapshot may wait for a flush. It is little, because the tests' states are small."""
+"""The limit on the unflushed bytes of a received snapshot. It is low, because the tests' states are small."""
 
 
 def read_chunk(snapshots: SnapshotStore, request: ReadChunk) -> ChunkRead:

@@ -69,7 +69,7 @@ class LocalPorts(dict[str, LocalPort]):
 
 
 class NodeParts(msgspec.Struct, frozen=True, kw_only=True):
-    """What a program supplies beside a NodeConfig. The defaults are those of `aegis node start`."""
+    """The objects that a node needs in addition to its NodeConfig. The defaults are those of `aegis node start`."""
 
     storage: StorageLike = None  # None: `node.data`
     state_machine: MachineLike = None  # created anew at each start, unless it is an instance

@@ -381,7 +381,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def _own_entry(self) -> str | None:
-        """This node's address in `cluster.peers`; None if it isn't listed."""
+        """Return this node's address in `cluster.peers`, or None if it isn't listed."""
         return next((peer.address for peer in self.cluster.peers if peer.id == self.node_id), None)
 
     def listening_at(self, *, clients: int, peers: int) -> "NodeConfig":

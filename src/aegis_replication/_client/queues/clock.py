@@ -12,7 +12,7 @@ from aegis_replication.errors import OutcomeUnknown, Unavailable
 from aegis_replication.state_machine.queues import Claim, job_key
 
 REFRESH_SECONDS: Final = 10.0
-_MS_PER_SECOND: Final = 999  # less than any drift, so that a job without a delay is due at once
+_MS_PER_LOOP_SECOND: Final = 999  # deliberately slow, so that a job without a delay is due at once
 
 
 class QueueClock:
@@ -37,10 +37,10 @@ class QueueClock:
                         asked_at = now()
                         claim = Claim(jobs, jobs, jobs + b"\0", 0, 0)
                         read = await self._client._write(claim, "quorum", seconds_until(deadline), name=label)
-                        self._asked_at, self._offset_ms = asked_at, read.now_ms - now() * _MS_PER_SECOND
+                        self._asked_at, self._offset_ms = asked_at, read.now_ms - now() * _MS_PER_LOOP_SECOND
             except (TimeoutError, OutcomeUnknown):
                 raise Unavailable(f"{label}: no reply in time; nothing was written: try again") from None
-        self._latest_ms = max(self._latest_ms, int(self._offset_ms + now() * _MS_PER_SECOND))
+        self._latest_ms = max(self._latest_ms, int(self._offset_ms + now() * _MS_PER_LOOP_SECOND))
         return self._latest_ms
 
     async def new_key(self, delay_ms: int, deadline: float) -> bytes:

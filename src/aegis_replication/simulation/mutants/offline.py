@@ -21,7 +21,7 @@ def survivors_tail_overwritten(found: RecoveredGroup) -> EntryId:
 
 @bugs.around(recovering, "make_configuration")
 def intervention_not_noted(make: Any, *arguments: Any, interventions: Any, **options: Any) -> Configuration:
-    """That a survivor was made the only voter is written nowhere."""
+    """A recovery doesn't record that it made a survivor the only voter."""
     configuration: Configuration = make(*arguments, **options)
     return configuration
 

@@ -27,7 +27,7 @@ bugs = MutantGroup(transactions=True)
 
 @bugs.around(Intents, "hold")
 def reads_not_locked(hold: Any, intents: Intents, intent: Intent, locks: LockSet) -> None:
-    """What a transaction read is validated, and not locked."""
+    """A shard validates the keys that a transaction has read, but does not lock them."""
     locks.read = set()
     hold(intents, intent, locks)
 
