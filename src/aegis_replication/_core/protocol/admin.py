@@ -15,6 +15,7 @@ from aegis_replication._core.consensus.changes import (
     SetAddress,
 )
 from aegis_replication._core.consensus.cluster_settings import ClusterSettings
+from aegis_replication._core.protocol.management import EnableShards
 from aegis_replication.errors import (
     UNDECODABLE,
     AegisError,
@@ -58,7 +59,7 @@ class ChangeSettings(msgspec.Struct, frozen=True, array_like=True, tag="settings
     changes: ClusterSettings
 
 
-AdminRequest: TypeAlias = MemberChange | Members | Transfer | Jointly | SetLease | ChangeSettings
+AdminRequest: TypeAlias = MemberChange | Members | Transfer | Jointly | SetLease | ChangeSettings | EnableShards
 
 
 class MemberRow(msgspec.Struct, frozen=True):

@@ -82,6 +82,23 @@ ManagementRequest: TypeAlias = (
     Describe | SetNodeState | MoveReplica | SplitShard | Rebalance | SetPolicy | SetReplicationFactor
 )
 
+
+class EnableShards(_Request, frozen=True, tag="shards"):
+    """Shard a running cluster. This is an ADMIN request, like a membership change, and returns a ShardingPlan."""
+
+    sharding: Sharding
+    is_dry_run: bool = False
+
+
+class ShardingPlan(msgspec.Struct, frozen=True):
+    """The answer to EnableShards: the change that is committed, or after a dry run, the one that would be."""
+
+    sharding: Sharding  # if `was_sharded`, the settings that the cluster has
+    voters: tuple[NodeId, ...]  # hold the first shard, which has all keys
+    notes: tuple[str, ...] = ()  # for people: what to know before the change
+    was_sharded: bool = False  # whether the cluster was sharded already, so that the request changed nothing
+
+
 # --- the answer; the names of its fields are API --------------------------------------------------------------------
 
 
@@ -173,6 +190,14 @@ def decode_overview(body: bytes) -> ShardOverview:
         return msgspec.msgpack.decode(body, type=ShardOverview)
     except UNDECODABLE as error:
         raise ProtocolError(f"malformed overview of shards: {error}") from None
+
+
+def decode_plan(body: bytes) -> ShardingPlan:
+    """Decode the reply to EnableShards. Raises ProtocolError if it is malformed."""
+    try:
+        return msgspec.msgpack.decode(body, type=ShardingPlan)
+    except UNDECODABLE as error:
+        raise ProtocolError(f"malformed plan for shards: {error}") from None
 
 
 def decode_routes(body: bytes) -> Routes:

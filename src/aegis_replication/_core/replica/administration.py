@@ -19,6 +19,7 @@ from aegis_replication._core.protocol.admin import (
     decode_admin,
     encode_members,
 )
+from aegis_replication._core.protocol.management import EnableShards
 from aegis_replication._core.protocol.replies import Caller, Reply, reply_invalid, reply_refused, reply_with
 from aegis_replication.errors import ChangePending, ChangeRefused, InvalidArgument
 from aegis_replication.log import Entry
@@ -75,6 +76,8 @@ class Administration:
             entry = raft.set_lease(ceil(raft.config.election_timeout_min_ms) if request.is_on else 0)
         elif isinstance(request, ChangeSettings):
             entry = raft.change_settings(request.changes)
+        elif isinstance(request, EnableShards):
+            raise ChangeRefused("this node can't shard a running cluster")
         elif isinstance(request, Jointly):
             entry = raft.propose_change(request.change, joint=True)
         elif not isinstance(request, Members):
