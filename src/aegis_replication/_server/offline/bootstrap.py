@@ -1,4 +1,4 @@
-"""The bootstrap snapshots of a sharded cluster after a restore or a recovery."""
+"""The bootstrap snapshots of a sharded cluster after a restore, a recovery, or the change to shards."""
 
 from collections.abc import Iterable, Mapping
 from typing import Any
@@ -13,10 +13,11 @@ from aegis_replication._core.consensus.configuration import (
     Intervention,
     decode_configuration,
 )
-from aegis_replication._core.sharding.catalog_machine import catalog_of
+from aegis_replication._core.sharding.catalog_machine import catalog_machine, catalog_of
 from aegis_replication.log import SnapshotMeta
-from aegis_replication.shard.catalog import CATALOG_VOTERS, Catalog, CatalogNode, Placement
+from aegis_replication.shard.catalog import CATALOG_VOTERS, FIRST_SHARD, Catalog, CatalogNode, Placement, Sharding
 from aegis_replication.shard.map import Shard
+from aegis_replication.state_machine.sessions import SessionMachine
 from aegis_replication.storage.snapshots import FileSnapshots
 
 
@@ -67,6 +68,34 @@ class ShardBootstrap(msgspec.Struct):
             lease_ms=0,
             origin=self.origin,
         ).requiring_lift()
+
+
+def first_catalog(sharding: Sharding, meta: SnapshotMeta, generation: int = 1) -> SessionMachine:
+    """Return the catalog's machine for a group without shards whose state at `meta` becomes the only shard.
+
+    The shard is settled on the group's voters, with the entry of `meta` committed. The manager splits it later.
+    """
+    members, machine = decode_configuration(meta.configuration), catalog_machine()
+    nodes = {node: CatalogNode(members.incarnations.get(node, 0)) for node in sorted(members.members)}
+    placement = Placement(Shard(FIRST_SHARD, generation=generation, voters=members.voters), ()).settled_at(meta.id)
+    catalog: Any = machine.inner
+    catalog.catalog = Catalog(meta.index, sharding, nodes, {FIRST_SHARD: placement})
+    return machine
+
+
+def first_shard_meta(meta: SnapshotMeta) -> SnapshotMeta:
+    """Return the meta of the shard in `first_catalog`: the group's voters, without what only the home group keeps."""
+    old = decode_configuration(meta.configuration)
+    configuration = Configuration(
+        old.voters,
+        incarnations={node: known for node, known in old.incarnations.items() if node in old.voters},
+        lease_ms=old.lease_ms,
+        format=old.format,
+        origin=old.origin,
+        placement=1,
+        needs_lift=old.needs_lift,
+    )
+    return _with_configuration(meta, configuration)
 
 
 def _with_configuration(meta: SnapshotMeta, configuration: Configuration) -> SnapshotMeta:
