@@ -18,6 +18,9 @@ SPLIT_BYTES_MIN = 1024
 SPLIT_BYTES_MAX = 2**40
 """The bounds of `Sharding.split_bytes`, unless it is 0."""
 
+FIRST_SHARD: GroupId = 2
+"""The lowest shard id. This shard receives all keys of a cluster that had no shards."""
+
 FIRST_ENTRY = EntryId(1, 1)
 """The position of a split-off shard's first snapshot."""
 
@@ -26,7 +29,7 @@ class Sharding(msgspec.Struct, frozen=True, gc=False):
     """The settings of a sharded cluster, given at bootstrap and stored in the catalog."""
 
     strategy: Strategy = "hash"
-    shard_count: int = 16  # of a new cluster; with "range" it begins with one
+    shard_count: int = 16  # the initial number of shards; with "range" a cluster begins with one
     replication_factor: int = 3
     auto_rebalance: bool = True  # whether replicas and leaders are moved for balance; repair doesn't depend on it
     replace_after_ms: int = 300_000  # for how long a node may be silent before its replicas are made anew elsewhere

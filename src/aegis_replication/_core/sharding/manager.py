@@ -119,7 +119,7 @@ class Manager:
         if self._revise(noted, effects) or self._answer_requests(effects):
             return True
         self._due_ms = home.now_ms + self._node_reports.period_ms
-        planned = splits.order_oversized(decisions.begin_moves(catalog, self._node_reports), self._node_reports)
+        planned = splits.order_due_splits(decisions.begin_moves(catalog, self._node_reports), self._node_reports)
         return self._revise(planned, effects) or self._change_members()
 
     def _may_decide(self) -> bool:

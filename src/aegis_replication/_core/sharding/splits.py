@@ -3,6 +3,7 @@
 A split order is only a request. The shard's own log decides, and the catalog records each split that a replica reports.
 """
 
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from typing import Final
 
@@ -12,12 +13,16 @@ from aegis_replication._base.ids import GroupId
 from aegis_replication._core.protocol.management import SplitShard
 from aegis_replication._core.sharding.node_reports import NodeReports
 from aegis_replication.errors import ChangePending, ChangeRefused, InvalidArgument
+from aegis_replication.partition.ranges import even_ranges
 from aegis_replication.shard.catalog import SHARDS_MAX, Catalog, Placement, SplitOrder
 from aegis_replication.shard.map import SPLIT_KEY_BYTES_MAX, ShardMap, split_token
 from aegis_replication.shard.reports import Report
 
 CONCURRENT_SPLITS_MAX: Final = 2
 """How many shards split for their size at the same time."""
+
+CONCURRENT_INITIAL_SPLITS_MAX: Final = 16
+"""How many shards split at the same time to reach `shard_count`. Together they hold no more than the first one did."""
 
 
 def record_splits(catalog: Catalog, node_reports: NodeReports) -> Catalog:
@@ -42,15 +47,33 @@ def has_unrecorded_split(catalog: Catalog, report: Report) -> bool:
     )
 
 
-def order_oversized(catalog: Catalog, node_reports: NodeReports) -> Catalog:
-    """Return the catalog with orders to split the shards that are too large, as far as they may split now."""
-    free = CONCURRENT_SPLITS_MAX - sum(
+def order_due_splits(catalog: Catalog, node_reports: NodeReports) -> Catalog:
+    """Return the catalog with the split orders that may start now: first to reach `shard_count`, then for size."""
+    initial = _initial_splits(catalog)
+    free = (CONCURRENT_INITIAL_SPLITS_MAX if initial else CONCURRENT_SPLITS_MAX) - sum(
         2 * len(node_reports.copies(each)) > len(each.settled_voters) for each in _splits_in_progress(catalog)
     )
-    for placement in oversized(catalog, node_reports):
+    for placement, at in initial or [(each, None) for each in oversized(catalog, node_reports)]:
         if free > 0 and _has_capacity(catalog) and not _split_refusal(placement, node_reports):
-            catalog, free = _with_split_order(catalog, placement, None), free - 1
+            catalog, free = _with_split_order(catalog, placement, at), free - 1
     return catalog
+
+
+def _initial_splits(catalog: Catalog) -> list[tuple[Placement, bytes | None]]:
+    """Return the shards that must split to reach `shard_count`, each with the token at which it splits next.
+
+    Only a hash-sharded cluster that began without shards has too few. It gets the boundaries of a new cluster, which
+    don't depend on the keys, so empty shards split too.
+    """
+    if catalog.sharding.strategy != "hash" or len(catalog.placements) >= catalog.sharding.shard_count:
+        return []
+    starts = [each.start for each in even_ranges(catalog.sharding.shard_count)]
+    due: list[tuple[Placement, bytes | None]] = []
+    for placement in catalog.placements.values():
+        start, end = placement.shard.start, placement.shard.end
+        if inside := starts[bisect_right(starts, start) : None if end is None else bisect_left(starts, end)]:
+            due.append((placement, inside[len(inside) // 2]))
+    return due
 
 
 def oversized(catalog: Catalog, node_reports: NodeReports) -> Iterator[Placement]:
@@ -68,6 +91,7 @@ def splitting(catalog: Catalog, node_reports: NodeReports) -> set[GroupId]:
         for each in oversized(catalog, node_reports)
         if _has_capacity(catalog) and not _split_refusal(each, node_reports)
     ]
+    due += [placement for placement, _ in _initial_splits(catalog)]
     return {each.parent or each.shard.id for each in (*due, *_splits_in_progress(catalog))}
 
 
