@@ -3,7 +3,7 @@
 import time
 from pathlib import Path
 from random import SystemRandom
-from typing import Annotated
+from typing import Annotated, Literal
 
 import msgspec
 from cyclopts import App, Parameter
@@ -33,6 +33,7 @@ restore_app = App(
         "aegis node start --name r2 --data ./r2 --cluster orders-restored --listen 127.0.0.1:7490 \\",
         "    --peer-listen 127.0.0.1:7491 --join 127.0.0.1:7480",
         "aegis restore shards.backup --data ./r1 --name r1 --cluster orders-restored --nodes r1,r2,r3,r4",
+        "aegis restore orders.backup --data ./r1 --name r1 --cluster orders-sharded --shards 4",
     ),
 )
 
@@ -101,6 +102,8 @@ def restore(
     name: str,
     cluster: str,
     nodes: str = "",
+    shards: int | None = None,
+    strategy: Literal["hash", "range"] | None = None,
     same_cluster: Annotated[bool, Parameter(negative=())] = False,
     format: Format = FORMAT,
 ) -> None:
@@ -121,6 +124,10 @@ def restore(
     nodes
         Distribute the shards of the backup over these initial voters, such as r1,r2,r3,r4. Run the same command for
         each voter, with its own --name and --data. Default: the first node holds all shards until other nodes join.
+    shards
+        Turn a backup without shards into a cluster with this many hash shards. The running cluster makes the splits.
+    strategy
+        range turns a backup without shards into a cluster with one range shard, which splits by size.
     same_cluster
         Allow --cluster to be the name of the backed-up cluster. All nodes of that cluster must be permanently gone.
     """
@@ -136,6 +143,8 @@ def restore(
             now_ms=time.time_ns() // 1_000_000,
             random=SystemRandom(),
             nodes=initial_voters,
+            shards=shards,
+            strategy=strategy,
             same_cluster=same_cluster,
             on_progress=progress_callback(shown, "restoring, pieces"),
         )
@@ -148,6 +157,8 @@ def restore(
             advice = f"Restore the same file on {others}, and start all of them with --peers"
         say(f"aegis: {data}: node {name} of the new cluster {cluster}, with {held} of {head.cluster}. {advice}")
         say(f"  Restored from the backup: {restored.contents}.")
+        if shards or strategy:
+            say("  All keys begin in one shard, which the running cluster splits: see aegis shard map.")
     else:
         record = {**msgspec.structs.asdict(restored), "incarnation": f"{restored.incarnation:016x}"}
         with reporting_result(f"{data} was restored"):

@@ -117,3 +117,18 @@ def sharding_fields(shards: int | Sharding) -> dict[str, Any]:
         raise ConfigError(f"shards = {shards!r}: give a number such as 16, or aegis.Sharding(...), or omit it")
     ShardSettings(given).check_values()
     return given
+
+
+def requested_sharding(shards: int | Sharding | None, strategy: str | None, factor: int | None = None) -> Sharding:
+    """Return the settings with which existing data is sharded. Raises ConfigError, because they can't be changed."""
+    given = {} if shards is None else sharding_fields(shards)
+    given |= {
+        key: value for key, value in (("strategy", strategy), ("replication_factor", factor)) if value is not None
+    }
+    settings, sharding = ShardSettings(given), Sharding(**given)
+    settings.check_values()
+    if settings.range_warnings(sharding):
+        raise ConfigError("range sharding starts with one shard, which splits by size: omit the number of shards")
+    if sharding.strategy == "hash" and shards is None:
+        raise ConfigError("give the number of shards, such as one or two for each node that you expect to have")
+    return sharding

@@ -21,6 +21,7 @@ from aegis_replication.config.arguments import ConfigLike
 from aegis_replication.config.options import RaftOptions
 from aegis_replication.errors import NodeFailed
 from aegis_replication.shard.catalog import Sharding
+from aegis_replication.shard.map import Strategy
 from aegis_replication.state_machine._user.api import StateMachine
 from aegis_replication.storage.base import StoreKind
 from aegis_replication.sync.client import Client
@@ -366,6 +367,8 @@ def restore(
     cluster: str,
     node_id: int | str = "n1",
     nodes: Iterable[int | str] = (),
+    shards: int | Sharding | None = None,
+    strategy: Strategy | None = None,
     same_cluster: bool = False,
 ) -> Restored:
     """Create a new data directory at `path` from the file `backup`, which `Client.backup` wrote.
@@ -378,12 +381,21 @@ def restore(
     here. The name must be new, because nodes of the old cluster would mistake the new cluster for their own. If they
     are gone permanently, `same_cluster=True` allows the old name.
 
-    The shards of a backup can be spread over several initial voters: make the same call for each of `nodes`, and open
-    them with each other as `peers`.
+    `shards=4` or `strategy="range"` turns a backup without shards into a sharded cluster. The shards can be spread over
+    several initial voters: make the same call for each of `nodes`, and open them with each other as `peers`.
 
     Returns what was restored. Raises StorageError, and changes nothing, if `path` isn't empty, and CorruptRecord if the
     backup is damaged.
     """
     return background_thread().call(
-        local.restore(backup, path, cluster=cluster, node_id=node_id, nodes=nodes, same_cluster=same_cluster)
+        local.restore(
+            backup,
+            path,
+            cluster=cluster,
+            node_id=node_id,
+            nodes=nodes,
+            shards=shards,
+            strategy=strategy,
+            same_cluster=same_cluster,
+        )
     )

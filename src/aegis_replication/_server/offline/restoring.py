@@ -15,9 +15,14 @@ from aegis_replication._core.consensus.changes import MEMBERS_MAX
 from aegis_replication._core.consensus.configuration import Intervention, decode_configuration, make_configuration
 from aegis_replication._core.sharding.catalog_machine import catalog_machine, catalog_of
 from aegis_replication._server.offline.backup_contents import BackupContents, read_contents
-from aegis_replication._server.offline.bootstrap import ShardBootstrap, save_snapshot
+from aegis_replication._server.offline.bootstrap import ShardBootstrap, first_catalog, first_shard_meta, save_snapshot
+from aegis_replication.config.sharding import requested_sharding
 from aegis_replication.errors import AegisError, InvalidArgument, StorageError, WrongIdentity
 from aegis_replication.log import FORMAT_COORDINATION, SnapshotMeta, check_format
+from aegis_replication.shard.catalog import FIRST_SHARD, Sharding
+from aegis_replication.shard.map import Strategy
+from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES
+from aegis_replication.state_machine.sessions import machine_of
 from aegis_replication.storage.backup_file import BackupHead, BackupReader
 from aegis_replication.storage.base import FORMAT_FIRST, FORMAT_SHARDED, Identity
 from aegis_replication.storage.directory import create_from_snapshots, read_identity
@@ -28,7 +33,7 @@ from aegis_replication.storage.snapshots import FileSnapshots
 OnProgress: TypeAlias = Callable[[int, int], None]
 """Called with the number of pieces written so far, and of all."""
 
-_Snapshots: TypeAlias = dict[GroupId, tuple[SnapshotMeta, Iterable[bytes]]]
+_Snapshots: TypeAlias = dict[GroupId, tuple[SnapshotMeta, Iterable[bytes], int]]  # with the number of pieces
 
 _IGNORED_DIRECTORY_ENTRIES = frozenset(("lost+found",))  # a directory that is a file system of its own has this
 
@@ -54,6 +59,8 @@ def restore(
     now_ms: int,
     random: Random,
     nodes: Iterable[int | str] = (),
+    shards: int | Sharding | None = None,
+    strategy: Strategy | None = None,
     same_cluster: bool = False,
     on_progress: OnProgress | None = None,
     files: Files | None = None,
@@ -67,12 +74,14 @@ def restore(
     Unix time.
 
     Shards can be restored on several `nodes`: the same call for each of them gives it its share of the replicas.
+    With `shards` or `strategy`, a backup without shards becomes one shard, which the running cluster splits.
 
     Raises StorageError when something is in `directory`, CorruptRecord when the backup is damaged, WrongIdentity.
     """
     root, name, files = os.fspath(directory), parse_node_id(node), files or RealFiles()
     if not cluster:
         raise InvalidArgument("cluster = '': give the new cluster a name, such as 'orders-restored'")
+    sharding = None if shards is None and strategy is None else requested_sharding(shards, strategy)
     _check_empty(files, root)
     with BackupReader(os.fspath(path), files=files) as backup:
         if cluster == backup.head.cluster and not same_cluster:
@@ -81,22 +90,25 @@ def restore(
                 "their own. Give the new cluster another name, or confirm that the old one is permanently gone "
                 "(--same-cluster; same_cluster=True in Python)"
             )
-        founders = _initial_voters(backup, name, nodes)
+        is_sharded = bool(backup.head.shards or sharding)
+        founders = _initial_voters(backup, name, nodes, is_sharded)
         backup.verify()  # before anything is made
         for part in backup.parts.values():
             old = decode_configuration(part.meta.configuration)
             check_format(old.format, f"{backup.path}: the group that it is from")
+        if sharding is not None:
+            _check_shardable(backup)
         head = backup.head
-        identity = Identity(cluster, name, random.getrandbits(64), FORMAT_SHARDED if head.shards else FORMAT_FIRST)
-        if head.shards:
-            first = _snapshots_for_voter(backup, identity, founders, now_ms)
+        identity = Identity(cluster, name, random.getrandbits(64), FORMAT_SHARDED if is_sharded else FORMAT_FIRST)
+        if is_sharded:
+            first = _snapshots_for_voter(backup, identity, founders, now_ms, sharding)
         else:
-            first = {head.group: (_first_snapshot_meta(backup, identity, now_ms), backup.pieces())}
-        shards, contents = tuple(sorted(first.keys() - {head.group})), read_contents(backup)
+            first = {head.group: (_first_snapshot_meta(backup, identity, now_ms), *_pieces(backup, head.group))}
+        held, contents = tuple(sorted(first.keys() - {head.group, CATALOG_GROUP})), read_contents(backup)
         if head.has_objects:
             identity = identity.with_objects()
-            first[OWN_GROUP] = backup.parts[OWN_GROUP].meta, backup.pieces(OWN_GROUP)
-        written, total = count(1), sum(backup.parts[group].piece_count for group in first)
+            first[OWN_GROUP] = backup.parts[OWN_GROUP].meta, *_pieces(backup, OWN_GROUP)
+        written, total = count(1), sum(piece_count for _, _, piece_count in first.values())
 
         def counted(pieces: Iterable[bytes]) -> Iterator[bytes]:
             """Yield `pieces`, and report the progress after each."""
@@ -107,38 +119,66 @@ def restore(
 
         def fill(snapshots: FileSnapshots) -> None:
             """Save the backup's states as the first snapshots."""
-            for group, (meta, pieces) in first.items():
+            for group, (meta, pieces, _) in first.items():
                 save_snapshot(snapshots, group, meta, counted(pieces))
 
         create_from_snapshots(root, identity, fill, files=files, segment_bytes=segment_bytes)
-        return Restored(root, cluster, name, identity.incarnation, head, shards, contents)
+        return Restored(root, cluster, name, identity.incarnation, head, held, contents)
 
 
-def _initial_voters(backup: BackupReader, node: NodeId, nodes: Iterable[int | str]) -> list[NodeId]:
+def _pieces(backup: BackupReader, group: GroupId) -> tuple[Iterable[bytes], int]:
+    """Return the pieces of one group's snapshot in the backup, and their number."""
+    return backup.pieces(group), backup.parts[group].piece_count
+
+
+def _check_shardable(backup: BackupReader) -> None:
+    """Raise InvalidArgument unless the backup's state can become a shard."""
+    advice = "Restore it without --shards and --strategy"
+    if backup.head.shards:
+        raise InvalidArgument(f"{backup.path} is already sharded. {advice}, and add shards with `aegis shard split`")
+    if (kind := machine_of(next(backup.pieces(), b""))[0]) != KEYS_AND_VALUES:
+        raise InvalidArgument(f"{backup.path} holds a single state machine, {kind}, which can't be sharded. {advice}")
+
+
+def _initial_voters(backup: BackupReader, node: NodeId, nodes: Iterable[int | str], is_sharded: bool) -> list[NodeId]:
     """Return the initial voters of the new cluster, in order. Raises InvalidArgument."""
     names = sorted(map(parse_node_id, several("nodes", nodes))) or [node]
     if node not in names or not len(set(names)) == len(names) <= MEMBERS_MAX:
         raise InvalidArgument(f"nodes = {','.join(names)}: give up to {MEMBERS_MAX} distinct names, including {node}")
-    if len(names) > 1 and not backup.head.shards:
+    if len(names) > 1 and not is_sharded:
         raise InvalidArgument(
-            f"{backup.path} has no shards to distribute: restore it on one node, and let the others join"
+            f"{backup.path} has no shards to distribute: add --shards, or restore it on one node, and let the "
+            "others join"
         )
     return names
 
 
-def _snapshots_for_voter(backup: BackupReader, identity: Identity, founders: list[NodeId], now_ms: int) -> _Snapshots:
-    """Return the first snapshots of one initial voter of a sharded cluster: the new catalog, and its shards."""
-    head, machine = backup.head, catalog_machine()
+def _snapshots_for_voter(
+    backup: BackupReader, identity: Identity, founders: list[NodeId], now_ms: int, sharding: Sharding | None
+) -> _Snapshots:
+    """Return the first snapshots of one initial voter of a sharded cluster: the new catalog, and its shards.
+
+    `sharding` is given for a backup without shards.
+    """
+    head = backup.head
     if len(founders) == 1:
         new = ShardBootstrap({identity.node: identity.incarnation}, identity.incarnation)
     else:
         # Each initial voter must compute the same bytes. Another file, list or format gives a cluster id that is
         # refused.
-        origin = xxhash.xxh3_64_intdigest(msgspec.json.encode((head, identity.cluster, founders, FORMAT_COORDINATION)))
+        inputs = (head, identity.cluster, founders, FORMAT_COORDINATION, *([sharding] if sharding else []))
+        origin = xxhash.xxh3_64_intdigest(msgspec.json.encode(inputs))
         new, now_ms = ShardBootstrap(dict.fromkeys(founders, 0), origin), head.taken_unix_ms
-    machine.restore(backup.pieces())
+    if sharding is None:
+        machine, parts = catalog_machine(), {shard: (backup.parts[shard].meta, shard) for shard in backup.shards}
+        machine.restore(backup.pieces())
+    else:
+        machine, parts = (
+            first_catalog(sharding, backup.meta),
+            {FIRST_SHARD: (first_shard_meta(backup.meta), head.group)},
+        )
     catalog = catalog_of(machine)
-    if differing := catalog.placements.keys() ^ set(backup.shards):
+    if differing := catalog.placements.keys() ^ parts.keys():
         raise StorageError(
             f"{backup.path}: its catalog and its snapshots disagree about shard {min(differing)}: use another backup"
         )
@@ -146,10 +186,12 @@ def _snapshots_for_voter(backup: BackupReader, identity: Identity, founders: lis
     first: _Snapshots = {}
     for position, shard in enumerate(catalog.shards):
         voters = tuple(founders[(position + replica) % len(founders)] for replica in range(factor))
-        meta = new.add_shard(msgspec.structs.replace(shard, voters=voters), backup.parts[shard.id].meta)
+        meta, source = parts[shard.id]
+        meta = new.add_shard(msgspec.structs.replace(shard, voters=voters), meta)
         if identity.node in voters:
-            first[shard.id] = meta, backup.pieces(shard.id)
-    first[CATALOG_GROUP] = new.catalog(machine, backup.meta, _backup_note(head, ", ".join(founders), now_ms), {})
+            first[shard.id] = meta, *_pieces(backup, source)
+    meta, pieces = new.catalog(machine, backup.meta, _backup_note(head, ", ".join(founders), now_ms), {})
+    first[CATALOG_GROUP] = meta, pieces, len(pieces)
     return first
 
 
