@@ -12,7 +12,7 @@ from aegis_replication._tools.bench.kv import KvBench, run_kv
 from aegis_replication._tools.bench.shards import run_shards
 from aegis_replication.cli import exit_codes
 from aegis_replication.cli.loops import run
-from aegis_replication.cli.options import FORMAT, Format, examples
+from aegis_replication.cli.options import FORMAT, Flag, Format, LocalLoop, LocalTls, LocalTransport, examples
 from aegis_replication.cli.output import print_record, say
 from aegis_replication.transport.kinds import kind_of, without_scheme
 from aegis_replication.transport.tls import Tls
@@ -54,6 +54,20 @@ _COLUMNS = (
     "loop",
 )
 
+Store = Annotated[
+    Literal["memory", "disk"], Parameter(help="Whether the local nodes keep keys and values in memory or on disk.")
+]
+Seconds = Annotated[float, Parameter(help="The duration of the measurement in seconds, not counting the warm-up.")]
+WarmupSeconds = Annotated[float, Parameter(help="The duration of the warm-up in seconds.")]
+NodeCount = Annotated[int, Parameter(help="The number of local nodes to start.")]
+ParentDirectory = Annotated[
+    Path | None,
+    Parameter(
+        help="The parent directory for the nodes' temporary data directories. Default: the system's temporary "
+        "directory."
+    ),
+]
+
 
 @app.command(
     help_epilogue=examples(
@@ -77,14 +91,14 @@ def kv(
     pipeline: int = 1,
     value_bytes: int = 256,
     keys: int = 100_000,
-    seconds: float = 10.0,
-    warmup_seconds: float = 1.0,
-    reads: Annotated[bool, Parameter(negative=())] = False,
-    lease: Annotated[bool, Parameter(negative=())] = False,
-    api: Annotated[bool, Parameter(negative=())] = False,
-    transport: Literal["tcp", "grpc"] = "tcp",
-    store: Literal["memory", "disk"] = "memory",
-    tls: Annotated[bool, Parameter(negative=())] = False,
+    seconds: Seconds = 10.0,
+    warmup_seconds: WarmupSeconds = 1.0,
+    reads: Flag = False,
+    lease: Flag = False,
+    api: Flag = False,
+    transport: LocalTransport = "tcp",
+    store: Store = "memory",
+    tls: LocalTls = False,
     tls_cert: str = "",
     tls_key: str = "",
     tls_ca: str = "",
@@ -92,9 +106,9 @@ def kv(
     insecure: Annotated[bool, Parameter(env_var="AEGIS_INSECURE", negative=())] = False,
     idle_connections: int = 0,
     slow_connections: int = 0,
-    loop: Literal["auto", "uvloop", "asyncio"] = "auto",
-    data: Path | None = None,
-    allow_memory: Annotated[bool, Parameter(negative=())] = False,
+    loop: LocalLoop = "auto",
+    data: ParentDirectory = None,
+    allow_memory: Flag = False,
     format: Format = FORMAT,
 ) -> int:
     """Measure throughput and latency under closed-loop load from one process.
@@ -120,22 +134,12 @@ def kv(
         The size of each value in bytes.
     keys
         The number of distinct keys.
-    seconds
-        The duration of the measurement in seconds, not counting the warm-up.
-    warmup_seconds
-        The duration of the warm-up in seconds.
     reads
         Measure linearizable reads instead of durable writes.
     lease
         Enable lease reads on the local nodes.
     api
         Use the client library (one client with --clients tasks) instead of the raw wire protocol.
-    transport
-        The transport between nodes and clients.
-    store
-        Whether the local nodes keep keys and values in memory or on disk.
-    tls
-        Require TLS, with generated certificates.
     tls_cert
         With --endpoints: connect with TLS and present this certificate.
     tls_key
@@ -150,10 +154,6 @@ def kv(
         The number of additional idle connections to the leader.
     slow_connections
         The number of additional connections that send two bytes per second and reconnect when they are closed.
-    loop
-        The event loop of the local nodes. auto uses uvloop if it is installed.
-    data
-        The parent directory for the nodes' temporary data directories. Default: the system's temporary directory.
     allow_memory
         Allow a data directory on an in-memory file system, which is not durable.
     """
@@ -204,17 +204,17 @@ def kv(
 )
 def failover(
     *,
-    local: int = 3,
+    local: NodeCount = 3,
     shards: int | None = None,
     rounds: int = 30,
     how: Literal["kill", "stop", "blackhole"] = "kill",
     clients: int = 4,
     seed: int = 0,
-    transport: Literal["tcp", "grpc"] = "tcp",
-    store: Literal["memory", "disk"] = "memory",
-    tls: Annotated[bool, Parameter(negative=())] = False,
-    loop: Literal["auto", "uvloop", "asyncio"] = "auto",
-    data: Path | None = None,
+    transport: LocalTransport = "tcp",
+    store: Store = "memory",
+    tls: LocalTls = False,
+    loop: LocalLoop = "auto",
+    data: ParentDirectory = None,
     format: Format = FORMAT,
 ) -> int:
     """Fail the leader under a steady write load, and measure the time to the next acknowledged write.
@@ -225,8 +225,6 @@ def failover(
 
     Parameters
     ----------
-    local
-        The number of local nodes to start.
     shards
         The number of shards. A round then lasts until every shard has acknowledged a write. Default: no sharding.
     rounds
@@ -238,16 +236,6 @@ def failover(
         The number of connections that write.
     seed
         The random seed for the timing of faults.
-    transport
-        The transport between nodes and clients.
-    store
-        Whether the local nodes keep keys and values in memory or on disk.
-    tls
-        Require TLS, with generated certificates.
-    loop
-        The event loop of the local nodes. auto uses uvloop if it is installed.
-    data
-        The parent directory for the nodes' temporary data directories. Default: the system's temporary directory.
     """
     bench = FailoverBench(
         local=local,
@@ -274,13 +262,13 @@ def failover(
 def shards(
     *,
     groups: int = 64,
-    idle: Annotated[bool, Parameter(negative=())] = False,
-    local: int = 3,
-    seconds: float = 10.0,
-    warmup_seconds: float = 2.0,
-    tls: Annotated[bool, Parameter(negative=())] = False,
-    loop: Literal["auto", "uvloop", "asyncio"] = "auto",
-    data: Path | None = None,
+    idle: Flag = False,
+    local: NodeCount = 3,
+    seconds: Seconds = 10.0,
+    warmup_seconds: WarmupSeconds = 2.0,
+    tls: LocalTls = False,
+    loop: LocalLoop = "auto",
+    data: ParentDirectory = None,
     format: Format = FORMAT,
 ) -> int:
     """Start a sharded cluster and measure the CPU time and memory that each node uses.
@@ -293,18 +281,6 @@ def shards(
         The number of shards. Each shard has three replicas.
     idle
         Send no requests. Otherwise 64 clients write, as in `aegis bench kv`.
-    local
-        The number of local nodes to start.
-    seconds
-        The duration of the measurement in seconds, not counting the warm-up.
-    warmup_seconds
-        The duration of the warm-up in seconds.
-    tls
-        Require TLS, with generated certificates.
-    loop
-        The event loop of the local nodes. auto uses uvloop if it is installed.
-    data
-        The parent directory for the nodes' temporary data directories. Default: the system's temporary directory.
     """
     bench = KvBench(
         local=local, shards=groups, tls=tls, seconds=seconds, warmup_seconds=warmup_seconds, loop=loop, directory=data

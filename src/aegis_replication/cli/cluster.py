@@ -5,12 +5,11 @@ from typing import Literal
 
 from cyclopts import App
 
-from aegis_replication._base.ids import NodeId
+from aegis_replication._client.client import Client
 from aegis_replication._core.consensus.cluster_settings import SETTING_NAMES, DefaultLevel, checked_settings
 from aegis_replication._core.protocol.status import parse_status
-from aegis_replication.cli.loops import run
 from aegis_replication.cli.options import FORMAT, Format, examples
-from aegis_replication.cli.output import print_record, reporting_result, say
+from aegis_replication.cli.output import print_done, print_record, reporting_result, say
 from aegis_replication.cli.sizes import parse_size
 from aegis_replication.cli.target import TARGET, Target
 from aegis_replication.errors import InvalidArgument
@@ -38,17 +37,8 @@ def transfer_leader(node: str | None = None, /, *, target: Target = TARGET, form
     node
         The name of the new leader. Default: the best candidate.
     """
-
-    async def main() -> NodeId:
-        async with target.connect() as database:
-            return await database.transfer_leader(node)
-
-    leader = run(main())
-    if format.output == "table":
-        say(f"aegis: {leader} is the leader")
-    else:
-        with reporting_result(f"{leader} leads"):
-            print_record({"leader": leader}, format.output)
+    leader = target.call(lambda db: db.transfer_leader(node))
+    print_done(f"{leader} leads", {"leader": leader}, format.output, message=f"{leader} is the leader")
 
 
 @app.command(help_epilogue=examples("aegis cluster lease", "aegis cluster lease on", "aegis cluster lease off -o json"))
@@ -63,18 +53,10 @@ def lease(switch: Literal["on", "off"] | None = None, /, *, target: Target = TAR
     switch
         The new setting. Default: show the current setting.
     """
-
-    async def main() -> int:
-        async with target.connect() as database:
-            members = await (database.members() if switch is None else database.set_lease(switch == "on"))
-            return members.lease_ms
-
-    lease_ms = run(main())
-    if format.output == "table":
-        say(f"aegis: leases are on: {lease_ms} ms" if lease_ms else "aegis: leases are off")
-    else:
-        with reporting_result("leases are on" if lease_ms else "leases are off"):
-            print_record({"lease": "on" if lease_ms else "off", "lease_ms": lease_ms}, format.output)
+    lease_ms = target.call(lambda db: db.members() if switch is None else db.set_lease(switch == "on")).lease_ms
+    state = "on" if lease_ms else "off"
+    message = f"leases are on: {lease_ms} ms" if lease_ms else "leases are off"
+    print_done(f"leases are {state}", {"lease": state, "lease_ms": lease_ms}, format.output, message=message)
 
 
 @app.command(
@@ -105,17 +87,15 @@ def settings(
         raise InvalidArgument(f"--value-bytes {value_bytes}: give a size such as 4MiB")
     changes = checked_settings(consistency_level, size)
 
-    async def main() -> None:
-        async with target.connect() as database:
-            current = await database.cluster_settings(consistency_level=consistency_level, value_bytes=size)
-            with reporting_result("the settings were changed") if changes else nullcontext():
-                print_record({name: getattr(current, name) for name in SETTING_NAMES}, format.output)
-            for status in await database.status():
-                for name, value in parse_status(status.report).explicit_settings.items():
-                    if value != getattr(current, name, value):
-                        say(
-                            f"aegis: {status.node} overrides the setting with {name} = {value}: restart the node "
-                            "without it"
-                        )
+    async def main(database: Client) -> None:
+        current = await database.cluster_settings(consistency_level=consistency_level, value_bytes=size)
+        with reporting_result("the settings were changed") if changes else nullcontext():
+            print_record({name: getattr(current, name) for name in SETTING_NAMES}, format.output)
+        for status in await database.status():
+            for name, value in parse_status(status.report).explicit_settings.items():
+                if value != getattr(current, name, value):
+                    say(
+                        f"aegis: {status.node} overrides the setting with {name} = {value}: restart the node without it"
+                    )
 
-    run(main())
+    target.call(main)

@@ -11,7 +11,7 @@ from cyclopts import App, Parameter
 
 from aegis_replication._server.assembly import bootstrap_refusal_reason, preflight
 from aegis_replication.cli.loops import loop_factory
-from aegis_replication.cli.options import FORMAT, Format, examples
+from aegis_replication.cli.options import FORMAT, Flag, Format, examples
 from aegis_replication.cli.output import print_bytes, print_json, print_rows, say, shell_quote
 from aegis_replication.config.loading import load_config
 from aegis_replication.config.paths import path_warnings
@@ -30,19 +30,15 @@ app = App(
     ),
 )
 
-File = Annotated[Path | None, Parameter(env_var="AEGIS_CONFIG")]
+File = Annotated[Path | None, Parameter(env_var="AEGIS_CONFIG", help="The path of a TOML configuration file.")]
 
 
 @app.command(help_epilogue=examples("aegis config show aegis.toml --origin", "aegis config show -o json"))
-def show(
-    file: File = None, /, *, origin: Annotated[bool, Parameter(negative=())] = False, format: Format = FORMAT
-) -> None:
+def show(file: File = None, /, *, origin: Flag = False, format: Format = FORMAT) -> None:
     """Print the effective value of every setting, from FILE, the environment and the defaults.
 
     Parameters
     ----------
-    file
-        The path of a TOML configuration file.
     origin
         Show the source of each value.
     """
@@ -67,11 +63,6 @@ def check(file: File = None, /) -> None:
 
     Certificates, token files and the identity of the data directory are also checked. Ports are not checked, so the
     node may be running.
-
-    Parameters
-    ----------
-    file
-        The path of a TOML configuration file.
     """
     if file is None:
         raise ConfigError("no configuration file was given: pass FILE, or set AEGIS_CONFIG")

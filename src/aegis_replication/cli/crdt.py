@@ -16,8 +16,8 @@ from aegis_replication._core.objects.requests import Level, check_name
 from aegis_replication.cli import exit_codes
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.new_file import new_file, warn_of_misleading_name
-from aegis_replication.cli.options import Format, examples
-from aegis_replication.cli.output import print_bytes, print_record, print_rows, reporting_result, say
+from aegis_replication.cli.options import Flag, Format, examples
+from aegis_replication.cli.output import print_bytes, print_done, print_record, print_rows, reporting_result, say
 from aegis_replication.cli.target import CLIENT_OPTIONS, ClientOptions, Target
 from aegis_replication.crdt.values import json_view
 from aegis_replication.errors import UNDECODABLE, AegisError, InvalidArgument, WrongObjectType
@@ -47,26 +47,22 @@ class ObjectOptions:
 
 
 OBJECT_OPTIONS = ObjectOptions()
+ObjectName = Annotated[str, Parameter(help="The name of the object.")]
 AsJson = Annotated[bool, Parameter(negative=(), help="Parse elements and values as JSON instead of text.")]
 
 
 @app.command(help_epilogue=examples("aegis crdt get visits", "aegis crdt get cart --consistency quorum -o json"))
-def get(name: str, /, *, choice: ObjectOptions = OBJECT_OPTIONS, options: ClientOptions = CLIENT_OPTIONS) -> None:
-    """Print the value of an object. Without --type, exit with code 4 if the object doesn't exist.
+def get(
+    name: ObjectName, /, *, choice: ObjectOptions = OBJECT_OPTIONS, options: ClientOptions = CLIENT_OPTIONS
+) -> None:
+    """Print the value of an object. Without --type, exit with code 4 if the object doesn't exist."""
 
-    Parameters
-    ----------
-    name
-        The name of the object.
-    """
+    async def read(db: Client) -> dict[str, Any]:
+        kind = await _resolve_type(db, name, choice)
+        value = await db.crdt(name, kind, node=choice.node).value(consistency=choice.consistency)
+        return {"name": name, "type": kind, "value": json_view(value)}
 
-    async def read() -> dict[str, Any]:
-        async with options.connect() as db:
-            kind = await _resolve_type(db, name, choice)
-            value = await db.crdt(name, kind, node=choice.node).value(consistency=choice.consistency)
-            return {"name": name, "type": kind, "value": json_view(value)}
-
-    _print_value(run(read()), options.output)
+    _print_value(options.call(read), options.output)
 
 
 @app.command(help_epilogue=examples("aegis crdt inc visits", "aegis crdt inc stock -3"))
@@ -87,7 +83,7 @@ def inc(
 
 @app.command(help_epilogue=examples("aegis crdt add cart tea", "aegis crdt add primes 7 --json --type GSet"))
 def add(
-    name: str,
+    name: ObjectName,
     element: str,
     /,
     *,
@@ -99,8 +95,6 @@ def add(
 
     Parameters
     ----------
-    name
-        The name of the object.
     element
         The element to add.
     """
@@ -112,7 +106,7 @@ def add(
 
 @app.command(help_epilogue=examples("aegis crdt remove cart tea"))
 def remove(
-    name: str,
+    name: ObjectName,
     element: str,
     /,
     *,
@@ -124,8 +118,6 @@ def remove(
 
     Parameters
     ----------
-    name
-        The name of the object.
     element
         The element or key to remove.
     """
@@ -136,7 +128,7 @@ def remove(
     name="set", help_epilogue=examples("aegis crdt set motto hello", "aegis crdt set prices 4 --key tea --json")
 )
 def set_(
-    name: str,
+    name: ObjectName,
     value: str,
     /,
     *,
@@ -149,8 +141,6 @@ def set_(
 
     Parameters
     ----------
-    name
-        The name of the object.
     value
         The new value. For a flag, true or false.
     key
@@ -173,24 +163,20 @@ def set_(
 
 
 @app.command(help_epilogue=examples("aegis crdt delete cart", "aegis crdt delete visits --consistency all"))
-def delete(name: str, /, *, choice: ObjectOptions = OBJECT_OPTIONS, options: ClientOptions = CLIENT_OPTIONS) -> None:
+def delete(
+    name: ObjectName, /, *, choice: ObjectOptions = OBJECT_OPTIONS, options: ClientOptions = CLIENT_OPTIONS
+) -> None:
     """Delete an object. Concurrent updates survive the deletion.
 
     Without --type, the exit code is 4 if the object doesn't exist.
-
-    Parameters
-    ----------
-    name
-        The name of the object.
     """
 
-    async def main() -> dict[str, Any]:
-        async with options.connect() as db:
-            kind = await _resolve_type(db, name, choice)
-            await db.crdt(name, kind, node=choice.node).delete_object(consistency=choice.consistency)
-            return {"name": name, "type": kind}
+    async def main(db: Client) -> dict[str, Any]:
+        kind = await _resolve_type(db, name, choice)
+        await db.crdt(name, kind, node=choice.node).delete_object(consistency=choice.consistency)
+        return {"name": name, "type": kind}
 
-    record = run(main())
+    record = options.call(main)
     with reporting_result(f"{name} was deleted"):
         _print_value(record, options.output)
 
@@ -206,7 +192,10 @@ def show(name: str | None = None, /, *, prefix: str = "", options: ClientOptions
     prefix
         List only objects whose names have this prefix.
     """
-    rows = run(_list_objects(options, prefix) if name is None else _compare_copies(options, name))
+    if name is None:
+        rows = [{"name": found, "type": kind} for found, kind in options.call(lambda db: db.crdts(prefix))]
+    else:
+        rows = run(_compare_copies(options, name))
     if options.output == "table" and name is not None:
         rows = [row | {"value": row["error"] or _as_text(row["value"])[:60]} for row in rows]
     if rows or options.output != "table":
@@ -220,7 +209,7 @@ def export(
     file: Path,
     /,
     *,
-    force: Annotated[bool, Parameter(negative=())] = False,
+    force: Flag = False,
     consistency: Level = "quorum",
     node: str | None = None,
     options: ClientOptions = CLIENT_OPTIONS,
@@ -238,13 +227,9 @@ def export(
     node
         The name of the node that serves the request. Default: the first endpoint that responds.
     """
-
-    async def fetch() -> bytes:
-        async with options.connect() as db:
-            return await db.export_crdts(consistency=consistency, node=node)
-
     with new_file(file, force=force) as sink:
-        sink.write(exported := run(fetch()))
+        exported = options.call(lambda db: db.export_crdts(consistency=consistency, node=node))
+        sink.write(exported)
     warn_of_misleading_name(file, "aegis crdt import")
     _print_transfer(file, "exported", count_objects(decode_export(exported)), options)
 
@@ -269,27 +254,14 @@ def import_(
         if source.read(len(MAGIC)) != MAGIC:
             raise InvalidArgument(f"{file} contains no objects: give a file written by `aegis crdt export`")
         exported = MAGIC + source.read()
-
-    async def bring() -> int:
-        async with options.connect() as db:
-            return await db.import_crdts(exported, consistency=consistency, node=node)
-
-    _print_transfer(file, "imported", run(bring()), options)
+    count = options.call(lambda db: db.import_crdts(exported, consistency=consistency, node=node))
+    _print_transfer(file, "imported", count, options)
 
 
 def _print_transfer(file: Path, done: str, count: int, format: Format) -> None:
     """Print how many objects were exported or imported."""
-    if format.output == "table":
-        say(f"aegis: {file}: {done} {count:,} object{'' if count == 1 else 's'}")
-    else:
-        with reporting_result(f"{file} is {done}"):
-            print_record({"path": str(file), "objects": count}, format.output)
-
-
-async def _list_objects(target: Target, prefix: str) -> list[dict[str, Any]]:
-    """Return a row for each object of one node."""
-    async with target.connect() as db:
-        return [{"name": name, "type": kind} for name, kind in await db.crdts(prefix)]
+    message = f"{file}: {done} {count:,} object{'' if count == 1 else 's'}"
+    print_done(f"{file} is {done}", {"path": str(file), "objects": count}, format.output, message=message)
 
 
 async def _compare_copies(target: Target, name: str) -> list[dict[str, Any]]:
@@ -325,18 +297,17 @@ def _update_object(
 ) -> None:
     """Change an object by the method and arguments that `call` returns for its type, and print a counter's value."""
 
-    async def change() -> dict[str, Any]:
-        async with options.connect() as db:
-            kind = await _resolve_type(db, name, choice, new_type)
-            handle, done = db.crdt(name, kind, node=choice.node), {"name": name, "type": kind}
-            await handle.change(*call(kind), consistency=choice.consistency)
-            try:
-                return done | {"value": await handle.value()} if kind.endswith("Counter") else done
-            except AegisError as error:  # another exit code would make a script count again
-                say(f"aegis: {name} was changed, but can't be read: {error}")
-                return done
+    async def change(db: Client) -> dict[str, Any]:
+        kind = await _resolve_type(db, name, choice, new_type)
+        handle, done = db.crdt(name, kind, node=choice.node), {"name": name, "type": kind}
+        await handle.change(*call(kind), consistency=choice.consistency)
+        try:
+            return done | {"value": await handle.value()} if kind.endswith("Counter") else done
+        except AegisError as error:  # another exit code would make a script count again
+            say(f"aegis: {name} was changed, but can't be read: {error}")
+            return done
 
-    record = run(change())
+    record = options.call(change)
     with reporting_result(f"{name} was changed"):
         _print_value(record, options.output)
 

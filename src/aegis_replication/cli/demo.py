@@ -21,8 +21,8 @@ from aegis_replication._tools.harness.processes import LocalProcesses
 from aegis_replication.cli import exit_codes
 from aegis_replication.cli.gateway import demo_gateway, require_etcd_extra
 from aegis_replication.cli.loops import run
-from aegis_replication.cli.options import FORMAT, Format, examples
-from aegis_replication.cli.output import print_json, print_record, print_rows, say
+from aegis_replication.cli.options import FORMAT, Flag, Format, LocalLoop, LocalTls, LocalTransport, examples
+from aegis_replication.cli.output import print_record, print_rows, say
 from aegis_replication.cli.progress import progress
 from aegis_replication.cli.target import DEFAULT_ENDPOINTS
 from aegis_replication.errors import ConfigError
@@ -52,23 +52,25 @@ _TEMP_DIRECTORY_PREFIX = "aegis-demo-"
 _MEMORY_FILESYSTEMS = ("tmpfs", "ramfs")
 _DISK_TEMP_DIRECTORY = "/var/tmp"
 
+DemoNode = Annotated[str, Parameter(help="The node's name, such as n1.")]
+
 
 @app.default
 def demo(
     *,
-    check: Annotated[bool, Parameter(negative=())] = False,
+    check: Flag = False,
     nodes: Annotated[int, Parameter(name=["--nodes", "-n"])] = 3,
     shards: int | None = None,
     strategy: Literal["hash", "range"] = "hash",
     add: int = 0,
     lose: str | None = None,
-    transport: Literal["tcp", "grpc"] = "tcp",
+    transport: LocalTransport = "tcp",
     store: Literal["auto", "memory", "disk"] = "auto",
-    tls: Annotated[bool, Parameter(negative=())] = False,
-    etcd: Annotated[bool, Parameter(negative=())] = False,
+    tls: LocalTls = False,
+    etcd: Flag = False,
     port: int | None = None,
     data: Path | None = None,
-    loop: Literal["auto", "uvloop", "asyncio"] = "auto",
+    loop: LocalLoop = "auto",
     format: Format = FORMAT,
 ) -> int:
     """Run a local cluster in the foreground, or check its durability.
@@ -92,13 +94,9 @@ def demo(
         With --shards and --check: the number of nodes that join under load and receive replicas.
     lose
         With --shards and --check: the name of a node to kill permanently. Its replicas are rebuilt on other nodes.
-    transport
-        The transport between nodes and clients.
     store
         Whether the nodes keep keys and values in memory or on disk. auto keeps the store of an existing data directory,
         and uses memory for a new one.
-    tls
-        Require TLS, with generated certificates.
     etcd
         Also serve the etcd v3 API on port 2379. If that port is in use or --port is given, a free port is used.
     port
@@ -107,8 +105,6 @@ def demo(
     data
         The parent directory for the nodes' data directories, which are kept on exit. Default: a temporary directory
         that is removed on exit.
-    loop
-        The event loop of the local nodes. auto uses uvloop if it is installed.
     """
     if check and data is not None and not is_empty(data):
         raise ConfigError(f"--data {data}: the check needs a fresh cluster: give a new or empty directory")
@@ -158,26 +154,14 @@ def demo(
 
 
 @app.command(help_epilogue=examples("aegis demo kill n1"))
-def kill(node: str, /) -> None:
-    """Kill a node of the running demo (SIGKILL).
-
-    Parameters
-    ----------
-    node
-        The node's name, such as n1.
-    """
+def kill(node: DemoNode, /) -> None:
+    """Kill a node of the running demo (SIGKILL)."""
     say(send_control_request({"do": "kill", "node": node})["said"])
 
 
 @app.command(help_epilogue=examples("aegis demo start n1"))
-def start(node: str, /) -> None:
-    """Restart a killed node of the running demo from its disk, and wait until it responds.
-
-    Parameters
-    ----------
-    node
-        The node's name, such as n1.
-    """
+def start(node: DemoNode, /) -> None:
+    """Restart a killed node of the running demo from its disk, and wait until it responds."""
     say(send_control_request({"do": "start", "node": node})["said"])
 
 
@@ -252,7 +236,7 @@ def _cleanup_text(cluster: LocalProcesses) -> str:
 
 def _print_check_result(proof: CheckResult, output: str) -> None:
     if output != "table":
-        (print_json if output == "json" else _print_json_line)(proof.report())
+        print_record(proof.report(), output)
         return
     print_record(
         {
@@ -285,10 +269,6 @@ def _print_check_result(proof: CheckResult, output: str) -> None:
 def _shard_lines(metrics: ShardMetrics) -> dict[str, Any]:
     """Return the shard metrics that were measured."""
     return {name: value for name, value in msgspec.structs.asdict(metrics).items() if value is not None}
-
-
-def _print_json_line(value: Any) -> None:
-    print_json(value, indent=0)
 
 
 def _describe_failures(proof: CheckResult) -> Iterator[str]:

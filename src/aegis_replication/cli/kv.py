@@ -1,10 +1,9 @@
 """The commands of `aegis kv`: read and write keys."""
 
 import os
-from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from pathlib import Path
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal
 
 from cyclopts import App, Parameter
 
@@ -12,10 +11,10 @@ from aegis_replication._client.arguments import key_range
 from aegis_replication._client.client import Client
 from aegis_replication.cli import exit_codes
 from aegis_replication.cli.leases import parse_lease_id
-from aegis_replication.cli.loops import run
-from aegis_replication.cli.options import Format, examples
+from aegis_replication.cli.options import Flag, Format, KeyPrefix, examples
 from aegis_replication.cli.output import (
     print_bytes,
+    print_done,
     print_record,
     print_rows,
     reporting_result,
@@ -25,7 +24,7 @@ from aegis_replication.cli.output import (
     text_or_base64,
 )
 from aegis_replication.cli.streams import open_input, read_up_to
-from aegis_replication.cli.target import CLIENT_OPTIONS, ClientOptions, Target
+from aegis_replication.cli.target import CLIENT_OPTIONS, ClientOptions
 from aegis_replication.cli.typed_keys import parse_key, shown_key
 from aegis_replication.config.settings import VALUE_BYTES_MAX
 from aegis_replication.errors import InvalidArgument
@@ -43,7 +42,6 @@ app = App(
     ),
 )
 
-Result = TypeVar("Result")
 ReadLevel = Literal["one", "quorum", "all"] | None
 WriteLevel = Literal["quorum", "all"] | None
 WriteConsistency = Annotated[
@@ -100,9 +98,7 @@ def put(
     """
     id = None if lease is None else parse_lease_id(lease)
     new = _read_value(value, file)
-    version = _with_client(
-        options, lambda db: db.put(os.fsencode(key), new, ttl=ttl, lease=id, consistency=consistency)
-    )
+    version = options.call(lambda db: db.put(os.fsencode(key), new, ttl=ttl, lease=id, consistency=consistency))
     _print_written_version({"key": key, "version": version}, options)
 
 
@@ -141,9 +137,7 @@ def get(
         Allow any node to serve the read if its state is at most this many seconds stale.
     """
     name = parse_key(key, typed)
-    item = _with_client(
-        options, lambda db: db.get(name, consistency=consistency, replica=replica, max_staleness=max_staleness)
-    )
+    item = options.call(lambda db: db.get(name, consistency=consistency, replica=replica, max_staleness=max_staleness))
     if item is None:
         return _report_not_found(key)
     if options.output == "table":
@@ -177,7 +171,7 @@ def delete(
     if key is None or prefix is not None:
         raise InvalidArgument("give either KEY or --prefix PREFIX")
     name = parse_key(key, typed)
-    version = _with_client(options, lambda db: db.delete(name, consistency=consistency))
+    version = options.call(lambda db: db.delete(name, consistency=consistency))
     if not version:
         return _report_not_found(key)
     _print_written_version({"key": name, "removed_version": version}, options)
@@ -198,7 +192,7 @@ def cas(
     *,
     expect: str | None = None,
     expect_version: int | None = None,
-    absent: Annotated[bool, Parameter(negative=())] = False,
+    absent: Flag = False,
     file: File = None,
     ttl: float | None = None,
     lease: str | None = None,
@@ -235,8 +229,7 @@ def cas(
     expected = None if expect is None else os.fsencode(expect)
     id = None if lease is None else parse_lease_id(lease)
     new = _read_value(value, file)
-    swap = _with_client(
-        options,
+    swap = options.call(
         lambda db: db.cas(
             os.fsencode(key),
             new,
@@ -278,7 +271,7 @@ def incr(
     ttl
         If the key is new, delete it after this many seconds. An existing key keeps its expiry.
     """
-    total = _with_client(options, lambda db: db.increment(os.fsencode(key), by, ttl=ttl, consistency=consistency))
+    total = options.call(lambda db: db.increment(os.fsencode(key), by, ttl=ttl, consistency=consistency))
     with reporting_result(f"{key} is now {total}"):
         if options.output == "table":
             print_bytes(str(total).encode())
@@ -296,7 +289,7 @@ def incr(
     ),
 )
 def list_(
-    prefix: str = "",
+    prefix: KeyPrefix = "",
     /,
     *,
     start: str | None = None,
@@ -304,7 +297,7 @@ def list_(
     after: str | None = None,
     typed: Typed = False,
     limit: int = 1000,
-    keys_only: Annotated[bool, Parameter(negative=())] = False,
+    keys_only: Flag = False,
     consistency: ReadLevel = None,
     options: ClientOptions = CLIENT_OPTIONS,
 ) -> None:
@@ -312,8 +305,6 @@ def list_(
 
     Parameters
     ----------
-    prefix
-        Include only keys with this prefix. Default: all keys.
     start
         The start of the key range, inclusive. Default: the first key.
     end
@@ -331,7 +322,7 @@ def list_(
     if limit < 1:
         raise InvalidArgument(f"--limit {limit}: give 1 or more")
     span, cursor = _parse_range(prefix, start, end, typed), None if after is None else parse_key(after, typed) + b"\0"
-    items, more = _with_client(options, lambda db: _read_range(db, span, cursor, limit, consistency))
+    items, more = options.call(lambda db: _read_range(db, span, cursor, limit, consistency))
     if options.output == "table":
         rows = [{"key": shown_key(item.key), "version": item.version, "value": shown(item.value)} for item in items]
         print_rows(rows, "table", columns=["key"] if keys_only else ["key", "version", "value"])
@@ -344,10 +335,10 @@ def list_(
 
 @app.command(help_epilogue=examples("aegis kv watch cfg/ --initial -o jsonl"))
 def watch(
-    prefix: str = "",
+    prefix: KeyPrefix = "",
     /,
     *,
-    initial: Annotated[bool, Parameter(negative=())] = False,
+    initial: Flag = False,
     since: str | None = None,
     options: ClientOptions = CLIENT_OPTIONS,
 ) -> None:
@@ -358,8 +349,6 @@ def watch(
 
     Parameters
     ----------
-    prefix
-        Include only keys with this prefix. Default: all keys.
     initial
         Print the existing keys first.
     since
@@ -367,9 +356,8 @@ def watch(
     """
 
     async def follow(db: Client) -> None:
-        timeout = (
-            None if options.timeout is CLIENT_OPTIONS.timeout else options.timeout
-        )  # a parsed value is a new object
+        # A parsed value is a new object.
+        timeout = None if options.timeout is CLIENT_OPTIONS.timeout else options.timeout
         async with db.watch(
             prefix=os.fsencode(prefix) or None, initial=initial, since=since, timeout=timeout
         ) as changes:
@@ -381,7 +369,7 @@ def watch(
                     line = {"kind": change.kind, **_key_value_record(change.key, change.value, change.version)}
                     print_record({**line, "revision": change.revision, "cursor": change.cursor}, "jsonl")
 
-    _with_client(options, follow)
+    options.call(follow)
 
 
 def _delete_prefix(prefix: str, typed: bool, consistency: WriteLevel, options: ClientOptions) -> int:
@@ -389,15 +377,11 @@ def _delete_prefix(prefix: str, typed: bool, consistency: WriteLevel, options: C
     if not prefix:  # often an unset shell variable
         raise InvalidArgument("--prefix is empty, which would remove every key: give at least one character")
     start, end = _parse_range(prefix, None, None, typed)
-    count = _with_client(options, lambda db: db.delete_range(start=start, end=end, consistency=consistency))
+    count = options.call(lambda db: db.delete_range(start=start, end=end, consistency=consistency))
     if not count:
         raise exit_codes.NotFound(f"no key begins with {prefix!r}")
     done = f"removed {count:,} key{'' if count == 1 else 's'}"
-    if options.output == "table":
-        say(f"aegis: {done}")
-    else:
-        with reporting_result(done):
-            print_record({**text_or_base64("prefix", os.fsencode(prefix)), "removed_keys": count}, options.output)
+    print_done(done, {**text_or_base64("prefix", os.fsencode(prefix)), "removed_keys": count}, options.output)
     return exit_codes.OK
 
 
@@ -433,14 +417,6 @@ async def _read_range(
         cursor = page.cursor
         if cursor is None or len(items) >= limit:
             return items, cursor is not None
-
-
-def _with_client(target: Target, use: Callable[[Client], Coroutine[Any, Any, Result]]) -> Result:
-    async def main() -> Result:
-        async with target.connect() as database:
-            return await use(database)
-
-    return run(main())
 
 
 def _read_value(value: str | None, file: Path | None) -> bytes:

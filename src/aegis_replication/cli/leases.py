@@ -3,17 +3,17 @@
 import asyncio
 import re
 from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import Annotated, Any
 
-from cyclopts import App
+from cyclopts import App, Parameter
 
 from aegis_replication._client.arguments import Result
+from aegis_replication._client.client import Client
 from aegis_replication._client.coordination import lease_requests
 from aegis_replication._client.guards import ttl_ms_of
 from aegis_replication._client.sharding.topology import Topology
 from aegis_replication._core.coordination.client.validity import RENEWALS_PER_TTL
 from aegis_replication.cli.exit_codes import NotFound
-from aegis_replication.cli.loops import run
 from aegis_replication.cli.options import examples
 from aegis_replication.cli.output import print_bytes, print_record, print_rows
 from aegis_replication.cli.target import CLIENT_OPTIONS, TARGET, ClientOptions, Target
@@ -25,6 +25,8 @@ app = App(name="lease", help="Grant, renew, revoke and list leases.", help_epilo
 history_app = App(
     name="history", help="Inspect, limit and compact the change history.", help_epilogue=examples("aegis history show")
 )
+
+LeaseId = Annotated[str, Parameter(help="The lease id, as printed by `aegis lease grant`.")]
 
 
 @app.command(help_epilogue=examples("aegis lease grant --ttl 60"))
@@ -45,38 +47,24 @@ def grant(ttl: float = 10.0, *, options: ClientOptions = CLIENT_OPTIONS) -> None
 
 
 @app.command(help_epilogue=examples("aegis lease keep 1f0c5e7a9b3d2468"))
-def keep(id: str, /, *, target: Target = TARGET) -> None:
-    """Renew a lease until interrupted. If the lease has expired or was revoked, the exit code is 5.
-
-    Parameters
-    ----------
-    id
-        The lease id, as printed by `aegis lease grant`.
-    """
+def keep(id: LeaseId, /, *, target: Target = TARGET) -> None:
+    """Renew a lease until interrupted. If the lease has expired or was revoked, the exit code is 5."""
     number = parse_lease_id(id)
 
-    async def renew() -> None:
-        async with target.connect() as db:
-            topology = await db._topology("renew lease")
-            while True:
-                [ttl_ms] = min((await topology.each(lambda at: lease_requests.renew(topology, at, number))).values())
-                if not ttl_ms:
-                    break
-                await asyncio.sleep(ttl_ms / 1000 / RENEWALS_PER_TTL)
-        raise LeaseLost(f"lease {id} has expired or was revoked: grant a new one")
+    async def renew(db: Client) -> None:
+        topology = await db._topology("renew lease")
+        while True:
+            [ttl_ms] = min((await topology.each(lambda at: lease_requests.renew(topology, at, number))).values())
+            if not ttl_ms:
+                raise LeaseLost(f"lease {id} has expired or was revoked: grant a new one")
+            await asyncio.sleep(ttl_ms / 1000 / RENEWALS_PER_TTL)
 
-    run(renew())
+    target.call(renew)
 
 
 @app.command(help_epilogue=examples("aegis lease revoke 1f0c5e7a9b3d2468"))
-def revoke(id: str, /, *, target: Target = TARGET) -> None:
-    """Revoke a lease and delete its keys. If the lease doesn't exist, the exit code is 4.
-
-    Parameters
-    ----------
-    id
-        The lease id, as printed by `aegis lease grant`.
-    """
+def revoke(id: LeaseId, /, *, target: Target = TARGET) -> None:
+    """Revoke a lease and delete its keys. If the lease doesn't exist, the exit code is 4."""
     number = parse_lease_id(id)
     if not any(_in_shards(target, lambda topology, shard: lease_requests.revoke(topology, number, [shard])).values()):
         raise NotFound(f"there is no lease {id}: see `aegis lease list`")
@@ -161,9 +149,8 @@ def parse_lease_id(text: str) -> int:
 def _in_shards(target: Target, work: Callable[[Topology, Shard], Awaitable[Result]]) -> dict[Shard, Result]:
     """Connect, and return the result of `work` for each shard."""
 
-    async def main() -> dict[Shard, Result]:
-        async with target.connect() as db:
-            topology = await db._topology("the request")
-            return await topology.each(lambda shard: work(topology, shard))
+    async def main(db: Client) -> dict[Shard, Result]:
+        topology = await db._topology("the request")
+        return await topology.each(lambda shard: work(topology, shard))
 
-    return run(main())
+    return target.call(main)

@@ -4,16 +4,16 @@ import os
 import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import Annotated
 
-from cyclopts import App, Parameter
+from cyclopts import App
 
+from aegis_replication._client.client import Client
 from aegis_replication._client.coordination.election import Leader
 from aegis_replication._client.coordination.lock import Held
 from aegis_replication.cli.job_processes import run_job
 from aegis_replication.cli.job_supervisor import Supervisor
 from aegis_replication.cli.loops import run
-from aegis_replication.cli.options import examples
+from aegis_replication.cli.options import Flag, examples
 from aegis_replication.cli.output import print_bytes, print_json, text_or_base64
 from aegis_replication.cli.target import CLIENT_OPTIONS, TARGET, ClientOptions, Target
 from aegis_replication.errors import InvalidArgument
@@ -30,7 +30,7 @@ def lock(
     slots: int = 1,
     ttl: float = 10.0,
     wait: float | None = None,
-    ignore_daemons: Annotated[bool, Parameter(negative=())] = False,
+    ignore_daemons: Flag = False,
     target: Target = TARGET,
 ) -> int:
     """Run COMMAND while holding the lock NAME, and exit with the exit code of COMMAND.
@@ -73,7 +73,7 @@ def elect(
     value: str | None = None,
     /,
     *,
-    observe: Annotated[bool, Parameter(negative=())] = False,
+    observe: Flag = False,
     ttl: float = 10.0,
     options: ClientOptions = CLIENT_OPTIONS,
 ) -> None:
@@ -102,15 +102,14 @@ def elect(
         else:
             print_json({**text_or_base64("value", leader.value), "token": leader.token} if leader else None, indent=0)
 
-    async def main() -> None:
-        async with options.connect() as db:
-            election = db.election(os.fsencode(name), ttl=ttl)
-            if observe:
-                async for leader in election.observe():
-                    show(leader)
-            else:
-                async with election.campaign(own) as held:
-                    show(Leader(own, held.token))
-                    await held.lost.wait()
+    async def main(db: Client) -> None:
+        election = db.election(os.fsencode(name), ttl=ttl)
+        if observe:
+            async for leader in election.observe():
+                show(leader)
+        else:
+            async with election.campaign(own) as held:
+                show(Leader(own, held.token))
+                await held.lost.wait()
 
-    run(main())
+    options.call(main)

@@ -10,7 +10,6 @@ import sys
 import threading
 import traceback
 from collections.abc import Sequence
-from importlib.util import find_spec
 from typing import Any
 
 from aegis_replication import __version__
@@ -133,9 +132,7 @@ def make_app() -> Any:
         suppress_keyboard_interrupt=False,
     )
     for name, (target, text) in _COMMANDS.items():
-        module, _, attribute = target.partition(":")
-        if find_spec(f"aegis_replication.cli.{module}") is not None:
-            app.command(f"aegis_replication.cli.{module}:{attribute}", name=name, help=text)
+        app.command(f"aegis_replication.cli.{target}", name=name, help=text)
     return app
 
 

@@ -11,7 +11,7 @@ from aegis_replication._core.protocol.management import SetNodeState
 from aegis_replication._server.observability.shard_map import named_shards
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.members import print_members
-from aegis_replication.cli.options import FORMAT, Format, examples
+from aegis_replication.cli.options import FORMAT, Format, NodeName, examples
 from aegis_replication.cli.output import reporting_result, say
 from aegis_replication.cli.shard_orders import WAIT_OPTIONS, ShardOperation, WaitOptions, execute
 from aegis_replication.cli.shard_output import print_steps
@@ -31,17 +31,12 @@ resume_app = App(name="resume", help_epilogue=examples("aegis node resume n2"))
 
 @drain_app.default
 def drain(
-    node: str, /, *, options: WaitOptions = WAIT_OPTIONS, target: Target = TARGET, format: Format = FORMAT
+    node: NodeName, /, *, options: WaitOptions = WAIT_OPTIONS, target: Target = TARGET, format: Format = FORMAT
 ) -> None:
     """Transfer all leadership away from NODE before maintenance. The node keeps its data.
 
     In a sharded cluster, the node stays drained until `aegis node resume`, even across restarts. In a cluster without
     shards, leadership is transferred once, and the node may be elected again.
-
-    Parameters
-    ----------
-    node
-        The name of the node, as shown by `aegis node list`.
     """
     order = ShardOperation(
         SetNodeState(parse_node_id(node), "draining"),
@@ -68,17 +63,12 @@ def drain(
 
 @decommission_app.default
 def decommission(
-    node: str, /, *, options: WaitOptions = WAIT_OPTIONS, target: Target = TARGET, format: Format = FORMAT
+    node: NodeName, /, *, options: WaitOptions = WAIT_OPTIONS, target: Target = TARGET, format: Format = FORMAT
 ) -> None:
     """Move all replicas of NODE to other nodes, then remove NODE from the cluster. NODE may be down.
 
     Until the node is removed, `aegis node resume` cancels the operation. In a cluster without shards, this command is
     equivalent to `aegis node remove`.
-
-    Parameters
-    ----------
-    node
-        The name of the node, as shown by `aegis node list`.
     """
     order = ShardOperation(
         SetNodeState(parse_node_id(node), "leaving"),
@@ -99,16 +89,11 @@ def decommission(
 
 
 @resume_app.default
-def resume(node: str, /, *, target: Target = TARGET, format: Format = FORMAT) -> None:
+def resume(node: NodeName, /, *, target: Target = TARGET, format: Format = FORMAT) -> None:
     """Let a drained node lead again, or cancel its decommissioning.
 
     If auto_rebalance is on, replicas and leaders move back to the node automatically. Otherwise run `aegis shard
     rebalance`.
-
-    Parameters
-    ----------
-    node
-        The name of the node, as shown by `aegis node list`.
     """
 
     async def with_shards(db: Client) -> None:

@@ -9,8 +9,7 @@ from aegis_replication._base.ids import NodeId
 from aegis_replication._client.client import Client
 from aegis_replication._core.protocol.admin import MemberList
 from aegis_replication.cli.exit_codes import StillInProgress
-from aegis_replication.cli.loops import run
-from aegis_replication.cli.options import FORMAT, Format, examples
+from aegis_replication.cli.options import FORMAT, Flag, Format, NodeName, examples
 from aegis_replication.cli.output import print_json, print_rows, reporting_result, say
 from aegis_replication.cli.progress import progress
 from aegis_replication.cli.target import TARGET, Target
@@ -26,7 +25,6 @@ _COLUMN_TITLES = {
 }
 
 WaitFlag = Annotated[bool, Parameter(negative="--no-wait")]
-WaitTimeout = Annotated[float, Parameter(name="--timeout")]
 
 OnProgress = Callable[[MemberList], None]
 
@@ -46,7 +44,7 @@ replace_app = _make_app("replace", "aegis node replace n3 n4=10.0.0.4:7481")
 @list_app.default
 def list_members(*, target: Target = TARGET, format: Format = FORMAT) -> None:
     """List the members with their roles and replication lag, as reported by the leader."""
-    members = _with_client(target, lambda db, _: db.members())
+    members = target.call(Client.members)
     print_members(members, format)
     if members.pending:
         say(f"aegis: a membership change is in progress: {members.pending}")
@@ -61,7 +59,7 @@ def add(
     node: str,
     /,
     *,
-    learner: Annotated[bool, Parameter(negative=())] = False,
+    learner: Flag = False,
     wait: WaitFlag = True,
     target: Target = TARGET,
     format: Format = FORMAT,
@@ -95,17 +93,12 @@ def add(
 
 
 @remove_app.default
-def remove(node: str, /, *, target: Target = TARGET, format: Format = FORMAT) -> None:
+def remove(node: NodeName, /, *, target: Target = TARGET, format: Format = FORMAT) -> None:
     """Remove a member from the cluster. Stop its process afterwards.
 
     A leader transfers leadership first. The removal is refused if no majority would remain.
-
-    Parameters
-    ----------
-    node
-        The name of the node, as shown by `aegis node list`.
     """
-    before = _with_client(target, lambda db, _: db.members())
+    before = target.call(Client.members)
     if before.find(node) is None:
         say(f"aegis: {node} is not a member; nothing was changed")
         print_members(before, format)
@@ -117,26 +110,14 @@ def remove(node: str, /, *, target: Target = TARGET, format: Format = FORMAT) ->
 
 
 @promote_app.default
-def promote(node: str, /, *, target: Target = TARGET, format: Format = FORMAT) -> None:
-    """Promote a learner to a voter. If the learner has not caught up, the exit code is 5.
-
-    Parameters
-    ----------
-    node
-        The name of the node, as shown by `aegis node list`.
-    """
+def promote(node: NodeName, /, *, target: Target = TARGET, format: Format = FORMAT) -> None:
+    """Promote a learner to a voter. If the learner has not caught up, the exit code is 5."""
     _print_change_result(_run_membership_change(target, lambda db, _: db.promote(node)), node, format)
 
 
 @demote_app.default
-def demote(node: str, /, *, target: Target = TARGET, format: Format = FORMAT) -> None:
-    """Demote a voter to a learner.
-
-    Parameters
-    ----------
-    node
-        The name of the node, as shown by `aegis node list`.
-    """
+def demote(node: NodeName, /, *, target: Target = TARGET, format: Format = FORMAT) -> None:
+    """Demote a voter to a learner."""
     _print_change_result(_run_membership_change(target, lambda db, _: db.demote(node)), node, format)
 
 
@@ -177,45 +158,32 @@ def _parse_name_and_address(text: str) -> tuple[NodeId, str]:
 def _run_membership_change(
     target: Target, work: Callable[[Client, OnProgress], Awaitable[MemberList]], *, watched: NodeId = ""
 ) -> MemberList:
-    """Run a change as `_with_client` does. If it isn't over in time, report that it has begun."""
+    """Run a change, and show how far `watched` has caught up. If it isn't over in time, report that it has begun."""
+    total: int | None = None  # the entries that `watched` needs, once its progress is shown
+
+    def told(members: MemberList) -> None:
+        nonlocal total
+        row = members.find(watched)
+        if row is None or row.role == "voter":
+            return
+        if total is None:
+            total = row.match_index + row.lag_entries
+            shown.begin(f"{watched} is catching up", total)
+        shown.update(min(row.match_index, total))
+
     try:
-        return _with_client(target, work, watched=watched)
+        with progress() as shown:
+            members = target.call(lambda db: work(db, told))
+            if total is not None:
+                if (row := members.find(watched)) is not None and row.role == "voter":
+                    shown.update(total)  # a voter has caught up, even if the last report lagged
+                shown.end()
+            return members
     except KeyboardInterrupt:
         say("aegis: if the change has started, it continues in the background: see aegis node list")
         raise
     except DeadlineExceeded as error:
         raise StillInProgress(str(error)) from error
-
-
-def _with_client(
-    target: Target, work: Callable[[Client, OnProgress], Awaitable[MemberList]], *, watched: NodeId = ""
-) -> MemberList:
-    """Return what `work` returns, and show meanwhile how far `watched` has caught up."""
-
-    async def main() -> MemberList:
-        with progress() as shown:
-            is_begun = False
-            total = 0
-
-            def told(members: MemberList) -> None:
-                nonlocal is_begun, total
-                row = members.find(watched)
-                if row is None or row.role == "voter":
-                    return
-                if not is_begun:
-                    is_begun, total = True, row.match_index + row.lag_entries
-                    shown.begin(f"{watched} is catching up", total)
-                shown.update(min(row.match_index, total))
-
-            async with target.connect() as database:
-                members = await work(database, told)
-            if is_begun:
-                if (row := members.find(watched)) is not None and row.role == "voter":
-                    shown.update(total)  # a voter has caught up, even if the last report lagged
-                shown.end()
-            return members
-
-    return run(main())
 
 
 def _print_change_result(members: MemberList, node: NodeId, format: Format) -> None:

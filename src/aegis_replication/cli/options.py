@@ -4,11 +4,25 @@ from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from decimal import Decimal, InvalidOperation
+from pathlib import Path
 from typing import Annotated, Any, Literal, get_args
 
 from cyclopts import CoercionError, Group, Parameter
 
 COMMON_OPTIONS_GROUP = Group("Common options", sort_key=90)
+
+Flag = Annotated[bool, Parameter(negative=())]
+Yes = Annotated[Flag, Parameter(help="Skip the confirmation prompt.")]
+KeyPrefix = Annotated[str, Parameter(help="Include only keys with this prefix. Default: all keys.")]
+NodeName = Annotated[str, Parameter(help="The name of the node, as shown by `aegis node list`.")]
+StoppedDirectory = Annotated[Path, Parameter(help="The data directory of a stopped node.")]
+# The options of the commands that start local nodes.
+LocalTransport = Annotated[Literal["tcp", "grpc"], Parameter(help="The transport between nodes and clients.")]
+LocalTls = Annotated[Flag, Parameter(help="Require TLS, with generated certificates.")]
+LocalLoop = Annotated[
+    Literal["auto", "uvloop", "asyncio"],
+    Parameter(help="The event loop of the local nodes. auto uses uvloop if it is installed."),
+]
 
 
 @Parameter(name="*", group=COMMON_OPTIONS_GROUP)

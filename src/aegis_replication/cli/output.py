@@ -105,6 +105,15 @@ def print_record(record: Row, output: str, *, columns: Sequence[str] = (), title
     _print_table([_format_field(name, record.get(name), titles) for name in names], None)
 
 
+def print_done(done: str, record: Row, output: str, *, message: str = "") -> None:
+    """Report work that is `done`. For people, say `message`, by default `done`; for programs, print `record`."""
+    if output == "table":
+        say(f"aegis: {message or done}")
+    else:
+        with reporting_result(done):
+            print_record(record, output)
+
+
 def print_bytes(value: bytes) -> None:
     """Print a value and a newline. On a terminal, unprintable characters other than newline and tab are escaped."""
     if _is_terminal():

@@ -1,19 +1,16 @@
 """The commands of `aegis queue`."""
 
-from collections.abc import Awaitable, Callable
 from types import SimpleNamespace
 from typing import Annotated
 
 from cyclopts import App, Parameter
 
-from aegis_replication._client.arguments import Result
 from aegis_replication._client.client import Client
 from aegis_replication._client.queues.queue import DeadLetter, Queue
 from aegis_replication.cli.confirming import confirm
 from aegis_replication.cli.exit_codes import NotFound
-from aegis_replication.cli.loops import run
-from aegis_replication.cli.options import examples
-from aegis_replication.cli.output import Row, print_record, print_rows, reporting_result, say, shown, text_or_base64
+from aegis_replication.cli.options import Yes, examples
+from aegis_replication.cli.output import Row, print_done, print_rows, shown, text_or_base64
 from aegis_replication.cli.target import CLIENT_OPTIONS, ClientOptions
 
 app = App(
@@ -38,7 +35,7 @@ def list_(*, root: Root = "queues", options: ClientOptions = CLIENT_OPTIONS) -> 
         rows = [(name, each.waiting, each.claimed, each.dead, each.oldest_age) for name, each in found.items()]
         return [dict(zip(columns, row, strict=True)) for row in rows]
 
-    print_rows(_call(options, read), options.output, columns=columns, titles={"oldest_age_s": "oldest (s)"})
+    print_rows(options.call(read), options.output, columns=columns, titles={"oldest_age_s": "oldest (s)"})
 
 
 @app.command(help_epilogue=examples("aegis queue dead mail", "aegis queue dead mail -o jsonl"))
@@ -56,7 +53,7 @@ def dead(name: Name, /, *, root: Root = "queues", options: ClientOptions = CLIEN
             return {**row, "error": shown(letter.error.encode()), "value": shown(letter.value)}
         return {**row, "error": letter.error, **text_or_base64("value", letter.value)}
 
-    print_rows(_call(options, read), options.output, columns=("id", "attempts", "error", "value"))
+    print_rows(options.call(read), options.output, columns=("id", "attempts", "error", "value"))
 
 
 @app.command(help_epilogue=examples("aegis queue retry mail", "aegis queue retry mail --id welcome-ada"))
@@ -65,7 +62,7 @@ def retry(name: Name, /, *, id: Id = None, root: Root = "queues", options: Clien
 
     A dead letter stays while another job with its id is queued.
     """
-    count = _call(options, lambda db: db.queue(name, bytes, root=root).retry_dead(id))
+    count = options.call(lambda db: db.queue(name, bytes, root=root).retry_dead(id))
     _report("retried", count, name, id, options)
 
 
@@ -75,22 +72,14 @@ def purge(
     /,
     *,
     id: Id = None,
-    yes: Annotated[bool, Parameter(negative=(), help="Skip the confirmation prompt.")] = False,
+    yes: Yes = False,
     root: Root = "queues",
     options: ClientOptions = CLIENT_OPTIONS,
 ) -> None:
     """Permanently delete a queue's dead letters, or one of them. Waiting and claimed jobs remain."""
     confirm(name, yes=yes)
-    count = _call(options, lambda db: db.queue(name, bytes, root=root).purge_dead(id))
+    count = options.call(lambda db: db.queue(name, bytes, root=root).purge_dead(id))
     _report("purged", count, name, id, options)
-
-
-def _call(options: ClientOptions, action: Callable[[Client], Awaitable[Result]]) -> Result:
-    async def connected() -> Result:
-        async with options.connect() as db:
-            return await action(db)
-
-    return run(connected())
 
 
 def _report(verb: str, count: int, name: str, id: str | None, options: ClientOptions) -> None:
@@ -99,8 +88,4 @@ def _report(verb: str, count: int, name: str, id: str | None, options: ClientOpt
         queued = ", or a job with that id is queued" if verb == "retried" else ""
         raise NotFound(f"queue {name!r} has no dead letter {id!r}{queued}: see `aegis queue dead`")
     done = f"{verb} {count:,} dead letter{'s' * (count != 1)} of queue {name!r}"
-    if options.output == "table":
-        say(f"aegis: {done}")
-    else:
-        with reporting_result(done):
-            print_record({"queue": name, f"{verb}_jobs": count}, options.output)
+    print_done(done, {"queue": name, f"{verb}_jobs": count}, options.output)

@@ -3,16 +3,15 @@
 import time
 from pathlib import Path
 from random import SystemRandom
-from typing import Annotated
 
 import msgspec
-from cyclopts import App, Parameter
+from cyclopts import App
 
 from aegis_replication._server.offline.recovering import Survivor, best_survivor, read_survivor, recover_as_sole_voter
 from aegis_replication.cli import shard_recovery
 from aegis_replication.cli.confirming import confirm
-from aegis_replication.cli.options import FORMAT, Format, examples
-from aegis_replication.cli.output import print_record, print_rows, reporting_result, say, shell_quote
+from aegis_replication.cli.options import FORMAT, Flag, Format, Yes, examples
+from aegis_replication.cli.output import print_done, print_rows, say, shell_quote
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.storage.inspection import Inspection
 
@@ -28,12 +27,10 @@ app = App(
     ),
 )
 
-Flag = Annotated[bool, Parameter(negative=())]
-
 
 @app.default
 def recover(
-    *directories: Path, unsafe: Flag = False, abandon: str = "", yes: Flag = False, format: Format = FORMAT
+    *directories: Path, unsafe: Flag = False, abandon: str = "", yes: Yes = False, format: Format = FORMAT
 ) -> None:
     """Recover a cluster that has permanently lost its majority. Acknowledged writes may be lost.
 
@@ -52,8 +49,6 @@ def recover(
         Perform the recovery.
     abandon
         The shards that have no surviving replica and are recreated empty, such as 5,7.
-    yes
-        Skip the confirmation prompt.
     """
     if directories and _is_sharded(directories[0]):
         if unsafe:
@@ -81,14 +76,11 @@ def recover(
     _warn_of_data_loss(best)
     confirm(best.node, yes=yes)
     done = recover_as_sole_voter(directories[0], now_ms=time.time_ns() // 1_000_000, random=SystemRandom())
-    if format.output == "table":
-        say(
-            f"aegis: {done.node} is the only voter as of entry {done.index} of term {done.term}; `aegis status` will "
-            "report this recovery. Start the node, then add nodes with empty directories (--join)"
-        )
-    else:
-        with reporting_result(f"{done.node} is the only voter"):
-            print_record(msgspec.structs.asdict(done), format.output)
+    message = (
+        f"{done.node} is the only voter as of entry {done.index} of term {done.term}; `aegis status` will report this "
+        "recovery. Start the node, then add nodes with empty directories (--join)"
+    )
+    print_done(f"{done.node} is the only voter", msgspec.structs.asdict(done), format.output, message=message)
 
 
 def _is_sharded(directory: Path) -> bool:

@@ -7,8 +7,8 @@ from typing import Annotated, Any, Literal, TypeAlias
 from cyclopts import App, Parameter
 
 from aegis_replication._server.observability.writing import printable
-from aegis_replication.cli.options import FORMAT, Format, examples
-from aegis_replication.cli.output import print_json, print_rows, say
+from aegis_replication.cli.options import FORMAT, Flag, Format, examples
+from aegis_replication.cli.output import print_record, print_rows, say
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.hash import ALGORITHMS, BoundedLoad, HashRing, MovementPlan, Node, PlacementStats
 from aegis_replication.hash.base import PlacementBase
@@ -26,7 +26,19 @@ app = App(
 Algorithm: TypeAlias = Literal[
     "ring", "ketama", "jump", "rendezvous", "maglev", "anchor", "multi_probe", "bounded_load"
 ]
-Spread: TypeAlias = Annotated[str, Parameter(name="--spread")]
+
+AlgorithmOption = Annotated[Algorithm, Parameter(help="The placement algorithm.")]
+VirtualNodes = Annotated[
+    int,
+    Parameter(help="The number of virtual nodes per unit of weight. Applies to the algorithms ring and bounded_load."),
+]
+Spread = Annotated[
+    str,
+    Parameter(
+        help="The failure domains to spread replicas over: comma-separated label names, widest first, such as "
+        "zone,host."
+    ),
+]
 
 BAR_WIDTH = 40
 NODES_MAX = 10_000
@@ -48,8 +60,8 @@ def plan(
     nodes: Annotated[str, Parameter(name=["--nodes", "-n"])] = "",
     add: Annotated[tuple[str, ...], Parameter(negative=())] = (),
     remove: Annotated[tuple[str, ...], Parameter(negative=())] = (),
-    algorithm: Algorithm = "ring",
-    vnodes: int = 150,
+    algorithm: AlgorithmOption = "ring",
+    vnodes: VirtualNodes = 150,
     replicas: int = 1,
     spread: Spread = "",
     format: Format = FORMAT,
@@ -66,14 +78,8 @@ def plan(
         A node to add. Can be repeated.
     remove
         The id of a node to remove. Can be repeated.
-    algorithm
-        The placement algorithm.
-    vnodes
-        The number of virtual nodes per unit of weight. Applies to the algorithms ring and bounded_load.
     replicas
         The number of replicas of each key, used to calculate the data that moves.
-    spread
-        The failure domains to spread replicas over: comma-separated label names, widest first, such as zone,host.
     """
     before = _make_placement(algorithm, [*_parse_nodes(specs), *_parse_node_list(nodes)], vnodes)
     if not before.nodes:
@@ -99,9 +105,9 @@ def diff(
     *,
     before: str,
     after: str,
-    algorithm: Algorithm = "ring",
+    algorithm: AlgorithmOption = "ring",
     after_algorithm: Algorithm | None = None,
-    vnodes: int = 150,
+    vnodes: VirtualNodes = 150,
     replicas: int = 1,
     spread: Spread = "",
     format: Format = FORMAT,
@@ -115,16 +121,10 @@ def diff(
         n1@zone=eu,n2@zone=us@weight=2.
     after
         The nodes after the change, in the same form as --before.
-    algorithm
-        The placement algorithm.
     after_algorithm
         The placement algorithm after the change. Default: --algorithm.
-    vnodes
-        The number of virtual nodes per unit of weight. Applies to the algorithms ring and bounded_load.
     replicas
         The number of replicas of each key.
-    spread
-        The failure domains to spread replicas over: comma-separated label names, widest first, such as zone,host.
     """
     old = _make_placement(algorithm, _parse_node_list(before), vnodes)
     new = _make_placement(after_algorithm or algorithm, _parse_node_list(after), vnodes)
@@ -143,11 +143,11 @@ def diff(
 def lookup(
     *keys: str,
     nodes: Annotated[str, Parameter(name=["--nodes", "-n"])],
-    algorithm: Algorithm = "ring",
-    vnodes: int = 150,
+    algorithm: AlgorithmOption = "ring",
+    vnodes: VirtualNodes = 150,
     replicas: int = 1,
     spread: Spread = "",
-    why: Annotated[bool, Parameter(negative=())] = False,
+    why: Flag = False,
     format: Format = FORMAT,
 ) -> None:
     """Show which nodes would hold the given keys, with the primary first.
@@ -158,14 +158,8 @@ def lookup(
         The keys to look up.
     nodes
         A number of nodes, which are named n1, n2, ..., or a comma-separated list such as n1@zone=eu,n2@zone=us.
-    algorithm
-        The placement algorithm.
-    vnodes
-        The number of virtual nodes per unit of weight. Applies to the algorithms ring and bounded_load.
     replicas
         The number of replicas of each key.
-    spread
-        The failure domains to spread replicas over: comma-separated label names, widest first, such as zone,host.
     why
         Explain each key's placement step by step.
     """
@@ -223,7 +217,7 @@ def _print_plan(stats: PlacementStats, moved: MovementPlan | None, output: str) 
         if moved is not None:
             _print_movement(moved)
     else:
-        print_json(record, indent=2 if output == "json" else 0)
+        print_record(record, output)
 
 
 def _movement_record(moved: MovementPlan) -> dict[str, Any]:

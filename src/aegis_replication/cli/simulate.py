@@ -1,15 +1,15 @@
 """The commands `aegis simulate` and `aegis replay`: simulate clusters with faults, and replay a failed run."""
 
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Any
 
 import msgspec
-from cyclopts import App, Parameter
+from cyclopts import App
 
 from aegis_replication.cli import exit_codes
 from aegis_replication.cli.new_file import refuse_stdout_path
-from aegis_replication.cli.options import FORMAT, Format, examples
-from aegis_replication.cli.output import print_bytes, print_json, print_record, print_rows, say, shell_quote
+from aegis_replication.cli.options import FORMAT, Flag, Format, examples
+from aegis_replication.cli.output import print_bytes, print_record, print_rows, say, shell_quote
 from aegis_replication.cli.progress import progress
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.simulation.mutants import MUTANTS
@@ -47,12 +47,12 @@ def simulate(
     first_seed: int = 0,
     scenario: str | None = None,
     shards: int | None = None,
-    transactions: Annotated[bool, Parameter(negative=())] = False,
-    crdt: Annotated[bool, Parameter(negative=())] = False,
+    transactions: Flag = False,
+    crdt: Flag = False,
     mutant: str | None = None,
     machine: str | None = None,
     workers: int = 2,
-    stop_at_first: Annotated[bool, Parameter(negative=())] = False,
+    stop_at_first: Flag = False,
     record: Path | None = None,
     format: Format = FORMAT,
 ) -> int:
@@ -161,7 +161,7 @@ def replay(file: Path, /, *, last: int = 200, format: Format = FORMAT) -> int:
     violation = play_again(recording, last=last, on_line=lines)
     if format.output != "table":
         shown = {"seed": recording.seed, "mutant": recording.mutant, "violation": violation}
-        print_json(msgspec.to_builtins(shown), indent=2 if format.output == "json" else 0)
+        print_record(msgspec.to_builtins(shown), format.output)
     if violation is None:
         say(f"seed {recording.seed} no longer violates an invariant (it was recorded by version {recording.version})")
         return exit_codes.OK
@@ -183,7 +183,7 @@ def _select_seeds(count: int | None, one: int | None, first: int) -> list[int]:
 
 def _print_report(report: Report, output: str) -> None:
     if output != "table":
-        print_json(msgspec.to_builtins(report), indent=2 if output == "json" else 0)
+        print_record(msgspec.to_builtins(report), output)
         return
     record: dict[str, Any] = {
         "seeds": report.seeds,

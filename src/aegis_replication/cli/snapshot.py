@@ -1,6 +1,7 @@
 """The commands of `aegis snapshot`: list and print snapshots, and verify backups."""
 
 from collections.abc import Iterable, Iterator
+from contextlib import closing
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -13,8 +14,8 @@ from aegis_replication._core.consensus.configuration import decode_configuration
 from aegis_replication._core.sharding.catalog_machine import shard_machine
 from aegis_replication._core.transactions.commands import IGNORING_LOCKS
 from aegis_replication._server.offline.backup_contents import count_backup_objects
-from aegis_replication.cli.options import FORMAT, Format, examples
-from aegis_replication.cli.output import print_record, print_rows, say, shell_quote, shown, text_or_base64
+from aegis_replication.cli.options import FORMAT, Format, StoppedDirectory, examples
+from aegis_replication.cli.output import Row, print_record, print_rows, say, shell_quote, shown, text_or_base64
 from aegis_replication.cli.typed_keys import shown_key
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.log import SnapshotMeta
@@ -40,14 +41,8 @@ app.command("aegis_replication.cli.backup:restore_app", name="restore", help="An
 
 
 @app.command(name="list", help_epilogue=examples("aegis snapshot list ./n1"))
-def list_(directory: Path, /, *, format: Format = FORMAT) -> None:
-    """List a node's snapshots with the last log index of each.
-
-    Parameters
-    ----------
-    directory
-        The data directory of a stopped node.
-    """
+def list_(directory: StoppedDirectory, /, *, format: Format = FORMAT) -> None:
+    """List a node's snapshots with the last log index of each."""
     with Inspection(directory) as inspection:
         rows = [
             {
@@ -83,13 +78,10 @@ def dump(path: Path, /, *, format: Format = FORMAT) -> None:
             say(f"aegis: {found.path}: state up to entry {found.meta.index} of term {found.meta.term}")
             _print_contents(inspection.pieces(found), format.output)
     else:
-        reader = _open(path)
-        try:
+        with closing(_open(path)) as reader:
             if reader.group == CATALOG_GROUP:
                 raise InvalidArgument(f"{path} is the catalog and holds no keys: give the snapshot of a shard")
             _print_contents(_read_pieces(reader), format.output)
-        finally:
-            reader.close()
 
 
 @app.command(help_epilogue=examples("aegis snapshot inspect orders.backup", "aegis snapshot inspect ./n1 -o json"))
@@ -120,12 +112,9 @@ def inspect(path: Path, /, *, format: Format = FORMAT) -> None:
                 facts |= {name: sum(part[name] for part in parts) for name in ("keys", "sessions")}
             print_record({"type": "backup", "size_bytes": backup.size, **head, **facts}, format.output)
     else:
-        reader = _open(path)
-        try:
+        with closing(_open(path)) as reader:
             facts = _summary_fields(path, reader.group, reader.meta, _read_pieces(reader), reader.piece_count)
             print_record({"type": "snapshot", "size_bytes": reader.size, **facts}, format.output)
-        finally:
-            reader.close()
 
 
 def _find_single_snapshot(inspection: Inspection, path: Path) -> SnapshotView:
@@ -200,19 +189,13 @@ def _summary_fields(
 def _print_contents(pieces: Iterable[bytes], output: str) -> None:
     machine = shard_machine()
     machine.restore(pieces)
-    rows: Iterator[dict[str, Any]]
-    if output == "table":
-        rows = (
-            {"key": shown_key(item.key), "version": item.version, "value": shown(item.value)}
-            for item in _scan_key_values(machine)
-        )
-        print_rows(list(rows), output, columns=("key", "version", "value"))
-        return
-    rows = (
-        {**text_or_base64("key", item.key), **text_or_base64("value", item.value), "version": item.version}
-        for item in _scan_key_values(machine)
-    )
-    print_rows(rows, output, columns=())
+
+    def row_of(item: KeyValue) -> Row:
+        if output == "table":
+            return {"key": shown_key(item.key), "version": item.version, "value": shown(item.value)}
+        return {**text_or_base64("key", item.key), **text_or_base64("value", item.value), "version": item.version}
+
+    print_rows(map(row_of, _scan_key_values(machine)), output, columns=("key", "version", "value"))
 
 
 def _scan_key_values(machine: SessionMachine) -> Iterator[KeyValue]:

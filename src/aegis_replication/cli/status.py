@@ -1,7 +1,6 @@
 """The command `aegis status`: roles, replication lag, disk latency and health problems."""
 
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
 
 from cyclopts import App
 
@@ -110,17 +109,15 @@ def fetch_all_statuses(
 ) -> list[SurveyedNode]:
     """Return the status of the nodes at `addresses` and of all nodes discovered through them."""
     survey = StatusSurvey(addresses, cluster)
+
+    def ask(address: str) -> StatusReport | Exception:
+        url = with_scheme(kind, address)
+        try:
+            return parse_status(ask_status(url, timeout=timeout, cluster=survey.cluster, tls=tls, login=login))
+        except (AegisError, OSError, ValueError) as error:
+            return error
+
     with ThreadPoolExecutor(8) as pool:
         while survey.waiting:
-            ask = partial(_fetch_status, timeout=timeout, cluster=survey.cluster, tls=tls, login=login)
-            survey.add(pool.map(ask, [with_scheme(kind, each) for each in survey.waiting]))
+            survey.add(list(pool.map(ask, survey.waiting)))  # `add` may set the cluster, so all requests end first
     return survey.nodes()
-
-
-def _fetch_status(
-    address: str, timeout: float, cluster: str, tls: Tls | None, login: Login | None
-) -> StatusReport | Exception:
-    try:
-        return parse_status(ask_status(address, timeout=timeout, cluster=cluster, tls=tls, login=login))
-    except (AegisError, OSError, ValueError) as error:
-        return error

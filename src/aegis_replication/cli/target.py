@@ -1,5 +1,6 @@
 """The options that say which cluster a command talks to."""
 
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Annotated
@@ -10,6 +11,7 @@ from aegis_replication._client.client import Client, connect
 from aegis_replication._client.rpc.endpoints import parse_endpoints
 from aegis_replication._client.rpc.tokens import Login, find_token
 from aegis_replication._tools.demo.control import expand_demo_addresses
+from aegis_replication.cli.loops import Result, run
 from aegis_replication.cli.options import COMMON_OPTIONS_GROUP, Format
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.transport.kinds import kind_of, with_scheme
@@ -91,6 +93,15 @@ class Target:
             token=self.token,
             insecure=self.insecure,
         )
+
+    def call(self, use: Callable[[Client], Awaitable[Result]]) -> Result:
+        """Connect on a new event loop, and return the result of `use` for the client."""
+
+        async def connected() -> Result:
+            async with self.connect() as db:
+                return await use(db)
+
+        return run(connected())
 
 
 # What a command takes when no such flag is given: environment and defaults decide.

@@ -16,7 +16,7 @@ from aegis_replication._client.coordination.lease_requests import scan_unleased
 from aegis_replication._tools.demo.progress import Progress
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.new_file import check_export_name, new_file
-from aegis_replication.cli.options import examples
+from aegis_replication.cli.options import Flag, KeyPrefix, examples
 from aegis_replication.cli.output import escape_json, say, text_or_base64
 from aegis_replication.cli.progress import progress
 from aegis_replication.cli.reading import FORMAT_BY_EXTENSION, BadLine, Line, read_lines
@@ -188,8 +188,8 @@ def export_file(
     file: Path | None = None,
     /,
     *,
-    prefix: str = "",
-    force: Annotated[bool, Parameter(negative=())] = False,
+    prefix: KeyPrefix = "",
+    force: Flag = False,
     target: Target = TARGET,
 ) -> None:
     """Export keys and values as JSON Lines, in the format that `aegis import` reads.
@@ -201,8 +201,6 @@ def export_file(
     ----------
     file
         The output file, written atomically and readable by its owner only. Default, or -: standard output.
-    prefix
-        Include only keys with this prefix. Default: all keys.
     force
         Overwrite an existing file.
     """

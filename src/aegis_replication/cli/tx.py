@@ -1,13 +1,12 @@
 """The commands of `aegis tx`: inspect and resolve the pending transactions of a sharded cluster."""
 
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
-from cyclopts import App
+from cyclopts import App, Parameter
 
 from aegis_replication._client.transactions.unresolved import UnsettledTransaction, UnsettledTransactions
 from aegis_replication.cli import exit_codes
-from aegis_replication.cli.loops import run
 from aegis_replication.cli.options import FORMAT, Format, examples
 from aegis_replication.cli.output import print_record, print_rows, reporting_result, say
 from aegis_replication.cli.target import TARGET, Target
@@ -19,6 +18,8 @@ app = App(
     help_epilogue=examples("aegis tx list", "aegis tx show ID", "aegis tx resolve ID"),
 )
 
+TransactionId = Annotated[str, Parameter(help="The transaction id, as shown by `aegis tx list`.")]
+
 
 @app.command(name="list", help_epilogue=examples("aegis tx list", "aegis tx list -o json"))
 def list_(*, target: Target = TARGET, format: Format = FORMAT) -> int:
@@ -26,7 +27,7 @@ def list_(*, target: Target = TARGET, format: Format = FORMAT) -> int:
 
     Each shard reports its oldest 1,000 of each kind. If a shard doesn't respond, the exit code is 3.
     """
-    found = run(_find_unresolved(target, None))
+    found = target.call(lambda db: db.unsettled_transactions())
     if found.transactions or format.output != "table":
         rows = [_transaction_row(each) for each in found.transactions]
         print_rows(rows, format.output, columns=("id", "state", "age_ms", "shards", "locks"))
@@ -36,15 +37,9 @@ def list_(*, target: Target = TARGET, format: Format = FORMAT) -> int:
 
 
 @app.command(help_epilogue=examples("aegis tx show ID"))
-def show(id: str, /, *, target: Target = TARGET, format: Format = FORMAT) -> int:
-    """Print a transaction's state, its primary shard, and its first locked keys.
-
-    Parameters
-    ----------
-    id
-        The transaction id, as shown by `aegis tx list`.
-    """
-    found = run(_find_unresolved(target, id))
+def show(id: TransactionId, /, *, target: Target = TARGET, format: Format = FORMAT) -> int:
+    """Print a transaction's state, its primary shard, and its first locked keys."""
+    found = target.call(lambda db: db.unsettled_transactions(id))
     if found.transactions:
         print_record(_transaction_row(found.transactions[0]), format.output)
     elif not found.silent_shards:
@@ -53,33 +48,15 @@ def show(id: str, /, *, target: Target = TARGET, format: Format = FORMAT) -> int
 
 
 @app.command(help_epilogue=examples("aegis tx resolve ID"))
-def resolve(id: str, /, *, target: Target = TARGET, format: Format = FORMAT) -> int:
-    """Resolve a transaction: if it is committed, complete it; otherwise abort it. Safe while its client is running.
-
-    Parameters
-    ----------
-    id
-        The transaction id, as shown by `aegis tx list`.
-    """
-    is_committed = run(_resolve(target, id))
+def resolve(id: TransactionId, /, *, target: Target = TARGET, format: Format = FORMAT) -> int:
+    """Resolve a transaction: if it is committed, complete it; otherwise abort it. Safe while its client is running."""
+    is_committed = target.call(lambda db: db.resolve_transaction(id))
     if is_committed is None:
         return _report_not_found(id)
     outcome = "committed" if is_committed else "aborted"
     with reporting_result(f"transaction {id} is {outcome}"):
         print_record({"id": id, "outcome": outcome}, format.output)
     return exit_codes.OK
-
-
-async def _find_unresolved(target: Target, only: str | None) -> UnsettledTransactions:
-    """Return the cluster's unresolved transactions, or `only` one."""
-    async with target.connect() as db:
-        return await db.unsettled_transactions(only)
-
-
-async def _resolve(target: Target, id: str) -> bool | None:
-    """Resolve a transaction, and return whether it committed; None if it was already resolved."""
-    async with target.connect() as db:
-        return await db.resolve_transaction(id)
 
 
 def _transaction_row(transaction: UnsettledTransaction) -> dict[str, Any]:

@@ -2,23 +2,18 @@
 
 import contextlib
 import time
-from collections.abc import Iterator
 from itertools import islice
-from pathlib import Path
-from typing import Annotated, Any
 
 import msgspec
-from cyclopts import App, Parameter
+from cyclopts import App
 
 from aegis_replication._server.offline.quarantine import quarantine as move_aside
 from aegis_replication.cli import exit_codes
 from aegis_replication.cli.confirming import confirm
-from aegis_replication.cli.options import FORMAT, Format, examples
-from aegis_replication.cli.output import print_json, print_record, print_rows, reporting_result, say
+from aegis_replication.cli.options import FORMAT, Format, StoppedDirectory, Yes, examples
+from aegis_replication.cli.output import print_done, print_json, print_rows, say
 from aegis_replication.errors import CorruptRecord, InvalidArgument
 from aegis_replication.storage.inspection import DAMAGE, Inspection
-
-Flag = Annotated[bool, Parameter(negative=())]
 
 app = App(
     name="wal",
@@ -42,15 +37,13 @@ _COLUMNS = (
 
 
 @app.command(help_epilogue=examples("aegis wal dump ./n1", "aegis wal dump ./n1 --first 1000 --limit 20 -o jsonl"))
-def dump(directory: Path, /, *, first: int = 0, limit: int | None = None, format: Format = FORMAT) -> None:
+def dump(directory: StoppedDirectory, /, *, first: int = 0, limit: int | None = None, format: Format = FORMAT) -> None:
     """Print the records of the write-ahead log in order.
 
     The output stops at the first invalid record, if there is one. Use `aegis wal verify` to diagnose it.
 
     Parameters
     ----------
-    directory
-        The data directory of a stopped node.
     first
         The number of records to skip.
     limit
@@ -60,20 +53,14 @@ def dump(directory: Path, /, *, first: int = 0, limit: int | None = None, format
         raise InvalidArgument("--first must be 0 or more, and --limit must be 1 or more")
     with Inspection(directory) as inspection:
         records = islice(inspection.records(), first, None if limit is None else first + limit)
-        rows: Iterator[dict[str, Any]] = (msgspec.to_builtins(record) for record in records)
-        print_rows(rows if format.output == "jsonl" else list(rows), format.output, columns=_COLUMNS)
+        print_rows(map(msgspec.to_builtins, records), format.output, columns=_COLUMNS)
 
 
 @app.command(help_epilogue=examples("aegis wal verify ./n1", "aegis wal verify ./n1 -o json"))
-def verify(directory: Path, /, *, format: Format = FORMAT) -> int:
+def verify(directory: StoppedDirectory, /, *, format: Format = FORMAT) -> int:
     """Verify every log record and every snapshot. If any is damaged, the exit code is 1.
 
     A torn last write is not damage: the node truncates it at its next start.
-
-    Parameters
-    ----------
-    directory
-        The data directory of a stopped node.
     """
     with Inspection(directory) as inspection:
         findings = inspection.verify()
@@ -95,19 +82,12 @@ def verify(directory: Path, /, *, format: Format = FORMAT) -> int:
 
 
 @app.command(name="set-aside", help_epilogue=examples("aegis wal set-aside ./n1", "aegis wal set-aside ./n1 --yes"))
-def quarantine(directory: Path, /, *, yes: Flag = False, format: Format = FORMAT) -> None:
+def quarantine(directory: StoppedDirectory, /, *, yes: Yes = False, format: Format = FORMAT) -> None:
     """Quarantine a damaged data directory, so that its node can rejoin the cluster empty.
 
     Use this command if a node's log or identity file is damaged beyond repair, and only while the other nodes form a
     healthy majority: data that no other node holds is lost. No file is deleted. If the command is interrupted, run it
     again.
-
-    Parameters
-    ----------
-    directory
-        The data directory of a stopped node.
-    yes
-        Skip the confirmation prompt.
     """
     stamp = time.strftime("%Y%m%d-%H%M%S", time.gmtime())
     found = move_aside(directory, stamp, is_to_change=False)
@@ -121,8 +101,5 @@ def quarantine(directory: Path, /, *, yes: Flag = False, format: Format = FORMAT
     node = "NODE" if found.node == "?" else found.node  # its identity is what is damaged
     confirm(found.node, yes=yes)
     done = move_aside(directory, stamp, is_to_change=True)
-    if format.output == "table":
-        say(f"aegis: done. Run `aegis node remove {node}` against the cluster, then start {node} with --join")
-    else:
-        with reporting_result(f"{directory} was quarantined"):
-            print_record(msgspec.structs.asdict(done), format.output)
+    message = f"done. Run `aegis node remove {node}` against the cluster, then start {node} with --join"
+    print_done(f"{directory} was quarantined", msgspec.structs.asdict(done), format.output, message=message)
