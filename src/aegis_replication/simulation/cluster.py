@@ -176,6 +176,11 @@ class Cluster:
         return [node for node, host in self.hosts.items() if not host.is_retired]
 
     @property
+    def workload_clients(self) -> list[Client]:
+        """All clients except those behind `ask`, `put`, `get` and the like."""
+        return [client for client in self.clients.values() if client.index > 0]
+
+    @property
     def shards(self) -> ShardMap:
         """The current shards."""
         return self.ranges

@@ -156,12 +156,9 @@ class CheckedMachine:
 
 
 class CheckedDurableMachine(CheckedMachine):
-    """A WatchedMachine for a machine with its own storage."""
+    """A CheckedMachine for a machine with its own storage."""
 
     inner: DurableMachine
-
-    def __init__(self, inner: DurableMachine, node: NodeId, checker: MachineChecker) -> None:
-        super().__init__(inner, node, checker)
 
     def open(self) -> EntryId:
         position = self.inner.open()

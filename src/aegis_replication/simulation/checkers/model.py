@@ -16,7 +16,6 @@ from aegis_replication.state_machine.base import Failure
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_untyped = msgspec.msgpack.Decoder().decode
-_decode = msgspec.msgpack.Decoder(list[tuple[bytes, int, int, commands.Command | commands.Lift | None]]).decode
 
 Answer = Any
 """A result as plain values (Swap as [succeeded, version]), or ("failure", status)."""
@@ -29,6 +28,11 @@ def failure_answer(status: int) -> Answer:
 def to_model_answer(result: Any) -> Answer:
     """Convert a machine's result to the model's representation."""
     return failure_answer(result.status) if type(result) is Failure else _decode_untyped(_encode(result))
+
+
+def entry_decoder(body: Any) -> msgspec.msgpack.Decoder[list[tuple[bytes, int, int, Any]]]:
+    """Return a decoder for entries whose commands are of the type `body`."""
+    return msgspec.msgpack.Decoder(list[tuple[bytes, int, int, body]])
 
 
 class _ModelSession:
@@ -47,6 +51,8 @@ class SessionModel:
     promise: ClassVar[str] = "commands have their effect exactly once"
     """The invariant to report if the machine's result differs from the model's."""
 
+    decoder = entry_decoder(commands.Command | commands.Lift | None)
+
     def __init__(self, sessions_max: int, idle_ms: int) -> None:
         self.sessions_max = sessions_max
         self.idle_ms = idle_ms
@@ -63,7 +69,7 @@ class SessionModel:
 
     def decode(self, payload: memoryview) -> list[tuple[bytes, int, int, Any]]:
         """Return the commands of an entry."""
-        raise NotImplementedError
+        return self.decoder.decode(payload)
 
     def execute(self, body: Any) -> Answer:
         """Execute a command and return its result."""
@@ -86,7 +92,7 @@ class SessionModel:
             return self.execute(body)
         session = self.sessions.get(name)
         if not sequence:
-            return self._open_session(name, session)
+            return self._open_session(name)
         if session is None:
             return failure_answer(SESSION_EXPIRED)
         floor = max(floor, session.floor)
@@ -102,13 +108,11 @@ class SessionModel:
         session.floor, session.used, session.last_used_stamp = floor, self._last_position, self._stamp
         return session.answers[sequence]
 
-    def _open_session(self, name: bytes, session: _ModelSession | None) -> Answer:
-        if session is None:
-            session = self.sessions[name] = _ModelSession()
-            session.used, session.last_used_stamp = self._last_position, self._stamp
-            if len(self.sessions) > self.sessions_max:
-                del self.sessions[min(self.sessions, key=lambda each: self.sessions[each].used)]
+    def _open_session(self, name: bytes) -> Answer:
+        session = self.sessions.setdefault(name, _ModelSession())
         session.used, session.last_used_stamp = self._last_position, self._stamp
+        if len(self.sessions) > self.sessions_max:
+            del self.sessions[min(self.sessions, key=lambda each: self.sessions[each].used)]
         return 1024
 
     def position(self, session: bytes, sequence: int, body: Any) -> int:
@@ -128,9 +132,6 @@ class KeyValueModel(SessionModel):
         # Each key's values over time: (index of the entry, value and version or None), oldest first.
         self.history: dict[bytes, list[tuple[int, tuple[bytes, int] | None]]] = {}
 
-    def decode(self, payload: memoryview) -> list[tuple[bytes, int, int, Any]]:
-        return _decode(payload)
-
     def apply(self, entry: Entry) -> list[Answer]:
         before = dict(self.items)
         answers = super().apply(entry)
@@ -141,12 +142,7 @@ class KeyValueModel(SessionModel):
 
     def at(self, index: int, key: bytes) -> tuple[bytes, int] | None:
         """Return the value and version of `key` after entry `index`, or None if it was absent."""
-        found = None
-        for changed, value in reversed(self.history.get(key, ())):
-            if changed <= index:
-                found = value
-                break
-        return found
+        return next((value for changed, value in reversed(self.history.get(key, ())) if changed <= index), None)
 
     # --- commands ---
 

@@ -3,31 +3,25 @@
 from collections.abc import Sequence
 from typing import Any
 
-import msgspec
-
 from aegis_replication._core.protocol.wire import REFUSED
 from aegis_replication._core.sharding.shard_machine import Split
 from aegis_replication._core.transactions.commands import Defer
 from aegis_replication.errors import InvariantBroken
-from aegis_replication.simulation.checkers.model import Answer, failure_answer
+from aegis_replication.simulation.checkers.model import Answer, entry_decoder, failure_answer
 from aegis_replication.simulation.checkers.transactions import Items, ShardModel, TransactionLedger, Writes, _Body
 from aegis_replication.state_machine import commands
 from aegis_replication.state_machine.coordination import Track
-
-_decode = msgspec.msgpack.Decoder(list[tuple[bytes, int, int, _Body | Track | Defer]]).decode
 
 
 class RangeModel(ShardModel):
     """A ShardModel for batches that begin with range checks, or mark a revision."""
 
+    decoder = entry_decoder(_Body | Track | Defer)
+
     def __init__(self, ledger: TransactionLedger, sessions_max: int, idle_ms: int) -> None:
         super().__init__(ledger, sessions_max, idle_ms)
         self.history_id = 0
         self.seen: dict[commands.CheckRange, Items] = {}  # what a client read before it made each check
-
-    def decode(self, payload: memoryview) -> list[tuple[bytes, int, int, Any]]:
-        """Return the commands of an entry."""
-        return _decode(payload)
 
     def append_serial_state(self, batch: commands.Batch, writes: Writes) -> None:
         """Also check that each range is exactly as its client read it, at this point of the serial order."""

@@ -8,8 +8,6 @@ strict serializability.
 from collections.abc import Iterable
 from typing import Any, ClassVar, TypeAlias
 
-import msgspec
-
 from aegis_replication._core.protocol.wire import OUTDATED, REFUSED
 from aegis_replication._core.sharding.shard_machine import CountedSplit, Outdated, Release, Split
 from aegis_replication._core.transactions.commands import (
@@ -24,7 +22,13 @@ from aegis_replication._core.transactions.commands import (
 )
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.shard.map import token_of
-from aegis_replication.simulation.checkers.model import Answer, KeyValueModel, _matches_expectation, failure_answer
+from aegis_replication.simulation.checkers.model import (
+    Answer,
+    KeyValueModel,
+    _matches_expectation,
+    entry_decoder,
+    failure_answer,
+)
 from aegis_replication.state_machine import commands
 
 Items: TypeAlias = dict[bytes, tuple[bytes, int]]
@@ -33,7 +37,6 @@ Writes: TypeAlias = dict[bytes, tuple[bytes, int] | None]
 _Body: TypeAlias = (
     commands.Command | commands.Lift | Prepare | Commit | Resolution | Split | CountedSplit | Release | Outdated | None
 )
-_decode = msgspec.msgpack.Decoder(list[tuple[bytes, int, int, _Body]]).decode
 
 
 class TransactionLedger:
@@ -68,6 +71,7 @@ class ShardModel(KeyValueModel):
     """What a shard's machine must answer, and the states of its keys in the serial order."""
 
     promise: ClassVar[str] = "shards obey locks and sessions"
+    decoder = entry_decoder(_Body)
 
     def __init__(self, ledger: TransactionLedger, sessions_max: int, idle_ms: int) -> None:
         super().__init__(sessions_max, idle_ms)
@@ -78,10 +82,6 @@ class ShardModel(KeyValueModel):
         self.serial_states: list[Items] = [{}]  # the oldest first
         self._last_split: Split | None = None
         self.split_off: dict[bytes, ShardModel] = {}  # the models of new shards, by their first tokens
-
-    def decode(self, payload: memoryview) -> list[tuple[bytes, int, int, Any]]:
-        """Return the commands of an entry."""
-        return _decode(payload)
 
     # --- the serial order ---
 

@@ -9,7 +9,13 @@ from aegis_replication._base.ids import LogIndex
 from aegis_replication._core.protocol.wire import INVALID
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.log import Entry
-from aegis_replication.simulation.checkers.model import Answer, SessionModel, failure_answer, to_model_answer
+from aegis_replication.simulation.checkers.model import (
+    Answer,
+    SessionModel,
+    entry_decoder,
+    failure_answer,
+    to_model_answer,
+)
 from aegis_replication.state_machine._user.machine import UserMachine
 
 
@@ -33,16 +39,9 @@ class UserModel(SessionModel):
         super().__init__(sessions_max, idle_ms)
         self._make_machine = make
         self.machine = make()
-        body: Any = Union[(*self.machine.handlers, None)]
-        command: Any = tuple[bytes, int, int, body]
-        self._decode: msgspec.msgpack.Decoder[list[tuple[bytes, int, int, Any]]] = msgspec.msgpack.Decoder(
-            list[command]
-        )
+        self.decoder = entry_decoder(Union[(*self.machine.handlers, None)])
         self._entries: list[Entry] = []
         self._queries: list[Query] = []
-
-    def decode(self, payload: memoryview) -> list[tuple[bytes, int, int, Any]]:
-        return self._decode.decode(payload)
 
     def apply(self, entry: Entry) -> list[Answer]:
         self._entries.append(entry)

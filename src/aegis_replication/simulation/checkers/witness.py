@@ -63,8 +63,6 @@ def _place_reads(
             place += 1
         else:
             return _anomaly(key, read, states[low : place + 1], writes[max(0, low - 6) : place])
-        if place > len(writes):
-            return _anomaly(key, read, states[low:], writes[max(0, low - 6) :])
         ended.append((read.returned, place))
     return None
 

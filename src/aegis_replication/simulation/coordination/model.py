@@ -4,14 +4,12 @@ from collections import defaultdict
 from collections.abc import Iterable
 from typing import Any, ClassVar, Final, NamedTuple, Self
 
-import msgspec
-
 from aegis_replication._core.protocol.wire import LEASE_NOT_FOUND, REFUSED
 from aegis_replication._core.sharding.shard_machine import Split
 from aegis_replication._core.transactions.commands import Prepare
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.log import Entry
-from aegis_replication.simulation.checkers.model import Answer, failure_answer
+from aegis_replication.simulation.checkers.model import Answer, entry_decoder, failure_answer
 from aegis_replication.simulation.checkers.ranges import RangeModel
 from aegis_replication.simulation.checkers.transactions import Items, TransactionLedger, _batches_conflict, _Body
 from aegis_replication.state_machine import commands
@@ -21,7 +19,6 @@ from aegis_replication.state_machine.key_value import make_history_id
 OVERDUE_MS: Final = 1
 
 _TrackingCommand = Grant | Renew | Revoke | Tick | LimitHistory
-_decode = msgspec.msgpack.Decoder(list[tuple[bytes, int, int, _Body | Track | _TrackingCommand]]).decode
 
 
 class KeyChange(NamedTuple):
@@ -50,21 +47,17 @@ class CoordinationModel(RangeModel):
     """A model of a tracked machine, which predicts its results and the changes that watchers see."""
 
     promise: ClassVar[str] = "leases, ttls and transactions follow the log"
+    decoder = entry_decoder(_Body | Track | _TrackingCommand)
 
     def __init__(self, ledger: TransactionLedger, sessions_max: int, idle_ms: int) -> None:
         super().__init__(ledger, sessions_max, idle_ms)
-        self.changes: defaultdict[bytes, list[KeyChange]] = defaultdict(
-            list
-        )  # shared with the shards that are split off
+        # Shared with the shards that are split off.
+        self.changes: defaultdict[bytes, list[KeyChange]] = defaultdict(list)
         self.leases: dict[int, tuple[int, int]] = {}  # ttl and deadline
         self.expired: set[int] = set()  # the leases that a Tick has ended in this shard
         self.reached: dict[int, int] = {}  # the revision after each entry
         self.clock_ms = self.floor = self._rows_max = self.term = 0
         self._retained_changes: list[tuple[int, bytes]] = []  # the revision and the key of each change above the floor
-
-    def decode(self, payload: memoryview) -> list[tuple[bytes, int, int, Any]]:
-        """Return the commands of an entry."""
-        return _decode(payload)
 
     def apply(self, entry: Entry) -> list[Answer]:
         """Apply `entry` and return the results of its commands."""

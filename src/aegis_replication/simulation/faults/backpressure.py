@@ -5,6 +5,7 @@ from random import Random
 from typing import Any, Final
 
 from aegis_replication.simulation.cluster import GROUP, Cluster
+from aegis_replication.simulation.cluster_state import running
 from aegis_replication.simulation.host import Host
 
 BACKPRESSURE_FAULT: Final = "pressure"
@@ -23,7 +24,7 @@ class Overload:
 
     def begin(self) -> None:
         """Pause the followers. In a cluster of five, one sometimes keeps running, which is too few for a majority."""
-        hosts = [host for host in self._cluster.hosts.values() if host.is_up]
+        hosts = running(self._cluster.hosts)
         leading = [host for host in hosts if host.replica(GROUP).raft.is_leader]
         if len(leading) != 1 or len(hosts) < 3:
             return
@@ -40,9 +41,8 @@ class Overload:
 
     def _send_request_burst(self, leader: Host, life: int) -> None:
         if leader.life == life and leader.is_up and leader.replica(GROUP).raft.is_leader:
-            for client in self._cluster.clients.values():
-                if client.index > 0:
-                    client.press(leader.node, 6)
+            for client in self._cluster.workload_clients:
+                client.press(leader.node, 6)
 
     def _count_refused(self, leader: Host, life: int, before: int) -> None:
         if leader.life == life and leader.is_up:

@@ -1,6 +1,6 @@
 """Faults: silent corruption of one node's files, or of log entries on one or two nodes."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from random import Random
 
 from aegis_replication._base.ids import GroupId, LogIndex, NodeId
@@ -9,7 +9,7 @@ from aegis_replication._core.consensus.quorum import is_supported
 from aegis_replication._core.consensus.repair import FORMAT_NEEDED
 from aegis_replication.log import FRAME_HEADER_BYTES, Kind
 from aegis_replication.simulation.cluster import Cluster
-from aegis_replication.simulation.cluster_state import holding
+from aegis_replication.simulation.cluster_state import holding, running
 from aegis_replication.simulation.disk import LOG, SNAPSHOTS
 from aegis_replication.simulation.host import Host
 from aegis_replication.storage.directory import DirectoryStorage
@@ -72,7 +72,7 @@ class BitRot:
 
     def corrupt_snapshots(self, random: Random) -> None:
         """Crash a node and flip one or many bits in each of its snapshots."""
-        up = [host for host in self._cluster.hosts.values() if host.is_up]
+        up = running(self._cluster.hosts)
         host = random.choice(up) if up else None
         if host is None or not self._is_state_sent or not self._may_corrupt([host]) or not _snapshot_sizes(host):
             return
@@ -126,7 +126,7 @@ class BitRot:
 
     def _choose_victims(self, count: int) -> list[Host]:
         """Draw `count` running hosts. Return an empty list if corrupting their disks isn't safe now."""
-        up = [host for host in self._cluster.hosts.values() if host.is_up]
+        up = running(self._cluster.hosts)
         hosts = self._random.sample(up, min(count, len(up)))
         return hosts if self._may_corrupt(hosts) else []
 
@@ -217,6 +217,3 @@ def _snapshot_sizes(host: Host) -> dict[str, int]:
     """Return the size of each durable snapshot file, by path."""
     files = host.disk.durable_files(SNAPSHOTS)
     return {path: size for path, size in files.items() if path.endswith(".snap") and size}
-
-
-INJECTORS: dict[str, Callable[[BitRot], None]] = {"damage": BitRot.damage, "rot": BitRot.rot}

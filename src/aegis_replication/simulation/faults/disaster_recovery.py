@@ -13,7 +13,6 @@ from aegis_replication.simulation.cluster import GROUP, Cluster
 from aegis_replication.simulation.disk import ROOT, PowerCut
 from aegis_replication.simulation.host_settings import WALL_EPOCH_MS
 from aegis_replication.simulation.subject import Workload
-from aegis_replication.simulation.workload import Ask
 from aegis_replication.storage.directory import read_identity
 from aegis_replication.storage.inspection import Inspection
 
@@ -38,7 +37,7 @@ def lose_majority(cluster: Cluster, workload: Workload, random: Random) -> None:
         return
     survivor = random.choice(configuration.voters)
     cluster.run(cluster.network.weather.straggle_max_ms)  # abandoned requests may still arrive and take effect
-    before = [_send_and_wait(cluster, asked) for asked in workload.read_all()]
+    before = [cluster.ask(asked) for asked in workload.read_all()]
     cluster.faults["majority_lost"] += 1
     for name in cluster.nodes:
         if name == survivor:
@@ -65,10 +64,6 @@ def _check_new_voter_joins(cluster: Cluster, survivor: NodeId) -> None:
     voters = _configuration(cluster, survivor).voters
     if host.node not in voters:
         raise InvariantBroken("liveness", f"{host.node} joins {survivor}, recovered alone, and the voters are {voters}")
-
-
-def _send_and_wait(cluster: Cluster, asked: Ask) -> object:
-    return cluster.ask(asked)
 
 
 def _recover_survivor(cluster: Cluster, survivor: NodeId, random: Random) -> None:
@@ -115,7 +110,7 @@ def _configuration(cluster: Cluster, node: NodeId) -> Configuration:
 
 
 def _check_survivor_state(cluster: Cluster, survivor: NodeId, before: list[object], workload: Workload) -> None:
-    after = [_send_and_wait(cluster, asked) for asked in workload.read_all()]
+    after = [cluster.ask(asked) for asked in workload.read_all()]
     if after != before:
         raise InvariantBroken(
             "a survivor knows what it knew", f"{survivor}, made the only voter, answers {after!r}, before {before!r}"

@@ -44,9 +44,8 @@ class IsolatedLeader:
         self._later(duration_ms, self._end)
 
     def _send_request_burst(self, leader: Host) -> None:
-        for client in self._cluster.clients.values():
-            if client.index > 0:
-                client.press(leader.node, self._random.randint(1, 3))
+        for client in self._cluster.workload_clients:
+            client.press(leader.node, self._random.randint(1, 3))
 
     def _end(self) -> None:
         self._is_active = False

@@ -5,11 +5,11 @@ from random import Random
 
 from aegis_replication._base.ids import NodeId
 from aegis_replication.simulation.cluster import Cluster
+from aegis_replication.simulation.cluster_state import running
 from aegis_replication.simulation.disk import DiskSpeed
 from aegis_replication.simulation.host import Host
 from aegis_replication.simulation.network import Weather
 from aegis_replication.simulation.plan import Plan
-from aegis_replication.simulation.workload import Client
 
 
 class LinkFaults:
@@ -37,33 +37,30 @@ class LinkFaults:
         """Draw a fault's duration: usually about an election timeout, occasionally much longer."""
         return self._election_timeout_ms * self._random.choice((0.3, 1.0, 3.0, 8.0)) * self._random.random()
 
-    def _clients(self) -> list[Client]:
-        return [client for client in self._cluster.clients.values() if client.index > 0]
-
     def partition(self) -> None:
         """Partition the nodes into two sides."""
         nodes = self._cluster.nodes
         self._random.shuffle(nodes)
         cut = self._random.randint(1, max(1, len(nodes) - 1))
         self._cluster.partition(nodes[:cut], nodes[cut:])
-        self._later(2.0 * self._draw_duration_ms(), self._heal_all)
+        self._later(2.0 * self._draw_duration_ms(), self._cluster.network.heal)
 
     def isolate(self) -> None:
         """Cut all links between one node and its peers."""
         if host := self._choose_victim():
             self._cluster.isolate(host.node)
-            self._later(2.0 * self._draw_duration_ms(), self._heal_all)
+            self._later(2.0 * self._draw_duration_ms(), self._cluster.network.heal)
 
     def isolate_busy_leader(self) -> None:
         """Isolate a leader under client load, so that it accumulates a long uncommitted tail."""
-        up = [host for host in self._cluster.hosts.values() if host.is_up]
+        up = running(self._cluster.hosts)
         leading = [host for host in up if host.leads]
         if leading and len(self._cluster.nodes) > 2:
             host = self._random.choice(leading)
             self._cluster.faults["lonely_leader"] += 1
             self._cluster.isolate(host.node)
             host.pause()  # so that all requests arrive in one turn
-            for client in self._clients():
+            for client in self._cluster.workload_clients:
                 client.press(host.node, self._random.randint(1, 12))
             self._later(20.0 * self._random.random(), self._cluster.resume, host.node)
             # Another node leads by then, and the old leader must not serve stale reads.
@@ -72,14 +69,11 @@ class LinkFaults:
                 host.disk.speed = DiskSpeed(self._election_timeout_ms * (1.0 + 5.0 * self._random.random()))
                 self._later(10.0 * self._election_timeout_ms, self._reset_disk_speed, host)
             self._later(self._election_timeout_ms * (3.0 + 2.0 * self._random.random()), self._alone, host)
-            self._later(self._election_timeout_ms * (3.0 + 5.0 * self._random.random()), self._heal_all)
+            self._later(self._election_timeout_ms * (3.0 + 5.0 * self._random.random()), self._cluster.network.heal)
 
     def _send_request_burst(self, host: Host) -> None:
-        for client in self._clients():
+        for client in self._cluster.workload_clients:
             client.press(host.node, self._random.randint(1, 3))
-
-    def _heal_all(self) -> None:
-        self._cluster.network.heal()
 
     def cut_one_way(self) -> None:
         """Cut a node's incoming or outgoing links, or a single link in one direction."""
@@ -92,7 +86,7 @@ class LinkFaults:
                 self._cluster.cut(*((host.node, other) if is_mute else (other, host.node)))
             if not is_mute:
                 self._send_request_burst(host)  # only a later leader can commit these requests
-            self._later(2.0 * self._draw_duration_ms(), self._heal_all)
+            self._later(2.0 * self._draw_duration_ms(), self._cluster.network.heal)
 
     def partition_into_ring(self) -> None:
         """Connect each node only to its two neighbours, so that no node reaches all others."""
@@ -102,7 +96,7 @@ class LinkFaults:
             for position, node in enumerate(nodes):
                 for step in range(2, len(nodes) - 1):
                     self._cluster.network.cut(node, nodes[(position + step) % len(nodes)], kind="partition_ring")
-            self._later(2.0 * self._draw_duration_ms(), self._heal_all)
+            self._later(2.0 * self._draw_duration_ms(), self._cluster.network.heal)
 
     def flap_link(self) -> None:
         """Cut and restore one link repeatedly."""
@@ -120,7 +114,7 @@ class LinkFaults:
         if left > 1:
             self._later(self._draw_duration_ms() / 3.0, self._toggle_link, one, other, left - 1)
         else:
-            self._heal_all()
+            self._cluster.network.heal()
 
     def slow_link(self) -> None:
         """Add latency to one link in one direction."""

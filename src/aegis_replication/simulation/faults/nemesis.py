@@ -10,6 +10,7 @@ from aegis_replication._core.protocol import wire
 from aegis_replication.log import EntryId
 from aegis_replication.simulation.clock import Agenda
 from aegis_replication.simulation.cluster import Cluster
+from aegis_replication.simulation.cluster_state import running
 from aegis_replication.simulation.disk import LOG, DiskSpeed
 from aegis_replication.simulation.faults import churn as churning
 from aegis_replication.simulation.faults import links, timing
@@ -25,7 +26,6 @@ from aegis_replication.simulation.faults.timing import ClockFaults, ClockPlan
 from aegis_replication.simulation.host import Host
 from aegis_replication.simulation.plan import FREEING, HEAVY, KINDS, Plan
 from aegis_replication.simulation.sectors import SECTOR_BYTES
-from aegis_replication.simulation.workload import Client
 
 
 class Nemesis:
@@ -99,9 +99,6 @@ class Nemesis:
         else:
             _INJECTORS[kind](self)
 
-    def _count_fault(self, kind: str) -> None:
-        self.cluster.faults[kind] += 1
-
     def _schedule_restarts(self) -> None:
         """Schedule a restart for each node that is down or has refused to start on a damaged disk."""
         for name, host in self.cluster.hosts.items():
@@ -114,21 +111,15 @@ class Nemesis:
         self._restarting_nodes.discard(name)
         host = self.cluster.hosts[name]
         if host.state == "refused":
-            self._count_fault("damage_refused")
+            self.cluster.faults["damage_refused"] += 1
             host.disk.put_back()
             self.rot.corrupted_nodes.discard(name)
         if host.state in ("down", "refused"):
             self.cluster.start(name)
 
-    def _running_hosts(self) -> list[Host]:
-        return [host for host in self.cluster.hosts.values() if host.is_up]
-
-    def _clients(self) -> list[Client]:
-        return [client for client in self.cluster.clients.values() if client.index > 0]
-
     def _choose_victim(self) -> Host | None:
         """Return a running node, or None. Half of the time the choice is limited to leaders."""
-        up = self._running_hosts()
+        up = running(self.cluster.hosts)
         leading = [host for host in up if host.leads]
         chosen = leading if leading and self.random.random() < 0.5 else up
         return self.random.choice(chosen) if chosen else None
@@ -150,7 +141,7 @@ class Nemesis:
         if host.writes_in_flight < least and polls_left:
             self._later(0.5 * self.random.random(), self._crash_when_writing, host, life, least, polls_left - 1)
             return
-        self._count_fault("crash")
+        self.cluster.faults["crash"] += 1
         self.cluster.crash(host.node, losing=self.random.choice(("some", "some", "some", "unsynced")))
 
     def _crash_while_freeing(self) -> None:
@@ -164,7 +155,7 @@ class Nemesis:
         if self._oldest_segment(host) == segment:
             self._later(0.5, self._cut_when_freed, host, life, segment, polls_left - 1)
             return
-        self._count_fault("crash")
+        self.cluster.faults["crash"] += 1
         self.cluster.crash(host.node, losing="unsynced")
 
     def _oldest_segment(self, host: Host) -> str:
@@ -172,11 +163,11 @@ class Nemesis:
 
     def _kill(self) -> None:
         if host := self._choose_victim():
-            self._count_fault("kill")
+            self.cluster.faults["kill"] += 1
             self.cluster.crash(host.node, losing="nothing")
 
     def _crash_all(self) -> None:
-        self._count_fault("crash_all")
+        self.cluster.faults["crash_all"] += 1
         for host in self.cluster.hosts.values():
             self.cluster.crash(host.node, losing=self.random.choice(("some", "unsynced", "nothing")))
 
@@ -206,17 +197,17 @@ class Nemesis:
         if polls_left and (host.process.flushes < flushes or host.writes_in_flight):
             self._later(self.random.random(), self._crash_after_flushes, host, life, flushes, polls_left - 1)
             return
-        self._count_fault("crash_loop")
+        self.cluster.faults["crash_loop"] += 1
         self.cluster.crash(host.node, losing="some")
 
     def _restart(self) -> None:
         if host := self._choose_victim():
-            self._count_fault("restart")
+            self.cluster.faults["restart"] += 1
             self.cluster.stop(host.node)
 
     def _pause(self) -> None:
         if host := self._choose_victim():
-            self._count_fault("pause")
+            self.cluster.faults["pause"] += 1
             self.cluster.pause(host.node)
             self._later(2.0 * self._fault_duration_ms(), self.cluster.resume, host.node)
 
@@ -244,7 +235,7 @@ class Nemesis:
                 message = VoteReply(raft.term, True)
             else:
                 message = RequestVote(raft.term + 1, EntryId(raft.term + 1, raft.log.last_index + 1), force=True)
-            self._count_fault("stranger")
+            self.cluster.faults["stranger"] += 1
             host.receive("stranger", wire.encode_message(group, message))
             self._later(3.0 * self.random.random(), self._send_as_stranger, host, group, which, left - 1)
 
@@ -254,10 +245,10 @@ class Nemesis:
         """Switch a node's flush mode or, rarely, kill its flush helper. Repeats beside the other faults."""
         host = random.choice([*self.cluster.hosts.values()])
         if host.is_up and host.process.helper is not None and host.writes_in_flight and random.random() < 0.1:
-            self._count_fault("flush_helper_killed")
+            self.cluster.faults["flush_helper_killed"] += 1
             host.process.helper.close()
         elif host.is_up:
-            self._count_fault("flush_mode_switched")
+            self.cluster.faults["flush_mode_switched"] += 1
             host.process.switch_flush_mode()
         self._later(random.expovariate(1.0) * gap_ms, self._disturb_flushes, random, gap_ms)
 
@@ -273,7 +264,7 @@ class Nemesis:
 
     def _crash_while_flushing(self) -> None:
         """Make a follower catch up on a slow disk, and cut its power during a write of several sectors."""
-        following = [host for host in self._running_hosts() if not host.leads]
+        following = [host for host in running(self.cluster.hosts) if not host.leads]
         if following:
             host = self.random.choice(following)
             host.pause()
@@ -285,8 +276,8 @@ class Nemesis:
 
     def _send_burst(self) -> None:
         """Send the leader a burst of requests, so that a paused follower falls behind."""
-        leading = [host for host in self._running_hosts() if host.leads]
-        for client in self._clients():
+        leading = [host for host in running(self.cluster.hosts) if host.leads]
+        for client in self.cluster.workload_clients:
             if leading and len(client.pending) < 8:
                 client.press(leading[0].node, self.random.randint(1, 12))
 
@@ -303,7 +294,7 @@ class Nemesis:
             self._later(1.0, self._crash_when_unsynced, host, life, least_bytes, polls_left - 1)
         else:
             self._restore_disk_speed(host)
-            self._count_fault("crash_while_flushing")
+            self.cluster.faults["crash_while_flushing"] += 1
             self.cluster.crash(host.node, losing=self.plan.torn_writes.losing)
             self._continue_crash_loop(host.node, self.random.randint(2, 8))
 
@@ -314,7 +305,7 @@ class Nemesis:
     def _full_disk(self) -> None:
         """Fill one disk or all disks. Sometimes overwrites fail too, as on a copy-on-write file system."""
         if host := self._choose_victim():
-            for full in self._running_hosts() if self.random.random() < 0.3 else [host]:
+            for full in running(self.cluster.hosts) if self.random.random() < 0.3 else [host]:
                 full.disk.full = True
                 full.disk.full_in_place = self.random.random() < 0.3
                 self._later(5.0 * self._fault_duration_ms(), self._free_disk, full)
@@ -334,20 +325,20 @@ class Nemesis:
             for _ in range(self.random.randint(1, 4)):
                 # Leave a gap for unflushed writes, which the next start may still find.
                 if host.disk.flip(path, after + 4096 + self.random.randrange(4096), self.random.randrange(8)):
-                    self._count_fault("garbage_behind_tail")
+                    self.cluster.faults["garbage_behind_tail"] += 1
 
     # --- clocks and clients ---
 
     def _clock_jump(self) -> None:
         if host := self._choose_victim():
-            self._count_fault("clock_jump")
+            self.cluster.faults["clock_jump"] += 1
             host.settings.wall_skew_ms += (
                 self.random.choice((-60_000.0, -500.0, 200.0, 700.0, 60_000.0)) * self.random.random()
             )
 
     def _client_crash(self) -> None:
-        self._count_fault("client_crash")
-        self.random.choice(self._clients()).crash()
+        self.cluster.faults["client_crash"] += 1
+        self.random.choice(self.cluster.workload_clients).crash()
 
 
 _INJECTORS: Final[Mapping[str, Callable[[Nemesis], None]]] = {

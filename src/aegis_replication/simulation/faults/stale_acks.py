@@ -3,7 +3,7 @@
 from random import Random
 from typing import Final
 
-from aegis_replication._core.protocol.admin import AdminRequest, Transfer
+from aegis_replication._core.protocol.admin import Transfer
 from aegis_replication.simulation.clock import Agenda
 from aegis_replication.simulation.cluster import GROUP, Cluster
 from aegis_replication.simulation.host import Host
@@ -56,10 +56,7 @@ class StaleAcks:
         if self._operator is None:
             self._operator = self._cluster.add_operator()
         if self._operator.is_idle:
-            self._operator.do(Task([Transfer(leader.node)], self._on_transferred, must=False))
-
-    def _on_transferred(self, request: AdminRequest, done: bool) -> None:
-        """Ignore the outcome; `_replay_when_leading` polls the node's role."""
+            self._operator.do(Task([Transfer(leader.node)], lambda request, done: None, must=False))
 
     def _replay_when_leading(
         self, leader: Host, follower: str, others: list[str], term: int, remaining_ms: float
@@ -92,13 +89,12 @@ class StaleAcks:
         self.is_active = False
 
     def _send_client_requests(self, host: Host) -> None:
-        for client in self._cluster.clients.values():
-            if client.index > 0:
-                client.press(host.node, 1)
+        for client in self._cluster.workload_clients:
+            client.press(host.node, 1)
 
     def _set_clients_paused(self, is_quiet: bool) -> None:
-        for client in self._cluster.clients.values():
-            if client.index > 0 and client.stopped != is_quiet:
+        for client in self._cluster.workload_clients:
+            if client.stopped != is_quiet:
                 client.stopped = is_quiet
                 if is_quiet:
                     client.crash()  # otherwise it would retry its requests on the majority side

@@ -10,6 +10,7 @@ from aegis_replication._core.consensus.leader_lease import CLOCK_DRIFT_MAX
 from aegis_replication._core.protocol.admin import AdminRequest, SetLease, Transfer
 from aegis_replication.simulation.clock import Agenda
 from aegis_replication.simulation.cluster import Cluster
+from aegis_replication.simulation.cluster_state import running
 from aegis_replication.simulation.faults import churn
 from aegis_replication.simulation.host import Host
 from aegis_replication.simulation.operator import Operator, Task
@@ -77,9 +78,6 @@ def with_follower_reads(choose: RequestChooser, part: float) -> RequestChooser:
 
 class ClockFaults:
     """Injects clock drift, process stalls and lease faults."""
-
-    # fmt: off
-    # fmt: on
 
     def __init__(self, cluster: Cluster, plan: ClockPlan, random: Random) -> None:
         self._cluster = cluster
@@ -206,9 +204,8 @@ class ClockFaults:
         until_ms += timeout_ms
         for _ in range(6):
             until_ms += timeout_ms * random.uniform(0.3, 0.7)
-            self._later(
-                until_ms, self._cut_leader_links, host, others[:deaf]
-            )  # another fault may have healed the links
+            # Another fault may have healed the links.
+            self._later(until_ms, self._cut_leader_links, host, others[:deaf])
             for other in others[deaf:]:
                 self._later(until_ms, self._restart_voter, host, other)
         self._later(until_ms + timeout_ms, cluster.network.heal)
@@ -223,11 +220,10 @@ class ClockFaults:
     def _set_clients_paused(self, is_quiet: bool) -> None:
         """Pause or resume the clients."""
         self.is_quiet = is_quiet
-        for client in self._cluster.clients.values():
-            if client.index > 0:
-                client.stopped = is_quiet
-                if not is_quiet:
-                    client.begin()
+        for client in self._cluster.workload_clients:
+            client.stopped = is_quiet
+            if not is_quiet:
+                client.begin()
 
     def _restart_voter(self, leader: Host, voter: Host) -> None:
         cluster = self._cluster
@@ -240,7 +236,7 @@ class ClockFaults:
 
     def _send_client_requests(self, host: Host, other: Host | None = None) -> None:
         """Send one client request to `host`, and one to `other` or a random other node."""
-        clients = [client for client in self._cluster.clients.values() if client.index > 0]
+        clients = self._cluster.workload_clients
         self._random.choice(clients).press(host.node, 1)
         self._random.choice(clients).press((other or self._random.choice(self._other_hosts(host))).node, 1)
 
@@ -277,7 +273,7 @@ class ClockFaults:
             host.stall_ms = 0.0
 
     def _draw_host(self) -> Host | None:
-        up = [host for host in self._cluster.hosts.values() if host.is_up]
+        up = running(self._cluster.hosts)
         leading = self._draw_leader()
         return leading if leading is not None and self._random.random() < 0.6 else self._random.choice(up or [None])
 

@@ -7,17 +7,13 @@ import msgspec
 
 from aegis_replication._core.sharding.shard_machine import CountedSplit, Outdated, Release, Split
 from aegis_replication.errors import InvariantBroken
-from aegis_replication.simulation.checkers.model import Answer, to_model_answer
+from aegis_replication.simulation.checkers.model import Answer, entry_decoder, to_model_answer
 from aegis_replication.simulation.checkers.transactions import ShardModel, TransactionLedger
 from aegis_replication.state_machine._instances.messages import DeleteInstance, InstanceCommand, QueryInstance
 from aegis_replication.state_machine._user.api import StateMachine
 from aegis_replication.state_machine._user.machine import UserMachine
 from aegis_replication.state_machine.base import STAMP_LOGICAL_BITS, Failure
 from aegis_replication.state_machine.commands import Command, Lift
-
-_decode = msgspec.msgpack.Decoder(
-    list[tuple[bytes, int, int, Command | Lift | Split | CountedSplit | Release | Outdated | InstanceCommand | None]]
-).decode
 
 
 class InstanceLedger(TransactionLedger):
@@ -65,10 +61,7 @@ class InstanceModel(ShardModel):
         "an instance acts as one object (does a command depend on anything besides its state and arguments?)"
     )
     _ledger: InstanceLedger
-
-    def decode(self, payload: memoryview) -> list[tuple[bytes, int, int, Any]]:
-        """Return the commands of an entry."""
-        return _decode(payload)
+    decoder = entry_decoder(Command | Lift | Split | CountedSplit | Release | Outdated | InstanceCommand | None)
 
     def execute(self, body: Any) -> Answer:
         """Return the answer to a command that is to have its effect now."""

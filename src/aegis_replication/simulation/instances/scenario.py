@@ -76,9 +76,8 @@ class InstanceRun(ShardedRun):
         residency = ResidencyLimits(random.choice((0, 45, 1024)), random.choice((1, 2)), random.choice((20, 1024)))
         super().__init__(seed, options, InstanceSubject(self._ledger, residency))
         self._keys = [key + suffix for key in self.workload.keys for suffix in (b"", b"+")]
-        self._state_number_at_query: dict[
-            int, int
-        ] = {}  # by the id of a query: the number of the instance's state when it was made
+        # By the id of a query: the number of the instance's state when it was made.
+        self._state_number_at_query: dict[int, int] = {}
         first = self.plan.clients + 1
         for index in range(first, first + _CLIENT_COUNT):
             timing: dict[str, Any] = {"pause_ms": self.plan.pause_ms, "timeout_ms": self.cluster.period_ms}

@@ -5,7 +5,7 @@ from typing import Any, ClassVar, Final
 import msgspec
 
 from aegis_replication.errors import InvariantBroken
-from aegis_replication.simulation.checkers.model import Answer
+from aegis_replication.simulation.checkers.model import Answer, entry_decoder
 from aegis_replication.simulation.checkers.transactions import TransactionLedger, _Body
 from aegis_replication.simulation.coordination.model import CoordinationModel
 from aegis_replication.state_machine import commands
@@ -17,21 +17,16 @@ _CLAIMED_UNTIL: Final = slice(5, 13)
 _OVERTAKEN_MS_MAX: Final = 400
 """The leader chooses a claim's `start` before the entry is applied, so it may miss a job that has just appeared."""
 
-_decode = msgspec.msgpack.Decoder(list[tuple[bytes, int, int, _Body | Claim]]).decode
-
 
 class QueueModel(CoordinationModel):
     """A model that also predicts the result of each Claim."""
 
     promise: ClassVar[str] = "a claim takes the first available jobs"
+    decoder = entry_decoder(_Body | Claim)
 
     def __init__(self, ledger: TransactionLedger, sessions_max: int, idle_ms: int) -> None:
         super().__init__(ledger, sessions_max, idle_ms)
         self._overtaken_ms: dict[tuple[bytes, int], int] = {}  # when a claim first skipped a job, by key and version
-
-    def decode(self, payload: memoryview) -> list[tuple[bytes, int, int, Any]]:
-        """Return the commands of an entry."""
-        return _decode(payload)
 
     def available_jobs(self, claim: Claim, after_ms: float = 0.0) -> list[bytes]:
         """Return the keys that `claim` could take `after_ms` after the last entry, in order of due time."""
