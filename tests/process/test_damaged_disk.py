@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 
 from aegis_replication._client.client import connect
-from aegis_replication._tools.demo.copies import compare_replicas
 from aegis_replication.errors import AegisError
 from aegis_replication.log import FRAME_HEADER_BYTES
 from aegis_replication.storage.inspection import DAMAGE, Inspection
 from aegis_replication.storage.records import HEADER_BYTES
 from tests.process.copies import ORIGINAL
+from tests.support.copies import compare_replicas
 from tests.support.variants import long
 from tests.support.waiting import start_all
 

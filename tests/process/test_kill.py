@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from aegis_replication import connect
-from aegis_replication._tools.demo.copies import compare_replicas
+from tests.support.copies import compare_replicas
 from tests.support.waiting import start_all
 
 ROUNDS = 12  # `make soak` plays fifty

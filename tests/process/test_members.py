@@ -11,7 +11,6 @@ import pytest
 
 from aegis_replication._client.client import connect
 from aegis_replication._server.assembly import open_storage
-from aegis_replication._tools.demo.copies import compare_replicas
 from aegis_replication._tools.harness.processes import LocalProcesses
 from aegis_replication.cli import exit_codes
 from aegis_replication.errors import AegisError, LearnerLags, OutcomeUnknown, Refused, WouldLoseQuorum
@@ -20,6 +19,7 @@ from aegis_replication.simulation.checkers import linearizability
 from aegis_replication.simulation.checkers.linearizability import NEVER_RETURNED, UNKNOWN, Operation
 from tests.process.copies import ORIGINAL
 from tests.process.launch_node import CALM_MS
+from tests.support.copies import compare_replicas
 from tests.support.free_ports import NOBODY
 from tests.support.waiting import group_of, until
 

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 import aegis_replication as aegis
-from aegis_replication._tools.demo.copies import compare_replicas
 from aegis_replication._tools.harness.processes import LocalProcesses, NodeProcess, ask_status
 from aegis_replication.errors import Unavailable
 from aegis_replication.log import FORMAT_HIGHEST
+from tests.support.copies import compare_replicas
 from tests.support.waiting import start_all
 
 pytestmark = pytest.mark.usefixtures("small_segments")

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from aegis_replication._server.local import LocalCluster
-from aegis_replication._tools.demo.copies import compare_replicas
 from aegis_replication.cli import exit_codes
+from tests.support.copies import compare_replicas
 
 pytestmark = pytest.mark.usefixtures("small_segments")
 

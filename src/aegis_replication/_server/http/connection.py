@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+from contextlib import suppress
 from email.utils import formatdate
 from typing import Final, Protocol
 
@@ -96,9 +97,8 @@ class HttpConnection:
                     )
                 return
             except h11.RemoteProtocolError as malformed:
-                self._record_refusal(
-                    "garbage", "not an HTTP/1.1 request"
-                )  # h11's text quotes the line, which may hold a token
+                # h11's text quotes the line, which may hold a token.
+                self._record_refusal("garbage", "not an HTTP/1.1 request")
                 await self._send_final_response(self._bad_request_response(malformed))
                 return
             if request is None:
@@ -213,10 +213,8 @@ class HttpConnection:
         """Stop sending, and read briefly until the caller closes, so that the last response is not lost."""
         if self._writer.can_write_eof():
             self._writer.write_eof()
-        try:
+        with suppress(TimeoutError):
             async with asyncio.timeout(_LINGER_SECONDS):
                 for _ in range(_LINGER_READS):
                     if not await self._reader.read(_READ_BYTES):
                         return
-        except TimeoutError:
-            pass

@@ -16,7 +16,7 @@ from secrets import token_bytes
 import msgspec
 
 from aegis_replication._client.client import Client, connect
-from aegis_replication._tools.bench.load import LoadPlan, LoadResult, summarise_latencies
+from aegis_replication._tools.bench.load import LoadPlan, LoadResult, measuring
 
 
 class ApiLoad:
@@ -34,15 +34,8 @@ class ApiLoad:
         entries_before = plan.leaders.total(lambda group: group.committed_index)
         tasks = [asyncio.create_task(self._call_until_stopped(number)) for number in range(plan.clients)]
         await asyncio.sleep(plan.warmup_seconds)
-        self.latencies = array("d")
-        cpu, began = time.process_time(), time.perf_counter()
-        result.started_at = time.monotonic()
-        await asyncio.sleep(plan.seconds)
-        result.seconds = time.perf_counter() - began
-        result.ended_at = time.monotonic()
-        result.generator_cpu_s = time.process_time() - cpu
-        result.generator_cpu = result.generator_cpu_s / result.seconds
-        summarise_latencies(result, self.latencies)
+        with measuring(result, self.latencies):
+            await asyncio.sleep(plan.seconds)
         self.stopping = True
         calls = sum(await asyncio.gather(*tasks))
         if not plan.reads:

@@ -118,9 +118,7 @@ class _WriteLoad:
 
     def __init__(self, databases: Sequence[Client], prefixes: Sequence[str]) -> None:
         self._clients, self._prefixes = databases, prefixes
-        self._unanswered_prefixes: set[str] = (
-            set()
-        )  # the prefixes of the shards that haven't answered since that moment
+        self._unanswered_prefixes: set[str] = set()  # of the shards that haven't answered since the wait began
         self._wait_start_time = float("inf")
         self._all_shards_answered: asyncio.Future[float]
         self.acknowledged = 0

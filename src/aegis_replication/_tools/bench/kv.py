@@ -83,10 +83,7 @@ def local_cluster(bench: KvBench, say: Callable[[str], None] = lambda _: None) -
         ) as cluster,
     ):
         say(f"starting {bench.local} nodes under {directory}")
-        cluster.start()
-        cluster.wait_leader()
-        if sharding:
-            cluster.wait_at_rest()
+        cluster.start_and_wait()
         cluster.wait_caught_up()
         if bench.lease:
             _enable_read_lease(cluster.url_of(cluster.nodes[cluster.wait_leader()]), cluster.tls)

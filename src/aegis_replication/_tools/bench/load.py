@@ -13,6 +13,7 @@ import sys
 import time
 from array import array
 from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from secrets import token_bytes
 from struct import Struct as Layout
 
@@ -63,8 +64,17 @@ class LoadResult(msgspec.Struct):
     ended_at: float = 0.0
 
 
-def summarise_latencies(result: LoadResult, latencies: "array[float]") -> None:
-    """Put the count and the percentiles of `latencies` (seconds) into `result`."""
+@contextmanager
+def measuring(result: LoadResult, latencies: "array[float]") -> Iterator[None]:
+    """Record in `result` the duration and CPU time of the block, and the latencies (seconds) that it appends."""
+    del latencies[:]  # those of the warm-up
+    cpu, began = time.process_time(), time.perf_counter()
+    result.started_at = time.monotonic()
+    yield
+    result.seconds = time.perf_counter() - began
+    result.ended_at = time.monotonic()
+    result.generator_cpu_s = time.process_time() - cpu
+    result.generator_cpu = result.generator_cpu_s / result.seconds
     ordered = sorted(latencies)
     result.operations = len(ordered)
     if not ordered:
@@ -165,16 +175,8 @@ class LoadGenerator:
         for client in self.clients:
             self._send(client)
         self._run_until(time.perf_counter() + plan.warmup_seconds)
-        self.latencies = array("d")
-        cpu = time.process_time()
-        result.started_at = time.monotonic()
-        began = time.perf_counter()
-        self._run_until(began + plan.seconds)
-        result.seconds = time.perf_counter() - began
-        result.ended_at = time.monotonic()
-        result.generator_cpu_s = time.process_time() - cpu
-        result.generator_cpu = result.generator_cpu_s / result.seconds
-        summarise_latencies(result, self.latencies)
+        with measuring(result, self.latencies):
+            self._run_until(time.perf_counter() + plan.seconds)
         self._drain()
         if not plan.reads:
             entries = plan.leaders.total(lambda group: group.committed_index) - entries_before

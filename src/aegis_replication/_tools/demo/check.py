@@ -3,8 +3,7 @@
 import asyncio
 import platform
 import time
-from collections.abc import AsyncIterator, Collection, Mapping, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -87,11 +86,11 @@ async def run_check(cluster: LocalProcesses, progress: Progress, changes: NodeCh
     try:
         progress.say(f"starting {proof.nodes} nodes in {cluster.directory}")
         watch.start()
-        await _start_cluster(cluster)
+        await asyncio.to_thread(cluster.start_and_wait)
         await asyncio.to_thread(watch.wait_leader)
         records = list(unicode_records())
         load = _WriteLoad(cluster, records, progress)
-        async with _connect_client(cluster) as database:
+        async with connect(cluster.url, timeout=_PUT_TIMEOUT_S, tls=cluster.tls) as database:
             await (load.run_with_node_changes(trial, database) if trial else load.run(database))
             proof.records, proof.acknowledged, proof.killed = len(records), len(load.acknowledged), load.killed_node
             proof.write_stall_ms = round(load.stall_seconds * 1000.0, 1)
@@ -101,8 +100,8 @@ async def run_check(cluster: LocalProcesses, progress: Progress, changes: NodeCh
         await asyncio.to_thread(watch.wait_leader)
         progress.say(f"  killing all {len(cluster.nodes)} nodes at once (SIGKILL), and starting them from their disks")
         await asyncio.to_thread(cluster.kill_all)
-        await _start_cluster(cluster)
-        async with _connect_client(cluster) as database:
+        await asyncio.to_thread(cluster.start_and_wait)
+        async with connect(cluster.url, timeout=_PUT_TIMEOUT_S, tls=cluster.tls) as database:
             proof.lost_after_restart = await load.count_lost(database, "reading again")
             holders = await trial.wait_final_placement(database) if trial else {DATA_GROUP: tuple(cluster.nodes)}
         await asyncio.to_thread(cluster.wait_caught_up)
@@ -112,14 +111,6 @@ async def run_check(cluster: LocalProcesses, progress: Progress, changes: NodeCh
     _collect_metrics(proof, watch, cluster.nodes)
     await _stop_and_compare(proof, cluster, holders, progress)
     return proof
-
-
-async def _start_cluster(cluster: LocalProcesses) -> None:
-    """Start all nodes, and wait until each group has its leader."""
-    await asyncio.to_thread(cluster.start)
-    await asyncio.to_thread(cluster.wait_leader)
-    if cluster.sharding:
-        await asyncio.to_thread(cluster.wait_at_rest)
 
 
 async def _stop_and_compare(
@@ -138,12 +129,6 @@ async def _stop_and_compare(
     for group, copies in groups.items():
         if not copies.equal:
             progress.say(f"  the copies of group {group} differ: {_describe_difference(copies)}")
-
-
-@asynccontextmanager
-async def _connect_client(cluster: LocalProcesses) -> AsyncIterator[Client]:
-    async with connect(cluster.url, timeout=_PUT_TIMEOUT_S, tls=cluster.tls) as database:
-        yield database
 
 
 class _WriteLoad:
@@ -218,9 +203,7 @@ class _WriteLoad:
     async def _kill_and_restart_leader(self) -> None:
         """Kill the leader at 40 %, start it again at 60 %."""
         await self._kill_due.wait()
-        leader = await asyncio.to_thread(self._cluster.leader)
-        if leader is None:
-            leader = await asyncio.to_thread(self._cluster.wait_leader)
+        leader = await asyncio.to_thread(self._cluster.wait_leader)
         await asyncio.to_thread(self._cluster.nodes[leader].kill)
         self.killed_node = leader
         self._progress.say(

@@ -7,6 +7,7 @@ import socket
 import stat
 import tempfile
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -94,12 +95,10 @@ class ControlServer:
         except (TimeoutError, ValueError, OSError):
             answer = {"error": "one line of JSON was expected"}
         writer.write(json.dumps(answer).encode() + b"\n")
-        try:
+        with suppress(OSError):  # the client has disconnected
             await writer.drain()
             writer.close()
             await writer.wait_closed()
-        except OSError:  # the client has disconnected
-            pass
 
 
 def read_state(directory: Path) -> dict[str, Any]:

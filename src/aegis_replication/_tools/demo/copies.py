@@ -29,18 +29,13 @@ class ReplicaComparison(msgspec.Struct, frozen=True):
         return len(set(self.digests.values())) == 1
 
 
-def compare_replicas(directories: Mapping[NodeId, Path], *, group: GroupId = DATA_GROUP) -> ReplicaComparison:
-    """Restore each node's snapshot, replay its log, and compare the digests of the resulting states.
-
-    Raises StorageError for a directory that can't be read or is in use.
-    """
-    return compare_groups(directories, {group: directories.keys()})[group]
-
-
 def compare_groups(
     directories: Mapping[NodeId, Path], holders: Mapping[GroupId, Collection[NodeId]]
 ) -> dict[GroupId, ReplicaComparison]:
-    """Compare as `compare_replicas` does, each group on the nodes that should hold it."""
+    """Restore each group's snapshot on its `holders`, replay their logs, and compare the digests of the states.
+
+    Raises StorageError for a directory that can't be read or is in use.
+    """
     with ExitStack() as stack:
         stores: dict[NodeId, DirectoryStorage] = {}
         for node, path in sorted(directories.items()):

@@ -23,13 +23,9 @@ class Playground:
     """A running demo. A probe increments a key continuously to measure the stall of each leader change."""
 
     def __init__(
-        self,
-        cluster: LocalProcesses,
-        say: Callable[[str], None],
-        on_ready: Callable[[NodeId, int, float], None],
-        wall_clock: Callable[[], str] = lambda: time.strftime("%H:%M:%S"),
+        self, cluster: LocalProcesses, say: Callable[[str], None], on_ready: Callable[[NodeId, int, float], None]
     ) -> None:
-        self._cluster, self._print_line, self._on_ready, self._wall_clock = cluster, say, on_ready, wall_clock
+        self._cluster, self._print_line, self._on_ready = cluster, say, on_ready
         self._leader_monitor = LeaderMonitor(cluster, self._on_leader)
         self._loop: asyncio.AbstractEventLoop
         self._stopping = asyncio.Event()
@@ -50,10 +46,7 @@ class Playground:
         await control.open({"directory": str(self._cluster.directory), "nodes": addresses})
         try:
             began = time.monotonic()
-            await asyncio.to_thread(self._cluster.start)
-            await asyncio.to_thread(self._cluster.wait_leader)
-            if self._cluster.sharding:
-                await asyncio.to_thread(self._cluster.wait_at_rest)
+            await asyncio.to_thread(self._cluster.start_and_wait)
             first = await asyncio.to_thread(self._leader_monitor.wait_leader)
             self._on_ready(first.node, first.term, time.monotonic() - began)
             self._leader_monitor.start()
@@ -171,4 +164,4 @@ class Playground:
             await asyncio.sleep(_POLL_SECONDS)
 
     def _print_with_time(self, line: str) -> None:
-        self._print_line(f"{self._wall_clock()} {line}")
+        self._print_line(f"{time.strftime('%H:%M:%S')} {line}")

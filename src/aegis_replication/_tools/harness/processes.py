@@ -34,9 +34,8 @@ from aegis_replication.transport.tls import Tls
 
 _LOOPBACK = "127.0.0.1"
 _RESERVED_PORTS_MAX = 100
-_reserved_port_sockets: deque[socket.socket] = (
-    deque()
-)  # bound to ports of `free_ports`, so that no other program gets them
+# Bound to the ports of `free_ports`, so that no other program gets them.
+_reserved_port_sockets: deque[socket.socket] = deque()
 
 
 def local_sharding(shards: int | None, nodes: int) -> Sharding | None:
@@ -304,6 +303,13 @@ class LocalProcesses:
         for node in self.nodes.values():
             if not node.is_running:
                 node.start()
+
+    def start_and_wait(self) -> None:
+        """Start every node that doesn't run, and wait until each group has its leader."""
+        self.start()
+        self.wait_leader()
+        if self.sharding:
+            self.wait_at_rest()
 
     def status(
         self, asked: Iterable[NodeId] | None = None, *, timeout: float = 2.0
