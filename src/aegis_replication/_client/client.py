@@ -17,6 +17,7 @@ from aegis_replication._base.forks import call_after_fork, keep_inherited
 from aegis_replication._base.ids import GroupId, NodeId
 from aegis_replication._base.options import ObjectLevel, ReadLevel, ReadReplica, WriteLevel
 from aegis_replication._client.admin.backup import BackupClient
+from aegis_replication._client.admin.enabling_shards import enable_shards
 from aegis_replication._client.admin.users import UsersClient
 from aegis_replication._client.arguments import (
     LEADER,
@@ -66,6 +67,7 @@ from aegis_replication._client.transactions.transaction import Found, Transactio
 from aegis_replication._client.transactions.unresolved import UnsettledTransactions
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.management import (
+    EnableShards,
     ManagementRequest,
     SetNodeState,
     ShardOverview,
@@ -824,20 +826,22 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         router, _ = await self._route("shard map", timeout)
         return router.layout.id_of(name)
 
-    async def manage(self, request: ManagementRequest, *, timeout: float | None = None) -> ShardOverview:
+    async def manage(self, request: ManagementRequest | EnableShards, *, timeout: float | None = None) -> ShardOverview:
         """Send the catalog's leader a request, such as `cluster.MoveReplica`, and return the shards and nodes.
 
             overview = await db.manage(SetNodeState("n2", "draining"))
 
         Returns when the request is accepted; use `Cluster` to also wait for the resulting moves. Raises InvalidCommand
         if the cluster isn't sharded, ChangeRefused if the request is rejected, and ChangePending if other moves blocked
-        it until the timeout.
+        it until the timeout. `cluster.EnableShards` shards a cluster, as described in `Cluster.enable_shards`.
         """
         try:
             body = encode_management(request)
         except (TypeError, OverflowError) as error:
             raise InvalidArgument(f"{request!r} is not a request about shards: {error}") from None
         deadline = self._deadline(timeout)
+        if isinstance(request, EnableShards):
+            return await enable_shards(self, request, deadline)
         if isinstance(request, SetNodeState) and request.state == "leaving" and not request.is_dry_run:
             await self._hand_over_objects(request.node, deadline)
         return decode_overview(await self._request(wire.MANAGE, request, body, deadline))

@@ -36,7 +36,7 @@ _COMMANDS = {
     "demo": ("demo:app", "Run a local cluster, or check its durability (--check)."),
     "node": ("node:app", "Run a node; list and change the cluster's members."),
     "cluster": ("cluster:app", "Change cluster settings, transfer leadership, or recover from a lost majority."),
-    "shard": ("shard:app", "Inspect, move, split and rebalance shards."),
+    "shard": ("shard:app", "Enable, inspect, move, split and rebalance shards."),
     "tx": ("tx:app", "Inspect and resolve cross-shard transactions."),
     "auth": ("auth:app", "Manage users, tokens and roles."),
     "kv": ("kv:app", "Read and write keys."),

@@ -1,48 +1,102 @@
-"""The commands of `aegis shard`: inspect, move, split and rebalance shards, and set their policy."""
+"""The commands of `aegis shard`: enable, inspect, move, split and rebalance shards, and set their policy."""
 
 import os
 import re
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
 from functools import partial
-from typing import Literal, TypeVar
+from typing import Annotated, Literal, TypeVar
 
 import msgspec
-from cyclopts import App
+from cyclopts import App, Parameter
 
 from aegis_replication._base.ids import parse_node_id
+from aegis_replication._client.admin.enabling_shards import describe_layout
 from aegis_replication._client.client import Client
 from aegis_replication._core.consensus.changes import VOTERS_MAX
 from aegis_replication._core.protocol.management import (
     Describe,
+    EnableShards,
     MoveReplica,
     Rebalance,
     SetPolicy,
     SetReplicationFactor,
+    ShardOverview,
     SplitShard,
 )
+from aegis_replication.cli.confirming import confirm
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.options import FORMAT, Format, examples
 from aegis_replication.cli.output import print_record, print_rows, reporting_result, say, shown, text_or_base64
 from aegis_replication.cli.shard_orders import WAIT_OPTIONS, ShardOperation, WaitOptions, execute
-from aegis_replication.cli.shard_output import print_map
+from aegis_replication.cli.shard_output import print_manager_notes, print_map
 from aegis_replication.cli.sizes import parse_size
 from aegis_replication.cli.target import TARGET, Target
 from aegis_replication.cluster import Cluster
 from aegis_replication.cluster.shards import generation_of, steps_to_factor
+from aegis_replication.config.sharding import requested_sharding
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.shard.catalog import SPLIT_BYTES_MAX
 from aegis_replication.shard.map import ShardMap
 
 app = App(
     name="shard",
-    help="Inspect, move, split and rebalance shards.",
+    help="Enable, inspect, move, split and rebalance shards.",
     help_epilogue=examples("aegis shard map", "aegis shard lookup user/7", "aegis shard rebalance --dry-run"),
 )
 
 Result = TypeVar("Result")
 
 _UNIT_MS = {"ms": 1, "s": 1000, "m": 60_000, "min": 60_000, "h": 3_600_000}
+
+
+@app.command(help_epilogue=examples("aegis shard enable --shards 4 --dry-run", "aegis shard enable --strategy range"))
+def enable(
+    shards: int | None = None,
+    *,
+    strategy: Literal["hash", "range"] | None = None,
+    replication_factor: int | None = None,
+    yes: Annotated[bool, Parameter(negative=())] = False,
+    options: WaitOptions = WAIT_OPTIONS,
+    target: Target = TARGET,
+    format: Format = FORMAT,
+) -> None:
+    """Shard a running cluster in place. This can't be undone; --dry-run lists what changes for applications.
+
+    Parameters
+    ----------
+    shards
+        The number of hash shards, such as one or two for each node that you expect to have.
+    strategy
+        hash (the default) uses a hash of the key. range uses key ranges, and starts with one shard that splits by size.
+    replication_factor
+        The number of replicas of each shard. Default: 3.
+    yes
+        Skip the confirmation prompt.
+    """
+    sharding = requested_sharding(shards, strategy, replication_factor)
+    layout, count = describe_layout(sharding), sharding.shard_count if sharding.strategy == "hash" else 1
+
+    def confirm_first_run(overview: ShardOverview) -> None:
+        if not overview.revision:
+            print_manager_notes(overview)
+            confirm("enable", yes=yes)
+
+    async def enable_shards() -> None:
+        async with target.connect() as db:
+            is_sharded = await db.shard_map() is not None
+            order = ShardOperation(
+                EnableShards(sharding),
+                partial(Cluster.enable_shards, shards=sharding),
+                steps_left=lambda now: max(count - len(now.shards), 0) + len(now.moving) + len(now.planned),
+                doing="sharding the cluster",
+                done=f"the cluster {'was already' if is_sharded else 'is'} sharded: see aegis shard map",
+                forecast="the cluster is already sharded" if is_sharded else f"the cluster would get {layout}",
+                confirm=confirm_first_run,
+            )
+            await execute(db, order, options, format.output)
+
+    run(enable_shards())
 
 
 @app.command(name="map", help_epilogue=examples("aegis shard map", "aegis shard map -o json"))
@@ -244,8 +298,8 @@ async def _shard_map(db: Client) -> ShardMap:
     shards = await db.shard_map()
     if shards is None:
         raise InvalidArgument(
-            "this cluster has no shards: each node holds all keys (aegis node list). Sharding can be enabled only for "
-            "a new cluster: aegis node start --shards 16"
+            "this cluster has no shards: each node holds all keys (aegis node list). To shard it:  aegis shard "
+            "enable --shards 4 --dry-run"
         )
     return shards
 

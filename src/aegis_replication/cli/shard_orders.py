@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from aegis_replication._client.client import Client
 from aegis_replication._core.protocol.management import (
+    EnableShards,
     MoveReplica,
     Rebalance,
     SetNodeState,
@@ -51,13 +52,14 @@ WAIT_OPTIONS = WaitOptions()
 class ShardOperation:
     """A request, the call that waits for its end, and what to say about it."""
 
-    request: SetNodeState | MoveReplica | SplitShard | Rebalance | SetReplicationFactor
+    request: SetNodeState | MoveReplica | SplitShard | Rebalance | SetReplicationFactor | EnableShards
     call: Callable[..., Awaitable[object]]  # a method of Cluster; is given the cluster, `on_progress` and `timeout`
     steps_left: Callable[[ShardOverview], int]
     doing: str  # such as "draining n2"
     done: str  # the sentence at the end
     undo: str = ""  # the command that cancels it
     forecast: str = ""  # the sentence of a dry run; "": how much would move
+    confirm: Callable[[ShardOverview], None] | None = None  # is given the dry run, and raises to stop the request
 
 
 async def execute(db: Client, order: ShardOperation, options: WaitOptions, output: str) -> ShardOverview:
@@ -74,6 +76,8 @@ async def execute(db: Client, order: ShardOperation, options: WaitOptions, outpu
         say(f"aegis: {order.forecast or _describe_dry_run(overview)}; nothing was changed (--dry-run)")
         print_manager_notes(overview)
         return overview
+    if order.confirm is not None:
+        order.confirm(overview)
     if order.undo:
         say(f"aegis: {order.doing}; to cancel:  {order.undo}")
     if options.wait:

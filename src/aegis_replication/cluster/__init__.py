@@ -2,6 +2,7 @@
 
 from aegis_replication._core.protocol.management import (
     Describe,
+    EnableShards,
     MoveReplica,
     Rebalance,
     SetNodeState,
@@ -34,6 +35,7 @@ __all__ = [
     "ShardOverview",
     # the requests of `Client.manage`
     "Describe",
+    "EnableShards",
     "SetNodeState",
     "MoveReplica",
     "SplitShard",

@@ -1,4 +1,4 @@
-"""The methods of `Cluster` that inspect, move and split shards."""
+"""The methods of `Cluster` that enable, inspect, move and split shards."""
 
 import asyncio
 from collections.abc import Callable
@@ -11,6 +11,7 @@ from aegis_replication._client.arguments import Text, seconds_of, seconds_until,
 from aegis_replication._client.client import Client
 from aegis_replication._core.protocol.management import (
     Describe,
+    EnableShards,
     ManagementRequest,
     MoveReplica,
     Rebalance,
@@ -20,8 +21,10 @@ from aegis_replication._core.protocol.management import (
     ShardOverview,
     SplitShard,
 )
+from aegis_replication.config.sharding import requested_sharding
 from aegis_replication.errors import ChangeRefused, DeadlineExceeded, InvalidArgument, Unavailable
-from aegis_replication.shard.map import split_token
+from aegis_replication.shard.catalog import Sharding
+from aegis_replication.shard.map import Strategy, split_token
 from aegis_replication.shard.planning import HOLDING, NodeState
 from aegis_replication.state_machine.commands import text_key
 
@@ -37,7 +40,7 @@ IsDone: TypeAlias = Callable[[ShardOverview], bool]
 
 
 class ClusterShards:
-    """The shard management methods of Cluster. They raise InvalidCommand if the cluster isn't sharded.
+    """The shard management methods of Cluster. Until `enable_shards`, the others raise InvalidCommand.
 
     Methods that cause moves return the overview when the moves are complete, and take these options:
 
@@ -54,6 +57,37 @@ class ClusterShards:
     async def shards(self, *, timeout: float | None = None) -> ShardOverview:
         """Return the shards with their replicas, leaders and sizes, the states of the nodes, and the moves."""
         return await self.client.manage(Describe(), timeout=timeout)
+
+    async def enable_shards(
+        self,
+        shards: int | Sharding | None = None,
+        *,
+        strategy: Strategy | None = None,
+        replication_factor: int | None = None,
+        dry_run: bool = False,
+        wait: bool = True,
+        on_progress: OnOverview | None = None,
+        timeout: float | None = None,
+    ) -> ShardOverview:
+        """Shard the running cluster, and wait until the shards exist and are balanced. This can't be undone.
+
+        Give a number of hash shards, or `strategy="range"` for one shard that splits by size. The replication factor
+        defaults to 3. Read the `notes` of a dry run first: they say what stops working.
+
+        Repeating the call continues to wait, and changes no setting. Raises ChangeRefused if the cluster has other
+        shards, a member is too old, or the nodes run a single `state_machine`.
+        """
+        sharding = requested_sharding(shards, strategy, replication_factor)
+        seconds = WAIT_SECONDS if timeout is None else seconds_of(timeout)
+        deadline = asyncio.get_running_loop().time() + seconds
+        # The dry run fails within the client's timeout if nobody answers. The change itself may take longer.
+        overview = await self.client.manage(EnableShards(sharding, is_dry_run=True), timeout=timeout)
+        if dry_run:
+            return overview
+        is_done = (lambda overview: overview.is_at_rest) if wait else None
+        return await self._submit(
+            EnableShards(sharding), is_done, on_progress, max(seconds_until(deadline), POLL_SECONDS)
+        )
 
     async def decommission(
         self,
@@ -230,7 +264,11 @@ class ClusterShards:
         await self._submit(SetNodeState(node, "draining"), leads_none if wait else None, on_progress, timeout)
 
     async def _submit(
-        self, request: ManagementRequest, is_done: IsDone | None, on_progress: OnOverview | None, timeout: float | None
+        self,
+        request: ManagementRequest | EnableShards,
+        is_done: IsDone | None,
+        on_progress: OnOverview | None,
+        timeout: float | None,
     ) -> ShardOverview:
         """Make a request, and return the first overview for which `is_done` holds; without `is_done`, the answer."""
         seconds = WAIT_SECONDS if timeout is None else seconds_of(timeout)
@@ -274,5 +312,7 @@ def _is_at_rest(overview: ShardOverview) -> bool:
 
 def _unfinished_moves_error(overview: ShardOverview, why: str) -> DeadlineExceeded:
     """Return the error of a call that has stopped waiting for moves."""
-    facts = "; ".join([f"moves in progress: {len(overview.moving)}, planned: {len(overview.planned)}", *overview.notes])
+    moves = f"moves in progress: {len(overview.moving)}, planned: {len(overview.planned)}"
+    splits = [f"splitting shards: {len(overview.splitting)}"] if overview.splitting else []
+    facts = "; ".join([moves, *splits, *overview.notes])
     return DeadlineExceeded(f"{why}; {facts}. The moves continue: repeat the call, or see `aegis status`")

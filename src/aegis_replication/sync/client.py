@@ -27,7 +27,7 @@ from aegis_replication._client.transactions.recovery import RecoveryReport
 from aegis_replication._client.transactions.resources import Resource
 from aegis_replication._client.transactions.transaction import Found
 from aegis_replication._client.transactions.unresolved import UnsettledTransactions
-from aegis_replication._core.protocol.management import ManagementRequest, ShardOverview
+from aegis_replication._core.protocol.management import EnableShards, ManagementRequest, ShardOverview
 from aegis_replication.shard.map import ShardMap
 from aegis_replication.state_machine._user.api import StateMachine
 from aegis_replication.state_machine._user.signatures import BlockingProxy, MethodCall, R
@@ -744,14 +744,14 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         """Return the id of the shard that holds `key` by this client's last map; 1 if the cluster isn't sharded."""
         return self._thread.call(self._inner.shard_of(key, timeout=timeout))
 
-    def manage(self, request: ManagementRequest, *, timeout: float | None = None) -> ShardOverview:
+    def manage(self, request: ManagementRequest | EnableShards, *, timeout: float | None = None) -> ShardOverview:
         """Send the catalog's leader a request, such as `cluster.MoveReplica`, and return the shards and nodes.
 
             overview = db.manage(SetNodeState("n2", "draining"))
 
         Returns when the request is accepted; use `Cluster` to also wait for the resulting moves. Raises InvalidCommand
         if the cluster isn't sharded, ChangeRefused if the request is rejected, and ChangePending if other moves blocked
-        it until the timeout.
+        it until the timeout. `cluster.EnableShards` shards a cluster, as described in `Cluster.enable_shards`.
         """
         return self._thread.call(self._inner.manage(request, timeout=timeout))
 

@@ -371,10 +371,7 @@ class ReplicationEngine:
     def _on_requested(self, event: Requested) -> None:
         """Give a request to the replica of its group, or refuse it if there is none."""
         if event.kind in _SHARDING_KINDS:
-            why = (
-                "this cluster has no shards: create one with [sharding], and copy the data with `aegis export` and "
-                "`aegis import`"
-            )
+            why = "this cluster has no shards: see `aegis shard enable`, or `Cluster.enable_shards` in Python"
         elif replica := self._replica(event.group):
             replica.on_request(event, self._effects)
             return

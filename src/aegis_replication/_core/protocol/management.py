@@ -170,7 +170,7 @@ class ShardOverview(msgspec.Struct, frozen=True):
 _REQUEST_DECODER: "msgspec.msgpack.Decoder[Any]" = msgspec.msgpack.Decoder(ManagementRequest)
 
 
-def encode_management(request: ManagementRequest) -> bytes:
+def encode_management(request: ManagementRequest | EnableShards) -> bytes:
     """Return the body of a MANAGE request."""
     return msgspec.msgpack.encode(request)
 

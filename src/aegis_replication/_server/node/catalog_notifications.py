@@ -13,8 +13,8 @@ DECOMMISSIONED_TEXT: Final = (
 )
 
 STAYS_UNSHARDED_TEXT: Final = (
-    "the cluster was bootstrapped without shards, so the sharding settings have no effect. To shard the data, create "
-    "a new cluster and copy the data with `aegis export` and `aegis import`"
+    "the cluster was bootstrapped without shards, so the sharding settings have no effect. To shard it, run "
+    "`aegis shard enable`"
 )
 
 

@@ -1,0 +1,71 @@
+"""The client's side of the request that shards a running cluster."""
+
+import asyncio
+from collections.abc import Iterator
+from typing import Final
+
+from aegis_replication._client.admin.members import MembersClient
+from aegis_replication._client.arguments import seconds_until
+from aegis_replication._client.rpc.timeouts import RETRY_SECONDS
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.protocol.management import (
+    Describe,
+    EnableShards,
+    ShardingPlan,
+    ShardOverview,
+    decode_overview,
+    decode_plan,
+    encode_management,
+)
+from aegis_replication.errors import ChangeRefused, DeadlineExceeded, InvalidCommand, Retryable
+from aegis_replication.shard.catalog import Sharding
+
+_CONSEQUENCES: Final = (
+    "this can't be undone: shards never merge, the strategy is fixed, and no node can return to an older release",
+    "calls pause during the change and each split; with the memory store, the pause grows with the data",
+    "the etcd gateway stops working",
+    "running clients of older releases must reconnect",
+    "get_many, list, scan, count and delete_range are no longer atomic; transactions and snapshots remain so",
+    "versions are comparable, and watch events are ordered, only within a shard",
+)
+
+
+async def enable_shards(client: MembersClient, request: EnableShards, deadline: float) -> ShardOverview:
+    """Send the request, and return the catalog's first overview.
+
+    A dry run on a cluster without shards returns an overview of revision 0, with the consequences as `notes`.
+    """
+    plan = decode_plan(await client._administer(request, deadline))
+    if (present := describe_layout(plan.sharding)) != describe_layout(request.sharding):
+        raise ChangeRefused(
+            f"this cluster is already sharded, and began with {present}: see `aegis shard map`, and add shards with "
+            "`aegis shard split`. Nothing was changed"
+        )
+    if request.is_dry_run and not plan.was_sharded:
+        return ShardOverview(0, plan.sharding, (), (), (), (), (), 0.0, 0, 0, tuple(_notes(plan)))
+    while True:
+        try:
+            return decode_overview(await client._request(wire.MANAGE, request, encode_management(Describe()), deadline))
+        except (InvalidCommand, Retryable, DeadlineExceeded) as error:  # InvalidCommand: the node hasn't converted yet
+            if seconds_until(deadline) <= RETRY_SECONDS:
+                raise DeadlineExceeded(
+                    f"shards are enabled, but the catalog doesn't answer yet ({error}): repeat the call to wait for it"
+                ) from None
+        await asyncio.sleep(RETRY_SECONDS)
+
+
+def describe_layout(sharding: Sharding) -> str:
+    """Return the settings that can't be changed later, such as "4 hash shards"."""
+    count = sharding.shard_count if sharding.strategy == "hash" else 1
+    return f"{count} {sharding.strategy} shard{'' if count == 1 else 's'}"
+
+
+def _notes(plan: ShardingPlan) -> Iterator[str]:
+    """Yield what an operator should know before the change."""
+    yield from _CONSEQUENCES
+    if (factor := plan.sharding.replication_factor) < (voters := len(plan.voters)):
+        yield (
+            f"each key will have {factor} replicas instead of {voters}, and tolerate the loss of {(factor - 1) // 2}: "
+            f"to keep all, set the replication factor to {voters}"
+        )
+    yield from plan.notes
