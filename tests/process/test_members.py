@@ -250,7 +250,7 @@ def test_joining_node_is_rejected_by_a_cluster_with_another_name(cluster_of):
 
     until("it is refused", lambda: "you belong to 'another'" in log_of(cluster, "n4"))
 
-    assert "not a member yet" in log_of(cluster, "n4")
+    assert "n4 can't join" in log_of(cluster, "n4")
     assert not stranger.directory.exists()
     assert sorted(roles(cluster)) == ["n1", "n2", "n3"]
 

@@ -79,6 +79,7 @@ class NodeParts(msgspec.Struct, frozen=True, kw_only=True):
     credentials: Credentials | None = None  # set by `checked_parts`
     random: Random | None = None  # seeds the election timeouts of each start
     joins: bool = False  # whether new storage waits to be added to a cluster, even without `cluster.join`
+    join_token: str = ""  # an admin's token for `cluster.join`, if the configuration names no file with one
     allows_shards: bool = True
     checks_peers: bool = True  # whether `cluster.peers` must list all members
 
@@ -170,6 +171,7 @@ async def build_node(config: NodeConfig, parts: NodeParts, opened: contextlib.Ex
             listening_seconds=called_within(config.peer_listen) if config.peer_listen else 0.0,
             transport_iterations=ITERATIONS[config.transport.kind],
             bootstrap_error=bootstrap_error,
+            joins=bool(config.cluster.join),
             checks_peers=parts.checks_peers,
             is_alone=peer_port is None and parts.transport is None,
             rescue_digest=rescue_digest,

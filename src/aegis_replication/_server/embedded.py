@@ -20,12 +20,12 @@ from aegis_replication._server.assembly import (
     http_setting,
     make_http_port,
 )
-from aegis_replication._server.joining import join
+from aegis_replication._server.joining import find_cluster_to_join, join
 from aegis_replication._server.node import Node
 from aegis_replication.config.arguments import start_warnings
 from aegis_replication.config.remembered import directory_of, remember_address
 from aegis_replication.config.settings import ARGUMENT, NodeConfig
-from aegis_replication.errors import ConfigError, NodeFailed
+from aegis_replication.errors import AegisError, ConfigError, NodeFailed
 from aegis_replication.storage.memory import MemoryStorage
 from aegis_replication.transport.memory import MemoryNetwork, default_network
 
@@ -53,6 +53,7 @@ class EmbeddedNode:
         self.has_kept_leadership = False  # whether the last stop tried to transfer leadership, and failed
         self._warnings = warnings
         self._node: Node | None = None
+        self._late_join: asyncio.Task[None] | None = None  # of a new node with peers
         self._opened = contextlib.ExitStack()  # releases what the last start opened, if the node can't
         self._is_started = self._is_draining = False
         self._lifecycle_lock = LifecycleLock()
@@ -113,6 +114,8 @@ class EmbeddedNode:
             self._node, self._is_started, self._loop = node, True, asyncio.get_running_loop()
             _started_nodes.add(self)
             node.on_failed(self._on_failed)
+            if node.engine.bootstrap_guard and any(self.config.peers.values()) and not node.options.joins:
+                self._late_join = asyncio.create_task(self._join_running_peers(node))
             for warning in self._warnings:
                 log.warning("node=%s: %s", self.id, warning)
             return node
@@ -134,19 +137,37 @@ class EmbeddedNode:
             )
             await self.http_port.start()
         await node.start()
-        others = node.replica().raft.configuration.members - {self.id}
+        groups = [replica.raft.configuration for replica in node.engine.replicas.values()]
+        # A join that never finished has left a learner, which the node doesn't need.
+        others = {member for group in groups for member in group.members if member not in group.promotions} - {self.id}
         has_peers = config.peers or config.peer_listen or not isinstance(parts.transport, MemoryNetwork | None)
         if parts.checks_peers and others and not has_peers:
             raise ConfigError(
                 f"peers: the data directory of {self.id} also lists {', '.join(sorted(others))} as members, and their "
-                "addresses are unknown: give the peers, or the listen and peer_listen, of its last start"
+                "addresses are unknown: give the peers, or the listen and peer_listen, of its last start. If they are "
+                "gone for good, see `aegis cluster recover`"
             )
         if directory_of(parts.storage) and config.origin("cluster.peers") != ARGUMENT:
             remember_address(config)  # arguments are repeated at each start, but a configuration may omit the address
         if config.cluster.join and not joins_later:
-            await join(node, config)
+            await join(node, config, parts.join_token)
             if node.failure is not None:
                 raise _node_failed_error(self.id, node.failure)
+
+    async def _join_running_peers(self, node: Node) -> None:
+        """If the peers of a new node already form a cluster without it, restart the node and join that cluster.
+
+        The restart discards the node's own first entry, which differs from that of the cluster.
+        """
+        if self.parts.joins or not (address := await find_cluster_to_join(node)):
+            return
+        log.info("node=%s: its peers already form a cluster: joining it at %s", self.id, address)
+        try:
+            await self._lifecycle_lock.finish(self._stop)
+            self.config = self.config.with_value("cluster.join", (address,), "cluster.peers")
+            await join(await self.start(joins_later=True), self.config, self.parts.join_token)
+        except AegisError as error:
+            self.node.abort(error)
 
     async def _undo_start(self, node: Node | None) -> None:
         """Release what a failed or cancelled start has opened."""
@@ -167,6 +188,8 @@ class EmbeddedNode:
 
         A start that is in progress finishes first. A cancellation takes effect after the node has stopped.
         """
+        if self._late_join is not None and not self._has_loop_ended:
+            self._late_join.cancel()
         await self._lifecycle_lock.finish(self._drain_and_stop if transfers_leadership else self._stop)
 
     async def kill(self) -> None:

@@ -1,6 +1,7 @@
 """Joining a running cluster: a new node repeats its request until it is a member."""
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Callable
 from typing import Final
@@ -14,6 +15,7 @@ from aegis_replication.config.settings import NodeConfig
 from aegis_replication.errors import (
     AegisError,
     ChangePending,
+    ConfigError,
     IncompatibleVersion,
     NoPeerPort,
     Retryable,
@@ -21,6 +23,7 @@ from aegis_replication.errors import (
     WrongIdentity,
 )
 from aegis_replication.shard.catalog import CATALOG_VOTERS
+from aegis_replication.state_machine._user.member_programs import machine_names
 from aegis_replication.transport.kinds import dialed_by
 from aegis_replication.transport.tls import load_credentials
 
@@ -30,13 +33,14 @@ ATTEMPT_TIMEOUT_SECONDS: Final = 5.0
 CONNECT_TIMEOUT_SECONDS: Final = 10.0  # to reach the leader, which may take two connections to a distant cluster
 RETRY_PAUSE_SECONDS: Final = 0.5
 REFUSED_PAUSE_SECONDS: Final = 5.0  # after a refusal that lasts until an operator does something
+CONTACT_TIMEOUT_SECONDS: Final = 15.0  # for the leader and a node that it has added to connect to each other
 PROMOTION_TIMEOUT_SECONDS: Final = 5.0
 _POLL_SECONDS: Final = 0.05
 
 _NEEDS_ADMIN_TEXT: Final = "the cluster has users: give an admin's token in --join-token-file, or run `aegis node add`"
 
 
-async def join(node: Node, config: NodeConfig) -> None:
+async def join(node: Node, config: NodeConfig, token: str = "") -> None:
     """Ask the cluster at `cluster.join` to add `node`, and return when it has joined or failed.
 
     The node is added as a learner. Unless `node.learner` is set or a catalog has enough voters, it becomes a voter as
@@ -45,12 +49,12 @@ async def join(node: Node, config: NodeConfig) -> None:
     the node's certificate or an admin's token; after a removal, for the token.
 
     Raises IncompatibleVersion if the cluster writes a newer format, NoPeerPort if its leader can't reach other
-    processes, and WrongIdentity if the node's directory holds a cluster of its own. Other errors are logged once, and
-    the node asks again: the cluster may have no leader for a moment, or an operator may have to remove an earlier node
-    of this name.
+    processes, WrongIdentity if the node's directory holds a cluster of its own, and ConfigError if the node's name,
+    classes or addresses can't work. Other errors are logged once, and the node asks again: the cluster may have no
+    leader for a moment, or an operator may have to remove an earlier node of this name.
     """
     said, was_member = "", _is_member(node)
-    login = Login(read_join_token(config), config.tls(), insecure=config.node.insecure)
+    login = Login(read_join_token(config) or token, config.tls(), insecure=config.node.insecure)
     held = node.replica().raft.configuration
     if held.members == {node.id} and not (held.interventions or node.storage.identity.joins):
         raise WrongIdentity(
@@ -74,19 +78,8 @@ async def join(node: Node, config: NodeConfig) -> None:
                 node.options.cluster, load_credentials(config.tls()), kind=dialed_by(config.transport.kind)
             )
             async with Client(dialer, config.cluster.join, login=login) as database:
-                members = await database.members(timeout=CONNECT_TIMEOUT_SECONDS)
-                _check_format(node, members)
-                if not any(row.address for row in members.members if row.is_leader):
-                    raise NoPeerPort.of(members.leader)
-                await database.add_node(
-                    node.id,
-                    node.options.peer_info.peer_address,
-                    voter=not config.node.learner and should_join_as_voter(node, members),
-                    incarnation=node.storage.identity.incarnation,
-                    wait=False,
-                    timeout=ATTEMPT_TIMEOUT_SECONDS,
-                )
-        except (IncompatibleVersion, NoPeerPort):
+                await _ask_to_join(node, database, is_learner=config.node.learner)
+        except (ConfigError, IncompatibleVersion, NoPeerPort):
             raise
         except AegisError as error:
             if not isinstance(error, Retryable | ChangePending):
@@ -100,6 +93,59 @@ async def join(node: Node, config: NodeConfig) -> None:
     # A restart doesn't wait: the nodes that it would need may be started after it.
     if not (was_member or await _wait_until(_has_final_role, node, PROMOTION_TIMEOUT_SECONDS) or node.failure):
         log.warning("node=%s: still a learner: it becomes a voter once it has caught up with a leader", node.id)
+
+
+async def find_cluster_to_join(node: Node) -> str:
+    """Return a client address if the peers of a new node already form a cluster without it; otherwise "".
+
+    Only the first refusal counts. A voter that lost its directory is refused for that reason, and must not rejoin
+    merely because an operator removes it.
+    """
+    while not (node.first_refusal or node.engine.has_log or node.failure):  # noqa: ASYNC110
+        await asyncio.sleep(_POLL_SECONDS)
+    hello = node.first_refusal
+    if hello is None or node.engine.has_log or not hello.has_log:
+        return ""
+    return hello.client_address if hello.refusal.startswith(f"{node.id} is not a member") else ""
+
+
+async def _ask_to_join(node: Node, database: Client, *, is_learner: bool) -> None:
+    """Have the leader add `node`, and wait until they are connected. If they can't connect, undo the addition."""
+    members = await database.members(timeout=CONNECT_TIMEOUT_SECONDS)
+    leader, address = next(row for row in members.members if row.is_leader), node.options.peer_info.peer_address
+    _check_format(node, members)
+    if not leader.address:
+        raise NoPeerPort.of(leader.node)
+    if leader.node == node.id and not _is_member(node):
+        raise ConfigError(
+            f"the cluster's leader is also called {node.id}: give this node another node_id (--name), and an empty "
+            "directory"
+        )
+    own = machine_names(node.options.peer_info.commands)
+    if own and (missing := set(members.machines) - set(own)):
+        raise ConfigError(
+            f"{node.id} can't join: it lacks {', '.join(sorted(missing))}, which {leader.node} replicates. Start it "
+            "with the same machines (--machine) or state_machine"
+        )
+    await database.add_node(
+        node.id,
+        address,
+        voter=not is_learner and should_join_as_voter(node, members),
+        incarnation=node.storage.identity.incarnation,
+        wait=False,
+        timeout=ATTEMPT_TIMEOUT_SECONDS,
+    )
+    if await _wait_until(_is_connected, node, CONTACT_TIMEOUT_SECONDS) or node.failure:
+        return
+    if members.find(node.id) is None:  # else an operator may have added it
+        with contextlib.suppress(AegisError):  # a learner that remains doesn't count for the quorum
+            await database.remove_node(node.id, timeout=ATTEMPT_TIMEOUT_SECONDS)
+    was_called = leader.node in node.replica().raft.peer_infos
+    caller, callee, at = (node.id, leader.node, leader.address) if was_called else (leader.node, node.id, address)
+    raise ConfigError(
+        f"{node.id} can't join: {caller} got no connection to {callee} at {at} within {CONTACT_TIMEOUT_SECONDS:.0f} s. "
+        f"The log of {caller} says why. Check the firewall, and peer_listen and peer_advertise of {callee}"
+    )
 
 
 def should_join_as_voter(node: Node, members: MemberList) -> bool:
@@ -121,6 +167,11 @@ def _check_format(node: Node, members: MemberList) -> None:
 def _is_member(node: Node) -> bool:
     """Whether the node's own log names it as a member."""
     return node.id in node.replica().raft.configuration.members
+
+
+def _is_connected(node: Node) -> bool:
+    """Whether the node can send to a member. It learns their addresses only when one of them has called it."""
+    return bool(node.peer_transport.connected())
 
 
 def _has_final_role(node: Node) -> bool:

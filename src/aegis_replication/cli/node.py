@@ -126,8 +126,8 @@ def start(
     peer_advertise
         The address advertised to other nodes, as HOST:PORT. Default: this node's entry in --peers, or --peer-listen.
     peers
-        Bootstrap a cluster with these voters, including this node: n1=HOST:PORT,n2=HOST:PORT,... The data directory
-        stores them. Omit this option on later starts, so that a missing disk is detected.
+        All voters, including this node: n1=HOST:PORT,n2=HOST:PORT,... Nodes with empty directories bootstrap a cluster,
+        or join the one that their peers already form. Keep the list complete on later starts.
     join
         Join an existing cluster through these client addresses: HOST:PORT,... Can't be combined with --peers.
     shards
@@ -261,7 +261,8 @@ async def _serve(settings: NodeConfig, lines: LineWriter) -> int:
     tell(node.id, f"of cluster {node.options.cluster} is ready: {_describe(member)}")
 
     joining = asyncio.ensure_future(_join(node, settings))
-    failed = asyncio.ensure_future(node.wait_failed())
+    failed: asyncio.Future[Any] = asyncio.Future()
+    member.on_failed = lambda error: None if failed.done() else failed.set_result(error)
     done, pending = await asyncio.wait({failed, stopped, joining}, return_when=asyncio.FIRST_COMPLETED)
     for each in pending:
         each.cancel()
@@ -269,6 +270,7 @@ async def _serve(settings: NodeConfig, lines: LineWriter) -> int:
     if joining in done:
         await member.stop()
         joining.result()  # raises
+    node = member.node  # another one, if it has joined its peers instead of bootstrapping
     if (reason := node.failure) is not None:
         if settings.transport.kind != "tcp":  # gRPC logs a traceback for each call that the loop's end cancels
             await asyncio.wait([asyncio.ensure_future(node.stop())], timeout=_FAILED_STOP_TIMEOUT_SECONDS)

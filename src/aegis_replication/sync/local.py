@@ -284,8 +284,8 @@ def open(
 
     * `node_id`: the node's name in its cluster, "n1" by default; a number is converted to text.
     * `peers`: all nodes of the cluster, this one included, each with its "host:port" for peers, such as `{"n1":
-      "10.0.0.1:7481", ...}`. Give all of them at every start: they bootstrap the cluster the first time, and are
-      contacted if the directory is ever lost. For nodes in one process, a list of names is enough.
+      "10.0.0.1:7481", ...}`. Give all of them at every start: new nodes bootstrap a cluster, or join the one that
+      their peers already form. For nodes in one process, a list of names is enough.
     * `listen`: the "host:port" for remote clients. Required if `peers` have addresses.
     * `cluster`: the cluster's name. Nodes and clients of other clusters are rejected. The default is the name in the
       directory or that of the cluster at `join`, and "aegis" for a new cluster.

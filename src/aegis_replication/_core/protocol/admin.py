@@ -96,6 +96,7 @@ class MemberList(msgspec.Struct, frozen=True):
     lease_ms: int = 0  # for how long voters that heard the leader elect nobody else; 0: leases are off
     format: int = 1  # of the log and snapshots; rises by itself when all members know the next one
     settings: ClusterSettings | None = None  # None: no cluster setting was ever set
+    machines: tuple[str, ...] = ()  # the names of the leader's state machine and classes
 
     def find(self, node: NodeId) -> MemberRow | None:
         """Return the row of `node`, or None if it isn't a member."""

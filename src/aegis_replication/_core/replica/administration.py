@@ -5,6 +5,7 @@ from math import ceil
 from aegis_replication._base.ids import LogIndex, NodeId
 from aegis_replication._core.consensus.configuration import Configuration
 from aegis_replication._core.consensus.leader import Leader
+from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.admin import (
@@ -23,6 +24,7 @@ from aegis_replication._core.protocol.management import EnableShards
 from aegis_replication._core.protocol.replies import Caller, Reply, reply_invalid, reply_refused, reply_with
 from aegis_replication.errors import ChangePending, ChangeRefused, InvalidArgument
 from aegis_replication.log import Entry
+from aegis_replication.state_machine._user.member_programs import machine_names
 
 WAITING_MAX = 1_000
 """How many operators' requests may wait in one group. The next one is refused."""
@@ -138,6 +140,7 @@ class Administration:
             lease_ms=configuration.lease_ms,
             format=configuration.format,
             settings=configuration.settings,
+            machines=machine_names(raft.peer_infos.get(raft.node, PeerInfo()).commands),
             members=tuple(self._row(node, configuration, role) for node in sorted(configuration.members)),
         )
 

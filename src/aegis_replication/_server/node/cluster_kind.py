@@ -7,7 +7,7 @@ from typing import Final
 
 from aegis_replication._base.ids import NodeId
 from aegis_replication._core.protocol import wire
-from aegis_replication.errors import AegisError
+from aegis_replication.errors import AegisError, Refused
 from aegis_replication.transport.client_connection import connect_tcp
 from aegis_replication.transport.kinds import TransportKind, dialed_by
 from aegis_replication.transport.tls import Credentials
@@ -28,13 +28,14 @@ async def greet_cluster(
 ) -> wire.Hello:
     """Return the handshake of a node that serves clients at one of `addresses`. Retries until a node answers.
 
-    If `cluster` is empty, a cluster of any name is accepted.
+    If `cluster` is empty, a cluster of any name is accepted. Raises Refused if all addresses refuse this node, for
+    example because they are peer ports or belong to another cluster.
     """
     hello = wire.Hello("client", wire.PROTOCOL_LOWEST, wire.PROTOCOL_HIGHEST, cluster=cluster)
-    logged: list[str] = []
+    logged = ""
     seconds = _ATTEMPT_TIMEOUT_SECONDS
     while True:
-        errors = []
+        errors: list[AegisError] = []
         for address in addresses:
             try:
                 connection = await connect_tcp(
@@ -47,12 +48,15 @@ async def greet_cluster(
                     kind=dialed_by(kind),
                 )
             except AegisError as error:
-                errors.append(str(error))
+                errors.append(error)
             else:
                 connection.close()
                 return connection.hello
-        if errors != logged:
-            logged = errors
-            log.warning("node=%s: not a member yet, waiting for the cluster to respond: %s", node, "; ".join(errors))
+        reasons = "; ".join(map(str, errors))
+        if all(isinstance(error, Refused) for error in errors):
+            raise Refused(f"{node} can't join: {reasons}")
+        if reasons != logged:
+            logged = reasons
+            log.warning("node=%s: not a member yet, waiting for the cluster to respond: %s", node, reasons)
         seconds = min(2 * seconds, _ATTEMPT_TIMEOUT_SECONDS_MAX)
         await asyncio.sleep(_RETRY_PAUSE_SECONDS)

@@ -52,7 +52,7 @@ from aegis_replication._server.runtime.backup_work import BackupWork
 from aegis_replication._server.runtime.snapshot_work import SnapshotWork
 from aegis_replication._server.runtime.store_work import StoreDelays
 from aegis_replication._server.runtime.turn_driver import TurnDriver
-from aegis_replication.errors import CorruptRecord, DiskFailed, IncompatibleVersion, ProtocolError
+from aegis_replication.errors import ConfigError, CorruptRecord, DiskFailed, IncompatibleVersion, ProtocolError
 from aegis_replication.events import Drained
 from aegis_replication.state_machine.base import Machine
 from aegis_replication.storage.base import Storage
@@ -67,7 +67,7 @@ _PROGRESS_LOG_INTERVAL_SECONDS: Final = 2.0  # between two log lines about a sta
 _STALL_WARNING_GAP_SECONDS: Final = 60.0  # minimum interval between warnings of a stalled event loop
 _REFUSAL_CHARACTERS_MAX: Final = 512  # kept of what a peer gives as its reason
 
-EXPECTED_FAILURES: Final = (CorruptRecord, DiskFailed, IncompatibleVersion, MemoryError)
+EXPECTED_FAILURES: Final = (ConfigError, CorruptRecord, DiskFailed, IncompatibleVersion, MemoryError)
 """Fatal errors that are not bugs. They are logged without a traceback."""
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -121,6 +121,7 @@ class Node:
         self._activity = NodeActivity()
         self._catalog_notifications: CatalogNotifications | None = None  # on a node of a sharded cluster
         self._peer_refusal_reasons: dict[NodeId, str] = {}  # by peer: why it refuses connections with this node
+        self.first_refusal: wire.Hello | None = None  # the handshake of the first peer that refused this node
         self._next_stall_warning_at = 0.0  # when the log may warn again that the event loop stalled
         self.turns = 0
         self.slow_turns = 0  # turns that began later than half a heartbeat interval after they were due
@@ -166,6 +167,8 @@ class Node:
         self.engine = make_engine(self.options, self.storage, self._machines, recovered, self._random)
         if self.options.is_alone:
             self.engine.home.raft.refuse_new_members()
+        if self.options.joins and not self.storage.identity.joins and self.engine.bootstrap_guard is not None:
+            self.engine.bootstrap_guard.is_refused = True  # its former peers must not bootstrap with its vote
         load_objects(self.engine, self.storage, recovered)
         if isinstance(self.engine, ShardedEngine):
             self._catalog_notifications = CatalogNotifications(self.engine, self.options.shards)
@@ -291,6 +294,10 @@ class Node:
         """Wait until the node has to stop by itself, and return the reason."""
         return await asyncio.shield(self._failure_future)
 
+    def abort(self, error: BaseException) -> None:
+        """Make the node fail with `error`, which its owner has found."""
+        self._fail(error)
+
     def _fail(self, error: BaseException) -> None:
         """Stop because of `error`, and write it to the log. Nothing more is written, sent or acknowledged."""
         if self._failure_future.done():
@@ -343,6 +350,7 @@ class Node:
     def on_peer_refused(self, hello: wire.Hello) -> None:
         """Note that the sender of `hello` refuses connections with this node."""
         self._peer_refusal_reasons[hello.node] = hello.refusal[:_REFUSAL_CHARACTERS_MAX]
+        self.first_refusal = self.first_refusal or hello
         # "Another process runs as this node" says nothing about this node's directory, and passes by itself.
         if not wire.is_refused_as_duplicate(hello):
             self._driver.queue_peer_event(PeerRefused(hello.node, wire.read_peer_info(hello)))

@@ -45,6 +45,7 @@ class NodeOptions(msgspec.Struct, frozen=True, kw_only=True):
     remember_events: int = 0  # how many of its last events the node logs when an invariant is broken
     consistency_level: DefaultLevel | None = None  # unlike `peer_info.settings`, never adopted by the cluster
     bootstrap_error: str = ""  # the error for an initial voter without data; "" if it may bootstrap
+    joins: bool = False  # whether the node asks to join a cluster, even if its directory was created to bootstrap one
     checks_peers: bool = True  # whether the node warns if its peers aren't the members that its directory knows
     is_alone: bool = False  # whether the node has neither a peer port nor peers in its process
     rescue_digest: bytes = b""  # of a token that this node takes for an admin's, whatever the access rules say
@@ -134,8 +135,8 @@ def group_spec(
     if options.bootstrap_error and not (identity.joins or recovered.entries or recovered.snapshot):
         raise ConfigError(options.bootstrap_error)
     # Names only: were addresses among them, two spellings of one host would make two different first entries.
-    bootstrap = None if identity.joins else Configuration(config.voters)
-    if bootstrap is not None and _holds_only_stale_bootstrap(recovered, bootstrap):
+    bootstrap = None if identity.joins or options.joins else Configuration(config.voters)
+    if not identity.joins and _holds_only_stale_bootstrap(recovered, bootstrap or Configuration()):
         recovered = RecoveredGroup(HardState(), NOTHING, [])
     return _stored_spec(options, storage, group, machine, recovered, bootstrap)
 
@@ -174,7 +175,7 @@ def _stored_spec(
 def _holds_only_stale_bootstrap(recovered: RecoveredGroup, bootstrap: Configuration) -> bool:
     """Return whether the disk holds only the first entry of a start with other peers, after which nobody was elected.
 
-    Such a start left nothing worth keeping, and may be repeated with corrected peers.
+    Such a start left nothing worth keeping, and may be repeated with corrected peers, or as a join.
     """
     is_first = is_unused(recovered) and recovered.hard_state == HardState(1)
     return is_first and any(entry.payload != bootstrap.encode() for entry in recovered.entries)
@@ -198,8 +199,8 @@ def peer_mismatch_warning(config: RaftConfig, replicas: Iterable[Replica]) -> st
         )
         if strangers:
             text += (
-                f". Not members: {_names(strangers)}. Add them with `aegis node add` or add_node(), or delete them "
-                "from the peers if they were removed from the cluster"
+                f". Not members: {_names(strangers)}. Add them with `aegis node add` or by starting them on empty "
+                "directories, or delete them from the peers if they were removed from the cluster"
             )
         if missing:
             text += (

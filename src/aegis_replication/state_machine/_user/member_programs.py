@@ -111,6 +111,12 @@ def _describe_classes(machine: Machine, bytes_max: int) -> bytes:
     return _encode(classes) if classes else b""
 
 
+def machine_names(description: bytes) -> tuple[str, ...]:
+    """Return the names of the machine and the classes in a result of `describe_commands`."""
+    program = Program(description) if description else None
+    return (program.kind, *program.classes) if program else ()
+
+
 def state_format(machine: Machine) -> int:
     """Return a number for the way in which `comparable_pieces` writes the state of `machine`.
 
