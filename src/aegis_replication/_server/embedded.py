@@ -161,7 +161,7 @@ class EmbeddedNode:
         """
         if self.parts.joins or not (address := await find_cluster_to_join(node)):
             return
-        log.info("node=%s: its peers already form a cluster: joining it at %s", self.id, address)
+        log.warning("node=%s: its peers already form a cluster without it: joining it at %s", self.id, address)
         try:
             await self._lifecycle_lock.finish(self._stop)
             self.config = self.config.with_value("cluster.join", (address,), "cluster.peers")

@@ -179,7 +179,7 @@ async def test_failed_join_says_why_and_leaves_the_members_unchanged(
         assert await roles(db) == {"n1": "voter"}
 
 
-@pytest.mark.parametrize("shards", [None, 2])
+@pytest.mark.parametrize("shards", [None, pytest.param(2, marks=pytest.mark.long)])
 async def test_directory_opens_without_ports_after_an_unfinished_join(nodes, shards):
     first, second = nodes
     async with aegis.open(first["path"], shards=shards) as db:
