@@ -4,24 +4,26 @@ from collections.abc import Awaitable, Callable, Iterable
 from random import Random
 from typing import Any
 
-from aegis_replication._client.arguments import Result, deadline_in, seconds_of
+from aegis_replication._client.arguments import Result, deadline_in, seconds_of, seconds_until
 from aegis_replication._client.rpc.address_book import AddressBook
+from aegis_replication._client.rpc.calls import ShardSplit
 from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.rpc.groups import Group
 from aegis_replication._client.rpc.identity import ClusterIdentity
 from aegis_replication._client.rpc.levels import ReadOptions, check_write_level
 from aegis_replication._client.rpc.links import Connector, Dialer
-from aegis_replication._client.rpc.locators import HomeLocator, ShardLocator
+from aegis_replication._client.rpc.locators import UNSHARDED, HomeLocator, ShardLocator, UnshardedLocator
 from aegis_replication._client.rpc.polls import Polls
 from aegis_replication._client.rpc.replicas import Replicas
 from aegis_replication._client.rpc.routes import RouteTable
 from aegis_replication._client.rpc.tokens import Login
-from aegis_replication._client.sharding.key_router import KeyQuery, KeyRouter, SingleGroupRouter, retry_on_split
+from aegis_replication._client.sharding.key_router import retry_on_split
 from aegis_replication._client.sharding.layouts import Layout
-from aegis_replication._client.sharding.shards import ShardedRouter
+from aegis_replication._client.sharding.shards import KeyQuery, ShardedRouter
 from aegis_replication._client.sharding.topology import Topology
 from aegis_replication._client.transactions.own_writes import RUNNING, note_write
 from aegis_replication.shard.map import Shard
+from aegis_replication.state_machine.commands import KeyValue
 from aegis_replication.state_machine.message import Message
 
 
@@ -41,7 +43,10 @@ class ClientBase:
         self._polls = Polls(self._exchange, self._random)
         self._routes = RouteTable(self._exchange, self._random)
         self._home = Group(self._exchange, self._replicas, HomeLocator(self._exchange), self._random)
-        self._key_router: KeyRouter | None = None  # None: no node has reported yet whether there are shards
+        locator = UnshardedLocator(self._exchange, self._routes)
+        # Calls on keys go directly to this group while there is no shard map, which saves the router's work.
+        self._unsharded = Group(self._exchange, self._replicas, locator, self._random)
+        self._key_router: ShardedRouter | None = None  # None: no node has reported yet whether there are shards
         self._queue_state: dict[object, Any] = {}  # the clocks and claimers of queues
 
     def _seconds(self, timeout: float | None) -> float:
@@ -54,23 +59,19 @@ class ClientBase:
 
     # --- routing ---
 
-    async def _route(self, request: object, timeout: float | None) -> tuple[KeyRouter, float]:
+    async def _route(self, request: object, timeout: float | None) -> tuple[ShardedRouter, float]:
         """Return the router, and the seconds left for the call `request`. The first call fetches the shard map."""
         seconds = self._seconds(timeout)
-        if self._key_router is None:
+        if self._key_router is None or (self._routes.map is None and self._exchange.links.is_sharded):
             seconds = await self._routes.fetch(request, seconds)
         if self._key_router is None:  # a concurrent call may have created it meanwhile
-            self._key_router = self._new_router()
+            self._key_router = ShardedRouter(self._routes, self._new_group)
         return self._key_router, seconds
-
-    def _new_router(self) -> KeyRouter:
-        """Return the router that suits the cluster's fetched routes."""
-        if self._routes.map is None:
-            return SingleGroupRouter(self._home)
-        return ShardedRouter(self._routes, self._new_group)
 
     def _new_group(self, shard: Shard) -> Group:
         """Return a Group for one generation of `shard`."""
+        if shard is UNSHARDED:
+            return self._unsharded
         return Group(self._exchange, self._replicas, ShardLocator(self._exchange, self._routes, shard), self._random)
 
     # --- requests ---
@@ -84,6 +85,11 @@ class ClientBase:
             router, seconds = await self._route(name or command, seconds)
         if attempts := RUNNING.get():
             seconds = note_write(attempts, self._write, command, seconds)
+        if self._routes.map is None:
+            try:
+                return await self._unsharded.write(command, consistency, seconds, name)
+            except ShardSplit as split:
+                seconds = await _wait_for_shards(router, split)
         return await router.write(command, consistency, seconds, name)
 
     async def _read(self, query: KeyQuery, options: ReadOptions | None, timeout: float | None) -> Any:
@@ -91,7 +97,24 @@ class ClientBase:
         router, seconds = self._key_router, self._seconds(timeout)
         if router is None:
             router, seconds = await self._route(query, seconds)
+        if self._routes.map is None:
+            try:
+                return await self._unsharded.read(query, options, seconds)
+            except ShardSplit as split:
+                seconds = await _wait_for_shards(router, split)
         return await router.read(query, options, seconds)
+
+    async def _get_many(
+        self, names: list[bytes], options: ReadOptions | None, timeout: float | None, *, name: str = "get many"
+    ) -> list[KeyValue | None]:
+        """Return the items of the keys `names`, in their order. `name` is used in errors."""
+        router, seconds = await self._route(name, timeout)
+        if self._routes.map is None:
+            try:
+                return await self._unsharded.get_many(names, options, seconds, name)
+            except ShardSplit as split:
+                seconds = await _wait_for_shards(router, split)
+        return await router.get_many(names, options, seconds, name)
 
     async def _on_layout(
         self, attempt: Callable[[Layout, float], Awaitable[Result]], timeout: float | None, name: str
@@ -104,3 +127,9 @@ class ClientBase:
         """Return a Topology, through which the operation `name` addresses individual shards."""
         router, _ = await self._route(name, timeout)
         return Topology(self._exchange, self._polls, router, name, self._seconds(timeout))
+
+
+async def _wait_for_shards(router: ShardedRouter, split: ShardSplit) -> float:
+    """Fetch the first map of a cluster that has gained shards. Return the seconds left for the call of `split`."""
+    await router.after_split(UNSHARDED, split.what, split.deadline)
+    return seconds_until(split.deadline)

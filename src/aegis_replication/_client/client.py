@@ -14,7 +14,7 @@ import msgspec
 
 from aegis_replication._base.arguments import several
 from aegis_replication._base.forks import call_after_fork, keep_inherited
-from aegis_replication._base.ids import GroupId, NodeId
+from aegis_replication._base.ids import DATA_GROUP, GroupId, NodeId
 from aegis_replication._base.options import ObjectLevel, ReadLevel, ReadReplica, WriteLevel
 from aegis_replication._client.admin.backup import BackupClient
 from aegis_replication._client.admin.enabling_shards import enable_shards
@@ -49,7 +49,7 @@ from aegis_replication._client.queues.settings import QueueSettings, finish_clai
 from aegis_replication._client.rpc.calls import describe
 from aegis_replication._client.rpc.endpoints import joined_addresses, parse_endpoints
 from aegis_replication._client.rpc.exchange import ASK_SECONDS
-from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS, ReadOptions, read_options
+from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS, read_options
 from aegis_replication._client.rpc.links import Dialer
 from aegis_replication._client.rpc.local_ports import CLIENT_HELLO
 from aegis_replication._client.rpc.statuses import NodeStatus as NodeStatus
@@ -308,13 +308,6 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         names = [text_key(key) for key in several("keys", keys)]
         options = read_options(consistency, replica, max_staleness)
         return await self._get_many(names, options, timeout) if names else []
-
-    async def _get_many(
-        self, names: list[bytes], options: ReadOptions | None, timeout: float | None, *, name: str = "get many"
-    ) -> Found:
-        """Return the items of the keys `names`, in their order. `name` is used in errors."""
-        router, seconds = await self._route(name, timeout)
-        return await router.get_many(names, options, seconds, name)
 
     async def delete(self, key: Text, *, consistency: WriteLevel | None = None, timeout: float | None = None) -> int:
         """Remove `key`, and return the version that it had; 0 if it was absent."""
@@ -824,7 +817,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         """Return the id of the shard that holds `key` by this client's last map; 1 if the cluster isn't sharded."""
         name = text_key(key)
         router, _ = await self._route("shard map", timeout)
-        return router.layout.id_of(name)
+        return DATA_GROUP if self._routes.map is None else router.layout.id_of(name)
 
     async def manage(self, request: ManagementRequest | EnableShards, *, timeout: float | None = None) -> ShardOverview:
         """Send the catalog's leader a request, such as `cluster.MoveReplica`, and return the shards and nodes.

@@ -141,7 +141,7 @@ class InstancesClient(ClientBase):
         asked = call(method, *args, **arguments)
         deadline = self._deadline(timeout)
         await self._route(asked, timeout)
-        links, home = self._exchange.links, self._home
+        links, home = self._exchange.links, self._unsharded
         if not links.has_instances:
             try:
                 if kind == QUERY_KIND:

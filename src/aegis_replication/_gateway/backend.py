@@ -9,7 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from aegis_replication._client.client import Client
-from aegis_replication._client.rpc.calls import ForeignSession
+from aegis_replication._client.rpc.calls import ForeignSession, ShardSplit
 from aegis_replication._client.rpc.levels import ONE, QUORUM, READ_OPTIONS
 from aegis_replication._core.protocol import wire
 from aegis_replication._gateway.feeds import RETRY_SECONDS, Feeds
@@ -32,6 +32,9 @@ from aegis_replication.state_machine.txn import Txn
 CLIENTS_MAX: Final = 128
 _CONCURRENT_LOGINS_MAX: Final = 16  # tokens that are being verified at a time
 _LEADER_READ_TIMEOUT_SECONDS: Final = 0.5  # after which a serializable read accepts any replica
+_SHARDED: Final = (
+    "the cluster is sharded, but the etcd API needs a single revision order over all keys: use a cluster without shards"
+)
 
 Result = TypeVar("Result")
 
@@ -55,10 +58,7 @@ class Backend:
                 await self.header(is_serializable=True)
         finally:
             if self.client._connector.identity.is_sharded:
-                raise ConfigError(
-                    "the cluster is sharded, but the etcd API needs a single revision order over all keys: use a "
-                    "cluster without [sharding]"
-                )
+                raise ConfigError(_SHARDED)
 
     async def user(self) -> str:
         """Return the name of the client's user, or "" if the cluster has no users."""
@@ -69,7 +69,7 @@ class Backend:
 
     async def write(self, command: Any) -> Any:
         """Apply a command exactly once, and return its result."""
-        return await self.client._write(command, None, None)
+        return await _unless_sharded(self.client._unsharded.write(command, None, self.client.timeout))
 
     async def write_and_settle(self, command: Any) -> Any:
         """Like `write`, but if the outcome is unknown, wait until the cluster reveals it."""
@@ -84,17 +84,18 @@ class Backend:
 
     async def read(self, query: Message, *, is_serializable: bool = False) -> Any:
         """Return the result of a linearizable query. A serializable query falls back to any replica."""
-        read, seconds = self.client._home.read, self.client.timeout
+        read, seconds = self.client._unsharded.read, self.client.timeout
         if not is_serializable:
-            return await read(query, READ_OPTIONS[QUORUM], seconds)
+            return await _unless_sharded(read(query, READ_OPTIONS[QUORUM], seconds))
         with suppress(Unavailable, DeadlineExceeded):
             return await read(query, READ_OPTIONS[QUORUM], _LEADER_READ_TIMEOUT_SECONDS)
-        return await read(query, READ_OPTIONS[ONE], seconds)
+        return await _unless_sharded(read(query, READ_OPTIONS[ONE], seconds))
 
     async def poll(self, query: Changes) -> ChangePage:
         """Return the next changes from a replica that is in contact with the leader."""
         client = self.client
-        page: ChangePage = Changes.decode_result(await client._polls.poll(client._home, query, client.timeout))
+        reply = await _unless_sharded(client._polls.poll(client._unsharded, query, client.timeout))
+        page: ChangePage = Changes.decode_result(reply)
         self._term = max(self._term, page.header.term)
         return page
 
@@ -202,6 +203,14 @@ class BackendPool:
             _, backend = self._pool.popitem()
             backend.is_stopping = True
             await backend.client.close()
+
+
+async def _unless_sharded(request: Awaitable[Result]) -> Result:
+    """Return the result of `request`. Raises ConfigError if the cluster has gained shards; it had no effect then."""
+    try:
+        return await request
+    except ShardSplit:
+        raise ConfigError(_SHARDED) from None
 
 
 async def _settled_result(error: OutcomeUnknown) -> Any:

@@ -7,10 +7,12 @@ from typing import Annotated, Any
 
 from cyclopts import App, Parameter
 
+from aegis_replication._base.ids import DATA_GROUP
 from aegis_replication._client.arguments import Result
 from aegis_replication._client.client import Client
 from aegis_replication._client.coordination import lease_requests
 from aegis_replication._client.guards import ttl_ms_of
+from aegis_replication._client.rpc.locators import UNSHARDED
 from aegis_replication._client.sharding.topology import Topology
 from aegis_replication._core.coordination.client.validity import RENEWALS_PER_TTL
 from aegis_replication.cli.exit_codes import NotFound
@@ -96,7 +98,8 @@ def show(*, options: ClientOptions = CLIENT_OPTIONS) -> None:
     The history contains every change after the revision in the column `floor`.
     """
     rows = [
-        {"shard": shard.id, "revision": report.header.revision, "floor": report.header.floor}
+        {"shard": DATA_GROUP if shard == UNSHARDED else shard.id}
+        | {"revision": report.header.revision, "floor": report.header.floor}
         | {name: getattr(report, name) for name in ("rows", "rows_max", "size_bytes", "bytes_max")}
         for shard, report in _in_shards(options, lambda topology, at: topology.ask(at, TrackingStats())).items()
     ]

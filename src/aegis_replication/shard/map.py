@@ -10,7 +10,7 @@ from typing import Final, Literal, TypeAlias, get_args
 import msgspec
 
 from aegis_replication._base.arguments import several
-from aegis_replication._base.ids import GroupId, NodeId
+from aegis_replication._base.ids import DATA_GROUP, GroupId, NodeId
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.hash.functions import HASH_FUNCTIONS, key_bytes
 from aegis_replication.partition.ranges import PartitionRange, checked_ranges
@@ -101,8 +101,10 @@ class ShardMap:
         return self.shards[bisect_left(self._start_tokens, earlier.start) : after]
 
     def may_descend_from(self, shard: GroupId, ancestor: GroupId) -> bool:
-        """Return whether `shard` can result from one or more splits of `ancestor`."""
+        """Return whether `shard` can result from one or more splits of `ancestor`, or from enabling shards."""
         new = self[shard]
+        if ancestor == DATA_GROUP and not isinstance(ancestor, bool):
+            return all(each.generation > 1 for each in self)
         return new.generation > 1 and any(
             old.id == ancestor and old.generation > 1 and old.id < new.id and old.start < new.start for old in self
         )

@@ -462,10 +462,9 @@ async def test_calls_need_a_fixed_number_of_requests(users: Users, size: int, mo
     await fill(users, size)
     await asyncio.gather(users.find(email=""), users.find(city=""))
     sent: list[Any] = []
-    router = users._indexes.client._key_router
-    group: Group = router.read.__self__
-    for owner, method in ((router, "write"), (router, "read"), (group, "read")):
-        monkeypatch.setattr(owner, method, record(getattr(owner, method)))
+    group: Group = users._indexes.client._unsharded
+    for method in ("write", "read"):
+        monkeypatch.setattr(group, method, record(getattr(group, method)))
 
     assert await requests(users.put("ada", User("a@x"))) == ["Batch"]
     assert await requests(users.find_one(email="a@x")) == ["Get", 2]

@@ -348,7 +348,7 @@ def test_transfer_leader_raises_no_retryable_error_after_the_transfer() -> None:
         async with LocalCluster(3, seed=1) as cluster:
             dialer = SlowDialer(cluster._local_ports)
             async with Client(dialer, NODES, timeout=TIMEOUT, random=Random(0)) as db:
-                await db.count()
+                await db.members()
                 dialer.delay = 0.9
                 asyncio.get_running_loop().call_later(0.5, cluster.partition, ["n1"], ["n2"])
                 with pytest.raises(aegis.DeadlineExceeded, match="leadership was transferred"):

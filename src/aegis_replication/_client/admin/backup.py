@@ -15,7 +15,7 @@ from aegis_replication._client.admin.object_backup import ObjectBackup, fetch_ob
 from aegis_replication._client.arguments import seconds_of
 from aegis_replication._client.base import ClientBase
 from aegis_replication._core.protocol import wire
-from aegis_replication.errors import UNDECODABLE, DeadlineExceeded, ProtocolError, StorageError
+from aegis_replication.errors import UNDECODABLE, DeadlineExceeded, InvalidCommand, ProtocolError, StorageError
 from aegis_replication.log import EntryId
 from aegis_replication.storage.backup_file import BackupHead, BackupWriter, CorruptBackup
 
@@ -68,27 +68,16 @@ class BackupClient(ClientBase):
         seconds = seconds_of(timeout)
         deadline = asyncio.get_running_loop().time() + seconds
         file = BackupWriter(os.fspath(path), overwrite=overwrite)
-        was_damaged = False
         try:
             left = await self._routes.fetch("make a backup", min(self.timeout, seconds))
-            if self._routes.map is not None:
-                return await self._back_up_shards(file, deadline, on_progress)
-            await self._home.members(left, "make a backup")  # fails early if there is no leader
-            objects = await self._fetch_objects(deadline)
-            while True:
-                snapshot = _decode_snapshot_id(await self._ask_leader("make a backup", b"", deadline))
-                head = await self._copy(snapshot, objects, file, deadline, on_progress)
-                if head is None:
-                    continue
+            if self._routes.map is None:
                 try:
-                    return await in_thread(objects.finish, file)
-                except CorruptBackup as error:  # the leader's disk damaged the snapshot: the next one is written anew
-                    if was_damaged:
-                        raise StorageError(
-                            f"{path}: the snapshot from {head.node} was damaged in two attempts: check the disks of "
-                            "that node and of this machine"
-                        ) from error
-                    was_damaged = True
+                    await self._home.members(left, "make a backup")  # fails early if there is no leader
+                    return await self._back_up_group(file, deadline, on_progress)
+                except InvalidCommand:
+                    if not self._exchange.links.is_sharded:  # else the cluster has gained shards meanwhile
+                        raise
+            return await self._back_up_shards(file, deadline, on_progress)
         except BaseException:
             file.drop()
             raise
@@ -100,6 +89,24 @@ class BackupClient(ClientBase):
                 return await fetch_objects(self._exchange, self.timeout)
         except TimeoutError:
             raise DeadlineExceeded(_TIMED_OUT) from None
+
+    async def _back_up_group(self, file: BackupWriter, deadline: float, on_progress: OnBackup | None) -> BackupHead:
+        """Write the only group of a cluster without shards to `file`."""
+        objects, was_damaged = await self._fetch_objects(deadline), False
+        while True:
+            snapshot = _decode_snapshot_id(await self._ask_leader("make a backup", b"", deadline))
+            head = await self._copy(snapshot, objects, file, deadline, on_progress)
+            if head is None:
+                continue
+            try:
+                return await in_thread(objects.finish, file)
+            except CorruptBackup as error:  # the leader's disk damaged the snapshot: the next one is written anew
+                if was_damaged:
+                    raise StorageError(
+                        f"{file.path}: the snapshot from {head.node} was damaged in two attempts: check the disks of "
+                        "that node and of this machine"
+                    ) from error
+                was_damaged = True
 
     async def _back_up_shards(self, file: BackupWriter, deadline: float, on_progress: OnBackup | None) -> BackupHead:
         """Write the catalog and all shards to `file`."""

@@ -112,12 +112,11 @@ class Lease:
         """Grant the lease in the shard of `key`, unless it is there. Raises LeaseLost if the lease has ended."""
         if (topology := self._topology) is None:
             raise InvalidArgument("this lease has not started: enter its block first")
-        token = topology.layout.map.token(key)
-        while self.is_valid and not self._validity.covers(token):
+        while self.is_valid and not self._validity.covers(topology.layout.map.token(key)):
             async with self._granting:
                 shard = topology.layout.map.shard_for_key(key)
                 try:
-                    if not self._validity.covers(token):
+                    if not self._validity.covers(topology.layout.map.token(key)):  # enabling shards changes tokens
                         await self._grant(topology, shard)
                 except ShardSplit:
                     await topology.parts(shard)

@@ -175,9 +175,10 @@ class ForeignSession(PermissionDenied):
 class ShardSplit(Unavailable):
     """The call `what` was made for an earlier generation of `shard`. None of its attempts has had an effect."""
 
-    def __init__(self, what: str, shard: GroupId) -> None:
+    def __init__(self, what: str, shard: GroupId, deadline: float = 0.0) -> None:
         super().__init__(f"{what}: shard {shard} has split")
         self.what, self.shard = what, shard
+        self.deadline = deadline  # of the call, if it was sent
 
 
 _DESCRIBED_BY_KEY: Final = frozenset(get_args(DeleteInstance | QueryInstance | Operation | Get)) - {DeleteRange}

@@ -37,6 +37,7 @@ from aegis_replication.errors import (
     LimitExceeded,
     OutcomeUnknown,
     Overloaded,
+    ProtocolError,
     Refused,
     Unavailable,
 )
@@ -69,7 +70,8 @@ class Exchange:
         self.links = Links(connector, self.calls, self._on_replies, self._on_lost)
         self.consistency_level = ""  # the cluster's default level; "" until a node reports it
         self._settings_version = 0  # the version of the settings that set `consistency_level`
-        self.links.on_settings = self.note_settings
+        self.links.on_settings, self.links.on_sharded = self.note_settings, self._on_sharded
+        self.on_sharded: Callable[[], None] = lambda: None  # called before calls are resent to a newly sharded cluster
         self.session_prefix = b""  # the required prefix of this user's session ids, once a node has reported it
         self.is_closed = False
         self.loop: asyncio.AbstractEventLoop
@@ -92,7 +94,7 @@ class Exchange:
     def new_child(self) -> "Exchange":
         """Return an exchange with its own connections, which is refused and closed together with this one."""
         child = Exchange(self._connector, self.addresses)
-        child.links.on_settings = self.note_settings
+        child.links.on_settings, child.links.on_sharded = self.note_settings, self._on_sharded
         child._refusal, child.is_closed = self._refusal, self.is_closed
         self._children.append(child)
         return child
@@ -276,6 +278,8 @@ class Exchange:
         error = final_error(status, body)
         if error is not None and status == wire.INVALID:
             error = explain_old_node(error, link.connection.hello)
+        elif status == wire.OUTDATED and not self.links.is_sharded:
+            error = ProtocolError(f"{call.what}: a node has reported a split, but the cluster has no shards")
         call.link = None
         if error is not None:
             self.fail(call, refusal_error(call, error) if status in REFUSED_BEFORE_LOGGING else error)
@@ -292,6 +296,13 @@ class Exchange:
                 self.fail(call, Unavailable(reason))
         for sender in self.senders:
             sender.on_lost(link, reason)
+
+    def _on_sharded(self) -> None:
+        """Drop all links: they were made before the cluster gained shards, and would reject requests to a shard."""
+        self.on_sharded()
+        for exchange in (self, *self._children):
+            for link in exchange.links.all():
+                exchange.links.drop(link, f"{link.address} is still enabling shards")
 
     # --- node status ---
 

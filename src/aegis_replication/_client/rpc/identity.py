@@ -1,13 +1,14 @@
 """Pin a client to the cluster that it reached first, even if another cluster takes over an address."""
 
 from aegis_replication._core.protocol.wire import RUNS_INSTANCES, Hello
-from aegis_replication.errors import Refused
+from aegis_replication.errors import Refused, Unavailable
 
 
 class ClusterIdentity:
     """The name, kind and id of a client's cluster, each pinned by the first node that reports it.
 
-    The cluster id distinguishes clusters of the same name. Nodes of earlier versions report none.
+    The cluster id distinguishes clusters of the same name. Nodes of earlier versions report none. A cluster that
+    keeps its id may gain shards, but never loses them.
     """
 
     def __init__(self) -> None:
@@ -17,10 +18,16 @@ class ClusterIdentity:
         self.cluster_id = 0  # 0: not known yet
 
     def check(self, address: str, hello: Hello, cluster_id: int) -> None:
-        """Raise Refused if the node at `address` belongs to another cluster; otherwise pin what the node reports."""
+        """Raise Refused if the node at `address` belongs to another cluster; otherwise pin what the node reports.
+
+        Raises Unavailable if the cluster has gained shards, and that node has not followed yet.
+        """
+        is_same_id = cluster_id == self.cluster_id != 0
+        if is_same_id and self.is_sharded and not hello.is_sharded:
+            raise Unavailable(f"{address} is still enabling shards")
         if self._name not in (None, hello.cluster):
             other = f"the cluster {hello.cluster!r}, not to {self._name!r}"
-        elif self.is_sharded not in (None, hello.is_sharded):
+        elif self.is_sharded not in (None, hello.is_sharded) and not is_same_id:
             other = f"a cluster {'with' if hello.is_sharded else 'without'} shards"
         elif cluster_id and self.cluster_id not in (0, cluster_id):
             other = f"another cluster named {hello.cluster!r} (a new, restored or recovered one)"

@@ -82,6 +82,7 @@ class Links:
         self._calls, self._on_replies, self._on_lost = calls, on_replies, on_lost
         # Receives a node's settings, and whether they have just changed there.
         self.on_settings: Callable[[ClusterSettings, bool], None] = lambda settings, has_changed: None
+        self.on_sharded: Callable[[], None] = lambda: None  # called when a handshake shows that shards were enabled
         self._links: dict[str, Link] = {}
         self._attempts: dict[str, dict[asyncio.Task[None], float]] = {}  # by address, each with its start time
         self._at_loop_end: AtLoopEnd | None = None
@@ -178,12 +179,14 @@ class Links:
 
     def _verify(self, link: Link) -> None:
         """Raise Refused if `link` leads to another cluster, and mark it as unverified if that isn't known yet."""
-        hello = link.connection.hello
+        hello, was_sharded = link.connection.hello, self.is_sharded
         try:
             self._identity.check(link.address, hello, link.cluster_id)
         except Refused as error:
             self._mismatch = str(error)
             raise
+        if was_sharded is False and self.is_sharded:
+            self.on_sharded()
         link.is_unverified = bool(
             self._identity.cluster_id and not link.cluster_id and hello.features & wire.REPORTS_ORIGIN
         )

@@ -3,7 +3,7 @@
 from contextlib import suppress
 from typing import Final, NamedTuple, Protocol
 
-from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP, GroupId
+from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP, FIRST_SHARD, GroupId
 from aegis_replication._client.rpc.address_book import known_addresses
 from aegis_replication._client.rpc.calls import Declined, decode_leader_hint, why_leaderless
 from aegis_replication._client.rpc.exchange import Exchange
@@ -18,6 +18,9 @@ from aegis_replication.shard.map import Shard
 ADDRESS_REFRESH_SECONDS: Final = 5.0  # while the client is in use, because nodes may be replaced
 ROUTE_REFRESH_SECONDS: Final = 0.5  # minimum interval while shards aren't found
 WIDE_SEARCH_EVERY: Final = 4  # every nth search queries all nodes, because the map omits a move's source
+
+UNSHARDED: Final = Shard(FIRST_SHARD)
+"""All keys of a cluster without shards. Enabling shards is like a split of this shard: it begins generation 2."""
 
 _MEMBERS: Final = encode_admin(Members())
 
@@ -34,9 +37,12 @@ class LeaderClaim(NamedTuple):
 class Locator(Protocol):
     """Provides the candidate nodes of one group, and the group's id and generation for requests."""
 
-    group: GroupId
     generation: bytes  # prefix of commands, queries and reads; empty unless the group is a shard
     label: str  # prefix of error messages about the group
+
+    @property
+    def group(self) -> GroupId:
+        """The id of the group."""
 
     def candidates(self, failures: int) -> list[str]:
         """Return the addresses at which to look for the group after `failures` failed searches."""
@@ -56,9 +62,13 @@ class HomeLocator:
 
     def __init__(self, exchange: Exchange) -> None:
         self._exchange = exchange
-        self.group = DATA_GROUP  # until a node has been asked, which comes before any call to a leader
         self.generation = b""
         self.label = ""
+
+    @property
+    def group(self) -> GroupId:
+        """The id of the group, according to the handshakes so far."""
+        return CATALOG_GROUP if self._exchange.links.is_sharded else DATA_GROUP
 
     def candidates(self, failures: int) -> list[str]:
         """Return the addresses of all known nodes."""
@@ -67,8 +77,6 @@ class HomeLocator:
     async def ask(self, address: str) -> tuple[Link, LeaderClaim]:
         """Return the link to `address` and the leader claim in that node's status."""
         link, report = await self._exchange.ask_status(address)
-        if self._exchange.links.is_sharded:
-            self.group = CATALOG_GROUP
         group = report.group(self.group) or GroupStatus()
         leader = group.leader
         text = why_leaderless(report) if leader is None else f"reports {leader} as the leader"
@@ -121,3 +129,20 @@ class ShardLocator:
     async def refresh_addresses(self, leader: Link) -> None:
         """Refresh the routes, at most once every ADDRESS_REFRESH_SECONDS across all shards."""
         self._routes.refresh(ADDRESS_REFRESH_SECONDS)
+
+
+class UnshardedLocator:
+    """The Locator of UNSHARDED: that of the only group, and after the cluster has gained shards, that of a shard.
+
+    The shard has inherited the group's sessions, so it answers a resent write with its original result or OUTDATED.
+    """
+
+    def __init__(self, exchange: Exchange, routes: RouteTable) -> None:
+        self._act_as(HomeLocator(exchange))
+        exchange.on_sharded = lambda: self._act_as(ShardLocator(exchange, routes, UNSHARDED))
+
+    def _act_as(self, other: Locator) -> None:
+        """Take the attributes and methods of `other`."""
+        self.group, self.generation, self.label = other.group, other.generation, other.label
+        self.candidates, self.ask = other.candidates, other.ask
+        self.on_not_found, self.refresh_addresses = other.on_not_found, other.refresh_addresses

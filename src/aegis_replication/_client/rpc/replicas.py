@@ -46,7 +46,7 @@ class Replicas:
         exchange, links = self._exchange, self._exchange.links
         now = exchange.check_usable().time
         deadline = now() + timeout
-        body = locator.generation + wire.encode_read(staleness_ms, query)
+        body = wire.encode_read(staleness_ms, query)
         last_error, failures, was_sent = "no node has answered yet", 0, False
         refusing: set[str] = set()  # the addresses that have rejected this client's handshake
         while (left := deadline - now()) > 0:
@@ -59,7 +59,8 @@ class Replicas:
                     link.check_node(at[0])
                 was_sent = True
                 seconds = min(deadline - now(), wait + ANSWER_SECONDS + links.latency_seconds(address))
-                return await exchange.ask(link, wire.READ, locator.group, body, what, seconds, is_internal=False)
+                routed = locator.generation + body  # connecting may have revealed that the cluster has gained shards
+                return await exchange.ask(link, wire.READ, locator.group, routed, what, seconds, is_internal=False)
             except (Refused, ProtocolError) as error:
                 refusing.add(address)
                 if link is not None or at is not None or refusing.issuperset(locator.candidates(0)):
@@ -67,7 +68,7 @@ class Replicas:
                 last_error = str(error)
             except Declined as error:
                 if error.status == wire.OUTDATED:
-                    raise ShardSplit(what, locator.group) from None
+                    raise ShardSplit(what, locator.group, deadline) from None
                 last_error = f"{address} {_REFUSALS[error.status]}" if error.status in _REFUSALS else str(error)
             except (Unavailable, DeadlineExceeded) as error:
                 last_error = str(error).removeprefix(f"{what}: ")

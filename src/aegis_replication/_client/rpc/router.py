@@ -112,7 +112,7 @@ class Router:
             self._start_pause()
             self._abandon_leader(link)
         elif status == wire.OUTDATED:
-            self._exchange.fail(call, ShardSplit(call.what, self._locator.group))
+            self._exchange.fail(call, ShardSplit(call.what, self._locator.group, call.deadline))
         elif status == wire.UNKNOWN:
             call.may_have_applied = True
             self._waiting.append(call)

@@ -60,9 +60,8 @@ class RouteTable:
 
     def voter_addresses(self, shard: GroupId) -> list[str]:
         """Return the known addresses of the shard's voters, preferring connected ones to advertised ones."""
-        assert self.map is not None, f"shard {shard} without a map"
         addresses = self._addresses | self._exchange.links.addresses()
-        return [addresses[node] for node in self.map[shard].voters if node in addresses]
+        return [addresses[node] for node in self.map[shard].voters if node in addresses] if self.map else []
 
     def all_addresses(self) -> list[str]:
         """Return all known node addresses, including those beyond the limit of endpoints."""
@@ -93,7 +92,7 @@ class RouteTable:
         exchange, links = self._exchange, self._exchange.links
         self._fetched_at = exchange.loop.time()
         errors = []
-        if links.is_sharded is None:
+        if not (links.is_sharded or links.all()):  # a node closes its connections when it enables shards
             connect = partial(links.get, timeout=ASK_SECONDS)
             errors = await exchange.ask_any(connect, exchange.endpoints, on_error=self._record_errors)
         if not links.is_sharded:

@@ -1,30 +1,21 @@
-"""The interface through which a client reaches keys, with or without shards, and the loops that follow splits."""
+"""The loops that follow splits."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import Any, Protocol, TypeAlias
+from typing import Protocol
 
-from aegis_replication._base.ids import DATA_GROUP
 from aegis_replication._base.loop_thread import page_items
 from aegis_replication._client.arguments import Result, deadline_in, seconds_until
 from aegis_replication._client.rpc.calls import ShardSplit
-from aegis_replication._client.rpc.groups import Group
 from aegis_replication._client.rpc.levels import ReadOptions
 from aegis_replication._client.sharding.layouts import Layout
 from aegis_replication._client.spans import cursor_after, resumed
-from aegis_replication._client.transactions.unresolved import UnsettledTransactions
-from aegis_replication._core.transactions.commands import TransactionId
-from aegis_replication.errors import ProtocolError
-from aegis_replication.shard.map import Shard, ShardMap
-from aegis_replication.state_machine._instances.messages import QueryInstance
-from aegis_replication.state_machine.commands import Count, Get, KeyValue, Range
+from aegis_replication.shard.map import Shard
+from aegis_replication.state_machine.commands import KeyValue, Range
 from aegis_replication.state_machine.message import Message
-
-KeyQuery: TypeAlias = Get | QueryInstance | Range | Count
-"""The queries that a KeyRouter can route, and whose replies from several shards it can merge."""
 
 
 class KeyRouter(Protocol):
-    """Sends each read and write to the groups that hold its keys. `name` overrides a request's name in errors."""
+    """The source of a client's layouts."""
 
     @property
     def layout(self) -> Layout:
@@ -32,49 +23,6 @@ class KeyRouter(Protocol):
 
     async def after_split(self, shard: Shard, name: str, deadline: float) -> Layout:
         """Return a layout in which `shard` has split. Raises Unavailable at `deadline`."""
-
-    async def read(self, query: KeyQuery, options: ReadOptions | None, seconds: float) -> Any:
-        """Run a query, and return its result."""
-
-    async def get_many(
-        self, keys: list[bytes], options: ReadOptions | None, seconds: float, name: str = ""
-    ) -> list[KeyValue | None]:
-        """Return the items of `keys`, in their order."""
-
-    async def write(self, command: Message, consistency: str | None, seconds: float, name: str = "") -> Any:
-        """Execute a command, and return its result."""
-
-    async def unsettled(self, only: TransactionId | None, seconds: float) -> UnsettledTransactions:
-        """Return all unsettled cross-shard transactions, or `only` one."""
-
-    async def resolve(self, transaction: TransactionId, seconds: float) -> bool | None:
-        """Resolve a cross-shard transaction now, and return whether it committed; None if it isn't unsettled."""
-
-    async def close(self) -> None:
-        """Release the locks of this client's last transactions."""
-
-
-class SingleGroupRouter:
-    """The KeyRouter of a cluster without shards. Its layout has one shard, which never splits."""
-
-    def __init__(self, group: Group) -> None:
-        self.layout = Layout(ShardMap("range", [Shard(DATA_GROUP)]), {DATA_GROUP: group})
-        self.read, self.get_many, self.write = group.read, group.get_many, group.write
-
-    async def after_split(self, shard: Shard, name: str, deadline: float) -> Layout:
-        """Raise ProtocolError."""
-        raise ProtocolError(f"{name}: a node has reported a split, but the cluster has no shards")
-
-    async def unsettled(self, only: TransactionId | None, seconds: float) -> UnsettledTransactions:
-        """Return an empty result: a single group commits each transaction in one step."""
-        return UnsettledTransactions()
-
-    async def resolve(self, transaction: TransactionId, seconds: float) -> bool | None:
-        """Return None, because no transaction is ever unsettled."""
-        return None
-
-    async def close(self) -> None:
-        """Do nothing, because no transaction holds locks."""
 
 
 async def retry_on_split(

@@ -14,6 +14,7 @@ from aegis_replication._client.rpc.calls import describe
 from aegis_replication._client.rpc.groups import Group
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS, ReadOptions
 from aegis_replication._client.rpc.links import ignore_error
+from aegis_replication._client.rpc.locators import UNSHARDED
 from aegis_replication._client.rpc.routes import RouteTable
 from aegis_replication._client.sharding.merging import Merge
 from aegis_replication.errors import AegisError, Conflict, InvalidCommand, NotEverywhere, Unavailable
@@ -35,6 +36,7 @@ _PAUSE_SECONDS: Final = 0.01  # between two requests for the routes after a spli
 _PAUSE_SECONDS_MAX: Final = 0.2
 _PAUSE_GROWTH: Final = 1.25
 _BATCH_ITEMS: Final = Condition | Operation
+_UNSHARDED_MAP: Final = ShardMap("range", [UNSHARDED])
 
 
 class Layout:
@@ -148,10 +150,11 @@ class Layouts:
         self.groups: dict[GroupId, Group] = {}  # of the newest layout; changed in place
 
     def newest(self) -> Layout:
-        """Return the layout of the newest routes."""
+        """Return the layout of the newest routes. A cluster without shards has only the shard UNSHARDED."""
         layout, shards = self._layout, self._routes.map
+        if shards is None:
+            shards = _UNSHARDED_MAP
         if layout is None or layout.map is not shards:
-            assert shards is not None, "a layout without routes"
             for shard in shards:
                 known = layout.map.get(shard.id) if layout else None
                 if known is None or known.generation != shard.generation:

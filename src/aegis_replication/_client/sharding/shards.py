@@ -1,11 +1,11 @@
-"""The KeyRouter of a sharded cluster, which routes calls to shards and combines their results."""
+"""The router that sends calls to the shards of their keys, and combines the results."""
 
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 from msgspec.structs import replace
 
@@ -17,7 +17,7 @@ from aegis_replication._client.rpc.interruptions import unknown_if_interrupted
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS, ReadOptions
 from aegis_replication._client.rpc.routes import RouteTable
 from aegis_replication._client.rpc.timeouts import PAUSE_MAX_SECONDS
-from aegis_replication._client.sharding.key_router import KeyQuery, retry_on_split
+from aegis_replication._client.sharding.key_router import retry_on_split
 from aegis_replication._client.sharding.layouts import Layout, Layouts, gather_by_shard
 from aegis_replication._client.transactions.commits import Commits, KeyReserved
 from aegis_replication._client.transactions.tickets import Ticket
@@ -40,17 +40,21 @@ from aegis_replication.state_machine.commands import (
     Keys,
     KeyValue,
     Page,
+    Range,
 )
 from aegis_replication.state_machine.message import Message
+
+KeyQuery: TypeAlias = Get | QueryInstance | Range | Count
+"""The queries that can be routed, and whose replies from several shards can be merged."""
 
 _ALL_TOKENS: Final = Shard(0)
 
 
 class ShardedRouter:
-    """The KeyRouter of a sharded cluster. A result from several shards is not a consistent snapshot."""
+    """A client's KeyRouter. `name` is used in errors. A result from several shards is not a consistent snapshot."""
 
     def __init__(self, routes: RouteTable, make_group: Callable[[Shard], Group]) -> None:
-        self._layouts = Layouts(routes, make_group)
+        self._routes, self._layouts = routes, Layouts(routes, make_group)
         self._commits = Commits(self._layouts.groups)
 
     @property
@@ -188,6 +192,10 @@ class ShardedRouter:
 
     async def unsettled(self, only: TransactionId | None, seconds: float) -> UnsettledTransactions:
         """Return the unsettled transactions of all shards, or `only` one."""
+        if self._routes.map is None:
+            seconds = await self._routes.fetch("list transactions", seconds)
+        if self._routes.map is None:  # a single group commits each transaction in one step
+            return UnsettledTransactions()
         return await retry_on_split(self, lambda layout, left: find_unsettled(layout.groups, only, left), seconds)
 
     async def resolve(self, transaction: TransactionId, seconds: float) -> bool | None:

@@ -268,7 +268,7 @@ def test_settings_notice_on_a_poll_connection_changes_the_default_level() -> Non
             return wire.OK, None
 
         cluster.before = notify
-        await db._polls.poll(db._home, Changes(b"", None, 1), 1.0)
+        await db._polls.poll(db._unsharded, Changes(b"", None, 1), 1.0)
 
         assert db._exchange.consistency_level == "all"
 

@@ -183,9 +183,8 @@ class _Live:
 
     async def get_many(self, keys: Sequence[bytes]) -> Any:
         """Read `keys` and the ready key."""
-        client, seconds = self._client, seconds_until(self._deadline)
-        read = client._get_many if client._key_router is None else client._key_router.get_many
-        *found, self.ready = await read([*keys, self._ready_key], _LINEARIZABLE, seconds)
+        seconds = seconds_until(self._deadline)
+        *found, self.ready = await self._client._get_many([*keys, self._ready_key], _LINEARIZABLE, seconds)
         return found
 
     def spans_shards(self, span: Span) -> bool:

@@ -1,7 +1,7 @@
 """The writes of an indexed collection. They have the signatures of the client's and the transaction's writes."""
 
 from collections.abc import Awaitable, Callable
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Any, Final
 
@@ -11,9 +11,11 @@ from aegis_replication._client.collections.indexes.layout import EXPIRING, PERMA
 from aegis_replication._client.guards import Guards, LeaseLike, Ttl, ttl_ms_of
 from aegis_replication._client.outcomes import settled_as
 from aegis_replication._client.rpc.interruptions import unknown_if_interrupted
+from aegis_replication._client.rpc.locators import UNSHARDED
 from aegis_replication._client.transactions.transaction import Transaction
 from aegis_replication.errors import (
     AegisError,
+    Conflict,
     InvalidArgument,
     InvalidValue,
     LimitExceeded,
@@ -24,6 +26,7 @@ from aegis_replication.state_machine.commands import (
     OPERATIONS_PER_BATCH_MAX,
     Batch,
     BatchResult,
+    CheckRange,
     Condition,
     KeyValue,
     Swap,
@@ -101,8 +104,10 @@ class TransactionWrites:
         for entry, (index, _) in new.items():
             if (owner := owners.get(entry, key)) != key and not index.is_stale(entry, found[owner]):
                 raise index.violation(key, owner, "nothing was written")
-        tx._require_capacity(1 + len(old | new))
         lifetime, ttl, lease = _expiry_of_entries(self._indexes, *expiry)
+        checks = _checks_for(self._indexes, lifetime)
+        tx._require_capacity(1 + len(old | new) + len(checks))
+        tx._ranges.checks |= dict.fromkeys(checks)
         await (tx.delete(key) if data is None else tx.put(key, data, ttl=expiry[0], lease=expiry[1]))
         for entry, (index, _) in new.items():
             value, held = index.value_of(key, lifetime), found[entry]
@@ -221,13 +226,15 @@ class ClientWrites:
             if client._key_router is None:
                 await client._route(record, timeout)
             lifetime, *expiry = _expiry_of_entries(self._indexes, ttl, lease)
+            puts = [guards.put(e, index.value_of(key, lifetime), *expiry) for e, (index, _) in entries.items()]
             batch = Batch(
-                (record, *[guards.put(e, index.value_of(key, lifetime), *expiry) for e, (index, _) in entries.items()]),
+                (record, *puts, *_checks_for(self._indexes, lifetime)),
                 tuple([Condition(each, None, 0) for each in (key, *[e for e in entries if entries[e][1]])]),
             )
             seconds = await guards.prepare(seconds_until(deadline))
-            if done := await self._send(batch, key, partial(result, None), consistency, seconds):
-                return result(None, done.results[0])
+            with suppress(Conflict):  # the cluster has gained shards
+                if done := await self._send(batch, key, partial(result, None), consistency, seconds):
+                    return result(None, done.results[0])
         work = partial(
             TransactionWrites._write, key=key, data=data, new=entries, expiry=(ttl, lease), is_expected=is_expected
         )
@@ -308,6 +315,12 @@ def _expiry_of_entries(indexes: IndexSet, ttl: Ttl | None, lease: LeaseLike | No
     if indexes.client._random.randrange(WRITES_PER_SWEEP) == 0:
         clean_in_background(indexes, partial(sweep, indexes))
     return PERMANENT, None, None
+
+
+def _checks_for(indexes: IndexSet, lifetime: bytes) -> list[CheckRange]:
+    """Return a check of an empty range if entries expire. It makes their commit conflict once there are shards."""
+    root = indexes.root
+    return [CheckRange(UNSHARDED.id, UNSHARDED.generation, root, root, 0, 0)] if lifetime == EXPIRING else []
 
 
 def _check_comparison(expect: bytes | None, expect_version: int | None) -> None:
