@@ -8,6 +8,7 @@ python tests/golden/make_directory.py tests/golden/frames-2 2
 python tests/golden/make_directory.py tests/golden/frames-3 3
 python tests/golden/make_directory.py tests/golden/frames-4 4
 python tests/golden/make_directory.py tests/golden/frames-5 5
+python tests/golden/make_directory.py tests/golden/frames-6 6
 """
 
 import json

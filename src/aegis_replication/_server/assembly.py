@@ -22,13 +22,13 @@ from aegis_replication._client.client import TcpDialer
 from aegis_replication._client.rpc.local_ports import LocalPort
 from aegis_replication._client.rpc.tokens import read_token
 from aegis_replication._core.auth.rules import digest_of
-from aegis_replication._core.consensus.peer_info import PeerInfo
+from aegis_replication._core.consensus.peer_info import SINGLE_GROUP, PeerInfo
 from aegis_replication._core.protocol import wire
-from aegis_replication._core.sharding.catalog_machine import shard_machine
+from aegis_replication._server.conversion import settle_interrupted
 from aegis_replication._server.node import Node, NodeOptions
 from aegis_replication._server.node.cluster_kind import greet_cluster
 from aegis_replication._server.node.metrics import node_metrics
-from aegis_replication._server.node.startup import bootstrap_settings, check_store, close_machines
+from aegis_replication._server.node.startup import bootstrap_settings, check_store, close_machines, shard_commands
 from aegis_replication._server.observability.metrics import MetricSample
 from aegis_replication.config.classes import import_classes
 from aegis_replication.config.initial_values import check_initial_values
@@ -150,6 +150,7 @@ async def build_node(config: NodeConfig, parts: NodeParts, opened: contextlib.Ex
     opened.callback(close_machines, [machine])
     storage = open_storage(parts.storage, config.cluster.name, config.node_id, joins=parts.joins, is_sharded=is_sharded)
     opened.callback(storage.close)
+    settle_interrupted(storage)
     if storage.identity.is_sharded and not parts.allows_shards:
         raise ConfigError(
             f"{parts.storage} holds shards of keys and values: use aegis.open() without state_machine, or use another "
@@ -161,7 +162,7 @@ async def build_node(config: NodeConfig, parts: NodeParts, opened: contextlib.Ex
         clients=client_port.number if client_port else 0, peers=peer_port.number if peer_port else 0
     )
 
-    peer_info = _make_peer_info(config, storage, machine)
+    peer_info = _make_peer_info(config, storage, machine, allows_shards=parts.allows_shards)
     own = wire.own_hello(config.cluster.name, config.node_id, peer_info, wire.limits_for(None))
     node = Node(
         NodeOptions(
@@ -459,7 +460,7 @@ def open_storage(
     return storage
 
 
-def _make_peer_info(config: NodeConfig, storage: Storage, machine: Machine) -> PeerInfo:
+def _make_peer_info(config: NodeConfig, storage: Storage, machine: Machine, *, allows_shards: bool) -> PeerInfo:
     """Return the peer info that a node sends in its first handshakes. Without ports, its name is its address."""
     initial_sharding = bootstrap_settings(config.shard_settings(), storage.identity)
     classes = classes_of(machine)
@@ -469,8 +470,8 @@ def _make_peer_info(config: NodeConfig, storage: Storage, machine: Machine) -> P
         peer_address=config.peer_advertise,
         priority=config.raft.priority,
         format_highest=config.raft.format_highest,
-        features=wire.FEATURES | (wire.RUNS_INSTANCES if classes else 0),
-        commands=describe_commands(with_classes(shard_machine(), classes) if storage.identity.is_sharded else machine),
+        features=wire.FEATURES | (wire.RUNS_INSTANCES if classes else 0) | (0 if allows_shards else SINGLE_GROUP),
+        commands=shard_commands(machine) if storage.identity.is_sharded else describe_commands(machine),
         python=platform.python_version(),
         is_sharded=storage.identity.is_sharded,
         sharding=initial_sharding.describe() if initial_sharding else "",

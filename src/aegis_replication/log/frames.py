@@ -17,6 +17,7 @@ FORMAT_LOWEST = 1
 FORMAT_COORDINATION = 3  # also has the revision lift, and a split-off shard inherits the format of its parent
 FORMAT_COUNTED_SPLITS = 4
 FORMAT_QUEUES = 5
+FORMAT_SHARDING = 6
 
 ENTRY_FORMATS = {
     FORMAT_LOWEST: "commands and configurations",
@@ -24,6 +25,7 @@ ENTRY_FORMATS = {
     FORMAT_COORDINATION: "watches, leases, expiring keys, instances, and ranges in transactions",
     FORMAT_COUNTED_SPLITS: "splits that carry their totals",
     FORMAT_QUEUES: "queues",
+    FORMAT_SHARDING: "changes to shards in a running cluster",
 }
 """The entry formats that this release reads and writes, with what each adds, as error messages name it.
 

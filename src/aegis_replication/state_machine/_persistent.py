@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterator
 from typing import Protocol
 
+from aegis_replication._base.ids import GroupId
 from aegis_replication.errors import CorruptRecord
 from aegis_replication.state_machine._coordination.tables import Tables
 from aegis_replication.state_machine.store import OrderedStore
@@ -21,8 +22,11 @@ class PersistentStore(OrderedStore, Protocol):
     def total_bytes(self) -> int:
         """The size of the rows of this store and its siblings, as pieces count it."""
 
-    def checkpoint(self, freeze: Callable[[], Iterator[bytes]]) -> Iterator[bytes] | None:
-        """Call a machine's `freeze` so that it returns a checkpoint. Returns None if the engine takes no writes now."""
+    def checkpoint(self, freeze: Callable[[], Iterator[bytes]], heir: GroupId | None = None) -> Iterator[bytes] | None:
+        """Call a machine's `freeze` so that it returns a checkpoint. Returns None if the engine takes no writes now.
+
+        With `heir`, the checkpoint belongs to that group, which takes over the rows.
+        """
 
     @property
     def is_stalled(self) -> bool:

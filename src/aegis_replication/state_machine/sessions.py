@@ -6,7 +6,7 @@ an entry, their order, and the entry's stamp. So all replicas decide the same.
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import chain
+from itertools import chain, islice
 from types import GeneratorType
 from typing import Annotated, Any, Final, TypeAlias, Union
 
@@ -107,6 +107,12 @@ def machine_of(piece: bytes) -> tuple[str, int]:
 def head_without_sessions(kind: str) -> bytes:
     """Return the piece that precedes the state of a wrapped machine of this kind if there are no sessions."""
     return _ENCODER.encode(_Head(kind, FORMAT_VERSION, 0, 0))
+
+
+def insert_after_sessions(pieces: Iterator[bytes], inserted: bytes) -> Iterator[bytes]:
+    """Return the pieces of a snapshot with `inserted` before the state of the wrapped machine."""
+    head = next(pieces)
+    return chain([head], islice(pieces, _HEAD_DECODER.decode(head).pieces), [inserted], pieces)
 
 
 def has_result(machine: object, command: SessionCommand[Any]) -> bool:

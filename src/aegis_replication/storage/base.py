@@ -18,7 +18,7 @@ A directory has the lowest format that can hold its content, so that an earlier 
 """
 FORMAT_FIRST = 1
 FORMAT_RENEWED = 2  # adds `Identity.first_incarnation`
-FORMAT_SHARDED = 3  # of a sharded cluster, from its first byte: a catalog instead of group 1, and GONE records
+FORMAT_SHARDED = 3  # of a sharded cluster: a catalog instead of group 1, and GONE records
 FORMAT_OBJECTS = 4  # from the node's first object on: adds its own group, and `Identity.was_sharded`
 
 StoreKind: TypeAlias = Literal["auto", "memory", "disk"]
@@ -26,7 +26,7 @@ StoreKind: TypeAlias = Literal["auto", "memory", "disk"]
 
 
 class Identity(msgspec.Struct, frozen=True, array_like=True):
-    """The owner and format of a data directory. Only recovery from a lost majority and the first object change it."""
+    """The owner and format of a data directory. Only a recovery, the first object and sharding change it."""
 
     cluster: str
     node: NodeId
@@ -38,12 +38,19 @@ class Identity(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def is_sharded(self) -> bool:
-        """Whether the directory was made for a node of a sharded cluster."""
+        """Whether the directory belongs to a node of a sharded cluster."""
         return self.format_version == FORMAT_SHARDED or self.was_sharded
 
     def with_objects(self) -> "Identity":
         """Return the identity in the format that may hold objects, which releases without objects refuse to open."""
         return msgspec.structs.replace(self, format_version=FORMAT_OBJECTS, was_sharded=self.is_sharded)
+
+    def with_shards(self) -> "Identity":
+        """Return the identity after the directory's conversion to shards."""
+        has_objects = self.format_version >= FORMAT_OBJECTS
+        return msgspec.structs.replace(
+            self, format_version=max(self.format_version, FORMAT_SHARDED), was_sharded=has_objects
+        )
 
     @property
     def log_incarnation(self) -> int:
@@ -255,6 +262,9 @@ class Storage(Protocol):
         It is durable on return if `durable`, and after the next flush otherwise. If the last record is a mark, nothing
         happens.
         """
+
+    def mark_sharded(self) -> None:
+        """Durably make the identity that of a sharded node. Raises DiskFull or DiskFailed."""
 
     def maintain(self) -> bool:
         """Do one short step of maintenance, and return whether there is more to do.

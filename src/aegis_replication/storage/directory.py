@@ -152,12 +152,15 @@ class DirectoryStorage:
         """Append all `writes` to the log, and flush it if `durable`. Raises what `Wal.write` raises."""
         for write in writes:
             if write.group == OWN_GROUP and self.identity.format_version < FORMAT_OBJECTS:
-                self._upgrade_format()
+                self._upgrade_format(self.identity.with_objects())
         self._wal.write(writes, durable=durable)
 
-    def _upgrade_format(self) -> None:
-        """Durably upgrade the directory to the format that allows objects. Raises DiskFull or DiskFailed."""
-        identity = self.identity.with_objects()
+    def mark_sharded(self) -> None:
+        """Durably make the identity that of a sharded node. Raises DiskFull or DiskFailed."""
+        self._upgrade_format(self.identity.with_shards())
+
+    def _upgrade_format(self, identity: Identity) -> None:
+        """Durably replace the identity with one of a later format. Raises DiskFull or DiskFailed."""
         with self._wal.disk_error_guard("raise the directory's format"):
             try:
                 write_identity(self._files, self.path, identity)

@@ -106,6 +106,11 @@ class MemoryStorage:
         """Do nothing but refuse after `fail`."""
         self._check_not_failed()
 
+    def mark_sharded(self) -> None:
+        """Make the identity that of a sharded node."""
+        self._check_not_failed()
+        self.identity = self.identity.with_shards()
+
     def maintain(self) -> bool:
         """Return False: there is nothing to maintain."""
         self._check_not_failed()

@@ -166,6 +166,12 @@ class FileSnapshots:
             {int(match[1]) for match in map(_FILE_NAME_PATTERN.fullmatch, self._files.list(self.path)) if match}
         )
 
+    def has_durable(self, group: GroupId) -> bool:
+        """Return whether `group` has a complete snapshot. If so, its name is made durable first."""
+        if is_there := group in self._list_snapshots():
+            self._files.sync_directory(self.path)
+        return is_there
+
     def remove_leftovers(self) -> None:
         """Make the names durable that were found, and remove older snapshots and what a crash left half written.
 

@@ -42,7 +42,7 @@ class PeerTransport(Protocol):
         """Start listening, and keep trying to connect to every peer."""
 
     def set_introduction(self, introduction: PeerInfo) -> None:
-        """Set the peer info that later handshakes send."""
+        """Set the peer info that later handshakes send. If the node has become sharded, reconnect to all peers."""
 
     def set_peers(self, peers: Mapping[NodeId, str]) -> None:
         """Communicate with these peers from now on, at these addresses ("": not known). Disconnect all others."""
@@ -125,6 +125,14 @@ class ReportsOrigin(Protocol):
 
     def set_cluster_origin(self, origin: int) -> None:
         """Report the cluster id to clients, including connected ones; 0: not known yet."""
+
+
+@runtime_checkable
+class ReportsShards(Protocol):
+    """A ClientPort whose node can become sharded while it runs."""
+
+    def set_sharded(self) -> None:
+        """Announce shards in later handshakes, and close all connections, whose clients expect a single group."""
 
 
 @runtime_checkable

@@ -143,6 +143,7 @@ class MemoryPeerTransport:
         self._queue_bytes = queue_bytes or 2 * own.limits.packet_bytes
         self._handler: PeerHandler | None = None
         self._reachable_peers: dict[NodeId, MemoryPeerTransport] = {}  # the peers that can be reached
+        self._kinds: dict[NodeId, tuple[bool, bool]] = {}  # by reachable peer: whether this node and it are sharded
         self._lock = threading.Lock()  # for the packets that wait below: senders may be on other event loops
         self._urgent_packets: list[tuple[NodeId, bytes]] = []
         self._bulk_packets: list[tuple[NodeId, bytes]] = []
@@ -243,12 +244,14 @@ class MemoryPeerTransport:
                 handler.on_peer_refused(peer.own)
             elif self._accepts_peer(peer):
                 up[node] = peer
-        self._reachable_peers = up
-        for node, peer in before.items():
-            if self._reachable_peers.get(node) is not peer:
+        kinds = {node: (self.own.is_sharded, peer.own.is_sharded) for node, peer in up.items()}
+        kept = {node for node, peer in up.items() if before.get(node) is peer and kinds[node] == self._kinds[node]}
+        self._reachable_peers, self._kinds = up, kinds
+        for node in before:
+            if node not in kept:
                 handler.on_peer_down(node)
-        for node, peer in self._reachable_peers.items():
-            if before.get(node) is not peer:
+        for node, peer in up.items():
+            if node not in kept:
                 handler.on_peer_up(peer.own)
 
     def _accepts_peer(self, peer: "MemoryPeerTransport") -> bool:

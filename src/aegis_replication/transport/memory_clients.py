@@ -17,6 +17,7 @@ from aegis_replication._core.protocol.wire import (
     encode_settings_notice,
     split_packets,
     with_settings,
+    with_shards,
 )
 from aegis_replication.errors import LimitExceeded, Refused, Unavailable
 from aegis_replication.transport.base import IN_PROGRAM, ClientHandler, Origin
@@ -69,6 +70,11 @@ class MemoryClientPort:
             if connection.features & REPORTS_ORIGIN:
                 connection.take(notice)
 
+    def set_sharded(self) -> None:
+        """Announce shards in later handshakes, and close all connections, whose clients expect a single group."""
+        self.own = with_shards(self.own)
+        self._close_connections(f"{self.own.node} has become sharded")
+
     def origin(self, connection: int) -> Origin:
         """Return where an open connection comes from."""
         return IN_PROGRAM
@@ -82,9 +88,13 @@ class MemoryClientPort:
     async def stop(self) -> None:
         """Stop listening, and close all connections."""
         self._handler = None
+        self._close_connections(f"{self.own.node} stops")
+
+    def _close_connections(self, reason: str) -> None:
+        """Close all connections, and tell their clients why."""
         connections, self._connections = self._connections, {}
         for connection in connections.values():
-            connection.lose(f"{self.own.node} stops")
+            connection.lose(reason)
 
     def on_requests(self, number: int, requests: list[Request]) -> None:
         """Pass the node the requests that a client sent in one iteration of the event loop."""

@@ -17,6 +17,7 @@ from aegis_replication._core.protocol.wire import (
     encode_origin_notice,
     encode_settings_notice,
     with_settings,
+    with_shards,
 )
 from aegis_replication.transport.accepted_client import AcceptedClient, PortLimits
 from aegis_replication.transport.base import ClientHandler, ClientReadHandler, Origin
@@ -126,6 +127,12 @@ class TcpClientPort:
         for connection in [*self.connections.values()]:
             if connection.features & REPORTS_ORIGIN:
                 connection.reply(notice, 0)
+
+    def set_sharded(self) -> None:
+        """Announce shards in later handshakes, and close all connections, whose clients expect a single group."""
+        self.own = with_shards(self.own)
+        for connection in [*self.connections.values()]:
+            connection.close()
 
     def origin(self, connection: int) -> Origin:
         """Return where an open connection comes from."""

@@ -114,8 +114,12 @@ class TcpPeerTransport:
         self._timer = loop.call_later(PEER_CHECK_SECONDS, self._check_connections, loop)
 
     def set_introduction(self, introduction: PeerInfo) -> None:
-        """Set the peer info that later handshakes send."""
-        self.own = with_peer_info(self.own, introduction)
+        """Set the peer info that later handshakes send. If the node has become sharded, reconnect to all peers."""
+        was_sharded, self.own = self.own.is_sharded, with_peer_info(self.own, introduction)
+        if self.own.is_sharded != was_sharded:
+            self.own, peers = fit_hello(self.own), self._peers
+            self.set_peers({})
+            self.set_peers(peers)
         for link in self._links.values():
             link.own = with_peer_info(link.own, introduction)
 

@@ -10,6 +10,7 @@ from aegis_replication._core.consensus.cluster_settings import ClusterSettings
 from aegis_replication._core.consensus.peer_info import CHECKS_ACCESS, Cause, PeerInfo, PeerRefusal
 from aegis_replication.errors import UNDECODABLE, ProtocolError
 from aegis_replication.log import FORMAT_COORDINATION, FORMAT_LOWEST, NOTHING, EntryId, ReplicatedLog
+from aegis_replication.shard.catalog import Sharding
 
 
 class Intervention(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -56,6 +57,8 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True):
     needs_lift: bool = False  # after a restore or recovery, until a leader has logged the revision lift
     removed: tuple[NodeId, ...] = ()  # former members that only an admin may add again; oldest first
     settings: ClusterSettings | None = None  # of the home group, from FORMAT_COORDINATION on
+    sharded_at: EntryId | None = None  # the entry that ended the group without shards; the catalog keeps it
+    sharding: Sharding | None = None  # only in that entry, which no command or configuration may follow
 
     @property
     def members(self) -> frozenset[NodeId]:

@@ -96,7 +96,7 @@ class Leader(Role):
         if kind != CONFIGURATION:
             format = state.configurations.current.format
             return state.log.append_new(state.term, kind, payload, count=count, stamp=stamp, format=format)
-        self._check_change()
+        self.check_change()
         return self._append(decode_configuration(payload))
 
     def _append(self, configuration: Configuration) -> Entry:
@@ -131,7 +131,7 @@ class Leader(Role):
 
     def set_lease(self, lease_ms: int) -> Entry | None:
         """Append a configuration with a lease of `lease_ms` (0: none). Return None if the lease is unchanged."""
-        self._check_change()
+        self.check_change()
         configuration = self.state.configuration
         if configuration.lease_ms == lease_ms:
             return None
@@ -139,7 +139,7 @@ class Leader(Role):
 
     def change_settings(self, changes: ClusterSettings) -> Entry | None:
         """Append a configuration with changed cluster settings; None if they are in effect already."""
-        self._check_change()
+        self.check_change()
         configuration = self.state.configuration
         if configuration.format < FORMAT_COORDINATION:
             error = ChangePending if self.membership.next_step() else ChangeRefused
@@ -154,7 +154,7 @@ class Leader(Role):
 
     def change_access(self, change: Callable[[bytes], bytes]) -> None:
         """Apply `change` to the access rules, and append a configuration if the result differs."""
-        self._check_change()
+        self.check_change()
         configuration = self.state.configuration
         access = change(configuration.access)
         if access != configuration.access:
@@ -162,7 +162,7 @@ class Leader(Role):
                 self.membership.check_access_support()
             self._append(msgspec.structs.replace(configuration, access=access))
 
-    def _check_change(self) -> None:
+    def check_change(self) -> None:
         """Raise ChangePending unless a configuration may be appended now."""
         if self.leadership_transfer is not None:
             raise ChangePending(

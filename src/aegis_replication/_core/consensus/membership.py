@@ -40,6 +40,8 @@ class Membership:
         """
         state = self._state
         committed = state.log.committed
+        if state.configuration.sharding is not None:
+            return "the cluster is being sharded"
         if committed < self._first_own:
             return f"leader {state.node} is new and has committed nothing of term {state.term} yet"
         if state.configurations.index > committed:
@@ -99,7 +101,7 @@ class Membership:
         """
         state = self._state
         now, committed = state.configuration, state.log.committed
-        if committed < self._first_own or state.configurations.index > committed:
+        if committed < self._first_own or state.configurations.index > committed or now.sharding is not None:
             return None
         if now.is_joint:
             return leave_joint(now)

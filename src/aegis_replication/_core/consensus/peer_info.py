@@ -8,7 +8,7 @@ import msgspec
 from aegis_replication._core.consensus.cluster_settings import ClusterSettings
 from aegis_replication.log import FORMAT_LOWEST, NOTHING, EntryId
 
-# The bits of `PeerInfo.features` and `Hello.features`. Never reuse one; new bits continue at 16.
+# The bits of `PeerInfo.features` and `Hello.features`. Never reuse one; new bits continue at 17.
 COMPARES_STATES: Final = 1 << 0  # knows StateWanted and StateDigest
 SERVES_OBJECTS: Final = 1 << 4  # knows GOSSIP and the requests about objects
 CHECKS_ACCESS: Final = 1 << 5  # has access control, and knows LOGIN and ACCESS
@@ -17,6 +17,7 @@ TRACKS_CHANGES: Final = 1 << 10  # knows the commands and queries of watches, le
 RESERVES_KEYS: Final = 1 << 13  # knows RESERVE
 RUNS_INSTANCES: Final = 1 << 14  # was started with classes beside its keys
 USES_DISK_STORE: Final = 1 << 15  # its reads may block the node
+SINGLE_GROUP: Final = 1 << 16  # can't run shards: it is a RaftNode, or has a single state machine
 
 
 class PeerInfo(msgspec.Struct, frozen=True, gc=False):
@@ -39,6 +40,7 @@ class PeerInfo(msgspec.Struct, frozen=True, gc=False):
     is_sharded: bool = False  # whether its cluster has a catalog and shards
     sharding: str = ""  # the settings with which it would bootstrap shards, see Sharding.describe; "": none
     settings: ClusterSettings | None = None  # those that it was explicitly started with
+    sharded_at: EntryId | None = None  # of a sharded node: the committed entry that ended its cluster's only group
 
 
 class Cause(Enum):

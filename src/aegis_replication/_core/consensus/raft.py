@@ -161,9 +161,14 @@ class Raft(ReplicaView):
         if entry.term > state.term:
             self._change_role(to_follower(None, f"the catalog knows of term {entry.term}"), term=entry.term)
 
+    def commit_if_held(self, entry: EntryId) -> None:
+        """Commit up to `entry`, which is known to be committed, if this log holds it."""
+        if self._state.log.term_at(entry.index) == entry.term:
+            self._state.log.commit_to(entry.index)
+
     def campaign_soon(self, delay_ms: float) -> None:
         """Start an election within `delay_ms` if no leader is known. Used for a new group that clients wait for."""
-        if isinstance(self.current_role, Follower) and self._state.leader is None:
+        if isinstance(self.current_role, Follower | PreCandidate) and self._state.leader is None:
             self.current_role.deadline_ms = min(self.current_role.deadline_ms, self._state.now_ms + delay_ms)
 
     def announce_commit(self) -> None:

@@ -46,8 +46,9 @@ def recover(
         at = EntryId(snapshot.term, snapshot.configuration_index)
         configuration = decode_configuration(snapshot.configuration)
         directories = configuration.incarnations
-        if not hard_state.origin and (configuration.origin == directories.get(node) or not directories):
-            # This very directory began the cluster with a backup: alone, or with others that it hasn't met.
+        # This very directory began the group: from a backup, alone or with others that it hasn't met, or by conversion.
+        is_founder = configuration.origin == directories.get(node) or not directories or configuration.sharded_at
+        if is_founder and not hard_state.origin:
             hard_state = msgspec.structs.replace(hard_state, origin=configuration.origin)
         stack = ConfigurationStack(at, configuration)
         base_stamp = snapshot.stamp if recovered.base == snapshot.id else 0
@@ -81,6 +82,8 @@ def recover(
         log.commit_to(applied)
         stack.forget_before(applied)
     state = ReplicaState(node, group, config, random, now_ms, hard_state=hard_state, log=log, configurations=stack)
+    if state.term < log.last.term:  # the group begins with a snapshot that a running node has just saved
+        state.enter_term(log.last.term)
     for configuration in stack.held:
         config.check_format(configuration.format, group)
     if is_covered:

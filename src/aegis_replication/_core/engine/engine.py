@@ -14,7 +14,7 @@ from aegis_replication._base.ids import OWN_GROUP, GroupId, NodeId
 from aegis_replication._base.renamed import Renamed
 from aegis_replication._core.consensus.bootstrap import BOOTSTRAP_WAIT_TIMEOUTS, Bootstrap
 from aegis_replication._core.consensus.messages import AppendReply
-from aegis_replication._core.consensus.peer_info import USES_DISK_STORE, Cause, PeerInfo, PeerRefusal
+from aegis_replication._core.consensus.peer_info import SINGLE_GROUP, USES_DISK_STORE, Cause, PeerInfo, PeerRefusal
 from aegis_replication._core.consensus.recovery import is_unused
 from aegis_replication._core.engine.recorder import Recorder
 from aegis_replication._core.protocol import wire
@@ -44,6 +44,7 @@ from aegis_replication._core.replica.spec import GroupSpec
 from aegis_replication._core.replica.stamps import SteadyWallClock
 from aegis_replication.errors import CorruptRecord
 from aegis_replication.events import DiskFilled, DiskHasRoom
+from aegis_replication.log import NOTHING
 from aegis_replication.shard.reports import Report, Settle
 from aegis_replication.state_machine.base import Machine
 from aegis_replication.state_machine.key_value import key_value_of
@@ -96,6 +97,8 @@ class ReplicationEngine:
         self.objects_seed = 0
         # The peers that know a later configuration and refuse this node.
         self._refusing_peers: set[NodeId] = set()
+        # The info of a peer that has become sharded while this node has not.
+        self.sharded_peer: PeerInfo | None = None
         self.recorder = Recorder(remember)
         self._effects = Effects()
         self._wall_clock = SteadyWallClock()
@@ -164,6 +167,12 @@ class ReplicationEngine:
             random = Random(self.objects_seed or self._random.getrandbits(128))
             self.objects = ObjectService(self.home, random, self.departure)
         return self.objects
+
+    def succeed(self, previous: "ReplicationEngine") -> None:
+        """Take over the objects of the engine that this one replaces on a running node."""
+        self.objects, self.objects_seed = previous.objects, previous.objects_seed
+        if self.objects is not None:
+            self.objects.set_home(self.home, self.departure)
 
     def departure(self) -> str:
         """Return why this node is leaving the cluster, although it still counts itself a member; "" if it stays."""
@@ -294,7 +303,10 @@ class ReplicationEngine:
         """Return a refusal if `node` has other shard settings. After the bootstrap, the catalog decides."""
         own = self._own_peer_info
         is_bootstrapping = own.sharding and peer_info.sharding and not (self.has_log and peer_info.has_log)
-        if own.is_sharded == peer_info.is_sharded and not (is_bootstrapping and own.sharding != peer_info.sharding):
+        if own.is_sharded == peer_info.is_sharded:
+            if not (is_bootstrapping and own.sharding != peer_info.sharding):
+                return None
+        elif self._may_convert(*((peer_info, self.peer_info) if own.is_sharded else (self.peer_info, peer_info))):
             return None
         theirs, mine = (each.sharding or ("shards" if each.is_sharded else "none") for each in (peer_info, own))
         return PeerRefusal(
@@ -302,6 +314,12 @@ class ReplicationEngine:
             f"{node} and {self.node} disagree about [sharding]: {node} has {theirs}; {self.node} has {mine}. Correct "
             "the settings of the node that is wrong, and start it with an empty directory",
         )
+
+    def _may_convert(self, unsharded: PeerInfo, sharded: PeerInfo) -> bool:
+        """Return whether two nodes differ only because one of them has yet to follow its cluster's change to shards."""
+        origin = self.origin or self.home.raft.configuration.origin
+        is_related = self.is_sharded or origin == sharded.origin or not self.has_log
+        return is_related and sharded.sharded_at is not None and not unsharded.features & SINGLE_GROUP
 
     def note_refusal(self, node: NodeId, refusal: PeerRefusal | None) -> None:
         """Record the result of `peer_refusal` for `node`, for the status."""
@@ -315,6 +333,7 @@ class ReplicationEngine:
             configuration=self.home.raft.configurations.newest,
             has_log=self.has_log,
             origin=self.origin,
+            sharded_at=self.home.raft.configuration.sharded_at if self.is_sharded else None,
         )
 
     # --- one method for each kind of event ---
@@ -345,12 +364,19 @@ class ReplicationEngine:
         if now_ms >= home.deadline_ms:
             dirty[home.group] = home
         home.tick(now_ms, self._wall_clock.ms)
+        if self.sharded_peer is not None:
+            self._commit_last_entry(self.sharded_peer)
         if now_ms >= self._others_due_ms:
             self._find_due(now_ms)
         if dirty:
             for replica in dirty.values():
                 if replica is not home:
                     replica.tick(now_ms, self._wall_clock.ms)
+
+    def _commit_last_entry(self, sharded_peer: PeerInfo) -> None:
+        """Commit the entry that ends the home group, if the log holds it. A sharded peer proves its commit."""
+        self._dirty[self.home.group] = self.home
+        self.home.raft.commit_if_held(sharded_peer.sharded_at or NOTHING)
 
     def _find_due(self, now_ms: float) -> None:
         """Schedule the replicas other than home whose deadline has passed, and record the next deadline."""
@@ -410,6 +436,9 @@ class ReplicationEngine:
             self.bootstrap_guard.record_peer_log(event.peer, event.peer_info.has_log)
         if event.peer_info.client_address:
             self.addresses[event.peer] = event.peer_info.client_address
+        if event.peer_info.sharded_at and not self.is_sharded:
+            self.sharded_peer = event.peer_info
+            self._commit_last_entry(event.peer_info)
         for replica in self._all_replicas():
             self._pass_peer_info(replica, event.peer, event.peer_info)
 

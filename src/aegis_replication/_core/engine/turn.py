@@ -98,6 +98,15 @@ class Turn:
             replies += [reply_with(caller, wire.DROPPED, why) for caller in replica.reads.drop_all()]
         self._host.send_replies(replies)
 
+    def replace_engine(self, engine: ReplicationEngine, host: Host) -> None:
+        """Continue with the engine of a node that has become sharded. Pending requests are answered first."""
+        self.redirect_pending_requests("the cluster is being sharded: send again")
+        effects = Effects()
+        self.engine.home.close(effects)
+        self._host.send_replies(effects.replies)
+        engine.succeed(self.engine)
+        self.engine, self._host = engine, host
+
     def execute_effects(self) -> None:
         """Execute the effects: send messages, flush once for all groups, then release what waited for the flush.
 

@@ -226,6 +226,7 @@ class Hello(msgspec.Struct, frozen=True):
     is_sharded: bool = False
     sharding: str = ""
     settings: ClusterSettings | None = None  # to peers: the explicit ones; to clients: those in effect
+    sharded_at: EntryId | None = None
 
 
 _HELLO_ENCODER = msgspec.msgpack.Encoder()
@@ -271,9 +272,11 @@ def own_hello(cluster: str, node: NodeId, peer_info: PeerInfo, limits: Limits) -
 def with_peer_info(own: Hello, peer_info: PeerInfo) -> Hello:
     """Return `own` updated with the node's current peer info.
 
-    The command descriptions are kept: they are constant within a process, and a transport may have omitted them for
-    lack of space.
+    The command descriptions are kept, because a transport may have omitted them for lack of space. They change only
+    when the node becomes sharded.
     """
+    if peer_info.is_sharded and not own.is_sharded:
+        own = msgspec.structs.replace(with_shards(own), commands=own.commands and peer_info.commands)
     return msgspec.structs.replace(own, **{**_hello_fields(peer_info), "commands": own.commands})
 
 
@@ -285,6 +288,11 @@ def encode_origin_notice(origin: int) -> bytes:
 def with_settings(own: Hello, settings: ClusterSettings) -> Hello:
     """Return a client port's handshake with these settings and the limits that follow from them."""
     return msgspec.structs.replace(own, settings=settings, limits=limits_for(settings.value_bytes))
+
+
+def with_shards(own: Hello) -> Hello:
+    """Return a client port's handshake after its node has become sharded."""
+    return msgspec.structs.replace(own, is_sharded=True, lowest=PROTOCOL_SHARDED)
 
 
 def encode_settings_notice(own: Hello) -> bytes:

@@ -18,12 +18,12 @@ from aegis_replication._core.protocol.admin import (
     SetLease,
     Transfer,
     decode_admin,
-    encode_members,
 )
-from aegis_replication._core.protocol.management import EnableShards
+from aegis_replication._core.protocol.management import EnableShards, ShardingPlan
 from aegis_replication._core.protocol.replies import Caller, Reply, reply_invalid, reply_refused, reply_with
+from aegis_replication._core.replica.enabling import final_configuration, plan_sharding
 from aegis_replication.errors import ChangePending, ChangeRefused, InvalidArgument
-from aegis_replication.log import Entry
+from aegis_replication.log import Entry, Kind
 from aegis_replication.state_machine._user.member_programs import machine_names
 
 WAITING_MAX = 1_000
@@ -39,8 +39,8 @@ class Administration:
         self._raft = raft
         # Where the clients of each other node connect.
         self._addresses = addresses
-        # Uncommitted membership changes: the entry index and the caller of each.
-        self._changes: list[tuple[LogIndex, Caller]] = []
+        # Uncommitted membership changes: the entry index and the caller of each, and the plan of an EnableShards.
+        self._changes: list[tuple[LogIndex, Caller, ShardingPlan | None]] = []
         # Pending leadership transfers: the target and the caller of each.
         self._transfers: list[tuple[NodeId, Caller]] = []
         # Members whose last connection was refused: the entry with the configuration that refused them, and why.
@@ -69,6 +69,7 @@ class Administration:
         """Start the requested change, or reply immediately if it is already in effect."""
         raft = self._raft
         entry: Entry | None = None
+        plan: ShardingPlan | None = None
         if isinstance(request, Transfer):
             raft.transfer(request.target)
             if raft.leadership_transfer is not None:  # else this replica is the target
@@ -79,15 +80,17 @@ class Administration:
         elif isinstance(request, ChangeSettings):
             entry = raft.change_settings(request.changes)
         elif isinstance(request, EnableShards):
-            raise ChangeRefused("this node can't shard a running cluster")
+            plan = plan_sharding(self._leader, request.sharding)
+            if not request.is_dry_run:
+                entry = raft.propose(Kind.CONFIGURATION, final_configuration(self._leader, request.sharding).encode())
         elif isinstance(request, Jointly):
             entry = raft.propose_change(request.change, joint=True)
         elif not isinstance(request, Members):
             entry = raft.propose_change(request)
         if entry is not None:
-            self._changes.append((entry.index, caller))
+            self._changes.append((entry.index, caller, plan))
         else:
-            self._reply_members(caller, replies)
+            self._reply(caller, plan, replies)
 
     def poll(self, now_ms: float, replies: Replies) -> bool:
         """Answer committed changes and failed leadership transfers. Returns whether requests are still pending."""
@@ -102,33 +105,38 @@ class Administration:
             self._transfers.clear()
         committed = 0 if raft.configuration.is_joint else raft.log.committed
         waiting, self._changes = self._changes, []
-        for index, caller in waiting:
+        for index, caller, plan in waiting:
             if index <= committed:
-                self._reply_members(caller, replies)
+                self._reply(caller, plan, replies)
             else:
-                self._changes.append((index, caller))
+                self._changes.append((index, caller, plan))
         return bool(self._changes or self._transfers)
 
     def fail_pending(self, replies: Replies) -> list[Caller]:
         """Answer that leadership transfers have succeeded, and that the outcome of changes is unknown."""
         for target, caller in self._transfers:
             replies.append(reply_with(caller, wire.OK, target))
-        for _, caller in self._changes:
+        for _, caller, _ in self._changes:
             replies.append(reply_with(caller, wire.UNKNOWN, "the leader stepped down before the request completed"))
         self._transfers, self._changes = [], []
         return []
 
     # --- answers ---
 
-    def _reply_members(self, caller: Caller, replies: Replies) -> None:
-        """Answer a request with the members as they are now."""
-        replies.append((caller[0], wire.encode_reply(caller[1], wire.OK, encode_members(self.members()))))
+    def _reply(self, caller: Caller, plan: ShardingPlan | None, replies: Replies) -> None:
+        """Answer a request with its plan, or else with the members as they are now."""
+        replies.append(reply_with(caller, wire.OK, plan or self.members()))
+
+    @property
+    def _leader(self) -> Leader:
+        """The role of this replica, which must be the leader."""
+        role = self._raft.current_role
+        assert isinstance(role, Leader), f"{self._raft.node} is {self._raft.role}, not the leader"
+        return role
 
     def members(self) -> MemberList:
         """Return the members as this leader sees them. Only a leader may be asked."""
-        raft = self._raft
-        role = raft.current_role
-        assert isinstance(role, Leader), f"{raft.node} is {raft.role}: only the leader knows how far the others are"
+        raft, role = self._raft, self._leader
         configuration = raft.configuration
         return MemberList(
             group=raft.group,

@@ -92,7 +92,8 @@ class Commands:
         """
         if self.write_in_flight or self.pauses or not self._raft.may_propose or self.applied < self.held_until:
             return False  # commands accumulate during a flush, a pause, a leadership transfer or a split
-        if self._raft.configurations.current.needs_lift:
+        configuration = self._raft.configurations.current
+        if configuration.needs_lift or configuration.sharding is not None:
             return False
         waiting = self._proposed_entries
         return not waiting or (self._commit_ms > _QUICK_COMMIT_MS and len(waiting) < _ENTRIES_IN_FLIGHT_MAX)

@@ -194,6 +194,9 @@ class Replica:
     def on_request(self, event: Requested, effects: Effects) -> None:
         """Check a client's request and keep it for `collect`, or refuse it at once."""
         caller = (event.connection, event.number)
+        if self.raft.configurations.current.sharding is not None and event.kind != wire.ADMIN:
+            effects.replies.append(reply_with(caller, wire.DROPPED, "the cluster is being sharded: send again"))
+            return
         if self.commands.halted or (not self.raft.is_leader and event.kind != wire.READ):
             effects.replies.append(self.not_leader(caller))
             return

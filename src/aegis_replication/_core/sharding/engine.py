@@ -35,6 +35,7 @@ from aegis_replication._core.sharding.replica import ShardReplica
 from aegis_replication._core.sharding.requests import ShardRequests
 from aegis_replication._core.sharding.resolver import Resolver
 from aegis_replication._core.sharding.saved_catalog import SavedCatalog
+from aegis_replication._core.sharding.shard_machine import free_rows
 from aegis_replication._core.sharding.specs import ShardOptions, shard_config, shard_peer_info, shard_spec
 from aegis_replication.log import NOTHING, HardState, RecoveredGroup
 from aegis_replication.shard.catalog import Catalog, Placement
@@ -95,6 +96,7 @@ class ShardedEngine(ReplicationEngine):
         self._applied_splits = 0  # in the catalog that was applied last, which may not be saved yet
         self._handlers[SnapshotsDropped] = self._on_snapshots_dropped
         self._after_collect({CATALOG_GROUP: self.home}, self._effects)
+        self._hasten_first_elections()
 
     def _replica_type(self, group: GroupId) -> Callable[..., Replica]:
         """Return the constructor of the replica of `group`."""
@@ -228,7 +230,7 @@ class ShardedEngine(ReplicationEngine):
             replica.close(effects)
         for table in (self._unopened_groups, self._dirty, self._transfer_retry_ms):
             table.pop(shard, None)
-        self.freeing.begin(shard, effects, replica.state.free_memory() if isinstance(replica, ShardReplica) else ())
+        self.freeing.begin(shard, effects, free_rows(replica.machine) if replica else ())
 
     def _reconcile(self, replica: ShardReplica) -> None:
         """Let a shard's replica take its next step towards the placement, if it leads."""
@@ -328,6 +330,19 @@ class ShardedEngine(ReplicationEngine):
         if event.peer == self.home.raft.leader:
             self._reported_term = 0  # the last report may have been lost with the connection
         super()._on_peer_connected(event)
+        self._hasten_first_elections()
+
+    def _hasten_first_elections(self) -> None:
+        """Campaign soon in the groups that have had no election since the cluster was sharded. Clients are waiting."""
+        if (sharded_at := self.home.raft.configuration.sharded_at) is None:
+            return
+        for replica in self._all_replicas():
+            voters = replica.raft.configuration.voters
+            if replica.raft.term == sharded_at.term and self.node in voters:
+                if isinstance(replica, ShardReplica):
+                    replica.is_new = True
+                else:
+                    replica.raft.campaign_soon(voters.index(self.node) * replica.raft.config.heartbeat_interval_ms)
 
     def _pass_peer_info(self, replica: Replica, peer: NodeId, peer_info: PeerInfo) -> None:
         """Pass a peer's info to one replica. The command descriptions in it apply only to shards."""

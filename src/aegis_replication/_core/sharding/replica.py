@@ -42,9 +42,9 @@ class ShardReplica(Replica):
         # The generation that all waiting requests name, and what was split off when the state was last looked at.
         self._generation, self._split_off = self.state.generation, self.state.split_off
         self._splitter: Splitter | None = None  # while this replica leads
-        # The keys that the host is writing as this shard's first snapshot, and whether they are being loaded.
+        # The keys that the host is writing as this shard's first snapshot.
         self._inherited: SplitOff | None = None
-        self._is_new = False
+        self.is_new = False  # whether to campaign as soon as the first snapshot is loaded
         self._trimmed: tuple[int, Trimmed] | None = None  # the parent's `History.split_off`, until the keys are loaded
         self._released_at = 0  # the entry of a release that no snapshot was begun for yet; 0: none
         self.has_split = False  # since the engine looked last
@@ -136,8 +136,8 @@ class ShardReplica(Replica):
             self._drop_released(effects)
         if self.raft.is_leader != (self._splitter is not None):
             self._note_leadership()
-        if self._is_new and not self.loading:
-            self._is_new, voters = False, (*self._placement.shard.voters, self.node)
+        if self.is_new and not self.loading:
+            self.is_new, voters = False, (*self._placement.shard.voters, self.node)
             self.raft.campaign_soon(voters.index(self.node) * self.raft.config.heartbeat_interval_ms)
         commands = self.commands
         if self._splitter is None or commands.applied < commands.held_until or commands.unfinished_entry is not None:
@@ -221,7 +221,7 @@ class ShardReplica(Replica):
             return
         pieces = self._inherited.first_snapshot()
         self._inherited = self.snapshots.saving = None
-        self._is_new = True
+        self.is_new = True
         source, meta, size_bytes = self.raft.leader or self.node, event.meta, event.size_bytes
         stored = ChunkStored(self.group, source, meta.id, size_bytes, True, meta, pieces, size_bytes)
         self.snapshot_flow.on_chunk_stored(stored, effects)

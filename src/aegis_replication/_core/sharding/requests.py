@@ -5,11 +5,12 @@ from typing import Final
 from aegis_replication._base.ids import GroupId
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.admin import Members, decode_admin
-from aegis_replication._core.protocol.management import Routes, decode_management
+from aegis_replication._core.protocol.management import EnableShards, Routes, ShardingPlan, decode_management
 from aegis_replication._core.protocol.replies import reply_invalid, reply_refused, reply_results, reply_with
 from aegis_replication._core.replica.effects import Effects
 from aegis_replication._core.replica.events import Requested
 from aegis_replication._core.replica.replica import Replica
+from aegis_replication._core.sharding.catalog_machine import catalog_of
 from aegis_replication._core.sharding.manager import Manager
 from aegis_replication._core.sharding.replica import ShardReplica
 from aegis_replication.errors import ChangePending, ChangeRefused, InvalidArgument
@@ -43,9 +44,13 @@ class ShardRequests:
                 raise InvalidArgument("BACKUP is for a cluster without shards: send SHARD_BACKUP")
             elif event.kind == wire.MANAGE:
                 self._manager.on_request(decode_management(event.body), caller, effects)
+            elif event.kind != wire.ADMIN or not home.raft.is_leader:
+                home.on_request(event, effects)
+            elif isinstance(request := decode_admin(event.body), EnableShards):
+                plan = ShardingPlan(catalog_of(home.machine).sharding, home.raft.configuration.voters, was_sharded=True)
+                reply_results([caller], [plan], effects.replies)
             else:
-                if event.kind == wire.ADMIN and home.raft.is_leader:
-                    self._manager.check_member_change(decode_admin(event.body))
+                self._manager.check_member_change(request)
                 home.on_request(event, effects)
         except InvalidArgument as error:
             effects.replies.append(reply_invalid(caller, error))

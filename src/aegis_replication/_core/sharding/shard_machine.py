@@ -21,14 +21,17 @@ from aegis_replication.state_machine._instances.state import is_head
 from aegis_replication.state_machine._references import RowTotals, decode_reference
 from aegis_replication.state_machine._snapshot_formats import SnapshotFormat
 from aegis_replication.state_machine.base import OUTDATED, STEP_KEYS, Failure, Machine, Steps
-from aegis_replication.state_machine.key_value import key_value_of
+from aegis_replication.state_machine.key_value import KeyValueMachine, key_value_of
 from aegis_replication.state_machine.limits import KeyValueLimits
 from aegis_replication.state_machine.message import NO_KEYS, Footprint, Message
 from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES
-from aegis_replication.state_machine.sessions import head_without_sessions
+from aegis_replication.state_machine.sessions import head_without_sessions, insert_after_sessions
 from aegis_replication.state_machine.store import Cut, OrderedStore, Stored
 
 WAS_SPLIT: Final = Failure(OUTDATED, "the shard has split since this request was made: fetch the routes again")
+
+FIRST_GENERATION: Final = 2
+"""The generation of the first shard of a cluster that was sharded while it ran. Generation 1 is the time before."""
 
 _FORMATS: Final = (SnapshotFormat.GENERATION, SnapshotFormat.INHERITANCE, SnapshotFormat.DELIMITED)
 _PIECE_BYTES: Final = 128 * 1024
@@ -165,20 +168,11 @@ class ShardState(Participant):
 
     def measure_key_runs(self) -> Iterator[tuple[bytes, int, int]]:
         """Yield runs of keys: the first key, how many there are, and their bytes with values. Writes may go on."""
-        for store in self._stores():
+        for store in _stores(self):
             start, length = b"", min(max(len(store) // _RUNS, 1), STEP_KEYS)
             while run := list(islice(store.items(start), length)):
                 yield run[0][0], len(run), sum([len(key) + len(item[0]) for key, item in run])
                 start = run[-1][0] + b"\0"
-
-    def free_memory(self) -> Iterator[None]:
-        """Remove the rows from memory in steps. Dropping a large shard at once would delay heartbeats."""
-        for store in self._stores():
-            yield from store.free_memory()
-
-    def _stores(self) -> list[OrderedStore]:
-        """Return the store of the keys, and those of the instances."""
-        return [self.store, *[table.rows for table in self.instances.tables.values()]]
 
     def ignore_releases(self) -> None:
         """Keep what is split off until the next split. Only for replaying a log outside of a running group."""
@@ -275,6 +269,23 @@ def shard_state_of(machine: Machine) -> ShardState:
     inner = key_value_of(machine)
     assert isinstance(inner, ShardState), f"{type(machine).__name__} is not the machine of a shard"
     return inner
+
+
+def free_rows(machine: Machine) -> Iterator[None]:
+    """Remove a key-value machine's rows from memory in steps. Dropping many at once would delay heartbeats."""
+    if (state := key_value_of(machine)) is not None:
+        for store in _stores(state):
+            yield from store.free_memory()
+
+
+def _stores(state: KeyValueMachine) -> list[OrderedStore]:
+    """Return the store of the keys, and those of the instances."""
+    return [state.store, *[table.rows for table in state.instances.tables.values()]]
+
+
+def as_first_shard(machine: Machine) -> Iterator[bytes]:
+    """Return a consistent copy of an unsharded key-value machine, with its sessions, as the snapshot of a shard."""
+    return insert_after_sessions(machine.freeze(), _head(FIRST_GENERATION, 0))
 
 
 def _pieces_in(piece: bytes) -> int:

@@ -89,6 +89,8 @@ def first_snapshot(placement: Placement, split_off: SplitOff, stamp: int) -> Sna
 
 def shard_peer_info(peer_info: PeerInfo) -> PeerInfo:
     """Return the peer info passed to shards. The catalog chooses their leaders, so only priority 0 matters."""
+    commands = peer_info.commands if peer_info.is_sharded else b""  # a node that has yet to convert lists fewer
+    priority = min(peer_info.priority, 1)
     return replace(
-        peer_info, peer_address="", configuration=NOTHING, settings=None, priority=min(peer_info.priority, 1)
+        peer_info, peer_address="", configuration=NOTHING, settings=None, priority=priority, commands=commands
     )

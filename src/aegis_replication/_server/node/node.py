@@ -11,7 +11,7 @@ from typing import Any, Final
 import msgspec
 
 from aegis_replication._base.clock import now_ms, now_seconds
-from aegis_replication._base.ids import GroupId, NodeId
+from aegis_replication._base.ids import DATA_GROUP, GroupId, NodeId
 from aegis_replication._base.renamed import Renamed
 from aegis_replication._core.consensus.configuration import Configuration
 from aegis_replication._core.engine.engine import ReplicationEngine
@@ -30,6 +30,7 @@ from aegis_replication._core.replica.events import (
 )
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding.engine import ShardedEngine
+from aegis_replication._server.conversion import Conversion, Groups
 from aegis_replication._server.node.catalog_notifications import STAYS_UNSHARDED_TEXT, CatalogNotifications
 from aegis_replication._server.node.client_ports import PortHandler, reply_all
 from aegis_replication._server.node.drain import Drain
@@ -45,6 +46,7 @@ from aegis_replication._server.node.startup import (
     make_engine,
     open_store,
     peer_mismatch_warning,
+    sharded_options,
 )
 from aegis_replication._server.node.turn_host import TurnHost
 from aegis_replication._server.observability.activity import NodeActivity
@@ -57,7 +59,7 @@ from aegis_replication.events import Drained
 from aegis_replication.state_machine.base import Machine
 from aegis_replication.storage.base import Storage
 from aegis_replication.storage.flush import Flusher
-from aegis_replication.transport.base import ClientPort, PeerTransport
+from aegis_replication.transport.base import ClientPort, PeerTransport, ReportsShards
 
 log = logging.getLogger("aegis.node")
 
@@ -115,6 +117,7 @@ class Node:
 
         self._followed: Configuration | None = None  # the configuration whose settings and access rules are enforced
         self._machines_loaded: asyncio.Future[None] | None = None  # set while `start` waits for the machines' states
+        self._conversion: Conversion | None = None  # from the start until the node has become sharded
         self._stop_task: asyncio.Task[None] | None = None
         self._drain = Drain(lambda: self.engine.replicas.values(), peers, lambda event: self._driver.queue_event(event))
         self._readiness = Readiness()
@@ -165,25 +168,12 @@ class Node:
         for note in self.storage.notes:
             log.warning("%s", note)
         self.engine = make_engine(self.options, self.storage, self._machines, recovered, self._random)
-        if self.options.is_alone:
-            self.engine.home.raft.refuse_new_members()
         if self.options.joins and not self.storage.identity.joins and self.engine.bootstrap_guard is not None:
             self.engine.bootstrap_guard.is_refused = True  # its former peers must not bootstrap with its vote
         load_objects(self.engine, self.storage, recovered)
-        if isinstance(self.engine, ShardedEngine):
-            self._catalog_notifications = CatalogNotifications(self.engine, self.options.shards)
-        elif self.options.shards.given:
-            log.warning("node=%s: %s", self.id, STAYS_UNSHARDED_TEXT)
-        self.guard = Guard(self.engine.home, self.client_ports, self.options.rescue_digest)
-        self._settings = NodeSettings(self.options, self.engine, self.client_ports)
-        self._host = TurnHost(
-            self.engine,
-            peers=self.peer_transport,
-            client_ports=self.client_ports,
-            audit=self.guard.audit,
-            notifications=self.notifications,
-            log_work=self._driver.log_work,
-            snapshot_work=self._snapshot_work,
+        self._attach_engine()
+        self._conversion = Conversion(
+            self.engine, self.storage, self._snapshot_work, on_converted=self._become_sharded, on_failed=self._fail
         )
         self._driver.open(Turn(self.engine, self._host))
         if self.options.checks_peers and (difference := peer_mismatch_warning(self.options.config, [self.engine.home])):
@@ -205,6 +195,42 @@ class Node:
         except BaseException:  # mostly an address that is in use: close what is open already
             await self.stop()
             raise
+
+    def _attach_engine(self) -> None:
+        """Create the parts of the node that depend on its engine."""
+        if self.options.is_alone:
+            self.engine.home.raft.refuse_new_members()
+        if isinstance(self.engine, ShardedEngine):
+            self._catalog_notifications = CatalogNotifications(self.engine, self.options.shards)
+        elif self.options.shards.given:
+            log.warning("node=%s: %s", self.id, STAYS_UNSHARDED_TEXT)
+        self.guard = Guard(self.engine.home, self.client_ports, self.options.rescue_digest)
+        self._settings = NodeSettings(self.options, self.engine, self.client_ports)
+        self._host = TurnHost(
+            self.engine,
+            peers=self.peer_transport,
+            client_ports=self.client_ports,
+            audit=self.guard.audit,
+            notifications=self.notifications,
+            log_work=self._driver.log_work,
+            snapshot_work=self._snapshot_work,
+        )
+
+    def _become_sharded(self, groups: Groups) -> None:
+        """Replace the engine by one for the converted storage, and make peers and clients connect again."""
+        self._conversion, machine = None, self._machines[DATA_GROUP]
+        if not self._driver.scheduler.is_open:
+            return
+        self.options = sharded_options(self.options, machine)
+        self.engine = make_engine(self.options, self.storage, self._machines, groups, self._random)
+        self._attach_engine()
+        self._driver.turn.replace_engine(self.engine, self._host)
+        self._host.set_peers(self.engine.peer_addresses)
+        for port in self.client_ports:
+            if isinstance(port, ReportsShards):
+                port.set_sharded()
+        self._driver.scheduler.schedule()
+        log.info("node=%s: converted its data: the cluster is sharded now", self.id)
 
     async def _wait_until_loaded(self) -> None:
         """Wait until the machines have loaded their states.
@@ -431,6 +457,8 @@ class Node:
             self._drain.end_if_transferred()
         if self._catalog_notifications is not None:
             self._catalog_notifications.check()
+        elif (configurations.current.sharding or self.engine.sharded_peer) and self._conversion is not None:
+            self._conversion.start()
         if self._machines_loaded is not None and not self._machines_loaded.done() and not self._is_loading:
             self._machines_loaded.set_result(None)
         if self.options.transport_iterations and now_ms() - started_ms > _LONG_TURN_MS:

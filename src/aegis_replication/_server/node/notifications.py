@@ -147,7 +147,8 @@ class Notifications:
 
     def on_shard_freed(self, shard: GroupId) -> None:
         """Log that the disk holds nothing of a shard any more, and forget the shard."""
-        log.info("group=%d node=%s: deleted its replica: the shard has moved to another node", shard, self._node)
+        why = "the cluster is sharded now" if shard < FIRST_SHARD else "the shard has moved to another node"
+        log.info("group=%d node=%s: deleted its replica: %s", shard, self._node, why)
         for table in (self.elections, self.leader_changes, self._leaders, self._members):
             table.pop(shard, None)
         self.streams.forget(shard)

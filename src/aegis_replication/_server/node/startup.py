@@ -12,7 +12,7 @@ from aegis_replication._base.ids import CATALOG_GROUP, OWN_GROUP, GroupId, NodeI
 from aegis_replication._core.consensus.cluster_settings import DefaultLevel
 from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication._core.consensus.configuration import Configuration
-from aegis_replication._core.consensus.peer_info import PeerInfo
+from aegis_replication._core.consensus.peer_info import SINGLE_GROUP, PeerInfo
 from aegis_replication._core.consensus.recovery import is_unused
 from aegis_replication._core.engine.engine import ReplicationEngine
 from aegis_replication._core.replica.checkpoints import store_owner
@@ -26,6 +26,7 @@ from aegis_replication.errors import ConfigError
 from aegis_replication.log import NOTHING, HardState, RecoveredGroup
 from aegis_replication.shard.catalog import Sharding
 from aegis_replication.state_machine._user.instance_classes import classes_of, with_classes
+from aegis_replication.state_machine._user.member_programs import describe_commands
 from aegis_replication.state_machine.base import DurableMachine, Machine
 from aegis_replication.state_machine.limits import KeyValueLimits
 from aegis_replication.storage._disk_store.node_state import DiskState
@@ -106,6 +107,19 @@ def make_engine(
             "with the same directories"
         )
     return engine
+
+
+def shard_commands(machine: Machine) -> bytes:
+    """Describe the commands of a shard that has the classes of `machine`, for handshakes."""
+    return describe_commands(with_classes(shard_machine(), classes_of(machine)))
+
+
+def sharded_options(options: NodeOptions, machine: Machine) -> NodeOptions:
+    """Return the options of a running node that has become sharded. Raises ConfigError if it can't run shards."""
+    if options.peer_info.features & SINGLE_GROUP:
+        raise ConfigError("the cluster has been sharded: start this node with aegis.open(), without state_machine")
+    peer_info = msgspec.structs.replace(options.peer_info, is_sharded=True, commands=shard_commands(machine))
+    return msgspec.structs.replace(options, peer_info=peer_info)
 
 
 def load_objects(engine: ReplicationEngine, storage: Storage, found: Mapping[GroupId, RecoveredGroup]) -> None:

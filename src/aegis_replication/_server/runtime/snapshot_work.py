@@ -88,13 +88,13 @@ class SnapshotWork:
     ) -> None:
         """Save checkpoints and exports of a disk store from now on, and maintain it until `stop`."""
         work = self._store_work = StoreWork(self._node, state, self._in_thread, wake, delays, self._now)
-        self._start_task(None, work.run(on_failed))
+        self.start_task(None, work.run(on_failed))
 
     def begin(self, request: SnapshotRequest) -> None:
         """Begin to execute a request. Its answer may come before this returns, or later."""
         self._by_type[type(request)](self, request)
 
-    def _start_task(self, group: GroupId | None, work: Coroutine[Any, Any, None]) -> None:
+    def start_task(self, group: GroupId | None, work: Coroutine[Any, Any, None]) -> None:
         """Run `work` as a task that ends when `group` is dropped, or at `stop`."""
         task = self._loop.create_task(work)
         self._tasks[task] = group
@@ -115,7 +115,7 @@ class SnapshotWork:
         """Begin to save the machine's state. The catalog never waits: it is small, and moves wait for its snapshot."""
         is_prompt = request.is_urgent or request.group == CATALOG_GROUP or request.kind == "checkpoint"
         save = self._save if is_prompt else self._save_in_order
-        self._start_task(request.group, save(request))
+        self.start_task(request.group, save(request))
 
     async def _save_in_order(self, request: SaveSnapshot) -> None:
         """Save the machine's state after the states that were asked for before it."""
@@ -123,7 +123,14 @@ class SnapshotWork:
             await self._save(request)
 
     async def _save(self, request: SaveSnapshot) -> None:
-        """Write the pieces of the machine's state between turns, and flush them a few at a time."""
+        """Save the machine's state, let the disk store release what it replaces, and answer."""
+        result = await self.save(request)
+        if self._store_work is not None and request.kind != "full" and isinstance(result, SnapshotSaved):
+            self._store_work.on_saved(request)
+        self._on_result(result)
+
+    async def save(self, request: SaveSnapshot) -> SnapshotSaved | SnapshotFailed:
+        """Write the pieces of a state between turns, flush them a few at a time, and return the outcome."""
         writer: SnapshotWriter | None = None
         unflushed, began_at = 0, self._now()
         store_work, is_export = self._store_work if request.kind != "full" else None, request.kind == "export"
@@ -142,8 +149,6 @@ class SnapshotWork:
                     await self._in_thread(writer.flush)
             size_bytes = await self._in_thread(writer.publish)
             await self._in_thread(self._storage.snapshots.remove, writer.set_as_newest())
-            if store_work is not None:
-                store_work.on_saved(request)
         except asyncio.CancelledError:
             if writer is not None:
                 writer.abort()
@@ -152,14 +157,13 @@ class SnapshotWork:
             self._observer.on_snapshot_failed(request, error)
             if writer is not None:
                 writer.abort()
-            self._on_result(SnapshotFailed(request.group, is_export))
-        else:
-            self._observer.on_snapshot_saved(request, size_bytes, self._now() - began_at)
-            self._on_result(SnapshotSaved(request.group, request.meta, size_bytes, is_export))
+            return SnapshotFailed(request.group, is_export)
+        self._observer.on_snapshot_saved(request, size_bytes, self._now() - began_at)
+        return SnapshotSaved(request.group, request.meta, size_bytes, is_export)
 
     def _begin_to_free_old_state(self, request: FreeMemory) -> None:
         """Begin to free the state that a leader's snapshot has replaced."""
-        self._start_task(None, _run_between_turns(request.steps))
+        self.start_task(None, _run_between_turns(request.steps))
 
     # --- chunks for followers ---
 
@@ -193,7 +197,7 @@ class SnapshotWork:
                 waiting.append(request)
             return
         self._queued_chunks[request.group] = deque([request])
-        self._start_task(request.group, self._store_chunks(request.group))
+        self.start_task(request.group, self._store_chunks(request.group))
 
     async def _store_chunks(self, group: GroupId) -> None:
         """Store the chunks of a group that have arrived, until none is left."""
@@ -254,8 +258,8 @@ class SnapshotWork:
         cancelled = [task for task, group in self._tasks.items() if group == request.group]
         for task in cancelled:
             task.cancel()
-        self._start_task(request.group, self._delete_snapshots(request.group, cancelled))
-        self._start_task(request.group, _run_between_turns(request.cleanup))
+        self.start_task(request.group, self._delete_snapshots(request.group, cancelled))
+        self.start_task(request.group, _run_between_turns(request.cleanup))
 
     async def _delete_snapshots(self, group: GroupId, cancelled: Iterable[asyncio.Task[None]]) -> None:
         """Delete a group's snapshots once the `cancelled` tasks have ended. Tries until the disk allows it."""

@@ -39,7 +39,7 @@ bugs.add(
 bugs.add(
     "learner_not_counted",
     "garbage collection doesn't wait for learners",
-    instead(Collector, "members", lambda collector: sorted(collector._home.raft.configuration.voters)),
+    instead(Collector, "members", lambda collector: sorted(collector.home.raft.configuration.voters)),
 )
 bugs.add(
     "running_actor_retired",
@@ -109,7 +109,7 @@ bugs.add(
 bugs.add(
     "format_not_raised",
     "a directory keeps its old format after its first object",
-    instead(DirectoryStorage, "_upgrade_format", lambda storage: None),
+    instead(DirectoryStorage, "_upgrade_format", lambda storage, identity: None),
 )
 bugs.add(
     "any_method_called",

@@ -106,7 +106,7 @@ async def snapshot_flush_not_awaited(work: SnapshotWork, function: Callable[...,
 @bugs.instead(SnapshotWork._by_type, StoreChunk)
 def chunks_stored_concurrently(work: SnapshotWork, request: Any) -> None:
     """A snapshot chunk is stored while a thread still flushes the previous one."""
-    work._start_task(request.group, work._store_chunk(request))
+    work.start_task(request.group, work._store_chunk(request))
 
 
 @bugs.around(StoreWork, "_flush", scenario="disk-store")

@@ -345,7 +345,7 @@ class DiskStore(PersistentStore):
         self._replace_contents(table, Layers(), keys, size_bytes)
         self.needs_checkpoint = True
 
-    def checkpoint(self, freeze: Callable[[], Iterator[bytes]]) -> Iterator[bytes] | None:
+    def checkpoint(self, freeze: Callable[[], Iterator[bytes]], heir: GroupId | None = None) -> Iterator[bytes] | None:
         """Call a machine's `freeze` so that it returns a checkpoint. Returns None if the engine takes no writes now."""
         stores, references = self.with_siblings(), list[Reference]()
         for store in stores:
@@ -356,7 +356,7 @@ class DiskStore(PersistentStore):
             store._references, store.needs_checkpoint, store._deleted_bytes = references, False, 0
         try:
             pieces = freeze()
-            self._table_space.on_checkpoint_begun(self._group, references)
+            self._table_space.on_checkpoint_begun(heir or self._group, references)
         finally:
             for store in stores:
                 store._references = None

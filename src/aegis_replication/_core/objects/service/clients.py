@@ -94,8 +94,8 @@ class Clients:
         random: Random,
         departure: Callable[[], str],
     ) -> None:
-        self._home, self._store, self._log, self._gossip, self._waits = home, store, log, gossip, waits
-        self._random, self._departure = random, departure
+        self.home, self._store, self._log, self._gossip, self._waits = home, store, log, gossip, waits
+        self._random, self.departure = random, departure
         self._leaving_until_ms = -inf
         self.transfers = Transfers(store, log)
         self._sessions: OrderedDict[bytes, _Session] = OrderedDict()  # the least recently used comes first
@@ -111,7 +111,7 @@ class Clients:
                     outcome = wire.OK, (yield from self._query(request))
                 case Wait():
                     self._check_wait(request)
-                    self._waits.add(caller, request, self._home.now_ms)
+                    self._waits.add(caller, request, self.home.now_ms)
                     return
                 case Open():
                     outcome = wire.OK, Answer(self._open())
@@ -130,7 +130,7 @@ class Clients:
     def _run_admin_request(self, request: Export | Import | Leave) -> Generator[int, None, Answer]:
         """Execute an operator's request about all objects, and return its answer."""
         self._check_member()
-        now_ms = self._home.now_ms
+        now_ms = self.home.now_ms
         if isinstance(request, Export):
             piece = self.transfers.give(request, now_ms)
             yield piece.size_bytes // BYTES_PER_COST
@@ -154,7 +154,7 @@ class Clients:
         """Apply an update unless it is a duplicate, and return the outcome recorded for its sequence number."""
         session = self._sessions.get(update.session)
         if session is None:
-            return wire.SESSION_EXPIRED, f"node {self._home.node} was restarted, or the session has expired"
+            return wire.SESSION_EXPIRED, f"node {self.home.node} was restarted, or the session has expired"
         self._sessions.move_to_end(update.session)
         for sequence in range(session.floor, min(update.floor, session.floor + WINDOW)):
             session.refusals.pop(sequence, None)
@@ -173,7 +173,7 @@ class Clients:
 
     def _update(self, update: Update, call: methods.Call) -> Generator[int, None, _Outcome | None]:
         """Apply an update, and queue its change for the log and the peers. Return the error if it is refused."""
-        home, store = self._home, self._store
+        home, store = self.home, self._store
         try:
             check_name(update.name)
             self._check_not_behind_client(update)
@@ -204,15 +204,15 @@ class Clients:
 
     def _check_member(self) -> None:
         """Raise Unavailable unless this node is a member. Other nodes receive neither changes nor access rules."""
-        if self._home.node not in self._home.raft.configuration.members:
-            raise Unavailable(f"node {self._home.node} is not a member of the cluster: use another node")
+        if self.home.node not in self.home.raft.configuration.members:
+            raise Unavailable(f"node {self.home.node} is not a member of the cluster: use another node")
 
     def _check_writable(self) -> None:
         """Raise DiskFull, or Unavailable if the node's changes might never reach the cluster."""
-        home = self._home
+        home = self.home
         if home.full:
             raise DiskFull(f"node {home.node} doesn't accept updates: {home.full}")
-        if why := "it is being removed" if home.now_ms < self._leaving_until_ms else self._departure():
+        if why := "it is being removed" if home.now_ms < self._leaving_until_ms else self.departure():
             raise Unavailable(f"node {home.node} doesn't accept updates: {why}. Use another node")
 
     def _check_not_behind_client(self, request: Update | Query) -> None:
@@ -220,7 +220,7 @@ class Clients:
         self._check_member()
         if request.needs and not covers(self._store.seen, request.needs):
             raise NodeBehind(
-                f"node {self._home.node} hasn't received all updates of {request.name!r} that this client has seen or "
+                f"node {self.home.node} hasn't received all updates of {request.name!r} that this client has seen or "
                 "made: try again, or create a new client to continue without them"
             )
 
@@ -231,7 +231,7 @@ class Clients:
             check_name(request.name)
             methods.type_of(request.kind)
         if not self._waits.has_capacity_for(request):
-            raise Overloaded(f"too many object requests are pending on node {self._home.node}: send fewer at a time")
+            raise Overloaded(f"too many object requests are pending on node {self.home.node}: send fewer at a time")
 
 
 def _decode(event: Requested) -> Changing | Reading:

@@ -54,7 +54,7 @@ class Collector:
     """Runs rounds while objects change, and sweeps those objects after each."""
 
     def __init__(self, home: Replica, store: ObjectStore, log: ObjectLog, gossip: Gossip) -> None:
-        self._home, self._store, self._log, self._gossip = home, store, log, gossip
+        self.home, self._store, self._log, self._gossip = home, store, log, gossip
         self._probe_number = gossip.request_number  # random, so that no report to an earlier process fits
         self._round: _Round | None = None
         self._plans: dict[ObjectId, _Plan] = {}
@@ -68,18 +68,18 @@ class Collector:
 
     def members(self) -> list[NodeId]:
         """Return the nodes that may update objects: voters and learners."""
-        return sorted(self._home.raft.configuration.members)
+        return sorted(self.home.raft.configuration.members)
 
     def waiting_for(self) -> list[NodeId]:
         """Return the members that hold up collection: silent ones, and those that don't confirm the cut."""
-        since_ms, peers, round = self._home.now_ms - SILENT_MS, self._gossip.peers, self._round
+        since_ms, peers, round = self.home.now_ms - SILENT_MS, self._gossip.peers, self._round
         late = self._unconfirmed_peers(round) if round and round.begun_ms < since_ms else []
-        others = [node for node in self.members() if node != self._home.node and self._store.objects]
+        others = [node for node in self.members() if node != self.home.node and self._store.objects]
         return [node for node in others if node in late or node not in peers or peers[node].heard_ms < since_ms]
 
     def advance(self, connected: list[NodeId]) -> Work | None:
         """Begin or continue a round. Once its cut is stable, return the next job of the sweep."""
-        store, now_ms = self._store, self._home.now_ms
+        store, now_ms = self._store, self.home.now_ms
         if self._is_sweeping or (self._round is None and now_ms < self._due_ms):
             return None
         if self._round is None or not self._is_valid(self._round):
@@ -105,7 +105,7 @@ class Collector:
 
     def _is_valid(self, round: _Round) -> bool:
         """Return whether the members are still those of `round`, and this node can collect for them."""
-        home = self._home
+        home = self.home
         if round.members == self.members() and round.members[:1] == [home.node] and not home.full:
             return self._store.can_collect()
         self._store.unswept.update(dict.fromkeys(round.unswept or ()))
@@ -168,7 +168,7 @@ class Collector:
             plan = None
         if plan := plan or (yield from self._plan(round, id, stored)):
             self._plans[id] = plan
-            if not plan.fenced and (self._home.now_ms >= plan.due_ms or self._is_near_size_limit(stored)):
+            if not plan.fenced and (self.home.now_ms >= plan.due_ms or self._is_near_size_limit(stored)):
                 yield from self._emit(id, lifecycle=Lifecycle(fence=plan.generation))
                 plan.fenced = dict(stored.marks)
 
@@ -190,7 +190,7 @@ class Collector:
             return None
         # If each restart of the collector began the grace period anew, frequent restarts would prevent collection.
         grace_ms = 0.0 if stored.lifecycle.generation > stored.lifecycle.fence else limits.grace_ms
-        plan = _Plan(state.context.copy(), ended, sum(self._store.seen.values()), self._home.now_ms + grace_ms)
+        plan = _Plan(state.context.copy(), ended, sum(self._store.seen.values()), self.home.now_ms + grace_ms)
         yield from self._emit(id, lifecycle=Lifecycle(generation=plan.generation))
         return plan
 

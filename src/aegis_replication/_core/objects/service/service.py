@@ -59,6 +59,11 @@ class ObjectService:
         self._warnings: list[RoleChanged] = []  # for the node's log
         self._next_warning_ms = -inf  # when the next one may be logged
 
+    def set_home(self, home: Replica, departure: Callable[[], str]) -> None:
+        """Continue in another engine, because the node has become sharded."""
+        self._home = self.collector.home = self._clients.home = home
+        self._clients.departure = departure
+
     def load(self, found: RecoveredGroup, pieces: ReadPieces) -> None:
         """Load the objects from the disk before any other job."""
         self.is_loading = True

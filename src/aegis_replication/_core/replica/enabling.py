@@ -1,0 +1,64 @@
+"""The leader's part in sharding a running cluster: the checks, and the configuration that ends the group."""
+
+from msgspec.structs import replace
+
+from aegis_replication._core.consensus.changes import VOTERS_MAX
+from aegis_replication._core.consensus.configuration import Configuration
+from aegis_replication._core.consensus.leader import Leader
+from aegis_replication._core.consensus.peer_info import SINGLE_GROUP
+from aegis_replication._core.protocol.management import ShardingPlan
+from aegis_replication.errors import ChangePending, ChangeRefused, InvalidArgument
+from aegis_replication.log import FORMAT_SHARDING, EntryId
+from aegis_replication.shard.catalog import SHARDS_MAX, SPLIT_BYTES_MAX, SPLIT_BYTES_MIN, Sharding
+
+
+def plan_sharding(leader: Leader, sharding: Sharding) -> ShardingPlan:
+    """Return the plan for sharding the leader's group now. Raises InvalidArgument, ChangeRefused or ChangePending."""
+    _check_settings(sharding)
+    _check_members(leader)
+    leader.check_change()
+    state = leader.state
+    members = state.configuration
+    if members.needs_lift or leader.membership.next_step():
+        raise ChangePending("the cluster is changing its configuration: try again shortly")
+    if members.promotions:
+        raise ChangePending(f"{min(members.promotions)} is still joining: wait until it is a voter, or remove it")
+    if state.is_disk_full:
+        raise ChangeRefused(f"the disk of {state.node} is full: free some space first")
+    absent = sorted(members.members - state.peer_infos.keys())
+    notes = tuple(f"{node} isn't connected: it copies all data again when it returns" for node in absent)
+    return ShardingPlan(sharding, members.voters, notes)
+
+
+def _check_settings(sharding: Sharding) -> None:
+    """Raise InvalidArgument for settings that no catalog may have. The client explains each limit."""
+    is_split_valid = not sharding.split_bytes or SPLIT_BYTES_MIN <= sharding.split_bytes <= SPLIT_BYTES_MAX
+    is_count_valid = 1 <= sharding.shard_count <= SHARDS_MAX and 1 <= sharding.replication_factor <= VOTERS_MAX
+    if not (is_split_valid and is_count_valid and sharding.replace_after_ms >= 1000):
+        raise InvalidArgument(f"{sharding}: a setting is out of range; see `aegis shard enable --help`")
+
+
+def _check_members(leader: Leader) -> None:
+    """Raise ChangeRefused unless every member can convert its directory, as far as the leader knows."""
+    members, infos = leader.state.configuration, leader.state.peer_infos
+    for node in sorted(members.members):
+        told = infos.get(node)
+        if told is None:
+            if members.format < FORMAT_SHARDING or node not in members.incarnations:
+                raise ChangeRefused(f"{node} isn't connected, and may not support shards: start or remove it")
+        elif told.format_highest < FORMAT_SHARDING:
+            raise ChangeRefused(
+                f"sharding a running cluster needs entry format {FORMAT_SHARDING} on all members: upgrade {node}, or "
+                "raise format_highest there"
+            )
+        elif told.features & SINGLE_GROUP:
+            raise ChangeRefused(
+                f"{node} is a RaftNode or runs a single state_machine=, which can't be sharded: use open(), and "
+                "machines=[...] for classes"
+            )
+
+
+def final_configuration(leader: Leader, sharding: Sharding) -> Configuration:
+    """Return the configuration that ends the group if the leader appends it next."""
+    state = leader.state
+    return replace(state.configuration, sharding=sharding, sharded_at=EntryId(state.term, state.log.last_index + 1))
