@@ -4,7 +4,7 @@ tests/golden/released-names.txt holds the paths that README, docs, examples and 
 6b86c63 and 6d7b90e1, and the names of each `__all__`. released-members.txt holds their attributes, properties, methods
 and parameters. A release adds lines to both with tests/support/public_api.py, and no line is ever removed.
 replaced-members.txt lists the wiring between a node's own parts that 316b77d or 6b86c63 had and that a different design
-has replaced. Never add a line to it.
+has replaced. Never add a line to it. moved-modules.txt lists the old paths of released modules.
 """
 
 import inspect
@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from aegis_replication import crdt
-from aegis_replication._base.aliases import MOVED_MODULES, is_moved
+from aegis_replication._base.aliases import MOVED_MODULES, MOVED_PACKAGES, is_moved
 from aegis_replication.errors import NotLeader
 from aegis_replication.simulation import Cluster
 from aegis_replication.simulation.cluster import GROUP
@@ -125,11 +125,19 @@ def test_a_removed_renamed_moved_or_newly_required_parameter_is_detected(today, 
 
 
 def test_old_import_path_gives_same_module_as_new_path():
-    for old, new in MOVED_MODULES.items():
+    for old in {*MOVED_MODULES, *(ROOT / "tests" / "golden" / "moved-modules.txt").read_text(encoding="utf-8").split()}:
+        package, _, name = old.rpartition(".")
+        new = MOVED_MODULES.get(old) or f"{MOVED_PACKAGES[package]}.{name}"
         module = import_module(f"aegis_replication.{old}")
 
         assert module is import_module(f"aegis_replication.{new}")
         assert module.__spec__.name == f"aegis_replication.{new}"
+
+
+@pytest.mark.parametrize("path", ["consensus.never_released", "client.rpc"])
+def test_old_package_has_no_unknown_module_and_no_new_subpackage(path):
+    with pytest.raises(ModuleNotFoundError):
+        import_module(f"aegis_replication.{path}")
 
 
 def test_old_paths_work_as_attributes_and_with_python_m():

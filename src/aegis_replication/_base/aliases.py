@@ -16,7 +16,7 @@ _PACKAGE_PREFIX: Final = "aegis_replication."
 
 
 class AliasImporter:
-    """The finder and loader of the paths in MOVED_PACKAGES and MOVED_MODULES."""
+    """The finder and loader of old paths."""
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         """Return a spec if `name` is an old path, else None."""
@@ -34,13 +34,11 @@ class AliasImporter:
         if old in MOVED_PACKAGES:
             vars(module)["__getattr__"] = partial(_package_attribute, old)
         else:
-            sys.modules[module.__name__] = import_module(_PACKAGE_PREFIX + MOVED_MODULES[old])
+            sys.modules[module.__name__] = import_module(_PACKAGE_PREFIX + _new_module_path(old))
 
     def get_code(self, name: str) -> CodeType:
         """Return the code of a moved module, for `python -m`."""
-        from importlib.util import find_spec
-
-        spec: Any = find_spec(_PACKAGE_PREFIX + MOVED_MODULES[name.removeprefix(_PACKAGE_PREFIX)])
+        spec = _spec_of(_new_module_path(name.removeprefix(_PACKAGE_PREFIX)))
         code: CodeType = spec.loader.get_code(spec.name)
         return code
 
@@ -52,7 +50,24 @@ def install_alias_importer() -> None:
 
 def is_moved(path: str) -> bool:
     """Return whether `path`, relative to the root package, is an old path."""
-    return path in MOVED_MODULES or path in MOVED_PACKAGES
+    return path in MOVED_PACKAGES or bool(_new_module_path(path))
+
+
+def _new_module_path(old: str) -> str:
+    """Return the new path of a module that is in MOVED_MODULES or has moved with its package; "" for any other."""
+    package, _, name = old.rpartition(".")
+    if old in MOVED_MODULES or package not in MOVED_PACKAGES:
+        return MOVED_MODULES.get(old, "")
+    spec = _spec_of(new := f"{MOVED_PACKAGES[package]}.{name}")
+    # No subpackage: its modules would be loaded a second time under the old path.
+    return new if spec and spec.submodule_search_locations is None else ""
+
+
+def _spec_of(path: str) -> Any:
+    """Return the spec of the module at `path`, relative to the root package; None if there is no such module."""
+    from importlib.util import find_spec
+
+    return find_spec(_PACKAGE_PREFIX + path)
 
 
 def _package_attribute(package: str, name: str) -> Any:
@@ -79,33 +94,19 @@ MOVED_PACKAGES: Final = {
     "verify": "_tools.verify",
 }
 
+# The modules that are not in the new package of their old one, or have another name there.
 MOVED_MODULES: Final = {
     "access": "_core.auth.rules",
     "admin": "_core.protocol.admin",
-    "admin_http.answer": "_server.http.answer",
-    "admin_http.connection": "_server.http.connection",
     "admin_http.figures": "_server.http.port_metrics",
-    "admin_http.metrics": "_server.http.metrics",
-    "admin_http.pages": "_server.http.pages",
-    "admin_http.port": "_server.http.port",
     "arguments": "_base.arguments",
     "assembly": "_server.assembly",
     "atomic_commit": "_core.transactions.atomic_commit",
-    "bench.api_load": "_tools.bench.api_load",
-    "bench.crowd": "_tools.bench.crowd",
-    "bench.failover": "_tools.bench.failover",
-    "bench.kv": "_tools.bench.kv",
-    "bench.leaders": "_tools.bench.leaders",
-    "bench.load": "_tools.bench.load",
-    "bench.shards": "_tools.bench.shards",
     "certificates": "transport.certificates",
     "cli.endings": "cli.exit_codes",
     "cli.shard_status": "_server.observability.shard_status",
-    "client.arguments": "_client.arguments",
     "client.backup": "_client.admin.backup",
-    "client.batch": "_client.batch",
     "client.calls": "_client.rpc.calls",
-    "client.client": "_client.client",
     "client.commits": "_client.transactions.commits",
     "client.endpoints": "_client.rpc.endpoints",
     "client.exchange": "_client.rpc.exchange",
@@ -116,7 +117,6 @@ MOVED_MODULES: Final = {
     "client.links": "_client.rpc.links",
     "client.local_ports": "_client.rpc.local_ports",
     "client.locators": "_client.rpc.locators",
-    "client.machines": "_client.machines",
     "client.members": "_client.admin.members",
     "client.merging": "_client.sharding.merging",
     "client.object_calls": "_client.objects.calls",
@@ -136,48 +136,13 @@ MOVED_MODULES: Final = {
     "client.unsettled": "_client.transactions.unresolved",
     "client.users": "_client.admin.users",
     "client.writer": "_client.rpc.writer",
-    "consensus.candidate": "_core.consensus.candidate",
-    "consensus.changes": "_core.consensus.changes",
-    "consensus.compaction": "_core.consensus.compaction",
-    "consensus.config": "_core.consensus.config",
-    "consensus.configuration": "_core.consensus.configuration",
-    "consensus.contact": "_core.consensus.contact",
-    "consensus.durability": "_core.consensus.durability",
-    "consensus.follower": "_core.consensus.follower",
     "consensus.founding": "_core.consensus.bootstrap",
-    "consensus.freshness": "_core.consensus.freshness",
     "consensus.handover": "_core.consensus.leadership_transfer",
     "consensus.introduction": "_core.consensus.peer_info",
-    "consensus.invariants": "_core.consensus.invariants",
-    "consensus.leader": "_core.consensus.leader",
     "consensus.lease": "_core.consensus.leader_lease",
-    "consensus.membership": "_core.consensus.membership",
-    "consensus.messages": "_core.consensus.messages",
     "consensus.node": "_core.consensus.raft",
-    "consensus.output": "_core.consensus.output",
-    "consensus.progress": "_core.consensus.progress",
-    "consensus.quorum": "_core.consensus.quorum",
-    "consensus.raft": "_core.consensus.raft",
-    "consensus.reads": "_core.consensus.reads",
-    "consensus.recovery": "_core.consensus.recovery",
-    "consensus.repair": "_core.consensus.repair",
-    "consensus.replica_state": "_core.consensus.replica_state",
-    "consensus.replication": "_core.consensus.replication",
-    "consensus.role": "_core.consensus.role",
-    "consensus.transition": "_core.consensus.transition",
-    "consensus.view": "_core.consensus.view",
-    "consensus.voting": "_core.consensus.voting",
-    "cross_shard.coordinator": "_core.transactions.coordinator",
     "cross_shard.settling": "_core.transactions.resolution",
     "decoding": "_base.decoding",
-    "demo.check": "_tools.demo.check",
-    "demo.cluster": "_tools.demo.cluster",
-    "demo.control": "_tools.demo.control",
-    "demo.copies": "_tools.demo.copies",
-    "demo.playground": "_tools.demo.playground",
-    "demo.progress": "_tools.demo.progress",
-    "demo.records": "_tools.demo.records",
-    "demo.shard_check": "_tools.demo.shard_check",
     "demo.watch": "_tools.demo.leader_monitor",
     "embedded": "_server.embedded",
     "engine.access_changes": "_core.auth.changes",
@@ -186,37 +151,15 @@ MOVED_MODULES: Final = {
     "engine.commands": "_core.replica.commands",
     "engine.comparison": "_core.replica.comparison",
     "engine.effects": "_core.replica.effects",
-    "engine.engine": "_core.engine.engine",
     "engine.events": "_core.replica.events",
     "engine.intake": "_core.replica.intake",
-    "engine.objects.clients": "_core.objects.service.clients",
-    "engine.objects.gossip": "_core.objects.service.gossip",
-    "engine.objects.own_log": "_core.objects.service.own_log",
-    "engine.objects.service": "_core.objects.service.service",
-    "engine.objects.transfers": "_core.objects.service.transfers",
-    "engine.objects.waits": "_core.objects.service.waits",
     "engine.proposal_counts": "_core.replica.proposal_counts",
     "engine.reads": "_core.replica.reads",
-    "engine.recorder": "_core.engine.recorder",
     "engine.replica": "_core.replica.replica",
     "engine.replies": "_core.protocol.replies",
     "engine.restoring": "_core.replica.restoring",
-    "engine.shards.admission": "_core.sharding.admission",
-    "engine.shards.backups": "_core.sharding.backups",
-    "engine.shards.decisions": "_core.sharding.decisions",
-    "engine.shards.engine": "_core.sharding.engine",
-    "engine.shards.freeing": "_core.sharding.freeing",
     "engine.shards.gathering": "_core.sharding.batching",
-    "engine.shards.manager": "_core.sharding.manager",
-    "engine.shards.orders": "_core.sharding.orders",
-    "engine.shards.overview": "_core.sharding.overview",
-    "engine.shards.replica": "_core.sharding.replica",
-    "engine.shards.requests": "_core.sharding.requests",
-    "engine.shards.saved_catalog": "_core.sharding.saved_catalog",
     "engine.shards.settler": "_core.sharding.resolver",
-    "engine.shards.specs": "_core.sharding.specs",
-    "engine.shards.splits": "_core.sharding.splits",
-    "engine.shards.splitter": "_core.sharding.splitter",
     "engine.shards.steering": "_core.sharding.reconciliation",
     "engine.shards.survey": "_core.sharding.node_reports",
     "engine.shards.weighing": "_core.sharding.sizing",
@@ -226,7 +169,6 @@ MOVED_MODULES: Final = {
     "engine.snapshots": "_core.replica.snapshots",
     "engine.spec": "_core.replica.spec",
     "engine.stamps": "_core.replica.stamps",
-    "engine.turn": "_core.engine.turn",
     "engine.waits": "_core.transactions.lock_waits",
     "forks": "_base.forks",
     "histogram": "_base.histogram",
@@ -236,48 +178,19 @@ MOVED_MODULES: Final = {
     "local": "_server.local",
     "loop_thread": "_base.loop_thread",
     "management": "_core.protocol.management",
-    "node.audit": "_server.node.audit",
     "node.backup_work": "_server.runtime.backup_work",
     "node.beginning": "_server.node.startup",
     "node.catalog_news": "_server.node.catalog_notifications",
-    "node.client_ports": "_server.node.client_ports",
     "node.clock": "_base.clock",
-    "node.cluster_kind": "_server.node.cluster_kind",
-    "node.drain": "_server.node.drain",
-    "node.event_streams": "_server.node.event_streams",
-    "node.failures": "_server.node.failures",
     "node.figures": "_server.node.metrics",
-    "node.guard": "_server.node.guard",
     "node.log_work": "_server.runtime.log_work",
     "node.news": "_server.node.notifications",
-    "node.node": "_server.node.node",
-    "node.probes": "_server.node.probes",
     "node.snapshot_work": "_server.runtime.snapshot_work",
-    "node.turn_host": "_server.node.turn_host",
     "node.turn_timer": "_server.runtime.turn_timer",
-    "objects.export": "_core.objects.export",
-    "objects.history": "_core.objects.history",
     "objects.marks": "_core.objects.version_vectors",
-    "objects.methods": "_core.objects.methods",
-    "objects.records": "_core.objects.records",
-    "objects.requests": "_core.objects.requests",
-    "objects.store": "_core.objects.store",
-    "objects.values": "_core.objects.values",
-    "observability.logs": "_server.observability.logs",
-    "observability.metrics": "_server.observability.metrics",
-    "observability.rows": "_server.observability.rows",
-    "observability.versions": "_server.observability.versions",
-    "observability.writing": "_server.observability.writing",
-    "offline.recovering": "_server.offline.recovering",
-    "offline.recovering_shards": "_server.offline.recovering_shards",
     "offline.refounding": "_server.offline.bootstrap",
-    "offline.restoring": "_server.offline.restoring",
     "offline.setting_aside": "_server.offline.quarantine",
-    "offline.shard_states": "_server.offline.shard_states",
-    "offline.survivors": "_server.offline.survivors",
     "processes": "_tools.harness.processes",
-    "security.permissions": "_core.auth.permissions",
-    "security.rights": "_core.auth.rights",
     "simulation.altered": "simulation.faults.state_corruption",
     "simulation.backpressure": "simulation.faults.backpressure",
     "simulation.bit_rot": "simulation.faults.bit_rot",
@@ -322,18 +235,5 @@ MOVED_MODULES: Final = {
     "storage.mending": "storage.repair",
     "storage.room": "storage.preallocation",
     "transport.whereabouts": "transport.peer_addresses",
-    "verify.bank": "_tools.verify.bank",
-    "verify.changes": "_tools.verify.changes",
-    "verify.faulty_node": "_tools.verify.faulty_node",
-    "verify.flood": "_tools.verify.flood",
-    "verify.history": "_tools.verify.history",
-    "verify.judgement": "_tools.verify.judgement",
-    "verify.nemesis": "_tools.verify.nemesis",
-    "verify.objects": "_tools.verify.objects",
-    "verify.plan": "_tools.verify.plan",
-    "verify.register": "_tools.verify.register",
-    "verify.run": "_tools.verify.run",
-    "verify.slow_flush_helper": "_tools.verify.slow_flush_helper",
-    "verify.stalls": "_tools.verify.stalls",
     "wire": "_core.protocol.wire",
 }
