@@ -21,6 +21,7 @@ from aegis_replication.vector_clock import (
     VectorClock,
     VersionVector,
     dotted,
+    encodable,
     interval_tree,
     values,
     versioned,
@@ -194,7 +195,6 @@ def test_laws_detect_accepting_values_that_do_not_round_trip(monkeypatch: pytest
 
 def test_laws_detect_rejecting_values_that_round_trip(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(values, "BYTES", values.JSON)
-    for module in (dotted, versioned):
-        monkeypatch.setattr(module, "BYTES", values.JSON)
+    monkeypatch.setattr(encodable, "BYTES", values.JSON)
 
     assert breaks(laws.values_read_back_or_are_refused, st.tuples(laws.any_values, laws.clocks))

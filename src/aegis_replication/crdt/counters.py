@@ -55,12 +55,17 @@ class GCounter(Replica):
         return fold_retired(store, cut, operator.add)
 
 
-class PNCounter(Replica):
-    """A counter that supports increments and decrements, stored as two totals per actor."""
+def read_pair(plain: Any) -> tuple[int, int]:
+    """Validate a decoded pair of increment and decrement totals."""
+    plus, minus = plain
+    return count(plus, "total"), count(minus, "total")
+
+
+class _SignedCounter(Replica):
+    """The base class of the counters whose entries are pairs of increment and decrement totals."""
 
     __slots__ = ()
-    NAME: ClassVar[str] = "PNCounter"
-    IS_RESETTABLE: ClassVar[bool] = False
+    read_payload = staticmethod(read_pair)
 
     def increment(self, by: int = 1) -> Delta:
         """Add the positive integer `by` and return the delta."""
@@ -70,6 +75,17 @@ class PNCounter(Replica):
         """Subtract the positive integer `by` and return the delta."""
         return self._change(0, count(by, "decrement", least=1))
 
+    def _change(self, plus: int, minus: int) -> Delta:
+        raise NotImplementedError
+
+
+class PNCounter(_SignedCounter):
+    """A counter that supports increments and decrements, stored as two totals per actor."""
+
+    __slots__ = ()
+    NAME: ClassVar[str] = "PNCounter"
+    IS_RESETTABLE: ClassVar[bool] = False
+
     def value(self) -> int:
         """Return all increments minus all decrements."""
         return sum(plus - minus for plus, minus in latest(self._store).values())
@@ -78,11 +94,6 @@ class PNCounter(Replica):
         """Return one actor's increments minus its decrements."""
         plus, minus = latest(self._store).get(actor_id(actor), (0, 0))
         return int(plus - minus)
-
-    @staticmethod
-    def read_payload(plain: Any) -> tuple[int, int]:
-        """Validate a decoded payload and return its stored form."""
-        return read_pair(plain)
 
     @classmethod
     def resolve(cls, dot: Dot, mine: Any, theirs: Any) -> Any:
@@ -100,7 +111,7 @@ class PNCounter(Replica):
         return replace_own(self, old, (count(before[0] + plus, "total"), count(before[1] + minus, "total")))
 
 
-class ResettableCounter(Replica):
+class ResettableCounter(_SignedCounter):
     """A signed counter with an observed reset: concurrent increments and decrements survive a reset.
 
     Updates share one dot until a delta, state or context is exported. `collect` compacts the dots in a stable cut into
@@ -109,14 +120,6 @@ class ResettableCounter(Replica):
 
     __slots__ = ("_round",)
     NAME: ClassVar[str] = "ResettableCounter"
-
-    def increment(self, by: int = 1) -> Delta:
-        """Add the positive integer `by` and return the delta."""
-        return self._change(count(by, "increment", least=1), 0)
-
-    def decrement(self, by: int = 1) -> Delta:
-        """Subtract the positive integer `by` and return the delta."""
-        return self._change(0, count(by, "decrement", least=1))
 
     def reset(self, *, context: CausalContext | None = None) -> Delta:
         """Undo all observed updates, or only those in the read `context`, and return the delta."""
@@ -130,11 +133,6 @@ class ResettableCounter(Replica):
     def resolve(cls, dot: Dot, mine: Any, theirs: Any) -> Any:
         """Return the later of two totals of one dot."""
         return larger(dot, mine, theirs)
-
-    @staticmethod
-    def read_payload(plain: Any) -> tuple[int, int]:
-        """Validate a decoded payload and return its stored form."""
-        return read_pair(plain)
 
     @classmethod
     def collect_store(cls, store: Store, cut: CausalContext) -> int:
@@ -245,11 +243,6 @@ class BoundedCounter(Replica):
         return fold_retired(store, cut, _sum_rows)
 
     @staticmethod
-    def plain_payload(payload: Any) -> Any:
-        """Return the serializable form of a payload."""
-        return [payload[0], payload[1], payload[2]]
-
-    @staticmethod
     def read_payload(plain: Any) -> Row:
         """Validate a decoded payload and return its stored form."""
         plus, minus, transfers = plain
@@ -342,9 +335,3 @@ def fold(store: Store, cut: CausalContext) -> int:
         del store[dot]
     store[below[-1]] = (plus, minus)
     return len(below) - 1
-
-
-def read_pair(plain: Any) -> tuple[int, int]:
-    """Validate a decoded pair of increment and decrement totals."""
-    plus, minus = plain
-    return count(plus, "total"), count(minus, "total")

@@ -8,11 +8,19 @@ from aegis_replication.crdt.replica import Replica
 from aegis_replication.errors import InvalidArgument
 
 
+def read_bool(plain: Any) -> bool:
+    """Validate a decoded Boolean payload."""
+    if type(plain) is bool:
+        return plain
+    raise InvalidArgument(f"payload {plain!r}: expected true or false")
+
+
 class EWFlag(Replica):
     """A flag, initially disabled, in which an enable wins over a concurrent disable."""
 
     __slots__ = ()
     NAME: ClassVar[str] = "EWFlag"
+    read_payload = staticmethod(read_bool)
 
     def enable(self, *, context: CausalContext | None = None) -> Delta:
         """Enable the flag, superseding the observed updates or those in the read `context`. Return the delta."""
@@ -29,11 +37,6 @@ class EWFlag(Replica):
     def __bool__(self) -> bool:
         return self.value()
 
-    @staticmethod
-    def read_payload(plain: Any) -> bool:
-        """Validate a decoded payload and return its stored form."""
-        return read_bool(plain)
-
 
 class DWFlag(EWFlag):
     """A flag, initially disabled, in which a disable wins over a concurrent enable."""
@@ -48,10 +51,3 @@ class DWFlag(EWFlag):
     def value(self) -> bool:
         """Return whether the flag is enabled."""
         return bool(self._store) and all(self._store.values())
-
-
-def read_bool(plain: Any) -> bool:
-    """Validate a decoded Boolean payload."""
-    if type(plain) is bool:
-        return plain
-    raise InvalidArgument(f"payload {plain!r}: expected true or false")

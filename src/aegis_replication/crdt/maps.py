@@ -8,7 +8,7 @@ from weakref import WeakValueDictionary
 from aegis_replication.crdt import kernel
 from aegis_replication.crdt.delta import Delta, Round
 from aegis_replication.crdt.kernel import KINDS, CausalContext, Changes, Shape, Store, kind_named
-from aegis_replication.crdt.registers import latest_write, next_stamp, plain_write
+from aegis_replication.crdt.registers import LWWRegister, latest_write, next_stamp
 from aegis_replication.crdt.renaming import Retired
 from aegis_replication.crdt.replica import Replica
 from aegis_replication.crdt.timestamped import TimestampedReplica
@@ -32,6 +32,7 @@ class LWWMap(TimestampedReplica):
     __slots__ = ()
     NAME: ClassVar[str] = "LWWMap"
     SHAPE: ClassVar[Shape] = Shape.MAP
+    plain_payload = staticmethod(LWWRegister.plain_payload)
 
     def set(self, key: Any, value: Any, timestamp: Stamp | None = None) -> Delta:
         """Set `key` to `value` and return the delta. `timestamp` defaults to the clock's time, if there is a clock."""
@@ -120,11 +121,6 @@ class LWWMap(TimestampedReplica):
     def has_content(cls, store: Store) -> bool:
         """Return whether the store has visible content."""
         return any(len(latest_write(leaf)[1]) == 3 for leaf in store.values())
-
-    @staticmethod
-    def plain_payload(payload: Any) -> Any:
-        """Return the serializable form of a payload."""
-        return plain_write(payload)
 
     @staticmethod
     def read_payload(plain: Any) -> tuple[Any, ...]:

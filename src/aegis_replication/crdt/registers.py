@@ -72,8 +72,8 @@ class LWWRegister(TimestampedReplica):
 
     @staticmethod
     def plain_payload(payload: Any) -> Any:
-        """Return the serializable form of a payload."""
-        return plain_write(payload)
+        """Return the serializable form of a write, or of an LWWMap's tombstone."""
+        return [*payload[:2], plain(payload[2])] if len(payload) > 2 else [*payload]
 
     @staticmethod
     def read_payload(plain: Any) -> tuple[Any, ...]:
@@ -219,11 +219,6 @@ def latest_write(leaf: Store) -> tuple[Dot, Any]:
     if len(leaf) == 1:
         return next(iter(leaf.items()))
     return max(leaf.items(), key=lambda item: (item[1][:2], [*map(canonical, item[1][2:])], item[0]))
-
-
-def plain_write(write: Any) -> Any:
-    """Return the serializable form of a write or a tombstone."""
-    return [*write[:2], plain(write[2])] if len(write) > 2 else [*write]
 
 
 def _checked_number(value: Any) -> int | float:

@@ -114,12 +114,14 @@ class Replica(Kind):
 
     def context(self) -> CausalContext:
         """Return a copy of the causal context. A peer's `delta(context)` contains what this replica lacks."""
-        self._close_counter_rounds()
+        self.end_rounds()
         return self._context.copy()
 
     def end_rounds(self) -> None:
-        """Close and free the open counter rounds, so that later updates get new dots."""
-        self._close_counter_rounds()
+        """Close and free the open counter rounds, so that later updates get new dots. Every export does this."""
+        for each in self._rounds:
+            each.is_open = False
+        self._rounds.clear()
 
     def has_seen(self, context: CausalContext) -> bool:
         """Return whether this replica has seen all of `context`, which guarantees read-your-writes to its client."""
@@ -184,7 +186,7 @@ class Replica(Kind):
 
     def to_bytes(self) -> bytes:
         """Return the canonical encoding: equal states have equal bytes."""
-        self._close_counter_rounds()
+        self.end_rounds()
         return encode(type(self), self._state_parts())
 
     @classmethod
@@ -377,14 +379,8 @@ class Replica(Kind):
     def _root(self) -> "Replica":
         return self if self._parent is None else self._parent._root()
 
-    def _close_counter_rounds(self) -> None:
-        """Close the open counter rounds before an export, so that later updates get new dots."""
-        for each in self._rounds:
-            each.is_open = False
-        self._rounds.clear()
-
     def _open_store(self) -> Store:
-        self._close_counter_rounds()
+        self.end_rounds()
         return self._store
 
     def _keys(self, found: Changes) -> tuple[Any, ...]:
@@ -450,7 +446,7 @@ def _field_dots(field: Any, store: Store) -> list[Dot]:
 
 def _exported_parts(other: Replica | Delta) -> Parts:
     if isinstance(other, Replica):
-        other._close_counter_rounds()
+        other.end_rounds()
         return other._state_parts()
     return other.parts()
 

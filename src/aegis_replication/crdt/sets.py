@@ -242,7 +242,8 @@ class Bag(ElementSet):
 
     def elements(self) -> list[Any]:
         """Return each element as often as it occurs, sorted by encoding."""
-        return [each for element, times in sorted(self.value().items(), key=_by_bytes) for each in [element] * times]
+        counts = self.value()
+        return [each for element in sorted(counts, key=canonical) for each in [element] * counts[element]]
 
     def __len__(self) -> int:
         return sum(self.value().values())
@@ -294,7 +295,3 @@ class Bag(ElementSet):
 
 def _without_dots(leaf: Store, gone: list[Dot]) -> Store:
     return {dot: payload for dot, payload in leaf.items() if dot not in gone}
-
-
-def _by_bytes(item: tuple[Any, int]) -> bytes:
-    return canonical(item[0])

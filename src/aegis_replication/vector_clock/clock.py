@@ -2,11 +2,13 @@
 
 import enum
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any, Self
+from typing import Any, ClassVar, Self
 
 from aegis_replication._base.arguments import as_whole_number, several
 from aegis_replication.errors import InvalidArgument
-from aegis_replication.vector_clock.codec import COUNT_MAX, actor_id, count, from_json, pack, to_json, unpack
+from aegis_replication.vector_clock.codec import COUNT_MAX, actor_id, count
+from aegis_replication.vector_clock.encodable import Encodable
+from aegis_replication.vector_clock.values import JSON, Carrier
 
 
 class Ordering(enum.Enum):
@@ -26,7 +28,7 @@ def counts_of(counts: Mapping[str, int] | Iterable[tuple[str, int]]) -> dict[str
         raise InvalidArgument(f"counts {counts!r}: give a dict, such as {{'n1': 3}}") from None
 
 
-class VectorClock:
+class VectorClock(Encodable):
     """A count of events per node. An absent node has count 0, and zero counts are not stored.
 
     Comparison operators implement the happened-before partial order, so `<`, `<=`, `>` and `>=` are all false for
@@ -34,6 +36,7 @@ class VectorClock:
     """
 
     __slots__ = ("_counts", "_is_frozen")
+    _KIND: ClassVar[str] = "VectorClock"
 
     def __init__(self, counts: Mapping[str, int] | Iterable[tuple[str, int]] = ()) -> None:
         # Invariant: no count is 0, so that equal clocks are equal dicts.
@@ -172,23 +175,13 @@ class VectorClock:
         """Return the counts as a new dict, sorted by node."""
         return dict(sorted(self._counts.items()))
 
-    def to_bytes(self) -> bytes:
-        """Return the canonical, platform-independent encoding."""
-        return pack("VectorClock", sorted(self._counts.items()))
+    def _to_body(self, carrier: Carrier) -> Any:
+        """Return an object that maps nodes to counts for JSON, and sorted pairs for bytes."""
+        return self.to_dict() if carrier is JSON else sorted(self._counts.items())
 
     @classmethod
-    def from_bytes(cls, encoded: bytes) -> Self:
-        """Decode the result of `to_bytes`. Raises UndecodableBytes, or IncompatibleVersion for a newer format."""
-        return unpack("VectorClock", encoded, cls)
-
-    def to_json(self) -> str:
-        """Return a JSON object that maps nodes to counts."""
-        return to_json(self.to_dict())
-
-    @classmethod
-    def from_json(cls, text: str) -> Self:
-        """Decode the result of `to_json`. Raises UndecodableBytes."""
-        return from_json("VectorClock", text, lambda body: cls(dict(body.items())))
+    def _from_body(cls, body: Any, carrier: Carrier) -> Self:
+        return cls(dict(body.items()) if carrier is JSON else body)
 
     def __len__(self) -> int:
         return len(self._counts)

@@ -2,16 +2,17 @@
 
 import itertools
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Self
+from typing import Any, ClassVar, Self
 
 from aegis_replication._base.arguments import several
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.vector_clock.clock import VectorClock
-from aegis_replication.vector_clock.codec import actor_id, count, from_json, pack, to_json, unpack
-from aegis_replication.vector_clock.values import BYTES, JSON, Carrier, carried
+from aegis_replication.vector_clock.codec import actor_id, count
+from aegis_replication.vector_clock.encodable import Encodable
+from aegis_replication.vector_clock.values import Carrier, carried
 
 
-class DottedVersionVectorSet:
+class DottedVersionVectorSet(Encodable):
     """An immutable set of sibling values and their causal history, stored by servers.
 
     A read returns `values()` and the causal context `join()`. A write passes that context back, replaces the values
@@ -20,6 +21,7 @@ class DottedVersionVectorSet:
     """
 
     __slots__ = ("_entries",)
+    _KIND: ClassVar[str] = "DottedVersionVectorSet"
 
     def __init__(self, entries: Mapping[str, tuple[int, Sequence[Any]]] | None = None) -> None:
         # Server -> (highest count, its surviving values, newest first). Value i has the dot (server, highest - i).
@@ -89,27 +91,6 @@ class DottedVersionVectorSet:
     def size(self) -> int:
         """The number of siblings."""
         return sum(len(values) for _, values in self._entries.values())
-
-    def to_bytes(self) -> bytes:
-        """Return the canonical encoding, identical for equal values of equal types.
-
-        Raises UnencodableValue if a value would not round-trip.
-        """
-        return pack("DottedVersionVectorSet", self._to_body(BYTES))
-
-    @classmethod
-    def from_bytes(cls, encoded: bytes) -> Self:
-        """Decode the result of `to_bytes`. Raises UndecodableBytes, or IncompatibleVersion for a newer format."""
-        return unpack("DottedVersionVectorSet", encoded, lambda body: cls._from_body(body, BYTES))
-
-    def to_json(self) -> str:
-        """Return the JSON encoding. Raises UnencodableValue if JSON can't represent a value."""
-        return to_json(self._to_body(JSON))
-
-    @classmethod
-    def from_json(cls, text: str) -> Self:
-        """Decode the result of `to_json`. Raises UndecodableBytes."""
-        return from_json("DottedVersionVectorSet", text, lambda body: cls._from_body(body, JSON))
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, DottedVersionVectorSet) and self._entries == other._entries

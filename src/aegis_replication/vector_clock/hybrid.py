@@ -1,24 +1,27 @@
 """Hybrid logical clocks (Kulkarni et al. 2014), whose timestamps respect causality and stay close to physical time."""
 
 from collections.abc import Callable
-from typing import Any, Final, Self
+from typing import Any, ClassVar, Final, Self
 
 import msgspec
 
 from aegis_replication.errors import ClockSkewError, InvalidArgument
-from aegis_replication.vector_clock.codec import actor_id, count, from_json, pack, to_json, unpack
+from aegis_replication.vector_clock.codec import actor_id, count
+from aegis_replication.vector_clock.encodable import Encodable
+from aegis_replication.vector_clock.values import Carrier
 
 LOGICAL_MAX: Final = 2**16 - 1
 PHYSICAL_MAX: Final = 2**48 - 1
 """The highest physical time, in milliseconds since 1970 (the year 10889)."""
 
 
-class HybridTimestamp(msgspec.Struct, frozen=True, gc=False, order=True):
+class HybridTimestamp(Encodable, msgspec.Struct, frozen=True, gc=False, order=True):
     """A timestamp that is totally ordered by physical milliseconds, then logical counter, then node."""
 
     physical_ms: int
     logical: int = 0
     node: str = ""
+    _KIND: ClassVar[str] = "HybridTimestamp"
 
     def __post_init__(self) -> None:
         physical_ms, logical = count(self.physical_ms, "physical_ms"), count(self.logical, "logical")
@@ -40,23 +43,12 @@ class HybridTimestamp(msgspec.Struct, frozen=True, gc=False, order=True):
         packed = count(packed, "packed")
         return cls(packed >> 16, packed & LOGICAL_MAX, node)
 
-    def to_bytes(self) -> bytes:
-        """Return the canonical, platform-independent encoding."""
-        return pack("HybridTimestamp", self.body())
+    def _to_body(self, carrier: Carrier) -> Any:
+        return self.body()
 
     @classmethod
-    def from_bytes(cls, encoded: bytes) -> Self:
-        """Decode the result of `to_bytes`. Raises UndecodableBytes, or IncompatibleVersion for a newer format."""
-        return unpack("HybridTimestamp", encoded, cls.from_body)
-
-    def to_json(self) -> str:
-        """Return `body()` as JSON text."""
-        return to_json(self.body())
-
-    @classmethod
-    def from_json(cls, text: str) -> Self:
-        """Decode the result of `to_json`. Raises UndecodableBytes."""
-        return from_json("HybridTimestamp", text, cls.from_body)
+    def _from_body(cls, body: Any, carrier: Carrier) -> Self:
+        return cls.from_body(body)
 
     def body(self) -> list[Any]:
         """Return the serializable list [physical_ms, logical, node]."""

@@ -1,11 +1,13 @@
 """Interval tree clocks (Almeida et al. 2008), which track causality among a changing set of replicas without ids."""
 
-from typing import Any, Self, TypeAlias
+from typing import Any, ClassVar, Self, TypeAlias
 
 from aegis_replication._base.arguments import as_whole_number
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.vector_clock.clock import Ordering
-from aegis_replication.vector_clock.codec import COUNT_MAX, from_json, pack, to_json, unpack
+from aegis_replication.vector_clock.codec import COUNT_MAX
+from aegis_replication.vector_clock.encodable import Encodable
+from aegis_replication.vector_clock.values import Carrier
 
 Identity: TypeAlias = Any
 """The part of [0, 1) that a stamp owns: 0, 1, or a pair of halves."""
@@ -17,10 +19,11 @@ DEPTH_MAX = 200
 """The maximum depth of an identity or event tree."""
 
 
-class IntervalTreeClock:
+class IntervalTreeClock(Encodable):
     """An immutable stamp: `seed`, then `fork` per new replica, `event` per change, `join` to merge or retire."""
 
     __slots__ = ("identity", "events")
+    _KIND: ClassVar[str] = "IntervalTreeClock"
 
     def __init__(self, identity: Identity, events: Events) -> None:
         self.identity: Identity = _checked_identity(identity, DEPTH_MAX)
@@ -74,23 +77,12 @@ class IntervalTreeClock:
             return Ordering.EQUAL
         return Ordering.BEFORE if before else Ordering.AFTER if after else Ordering.CONCURRENT
 
-    def to_bytes(self) -> bytes:
-        """Return the canonical, platform-independent encoding."""
-        return pack("IntervalTreeClock", [self.identity, self.events])
+    def _to_body(self, carrier: Carrier) -> Any:
+        return [self.identity, self.events]
 
     @classmethod
-    def from_bytes(cls, encoded: bytes) -> Self:
-        """Decode the result of `to_bytes`. Raises UndecodableBytes, or IncompatibleVersion for a newer format."""
-        return unpack("IntervalTreeClock", encoded, lambda body: cls(*body))
-
-    def to_json(self) -> str:
-        """Return [identity, events] as JSON text."""
-        return to_json([self.identity, self.events])
-
-    @classmethod
-    def from_json(cls, text: str) -> Self:
-        """Decode the result of `to_json`. Raises UndecodableBytes."""
-        return from_json("IntervalTreeClock", text, lambda body: cls(*body))
+    def _from_body(cls, body: Any, carrier: Carrier) -> Self:
+        return cls(*body)
 
     def __le__(self, other: "IntervalTreeClock") -> bool:
         return self.leq(other)
@@ -164,6 +156,7 @@ def _checked_events(events: Any, depth: int) -> Events:
 
 
 def _base_count(events: Events) -> int:
+    """Return the count at the root. In normal form it is the minimum, because one half always starts at 0."""
     return events if isinstance(events, int) else int(events[0])
 
 
@@ -176,10 +169,6 @@ def _normalize_events(base: int, left: Events, right: Events) -> Events:
         return base + left
     lower = min(_base_count(left), _base_count(right))
     return (base + lower, _lift(left, -lower), _lift(right, -lower))
-
-
-def _min_count(events: Events) -> int:
-    return _base_count(events)  # in normal form one half always starts at 0
 
 
 def _max_count(events: Events) -> int:
@@ -218,10 +207,10 @@ def _fill(identity: Identity, events: Events) -> Events:
     base, left, right = events
     if identity[0] == 1:
         right = _fill(identity[1], right)
-        return _normalize_events(base, max(_max_count(left), _min_count(right)), right)
+        return _normalize_events(base, max(_max_count(left), _base_count(right)), right)
     if identity[1] == 1:
         left = _fill(identity[0], left)
-        return _normalize_events(base, left, max(_max_count(right), _min_count(left)))
+        return _normalize_events(base, left, max(_max_count(right), _base_count(left)))
     return _normalize_events(base, _fill(identity[0], left), _fill(identity[1], right))
 
 

@@ -1,10 +1,12 @@
 """Lamport clocks (Lamport 1978), which give events a total order consistent with causality."""
 
-from typing import Self
+from typing import Any, ClassVar, Self
 
 import msgspec
 
-from aegis_replication.vector_clock.codec import actor_id, count, from_json, pack, to_json, unpack
+from aegis_replication.vector_clock.codec import actor_id, count
+from aegis_replication.vector_clock.encodable import Encodable
+from aegis_replication.vector_clock.values import Carrier
 
 
 class LamportTimestamp(msgspec.Struct, frozen=True, gc=False, order=True):
@@ -14,10 +16,11 @@ class LamportTimestamp(msgspec.Struct, frozen=True, gc=False, order=True):
     node: str
 
 
-class LamportClock:
+class LamportClock(Encodable):
     """A scalar logical clock: if a happened before b, then a has the lower time. The converse doesn't hold."""
 
     __slots__ = ("node", "value")
+    _KIND: ClassVar[str] = "LamportClock"
 
     def __init__(self, node: str | int, value: int = 0) -> None:
         self.node = actor_id(node)
@@ -42,23 +45,12 @@ class LamportClock:
         """Return the latest timestamp without advancing the clock."""
         return LamportTimestamp(self.value, self.node)
 
-    def to_bytes(self) -> bytes:
-        """Return the canonical, platform-independent encoding."""
-        return pack("LamportClock", [self.node, self.value])
+    def _to_body(self, carrier: Carrier) -> Any:
+        return [self.node, self.value]
 
     @classmethod
-    def from_bytes(cls, encoded: bytes) -> Self:
-        """Decode the result of `to_bytes`. Raises UndecodableBytes, or IncompatibleVersion for a newer format."""
-        return unpack("LamportClock", encoded, lambda body: cls(body[0], body[1]))
-
-    def to_json(self) -> str:
-        """Return [node, value] as JSON text."""
-        return to_json([self.node, self.value])
-
-    @classmethod
-    def from_json(cls, text: str) -> Self:
-        """Decode the result of `to_json`. Raises UndecodableBytes."""
-        return from_json("LamportClock", text, lambda body: cls(body[0], body[1]))
+    def _from_body(cls, body: Any, carrier: Carrier) -> Self:
+        return cls(body[0], body[1])
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, LamportClock) and self.read() == other.read()

@@ -1,14 +1,16 @@
 """Version vectors with exceptions (Malkhi and Terry 2005): exact sets of observed events, which may have gaps."""
 
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any, Self, TypeAlias
+from typing import Any, ClassVar, Self, TypeAlias
 
 from aegis_replication._base.arguments import as_whole_number, several
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.vector_clock import runs as run_sets
 from aegis_replication.vector_clock.clock import Ordering, VectorClock, counts_of
-from aegis_replication.vector_clock.codec import actor_id, count, from_json, pack, to_json, unpack
+from aegis_replication.vector_clock.codec import actor_id, count
+from aegis_replication.vector_clock.encodable import Encodable
 from aegis_replication.vector_clock.runs import Runs
+from aegis_replication.vector_clock.values import Carrier
 
 Dot: TypeAlias = tuple[str, int]
 """One event: the actor's name and its count, which starts at 1."""
@@ -16,7 +18,7 @@ Dot: TypeAlias = tuple[str, int]
 _EMPTY: tuple[()] = ()
 
 
-class VersionVector:
+class VersionVector(Encodable):
     """A set of dots, stored per actor as a contiguous prefix 1..n and runs of dots received out of order.
 
     Merging takes the union instead of the maximum, so it never includes an unobserved dot. Hashing a vector makes it
@@ -24,6 +26,7 @@ class VersionVector:
     """
 
     __slots__ = ("_prefix", "_beyond", "_is_frozen")
+    _KIND: ClassVar[str] = "VersionVector"
 
     def __init__(
         self, prefix: Mapping[str, int] | Iterable[tuple[str, int]] = _EMPTY, dots: Iterable[Dot] = _EMPTY
@@ -237,23 +240,12 @@ class VersionVector:
                 result.add_run(actor, first, last)
         return result
 
-    def to_bytes(self) -> bytes:
-        """Return the canonical, platform-independent encoding."""
-        return pack("VersionVector", self.body())
+    def _to_body(self, carrier: Carrier) -> Any:
+        return self.body()
 
     @classmethod
-    def from_bytes(cls, encoded: bytes) -> Self:
-        """Decode the result of `to_bytes`. Raises UndecodableBytes, or IncompatibleVersion for a newer format."""
-        return unpack("VersionVector", encoded, cls.from_body)
-
-    def to_json(self) -> str:
-        """Return `body()` as JSON text."""
-        return to_json(self.body())
-
-    @classmethod
-    def from_json(cls, text: str) -> Self:
-        """Decode the result of `to_json`. Raises UndecodableBytes."""
-        return from_json("VersionVector", text, cls.from_body)
+    def _from_body(cls, body: Any, carrier: Carrier) -> Self:
+        return cls.from_body(body)
 
     def __contains__(self, dot: Dot) -> bool:
         actor, number = dot

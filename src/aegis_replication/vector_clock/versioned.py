@@ -1,21 +1,23 @@
 """Values versioned with a vector clock."""
 
-from typing import Any, Self
+from typing import Any, ClassVar, Self
 
 import msgspec
 
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.vector_clock.clock import Ordering, VectorClock
-from aegis_replication.vector_clock.codec import count, from_json, pack, to_json, unpack
-from aegis_replication.vector_clock.values import BYTES, JSON, Carrier, carried
+from aegis_replication.vector_clock.codec import count
+from aegis_replication.vector_clock.encodable import Encodable
+from aegis_replication.vector_clock.values import Carrier, carried
 
 
-class VersionedValue(msgspec.Struct, frozen=True):
+class VersionedValue(Encodable, msgspec.Struct, frozen=True):
     """A value and the vector clock of its write. Only the clock determines order; the timestamp is informational."""
 
     value: Any
     clock: VectorClock
     timestamp_ms: int = 0
+    _KIND: ClassVar[str] = "VersionedValue"
 
     def __post_init__(self) -> None:
         if type(self.clock) is not VectorClock:
@@ -38,27 +40,6 @@ class VersionedValue(msgspec.Struct, frozen=True):
     def is_concurrent_with(self, other: "VersionedValue") -> bool:
         """Return whether the versions differ and neither precedes the other."""
         return self.clock.is_concurrent_with(other.clock)
-
-    def to_bytes(self) -> bytes:
-        """Return the canonical encoding, identical for equal values of equal types.
-
-        Raises UnencodableValue if a value would not round-trip.
-        """
-        return pack("VersionedValue", self._to_body(BYTES))
-
-    @classmethod
-    def from_bytes(cls, encoded: bytes) -> Self:
-        """Decode the result of `to_bytes`. Raises UndecodableBytes, or IncompatibleVersion for a newer format."""
-        return unpack("VersionedValue", encoded, lambda body: cls._from_body(body, BYTES))
-
-    def to_json(self) -> str:
-        """Return the JSON encoding. Raises UnencodableValue if JSON can't represent a value."""
-        return to_json(self._to_body(JSON))
-
-    @classmethod
-    def from_json(cls, text: str) -> Self:
-        """Decode the result of `to_json`. Raises UndecodableBytes."""
-        return from_json("VersionedValue", text, lambda body: cls._from_body(body, JSON))
 
     def __hash__(self) -> int:
         return hash((self.clock, self.timestamp_ms))  # the value may be a list
