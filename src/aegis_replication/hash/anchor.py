@@ -1,6 +1,6 @@
 """AnchorHash (Mendelson et al. 2020): any node can be removed, and only its own keys move."""
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator
 from sys import getsizeof
 from typing import Any
 
@@ -120,23 +120,21 @@ class AnchorHash(PlacementBase[Anchor]):
     def _empty_history(self) -> AnchorHistory:
         return AnchorHistory(self._capacity, {}, 0, ())
 
-    def _history_added(self, nodes: dict[str, Node], history: AnchorHistory, added: Sequence[Node]) -> AnchorHistory:
+    def _next_history(self, before: Snapshot[Anchor], nodes: dict[str, Node]) -> AnchorHistory:
         if len(nodes) > self._capacity:
             raise InvalidCount(
                 f"capacity {self._capacity} can't hold {len(nodes)} nodes: create an AnchorHash with a larger capacity"
             )
+        history: AnchorHistory = before.history
         buckets, first_fresh, given_up = dict(history.buckets), history.first_fresh, list(history.given_up)
-        for node in added:
+        given_up += [buckets.pop(id) for id in before.nodes.keys() - nodes.keys()]  # one at most
+        for id in list(nodes)[len(before.nodes) :]:  # added nodes come last
             if given_up:
-                buckets[node.id] = given_up.pop()
+                buckets[id] = given_up.pop()
             else:
-                buckets[node.id] = first_fresh
+                buckets[id] = first_fresh
                 first_fresh += 1
         return AnchorHistory(self._capacity, buckets, first_fresh, tuple(given_up))
-
-    def _history_removed(self, nodes: dict[str, Node], history: AnchorHistory, removed: Node) -> AnchorHistory:
-        buckets = dict(history.buckets)
-        return AnchorHistory(self._capacity, buckets, history.first_fresh, (*history.given_up, buckets.pop(removed.id)))
 
     def _history_to_list(self, history: AnchorHistory) -> list[Any]:
         return [sorted(history.buckets.items()), list(history.unused)]
@@ -151,6 +149,3 @@ class AnchorHash(PlacementBase[Anchor]):
         while fresh_count < len(unused) and unused[fresh_count] == self._capacity - 1 - fresh_count:
             fresh_count += 1
         return AnchorHistory(self._capacity, dict(buckets), self._capacity - fresh_count, tuple(unused[fresh_count:]))
-
-    def _canonical_nodes(self, nodes: Mapping[str, Node]) -> Iterable[Node]:
-        return (nodes[id] for id in sorted(nodes))

@@ -22,10 +22,10 @@ def load_numpy() -> Any:
         return None
 
 
-def positions_array(digests: bytes) -> Any:
-    """Convert concatenated 8-byte big-endian digests to an array of uint64."""
+def positions_array(digests: list[bytes]) -> Any:
+    """Convert 8-byte big-endian digests to an array of uint64."""
     numpy = load_numpy()
-    return numpy.frombuffer(digests, dtype=">u8").astype(numpy.uint64)
+    return numpy.frombuffer(b"".join(digests), dtype=">u8").astype(numpy.uint64)
 
 
 class RingArrays:

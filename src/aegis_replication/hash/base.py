@@ -1,6 +1,7 @@
 """The base class of placements: membership, replica selection, movement plans, statistics and serialization."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import chain
 from typing import Any, ClassVar, Generic, Self, TypeVar
 
 from aegis_replication.errors import (
@@ -11,7 +12,7 @@ from aegis_replication.errors import (
     UnknownNode,
 )
 from aegis_replication.hash.checks import checked_count
-from aegis_replication.hash.codec import Payload, decode, encode
+from aegis_replication.hash.codec import ENVELOPE, Payload
 from aegis_replication.hash.functions import (
     POSITION_BITS,
     HashFunction,
@@ -107,11 +108,8 @@ class PlacementBase(Generic[View]):
     def _empty_history(self) -> Any:
         return None
 
-    def _history_added(self, nodes: dict[str, Node], history: Any, added: Sequence[Node]) -> Any:
-        """Return the history after an addition, or raise to reject it. `nodes` already includes `added`."""
-        return None
-
-    def _history_removed(self, nodes: dict[str, Node], history: Any, removed: Node) -> Any:
+    def _next_history(self, before: Snapshot[View], nodes: dict[str, Node]) -> Any:
+        """Return the history after the membership has changed to `nodes`, or raise to reject the change."""
         return None
 
     def _check_weights(self, nodes: Mapping[str, Node], changed: Iterable[Node]) -> None:
@@ -161,8 +159,7 @@ class PlacementBase(Generic[View]):
     def add_nodes(self, nodes: Nodes) -> None:
         """Add ids, `Node` objects or a mapping of ids to weights. If any node is rejected, none is added."""
         added = checked_nodes(nodes)
-        before = self._snapshot
-        after = dict(before.nodes)
+        after = dict(self._snapshot.nodes)
         for node in added:
             if node.id in after:
                 raise DuplicateNode(
@@ -171,7 +168,7 @@ class PlacementBase(Generic[View]):
             after[node.id] = node
         if added:
             self._check_weights(after, added)
-            self._snapshot = Snapshot(after, self._history_added(after, before.history, added), self._basis(before))
+            self._publish(after)
 
     def add(self, id: str, *, weight: float = 1.0, labels: Mapping[str, str] | None = None) -> None:
         """Add a node idempotently: do nothing if it is present with the same weight and labels."""
@@ -183,11 +180,9 @@ class PlacementBase(Generic[View]):
 
         Raises UnknownNode, or NotSupported if the algorithm can only remove its newest node.
         """
-        before = self._snapshot
-        removed = self._require_node(id)
-        after = dict(before.nodes)
-        del after[id]
-        self._snapshot = Snapshot(after, self._history_removed(after, before.history, removed), self._basis(before))
+        after = dict(self._snapshot.nodes)
+        del after[self._require_node(id).id]
+        self._publish(after)
 
     def remove(self, id: str) -> None:
         """Remove a node idempotently: do nothing if it is absent."""
@@ -196,15 +191,15 @@ class PlacementBase(Generic[View]):
 
     def set_weight(self, id: str, weight: float) -> None:
         """Change the weight of a node. Raises UnknownNode, InvalidWeight or NotSupported."""
-        before = self._snapshot
-        old = self._require_node(id)
-        node = checked_node(id, weight, old.labels)
-        after = {**before.nodes, id: node}
+        node = checked_node(id, weight, self._require_node(id).labels)
+        after = {**self._snapshot.nodes, id: node}
         self._check_weights(after, (node,))
-        self._snapshot = Snapshot(after, self._history_after_reweight(after, before.history), self._basis(before))
+        self._publish(after)
 
-    def _history_after_reweight(self, nodes: dict[str, Node], history: Any) -> Any:
-        return history
+    def _publish(self, nodes: dict[str, Node]) -> None:
+        """Replace the snapshot by one with these nodes."""
+        before = self._snapshot
+        self._snapshot = Snapshot(nodes, self._next_history(before, nodes), self._basis(before))
 
     def copy(self) -> Self:
         """Return an independent copy in constant time."""
@@ -298,7 +293,7 @@ class PlacementBase(Generic[View]):
     def to_bytes(self) -> bytes:
         """Return a versioned encoding that is identical for equal placements on every host."""
         snapshot = self._snapshot
-        return encode(
+        return ENVELOPE.seal(
             Payload(
                 self.algorithm,
                 self._hash_function.name,
@@ -314,7 +309,7 @@ class PlacementBase(Generic[View]):
 
         Raises CorruptPlacement, IncompatibleVersion, UnknownHashFunction.
         """
-        return cls._from_payload(decode(encoded), hash_functions)
+        return cls._from_payload(ENVELOPE.open(encoded), hash_functions)
 
     @classmethod
     def _from_payload(cls, payload: Payload, hash_functions: Iterable[HashFunction]) -> Self:
@@ -379,3 +374,14 @@ class PlacementBase(Generic[View]):
 
     def _checked_position(self, position: int) -> int:
         return checked_count("position", position, 0, (1 << self.position_bits) - 1)
+
+
+def distinct_owners(owners: Sequence[str], first: int, node_count: int) -> Iterator[str]:
+    """Yield each of the `node_count` nodes in a circular table once, in the order of its entries from `first` on."""
+    seen: set[str] = set()
+    for index in chain(range(first, len(owners)), range(first)):
+        if (owner := owners[index]) not in seen:
+            yield owner
+            seen.add(owner)
+            if len(seen) == node_count:
+                return

@@ -1,6 +1,7 @@
 """Consistent hashing with bounded loads (Mirrokni, Thorup and Zadimoghaddam 2018)."""
 
 from bisect import bisect_left
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from math import ceil
 from sys import getsizeof
@@ -27,16 +28,11 @@ LOAD_FACTOR_DEFAULT = 1.25
 VNODES_DEFAULT = 150
 
 
-class BoundedView:
+class BoundedView(msgspec.Struct, frozen=True):
     """The lookup tables of a BoundedLoad placement."""
 
-    __slots__ = ("owners", "ring")
-
-    def __init__(self, owners: list[str], ring: HashRing) -> None:
-        # The node of each partition.
-        self.owners = owners
-        # The ring that defines the failover order, and the assignment as far as the caps allow.
-        self.ring = ring
+    owners: list[str]  # the node of each partition
+    ring: HashRing  # defines the failover order, and the assignment as far as the caps allow
 
 
 class BoundedLoad(PlacementBase[BoundedView]):
@@ -142,14 +138,8 @@ class BoundedLoad(PlacementBase[BoundedView]):
     def _empty_history(self) -> tuple[str, ...]:
         return ()
 
-    def _history_added(self, nodes: dict[str, Node], history: tuple[str, ...], added: Sequence[Node]) -> Any:
-        return self._reassign_partitions(nodes, history, {node.id for node in added})
-
-    def _history_removed(self, nodes: dict[str, Node], history: tuple[str, ...], removed: Node) -> Any:
-        return self._reassign_partitions(nodes, history, set())
-
-    def _history_after_reweight(self, nodes: dict[str, Node], history: tuple[str, ...]) -> Any:
-        return self._reassign_partitions(nodes, history, set())
+    def _next_history(self, before: Snapshot[BoundedView], nodes: dict[str, Node]) -> tuple[str, ...]:
+        return self._reassign_partitions(nodes, before.history, nodes.keys() - before.nodes.keys())
 
     def _history_to_list(self, history: tuple[str, ...]) -> list[Any]:
         return list(history)
@@ -237,11 +227,8 @@ class BoundedLoad(PlacementBase[BoundedView]):
 
 
 def _node_loads(nodes: Mapping[str, Node], owners: Iterable[str]) -> dict[str, int]:
-    loads = dict.fromkeys(nodes, 0)
-    for owner in owners:
-        if owner:
-            loads[owner] += 1
-    return loads
+    counts = Counter(owners)
+    return {id: counts[id] for id in nodes}
 
 
 def _clockwise_distance(points: list[int], position: int) -> int:

@@ -21,14 +21,4 @@ class Payload(msgspec.Struct, frozen=True, array_like=True):
     history: list[Any]
 
 
-_envelope = Envelope(MAGIC, VERSION, "placement", Payload, CorruptPlacement)
-
-
-def encode(payload: Payload) -> bytes:
-    """Encode a payload in the placement envelope."""
-    return _envelope.seal(payload)
-
-
-def decode(encoded: bytes) -> Payload:
-    """Decode a payload. Raises CorruptPlacement, or IncompatibleVersion for another format version."""
-    return _envelope.open(encoded)
+ENVELOPE = Envelope(MAGIC, VERSION, "placement", Payload, CorruptPlacement)

@@ -84,14 +84,6 @@ def map_keys(keys: list[Key], function: Callable[[bytes], Value]) -> list[Value]
         return list(map(function, _keys_as_bytes(keys)))
 
 
-def join_keys(keys: list[Key], function: Callable[[bytes], bytes]) -> bytes:
-    """Apply `function` to each key's bytes and concatenate the results."""
-    try:
-        return b"".join(map(function, map(str.encode, keys)))  # type: ignore[arg-type]  # bytes raise TypeError
-    except (TypeError, UnicodeEncodeError):
-        return b"".join(map(function, _keys_as_bytes(keys)))
-
-
 def _keys_as_bytes(keys: list[Key]) -> Iterable[bytes]:
     if set(map(type, keys)) == {bytes}:
         return keys  # type: ignore[return-value]  # all are bytes

@@ -1,7 +1,6 @@
 """Jump consistent hash (Lamping and Veach 2014): no table, perfect balance, but only the newest node can leave."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any
 
 from aegis_replication._base.arguments import as_whole_number
 from aegis_replication.errors import NotSupported
@@ -13,7 +12,6 @@ from aegis_replication.hash.functions import (
     POSITION_COUNT,
     HashFunction,
     Key,
-    join_keys,
     key_bytes,
     listed_keys,
     map_keys,
@@ -81,7 +79,7 @@ class JumpHash(PlacementBase[list[str]]):
         digest_bytes = self._hash_function.digest_bytes
         if digest_bytes is None or len(keys) < BATCH_MIN or load_numpy() is None:
             return [jump(position, bucket_count) for position in map_keys(keys, self._digest)]
-        buckets: list[int] = jump_array(positions_array(join_keys(keys, digest_bytes)), bucket_count).tolist()
+        buckets: list[int] = jump_array(positions_array(map_keys(keys, digest_bytes)), bucket_count).tolist()
         return buckets
 
     def _build_view(self, snapshot: Snapshot[list[str]]) -> list[str]:
@@ -101,14 +99,13 @@ class JumpHash(PlacementBase[list[str]]):
     def _canonical_nodes(self, nodes: Mapping[str, Node]) -> Iterable[Node]:
         return nodes.values()  # the placement depends on their order
 
-    def _history_removed(self, nodes: dict[str, Node], history: Any, removed: Node) -> Any:
-        newest = next(reversed(self._snapshot.nodes))
-        if removed.id != newest:
+    def _next_history(self, before: Snapshot[list[str]], nodes: dict[str, Node]) -> None:
+        if len(nodes) < len(before.nodes) and (newest := next(reversed(before.nodes))) in nodes:
+            (removed,) = before.nodes.keys() - nodes.keys()
             raise NotSupported(
-                f"jump hash can only remove its newest node, {newest!r}, not {removed.id!r}: use AnchorHash, which "
+                f"jump hash can only remove its newest node, {newest!r}, not {removed!r}: use AnchorHash, which "
                 "can remove any node and has a similar cost"
             )
-        return None
 
 
 def jump(position: int, bucket_count: int) -> int:

@@ -1,10 +1,13 @@
 """Maglev hashing (Eisenbud et al., NSDI 2016, §3.4): nodes take turns filling a lookup table."""
 
 from collections.abc import Iterable, Iterator, Mapping
+from math import isqrt
 from sys import getsizeof
 
+import msgspec
+
 from aegis_replication.errors import InvalidCount, InvalidWeight
-from aegis_replication.hash.base import PlacementBase, Snapshot
+from aegis_replication.hash.base import PlacementBase, Snapshot, distinct_owners
 from aegis_replication.hash.checks import checked_count
 from aegis_replication.hash.functions import (
     DEFAULT_HASH_FUNCTION,
@@ -25,15 +28,11 @@ SLOTS_PER_NODE = 100
 _OFFSET_SEED, _SKIP_SEED = 1, 2
 
 
-class MaglevTable:
+class MaglevTable(msgspec.Struct, frozen=True):
     """The lookup table of a MaglevHash placement."""
 
-    __slots__ = ("slots", "node_count")
-
-    def __init__(self, slots: list[str], node_count: int) -> None:
-        # The node of each slot.
-        self.slots = slots
-        self.node_count = node_count
+    slots: list[str]  # the node of each slot
+    node_count: int
 
 
 class MaglevHash(PlacementBase[MaglevTable]):
@@ -102,17 +101,8 @@ class MaglevHash(PlacementBase[MaglevTable]):
         return view.slots[position * self._table_size >> POSITION_BITS]
 
     def _failover_order(self, view: MaglevTable, position: int) -> Iterator[str]:
-        first = position * self._table_size >> POSITION_BITS
-        seen: set[str] = set()
         # Neighbouring slots are independent, so their nodes are a fair backup order.
-        for part in (range(first, self._table_size), range(first)):
-            for slot in part:
-                node = view.slots[slot]
-                if node not in seen:
-                    yield node
-                    seen.add(node)
-                    if len(seen) == view.node_count:
-                        return
+        return distinct_owners(view.slots, position * self._table_size >> POSITION_BITS, view.node_count)
 
     def _owner_boundaries(self, view: MaglevTable) -> list[int]:
         return [-(-(slot << POSITION_BITS) // self._table_size) - 1 for slot in range(1, self._table_size + 1)]
@@ -156,12 +146,7 @@ def _fill_table(nodes: list[Node], seeds: list[int], size: int) -> list[str]:
 
 def _smallest_divisor(number: int) -> int | None:
     """Return the smallest divisor above 1, or None if the number is prime."""
-    candidate = 2
-    while candidate * candidate <= number:
-        if number % candidate == 0:
-            return candidate
-        candidate += 1
-    return None
+    return next((candidate for candidate in range(2, isqrt(number) + 1) if number % candidate == 0), None)
 
 
 def _next_prime(number: int) -> int:

@@ -4,6 +4,8 @@ from bisect import bisect_left
 from collections.abc import Iterator
 from sys import getsizeof
 
+import msgspec
+
 from aegis_replication.hash.base import PlacementBase, Snapshot
 from aegis_replication.hash.checks import checked_count
 from aegis_replication.hash.functions import DEFAULT_HASH_FUNCTION, POSITION_COUNT, HashFunction, mix
@@ -14,13 +16,11 @@ PROBES_MAX = 1_024
 _POSITION_MASK = POSITION_COUNT - 1
 
 
-class Points:
+class Points(msgspec.Struct, frozen=True):
     """One point per node in ring order, equal points by name."""
 
-    __slots__ = ("points", "owners")
-
-    def __init__(self, points: list[int], owners: list[str]) -> None:
-        self.points, self.owners = points, owners
+    points: list[int]
+    owners: list[str]
 
 
 class MultiProbeHash(PlacementBase[Points]):

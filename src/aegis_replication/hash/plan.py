@@ -40,12 +40,10 @@ def movement_plan(
 ) -> MovementPlan:
     """Compute the result of `Placement.diff`."""
     replicas = checked_count("replicas", replicas, 1, REPLICAS_MAX)
-    regions, exact = _regions(before, after, sample_count)
+    regions, sample_count = _regions(before, after, sample_count)
     sums: dict[tuple[str, str], float] = {}
     ranges: dict[tuple[str, str], list[PositionRange]] = {}
-    region_count = 0
     for region in regions:
-        region_count += 1
         if replicas == 1:
             old, new = [before.node_at(region.before)], [after.node_at(region.after)]
         else:
@@ -55,21 +53,19 @@ def movement_plan(
             continue
         for pair in _replica_transfers(old, new):
             sums[pair] = sums.get(pair, 0.0) + region.fraction / replicas
-            if exact:
+            if not sample_count:
                 _append_region(ranges.setdefault(pair, []), region)
     moves = [Move(s, t, total, tuple(ranges.get((s, t), ()))) for (s, t), total in sums.items()]
     moves.sort(key=lambda move: (-move.fraction, move.source, move.target))
     ideal = _ideal_fraction(before.nodes, after.nodes, replicas)
-    return MovementPlan(tuple(moves), ideal, exact, 0 if exact else region_count)
+    return MovementPlan(tuple(moves), ideal, not sample_count, sample_count)
 
 
 def placement_stats(placement: Placement, table_bytes: int, *, sample_count: int) -> PlacementStats:
     """Compute the result of `Placement.stats`."""
-    regions, exact = _regions(placement, placement, sample_count)
+    regions, sample_count = _regions(placement, placement, sample_count)
     held = {node.id: 0.0 for node in placement.nodes}
-    region_count = 0
     for region in regions:
-        region_count += 1
         held[placement.node_at(region.before)] += region.fraction
     weight = sum(node.weight for node in placement.nodes)
     shares = tuple(NodeShare(node.id, held[node.id], node.weight / weight) for node in placement.nodes)
@@ -81,8 +77,8 @@ def placement_stats(placement: Placement, table_bytes: int, *, sample_count: int
         min_over_mean=min(ratios),
         coefficient_of_variation=math.sqrt(sum((ratio - 1.0) ** 2 for ratio in ratios) / len(ratios)),
         table_bytes=table_bytes,
-        exact=exact,
-        sample_count=0 if exact else region_count,
+        exact=not sample_count,
+        sample_count=sample_count,
         shares=shares,
     )
 
@@ -95,17 +91,16 @@ def _replica_transfers(old: Sequence[str], new: Sequence[str]) -> Iterator[tuple
         yield (leaving[index] if index < len(leaving) else old[0]), target
 
 
-def _regions(before: Placement, after: Placement, sample_count: int) -> tuple[Iterator[Region], bool]:
-    """Return the regions and whether they cover the key space exactly."""
-    same_positions = before.hash_function == after.hash_function
-    if same_positions and (cuts := before.cuts()) is not None:
+def _regions(before: Placement, after: Placement, sample_count: int) -> tuple[Iterator[Region], int]:
+    """Return the regions and the number of samples, which is 0 if the regions cover the key space exactly."""
+    if before.hash_function == after.hash_function and (cuts := before.cuts()) is not None:
         other_cuts = cuts if after is before else after.cuts()
         if other_cuts is not None:
-            return _exact_regions(sorted({*cuts, *other_cuts}), before.position_bits), True
+            return _exact_regions(sorted({*cuts, *other_cuts}), before.position_bits), 0
     sample_count = checked_count("sample_count", sample_count, SAMPLE_COUNT_MIN, SAMPLE_COUNT_MAX)
     # Raise EmptyPlacement now instead of when the generator runs.
     before.cuts(), after.cuts()
-    return (_sampled_regions(sample_count) if same_positions else _sampled_keys(before, after, sample_count)), False
+    return _sampled_regions(before, after, sample_count), sample_count
 
 
 def _exact_regions(cuts: list[int], position_bits: int) -> Iterator[Region]:
@@ -118,16 +113,14 @@ def _exact_regions(cuts: list[int], position_bits: int) -> Iterator[Region]:
         yield Region(space - 1, space - 1, start, space, (space - start) / space)
 
 
-def _sampled_regions(sample_count: int) -> Iterator[Region]:
+def _sampled_regions(before: Placement, after: Placement, sample_count: int) -> Iterator[Region]:
+    same_positions = before.hash_function == after.hash_function
     for index in range(sample_count):
-        position = mix(index, _SAMPLE_SEED)
-        yield Region(position, position, 0, 0, 1 / sample_count)
-
-
-def _sampled_keys(before: Placement, after: Placement, sample_count: int) -> Iterator[Region]:
-    for index in range(sample_count):
-        key = f"sample-{index}"
-        yield Region(before.key_position(key), after.key_position(key), 0, 0, 1 / sample_count)
+        if same_positions:
+            old = new = mix(index, _SAMPLE_SEED)
+        else:
+            old, new = before.key_position(f"sample-{index}"), after.key_position(f"sample-{index}")
+        yield Region(old, new, 0, 0, 1 / sample_count)
 
 
 def _append_region(ranges: list[PositionRange], region: Region) -> None:

@@ -7,7 +7,7 @@ from aegis_replication.errors import CorruptPlacement
 from aegis_replication.hash.anchor import AnchorHash
 from aegis_replication.hash.base import PlacementBase
 from aegis_replication.hash.bounded_load import BoundedLoad
-from aegis_replication.hash.codec import decode
+from aegis_replication.hash.codec import ENVELOPE
 from aegis_replication.hash.functions import HashFunction
 from aegis_replication.hash.jump import JumpHash
 from aegis_replication.hash.ketama import KetamaRing
@@ -36,7 +36,7 @@ def placement_from_bytes(encoded: bytes, *, hash_functions: Iterable[HashFunctio
 
     Raises CorruptPlacement, IncompatibleVersion, UnknownHashFunction.
     """
-    payload = decode(encoded)
+    payload = ENVELOPE.open(encoded)
     if (kind := ALGORITHMS.get(payload.algorithm)) is None:
         raise CorruptPlacement(f"algorithm {payload.algorithm!r} is not one of {', '.join(ALGORITHMS)}")
     return kind._from_payload(payload, hash_functions)

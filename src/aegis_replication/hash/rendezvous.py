@@ -4,6 +4,8 @@ from collections.abc import Iterator
 from heapq import nlargest
 from math import frexp
 
+import msgspec
+
 from aegis_replication.hash.base import PlacementBase, Snapshot
 from aegis_replication.hash.functions import DEFAULT_HASH_FUNCTION, HashFunction, mix
 from aegis_replication.hash.model import Nodes
@@ -12,16 +14,13 @@ _EXPLAINED_SCORES_MAX = 3
 _LN_2 = 0.6931471805599453
 
 
-class Bidders:
+class Bidders(msgspec.Struct, frozen=True):
     """The node ids, with the seeds and weights that determine their scores."""
 
-    __slots__ = ("ids", "seeds", "weights")
-
-    def __init__(self, ids: list[str], seeds: list[int], weights: list[float] | None) -> None:
-        # Parallel lists sorted by id, so the smaller id wins a tie.
-        self.ids, self.seeds = ids, seeds
-        # None if all weights are equal, in which case the score is the hash itself.
-        self.weights = weights
+    # Parallel lists sorted by id, so the smaller id wins a tie.
+    ids: list[str]
+    seeds: list[int]
+    weights: list[float] | None  # None if all weights are equal, in which case the score is the hash itself
 
 
 class RendezvousHash(PlacementBase[Bidders]):

@@ -9,13 +9,12 @@ import msgspec
 
 from aegis_replication.errors import InvalidWeight
 from aegis_replication.hash.arrays import BATCH_CHUNK, BATCH_MIN, RingArrays, load_numpy, positions_array
-from aegis_replication.hash.base import PlacementBase, Snapshot
+from aegis_replication.hash.base import PlacementBase, Snapshot, distinct_owners
 from aegis_replication.hash.checks import checked_count
 from aegis_replication.hash.functions import (
     DEFAULT_HASH_FUNCTION,
     HashFunction,
     Key,
-    join_keys,
     key_bytes,
     listed_keys,
     map_keys,
@@ -61,7 +60,7 @@ class RingView:
         self.node_count = len(set(owners))
         slot_bits = min(_SLOT_BITS_MAX, position_bits, (len(points) * _SLOTS_PER_POINT).bit_length())
         self.shift = position_bits - slot_bits
-        # table[position >> shift] is the owner of the whole slot, or _MIXED.
+        # table[position >> shift] is the owner of the whole slot, or _SEVERAL_OWNERS.
         if before is None or before.shift != self.shift:
             self.table: list[str] = _slot_table(points, owners, self.shift, 1 << slot_bits)
         else:
@@ -83,25 +82,8 @@ class RingView:
             arrays = self._arrays = RingArrays(self.points, self.owners, self.table, self.shift)
         nodes: list[str] = []
         for start in range(0, len(keys), BATCH_CHUNK):
-            nodes += arrays.locate(positions_array(join_keys(keys[start : start + BATCH_CHUNK], digest_bytes)))
+            nodes += arrays.locate(positions_array(map_keys(keys[start : start + BATCH_CHUNK], digest_bytes)))
         return nodes
-
-    def walk(self, position: int) -> Iterator[str]:
-        """Yield the distinct owners clockwise from `position`."""
-        first = bisect_left(self.points, position)
-        seen: set[str] = set()
-        for part in (range(first, len(self.owners)), range(first)):
-            for index in part:
-                owner = self.owners[index]
-                if owner not in seen:
-                    yield owner
-                    seen.add(owner)
-                    if len(seen) == self.node_count:
-                        return
-
-    def table_bytes(self) -> int:
-        """Return the approximate memory use of the tables."""
-        return getsizeof(self.points) + getsizeof(self.owners) + getsizeof(self.table) + 32 * len(self.points)
 
 
 class PointRing(PlacementBase[RingView]):
@@ -151,7 +133,7 @@ class PointRing(PlacementBase[RingView]):
         return view.table[position >> view.shift] or view.locate(position)
 
     def _failover_order(self, view: RingView, position: int) -> Iterator[str]:
-        return view.walk(position)
+        return distinct_owners(view.owners, bisect_left(view.points, position), view.node_count)
 
     def _owner_boundaries(self, view: RingView) -> list[int]:
         return view.points
@@ -164,7 +146,7 @@ class PointRing(PlacementBase[RingView]):
         yield f"{where} {view.points[index]} of {view.owners[index]} ({index + 1} of {len(view.points)} points)"
 
     def _table_bytes(self, view: RingView) -> int:
-        return view.table_bytes()
+        return getsizeof(view.points) + getsizeof(view.owners) + getsizeof(view.table) + 32 * len(view.points)
 
 
 class HashRing(PointRing):
@@ -247,7 +229,7 @@ def point_positions(node: Node, vnodes: int, digest: Callable[[bytes], int]) -> 
 
 
 def _slot_table(points: list[int], owners: list[str], shift: int, slot_count: int) -> list[str]:
-    """Return the sole owner of each slot, or _MIXED for a slot with several."""
+    """Return the sole owner of each slot, or _SEVERAL_OWNERS for a slot with several."""
     table: list[str] = []
     for index, point in enumerate(points):
         slot = point >> shift
@@ -275,7 +257,7 @@ def _update_slots(table: list[str], points: list[int], owners: list[str], shift:
 
 
 def _only_owner(points: list[int], owners: list[str], first: int, slot_after: int) -> str:
-    """Return the sole owner of the slot whose first point has index `first`, or _MIXED."""
+    """Return the sole owner of the slot whose first point has index `first`, or _SEVERAL_OWNERS."""
     owner = owners[first]
     for index in range(first + 1, len(points)):
         if owners[index] != owner:

@@ -1,6 +1,7 @@
 """Replica selection across failure domains, such as zones and hosts."""
 
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import islice
 
 from aegis_replication.errors import SpreadNotMet
 from aegis_replication.hash.checks import checked_count
@@ -20,20 +21,11 @@ def choose(
     n = checked_count("n", n, 1, REPLICAS_MAX)
     if isinstance(spread, str):
         spread = (spread,)
-    chosen = _spread_by_labels(candidates, nodes, n, spread) if spread else _first_n(candidates, n)
+    chosen = _spread_by_labels(candidates, nodes, n, spread) if spread else list(islice(candidates, n))
     unmet = tuple(_unmet_constraints(chosen, nodes, n, spread))
     if unmet and strict:
         raise SpreadNotMet(unmet)
     return Replicas(chosen, unmet)
-
-
-def _first_n(candidates: Iterator[str], n: int) -> list[str]:
-    chosen = []
-    for candidate in candidates:
-        chosen.append(candidate)
-        if len(chosen) == n:
-            break
-    return chosen
 
 
 def _spread_by_labels(candidates: Iterator[str], nodes: Mapping[str, Node], n: int, spread: Sequence[str]) -> list[str]:

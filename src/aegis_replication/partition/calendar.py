@@ -11,8 +11,8 @@ from aegis_replication.errors import InvalidBoundary, InvalidCount, UnorderableK
 from aegis_replication.hash.functions import HashFunction
 from aegis_replication.partition.encoding import KeyValue, encode, encode_microseconds, microseconds, time_of
 from aegis_replication.partition.key import PartitionKey, as_key
-from aegis_replication.partition.ranges import PartitionRange
-from aegis_replication.partition.strategy import AnyKey, Strategy
+from aegis_replication.partition.ranges import PartitionRange, ranges_cut_at
+from aegis_replication.partition.strategy import AnyKey, Strategy, with_prefix
 
 _SECOND_US = 1_000_000
 _HOUR_US = 3_600 * _SECOND_US
@@ -90,9 +90,7 @@ class TimeStrategy(Strategy):
                 f"the period from {first.isoformat()} to {last.isoformat()} has {high - low + 1:,} buckets: it must "
                 f"have 1 to {BUCKETS_MAX:,}"
             )
-        cuts = [encode_microseconds(self._bucket_start_of(number)) for number in range(low, high + 2)]
-        ends: list[bytes | None] = [*cuts, None]
-        return tuple(PartitionRange(start, end) for start, end in zip([b"", *cuts], ends))
+        return ranges_cut_at([encode_microseconds(self._bucket_start_of(number)) for number in range(low, high + 2)])
 
     def partition_for_key(self, key: AnyKey) -> int:
         """Return the key's bucket number, since the number of ranges isn't fixed. Raises UnorderableKey."""
@@ -130,9 +128,7 @@ class TimeStrategy(Strategy):
         return [PartitionRange(start, bucket if cut.end <= least_key else bucket + cut.end)]
 
     def _ranges_for_prefix_scan(self, values: tuple[KeyValue, ...], cut: PartitionRange) -> list[PartitionRange]:
-        assert cut.end is not None, "composite keys have a last possible prefix"
-        bucket = self._prefix(PartitionKey(values))
-        return [PartitionRange(bucket + cut.start, bucket + cut.end)]
+        return [with_prefix(self._prefix(PartitionKey(values)), cut)]
 
 
 def _time_us(key: PartitionKey) -> int:

@@ -22,14 +22,4 @@ class Payload(msgspec.Struct, frozen=True, array_like=True):
     cuts: list[bytes] | None
 
 
-_envelope = Envelope(MAGIC, VERSION, "partitioning", Payload, CorruptPartitioning)
-
-
-def encode(payload: Payload) -> bytes:
-    """Encode a payload in the partitioning envelope."""
-    return _envelope.seal(payload)
-
-
-def decode(encoded: bytes) -> Payload:
-    """Decode a payload. Raises CorruptPartitioning, or IncompatibleVersion for another format version."""
-    return _envelope.open(encoded)
+ENVELOPE = Envelope(MAGIC, VERSION, "partitioning", Payload, CorruptPartitioning)

@@ -8,10 +8,10 @@ from aegis_replication._base.arguments import several
 from aegis_replication.errors import CorruptPartitioning, InvalidBoundary
 from aegis_replication.hash.checks import checked_count
 from aegis_replication.hash.functions import HashFunction
-from aegis_replication.partition.codec import decode, encode
+from aegis_replication.partition.codec import ENVELOPE
 from aegis_replication.partition.encoding import KeyValue
 from aegis_replication.partition.key import PartitionKey
-from aegis_replication.partition.ranges import PIECES_MAX, PartitionRange, checked_ranges
+from aegis_replication.partition.ranges import PIECES_MAX, PartitionRange, checked_ranges, ranges_cut_at
 from aegis_replication.partition.registry import strategy_of
 from aegis_replication.partition.strategy import AnyKey, Strategy
 
@@ -109,7 +109,7 @@ class PartitionMap:
 
     def to_bytes(self) -> bytes:
         """Return a versioned encoding of the strategy and ranges, identical for equal maps on every host."""
-        return encode(self.strategy.payload(self._range_starts[1:]))
+        return ENVELOPE.seal(self.strategy.payload(self._range_starts[1:]))
 
     @classmethod
     def from_bytes(cls, encoded: bytes, *, hash_functions: Iterable[HashFunction] = ()) -> Self:
@@ -117,13 +117,12 @@ class PartitionMap:
 
         Raises CorruptPartitioning, IncompatibleVersion, UnknownHashFunction.
         """
-        payload = decode(encoded)
+        payload = ENVELOPE.open(encoded)
         strategy = strategy_of(payload, hash_functions)
         if payload.cuts is None:
             raise CorruptPartitioning("these bytes hold a strategy without ranges: open them with strategy_from_bytes")
         try:
-            starts = [b"", *payload.cuts]
-            return cls(strategy, [PartitionRange(*each) for each in zip(starts, [*payload.cuts, None])])
+            return cls(strategy, ranges_cut_at(payload.cuts))
         except InvalidBoundary as error:
             raise CorruptPartitioning(f"these bytes don't describe ranges: {error}") from error
 

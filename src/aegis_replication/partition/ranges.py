@@ -98,6 +98,11 @@ class PartitionRange(msgspec.Struct, frozen=True, gc=False, order=False):
         return f"[{_shown(self.start)}, {_shown(self.end)})"
 
 
+def ranges_cut_at(cuts: Sequence[bytes], start: bytes = b"", end: bytes | None = None) -> tuple[PartitionRange, ...]:
+    """Return the ranges into which ascending `cuts` divide [start, end)."""
+    return tuple(map(PartitionRange, [start, *cuts], [*cuts, end]))
+
+
 def even_ranges(count: int) -> tuple[PartitionRange, ...]:
     """Divide the token space into `count` ranges with equal shares of hashed keys."""
     return PartitionRange.full().split(count)

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from aegis_replication.errors import CorruptPartitioning, UnknownHashFunction
 from aegis_replication.hash.functions import HashFunction
 from aegis_replication.partition.calendar import TimeStrategy
-from aegis_replication.partition.codec import Payload, decode, encode
+from aegis_replication.partition.codec import ENVELOPE, Payload
 from aegis_replication.partition.slots import SlotStrategy
 from aegis_replication.partition.strategies import (
     CompositeStrategy,
@@ -35,7 +35,7 @@ def strategy_from_bytes(encoded: bytes, *, hash_functions: Iterable[HashFunction
 
     Raises CorruptPartitioning, IncompatibleVersion, UnknownHashFunction.
     """
-    return strategy_of(decode(encoded), hash_functions)
+    return strategy_of(ENVELOPE.open(encoded), hash_functions)
 
 
 def strategy_of(payload: Payload, hash_functions: Iterable[HashFunction]) -> Strategy:
@@ -48,6 +48,6 @@ def strategy_of(payload: Payload, hash_functions: Iterable[HashFunction]) -> Str
         raise
     except (TypeError, ValueError, KeyError, OverflowError) as error:
         raise CorruptPartitioning(f"these bytes don't describe a {kind.NAME} strategy: {error}") from error
-    if encode(strategy.payload(payload.cuts)) != encode(payload):
+    if ENVELOPE.seal(strategy.payload(payload.cuts)) != ENVELOPE.seal(payload):
         raise CorruptPartitioning(f"these bytes are not the canonical encoding of a {kind.NAME} strategy")
     return strategy

@@ -1,16 +1,15 @@
 """Partitioning compatible with Redis Cluster: 16,384 CRC16 hash slots, and hash tags that colocate keys."""
 
 from binascii import crc_hqx
-from collections.abc import Iterable, Sequence
-from typing import Any, ClassVar, Self
+from collections.abc import Sequence
+from typing import Any, ClassVar
 
 from aegis_replication.errors import InvalidBoundary, UnorderableKey
 from aegis_replication.hash.checks import checked_count
-from aegis_replication.hash.functions import HashFunction
 from aegis_replication.partition.encoding import KeyValue
 from aegis_replication.partition.key import PartitionKey
-from aegis_replication.partition.ranges import PartitionRange
-from aegis_replication.partition.strategy import Strategy
+from aegis_replication.partition.ranges import PartitionRange, ranges_cut_at
+from aegis_replication.partition.strategy import Strategy, with_prefix
 
 SLOT_COUNT = 16_384
 _SLOT_BYTES = 2
@@ -40,8 +39,7 @@ class SlotStrategy(Strategy):
     def __init__(self, column: str | Sequence[str] = "key", partitions: int = 16) -> None:
         partitions = checked_count("partitions", partitions, 1, SLOT_COUNT)
         cuts = [_slot_token(index * SLOT_COUNT // partitions) for index in range(1, partitions)]
-        ends: list[bytes | None] = [*cuts, None]
-        super().__init__(column, [PartitionRange(start, end) for start, end in zip([b"", *cuts], ends)])
+        super().__init__(column, ranges_cut_at(cuts))
 
     def slot_range(self, slot: int) -> PartitionRange:
         """Return the token range of a slot. Raises InvalidCount."""
@@ -68,22 +66,16 @@ class SlotStrategy(Strategy):
         if count > len(slots):
             raise InvalidBoundary(f"can't divide {len(slots)} slots into {count} ranges: a slot can't be split")
         cuts = [_slot_token(slots.start + len(slots) * index // count) for index in range(1, count)]
-        return tuple(PartitionRange(start, end) for start, end in zip([part.start, *cuts], [*cuts, part.end]))
+        return ranges_cut_at(cuts, part.start, part.end)
 
     def _settings(self) -> dict[str, Any]:
         return {"partitions": self.partition_count}
-
-    @classmethod
-    def _from_settings(cls, columns: list[str], settings: dict[str, Any], known: Iterable[HashFunction]) -> Self:
-        return cls(columns, **settings)
 
     def _prefix(self, key: PartitionKey) -> bytes:
         return _slot_token(slot_of(_checked_text_key(key.first)))
 
     def _ranges_for_prefix_scan(self, values: tuple[KeyValue, ...], cut: PartitionRange) -> list[PartitionRange]:
-        assert cut.end is not None, "composite keys have a last possible prefix"
-        slot = _slot_token(slot_of(_checked_text_key(values[0])))
-        return [PartitionRange(slot + cut.start, slot + cut.end)]
+        return [with_prefix(_slot_token(slot_of(_checked_text_key(values[0]))), cut)]
 
 
 def _slot_token(slot: int) -> bytes:

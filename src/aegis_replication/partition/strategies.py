@@ -11,7 +11,7 @@ from aegis_replication.hash.functions import DEFAULT_HASH_FUNCTION, HashFunction
 from aegis_replication.hash.functions import hash_function as named_hash_function
 from aegis_replication.partition.encoding import KeyValue, decode, encode
 from aegis_replication.partition.key import PartitionKey, as_key
-from aegis_replication.partition.ranges import PartitionRange, even_ranges
+from aegis_replication.partition.ranges import PartitionRange, even_ranges, ranges_cut_at
 from aegis_replication.partition.strategy import AnyKey, Strategy, as_bound, with_prefix
 
 PARTITIONS_DEFAULT = 16
@@ -73,8 +73,7 @@ class RangeStrategy(Strategy):
                 )
             if not left < right:
                 raise InvalidBoundary(f"bound {index} {left.value!r} is not below bound {index + 1} {right.value!r}")
-        tokens = [key.encoded for key in keys]
-        super().__init__(column, [PartitionRange(s, e) for s, e in zip([b"", *tokens], [*tokens, None])])
+        super().__init__(column, ranges_cut_at([key.encoded for key in keys]))
 
     def _prefix(self, key: PartitionKey) -> bytes:
         return b""
@@ -133,8 +132,7 @@ class ListStrategy(Strategy):
                     raise InvalidBoundary(f"value {value!r} is listed for both {self.names[first]!r} and {name!r}")
         starts = [ordinal.to_bytes(_ORDINAL_BYTES, "big") for ordinal in range(len(lists))]
         starts += [] if default is None else [_DEFAULT_ORDINAL]
-        ends: list[bytes | None] = [*starts[1:], None]
-        super().__init__(column, [PartitionRange(s, e) for s, e in zip([b"", *starts[1:]], ends)])
+        super().__init__(column, ranges_cut_at(starts[1:]))
 
     def partition_name(self, key: AnyKey) -> str:
         """Return the name of the key's partition. Raises NoPartition."""

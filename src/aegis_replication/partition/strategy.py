@@ -6,7 +6,7 @@ from typing import Any, ClassVar, Self
 
 from aegis_replication.errors import NoPartition, NotSupported, UnorderableKey
 from aegis_replication.hash.functions import HashFunction
-from aegis_replication.partition.codec import Payload, encode
+from aegis_replication.partition.codec import ENVELOPE, Payload
 from aegis_replication.partition.encoding import KeyValue, after_composite_prefix, after_prefix, encode_all
 from aegis_replication.partition.key import KeyExtractor, PartitionKey, as_key
 from aegis_replication.partition.ranges import PartitionRange
@@ -57,7 +57,7 @@ class Strategy:
     @classmethod
     def _from_settings(cls, columns: list[str], settings: dict[str, Any], known: Iterable[HashFunction]) -> Self:
         """Recreate a strategy from its settings, which the constructor validates."""
-        raise NotImplementedError
+        return cls(columns, **settings)
 
     # --- public interface --------------------------------------------------------------------------------------------
 
@@ -144,7 +144,7 @@ class Strategy:
 
     def to_bytes(self) -> bytes:
         """Return a versioned encoding for `strategy_from_bytes`, identical for equal strategies on every host."""
-        return encode(self.payload())
+        return ENVELOPE.seal(self.payload())
 
     def __eq__(self, other: object) -> bool:
         """Return whether both produce the same tokens and have the same initial ranges."""
