@@ -56,7 +56,7 @@ from aegis_replication.storage.snapshot_arrival import Arrival
 from aegis_replication.storage.snapshot_reader import SnapshotReader
 from aegis_replication.transport.grpc.messages import decode_field, encode_field
 from aegis_replication.transport.packets import MALFORMED, PacketBuffer
-from aegis_replication.transport.tls import node_mismatch, read_certified
+from aegis_replication.transport.tls import node_mismatch, parse_subject
 from tests.fuzz.fuzz_inputs import encode, samples_of
 from tests.fuzz.fuzz_objects import OBJECT_CALLS, call_object, record_samples, take_export, take_records
 
@@ -137,7 +137,7 @@ def _refusal(data: bytes) -> None:
 
 def _subject(data: bytes) -> None:
     """Read a certificate's subject from lines of key=value."""
-    certified = read_certified([[line.partition("=")[::2]] for line in _text(data).split("/")])
+    certified, _ = parse_subject([[line.partition("=")[::2]] for line in _text(data).split("/")])
     assert certified is None or (certified.name.isascii() and certified.name.isprintable())
     assert bool(node_mismatch(certified, "n1")) == (certified != ("n1", "node"))
 

@@ -1,14 +1,15 @@
-"""A connection that a client has made to this node: after the handshake requests come in and replies go out."""
+"""The connections that clients have made to this node: after the handshake requests come in and replies go out."""
 
 import asyncio
 import logging
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import cache
-from typing import Final, Protocol
+from typing import Final
 
 import msgspec
 
+from aegis_replication._base.descriptors import descriptors_max
 from aegis_replication._core.protocol.wire import (
     LENGTH,
     LIMIT_EXCEEDED,
@@ -27,10 +28,19 @@ from aegis_replication._core.protocol.wire import (
     split_packets,
 )
 from aegis_replication.errors import LimitExceeded, ProtocolError
-from aegis_replication.transport.handshake import Refusal, anonymous, client_mismatch, encode_refusal, take_hello
+from aegis_replication.transport.base import ClientHandler
+from aegis_replication.transport.handshake import (
+    Refusal,
+    anonymous,
+    client_mismatch,
+    encode_refusal,
+    fit_hello,
+    take_hello,
+)
 from aegis_replication.transport.keepalive import WatchedProtocol
 from aegis_replication.transport.kinds import ONLY_GRPC, SpeaksHttp2, TransportKind, http2_refusal, is_grpc
 from aegis_replication.transport.large_requests import LARGE_BYTES, ClientShare, LargeRequests
+from aegis_replication.transport.listening import Port
 from aegis_replication.transport.packets import MALFORMED
 from aegis_replication.transport.reporting import Reporter, quoted
 from aegis_replication.transport.sockets import as_transport, remote_address, tune_socket
@@ -39,6 +49,10 @@ from aegis_replication.transport.tls_layer import certified_of, is_encrypted, su
 
 DEAD_SECONDS: Final = 30.0  # without a sign of the client's machine, after which the system ends the connection
 SMALL_REQUEST_BYTES: Final = 256 * 1024  # at most, of requests that hold no values
+DESCRIPTORS_KEPT: Final = 128  # open files that are left for peers, the log and snapshots
+# Strangers can hold so many more: clients that wait for their refusal, callers of the port for peers, and of HTTP.
+DESCRIPTORS_OF_STRANGERS: Final = 64 + 64 + 80
+SURPLUS_MAX: Final = 64  # callers above the limits that are told so at a time; the others are closed silently
 
 _HEAD_BYTES: Final = REQUEST_START.size
 _REQUEST_LENGTH_MIN: Final = _HEAD_BYTES - LENGTH.size  # length of a request without a body
@@ -64,40 +78,103 @@ class PortLimits(msgspec.Struct, frozen=True):
     idle: int = 600  # nothing asked, nothing to answer; our own clients ping long before
 
 
-class AcceptingPort(Protocol):
-    """The interface of the accepting port, as used by a connection."""
+class AcceptingPort:
+    """The base class of the port for clients: it counts connections and keeps their number within limits."""
 
-    own: Hello
-    peer_address: str  # for a peer that comes here by mistake
-    limits: PortLimits
-    on_read: Callable[[int, Sequence[Request]], None]
-    counts: Counter[str]
-    report: Reporter
-    large: LargeRequests
-    kind: TransportKind
-    credentials: Credentials | None
+    kind: TransportKind = "tcp"  # of the clients that are served
+    descriptors_each = 1  # that a connection takes
+
+    def __init__(self, own: Hello, peer_address: str, limits: PortLimits, credentials: Credentials | None) -> None:
+        self.own = fit_hello(msgspec.structs.replace(own, role="client", commands=b""))
+        self.limits = limits
+        self.peer_address = peer_address  # for a peer that comes here by mistake
+        self.counts: Counter[str] = Counter()
+        self.handler: ClientHandler
+        self.on_read: Callable[[int, Sequence[Request]], None]
+        self.report: Reporter
+        self.connections: dict[int, AcceptedClient] = {}  # by number, after their handshake
+        self.open_connections: set[AcceptedClient] = set()  # also those that shake hands still, or are turned away
+        self.surplus_now = 0  # how many of these are above a limit, and wait to be told so
+        self.large = LargeRequests(limits.large_request_bytes)
+        self._connections_per_address: Counter[str] = Counter()
+        self._all_closed = asyncio.Event()
+        self._all_closed.set()
+        self.credentials = credentials
+        self._port: Port | None = None  # while it accepts connections
+        self._next_connection_number = 1
 
     @property
     def is_open(self) -> bool:
         """Whether the port accepts connections."""
+        return self._port is not None
 
     def on_connected(self, connection: "AcceptedClient") -> str:
         """Count a connection. Returns why it is one too many; "" when it isn't."""
+        surplus = self._over_limit_reason(connection.remote)
+        self.open_connections.add(connection)
+        self._all_closed.clear()
+        if not surplus:
+            self._connections_per_address[connection.remote] += 1
+            return ""
+        self.surplus_now += 1
+        self.counts["surplus"] += 1
+        self.report.log_if_changed("surplus", f"rejected {connection.remote}: {surplus}")
+        if self.surplus_now > SURPLUS_MAX:
+            connection.close()
+        return surplus
+
+    def _over_limit_reason(self, address: str) -> str:
+        """Return why one more connection from `address` is too many; "" when it isn't."""
+        free = descriptors_max() - DESCRIPTORS_KEPT
+        fitting = max(free // 2, free - DESCRIPTORS_OF_STRANGERS) // self.descriptors_each
+        connections_max = min(self.limits.connections, max(16, fitting))
+        if len(self.open_connections) - self.surplus_now >= connections_max:
+            return (
+                f"{self.own.node} has reached its limit of {connections_max} connections: use another node, or try "
+                "again later"
+            )
+        if self._connections_per_address[address] >= self.limits.connections_per_address:
+            return (
+                f"{self.own.node} has reached its limit of {self.limits.connections_per_address} connections from "
+                "your address: share connections"
+            )
+        return ""
 
     def take_http2(self, transport: asyncio.Transport, first: bytes) -> bool:
-        """Take over an HTTP/2 connection that began with `first`. Returns False if the port serves no gRPC."""
+        """Return False: this port serves no gRPC."""
+        return False
 
     def on_stranger(self, text: str) -> None:
         """Count and log a caller that is refused for its transport, its TLS or its certificate."""
+        self.counts["refused"] += 1
+        self.report.log_if_changed("stranger", text)
 
     def on_accepted(self, connection: "AcceptedClient") -> int:
         """Return the number of a connection whose handshake is complete."""
+        number = self._next_connection_number
+        self._next_connection_number += 1
+        self.connections[number] = connection
+        self.counts["accepted"] += 1
+        return number
 
     def on_closing(self, number: int) -> None:
         """Send no more replies to a connection."""
+        del self.connections[number]
+        self.handler.on_client_gone(number)
 
     def on_ended(self, connection: "AcceptedClient") -> None:
         """Forget a connection."""
+        if connection not in self.open_connections:
+            return  # it came when the port had closed
+        self.open_connections.discard(connection)
+        if not self.open_connections:
+            self._all_closed.set()
+        if connection.surplus:
+            self.surplus_now -= 1
+            return
+        self._connections_per_address[connection.remote] -= 1
+        if not self._connections_per_address[connection.remote]:
+            del self._connections_per_address[connection.remote]
 
 
 @cache

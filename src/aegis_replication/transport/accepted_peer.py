@@ -1,8 +1,9 @@
-"""A connection that a peer has dialed to this node: after the handshake its packets come in."""
+"""The connections that peers have dialed to this node: after the handshake their packets come in."""
 
 import asyncio
+import logging
 from collections import Counter
-from typing import Final, Protocol
+from typing import Final
 
 from aegis_replication._base.ids import NodeId
 from aegis_replication._core.protocol.wire import (
@@ -15,69 +16,137 @@ from aegis_replication._core.protocol.wire import (
     NODE_MESSAGE,
     PIECE,
     PIECE_BYTES,
+    REFUSED_AS_SECOND,
     REFUSED_FOR_GOOD,
+    SECOND_PROCESS,
     Hello,
     encode_hello,
 )
 from aegis_replication.errors import ProtocolError
 from aegis_replication.transport.base import PeerHandler, PeerReadHandler
 from aegis_replication.transport.dialed_peer import CONNECT_SECONDS
-from aegis_replication.transport.handshake import HANDSHAKE_SECONDS, Refusal, anonymous, encode_refusal
+from aegis_replication.transport.handshake import (
+    HANDSHAKE_SECONDS,
+    Refusal,
+    anonymous,
+    encode_refusal,
+    fit_hello,
+    peer_mismatch,
+)
 from aegis_replication.transport.keepalive import ALIVE_PACKET, PEER_CHECK_SECONDS, PEER_SILENCE_MAX, WatchedProtocol
 from aegis_replication.transport.kinds import SpeaksHttp2, http2_refusal, is_grpc
+from aegis_replication.transport.listening import Port
 from aegis_replication.transport.packets import MALFORMED, PacketBuffer
-from aegis_replication.transport.sockets import as_transport, remote_address, tune_socket
+from aegis_replication.transport.reporting import Reporter, quoted
+from aegis_replication.transport.sockets import as_transport, first_of_busiest, remote_address, tune_socket
 from aegis_replication.transport.tls import Certified, Credentials
 from aegis_replication.transport.tls_layer import certified_of, is_encrypted
 
+UNIDENTIFIED_MAX: Final = 64  # connections that haven't shaken hands yet
 SMALL_PACKET_BYTES: Final = 4096  # at most, of packets that hold no entry, report or part of a snapshot
 ANSWER_BYTES_MAX: Final = 64 * 1024  # answers to keepalives that wait for a peer that doesn't read them
 
 _LARGE_KINDS: Final = frozenset((APPEND, INSTALL_SNAPSHOT, ENTRY_FOUND, NODE_MESSAGE, GOSSIP))  # may come in pieces
 
 
-class AcceptingPort(Protocol):
-    """The interface of the accepting port, as used by a connection."""
+class AcceptingPort:
+    """The accepting half of a node's peer transport: it judges the callers, and keeps one connection of each peer."""
 
-    own: Hello
-    handler: PeerHandler
-    reader: PeerReadHandler | None
-    counts: Counter[str]
-    credentials: Credentials | None
+    def __init__(self, own: Hello, credentials: Credentials | None) -> None:
+        self.own = fit_hello(own)
+        self.counts: Counter[str] = Counter()
+        self.handler: PeerHandler
+        self.reader: PeerReadHandler | None = None  # the handler, if it takes whole reads
+        self.report: Reporter
+        self.accepted: dict[NodeId, AcceptedPeer] = {}  # the newest connection that each peer has dialed
+        self.unidentified: dict[AcceptedPeer, None] = {}  # connections without a handshake yet, the oldest first
+        self.closing: set[AcceptedPeer] = set()  # connections that were refused or replaced, and send their last bytes
+        self._all_closed = asyncio.Event()
+        self.credentials = credentials
+        self._port: Port | None = None  # while it accepts connections
+        self._peers: dict[NodeId, str] = {}
 
     @property
     def is_open(self) -> bool:
         """Whether the port accepts connections."""
+        return self._port is not None
 
     def on_connected(self, connection: "AcceptedPeer") -> None:
-        """Wait for the caller's handshake."""
+        """Wait for the handshake of a new connection. If too many handshakes are pending, close one connection.
+
+        The oldest connection from the address with the most connections is closed, so a flood from one address doesn't
+        lock out a peer.
+        """
+        self.unidentified[connection] = None
+        if len(self.unidentified) > UNIDENTIFIED_MAX:
+            oldest = first_of_busiest(self.unidentified, lambda each: each.remote)
+            self.on_late(oldest, f"more than {UNIDENTIFIED_MAX} connections without a handshake")
 
     def find_refusal(self, hello: Hello) -> Refusal | None:
         """Return why the caller is refused; None if it is accepted."""
+        if reason := peer_mismatch(self.own, hello):
+            return Refusal(REFUSED_FOR_GOOD, reason)
+        if (other := self.accepted.get(hello.node)) is not None and other.is_duplicate_of_live_peer(hello):
+            where = other.hello.peer_address or other.remote
+            return Refusal(REFUSED_AS_SECOND, f"another process runs as {hello.node}, at {where}{SECOND_PROCESS}")
+        if reason := self.handler.judge_peer(hello):
+            return Refusal(REFUSED_FOR_GOOD, reason)
+        return None
 
     def on_refused(self, connection: "AcceptedPeer", hello: Hello, reason: str) -> None:
-        """Count a caller that is refused."""
+        """Count a caller that is refused, and log why."""
+        self.counts["refused"] += 1
+        subject = f"refused {hello.node}" if hello.node in self._peers else "refused"
+        self.report.log_if_changed(subject, f"refused {quoted(hello.node)} from {connection.remote}: {reason}")
 
     def take_http2(self, transport: asyncio.Transport, first: bytes) -> bool:
-        """Take over an HTTP/2 connection that began with `first`. Returns False if the port serves no gRPC."""
+        """Return False: this port serves no gRPC."""
+        return False
 
     def on_stranger(self, text: str) -> None:
         """Count and log a caller that is refused for its TLS or its certificate."""
+        self.counts["refused"] += 1
+        self.report.log_if_changed("stranger", text)
 
     def on_accepted(self, connection: "AcceptedPeer", hello: Hello) -> None:
-        """Adopt this connection as the peer's only one."""
+        """Make this the peer's only incoming connection."""
+        self.unidentified.pop(connection, None)
+        old = self.accepted.get(hello.node)
+        if old is not None:
+            self.counts["replaced"] += 1
+            old.close()
+        self.accepted[hello.node] = connection
+        self.handler.on_peer_called(hello)
 
     def on_closing(self, connection: "AcceptedPeer") -> None:
         """Take nothing more from this connection. Its last bytes are on their way."""
+        self._forget_connection(connection)
+        self.closing.add(connection)
 
     def on_late(self, connection: "AcceptedPeer", text: str) -> None:
         """End a connection whose deadline has passed."""
+        self.counts["late"] += 1
+        self.report.log_rate_limited("late", f"closed {connection.remote}: {text}", logging.INFO)
+        connection.abort()
 
     def on_malformed(self, connection: "AcceptedPeer", error: Exception) -> None:
         """End a connection that sent malformed data."""
+        self.counts["garbage"] += 1
+        self.report.log_rate_limited("garbage", f"closed {connection.remote}: {error}")
+        connection.abort()
 
     def on_ended(self, connection: "AcceptedPeer") -> None:
         """Forget a connection."""
+        self._forget_connection(connection)
+        self.closing.discard(connection)
+        if not self.closing:
+            self._all_closed.set()
+
+    def _forget_connection(self, connection: "AcceptedPeer") -> None:
+        """Stop tracking a connection."""
+        self.unidentified.pop(connection, None)
+        if self.accepted.get(connection.peer) is connection:
+            del self.accepted[connection.peer]
 
 
 class AcceptedPeer(WatchedProtocol):

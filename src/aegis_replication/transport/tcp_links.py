@@ -251,22 +251,18 @@ class PeerLink:
         """Dial the peer whenever there is no connection, with growing pauses."""
         while True:
             self._retry_now_event.clear()
-            if await self._connect_once() >= BACKOFF_MAX_SECONDS:  # keep backing off if connections are short-lived
+            address = self.where.now
+            seconds = await self._connect(address)
+            if not seconds:
+                self.where.on_dial_failed(address)
+            elif seconds >= BACKOFF_MAX_SECONDS:  # keep backing off if connections are short-lived
                 self._backoff.reset()
             await wait_for_event(self._retry_now_event, self._backoff.next_seconds())
             if self._retry_now_event.is_set():
                 self._backoff.reset()
 
-    async def _connect_once(self) -> float:
-        """Dial, shake hands and wait for the connection's end. Returns for how many seconds packets could be sent."""
-        address = self.where.now
-        seconds = await self._connect(address)
-        if not seconds:
-            self.where.on_dial_failed(address)
-        return seconds
-
     async def _connect(self, address: str) -> float:
-        """Connect to `address`, as `_connect_once` does."""
+        """Dial, shake hands and wait for the connection's end. Returns for how many seconds packets could be sent."""
         loop = asyncio.get_running_loop()
 
         async def connect(host: str, _port: int) -> DialedPeer:

@@ -1,40 +1,29 @@
 """The port for peers, and the links to them: a node's packets to and from the other nodes over TCP."""
 
 import asyncio
-import logging
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from functools import partial
 from random import Random
-from typing import Final
 
 import msgspec
 
 from aegis_replication._base.histogram import Histogram
 from aegis_replication._base.ids import NodeId
 from aegis_replication._core.consensus.peer_info import PeerInfo
-from aegis_replication._core.protocol.wire import (
-    REFUSED_AS_SECOND,
-    REFUSED_FOR_GOOD,
-    SECOND_PROCESS,
-    Hello,
-    with_peer_info,
-)
+from aegis_replication._core.protocol.wire import Hello, with_peer_info
 from aegis_replication.errors import ConfigError
-from aegis_replication.transport.accepted_peer import AcceptedPeer
+from aegis_replication.transport.accepted_peer import AcceptedPeer, AcceptingPort
 from aegis_replication.transport.addresses import parse_address
 from aegis_replication.transport.base import PeerHandler, PeerReadHandler
-from aegis_replication.transport.handshake import Refusal, fit_hello, peer_mismatch
+from aegis_replication.transport.handshake import fit_hello
 from aegis_replication.transport.keepalive import PEER_CHECK_SECONDS
 from aegis_replication.transport.kinds import TransportKind
 from aegis_replication.transport.listening import Port, listen
-from aegis_replication.transport.reporting import Reporter, quoted
-from aegis_replication.transport.sockets import first_of_busiest, wait_for_event
+from aegis_replication.transport.reporting import Reporter
+from aegis_replication.transport.sockets import wait_for_event
 from aegis_replication.transport.tcp_links import PeerLink
 from aegis_replication.transport.tls import Credentials
 from aegis_replication.transport.tls_layer import with_tls
-
-UNIDENTIFIED_MAX: Final = 64  # connections that haven't shaken hands yet
 
 
 class PeerStatistics(msgspec.Struct, frozen=True):
@@ -54,7 +43,7 @@ class PeerStatistics(msgspec.Struct, frozen=True):
     late: int  # closed without a handshake in time, or without a keepalive
 
 
-class TcpPeerTransport:
+class TcpPeerTransport(AcceptingPort):
     """A `PeerTransport` over TCP.
 
     `own` holds the node's name, cluster, incarnation, limits and client address. `peers` maps node ids to "host:port",
@@ -78,25 +67,14 @@ class TcpPeerTransport:
 
         `queue_bytes` defaults to twice the maximum packet size.
         """
-        self.own = fit_hello(msgspec.structs.replace(own, role="peer", process=random.getrandbits(63)))
+        super().__init__(msgspec.structs.replace(own, role="peer", process=random.getrandbits(63)), credentials)
         self.address = listen if isinstance(listen, str) else listen.address  # the bound address, once started
-        self.counts: Counter[str] = Counter()
-        self.handler: PeerHandler
-        self.reader: PeerReadHandler | None = None  # the handler, if it takes whole reads
-        self.report: Reporter
-        self.accepted: dict[NodeId, AcceptedPeer] = {}  # the newest connection that each peer has dialed
-        self.unidentified: dict[AcceptedPeer, None] = {}  # connections without a handshake yet, the oldest first
-        self.closing: set[AcceptedPeer] = set()  # connections that were refused or replaced, and send their last bytes
-        self._all_closed = asyncio.Event()
         self._random = random
         self._queue_bytes = queue_bytes or 2 * own.limits.packet_bytes
-        self.credentials = credentials
         self._links: dict[NodeId, PeerLink] = {}
         self._listen_address = listen
-        self._port: Port | None = None  # while it accepts connections
         self._timer: asyncio.TimerHandle | None = None
         self._stopping_tasks: set[asyncio.Task[None]] = set()
-        self._peers: dict[NodeId, str] = {}
         for peer, address in peers.items():
             parse_address(address, what=f"address of peer {peer}")
         self._configured_addresses = dict(peers)  # the peers' addresses by the settings of this start
@@ -231,13 +209,6 @@ class TcpPeerTransport:
             connection.transport.abort()
         await asyncio.sleep(0)
 
-    # --- connection callbacks ---
-
-    @property
-    def is_open(self) -> bool:
-        """Whether the port accepts connections."""
-        return self._port is not None
-
     def check_alive(self) -> None:
         """Check the deadlines of handshakes, and keepalives in both directions. Called every half a second."""
         for link in self._links.values():
@@ -250,85 +221,12 @@ class TcpPeerTransport:
         self.check_alive()
         self._timer = loop.call_later(PEER_CHECK_SECONDS, self._check_connections, loop)
 
-    def on_connected(self, connection: AcceptedPeer) -> None:
-        """Wait for the handshake of a new connection. If too many handshakes are pending, close one connection.
-
-        The oldest connection from the address with the most connections is closed, so a flood from one address doesn't
-        lock out a peer.
-        """
-        self.unidentified[connection] = None
-        if len(self.unidentified) > UNIDENTIFIED_MAX:
-            oldest = first_of_busiest(self.unidentified, lambda each: each.remote)
-            self.on_late(oldest, f"more than {UNIDENTIFIED_MAX} connections without a handshake")
-
-    def find_refusal(self, hello: Hello) -> Refusal | None:
-        """Return why the caller is refused; None if it is accepted."""
-        if reason := peer_mismatch(self.own, hello):
-            return Refusal(REFUSED_FOR_GOOD, reason)
-        if (other := self.accepted.get(hello.node)) is not None and other.is_duplicate_of_live_peer(hello):
-            where = other.hello.peer_address or other.remote
-            return Refusal(REFUSED_AS_SECOND, f"another process runs as {hello.node}, at {where}{SECOND_PROCESS}")
-        if reason := self.handler.judge_peer(hello):
-            return Refusal(REFUSED_FOR_GOOD, reason)
-        return None
-
-    def on_refused(self, connection: AcceptedPeer, hello: Hello, reason: str) -> None:
-        """Count a caller that is refused, and log why."""
-        self.counts["refused"] += 1
-        subject = f"refused {hello.node}" if hello.node in self._peers else "refused"
-        self.report.log_if_changed(subject, f"refused {quoted(hello.node)} from {connection.remote}: {reason}")
-
-    def take_http2(self, transport: asyncio.Transport, first: bytes) -> bool:
-        """Return False: this port serves no gRPC."""
-        return False
-
-    def on_stranger(self, text: str) -> None:
-        """Count and log a caller that is refused for its TLS or its certificate."""
-        self.counts["refused"] += 1
-        self.report.log_if_changed("stranger", text)
-
     def on_accepted(self, connection: AcceptedPeer, hello: Hello) -> None:
         """Make this the peer's only incoming connection, and ensure that the outgoing link is established."""
-        self.unidentified.pop(connection, None)
-        old = self.accepted.get(hello.node)
-        if old is not None:
-            self.counts["replaced"] += 1
-            old.close()
-        self.accepted[hello.node] = connection
-        self.handler.on_peer_called(hello)
+        super().on_accepted(connection, hello)
         link = self._links.get(hello.node)
         if link is None:
             return  # its address isn't known yet; it may be in the peer info
         if link.hello is not None and link.hello.incarnation != hello.incarnation:
             link.reconnect("the peer is a new incarnation")
         link.retry_now()
-
-    def on_closing(self, connection: AcceptedPeer) -> None:
-        """Take nothing more from this connection. Its last bytes are on their way."""
-        self._forget_connection(connection)
-        self.closing.add(connection)
-
-    def on_late(self, connection: AcceptedPeer, text: str) -> None:
-        """End a connection whose deadline has passed."""
-        self.counts["late"] += 1
-        self.report.log_rate_limited("late", f"closed {connection.remote}: {text}", logging.INFO)
-        connection.abort()
-
-    def on_malformed(self, connection: AcceptedPeer, error: Exception) -> None:
-        """End a connection that sent malformed data."""
-        self.counts["garbage"] += 1
-        self.report.log_rate_limited("garbage", f"closed {connection.remote}: {error}")
-        connection.abort()
-
-    def on_ended(self, connection: AcceptedPeer) -> None:
-        """Forget a connection."""
-        self._forget_connection(connection)
-        self.closing.discard(connection)
-        if not self.closing:
-            self._all_closed.set()
-
-    def _forget_connection(self, connection: AcceptedPeer) -> None:
-        """Stop tracking a connection."""
-        self.unidentified.pop(connection, None)
-        if self.accepted.get(connection.peer) is connection:
-            del self.accepted[connection.peer]

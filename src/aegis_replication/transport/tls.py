@@ -83,11 +83,6 @@ class Certified(NamedTuple):
         return f"{self.role} {self.name}"
 
 
-def read_certified(subject: Subject) -> Certified | None:
-    """Return the name and role in a certificate's subject; None unless it has exactly one valid name and one role."""
-    return parse_subject(subject)[0]
-
-
 def parse_subject(subject: Subject) -> tuple[Certified | None, str]:
     """Return the name and role in a certificate's subject and ""; or None and why the subject is invalid."""
     attributes = [attribute for part in subject for attribute in part]

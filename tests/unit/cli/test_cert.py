@@ -10,7 +10,7 @@ from cryptography import x509
 
 from aegis_replication import ConfigError, Tls, load_config
 from aegis_replication.cli import exit_codes
-from aegis_replication.transport.tls import Certified, Credentials, read_certified
+from aegis_replication.transport.tls import Certified, Credentials, parse_subject
 from tests.support.certificate_sets import Certificates, external
 
 
@@ -106,8 +106,9 @@ def test_ambiguous_subject_yields_no_identity():
     name, unit = [("commonName", "n1")], [("organizationalUnitName", "aegis-node")]
     both = [name, unit, [("organizationalUnitName", "aegis-client")]]
 
-    assert read_certified([unit, name]) == Certified("n1", "node")
-    assert not any(map(read_certified, ([name], [unit], [name, name, unit], both, [unit, [("commonName", "n1\0x")]])))
+    assert parse_subject([unit, name]) == (Certified("n1", "node"), "")
+    for subject in ([name], [unit], [name, name, unit], both, [unit, [("commonName", "n1\0x")]]):
+        assert parse_subject(subject)[0] is None
 
 
 def test_public_address_needs_required_tls_or_insecure():

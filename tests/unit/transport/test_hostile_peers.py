@@ -21,9 +21,8 @@ from aegis_replication._core.protocol.wire import (
     Limits,
     encode_hello,
 )
-from aegis_replication.transport.accepted_peer import SMALL_PACKET_BYTES
+from aegis_replication.transport.accepted_peer import SMALL_PACKET_BYTES, UNIDENTIFIED_MAX
 from aegis_replication.transport.keepalive import ALIVE_PACKET
-from aegis_replication.transport.tcp_peers import UNIDENTIFIED_MAX
 from tests.support.free_ports import NOBODY
 
 PACKET_BYTES = 1_000_000  # limits.packet_bytes of the node under attack

@@ -6,9 +6,9 @@ import pytest
 
 from aegis_replication._core.protocol import wire
 from aegis_replication._server.http.connection import HttpLimits
-from aegis_replication.transport import tcp_clients
+from aegis_replication.transport import accepted_client
 from aegis_replication.transport.accepted_client import SMALL_REQUEST_BYTES, AcceptedClient
-from aegis_replication.transport.tcp_peers import UNIDENTIFIED_MAX
+from aegis_replication.transport.accepted_peer import UNIDENTIFIED_MAX
 
 
 async def test_connection_flood_evicts_only_connections_from_same_address(sandbox):
@@ -22,15 +22,15 @@ async def test_connection_flood_evicts_only_connections_from_same_address(sandbo
 
 
 async def test_connection_limits_reserve_descriptors_for_peers_and_log(sandbox, monkeypatch):
-    monkeypatch.setattr(tcp_clients, "descriptors_max", lambda: 1024)
+    monkeypatch.setattr(accepted_client, "descriptors_max", lambda: 1024)
     port, http = await sandbox.clients_port(), HttpLimits()
 
     clients = next(count for count in range(1024) if port.on_connected(AcceptedClient(port)))
     port.open_connections.clear()
     port._all_closed.set()
 
-    strangers = tcp_clients.SURPLUS_MAX + UNIDENTIFIED_MAX + http.connections + http.surplus
-    assert 1024 - clients - strangers == tcp_clients.DESCRIPTORS_KEPT
+    strangers = accepted_client.SURPLUS_MAX + UNIDENTIFIED_MAX + http.connections + http.surplus
+    assert 1024 - clients - strangers == accepted_client.DESCRIPTORS_KEPT
 
 
 @pytest.mark.parametrize(("kind", "cut"), [(wire.STATUS, 0), (wire.LOGIN, 4), (wire.ACCESS, 10)])
