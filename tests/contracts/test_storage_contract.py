@@ -20,6 +20,7 @@ from aegis_replication.log import (
 from aegis_replication.storage.base import Identity, Storage
 from aegis_replication.storage.directory import DirectoryStorage
 from aegis_replication.storage.memory import MemoryStorage
+from tests.support.snapshot_chunks import keep_received, resume_receiving
 
 IDENTITY = Identity("contract", "n1", 0x1234_5678_9ABC_DEF0)
 
@@ -336,7 +337,7 @@ def test_snapshot_can_be_transferred_in_raw_chunks(reopen: Open, chunk_bytes: in
         assert wanted == offset + len(data)
         offset = wanted
     assert target.snapshots.newest(1) is None
-    target.snapshots.receiver.keep(1)
+    keep_received(target.snapshots, 1)
 
     assert target.snapshots.newest(1) == meta(9)
     assert list(target.snapshots.pieces(1, meta(9).id)) == pieces
@@ -364,7 +365,7 @@ def test_corrupt_chunk_rewinds_transfer_to_last_valid_piece(reopen: Open, chunk_
         assert wanted <= at, f"byte {at} is damaged, {wanted} is wanted"
         while wanted < len(data):
             wanted = take(1, meta(9), wanted, len(data), data[wanted : wanted + chunk_bytes])
-        target.snapshots.receiver.keep(1)
+        keep_received(target.snapshots, 1)
         assert list(target.snapshots.pieces(1, meta(9).id)) == [b"state" * 100, b"of", b"several pieces" * 20]
 
 
@@ -409,14 +410,14 @@ def test_transfer_resumes_after_last_complete_piece_on_restart(reopen: Open, sen
     assert target.snapshots.receiver.can_resume(1, meta(9))
     assert not target.snapshots.receiver.can_resume(2, meta(9))
     assert not target.snapshots.receiver.can_resume(1, meta(10))
-    target.snapshots.receiver.resume(1, meta(9), total)
+    resume_receiving(target.snapshots, 1, meta(9), total)
     wanted = target.snapshots.receiver.receive(1, meta(9), 0, total, data[:1])
 
     first = data.index(b"state" * 100)
     ends = [end for end in (0, first - 8, first + 500, first + 500 + 10, total - 32, total) if end <= sent_bytes]
     assert wanted == (ends[-1] or 1), f"whole were {ends}, and now one byte more came if that is 0"
     assert target.snapshots.receiver.receive(1, meta(9), wanted, total, data[wanted:]) == total
-    target.snapshots.receiver.keep(1)
+    keep_received(target.snapshots, 1)
     assert list(target.snapshots.pieces(1, meta(9).id)) == [b"state" * 100, b"of", b"several pieces" * 20]
 
 
@@ -431,7 +432,7 @@ def test_partial_transfer_survives_several_restarts(reopen: Open) -> None:
         target.recover()
 
     assert target.snapshots.receiver.can_resume(1, meta(9))
-    assert target.snapshots.receiver.resume(1, meta(9), len(data)) > 0
+    assert resume_receiving(target.snapshots, 1, meta(9), len(data)) > 0
 
 
 def test_newer_snapshot_discards_partial_transfer(reopen: Open) -> None:
@@ -464,7 +465,7 @@ def test_different_snapshots_at_same_index_are_never_mixed(reopen: Open) -> None
         while wanted < total and len(answers) < 10:
             wanted = target.snapshots.receiver.receive(1, meta(9), wanted, total, second[wanted:])
             answers.append(wanted)
-        target.snapshots.receiver.keep(1)
+        keep_received(target.snapshots, 1)
 
         assert 0 in answers, f"{answers}: it is begun anew"
         pieces = b"".join(target.snapshots.pieces(1, meta(9).id))

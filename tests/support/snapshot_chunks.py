@@ -5,10 +5,23 @@ from typing import Final
 from aegis_replication._core.replica.effects import ReadChunk, StoreChunk
 from aegis_replication._core.replica.events import ChunkRead, ChunkStored
 from aegis_replication.errors import CorruptRecord, DiskFull
+from aegis_replication.log import SnapshotMeta
 from aegis_replication.storage.base import SnapshotStore
 
 UNFLUSHED_BYTES_MAX: Final = 600
 """The limit on the unflushed bytes of a received snapshot. It is low, because the tests' states are small."""
+
+
+def resume_receiving(snapshots: SnapshotStore, group: int, meta: SnapshotMeta, total_bytes: int) -> int:
+    """Continue with the part that `can_resume` has found, and return how many of its bytes are good."""
+    snapshots.receiver.reopen(group, meta, total_bytes)
+    return snapshots.receiver.verify_reopened(group)
+
+
+def keep_received(snapshots: SnapshotStore, group: int) -> None:
+    """Make the whole received snapshot the group's newest, durably, and delete older ones."""
+    snapshots.receiver.publish(group)
+    snapshots.remove(snapshots.receiver.set_as_newest(group))
 
 
 def read_chunk(snapshots: SnapshotStore, request: ReadChunk) -> ChunkRead:
@@ -28,11 +41,11 @@ def store_chunk(snapshots: SnapshotStore, request: StoreChunk) -> ChunkStored | 
     receiver = snapshots.receiver
     try:
         if receiver.can_resume(request.group, request.meta):
-            receiver.resume(request.group, request.meta, request.total_bytes)
+            resume_receiving(snapshots, request.group, request.meta, request.total_bytes)
         wanted = receiver.receive(request.group, request.meta, request.offset, request.total_bytes, request.data)
         complete = wanted == request.total_bytes
         if complete:
-            receiver.keep(request.group)
+            keep_received(snapshots, request.group)
         elif receiver.unflushed_bytes(request.group) >= UNFLUSHED_BYTES_MAX:
             receiver.flush(request.group)
     except DiskFull:

@@ -123,16 +123,13 @@ class SnapshotReceiver(Protocol):
 
         The bytes are verified as they arrive. A gap, a duplicate or a damaged chunk doesn't affect the data received
         earlier: the offset says where to continue. The offset is 0 if the snapshot isn't the one in progress, and
-        `total_bytes` once the file is complete and verified; call `keep` next. Raises WrongIdentity for a snapshot of
-        another cluster or group, and DiskFull if there is no space. After an error, here or in a flush, the partial
+        `total_bytes` once the file is complete and verified; call `publish` next. Raises WrongIdentity for a snapshot
+        of another cluster or group, and DiskFull if there is no space. After an error, here or in a flush, the partial
         file is removed.
         """
 
     def can_resume(self, group: GroupId, meta: SnapshotMeta) -> bool:
         """Return whether an earlier process left a partial file of this snapshot that is not yet in use."""
-
-    def resume(self, group: GroupId, meta: SnapshotMeta, total_bytes: int) -> int:
-        """Call `reopen` and `verify_reopened`."""
 
     def reopen(self, group: GroupId, meta: SnapshotMeta, total_bytes: int) -> None:
         """Open the part that `can_resume` has found. `verify_reopened` comes next."""
@@ -151,9 +148,6 @@ class SnapshotReceiver(Protocol):
 
         May be called in another thread, while nothing more is received for the group.
         """
-
-    def keep(self, group: GroupId) -> None:
-        """Call `publish`, `enter` and `SnapshotStore.remove`."""
 
     def publish(self, group: GroupId) -> None:
         """Flush the complete snapshot and durably rename it. May be called in another thread; call `enter` next."""

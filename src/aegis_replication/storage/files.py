@@ -19,7 +19,7 @@ import errno
 import os
 import shutil
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final, Literal, Protocol, TypeAlias, TypeVar
 
 from aegis_replication._base.forks import cancel_close_on_fork, close_file_on_fork
@@ -112,6 +112,16 @@ class Files(Protocol):
 
     def filesystem(self, path: str) -> str:
         """Return the type of the file system of `path`, such as "ext4"; "unknown" if the system doesn't say."""
+
+
+@contextlib.contextmanager
+def opened(files: Files, path: str, mode: Mode) -> Iterator[int]:
+    """Yield the handle of a file, and close it afterwards."""
+    handle = files.open(path, mode)
+    try:
+        yield handle
+    finally:
+        files.close(handle)
 
 
 class RealFiles:
@@ -316,23 +326,14 @@ if sys.platform == "win32":
         except OSError as error:
             raise BlockingIOError(error.errno, "locked") from None
 
-elif sys.platform == "darwin":
-
-    def sync_descriptor(descriptor: int) -> None:
-        """Make durable all that was written to the file behind a descriptor."""
-        fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
-
-    _pread, _pwritev = os.pread, os.pwritev
-
-    def _take_lock(handle: int, *, shared: bool) -> None:
-        """Lock an open file. Raises BlockingIOError if another process has a lock that excludes this."""
-        fcntl.flock(handle, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
-
 else:
 
     def sync_descriptor(descriptor: int) -> None:
         """Make durable all that was written to the file behind a descriptor."""
-        os.fdatasync(descriptor)
+        if sys.platform == "darwin":
+            fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
+        else:
+            os.fdatasync(descriptor)
 
     _pread, _pwritev = os.pread, os.pwritev
 

@@ -243,7 +243,10 @@ class Flusher:
         self._loop.call_soon(self._flush_inline)
 
     def _flush_inline(self) -> None:
-        """Do the flush in progress inline, because no helper can do it."""
+        """Do the flush in progress inline, because no helper can do it.
+
+        This is safe even if a dead helper has taken an error with it: the log flushes through another open file.
+        """
         if self._on_done is None:
             return
         try:
@@ -281,11 +284,8 @@ class Flusher:
             )
             return
         self._loop.add_reader(self._helper.fileno(), self._on_readable)
-        self._helper_startup_timer = self._loop.call_later(_ANSWER_SECONDS, self._on_helper_startup_timeout)
-
-    def _on_helper_startup_timeout(self) -> None:
-        """Give up a helper process whose first answer has not come in time."""
-        self._fall_back_to_inline(f"didn't respond within {_ANSWER_SECONDS:.0f} s")
+        problem = f"didn't respond within {_ANSWER_SECONDS:.0f} s"
+        self._helper_startup_timer = self._loop.call_later(_ANSWER_SECONDS, self._fall_back_to_inline, problem)
 
     def _on_readable(self) -> None:
         """Read the helper's answers, and end the flush that they are for."""

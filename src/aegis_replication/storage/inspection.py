@@ -3,7 +3,7 @@
 import os
 from collections import deque
 from collections.abc import Iterator, Mapping
-from types import TracebackType
+from contextlib import closing
 from typing import Final
 
 import msgspec
@@ -27,7 +27,6 @@ from aegis_replication.storage.records import (
     GoneBody,
     HardStateBody,
     RecordType,
-    checksum_seed,
     offset_of,
     segment_of,
     show_position,
@@ -36,6 +35,7 @@ from aegis_replication.storage.recovery import Chain, ChainRecord, decode_record
 from aegis_replication.storage.segments import SEGMENT_BYTES, SegmentFiles
 from aegis_replication.storage.snapshot_reader import SnapshotReader
 from aegis_replication.storage.snapshots import FileSnapshots
+from aegis_replication.storage.wal_opening import open_chain
 
 
 class RecordView(msgspec.Struct, frozen=True):
@@ -103,9 +103,7 @@ class Inspection:
     def __enter__(self) -> "Inspection":
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     def close(self) -> None:
@@ -118,15 +116,7 @@ class Inspection:
 
     def _record_chain(self) -> Chain:
         """Return the log's records, unread."""
-        segments = self._segments.find(read_only=True)
-        if not segments:
-            raise CorruptRecord(self._segments.path_of(1), 0, "a log with at least one segment", "no such file")
-        return Chain(
-            segments,
-            lambda segment: self._segments.load(segment, read_only=True),
-            checksum_seed(self.identity.log_incarnation),
-            self._segments.path_of,
-        )
+        return open_chain(self._segments, read_only=True)[1]
 
     def records(self) -> Iterator[RecordView]:
         """Yield the log's records in order, up to its end or the first damaged one. `verify` tells these apart."""
@@ -141,12 +131,8 @@ class Inspection:
             of_snapshots, whole = self._verify_snapshots()
             try:
                 self._verify_log(findings, whole)
-            except CorruptRecord as error:
-                findings.append(
-                    Finding(DAMAGE, error.path, error.offset, f"expected {error.expected}, found {error.found}")
-                )
             except AegisError as error:
-                findings.append(Finding(DAMAGE, self._segments.path, 0, str(error)))
+                findings.append(_damage(error, self._segments.path))
         return findings + of_snapshots
 
     def _verify_log(self, findings: list[Finding], whole: Mapping[GroupId, SnapshotMeta]) -> None:
@@ -191,15 +177,10 @@ class Inspection:
             if not name.endswith(".snap"):
                 continue
             try:
-                reader = SnapshotReader(self._files, path)
-                try:
+                with closing(SnapshotReader(self._files, path)) as reader:
                     deque(reader.pieces(), maxlen=0)
-                finally:
-                    reader.close()
-            except CorruptRecord as error:
-                findings.append(Finding(DAMAGE, path, error.offset, f"expected {error.expected}, found {error.found}"))
             except AegisError as error:
-                findings.append(Finding(DAMAGE, path, 0, str(error)))
+                findings.append(_damage(error, path))
             else:
                 if reader.group not in whole or whole[reader.group].index < reader.meta.index:
                     whole[reader.group] = reader.meta
@@ -211,10 +192,8 @@ class Inspection:
             self._snapshots.find()
             for group, meta in self._snapshots.checkpoints().items():
                 deque(full_pieces(self._snapshots, group, meta.id), maxlen=0)
-        except CorruptRecord as error:
-            return [Finding(DAMAGE, error.path, error.offset, f"expected {error.expected}, found {error.found}")]
-        except WrongIdentity as error:
-            return [Finding(DAMAGE, self._snapshots.path, 0, str(error))]
+        except (CorruptRecord, WrongIdentity) as error:
+            return [_damage(error, self._snapshots.path)]
         return []
 
     # --- groups ---
@@ -263,6 +242,13 @@ class Inspection:
     def pieces(self, snapshot: SnapshotView) -> Iterator[bytes]:
         """Return the machine's pieces of a snapshot. Reading a damaged one raises CorruptRecord."""
         return full_pieces(self._snapshots, snapshot.group, snapshot.meta.id)
+
+
+def _damage(error: AegisError, path: str) -> Finding:
+    """Return the finding for an error in reading `path`. A CorruptRecord names its own place."""
+    if isinstance(error, CorruptRecord):
+        return Finding(DAMAGE, error.path, error.offset, f"expected {error.expected}, found {error.found}")
+    return Finding(DAMAGE, path, 0, str(error))
 
 
 def view(record: ChainRecord) -> RecordView:

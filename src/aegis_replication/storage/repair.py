@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from zlib import crc32
 
 from aegis_replication.log import FRAME_HEADER_BYTES, frame_checksum, read_frame_header
-from aegis_replication.storage.files import Files
+from aegis_replication.storage.files import Files, opened
 from aegis_replication.storage.records import (
     COVERED_BYTES,
     FIELDS,
@@ -57,12 +57,9 @@ def write_repaired(files: Files, damage: Sequence[Damage]) -> list[str]:
     notes = []
     for each in damage:
         if each.data is not None:
-            handle = files.open(each.path, "write")
-            try:
+            with opened(files, each.path, "write") as handle:
                 files.pwritev(handle, (each.data,), each.offset)
                 files.sync(handle)
-            finally:
-                files.close(handle)
             notes.append(f"{each.path}: repaired at byte {each.offset}: expected {each.expected}, found {each.found}")
     return notes
 

@@ -11,6 +11,7 @@ A segment's size never changes, and its blocks are written before they are used.
 import contextlib
 import re
 from collections import deque
+from collections.abc import Iterator
 from itertools import pairwise
 from struct import Struct as Layout
 from typing import Final
@@ -20,7 +21,7 @@ import msgspec
 
 from aegis_replication.errors import UNDECODABLE, CorruptRecord, IncompatibleVersion, InvalidArgument, WrongIdentity
 from aegis_replication.storage.base import FORMAT_VERSION, Identity
-from aegis_replication.storage.files import Files
+from aegis_replication.storage.files import Files, opened
 from aegis_replication.storage.records import checksum_seed, read_header
 from aegis_replication.storage.repair import Damage
 
@@ -151,20 +152,14 @@ class SegmentFiles:
 
     def _has_segment_size(self, path: str) -> bool:
         """Return whether the file has the size of a new segment."""
-        handle = self._files.open(path, "read")
-        try:
+        with opened(self._files, path, "read") as handle:
             return self._files.size(handle) == self.segment_bytes
-        finally:
-            self._files.close(handle)
 
     def remove_unused(self) -> bool:
         """Remove segments without a record, which a crash can leave. Returns whether that leaves no file of a log."""
         for segment in self.find():
-            handle = self._files.open(self.path_of(segment), "read")
-            try:
+            with opened(self._files, self.path_of(segment), "read") as handle:
                 written = self._files.pread(handle, SEGMENT_BYTES_MIN, RECORDS_START).strip(b"\0")
-            finally:
-                self._files.close(handle)
             if written:
                 return False
             self._files.unlink(self.path_of(segment))
@@ -176,8 +171,7 @@ class SegmentFiles:
         Raises CorruptRecord for damage, and WrongIdentity if the segment is from another directory.
         """
         path = self.path_of(segment)
-        handle = self._files.open(path, "read" if read_only else "write")
-        try:
+        with opened(self._files, path, "read" if read_only else "write") as handle:
             if not read_only:
                 # What a process wrote before it was killed may be in the system's memory only. It counts from now on,
                 # so it must be durable first.
@@ -207,8 +201,6 @@ class SegmentFiles:
             if size != header_size:
                 raise CorruptRecord(path, min(size, header_size), f"a file of {header_size} bytes", f"{size} bytes")
             return data
-        finally:
-            self._files.close(handle)
 
     def _read_all(self, path: str, handle: int, size: int) -> bytes:
         """Return the file's bytes. Raises CorruptRecord, with its place, for the first page that can't be read."""
@@ -252,62 +244,51 @@ class SegmentFiles:
 
     def prepare_step(self, segment: int) -> bool:
         """Do one step towards a new segment, a flush of at most FILL_STEP_BYTES. Returns whether it is ready now."""
-        if self._zero_fill_handle < 0:
-            while self._free_files:
-                name = self._free_files[0]
-                if self._reuse_free_file(name, segment):
-                    return True
-            self._zero_fill_handle, self._zero_filled_bytes = self._files.open(f"{self.path}/{_FILL_NAME}", "create"), 0
-        step = min(FILL_STEP_BYTES, self.segment_bytes - self._zero_filled_bytes)
-        try:
-            self._files.pwritev(self._zero_fill_handle, (_ZEROS[:step],), self._zero_filled_bytes)
+        while self._zero_fill_handle < 0 and self._free_files:
+            if self._reuse_free_file(self._free_files[0], segment):
+                return True
+        with self._filling() as handle:
+            step = min(FILL_STEP_BYTES, self.segment_bytes - self._zero_filled_bytes)
+            self._files.pwritev(handle, (_ZEROS[:step],), self._zero_filled_bytes)
             self._zero_filled_bytes += step
             if self._zero_filled_bytes < self.segment_bytes:
-                self._files.sync(self._zero_fill_handle)
+                self._files.sync(handle)
                 return False
-        except OSError:
-            self._abort_zero_fill()
-            raise
-        self._finish_zero_fill(segment)
+            self._publish_segment(handle, f"{self.path}/{_FILL_NAME}", segment)
+        self.stop()
         return True
 
     def prepare_now(self, segment: int) -> None:
         """Create a segment immediately for a waiting write. Its space is allocated but not zero-filled."""
         if self._zero_fill_handle < 0 and self._free_files and self.prepare_step(segment):
             return
-        if self._zero_fill_handle < 0:
-            self._zero_fill_handle, self._zero_filled_bytes = self._files.open(f"{self.path}/{_FILL_NAME}", "create"), 0
-        try:
-            self._files.allocate(self._zero_fill_handle, self.segment_bytes)
-        except OSError:
-            self._abort_zero_fill()
-            raise
-        self._finish_zero_fill(segment)
+        with self._filling() as handle:
+            self._files.allocate(handle, self.segment_bytes)
+            self._publish_segment(handle, f"{self.path}/{_FILL_NAME}", segment)
+        self.stop()
 
     def preload(self, segment: int) -> None:
         """Read a segment into the page cache. A write to part of an uncached page would wait for the disk."""
-        with contextlib.suppress(OSError):
-            handle = self._files.open(self.path_of(segment), "read")
-            try:
-                for offset in range(0, self.segment_bytes, _PRELOAD_STEP_BYTES):
-                    self._files.pread(handle, _PRELOAD_STEP_BYTES, offset)
-            finally:
-                self._files.close(handle)
+        with contextlib.suppress(OSError), opened(self._files, self.path_of(segment), "read") as handle:
+            for offset in range(0, self.segment_bytes, _PRELOAD_STEP_BYTES):
+                self._files.pread(handle, _PRELOAD_STEP_BYTES, offset)
 
-    def _finish_zero_fill(self, segment: int) -> None:
-        """Turn the filled file into the new segment."""
+    @contextlib.contextmanager
+    def _filling(self) -> Iterator[int]:
+        """Yield the handle of the file that is being filled, which is created if there is none.
+
+        An OSError removes the half-filled file, because there is no space for the rest. Others may need its space more.
+        """
+        path = f"{self.path}/{_FILL_NAME}"
+        if self._zero_fill_handle < 0:
+            self._zero_fill_handle, self._zero_filled_bytes = self._files.open(path, "create"), 0
         try:
-            self._publish_segment(self._zero_fill_handle, f"{self.path}/{_FILL_NAME}", segment)
+            yield self._zero_fill_handle
         except OSError:
-            self._abort_zero_fill()
+            self.stop()
+            with contextlib.suppress(OSError):  # it has another name already, or the next start removes it
+                self._files.unlink(path)
             raise
-        self.stop()
-
-    def _abort_zero_fill(self) -> None:
-        """Remove the half-filled file, because there is no space for the rest. Others may need its space more."""
-        self.stop()
-        with contextlib.suppress(OSError):  # it has another name already, or the next start removes it
-            self._files.unlink(f"{self.path}/{_FILL_NAME}")
 
     # --- the reserve ---
 
@@ -322,39 +303,31 @@ class SegmentFiles:
             else:
                 self._files.unlink(name)
         if not self.has_reserve:
-            handle = self._files.open(path, "create")
-            try:
-                self._files.allocate(handle, self.segment_bytes)
-                self._files.sync(handle)
-            except OSError:
-                with contextlib.suppress(OSError):
-                    self._files.unlink(path)
-                raise
-            finally:
-                self._files.close(handle)
+            with opened(self._files, path, "create") as handle:
+                try:
+                    self._files.allocate(handle, self.segment_bytes)
+                    self._files.sync(handle)
+                except OSError:
+                    with contextlib.suppress(OSError):
+                        self._files.unlink(path)
+                    raise
             self.has_reserve = True
         self._files.sync_directory(self.path)
 
     def use_reserve(self, segment: int) -> None:
         """Turn the reserve into a new segment."""
         path = f"{self.path}/{_RESERVE_FILE_NAME}"
-        handle = self._files.open(path, "write")
-        try:
+        with opened(self._files, path, "write") as handle:
             self._publish_segment(handle, path, segment)
-        finally:
-            self._files.close(handle)
         self.has_reserve = False
 
     def _reuse_free_file(self, name: str, segment: int) -> bool:
         """Turn the oldest free file, `name`, into a new segment. False if it had another size and was removed."""
         path = f"{self.path}/{name}"
-        handle = self._files.open(path, "write")
-        try:
+        with opened(self._files, path, "write") as handle:
             fits = self._files.size(handle) == self.segment_bytes
             if fits:
                 self._publish_segment(handle, path, segment)
-        finally:
-            self._files.close(handle)
         self._free_files.popleft()
         if not fits:
             self._files.unlink(path)

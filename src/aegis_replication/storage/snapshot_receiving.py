@@ -42,15 +42,14 @@ class FileSnapshotReceiver:
         cluster: str,
         publish: Callable[[GroupId, SnapshotMeta, AppendedFile], None],
         enter: Callable[[GroupId, SnapshotMeta, int], list[str]],
-        remove: Callable[[list[str]], None],
     ) -> None:
         """Snapshots of another cluster than `cluster` are refused; "" allows any.
 
         `publish` makes a complete file durable under its name. `enter` makes it the group's newest snapshot, and
-        returns the files that `remove` is to delete.
+        returns the files that are no longer needed.
         """
         self._files, self._path, self._cluster = files, path, cluster
-        self._publish, self._set_as_newest, self._remove = publish, enter, remove
+        self._publish, self._set_as_newest = publish, enter
         self._transfers: dict[GroupId, _IncomingSnapshot] = {}
         # The snapshot of each group of which an earlier process left a part. Nothing in the file is trusted unread.
         self._partial_snapshots: dict[GroupId, EntryId] = {}
@@ -58,7 +57,7 @@ class FileSnapshotReceiver:
     def receive(self, group: GroupId, meta: SnapshotMeta, offset: int, total_bytes: int, data: bytes) -> int:
         """Write a chunk of the file that a leader sends, and return the offset that is wanted next.
 
-        `total_bytes` is returned when all of the file is there and good: `keep` makes it this node's newest snapshot.
+        `total_bytes` is returned when all of the file is there and good: `publish` comes next.
         Damaged bytes are wanted again. A chunk of another snapshot ends the transfer in progress if its offset is 0,
         and is ignored otherwise. Raises WrongIdentity for a snapshot of another cluster or group, DiskFull when there
         is no space, and DiskFailed; after any of them nothing of the file is left.
@@ -130,11 +129,6 @@ class FileSnapshotReceiver:
         """Return whether an earlier process left a partial file of this snapshot and the group has no transfer."""
         return self._partial_snapshots.get(group) == meta.id and group not in self._transfers
 
-    def resume(self, group: GroupId, meta: SnapshotMeta, total_bytes: int) -> int:
-        """Continue with the part that `can_resume` has found: `reopen` and `verify_reopened` in one call."""
-        self.reopen(group, meta, total_bytes)
-        return self.verify_reopened(group)
-
     def reopen(self, group: GroupId, meta: SnapshotMeta, total_bytes: int) -> None:
         """Open the part that `can_resume` has found. `verify_reopened` comes next."""
         with self._abort_on_error(group):
@@ -182,20 +176,15 @@ class FileSnapshotReceiver:
                     self._files.sync_directory(self._path)
                     coming.has_durable_name = True
 
-    def keep(self, group: GroupId) -> None:
-        """Make the whole snapshot the group's newest, durably, and delete older ones."""
-        self.publish(group)
-        self._remove(self.set_as_newest(group))
-
     def publish(self, group: GroupId) -> None:
-        """Flush the whole snapshot and name it, durably. May be called in another thread; `enter` comes next."""
+        """Flush the whole snapshot and name it, durably. May be called in another thread; `set_as_newest` is next."""
         coming = self._transfers[group]
         assert coming.verifier.is_whole, f"{coming.file.path} is not whole: {coming.verifier.verified} bytes are good"
         with self._abort_on_error(group):
             self._publish(group, coming.meta, coming.file)
 
     def set_as_newest(self, group: GroupId) -> list[str]:
-        """Make the snapshot that `publish` has named the group's newest; returns the files to `remove`."""
+        """Make the snapshot that `publish` has named the group's newest; returns the files to delete."""
         coming = self._transfers.pop(group)
         return self._set_as_newest(group, coming.meta, coming.file.size)
 

@@ -77,7 +77,7 @@ class FileSnapshots:
         # Messages about damaged snapshots that are not needed.
         self.notes: list[str] = []
         self.receiver = FileSnapshotReceiver(
-            files, path, cluster=cluster, publish=self.publish, enter=self.set_as_newest, remove=self.remove
+            files, path, cluster=cluster, publish=self.publish, enter=self.set_as_newest
         )
 
     # --- at the start ---

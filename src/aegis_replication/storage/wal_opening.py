@@ -4,13 +4,14 @@
 """
 
 from collections.abc import Mapping
+from functools import partial
 from typing import NamedTuple
 
 from aegis_replication._base.ids import GroupId
 from aegis_replication.errors import CorruptRecord, DiskFailed
 from aegis_replication.log import NOTHING, HardState, LogWrite, RecoveredGroup, SnapshotMeta
 from aegis_replication.storage.disk_use import DiskUse
-from aegis_replication.storage.files import Files
+from aegis_replication.storage.files import Files, opened
 from aegis_replication.storage.live import LiveRecords
 from aegis_replication.storage.records import NO_PLACE, BaseBody, checksum_seed, offset_of, segment_of
 from aegis_replication.storage.recovery import Chain, RecoveredRecords, replay
@@ -42,12 +43,18 @@ def create_log(segments: SegmentFiles) -> None:
             pass
 
 
-def find_log(segments: SegmentFiles) -> FoundLog:
-    """Read the whole log and change nothing. Raises CorruptRecord for damage that the log alone can't repair."""
-    ids = segments.find()
+def open_chain(segments: SegmentFiles, *, read_only: bool = False) -> tuple[list[int], Chain]:
+    """Return the ids of the log's segments, and its records, unread. Raises CorruptRecord if a segment is missing."""
+    ids = segments.find(read_only=read_only)
     if not ids:
         raise CorruptRecord(segments.path_of(1), 0, "a log with at least one segment", "no such file")
-    chain = Chain(ids, segments.load, checksum_seed(segments.identity.log_incarnation), segments.path_of)
+    load = partial(segments.load, read_only=read_only)
+    return ids, Chain(ids, load, checksum_seed(segments.identity.log_incarnation), segments.path_of)
+
+
+def find_log(segments: SegmentFiles) -> FoundLog:
+    """Read the whole log and change nothing. Raises CorruptRecord for damage that the log alone can't repair."""
+    ids, chain = open_chain(segments)
     replayed = replay(chain, segments.path_of)
     first = replayed.first_segment
     if ids[0] > first:
@@ -93,12 +100,9 @@ def cut_unfinished_write(files: Files, segments: SegmentFiles, chain: Chain) -> 
         ends[header.segment] = max(ends.get(header.segment, 0), header.end)
     for segment, end in sorted(ends.items()):
         begin = start if segment == first else RECORDS_START
-        handle = files.open(segments.path_of(segment), "write")
-        try:
+        with opened(files, segments.path_of(segment), "write") as handle:
             files.pwritev(handle, (bytes(end - begin),), begin)
             files.sync(handle)
-        finally:
-            files.close(handle)
 
 
 def _enter_group(live: LiveRecords, group: GroupId, found: RecoveredRecords) -> RecoveredGroup:

@@ -10,6 +10,7 @@ from aegis_replication.log import EntryId
 from aegis_replication.simulation.disk import Losing, PowerCut
 from aegis_replication.storage.files import Files
 from aegis_replication.storage.memory import MemoryFiles
+from tests.support.snapshot_chunks import keep_received, resume_receiving
 from tests.support.storage_lab import Lab
 
 PIECES = [bytes([65 + count]) * 3_000 for count in range(20)]
@@ -27,14 +28,14 @@ def take(lab: Lab, data: bytes, wanted: int = 0, *, until: int = 1 << 30, flush:
     """Receive the file's chunks in order, as a host does, and return the next expected offset."""
     snapshots = lab.storage.snapshots
     if snapshots.receiver.can_resume(1, lab.meta(9)):
-        snapshots.receiver.resume(1, lab.meta(9), len(data))
+        resume_receiving(snapshots, 1, lab.meta(9), len(data))
         wanted = snapshots.receiver.receive(1, lab.meta(9), 0, len(data), data[:1])
     while wanted < min(until, len(data)):
         wanted = snapshots.receiver.receive(1, lab.meta(9), wanted, len(data), data[wanted : wanted + CHUNK_BYTES])
         if flush:
             snapshots.receiver.flush(1)
     if wanted == len(data):
-        snapshots.receiver.keep(1)
+        keep_received(snapshots, 1)
     return wanted
 
 
@@ -77,7 +78,7 @@ def test_flushed_chunks_are_not_resent_after_power_cut() -> None:
     lab.lose_power("unsynced")
     lab.start()
 
-    lab.storage.snapshots.receiver.resume(1, lab.meta(9), len(data))
+    resume_receiving(lab.storage.snapshots, 1, lab.meta(9), len(data))
     wanted = lab.storage.snapshots.receiver.receive(1, lab.meta(9), 0, len(data), data[:1])
 
     assert got - 3_008 < wanted <= got, f"{got} bytes were flushed, {wanted} is wanted"
@@ -91,7 +92,7 @@ def test_chunks_corrupted_on_disk_are_requested_again(lab: Lab) -> None:
     lab.start()
     lab.overwrite(f"{lab.path}/snapshots/1-1-9.part", 10_000, b"turned")
 
-    lab.storage.snapshots.receiver.resume(1, lab.meta(9), len(data))
+    resume_receiving(lab.storage.snapshots, 1, lab.meta(9), len(data))
     wanted = lab.storage.snapshots.receiver.receive(1, lab.meta(9), 0, len(data), data[:1])
     take(lab, data, wanted)
 

@@ -11,6 +11,7 @@ from aegis_replication.storage import snapshot_format, snapshot_writing
 from aegis_replication.storage.inspection import Inspection
 from aegis_replication.storage.memory import MemoryFiles
 from aegis_replication.storage.snapshot_format import CHECKSUM, HEAD, seal
+from tests.support.snapshot_chunks import keep_received
 from tests.support.storage_lab import Lab, copy_of, forgotten
 
 PIECES = [b"piece %d;" % count * (count + 1) for count in range(12)]
@@ -379,7 +380,7 @@ def test_concurrent_snapshot_writes_and_receive_do_not_interfere(lab: Lab) -> No
     two.finish()
     assert list(lab.storage.snapshots.pieces(1, EntryId(1, 9))) == [b"one"]
     assert lab.storage.snapshots.receiver.receive(1, lab.meta(9), 50, total, data[50:]) == total
-    lab.storage.snapshots.receiver.keep(1)
+    keep_received(lab.storage.snapshots, 1)
 
     assert list(lab.storage.snapshots.pieces(1, EntryId(1, 9))) == PIECES
     assert list(lab.storage.snapshots.pieces(2, EntryId(1, 9))) == [b"two"]

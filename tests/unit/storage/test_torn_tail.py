@@ -148,7 +148,7 @@ def test_mutant_that_skips_flush_after_recovery_loses_entries(lab: Lab, monkeypa
     lab.write(lab.append(1, 10), durable=False)
     lab.disk.kill()
     load = SegmentFiles.load
-    monkeypatch.setattr(SegmentFiles, "load", lambda self, segment: load(self, segment, read_only=True))
+    monkeypatch.setattr(SegmentFiles, "load", lambda self, segment, read_only: load(self, segment, read_only=True))
 
     promised = lab.start()[1].entries
     lab.lose_power("unsynced")

@@ -34,11 +34,11 @@ def _take_after_unread(take: Any, arrival: Arrival, data: bytes) -> bool:
     return True
 
 
-@bugs.instead(FileSnapshotReceiver, "resume", also=around(Arrival, "take", _take_after_unread))
-def resumed_unread(receiver: FileSnapshotReceiver, group: GroupId, meta: SnapshotMeta, total_bytes: int) -> int:
+@bugs.instead(FileSnapshotReceiver, "verify_reopened", also=around(Arrival, "take", _take_after_unread))
+def resumed_unread(receiver: FileSnapshotReceiver, group: GroupId) -> int:
     """After a restart a transfer resumes without verifying the partial file."""
-    coming = receiver._open_part(group, meta, total_bytes, is_there=True)
-    del receiver._partial_snapshots[group]
+    coming = receiver._transfers[group]
+    total_bytes = coming.total_bytes
     coming.file.size = min(receiver._files.size(coming.file.handle), total_bytes)
     coming.verifier.received_bytes = coming.verifier.verified = coming.file.size
     coming.verifier._state = "unread" if coming.file.size < total_bytes else "done"
