@@ -14,15 +14,12 @@ def _choose_clock() -> Callable[[], float]:
     ended long ago. On Windows it continues.
     """
     name = "CLOCK_MONOTONIC_RAW" if sys.platform == "darwin" else "CLOCK_BOOTTIME"
-    clock = getattr(time, name, None)
-    if clock is not None:
-        read = time.clock_gettime
-        try:
-            read(clock)
-        except OSError:
-            return time.monotonic
-        return partial(read, clock)
-    return time.monotonic
+    try:
+        read = partial(time.clock_gettime, getattr(time, name))
+        read()
+    except (AttributeError, OSError):  # this system has no such clock
+        return time.monotonic
+    return read
 
 
 now_seconds: Final[Callable[[], float]] = _choose_clock()

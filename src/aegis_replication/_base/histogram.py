@@ -2,6 +2,7 @@
 
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
+from itertools import accumulate
 from typing import Final
 
 SHORT_BUCKETS_SECONDS: Final = (
@@ -51,7 +52,4 @@ class Histogram:
 
     def cumulative(self) -> Iterator[tuple[float, int]]:
         """Yield each bound, and infinity at last, with the number of observations that don't exceed it."""
-        so_far = 0
-        for bound, count in zip((*self.bounds, float("inf")), self.counts):
-            so_far += count
-            yield bound, so_far
+        return zip((*self.bounds, float("inf")), accumulate(self.counts))

@@ -48,6 +48,16 @@ _REPLACEMENT_ADVICE = {
 }
 
 
+def _refusing_constructor(command_type: CommandType, feature: str) -> "staticmethod[..., NoReturn]":
+    """Return the constructor of a kind of command that isn't offered. Its docstring names the missing `feature`."""
+
+    def _refuse(*_: Any, **__: Any) -> NoReturn:
+        _refuse_command_type(command_type)
+
+    _refuse.__doc__ = f"Raise InvalidCommand: {feature} is not offered."
+    return staticmethod(_refuse)
+
+
 class Command(msgspec.Struct, frozen=True):
     """One command in the original's form. A kind that isn't offered raises InvalidCommand, which says what to use."""
 
@@ -89,50 +99,15 @@ class Command(msgspec.Struct, frozen=True):
         """Add 1 to the decimal number in `key` (absent: 0)."""
         return cls(CommandType.INCREMENT, key)
 
-    @classmethod
-    def sql(cls, *_: Any, **__: Any) -> NoReturn:
-        """Raise InvalidCommand: SQL is not offered."""
-        _refuse_command_type(CommandType.SQL_EXECUTE)
-
-    @classmethod
-    def document_insert(cls, *_: Any, **__: Any) -> NoReturn:
-        """Raise InvalidCommand: a document store is not offered."""
-        _refuse_command_type(CommandType.DOCUMENT_INSERT)
-
-    @classmethod
-    def document_update(cls, *_: Any, **__: Any) -> NoReturn:
-        """Raise InvalidCommand: a document store is not offered."""
-        _refuse_command_type(CommandType.DOCUMENT_UPDATE)
-
-    @classmethod
-    def document_delete(cls, *_: Any, **__: Any) -> NoReturn:
-        """Raise InvalidCommand: a document store is not offered."""
-        _refuse_command_type(CommandType.DOCUMENT_DELETE)
-
-    @classmethod
-    def graph_create_node(cls, *_: Any, **__: Any) -> NoReturn:
-        """Raise InvalidCommand: a graph is not offered."""
-        _refuse_command_type(CommandType.GRAPH_CREATE_NODE)
-
-    @classmethod
-    def graph_create_edge(cls, *_: Any, **__: Any) -> NoReturn:
-        """Raise InvalidCommand: a graph is not offered."""
-        _refuse_command_type(CommandType.GRAPH_CREATE_EDGE)
-
-    @classmethod
-    def tx_begin(cls, *_: Any, **__: Any) -> NoReturn:
-        """Raise InvalidCommand: a transaction over several commands is not offered."""
-        _refuse_command_type(CommandType.TRANSACTION_BEGIN)
-
-    @classmethod
-    def tx_commit(cls, *_: Any, **__: Any) -> NoReturn:
-        """Raise InvalidCommand: a transaction over several commands is not offered."""
-        _refuse_command_type(CommandType.TRANSACTION_COMMIT)
-
-    @classmethod
-    def tx_rollback(cls, *_: Any, **__: Any) -> NoReturn:
-        """Raise InvalidCommand: a transaction over several commands is not offered."""
-        _refuse_command_type(CommandType.TRANSACTION_ROLLBACK)
+    sql = _refusing_constructor(CommandType.SQL_EXECUTE, "SQL")
+    document_insert = _refusing_constructor(CommandType.DOCUMENT_INSERT, "a document store")
+    document_update = _refusing_constructor(CommandType.DOCUMENT_UPDATE, "a document store")
+    document_delete = _refusing_constructor(CommandType.DOCUMENT_DELETE, "a document store")
+    graph_create_node = _refusing_constructor(CommandType.GRAPH_CREATE_NODE, "a graph")
+    graph_create_edge = _refusing_constructor(CommandType.GRAPH_CREATE_EDGE, "a graph")
+    tx_begin = _refusing_constructor(CommandType.TRANSACTION_BEGIN, "a transaction over several commands")
+    tx_commit = _refusing_constructor(CommandType.TRANSACTION_COMMIT, "a transaction over several commands")
+    tx_rollback = _refusing_constructor(CommandType.TRANSACTION_ROLLBACK, "a transaction over several commands")
 
     # --- for the key-value machine ---
 

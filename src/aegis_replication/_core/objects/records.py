@@ -11,7 +11,7 @@ from aegis_replication._core.objects.lifecycle import EMPTY_LIFECYCLE, Control, 
 from aegis_replication._core.objects.methods import type_of
 from aegis_replication._core.objects.version_vectors import Number, Versions
 from aegis_replication.crdt import Delta, kernel
-from aegis_replication.crdt._incremental import Steps, decode, merge_stores
+from aegis_replication.crdt._incremental import Steps, batches, decode, merge_stores
 from aegis_replication.errors import UNDECODABLE, UndecodableBytes
 
 Work: TypeAlias = Iterator[int]
@@ -119,7 +119,7 @@ def slices_of(state: Delta) -> Iterator[bytes]:
     """
     entries = (part for part, _, _ in kernel.parts(state.kind, state.store))
     yield from _encode_entries(state, [*islice(entries, _SLICE_ENTRIES)])
-    while some := [*islice(entries, _SLICE_ENTRIES)]:
+    for some in batches(entries, _SLICE_ENTRIES):
         yield from _encode_entries(state, some)
 
 
@@ -139,8 +139,7 @@ def _encode_entries(state: Delta, entries: list[kernel.Store]) -> Iterator[bytes
 def digest_of(state: Delta) -> Generator[int, None, bytes]:
     """Return a 16-byte digest of a state. Unlike `Delta.digest`, this doesn't sort all entries in one step."""
     total = xxh3_128_intdigest(Delta(state.kind, {}, state.context).to_bytes())
-    entries = kernel.parts(state.kind, state.store)
-    while some := [*islice(entries, _DIGESTED_PER_COST)]:
+    for some in batches(kernel.parts(state.kind, state.store), _DIGESTED_PER_COST):
         for entry, _, _ in some:
             total ^= xxh3_128_intdigest(msgspec.msgpack.encode(entry))
         yield 1

@@ -38,8 +38,6 @@ from aegis_replication.state_machine._user.shapes import Codec, Unsupported, hol
 from aegis_replication.state_machine.base import (
     FAILED,
     INVALID,
-    CommandMachine,
-    DurableCommandMachine,
     Failure,
     Machine,
 )
@@ -531,11 +529,9 @@ def machine_for(machine: Any = None) -> Machine:
     if isinstance(machine, StateMachine):
         return SessionMachine(UserMachine(machine))
     if hasattr(machine, "handlers") and hasattr(machine, "commit"):
-        own: DurableCommandMachine = machine
-        return DurableSessionMachine(own)
+        return DurableSessionMachine(machine)
     if hasattr(machine, "handlers"):
-        inner: CommandMachine = machine
-        return SessionMachine(inner)
+        return SessionMachine(machine)
     if hasattr(machine, "apply") and hasattr(machine, "freeze"):
         whole: Machine = machine
         return whole

@@ -205,13 +205,12 @@ class MemberPrograms:
     """The commands that each member of a group can decode. A leader checks them before logging a command."""
 
     def __init__(self, machine: Machine) -> None:
+        inner = getattr(machine, "inner", None)
         # The kind of this node's machine: the name of a user's class, or "key-value".
-        self.kind: str = getattr(getattr(machine, "inner", None), "kind", type(machine).__name__)
+        self.kind: str = getattr(inner, "kind", type(machine).__name__)
         # The description of this node's own program, and what that says; b"" and None if it can't be described.
         self._own_description = describe_commands(machine)
-        handlers: Iterable[type] = (
-            getattr(getattr(machine, "inner", None), "handlers", ()) if self._own_description else ()
-        )
+        handlers: Iterable[type] = getattr(inner, "handlers", ()) if self._own_description else ()
         self._own_program = Program(self._own_description) if self._own_description else None
         # The type of each own command, by its tag, and a decoder for all of them.
         self._command_types_by_tag = {_describe_command(kind).tag: kind for kind in handlers}
@@ -221,7 +220,6 @@ class MemberPrograms:
         optional = [each for each in commands if not all(parameter.is_required for parameter in each.parameters)]
         self._has_defaults = any(type(command.tag) is str for command in optional)
         # The user's class, if its parameters hold classes with fields.
-        inner = getattr(machine, "inner", None)
         self._user_machine = inner if isinstance(inner, UserMachine) and inner.with_records else None
         # The description that each other member sent last. It holds while the member is away: it may return unchanged.
         self._descriptions: dict[NodeId, bytes] = {}

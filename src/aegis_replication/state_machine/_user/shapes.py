@@ -5,6 +5,7 @@ bare `dict`, `Any`, a class that it doesn't know) are refused before anything is
 """
 
 from collections.abc import Callable
+from operator import or_
 from typing import Any, NamedTuple, get_args, get_origin
 
 import msgspec
@@ -35,15 +36,7 @@ class Shape(NamedTuple):
 
     def merged_with(self, other: "Shape") -> "Shape":
         """Return the shape of a type that holds, or is, either of the two."""
-        return Shape(
-            self.mutable or other.mutable,
-            self.has_set or other.has_set,
-            self.has_text_set or other.has_text_set,
-            self.has_other_keys or other.has_other_keys,
-            self.has_post_init or other.has_post_init,
-            self.has_parts or other.has_parts,
-            self.has_defaults or other.has_defaults,
-        )
+        return Shape(*map(or_, self, other))
 
     def as_container(self, *, mutable: bool = True, **own: bool) -> "Shape":
         """Return the shape of a container of values with this shape."""
