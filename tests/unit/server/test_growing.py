@@ -72,6 +72,7 @@ async def test_cluster_within_one_process_refuses_a_remote_node(nodes):
         aegis.open(node_id="a", peers=["b"], listen=first["listen"], priority=2, **local) as db,
         aegis.open(node_id="b", peers=["a"], priority=0, **local),
     ):
+        await db.members()
         with pytest.raises(aegis.NoPeerPort, match="a has no peer port"):
             await aegis.open(**second).start()
 
