@@ -8,6 +8,7 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication.cli.main import main
+from aegis_replication.cluster import Cluster
 from aegis_replication.errors import ConfigError, InvalidArgument
 from tests.support.stored_shards import KEYS, _quick_disks, at_rest, contents, fill, started  # noqa: F401
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
@@ -102,6 +103,21 @@ def test_sessions_are_restored_into_the_first_shard(tmp_path):
             return db.node.replica(2).machine.session_count
 
     assert run(restore()) == 1
+
+
+def test_backup_of_a_cluster_that_enabled_shards_keeps_them(tmp_path):
+    async def check():
+        async with aegis.open() as db:
+            await fill(db)
+            await Cluster(db).enable_shards(3)
+            await db.backup(tmp_path / "backup")
+        for name in NAMES[:2]:
+            await aegis.restore(tmp_path / "backup", tmp_path / name, cluster="local", node_id=name, nodes=NAMES[:2])
+
+        async with started(tmp_path, *NAMES[:2]) as db:
+            assert (len((await at_rest(db)).shards), await contents(db)) == (3, KEYS)
+
+    run(check())
 
 
 def test_initial_voters_share_the_restored_shards(tmp_path):

@@ -24,7 +24,7 @@ _CONSEQUENCES: Final = (
     "this can't be undone: shards never merge, the strategy is fixed, and no node can return to an older release",
     "calls pause during the change and each split; with the memory store, the pause grows with the data",
     "the etcd gateway stops working",
-    "running clients of older releases must reconnect",
+    "running clients of older releases must be restarted",
     "get_many, list, scan, count and delete_range are no longer atomic; transactions and snapshots remain so",
     "versions are comparable, and watch events are ordered, only within a shard",
 )
@@ -65,7 +65,7 @@ def _notes(plan: ShardingPlan) -> Iterator[str]:
     yield from _CONSEQUENCES
     if (factor := plan.sharding.replication_factor) < (voters := len(plan.voters)):
         yield (
-            f"each key will have {factor} replicas instead of {voters}, and tolerate the loss of {(factor - 1) // 2}: "
-            f"to keep all, set the replication factor to {voters}"
+            f"each key will be on {factor} of the {voters} voters, and a majority of these {factor} must stay up: to "
+            f"keep it on all, set the replication factor to {voters}"
         )
     yield from plan.notes

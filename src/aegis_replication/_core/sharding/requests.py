@@ -47,7 +47,9 @@ class ShardRequests:
             elif event.kind != wire.ADMIN or not home.raft.is_leader:
                 home.on_request(event, effects)
             elif isinstance(request := decode_admin(event.body), EnableShards):
-                plan = ShardingPlan(catalog_of(home.machine).sharding, home.raft.configuration.voters, was_sharded=True)
+                if not (catalog := catalog_of(home.machine)).revision:
+                    raise ChangePending("the cluster is still creating its shards: try again shortly")
+                plan = ShardingPlan(catalog.sharding, home.raft.configuration.voters, was_sharded=True)
                 reply_results([caller], [plan], effects.replies)
             else:
                 self._manager.check_member_change(request)

@@ -1,0 +1,37 @@
+"""Tests of `aegis shard enable`, and of the same request in the blocking API."""
+
+from aegis_replication import Sharding
+from aegis_replication.cli import exit_codes
+from aegis_replication.cluster import EnableShards
+
+
+def test_command_warns_and_changes_nothing_without_confirmation(aegis, served):
+    served.put("order/1", "paid")
+
+    dry, unconfirmed = aegis("shard", "enable", "--shards", "2", "--dry-run"), aegis("shard", "enable", "--shards", "2")
+
+    assert (dry.code, unconfirmed.code) == (exit_codes.OK, exit_codes.USAGE)
+    assert "would get 2 hash shards; nothing was changed" in dry.err
+    assert "add --yes" in unconfirmed.err
+    assert all("can't be undone" in ran.err for ran in (dry, unconfirmed))
+    assert "aegis shard enable" in aegis("shard", "map").err
+
+
+def test_command_shards_the_cluster_and_can_be_repeated(aegis, served):
+    served.put("order/1", "paid")
+
+    first = aegis("shard", "enable", "--shards", "2", "--yes", "-o", "json")
+    again, other = aegis("shard", "enable", "2"), aegis("shard", "enable", "3", "--yes")
+
+    assert (len(first.json["shards"]), served.get("order/1").value) == (2, b"paid")
+    assert (again.code, other.code) == (exit_codes.OK, exit_codes.CONFLICT)
+    assert "was already sharded" in again.err
+    assert "began with 2 hash shards" in other.err
+
+
+def test_blocking_client_enables_shards(served):
+    served.put("order/1", "paid")
+
+    overview = served.manage(EnableShards(Sharding(strategy="range")))
+
+    assert (overview.sharding.strategy, served.shard_of("order/1"), served.count()) == ("range", 2, 1)
