@@ -194,6 +194,24 @@ async def test_coordination_holds_while_nodes_and_clients_are_killed_and_paused(
     assert report.clients_paused + report.clients_killed > 0
 
 
+@pytest.mark.usefixtures("all_nodes_copied")
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("workload", "store", "how"), [("bank", "disk", "all"), ("watch", "memory", "one"), ("lock", "disk", "one")]
+)
+async def test_workload_holds_while_shards_are_enabled_under_kills(tmp_path, workload, store, how):
+    options = {"workload": workload, "store": store, "shards": 4, "clients": 3}
+    plan = VerifyPlan(seconds=3.0, faults=("enable-shards",), seed=SEED, **options)
+
+    report, _ = await verify(
+        plan, tmp_path / "cluster", say, faults=[Fault("enable-shards", 1.0, 0.0, 0, 1, True, how, 0.01)]
+    )
+
+    assert report.is_good, f"seed {SEED}: {report.why}"
+    assert report.shards >= 4  # watch and lock add splits of their own
+    assert report.faults["kill-while-enabling"] >= 1
+
+
 @pytest.mark.long
 async def test_write_flood_is_not_reported_as_unbounded_growth(tmp_path):
     plan = VerifyPlan(seconds=5.0, faults=("flood",), seed=SEED, workload="lock", clients=2, keys=1)

@@ -31,6 +31,7 @@ app = App(
         "aegis verify --shards 8 --workload bank --faults kill",
         "aegis verify --local 5 --workload crdt --faults partition,kill",
         "aegis verify --shards 8 --workload lock",
+        "aegis verify --shards 4 --workload watch --faults kill,enable-shards",
         "aegis verify --check run.jsonl",
     ),
 )
@@ -84,7 +85,8 @@ def verify(
         faults: partition (stalled, reset, one-way and flapping links), slow-link. Disk faults: slow-disk, stalled-disk
         (flushes take 2 to 6 s), full-disk, unreadable-disk, wiped-disk. Clock faults: clock (the wall clock jumps and
         changes rate), drift (the monotonic clock drifts, with lease reads on). Membership faults: members (nodes are
-        replaced, added and removed).
+        replaced, added and removed). Not part of all: enable-shards (the cluster starts without shards, and gets
+        --shards after a third of the run; with kill, nodes are killed during that change).
     seed
         The random seed for faults and requests.
     clients

@@ -1,9 +1,10 @@
-"""Membership changes and disk replacements during fault injection, performed one at a time."""
+"""Membership changes, disk replacements and the enabling of shards during fault injection, one at a time."""
 
 import asyncio
 import shutil
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -15,6 +16,7 @@ from aegis_replication._tools.harness.processes import LocalProcesses, NodeProce
 from aegis_replication._tools.verify.faulty_node import FAULT_FILE_VARIABLE
 from aegis_replication.cluster import Cluster
 from aegis_replication.errors import (
+    ChangeRefused,
     DeadlineExceeded,
     LearnerLags,
     OutcomeUnknown,
@@ -22,6 +24,7 @@ from aegis_replication.errors import (
     UnknownMember,
     WouldLoseQuorum,
 )
+from aegis_replication.shard.catalog import Sharding
 
 CLUSTER_NAME: Final = "verify"
 
@@ -44,6 +47,7 @@ class MembershipChanges:
         self._options = next(iter(cluster.nodes.values())).options
         # Serializes the changes, so that lost replicas are rebuilt before the next disk is wiped.
         self._change_lock = asyncio.Lock()
+        self.is_enabling_shards = False
 
     @property
     def is_moving_shards(self) -> bool:
@@ -89,6 +93,22 @@ class MembershipChanges:
                     await self._remove(victim)
                     new = await self._start_new_node()
                     await self._ask(lambda operator: operator.add_node(new, self._proxy.addresses[new]))
+
+    async def enable_shards(self, sharding: Sharding, on_step: Callable[[], object]) -> None:
+        """Shard the cluster, and wait for the splits. Call `on_step` before the request, and once it has succeeded."""
+
+        async def ask(*, dry_run: bool = False, wait: bool = True) -> None:
+            call = partial(Cluster.enable_shards, shards=sharding, dry_run=dry_run, wait=wait, timeout=_ASK_SECONDS)
+            await self._ask(lambda operator: call(Cluster(operator)), also=ChangeRefused)  # a new member may be down
+
+        async with self._change_lock:
+            await ask(dry_run=True)
+            self.is_enabling_shards = True
+            on_step()
+            await ask(wait=False)
+            on_step()
+            await ask()
+            self._cluster.sharding, self.is_enabling_shards = sharding, False
 
     def _member_or_substitute(self, name: NodeId) -> NodeId:
         """Return `name`, or another member if `name` was removed while the change was queued."""
@@ -137,13 +157,13 @@ class MembershipChanges:
         await asyncio.to_thread(node.kill)
         return node
 
-    async def _ask(self, change: Callable[[Client], Awaitable[object]]) -> None:
+    async def _ask(self, change: Callable[[Client], Awaitable[object]], also: type[Exception] = Retryable) -> None:
         while True:
             try:
                 async with connect(self._cluster.url, cluster=CLUSTER_NAME, timeout=_ASK_SECONDS) as operator:
                     await change(operator)
                 return
-            except (Retryable, WouldLoseQuorum, LearnerLags, OutcomeUnknown, DeadlineExceeded):
+            except (Retryable, WouldLoseQuorum, LearnerLags, OutcomeUnknown, DeadlineExceeded, also):
                 await asyncio.sleep(_RETRY_PAUSE_SECONDS)
 
 

@@ -16,8 +16,9 @@ from aegis_replication._tools.harness.processes import LocalProcesses, NodeProce
 from aegis_replication._tools.verify.changes import CLUSTER_NAME, MembershipChanges, fault_path
 from aegis_replication._tools.verify.faulty_node import NodeFaults
 from aegis_replication._tools.verify.flood import MEMORY_GROWTH_BYTES_MAX, flood, track_memory_growth
-from aegis_replication._tools.verify.plan import Fault
+from aegis_replication._tools.verify.plan import ENABLE_SHARDS, Fault
 from aegis_replication._tools.verify.stalls import StallMonitor
+from aegis_replication.shard.catalog import Sharding
 
 _EXIT_POLL_SECONDS: Final = 0.2  # between two checks for nodes that have exited
 _RESTART_DELAY_SECONDS: Final = 0.5
@@ -30,8 +31,11 @@ PrintLine = Callable[[str], None]
 class Nemesis:
     """Injects faults into node processes whose peer connections pass through a proxy."""
 
-    def __init__(self, cluster: LocalProcesses, proxy: LinkProxy, say: PrintLine = lambda _: None) -> None:
+    def __init__(
+        self, cluster: LocalProcesses, proxy: LinkProxy, say: PrintLine = lambda _: None, shards: Sharding | None = None
+    ) -> None:
         self._cluster, self._proxy, self._print_line = cluster, proxy, say
+        self._sharding = shards or Sharding()  # the settings that ENABLE_SHARDS requests
         # The number of injected faults, by kind.
         self.done: Counter[str] = Counter()
         # The exit code and last log line of each node that exited by itself, as it may after a disk fault.
@@ -107,6 +111,8 @@ class Nemesis:
         victims = self._node_names if fault.how == "all" else [victim]
         mine = [name for name in victims if name not in self._killed_nodes]
         self._killed_nodes.update(mine)
+        if mine and self._changes.is_enabling_shards:
+            self.done["kill-while-enabling"] += 1
         for name in mine:
             self._signal(name, signal.SIGKILL)
         for name in mine:
@@ -258,6 +264,18 @@ class Nemesis:
     async def _change_members(self, fault: Fault, victim: NodeId, _: NodeId) -> None:
         await self._changes.change_members(fault.how, victim, fault.lasts_s)
 
+    async def _enable_shards(self, fault: Fault, victim: NodeId, other: NodeId) -> None:
+        """Shard the cluster. With `fault.how`, kill `victim` just after the request, and `other` during the splits."""
+        victims = [other, victim]
+
+        async def kill_soon() -> None:
+            if fault.how:
+                await asyncio.sleep(fault.amount)
+                await self._kill(fault, victims.pop(), other)
+
+        async with asyncio.TaskGroup() as group:
+            await self._changes.enable_shards(self._sharding, lambda: group.create_task(kill_soon()))
+
     async def _flood(self, fault: Fault, victim: NodeId, _: NodeId) -> None:
         grown: Counter[str] = Counter()
         watching = asyncio.create_task(track_memory_growth([*self._cluster.nodes.values()], grown))
@@ -293,4 +311,5 @@ _INJECTORS: Final[dict[str, Callable[[Nemesis, Fault, NodeId, NodeId], Awaitable
     "wiped-disk": Nemesis._wiped_disk,
     "members": Nemesis._change_members,
     "flood": Nemesis._flood,
+    ENABLE_SHARDS: Nemesis._enable_shards,
 }

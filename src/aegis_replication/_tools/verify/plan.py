@@ -12,6 +12,9 @@ KINDS: Final = (
     *("kill", "pause", "absence", "few-files", "flood", "partition", "slow-link", "slow-disk", "stalled-disk"),
     *("full-disk", "unreadable-disk", "wiped-disk", "clock", "drift", "members"),
 )
+ENABLE_SHARDS: Final = "enable-shards"
+"""A fault that shards the cluster. It occurs once, and isn't among KINDS because it changes the rest of the run."""
+
 NODES_MIN_BY_FAULT: Final = {"partition": 2, "slow-link": 2, "wiped-disk": 3, "members": 3}
 """The minimum cluster size for faults that need a link, or a majority without the victim."""
 
@@ -38,10 +41,15 @@ def draw_faults(
     random: Random, kinds: Sequence[str], *, seconds: float, nodes: int, election_timeout_s: float
 ) -> tuple[Fault, ...]:
     """Return a schedule of length `seconds`. If time allows, every kind occurs. Raises InvalidArgument."""
-    unknown = [kind for kind in kinds if kind not in KINDS]
-    if unknown:
-        raise InvalidArgument(f"--faults {','.join(unknown)}: no such fault; there are {', '.join(KINDS)}")
+    known = (*KINDS, ENABLE_SHARDS)
+    if unknown := [kind for kind in kinds if kind not in known]:
+        raise InvalidArgument(f"--faults {','.join(unknown)}: no such fault; there are {', '.join(known)}")
     faults: list[Fault] = []
+    if ENABLE_SHARDS in kinds:
+        kill = _draw_fault(random, "kill", seconds / 3, seconds, nodes, election_timeout_s)
+        how, delay_s = kill.how if "kill" in kinds else "", 0.005 * 20.0 ** random.random()  # 5 to 100 ms
+        faults.append(msgspec.structs.replace(kill, kind=ENABLE_SHARDS, lasts_s=0.0, how=how, amount=delay_s))
+        kinds = [kind for kind in kinds if kind != ENABLE_SHARDS]
     bag: list[str] = []
     at_s = FIRST_FAULT_DELAY_SECONDS
     while kinds and at_s < seconds:
@@ -49,7 +57,7 @@ def draw_faults(
             bag = random.sample(list(kinds), len(kinds))
         faults.append(_draw_fault(random, bag.pop(), at_s, seconds, nodes, election_timeout_s))
         at_s += 0.3 + random.expovariate(1.0 / MEAN_FAULT_GAP_SECONDS)
-    return tuple(faults)
+    return tuple(sorted(faults, key=lambda fault: fault.at_s))
 
 
 def _draw_fault(random: Random, kind: str, at_s: float, seconds: float, nodes: int, election_timeout_s: float) -> Fault:

@@ -27,7 +27,7 @@ from aegis_replication._tools.verify.history import History
 from aegis_replication._tools.verify.judgement import LinearizabilityResult, check_linearizability
 from aegis_replication._tools.verify.nemesis import Nemesis
 from aegis_replication._tools.verify.objects import UNSUPPORTED_FAULTS, ObjectClient, ObjectOutcomes
-from aegis_replication._tools.verify.plan import KINDS, NODES_MIN_BY_FAULT, Fault, draw_faults
+from aegis_replication._tools.verify.plan import ENABLE_SHARDS, KINDS, NODES_MIN_BY_FAULT, Fault, draw_faults
 from aegis_replication._tools.verify.queues import QueueWorkload
 from aegis_replication._tools.verify.register import TIMEOUT_SECONDS, RegisterClient
 from aegis_replication._tools.verify.stalls import explain_longest_stall
@@ -77,6 +77,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     clients: int
     seconds: float
     seed: int
+    shards: int = 0  # at the end
     why: str = ""  # the reason for a failure
 
     @property
@@ -240,6 +241,8 @@ def _validate(plan: VerifyPlan) -> None:
         raise InvalidArgument(f"--keys {plan.keys}: the bank workload needs at least 2 accounts")
     if plan.workload == "crdt" and (unfit := [kind for kind in plan.faults if kind in UNSUPPORTED_FAULTS]):
         raise InvalidArgument(f"--faults {','.join(unfit)}: these destroy updates that only one node has; omit them")
+    if ENABLE_SHARDS in plan.faults and plan.shards is None:
+        raise InvalidArgument(f"--faults {ENABLE_SHARDS}: give the number of shards to enable, such as --shards 4")
     alone = [kind for kind in plan.faults if plan.nodes < NODES_MIN_BY_FAULT.get(kind, 1)]
     if alone:
         raise InvalidArgument(f"--faults {','.join(alone)}: {plan.nodes} nodes are too few for that; give --local 3")
@@ -259,10 +262,11 @@ class _Run:
     ) -> None:
         self.plan, self.print_line = plan, say
         self.faults = faults if faults is not None else _draw_fault_schedule(plan)
+        sharding = local_sharding(plan.shards, plan.nodes)
         self.cluster = LocalProcesses(
             directory,
             count=plan.nodes,
-            sharding=local_sharding(plan.shards, plan.nodes),
+            sharding=None if ENABLE_SHARDS in plan.faults else sharding,
             options=("--cluster", CLUSTER_NAME, "--loop", plan.loop),
             transport=plan.transport,
             store=plan.store,
@@ -272,7 +276,7 @@ class _Run:
         self.proxy = LinkProxy({name: node.peer_address for name, node in self.cluster.nodes.items()})
         for name, node in self.cluster.nodes.items():
             node.environment[FAULT_FILE_VARIABLE] = str(fault_path(self.cluster, name))
-        self.nemesis = Nemesis(self.cluster, self.proxy, say)
+        self.nemesis = Nemesis(self.cluster, self.proxy, say, sharding)
         self.history = History()
         self.clients: list[RegisterClient | BankClient | AppendClient | ObjectClient | Workload[Any]] = []
         self.append_lists = AppendLists(plan.keys) if plan.workload == "append" else None
@@ -284,7 +288,7 @@ class _Run:
             self.coordination = _COORDINATION_WORKLOADS[plan.workload][0](
                 WorkloadSetup(self.cluster.url, directory, *options)
             )
-        self._first_term = self._last_term = 0
+        self._first_term = self._last_term = self._shard_count = 0
 
     async def start(self, stack: AsyncExitStack) -> None:
         """Start the proxy and the nodes, and wait for a leader."""
@@ -293,10 +297,7 @@ class _Run:
         for node in self.cluster.nodes.values():
             node.peers = dict(self.proxy.addresses)
         self.print_line(f"starting {self.plan.nodes} nodes in {self.cluster.directory}")
-        await asyncio.to_thread(self.cluster.start)
-        await asyncio.to_thread(self.cluster.wait_leader)
-        if self.plan.shards is not None:
-            await asyncio.to_thread(self.cluster.wait_at_rest)
+        await asyncio.to_thread(self.cluster.start_and_wait)
         self._first_term = await self._sum_of_terms()
         if any(fault.kind == "drift" for fault in self.faults):  # only leases trust that clock
             async with self._connect() as operator:
@@ -355,8 +356,9 @@ class _Run:
         if self.objects is not None:
             await self.objects.wait_converged(await stack.enter_async_context(self._connect()), CATCH_UP_SECONDS)
         try:
-            if self.plan.shards is not None:
-                await asyncio.to_thread(self.cluster.wait_at_rest, timeout=CATCH_UP_SECONDS)
+            if self.cluster.sharding is not None:
+                overview = await asyncio.to_thread(self.cluster.wait_at_rest, timeout=CATCH_UP_SECONDS)
+                self._shard_count = len(overview.shards)
             if self.coordination is not None:  # first, because the logs grow while its workers run
                 await self.coordination.check(CATCH_UP_SECONDS)
             await asyncio.to_thread(self.cluster.wait_caught_up, timeout=CATCH_UP_SECONDS)
@@ -465,13 +467,14 @@ class _Run:
         return {
             "live": not not_live,
             "clean": not self.nemesis.violations,
-            "faults": {kind: self.nemesis.done[kind] for kind in KINDS if kind in plan.faults},
+            "faults": {kind: 0 for kind in KINDS if kind in plan.faults} | dict(self.nemesis.done),
             "elections": max(0, self._last_term - self._first_term),
             "ended_by_themselves": len(self.nemesis.ended),
             "nodes": plan.nodes,
             "clients": plan.clients,
             "seconds": plan.seconds,
             "seed": plan.seed,
+            "shards": self._shard_count,
             "why": "; ".join(filter(None, (wrong, not_live, *self.nemesis.violations))),
         }
 

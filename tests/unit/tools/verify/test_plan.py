@@ -40,6 +40,21 @@ def test_every_partition_variant_is_generated() -> None:
     assert {fault.how for fault in drawn(4, "partition", seconds=500.0)} == set(PARTITION_VARIANTS)
 
 
+@pytest.mark.parametrize(("other", "kills"), [("kill", {"one", "all"}), ("pause", {""})])
+def test_shards_are_enabled_once_and_with_kills_only_if_requested(other: str, kills: set[str]) -> None:
+    plans = [drawn(seed, other, "enable-shards") for seed in range(20)]
+
+    enabling = [fault for faults in plans for fault in faults if fault.kind == "enable-shards"]
+    assert [fault.at_s for fault in enabling] == [20.0] * len(plans)
+    assert {fault.how for fault in enabling} == kills
+    assert all(list(faults) == sorted(faults, key=lambda fault: fault.at_s) for faults in plans)
+
+
+def test_enabling_shards_requires_their_number(tmp_path: Path) -> None:
+    with pytest.raises(InvalidArgument, match="enable-shards: give the number of shards"):
+        asyncio.run(verify(VerifyPlan(faults=("enable-shards",)), tmp_path, lambda _: None))
+
+
 def test_membership_and_wipe_faults_are_rejected_for_two_nodes(tmp_path: Path) -> None:
     with pytest.raises(InvalidArgument, match="members,wiped-disk: 2 nodes are too few"):
         asyncio.run(verify(VerifyPlan(nodes=2, faults=("members", "kill", "wiped-disk")), tmp_path, lambda _: None))
