@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from aegis_replication._base.clock import now_seconds
 from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP, FIRST_SHARD, GroupId
+from aegis_replication._core.consensus.configuration import Configuration
 from aegis_replication._core.consensus.leader import Leader
 from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.engine.engine import ReplicationEngine
@@ -150,7 +151,7 @@ def _empty_catalog(home: Replica, sharded_peer: PeerInfo) -> SaveSnapshot:
 
     The node keeps the access rules and addresses that it knows. It has no voters, so it starts no election.
     """
-    known = home.raft.configuration
+    known = home.raft.configuration if home.raft.log.last_index > 1 else Configuration()  # entry 1 proves nothing
     waiting = replace(known, voters=(), outgoing=(), learners=tuple(sorted(known.members)), sharding=None)
     waiting = replace(waiting, origin=sharded_peer.origin, sharded_at=sharded_peer.sharded_at, needs_lift=False)
     meta = SnapshotMeta(*FIRST_ENTRY, 1, waiting.encode(), FIRST_ENTRY.index)

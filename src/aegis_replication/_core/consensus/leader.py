@@ -282,6 +282,7 @@ class Leader(Role):
             is_first = state.log.committed < self.first_own
             if is_first or state.log.committed < state.configurations.index <= index:
                 self._is_membership_step_due = True
+                self._is_heartbeat_due |= configuration.sharding is not None  # followers convert at the same time
             state.log.commit_to(index)
 
     @property

@@ -19,6 +19,7 @@ from aegis_replication._core.engine.turn import Turn
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.management import ShardOverview
 from aegis_replication._core.protocol.status import StatusReport
+from aegis_replication._core.replica.effects import Effects, RoleChanged
 from aegis_replication._core.replica.events import (
     Event,
     PeerConnected,
@@ -173,7 +174,12 @@ class Node:
         load_objects(self.engine, self.storage, recovered)
         self._attach_engine()
         self._conversion = Conversion(
-            self.engine, self.storage, self._snapshot_work, on_converted=self._become_sharded, on_failed=self._fail
+            self.engine,
+            self.storage,
+            self._snapshot_work,
+            on_converted=self._become_sharded,
+            on_failed=self._fail,
+            clock=now_seconds,
         )
         self._driver.open(Turn(self.engine, self._host))
         if self.options.checks_peers and (difference := peer_mismatch_warning(self.options.config, [self.engine.home])):
@@ -222,6 +228,8 @@ class Node:
         if not self._driver.scheduler.is_open:
             return
         self.options = sharded_options(self.options, machine)
+        ended = RoleChanged(DATA_GROUP, self.engine.home.raft.term, "follower", None, "the cluster is sharded now")
+        self.notifications.tell(Effects(changes=[ended]))  # a program that acts while it leads must stop
         self.engine = make_engine(self.options, self.storage, self._machines, groups, self._random)
         self._attach_engine()
         self._driver.turn.replace_engine(self.engine, self._host)
@@ -230,7 +238,6 @@ class Node:
             if isinstance(port, ReportsShards):
                 port.set_sharded()
         self._driver.scheduler.schedule()
-        log.info("node=%s: converted its data: the cluster is sharded now", self.id)
 
     async def _wait_until_loaded(self) -> None:
         """Wait until the machines have loaded their states.

@@ -14,7 +14,7 @@ from random import Random
 
 import msgspec
 
-from aegis_replication._base.ids import DATA_GROUP, GroupId, LogIndex, NodeId, Term
+from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP, FIRST_SHARD, GroupId, LogIndex, NodeId, Term
 from aegis_replication._core.consensus.configuration import (
     Configuration,
     Intervention,
@@ -79,6 +79,10 @@ def read_survivor(
             raise ChangeRefused(
                 f"{os.fspath(directory)} belongs to a sharded cluster: don't mix directories of sharded and unsharded "
                 "clusters"
+            )
+        if any(each.group in (CATALOG_GROUP, FIRST_SHARD) for each in inspection.snapshots()):
+            raise ChangeRefused(
+                f"{os.fspath(directory)} was being converted to shards: start its node once, stop it, and repeat this"
             )
         found = inspection.groups().get(group)
         whose = inspection.identity
