@@ -245,7 +245,7 @@ def test_too_many_pending_admin_requests_return_change_pending(cluster: Engines)
             cluster.held[name] = []
     leader = cluster.leader
     administration = cluster.replica(leader).administration
-    administration._changes = [(10**9, (1, number)) for number in range(WAITING_MAX)]
+    administration._changes = [(10**9, (1, number), None) for number in range(WAITING_MAX)]
 
     status, (name, _) = cluster.answer(administer(cluster, Members()))
 
