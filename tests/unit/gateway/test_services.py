@@ -13,7 +13,8 @@ from aegis_replication._gateway.api import Api
 from aegis_replication._gateway.requests import span_of
 from aegis_replication._gateway.schema import pb
 from aegis_replication._gateway.streams import Stream
-from aegis_replication.errors import AegisError, Compacted, Refused
+from aegis_replication.cluster import Cluster
+from aegis_replication.errors import AegisError, Compacted, ConfigError, Refused
 from aegis_replication.state_machine._coordination import queries, txn_plan
 from aegis_replication.state_machine.coordination import LimitHistory
 from tests.support import virtual_time
@@ -613,3 +614,23 @@ async def test_range_returns_exactly_the_keys_within_any_bounds(etcd, monkeypatc
 
         expected = [key for key in keys if start <= key and (end == b"\0" or key < (end or start + b"\0"))]
         assert [each.key for each in found.kvs] == sorted(expected, reverse=order == "DESCEND"), (start, end)
+
+
+@in_virtual_time
+async def test_calls_and_watches_report_that_the_cluster_has_gained_shards(call, monkeypatch):
+    await call("Put", key=b"k", value=b"before")
+    watcher = await call.watch({"key": b"k"})
+
+    await Cluster(call.db).enable_shards(2)
+
+    errors = {
+        await call("Put", key=b"k", value=b"after"),
+        await call("Range", key=b"k"),
+        await call("Range", key=b"k", serializable=True),
+        await call("LeaseGrant", TTL=10),
+        await call("Range", token="x" * 40, key=b"k"),
+    }
+    assert errors == {statuses.status_of(ConfigError(backend._SHARDED))}
+    assert (await call.db.get("k")).value == b"before"
+    with pytest.raises(ConfigError, match="the cluster is sharded"):
+        await watcher.task
