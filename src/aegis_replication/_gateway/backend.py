@@ -19,6 +19,7 @@ from aegis_replication.errors import (
     ConfigError,
     DeadlineExceeded,
     InvalidArgument,
+    InvalidCommand,
     OutcomeUnknown,
     Refused,
     Retryable,
@@ -69,7 +70,7 @@ class Backend:
 
     async def write(self, command: Any) -> Any:
         """Apply a command exactly once, and return its result."""
-        return await _unless_sharded(self.client._unsharded.write(command, None, self.client.timeout))
+        return await self._unless_sharded(self.client._unsharded.write(command, None, self.client.timeout))
 
     async def write_and_settle(self, command: Any) -> Any:
         """Like `write`, but if the outcome is unknown, wait until the cluster reveals it."""
@@ -86,18 +87,27 @@ class Backend:
         """Return the result of a linearizable query. A serializable query falls back to any replica."""
         read, seconds = self.client._unsharded.read, self.client.timeout
         if not is_serializable:
-            return await _unless_sharded(read(query, READ_OPTIONS[QUORUM], seconds))
+            return await self._unless_sharded(read(query, READ_OPTIONS[QUORUM], seconds))
         with suppress(Unavailable, DeadlineExceeded):
             return await read(query, READ_OPTIONS[QUORUM], _LEADER_READ_TIMEOUT_SECONDS)
-        return await _unless_sharded(read(query, READ_OPTIONS[ONE], seconds))
+        return await self._unless_sharded(read(query, READ_OPTIONS[ONE], seconds))
 
     async def poll(self, query: Changes) -> ChangePage:
         """Return the next changes from a replica that is in contact with the leader."""
         client = self.client
-        reply = await _unless_sharded(client._polls.poll(client._unsharded, query, client.timeout))
+        reply = await self._unless_sharded(client._polls.poll(client._unsharded, query, client.timeout))
         page: ChangePage = Changes.decode_result(reply)
         self._term = max(self._term, page.header.term)
         return page
+
+    async def _unless_sharded(self, request: Awaitable[Result]) -> Result:
+        """Return the result of `request`. Raises ConfigError if it had no effect because the cluster gained shards."""
+        try:
+            return await request
+        except (ShardSplit, InvalidCommand):  # a shard doesn't know Txn
+            if not self.client._connector.identity.is_sharded:
+                raise
+            raise ConfigError(_SHARDED) from None
 
     async def persist(self, attempt: Callable[[], Awaitable[Result]], requires_leader: bool = False) -> Result:
         """Repeat an idempotent request throughout an outage. With `requires_leader`, raise EtcdError instead."""
@@ -203,14 +213,6 @@ class BackendPool:
             _, backend = self._pool.popitem()
             backend.is_stopping = True
             await backend.client.close()
-
-
-async def _unless_sharded(request: Awaitable[Result]) -> Result:
-    """Return the result of `request`. Raises ConfigError if the cluster has gained shards; it had no effect then."""
-    try:
-        return await request
-    except ShardSplit:
-        raise ConfigError(_SHARDED) from None
 
 
 async def _settled_result(error: OutcomeUnknown) -> Any:

@@ -172,6 +172,7 @@ async def test_write_whose_reply_was_lost_returns_its_result_after_the_change(la
     assert await applied.value.settle() == (True, 7)
 
 
+@pytest.mark.long
 @story
 async def test_write_that_never_arrived_settles_as_not_applied(lab: Lab, db: Client) -> None:
     await lab.fill()
@@ -195,7 +196,7 @@ async def test_client_avoids_a_node_that_has_not_enabled_shards(lab: Lab, db: Cl
     await db.status()
     lab.cluster.partition([late])
 
-    await Cluster(lab.admin).enable_shards(strategy=lab.strategy, wait=False)
+    await Cluster(lab.admin).enable_shards(1, strategy=lab.strategy, wait=False)
 
     assert [await db.increment(key) for key in KEYS] == [1] * len(KEYS)
     assert {each.error for each in await db.status()} == {"", f"{late} is still enabling shards"}
@@ -203,6 +204,7 @@ async def test_client_avoids_a_node_that_has_not_enabled_shards(lab: Lab, db: Cl
     assert await db.increment("k", consistency="all") == 1
 
 
+@pytest.mark.long
 @story
 async def test_change_does_not_extend_the_timeout_of_a_call(lab: Lab, db: Client) -> None:
     await lab.fill()
@@ -217,6 +219,7 @@ async def test_change_does_not_extend_the_timeout_of_a_call(lab: Lab, db: Client
     assert 0.5 < now() - began < 1.01
 
 
+@pytest.mark.long
 @story
 async def test_backup_that_is_interrupted_by_the_change_restarts_with_shards(lab: Lab, db: Client) -> None:
     await lab.fill()
@@ -250,6 +253,7 @@ async def test_scan_cursor_and_snapshot_continue(lab: Lab, db: Client) -> None:
         assert [(each.key, each.value) async for each in view.scan()] == [(key, b"0") for key in KEYS]
 
 
+@pytest.mark.long
 @story
 async def test_open_transaction_commits_unless_it_has_read_a_range(lab: Lab, db: Client) -> None:
     await lab.fill()
@@ -317,6 +321,7 @@ async def test_leases_and_locks_stay_held_and_tokens_rise(lab: Lab, db: Client) 
     assert await db.count(prefix="key/") == 0
 
 
+@pytest.mark.long
 @story
 async def test_claimed_job_stays_claimed_and_waiting_claim_gets_the_next(lab: Lab, db: Client) -> None:
     mail = db.queue("mail", str, visibility=60)
@@ -357,6 +362,7 @@ async def test_index_entries_outlive_their_ttl_if_the_record_is_extended(lab: La
     assert await users.check_indexes()
 
 
+@pytest.mark.long
 @story
 async def test_transaction_with_expiring_index_entries_is_repeated_with_permanent_ones(lab: Lab, db: Client) -> None:
     users, changes = db.collection("users/", User, indexes=[Index("email")]), [lab.enable]
@@ -373,6 +379,7 @@ async def test_transaction_with_expiring_index_entries_is_repeated_with_permanen
     assert (await users.find_one(email="ada@x")).key == "ada"
 
 
+@pytest.mark.long
 @story
 async def test_user_keeps_its_login_lease_and_limits(lab: Lab, db: Client) -> None:
     await lab.admin.add_user("root", "admin")
