@@ -14,7 +14,7 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs a fork th
 
 PROGRAM = """
 import asyncio, gc, os, sys
-import aegis_replication as aegis
+import aegis_replication as aegis, aegis_replication.cluster
 from aegis_replication import sync
 
 url, api, is_used = sys.argv[1], sys.argv[2], sys.argv[3] == "True"
@@ -49,6 +49,9 @@ def fork(generations):
 
 if is_used:
     work()
+if sys.argv[4:]:
+    with sync.connect(url, timeout=60) as operator:
+        operator.manage(aegis.cluster.EnableShards(aegis.Sharding(shard_count=2, replication_factor=1)))
 fork(1)
 fork(1 if url.startswith("grpc") else 2)
 work()
@@ -57,10 +60,10 @@ run(db.close())
 """
 
 
-def run_program(scheme: str, api: str, is_used: bool, **options: object) -> list[str]:
+def run_program(scheme: str, api: str, is_used: bool, *flags: str, **options: object) -> list[str]:
     """Run PROGRAM against a new node, and return the lines that it prints."""
     (listen,) = addresses(1)
-    words = ["-W", "ignore::DeprecationWarning", "-c", PROGRAM, f"{scheme}://{listen}", api, str(is_used)]
+    words = ["-W", "ignore::DeprecationWarning", "-c", PROGRAM, f"{scheme}://{listen}", api, str(is_used), *flags]
     with sync.open(listen=listen, **options):
         done = subprocess.run([sys.executable, *words], capture_output=True, text=True, timeout=120, check=False)
     assert (done.returncode, done.stderr) == (0, "")
@@ -73,6 +76,12 @@ def test_every_write_of_parent_children_and_grandchild_counts_once(api: str, is_
     shards = aegis.Sharding(strategy="range", replication_factor=1) if is_sharded else None
 
     assert run_program("aegis", api, is_used, shards=shards) == ["5 5" if is_used else "4 4"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("api", ["sync", "async"])
+def test_parent_and_children_continue_after_the_cluster_has_gained_shards(api: str) -> None:
+    assert run_program("aegis", api, True, "enable shards") == ["5 5"]
 
 
 @pytest.mark.long

@@ -100,6 +100,11 @@ def story(test: Callable[[Lab, Client], Awaitable[None]]) -> Any:
     return wrapper
 
 
+async def token_of(lock: Any) -> int:
+    async with lock as held:
+        return held.token
+
+
 # --- calls ---
 
 
@@ -142,8 +147,8 @@ async def test_calls_during_the_change_succeed_and_are_applied_once(lab: Lab, db
 @story
 async def test_first_call_of_an_idle_client_sees_the_shards(lab: Lab, db: Client) -> None:
     await lab.fill()
-    idle = [lab.cluster.client() for _ in range(6)]
-    assert [await each.shard_of("k") for each in idle] == [1] * 6
+    idle = [lab.cluster.client() for _ in range(8)]
+    assert [await each.shard_of("k") for each in idle] == [1] * 8
 
     await lab.enable()
 
@@ -154,6 +159,9 @@ async def test_first_call_of_an_idle_client_sees_the_shards(lab: Lab, db: Client
     assert (await idle[3].backup(lab.directory / "backup")).shards == 3
     assert await idle[4].batch().put(KEYS[0], "1").put(KEYS[-1], "1").commit()
     assert await idle[5].delete_range(prefix="key/") == len(KEYS)
+    assert all(await asyncio.gather(*(token_of(idle[6].lock(key, timeout=5)) for key in KEYS[:6])))
+    assert not (await idle[7].unsettled_transactions()).silent_shards
+    assert idle[7]._routes.map is not None
 
 
 @story
@@ -301,10 +309,6 @@ async def test_watch_cursor_and_mirror_miss_and_repeat_nothing(lab: Lab, db: Cli
 
 @story
 async def test_leases_and_locks_stay_held_and_tokens_rise(lab: Lab, db: Client) -> None:
-    async def token_of(lock: Any) -> int:
-        async with lock as held:
-            return held.token
-
     locks = db.lock("lock", ttl=3), db.semaphore("slots", 1, ttl=3), db.election("leader", ttl=3).campaign("a")
     async with db.lease(ttl=3) as lease, locks[0] as one, locks[1] as two, locks[2] as three:
         await db.put(KEYS[0], "v", lease=lease)
