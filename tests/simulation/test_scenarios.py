@@ -1,6 +1,9 @@
 """Every scenario can be selected by name or by a mutant, passes, and can be replayed."""
 
 import json
+import os
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +22,18 @@ def test_scenario_passes_and_repeats_exactly(name: str) -> None:
     assert report.is_good, "\n".join(map(str, report.failures))
     assert any(report.faults.values()) or any(any(run(seed, scenario=name).faults.values()) for seed in range(1, 10))
     assert run(0, scenario=name) == report
+
+
+@pytest.mark.long
+def test_crdt_scenario_does_not_depend_on_the_hash_seed() -> None:
+    program = "from aegis_replication.simulation import run; print(run(1, scenario='crdt').trace_digest)"
+
+    first, second = (
+        subprocess.check_output([sys.executable, "-c", program], env=os.environ | {"PYTHONHASHSEED": seed})
+        for seed in "12"
+    )
+
+    assert first == second
 
 
 def test_mutant_selects_its_scenario(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -50,7 +50,14 @@ def recover(
     abandon
         The shards that have no surviving replica and are recreated empty, such as 5,7.
     """
-    if directories and _is_sharded(directories[0]):
+    if sharded := [directory for directory in directories if _is_sharded(directory)]:
+        if older := [directory for directory in directories if directory not in sharded]:
+            raise InvalidArgument(
+                f"{older[0]} has no shards, unlike {sharded[0]}: it predates `aegis shard enable`, or belongs to "
+                "another cluster. Nothing was changed. If the survivors are a majority, start them. Otherwise use the "
+                f"newer data: `aegis cluster recover {' '.join(map(shell_quote, sharded))}`. Recover from a directory "
+                "without shards only if that reports shard 2 as missing, or no record of any shard"
+            )
         if unsafe:
             shard_recovery.recover(directories, abandon, yes=yes, output=format.output)
         else:

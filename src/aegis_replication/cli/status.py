@@ -35,6 +35,7 @@ _COLUMNS = (
     "flush_p50_ms",
     "flush_p99_ms",
     "flush_mode",
+    "store",
     "format",
     "address",
 )

@@ -128,7 +128,10 @@ def requested_sharding(shards: int | Sharding | None, strategy: str | None, fact
     settings, sharding = ShardSettings(given), Sharding(**given)
     settings.check_values()
     if settings.range_warnings(sharding):
-        raise ConfigError("range sharding starts with one shard, which splits by size: omit the number of shards")
+        raise ConfigError(
+            "range sharding starts with one shard, which splits by size: omit the number of shards. To get several "
+            "sooner, run `aegis shard split 2 --at KEY` or `Cluster.split` afterwards"
+        )
     if sharding.strategy == "hash" and shards is None:
         raise ConfigError("give the number of shards, such as one or two for each node that you expect to have")
     return sharding

@@ -146,6 +146,10 @@ class Host:
         self.peers, self.connections, self.announced_peer_info = {}, {}, self.engine.peer_info
         self.process = Process(self, self._random, self._run_guarded)
 
+    def reply_mark(self, packet: bytes) -> bytes:
+        """Return the bytes that represent a reply in the trace digest."""
+        return packet
+
     def _make_engine(self, recovered: Mapping[GroupId, RecoveredGroup]) -> ReplicationEngine:
         """Return the engine of a process that has found `recovered` on its disk."""
         groups = {group: self._replica_spec(group, recovered.get(group)) for group in self.settings.groups}

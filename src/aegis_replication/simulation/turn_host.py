@@ -50,7 +50,7 @@ class TurnHost:
         """Send replies, given as (connection, packet), to clients."""
         host = self._host
         for connection, packet in replies:
-            host.trace.note(host.node, f"answers {connection}", None, mark=packet)
+            host.trace.note(host.node, f"answers {connection}", None, mark=host.reply_mark(packet))
             host.send(host.node, f"#{connection}", packet)
 
     def begin_snapshot_work(self, request: SnapshotRequest) -> None:

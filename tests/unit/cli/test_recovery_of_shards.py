@@ -72,6 +72,25 @@ def test_shards_are_recovered_while_the_catalog_has_its_majority(aegis, tmp_path
     assert run(read_and_write(tmp_path, "n1", "n2", "n3")) == KEYS
 
 
+def test_mix_of_converted_and_unconverted_survivors_names_the_newer_one(aegis, tmp_path):
+    async def enable_without_n3():
+        async with LocalCluster(3, directory=tmp_path, seed=1) as cluster:
+            await Cluster(db := cluster.client()).enable_shards(1, dry_run=True)
+            await cluster.kill("n3")
+            await Cluster(db).enable_shards(1, wait=False)
+            await fill(db)
+            await asyncio.sleep(0.2)
+
+    run(enable_without_n3())
+    before = files_in(tmp_path)
+
+    for ran in (recover(aegis, "n3", "n1"), recover(aegis, "n1", "n3"), aegis("cluster", "recover", "n3", "n1")):
+        assert (ran.code, "`aegis cluster recover n1`" in ran.err) == (exit_codes.USAGE, True)
+    assert files_in(tmp_path) == before
+    assert not recover(aegis, "n1").code
+    assert run(read_and_write(tmp_path, "n1")) == KEYS
+
+
 def test_each_shard_is_recovered_from_its_own_best_survivor(aegis, tmp_path):
     async def write_past_the_deaf():
         sharding = Sharding(shard_count=2, replication_factor=4)

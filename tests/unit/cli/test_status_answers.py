@@ -62,6 +62,20 @@ def test_status_discovers_all_nodes_from_one_address(aegis, nodes):
     ]
 
 
+def test_status_shows_each_store_and_warns_if_they_differ(aegis, nodes):
+    answer_all(nodes)
+    del nodes["h:3"]
+    nodes["h:1"]["disk"]["store"] = nodes["h:2"]["disk"]["store"] = "disk"
+    assert shown(aegis, *ADDRESSES.values()).json["differences"] == []
+    nodes["h:3"] = answer("n3", "follower")
+
+    table = aegis("status", "--endpoints", "h:1,h:2,h:3", "-o", "table")
+
+    assert [row["store"] for row in shown(aegis, *nodes).json["nodes"]] == ["disk", "disk", "memory"]
+    assert (table.code, table.out.count("disk"), table.out.count("memory")) == (0, 2, 1)
+    assert "store differs: disk on n1, n2; memory on n3" in table.err
+
+
 def test_silent_address_and_missing_voter_are_reported_as_one_node(aegis, nodes):
     nodes["h:1"], nodes["h:2"] = answer("n1", "leader", known=("n2",)), answer("n2", "follower")
 

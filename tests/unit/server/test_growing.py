@@ -96,7 +96,7 @@ def three(tmp_path):
 
 
 @pytest.mark.parametrize("shards", [None, pytest.param(2, marks=pytest.mark.long)])
-async def test_new_nodes_join_a_single_node_that_is_among_their_peers(three, shards):
+async def test_new_nodes_join_a_single_node_that_is_among_their_peers(three, shards, caplog):
     first, second, third = (each | {"shards": shards} for each in three)
     async with aegis.open(first["path"], shards=shards) as db:
         await db.put("kept", "yes")
@@ -108,6 +108,9 @@ async def test_new_nodes_join_a_single_node_that_is_among_their_peers(three, sha
             await late.increment("starts")
             logs = [each.node.replica().raft.configurations for each in (db, early, late)]
             assert all(each.current.founders == ("n1",) for each in logs)
+
+    assert "normal until a new node has joined" in caplog.text
+    assert "stop it" not in caplog.text
 
 
 async def test_node_that_was_started_with_peers_can_join_instead(three):

@@ -235,10 +235,10 @@ class ConfigurationStack:
             )
         if self.members and node not in self.members:
             named = ", ".join(sorted(self.members))
-            return PeerRefusal(
-                Cause.STRANGER,
-                f"{node} is not a member ({named}): check the peers on both nodes; if it was removed, stop it",
-            )
+            advice = "check the peers on both nodes; if it was removed, stop it"
+            if self.index > 1 and not peer_info.has_log:
+                advice = "that is normal until a new node has joined; if it persists, check the peers on both nodes"
+            return PeerRefusal(Cause.STRANGER, f"{node} is not a member ({named}): {advice}")
         return None
 
     def __len__(self) -> int:

@@ -70,6 +70,7 @@ def node_row(node: SurveyedNode, leader_last_index: LogIndex | None = None) -> d
         "flush_p50_ms": disk and disk.flush_p50_ms,
         "flush_p99_ms": disk and disk.flush_p99_ms,
         "flush_mode": disk and disk.flush_mode,
+        "store": disk and disk.store,
         "flushes": disk and disk.flushes,
         "live_bytes": disk and disk.live_bytes,
         "allocated_bytes": disk and disk.allocated_bytes,

@@ -12,7 +12,7 @@ _HEARTBEATS_PER_TIMEOUT = 3
 
 
 def setting_differences(reports: Sequence[StatusReport], leader: str | None) -> Iterator[str]:
-    """Yield a message for each node setting that differs from the cluster's, and for timeouts that differ."""
+    """Yield a message for each node setting that differs from the cluster's, and for unequal timeouts or stores."""
     reporting = {report.node: report for report in reports if report.settings}
     settings = {name: report.settings for name, report in reporting.items()}
     if any(report.home.format >= FORMAT_COORDINATION for report in reporting.values()):
@@ -21,6 +21,9 @@ def setting_differences(reports: Sequence[StatusReport], leader: str | None) -> 
         yield from _mutual_differences(settings, SETTING_NAMES, "{}")
     yield from _mutual_differences(settings, _TIMEOUT_SETTINGS, "{:g} ms")
     yield from _heartbeat_warnings(settings)
+    stores = {report.node: {"store": report.disk.store} for report in reports if report.groups}
+    for text in _mutual_differences(stores, ["store"], "{}"):
+        yield f"{text}. The memory store must fit its data in memory: restart those nodes with --store disk"
 
 
 def _cluster_differences(reporting: Mapping[str, StatusReport], leader: str | None) -> Iterator[str]:

@@ -50,6 +50,10 @@ class ObjectHost(Host):
     object_limits: ObjectLimits
     watcher: ObjectChecker
 
+    def reply_mark(self, packet: bytes) -> bytes:
+        """Return the sorted bytes of a reply. The order of a set in it has no effect, and depends on PYTHONHASHSEED."""
+        return bytes(sorted(packet))
+
     def _make_engine(self, recovered: Mapping[GroupId, RecoveredGroup]) -> ReplicationEngine:
         """Return the engine of a process, which begins to load its objects."""
         engine = super()._make_engine(recovered)

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from random import Random
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -13,12 +14,14 @@ import aegis_replication as aegis
 from aegis_replication import Client, Index, LocalCluster
 from aegis_replication._client.rpc.local_ports import LocalDialer
 from aegis_replication._client.rpc.tokens import Login
+from aegis_replication._core.protocol import wire
 from aegis_replication.cluster import Cluster
 from aegis_replication.crdt import PNCounter
 from aegis_replication.errors import Conflict, OutcomeUnknown, Unavailable
 from aegis_replication.transaction import TransactionCoordinator, Write
 from tests.support import variants, virtual_time
 from tests.support.fake_resources import FakeResource
+from tests.support.stored_shards import _quick_disks  # noqa: F401
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 
 KEYS = [b"key/%02d" % number for number in range(20)]
@@ -178,6 +181,33 @@ async def test_write_whose_reply_was_lost_returns_its_result_after_the_change(la
     assert await writes == [1] * len(KEYS)
     assert {each.value for each in await db.get_many(KEYS)} == {b"1"}
     assert await applied.value.settle() == (True, 7)
+
+
+@pytest.mark.parametrize("restarts", [False, True], ids=["live session", "restored session"])
+def test_write_in_flight_is_resent_unchanged_to_generation_1_of_shard_2(tmp_path: Path, restarts: bool) -> None:
+    async def main() -> None:
+        async with LocalCluster(3, directory=tmp_path, seed=1, timeout=30) as cluster:
+            lab = Lab(cluster, "hash", tmp_path)
+            async with lab.db as db:
+                await db.increment("k")
+                lab.dialer.is_deaf, lab.dialer.reachable = True, ()
+                with patch.object(db._exchange, "send", wraps=db._exchange.send) as send:
+                    write = asyncio.create_task(db.increment("k"))
+                    await asyncio.sleep(0.05)
+                    assert (await lab.admin.get("k")).value == b"2"
+
+                    await Cluster(lab.admin).enable_shards(1)
+                    for node in [*cluster.nodes] if restarts else ():
+                        await cluster.kill(node)
+                        await cluster.start(node)
+                    lab.dialer.is_deaf, lab.dialer.reachable = False, tuple(cluster.nodes)
+
+                    assert (await write, (await db.get("k")).value) == (2, b"2")
+                sent = [each.args for each in send.call_args_list if each.args[0].kind == wire.COMMAND]
+                assert {call for call, *_ in sent} == {sent[0][0]}
+                assert {each[2:] for each in sent} == {(1, b""), (2, wire.GENERATION.pack(1))}
+
+    virtual_time.run(main())
 
 
 @pytest.mark.long

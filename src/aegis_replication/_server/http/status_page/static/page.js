@@ -200,6 +200,7 @@ function nodeTable({ nodes, is_sharded }) {
     ...(is_sharded ? ofShards : ofGroup),
     ["Lag, entries", (node) => count(is_sharded ? node.shard_lag_entries : node.lag_entries), "number"],
     ["Flush p99", (node) => milliseconds(node.flush_p99_ms), "number"],
+    ["Store", (node) => node.store],
     ["Data", (node) => size(node.live_bytes), "number"],
     ["Uptime", (node) => duration(node.uptime_s), "number"],
     ["Version", (node) => node.version],
