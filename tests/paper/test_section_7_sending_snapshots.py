@@ -173,6 +173,21 @@ def test_transfer_restarts_after_follower_reconnects() -> None:
     assert raft.take_output().snapshot_targets == ["b"]
 
 
+def test_follower_that_reconnects_before_its_first_acknowledgement_gets_no_snapshot() -> None:
+    """§5.3: a new leader assumes that a follower has its whole log, until the follower rejects an append."""
+    entries, base, meta = compacted()
+    raft = elected(entries=entries, base=base, snapshot=meta)
+    settle(raft)
+
+    raft.on_peer_disconnected("b")
+    time_out(raft)
+    raft.step("b", AppendReply(raft.term, 0, 0))
+    time_out(raft)
+
+    assert raft.take_output().snapshot_targets == []
+    assert (progress_of(raft, "b").mode, progress_of(raft, "b").next) == (PROBE, 31)
+
+
 def test_snapshot_reply_beyond_leaders_log_is_dropped() -> None:
     """No correct peer sends such a reply."""
     raft = sending_a_snapshot()

@@ -143,7 +143,8 @@ class Replication:
     def on_peer_disconnected(self, peer: NodeId) -> None:
         """Treat messages in flight to `peer` as lost, and probe its log when it responds again."""
         if (progress := self.progress.get(peer)) is not None:
-            progress.start_probing(progress.match + 1, self._state.now_ms)
+            # Before the first acknowledgement, the guess is kept: probing from entry 1 would send a snapshot.
+            progress.start_probing(progress.match + 1 if progress.match else progress.next, self._state.now_ms)
             progress.is_probing, progress.resend_after_ms, progress.awaiting_reply_since_ms = True, 0.0, None
 
     def on_heartbeat(self) -> None:
