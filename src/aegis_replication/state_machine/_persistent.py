@@ -15,6 +15,9 @@ class PersistentStore(OrderedStore, Protocol):
     needs_checkpoint: bool
     """Whether a checkpoint would free a second copy of the rows: a full snapshot, or the layers of a split."""
 
+    awaits_splits: bool = False
+    """Whether more splits follow. No rows of earlier ones are copied then, because each split would flush them."""
+
     def tracked_tables(self) -> Tables:
         """Return an empty history, and indexes by lease and by expiry that the store itself keeps up to date."""
 

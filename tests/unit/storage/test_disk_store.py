@@ -181,6 +181,20 @@ def test_split_shares_its_table_until_both_halves_have_copied_it():
     assert sorted([*parent.keys(), *child.keys()]) == KEYS
 
 
+def test_steps_of_a_small_hash_shard_read_no_more_rows_than_a_batch_holds():
+    store = filled(Lab().store())
+    first, second, *_ = sorted(KEYS, key=lambda key: token_of("hash", key))
+    finish(store.detach(token_of("hash", second), 100, is_hashed=True))
+
+    counting = store.count_moving(Split("hash", token_of("hash", first)).cut())
+    counting_steps, totals = next(each for each in enumerate(counting) if each[1])
+    copying_steps = len(list(iter(store.absorb_layers, False)))
+
+    assert min(counting_steps, copying_steps) >= len(KEYS) // 3
+    assert totals.keys == 1
+    assert list(store.keys()) == [first]
+
+
 @pytest.mark.parametrize("strategy", ["range", "hash"])
 def test_disk_and_memory_snapshots_match_after_repeated_splits(strategy, monkeypatch):
     monkeypatch.setattr(shard_module, "_PIECE_BYTES", 50)

@@ -46,6 +46,8 @@ class SnapshotFlow:
         self.received_bytes = 0
         # How long a stalled transfer, for example after a lost connection, keeps its snapshot from being replaced.
         self._stall_timeout_ms = STALL_TIMEOUTS * raft.config.election_timeout_max_ms
+        # Until then, a follower's need causes no new snapshot.
+        self._patient_until_ms = 0.0
 
     @property
     def loading(self) -> str:
@@ -104,6 +106,10 @@ class SnapshotFlow:
 
     # --- sending them to followers ---
 
+    def wait_for_followers(self, now_ms: float) -> None:
+        """Take no snapshot for a follower until Raft repeats its request: a new shard's followers write their own."""
+        self._patient_until_ms = now_ms + self._stall_timeout_ms
+
     def on_output(self, output: Output, now_ms: float, effects: Effects) -> None:
         """Start the transfers that followers need, process their acknowledgements, and store a leader's chunks."""
         newest = self.snapshots.for_followers
@@ -111,7 +117,7 @@ class SnapshotFlow:
         least = dict(output.state_requests) if self._raft.is_leader else {}
         for target in dict.fromkeys((*output.snapshot_targets, *least)):
             if newest is None or newest.index < least.get(target, 0):
-                if self._commands.applied >= least.get(target, 0):
+                if self._commands.applied >= least.get(target, 0) and now_ms >= self._patient_until_ms:
                     self.save_full_snapshot(effects)
             elif target in output.snapshot_targets or self.sending.targets().get(target) != newest:
                 self.sending.start(target, newest, now_ms)

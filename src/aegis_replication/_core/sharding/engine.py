@@ -37,6 +37,7 @@ from aegis_replication._core.sharding.resolver import Resolver
 from aegis_replication._core.sharding.saved_catalog import SavedCatalog
 from aegis_replication._core.sharding.shard_machine import free_rows
 from aegis_replication._core.sharding.specs import ShardOptions, shard_config, shard_peer_info, shard_spec
+from aegis_replication._core.sharding.splits import lacks_shards
 from aegis_replication.log import NOTHING, HardState, RecoveredGroup
 from aegis_replication.shard.catalog import Catalog, Placement
 from aegis_replication.shard.reports import Report, Settle
@@ -202,6 +203,8 @@ class ShardedEngine(ReplicationEngine):
                 self._open(placement, effects)
             if isinstance(replica := self._replica(shard), ShardReplica):
                 replica.raft.on_known_committed(placement.committed)
+                if replica.store is not None:
+                    replica.store.awaits_splits = lacks_shards(self.catalog)
                 if placement.split is not None:
                     replica.prepare_for_split()
                 parent = self.replicas.get(placement.parent)

@@ -225,6 +225,7 @@ class ShardReplica(Replica):
         source, meta, size_bytes = self.raft.leader or self.node, event.meta, event.size_bytes
         stored = ChunkStored(self.group, source, meta.id, size_bytes, True, meta, pieces, size_bytes)
         self.snapshot_flow.on_chunk_stored(stored, effects)
+        self.snapshot_flow.wait_for_followers(self.now_ms)
 
     def on_snapshot_failed(self, effects: Effects, *, is_export: bool = False) -> None:
         """Note that the host could not write a snapshot. The first one is tried again in the next period."""

@@ -59,13 +59,18 @@ def order_due_splits(catalog: Catalog, node_reports: NodeReports) -> Catalog:
     return catalog
 
 
+def lacks_shards(catalog: Catalog) -> bool:
+    """Return whether shards must still split to reach `shard_count`."""
+    return catalog.sharding.strategy == "hash" and len(catalog.placements) < catalog.sharding.shard_count
+
+
 def _initial_splits(catalog: Catalog) -> list[tuple[Placement, bytes | None]]:
     """Return the shards that must split to reach `shard_count`, each with the token at which it splits next.
 
     Only a hash-sharded cluster that began without shards has too few. It gets the boundaries of a new cluster, which
     don't depend on the keys, so empty shards split too.
     """
-    if catalog.sharding.strategy != "hash" or len(catalog.placements) >= catalog.sharding.shard_count:
+    if not lacks_shards(catalog):
         return []
     starts = [each.start for each in even_ranges(catalog.sharding.shard_count)]
     due: list[tuple[Placement, bytes | None]] = []

@@ -82,7 +82,7 @@ class StoreWork:
             while True:
                 if state.needs_attention:
                     self._wake_replicas()
-                if not state.has_layers:
+                if not state.has_layers or any(store.awaits_splits for store in state.stores.values()):
                     absorb_at = self._now() + self._delays.absorb
                 if state.engine.damage is None:
                     has_more = state.maintain(may_absorb=self._now() >= absorb_at)

@@ -139,7 +139,7 @@ class DiskStore(PersistentStore):
         """Iterate over the encoded rows that a range has at the time of this call. Reads the first one at once."""
         if self._gaps.bounds:
             start, end = self._gaps.narrow_range(start, end)
-        rows, first, absent = self._scan(start, end, reverse), [], None
+        rows, first, absent = self._scan(start, end, reverse=reverse), [], None
         for row in rows:
             if row[1]:
                 first.append(row)
@@ -151,14 +151,10 @@ class DiskStore(PersistentStore):
             self._gaps.add(absent, end)
         return chain(first, tables.present_rows(rows))
 
-    def _scan(
-        self, start: bytes, end: bytes | None = None, reverse: bool = False, *, fill_cache: bool = True
-    ) -> Iterator[EncodedRow]:
+    def _scan(self, start: bytes, end: bytes | None = None, **options: bool) -> Iterator[EncodedRow]:
         """Iterate over the encoded rows that a range has at the time of this call, including ABSENT rows."""
         self.write_buffer()
-        return tables.scan(
-            self._engine, self._buffer, self._table, self._layers, start, end, reverse=reverse, fill_cache=fill_cache
-        )
+        return tables.scan(self._engine, self._buffer, self._table, self._layers, start, end, **options)
 
     def _take_batch(self, rows: Iterator[EncodedRow]) -> list[EncodedRow]:
         """Take as many rows as one batch holds."""
@@ -406,7 +402,7 @@ class DiskStore(PersistentStore):
 
     def count_moving(self, cut: Cut) -> Iterator[RowTotals | None]:
         """Count the rows that `cut` moves: a fixed view of them in steps, and each later write as it happens."""
-        rows = self._scan(b"" if cut.is_hashed else cut.at, fill_cache=False)
+        rows = self._scan(b"" if cut.is_hashed else cut.at, fill_cache=False, is_paced=True)
         tally = self._tally = RowTally(Layers(is_hashed=cut.is_hashed, low=cut.at))
         try:
             while self._tally is tally:
@@ -472,10 +468,12 @@ class DiskStore(PersistentStore):
             return False
         if self._swept_to is not None:
             self._sweep_tombstones(self._swept_to)
-        elif not (rows := self._take_batch(self._scan(self._absorbed_to))):
+        elif not (rows := self._take_batch(self._scan(self._absorbed_to, is_paced=True))):
             self._layers, self.needs_checkpoint, self._swept_to = Layers(), True, b""
-        elif self._table_space.write(self._writable_table(), _replacement_writes(self._table, self._layers, rows)):
-            self._absorbed_to = rows[-1][0] + b"\0"
+        else:
+            writes = _replacement_writes(self._writable_table(), self._layers, list(tables.present_rows(rows)))
+            if self._table_space.write(self._table, writes):
+                self._absorbed_to = rows[-1][0] + b"\0"
         return True
 
     def _sweep_tombstones(self, start: bytes) -> None:

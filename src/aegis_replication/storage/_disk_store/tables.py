@@ -110,8 +110,12 @@ def scan(
     *,
     reverse: bool = False,
     fill_cache: bool = True,
+    is_paced: bool = False,
 ) -> Iterator[EncodedRow]:
-    """Iterate over a range as of this call, including ABSENT rows. `changes` hide `table`, and that hides `layers`."""
+    """Iterate over a range as of this call, including ABSENT rows. `changes` hide `table`, and that hides `layers`.
+
+    With `is_paced`, the keys of other shards appear as ABSENT rows, so that each row takes bounded time.
+    """
     sources: list[Iterator[EncodedRow]] = []
     if changed := [row for row in changes.items() if start <= row[0] and (end is None or row[0] < end)]:
         sources.append(iter(sorted(changed, reverse=reverse)))
@@ -121,7 +125,11 @@ def scan(
         start, end = max(start, layers.low), min_range_end(end, layers.high)
     for layer in layers.tables:
         rows = _scan_table(engine, layer, start, end, reverse, fill_cache)
-        sources.append((row for row in rows if owns_key(layers, row[0])) if layers.is_hashed else rows)
+        if layers.is_hashed and is_paced:
+            rows = (row if owns_key(layers, row[0]) else (row[0], ABSENT) for row in rows)
+        elif layers.is_hashed:
+            rows = (row for row in rows if owns_key(layers, row[0]))
+        sources.append(rows)
     return sources[0] if len(sources) == 1 else _first_row_per_key(merge(*sources, key=itemgetter(0), reverse=reverse))
 
 

@@ -1,0 +1,68 @@
+"""While a cluster on the disk store gains shards, its nodes do no needless work that would delay the splits."""
+
+import asyncio
+
+import aegis_replication as aegis
+from aegis_replication._server.runtime.snapshot_work import SnapshotWork
+from aegis_replication.cluster import Cluster
+from aegis_replication.storage._disk_store.disk_store import DiskStore
+from tests.support.stored_shards import _quick_disks, contents, fill  # noqa: F401
+from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
+from tests.support.virtual_time import run
+
+KEYS = {b"k%d" % number: b"%d" % number for number in range(20)}
+
+
+def delay_first_snapshots(monkeypatch, nodes):
+    """Make `nodes` take a second for each new shard's first snapshot. Return the list of all later save requests."""
+    save, requests = SnapshotWork.save, []
+
+    async def save_slowly(work, request):
+        requests.append(request)
+        if request.is_urgent and work._node in nodes:
+            await asyncio.sleep(1)
+        return await save(work, request)
+
+    monkeypatch.setattr(SnapshotWork, "save", save_slowly)
+    return requests
+
+
+async def enable_shards(cluster, count):
+    db = cluster.client()
+    await fill(db, KEYS)
+    await Cluster(db).enable_shards(count)
+    await asyncio.sleep(5)
+    assert await contents(db) == KEYS
+
+
+def test_leader_exports_no_snapshot_for_a_follower_that_is_writing_its_own(tmp_path, monkeypatch):
+    requests = delay_first_snapshots(monkeypatch, {"n3"})
+
+    async def main():
+        async with aegis.LocalCluster(3, directory=tmp_path, store="disk", seed=1) as cluster:
+            await enable_shards(cluster, 2)
+            return [len(node.replica(3).state) for node in cluster.nodes.values()]
+
+    sizes = run(main())
+
+    assert sizes == [sizes[0]] * 3
+    assert [request.group for request in requests if request.kind == "export"] == []
+
+
+def test_rows_are_copied_only_after_the_last_split(tmp_path, monkeypatch):
+    delay_first_snapshots(monkeypatch, {"n1"})
+    absorb, shard_counts = DiskStore.absorb_layers, set()
+
+    async def main():
+        def count_and_absorb(store):
+            if store.has_layers:
+                shard_counts.add(len(cluster.nodes["n1"].engine.catalog.shards))
+            return absorb(store)
+
+        monkeypatch.setattr(DiskStore, "absorb_layers", count_and_absorb)
+        async with aegis.LocalCluster(1, directory=tmp_path, store="disk", seed=1) as cluster:
+            await enable_shards(cluster, 4)
+
+    run(main())
+
+    assert shard_counts == {4}
