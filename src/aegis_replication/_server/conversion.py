@@ -132,13 +132,10 @@ def first_snapshots(home: Replica, sharded_peer: PeerInfo | None) -> list[SaveSn
         meta = SnapshotMeta(*last.sharded_at, stamp, replace(last, sharding=None).encode(), last.sharded_at.index)
         catalog = SaveSnapshot(CATALOG_GROUP, meta, first_catalog(last.sharding, meta, FIRST_GENERATION).freeze())
         return [] if pieces is None else [_shard_snapshot(home, first_shard_meta(meta), pieces), catalog]
-    if (
-        sharded_peer is None
-        or raft.leader is not None
-        or (is_intact and raft.log.matches(sharded_peer.sharded_at or NOTHING))
-    ):
+    if sharded_peer is None or (is_intact and raft.log.matches(sharded_peer.sharded_at or NOTHING)):
         return []
-    return [_empty_catalog(home, sharded_peer)]
+    # Another leader may still send the entry. A leader that lacks it is deposed, and no peer is left to tell it so.
+    return [_empty_catalog(home, sharded_peer)] if raft.leader in (None, raft.node) else []
 
 
 def _shard_snapshot(home: Replica, meta: SnapshotMeta, pieces: Iterator[bytes]) -> SaveSnapshot:
