@@ -109,6 +109,9 @@ class Host:
         """How many writes of this process wait for a flush."""
         return len(self.process.writes_in_flight) if self.is_up else 0
 
+    def on_turn_finished(self) -> None:
+        """Do what `Node` does after a turn. Only a node that may become sharded has such work."""
+
     def upgrade(self) -> None:
         """Run the newest program from the next start on."""
         self.settings.config = self.settings.config.replace(format_highest=FORMAT_HIGHEST)

@@ -175,6 +175,7 @@ class Process(TurnDriver):
         if not self._turn_host.is_checked or self.turn.engine.has_more:  # the last pass may append without any effect
             self._host.watcher.on_turn(self._host)
         self._size_checker.check(self.loop.time())
+        self._host.on_turn_finished()
 
     def end_inline_flush(self, writes: Sequence[LogWrite]) -> None:
         """Continue the turn that the flush of `writes` has blocked until now."""

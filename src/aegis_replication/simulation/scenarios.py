@@ -7,6 +7,7 @@ from typing import Final
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.shard.catalog import SHARDS_MAX
 from aegis_replication.simulation import mutants
+from aegis_replication.simulation.conversion.scenario import make_conversion_run
 from aegis_replication.simulation.coordination.scenario import CoordinationRun, ShardedCoordinationRun
 from aegis_replication.simulation.disk_store import DiskStoreRun
 from aegis_replication.simulation.driver import Options, Scenario
@@ -62,6 +63,7 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
         shards_min=2,
         shards_default=3,
     ),
+    "enable-shards": Scenario("a running cluster gains shards", make_conversion_run, shards_min=1, shards_default=2),
     "queue": Scenario("producers and workers of queues", make_queue_run, shards_min=2, shards_default=2),
     "crdt": Scenario("replicated objects on a lossy network", ObjectRun),
 }

@@ -149,6 +149,8 @@ class ShardedCluster(Cluster):
             host = self.hosts[node]
             if node not in catalog.nodes or catalog.nodes[node].wanted == "leaving":
                 yield f"{node} is still joining or leaving"
+            elif not host.is_retired and not host.engine.is_sharded:
+                yield f"{node} isn't sharded"
             elif not host.is_retired and not (host.is_up and host.engine.catalog.revision == catalog.revision):
                 yield f"{node} lacks revision {catalog.revision} of the catalog"
             elif not host.is_retired and (left := self.watch.shards_on_disk(node) - set(catalog.held_by(node))):

@@ -65,10 +65,12 @@ class ShardedHost(Host):
 
     def replica(self, group: GroupId) -> Replica:
         """Return the newest replica of `group`. It may be closed: its last effects are checked after that."""
-        return self.engine.opened_replicas[group]
+        return self.engine.opened_replicas[group] if self.engine.is_sharded else super().replica(group)
 
     def take_touched(self) -> Mapping[GroupId, Replica]:
         """Return the replicas that had something to do since the last call."""
+        if not self.engine.is_sharded:
+            return super().take_touched()
         touched, self.engine.touched_replicas = self.engine.touched_replicas, {}
         return touched
 

@@ -5,7 +5,7 @@ from typing import Any, Literal, TypeAlias
 
 from msgspec.structs import replace
 
-from aegis_replication._base.ids import CATALOG_GROUP, GroupId, NodeId
+from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP, GroupId, NodeId
 from aegis_replication._core.replica.effects import Effects, RoleChanged, SaveSnapshot
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding.catalog_machine import catalog_machine, catalog_of
@@ -111,7 +111,8 @@ class ShardInvariantChecker(InvariantChecker):
 
     def _on_freeing(self, host: Host, shard: GroupId) -> None:
         """Check that a node may free `shard`."""
-        self.catalog.on_shard_freed(host.node, shard)
+        if shard != DATA_GROUP:
+            self.catalog.on_shard_freed(host.node, shard)
         self._open_replicas.discard((host.node, shard))
         self._freeing_replicas.add((host.node, shard))
         self.on_step(host, "freeing")

@@ -43,6 +43,7 @@ class ShardedRun(Run):
     """One seed on a sharded cluster."""
 
     counted = SHARDED_FAULT_COUNTERS
+    cluster_type: type[ShardedCluster] = ShardedCluster
     cluster: ShardedCluster
 
     def __init__(self, seed: int, options: Options, subject: Subject | None = None) -> None:
@@ -58,7 +59,7 @@ class ShardedRun(Run):
             auto_rebalance=random.random() < 0.6,
             replace_after_ms=random.choice((5, 7)) * _PERIOD_MS,
         )
-        cluster = self.cluster = ShardedCluster(
+        cluster = self.cluster = self.cluster_type(
             plan.nodes,
             sharding,
             zones=random.choice((1, 1, 1, 2, 3)),

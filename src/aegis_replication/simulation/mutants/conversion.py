@@ -1,0 +1,74 @@
+"""Mutants of the conversion of a running cluster to shards."""
+
+from itertools import chain, dropwhile
+from typing import Any
+
+from msgspec.structs import replace
+
+from aegis_replication._core.consensus.configuration import decode_configuration
+from aegis_replication._core.protocol import wire
+from aegis_replication._core.replica.commands import Commands
+from aegis_replication._core.replica.replica import Replica
+from aegis_replication._core.sharding import shard_machine
+from aegis_replication._server import conversion
+from aegis_replication.simulation.mutants.mutant import MutantGroup, around
+from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES
+from aegis_replication.state_machine.sessions import head_without_sessions
+
+bugs = MutantGroup(scenario="enable-shards")
+
+bugs.add(
+    "catalog_saved_before_shard",
+    "a node commits its conversion before it has saved the first shard",
+    around(conversion, "first_snapshots", lambda snapshots, home, peer: snapshots(home, peer)[::-1]),
+)
+
+
+@bugs.around(Commands, "may_propose")
+def command_after_last_entry(may_propose: Any, commands: Commands) -> Any:
+    """Waiting commands are appended after the entry that enables shards."""
+    return may_propose(commands) or (commands._raft.may_propose and commands._raft.configuration.sharding is not None)
+
+
+@bugs.around(conversion, "first_snapshots")
+def last_entry_discarded(first_snapshots: Any, home: Replica, peer: Any) -> Any:
+    """A node that meets a sharded peer converts without data, although its log holds the entry that enables shards."""
+    return [conversion._empty_catalog(home, peer)] if peer else first_snapshots(home, peer)
+
+
+@bugs.around(conversion.Conversion, "start")
+def converted_before_commit(start: Any, own: conversion.Conversion) -> None:
+    """A node converts as soon as its log holds the entry that enables shards."""
+    raft = own._engine.home.raft
+    raft.commit_if_held(raft.configuration.sharded_at or raft.log.base)
+    start(own)
+
+
+@bugs.around(shard_machine, "insert_after_sessions")
+def sessions_not_converted(insert: Any, pieces: Any, inserted: bytes) -> Any:
+    """The first shard starts without the sessions, so it can't recognize a retry."""
+    return chain([head_without_sessions(KEYS_AND_VALUES)], dropwhile(inserted.__ne__, insert(pieces, inserted)))
+
+
+@bugs.around(conversion, "_empty_catalog")
+def empty_catalog_campaigns(make: Any, home: Any, peer: Any) -> Any:
+    """A node that converts without data keeps the voters that it knows, and may form a majority with others."""
+    request = make(home, peer)
+    return replace(request, meta=_changed(request.meta, voters=home.raft.configuration.voters, learners=()))
+
+
+_NO_LEASE = around(conversion, "first_shard_meta", lambda make, meta: _changed(make(meta), lease_ms=0))
+
+
+@bugs.around(Replica, "on_request", also=_NO_LEASE)
+def read_after_last_entry(on_request: Any, replica: Replica, event: Any, effects: Any) -> None:
+    """The former leader reads under its lease, which the first shard doesn't wait for."""
+    if event.kind == wire.QUERY and replica.raft.is_leader and replica.raft.configuration.sharding:
+        replica.reads.add(event.kind, event.body, (event.connection, event.number), effects)
+    else:
+        on_request(replica, event, effects)
+
+
+def _changed(meta: Any, **changes: Any) -> Any:
+    """Return a snapshot's meta with changed fields in its configuration."""
+    return replace(meta, configuration=replace(decode_configuration(meta.configuration), **changes).encode())
