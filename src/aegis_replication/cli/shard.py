@@ -81,6 +81,8 @@ def enable(
         if not overview.revision:
             print_manager_notes(overview)
             confirm("enable", yes=yes)
+        elif replication_factor not in (None, factor := overview.sharding.replication_factor):
+            say(f"aegis: the replication factor stays {factor}: change it with `aegis shard policy`")
 
     async def enable_shards() -> None:
         async with target.connect() as db:

@@ -29,6 +29,13 @@ def test_command_shards_the_cluster_and_can_be_repeated(aegis, served):
     assert "began with 2 hash shards" in other.err
 
 
+def test_repeated_command_says_that_it_keeps_the_replication_factor(aegis, served):
+    first, same, other = (aegis("shard", "enable", "1", "--yes", "--replication-factor", factor) for factor in "115")
+
+    assert "factor stays" not in first.err + same.err
+    assert "the replication factor stays 1: change it with `aegis shard policy`" in other.err
+
+
 def test_blocking_client_enables_shards(served):
     served.put("order/1", "paid")
 

@@ -41,6 +41,19 @@ def test_dry_run_lists_the_consequences_and_changes_nothing(factor):
     run(check())
 
 
+def test_dry_run_says_that_a_learner_will_vote():
+    async def check():
+        async with aegis.LocalCluster(3, seed=1) as local:
+            db = local.client()
+            await db.demote("n3")
+
+            notes = (await Cluster(db).enable_shards(4, dry_run=True)).notes
+
+            assert [note.split()[0] for note in notes if "is a learner, but will vote" in note] == ["n3"]
+
+    run(check())
+
+
 def test_repeated_call_continues_to_wait():
     async def check():
         async with aegis.LocalCluster(1, seed=1) as local:

@@ -113,7 +113,8 @@ async def test_new_nodes_join_a_single_node_that_is_among_their_peers(three, sha
     assert "stop it" not in caplog.text
 
 
-async def test_node_that_was_started_with_peers_can_join_instead(three):
+async def test_node_that_was_started_with_peers_can_join_instead(three, caplog):
+    caplog.set_level("INFO", "aegis.node")
     first, second, _ = three
     async with aegis.open(**second):
         pass
@@ -124,6 +125,7 @@ async def test_node_that_was_started_with_peers_can_join_instead(three):
     async with aegis.open(**first) as db, aegis.open(**second) as joined:
         assert "n2" in await roles(db)
         assert (await joined.get("kept")).value == b"yes"
+        assert any("node=n2" in line and "waiting to be added" in line for line in caplog.messages)
 
 
 async def test_node_that_gave_up_its_bootstrap_to_join_does_not_vote_in_that_of_its_peers(three):

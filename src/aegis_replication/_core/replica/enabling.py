@@ -26,8 +26,9 @@ def plan_sharding(leader: Leader, sharding: Sharding) -> ShardingPlan:
     if state.is_disk_full:
         raise ChangeRefused(f"the disk of {state.node} is full: free some space first")
     absent = sorted(members.members - state.peer_infos.keys())
-    notes = tuple(f"{node} isn't connected: it copies all data again when it returns" for node in absent)
-    return ShardingPlan(sharding, members.voters, notes)
+    notes = [f"{node} isn't connected: it copies all data again when it returns" for node in absent]
+    notes += [f"{node} is a learner, but will vote in the shards that it receives" for node in members.learners]
+    return ShardingPlan(sharding, members.voters, tuple(notes))
 
 
 def _check_settings(sharding: Sharding) -> None:

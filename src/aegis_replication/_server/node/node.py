@@ -99,7 +99,7 @@ class Node:
         self.storage = storage
         self.peer_transport = peers
         self.client_ports = list(client_ports)
-        self.notifications = Notifications(self.id, joins=storage.identity.joins)
+        self.notifications = Notifications(self.id, joins=storage.identity.joins or options.joins)
         self._machines = dict(machines)
         self._random = random or Random()
         self._phase = Phase.NEW

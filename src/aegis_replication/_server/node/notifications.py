@@ -19,7 +19,7 @@ class Notifications:
     """Reports each change once, to the log, to observers and to event streams. Nothing here is called per command."""
 
     def __init__(self, node: NodeId, *, joins: bool = False) -> None:
-        """`joins` is true if the node's directory was created to join a cluster, not to bootstrap one."""
+        """`joins` is true if the node is to join a cluster, not to bootstrap one."""
         self._node = node
         self._no_members_text = (
             "waiting to be added to a cluster"
