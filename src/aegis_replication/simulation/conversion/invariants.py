@@ -28,7 +28,7 @@ class ConversionChecker(ShardInvariantChecker):
         self.last_entry, self._last_members = NOTHING, Configuration()  # of the only group, once that is committed
         self.on_converting: Callable[[Any], None] = lambda host: None  # in each turn with that entry, for faults
         self._first_snapshots: dict[GroupId, SnapshotMeta] = {}
-        self._emptied: set[NodeId] = set()  # nodes that gave up an intact log without saving the first shard
+        self._emptied: set[NodeId] = set()  # nodes that gave up an intact copy of it without saving the first shard
 
     def make_machine(self, node: NodeId, group: GroupId) -> Machine:
         """Return the machine of a replica."""
@@ -77,7 +77,8 @@ class ConversionChecker(ShardInvariantChecker):
         if last == NOTHING or (meta.index > 1 and self._first_snapshots.setdefault(group, meta) != meta):
             raise InvariantBroken("first snapshots agree", f"{node} saves {meta} of group {group}; committed: {last}")
         is_damaged = host.disk.is_damaged or host.engine.home.raft.repair.is_needed
-        if not is_damaged and not self.durability.model_of(node, FIRST_SHARD).holds(last):
+        is_held, is_saved = (self.durability.model_of(node, each).holds(last) for each in (DATA_GROUP, FIRST_SHARD))
+        if is_held and not is_saved and not is_damaged:
             self._emptied.add(node)
         holders = set(self.durability.holders(DATA_GROUP, last)) - self._emptied
         if not is_supported(self._last_members.voters, (), holders):
@@ -86,7 +87,7 @@ class ConversionChecker(ShardInvariantChecker):
     def on_converted(self, host: Any) -> None:
         """Note that a running node has replaced its engine, which ends its connections."""
         host.trace.note(host.node, "is sharded")
-        host.disk.faults["converted_empty" if host.node in self._emptied else "converted"] += 1
+        host.disk.faults["converted" if host.engine.home.raft.log.last == self.last_entry else "converted_empty"] += 1
         for other in self.hosts.values():
             if other is not host:
                 other.queue_peer_event(PeerDisconnected(host.node))
