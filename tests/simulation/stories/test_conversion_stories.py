@@ -1,17 +1,20 @@
 """Scripted faults on a simulated cluster that gains shards while it runs."""
 
 from itertools import count, product
+from random import Random
 from typing import Any
 
 import pytest
 
 from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP, FIRST_SHARD
 from aegis_replication._core.consensus.config import RaftConfig
+from aegis_replication._core.consensus.configuration import Configuration
+from aegis_replication._core.consensus.recovery import recover
 from aegis_replication._core.protocol.admin import encode_admin
 from aegis_replication._core.protocol.management import EnableShards
 from aegis_replication._core.protocol.wire import ADMIN, encode_request
 from aegis_replication.errors import Unavailable
-from aegis_replication.log import NOTHING
+from aegis_replication.log import NOTHING, HardState, RecoveredGroup, SnapshotMeta
 from aegis_replication.shard.catalog import Sharding
 from aegis_replication.simulation import run
 from aegis_replication.simulation.conversion.cluster import ConvertingCluster
@@ -147,6 +150,30 @@ def test_node_that_holds_the_entry_keeps_its_data_when_a_sharded_peer_proves_the
     finish(cluster)
 
     assert (cluster.faults["converted"], cluster.faults["converted_empty"]) == (2, 1)
+
+
+def test_first_write_of_a_converted_group_may_lose_its_term() -> None:
+    meta = SnapshotMeta(6, 13, 1, Configuration(("a", "b", "c")).encode(), 13)
+
+    state = recover("a", FIRST_SHARD, CONFIG, RecoveredGroup(HardState(), meta.id, [], meta), Random(0), 0.0)
+
+    assert (state.term, state.voted_for) == (6, None)
+
+
+def test_node_that_went_down_before_it_learned_the_cluster_id_converts() -> None:
+    cluster = ConvertingCluster(3, Sharding(shard_count=1, auto_rebalance=False), config=CONFIG)
+    absent = roles(cluster)[1]
+    engine = cluster.hosts[absent].engine
+    cluster.wait_until(lambda: engine.home.raft.log.durable > 1, "first entry of a leader")
+    cluster.stop(absent)
+    assert not engine.origin
+    cluster.put("key", "value")
+    cluster.run(200)
+
+    enable(cluster, roles(cluster)[0])
+    wait_sharded(cluster, *(set(cluster.nodes) - {absent}))
+
+    finish(cluster)
 
 
 def test_deposed_leader_that_lacks_the_entry_converts() -> None:

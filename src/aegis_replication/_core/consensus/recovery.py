@@ -53,7 +53,8 @@ def recover(
         stack = ConfigurationStack(at, configuration)
         base_stamp = snapshot.stamp if recovered.base == snapshot.id else 0
     log = ReplicatedLog(group, recovered.base, recovered.entries, base_stamp=base_stamp, damaged=recovered.damaged)
-    if hard_state.term < log.last.term:
+    # A converted group's first write holds its snapshot and then its first term. A power failure can keep only the one.
+    if hard_state.term < log.last.term and (hard_state.term or recovered.entries):
         raise StorageError(
             f"group {group}: the log ends with an entry of term {log.last.term}, but the recorded term is "
             f"{hard_state.term}, so they are inconsistent. Restore this node from a backup"

@@ -318,7 +318,9 @@ class ReplicationEngine:
     def _may_convert(self, unsharded: PeerInfo, sharded: PeerInfo) -> bool:
         """Return whether two nodes differ only because one of them has yet to follow its cluster's change to shards."""
         origin = self.origin or self.home.raft.configuration.origin
-        is_related = self.is_sharded or origin == sharded.origin or not self.has_log
+        # Without a cluster id, only the sharded node can tell. It checks the directory of a peer with so old a view.
+        is_unknown = not origin and self.home.raft.configuration_index <= 1
+        is_related = self.is_sharded or origin == sharded.origin or is_unknown
         return is_related and sharded.sharded_at is not None and not unsharded.features & SINGLE_GROUP
 
     def note_refusal(self, node: NodeId, refusal: PeerRefusal | None) -> None:
