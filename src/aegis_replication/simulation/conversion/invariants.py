@@ -46,6 +46,7 @@ class ConversionChecker(ShardInvariantChecker):
                 self.durability.model_of(host.node, CATALOG_GROUP).publish_snapshot(first.id)
         else:
             self.durability.models.pop((host.node, FIRST_SHARD), None)
+            self._freed_replicas.discard((host.node, DATA_GROUP))  # on a wiped disk
         super().on_recovered(host, recovered)
 
     def on_turn(self, host: Any) -> None:
