@@ -18,6 +18,9 @@ SPLIT_BYTES_MIN = 1024
 SPLIT_BYTES_MAX = 2**40
 """The bounds of `Sharding.split_bytes`, unless it is 0."""
 
+BUSY_REQUESTS_MAX = 10**9
+"""The upper bound of `Sharding.busy_requests`. The lower one is 1."""
+
 FIRST_SHARD: GroupId = 2
 """The lowest shard id. This shard receives all keys of a cluster that had no shards."""
 
@@ -29,16 +32,31 @@ class Sharding(msgspec.Struct, frozen=True, gc=False):
     """The settings of a sharded cluster, given at bootstrap and stored in the catalog."""
 
     strategy: Strategy = "hash"
-    shard_count: int = 16  # the initial number of shards; with "range" a cluster begins with one
+    shard_count: int = 16  # the initial and least number of shards; with "range" or `auto` a cluster begins with one
     replication_factor: int = 3
     auto_rebalance: bool = True  # whether replicas and leaders are moved for balance; repair doesn't depend on it
     replace_after_ms: int = 300_000  # for how long a node may be silent before its replicas are made anew elsewhere
     split_bytes: int = 64 * 1024 * 1024  # of keys and values, above which a shard splits by itself; 0: never
+    auto: bool = False  # `shards="auto"`: is adaptive, ignores `shard_count`, and raises the split size as shards grow
+    # Whether small neighbours merge, busy shards split, and balancing follows load and size. None: a new cluster does,
+    # but one that a release before entry format 6 bootstrapped doesn't.
+    adaptive: bool | None = None
+    busy_requests: int = 1000  # per second, above which a shard or a node counts as busy
+
+    @property
+    def is_adaptive(self) -> bool:
+        """Whether the number and the placement of shards follow data and load."""
+        return self.auto or bool(self.adaptive)
+
+    @property
+    def shards_min(self) -> int:
+        """The number of shards with which a cluster begins, and below which it doesn't merge automatically."""
+        return 1 if self.auto or self.strategy == "range" else self.shard_count
 
     def describe(self) -> str:
         """Return the settings that all initial voters must share. Peers compare this text: never change its form."""
         return (
-            f"strategy = {self.strategy}, shard_count = {self.shard_count}, "
+            f"strategy = {self.strategy}, shard_count = {'auto' if self.auto else self.shard_count}, "
             f"replication_factor = {self.replication_factor}"
         )
 

@@ -69,6 +69,10 @@ class SetPolicy(_Request, frozen=True, tag="policy"):
     auto_rebalance: bool | None = None
     replace_after_ms: int | None = None
     split_bytes: int | None = None
+    # These need entry format 6. An older leader ignores them, which the answer's `sharding` shows.
+    auto: bool | None = None
+    adaptive: bool | None = None
+    busy_requests: int | None = None
 
 
 class SetReplicationFactor(_Request, frozen=True, tag="factor"):
@@ -113,6 +117,8 @@ class ShardRow(msgspec.Struct, frozen=True):
     size_bytes: int  # of one replica's snapshot and log
     start: bytes = b""  # its first token; with "range" that is a key
     generation: int = 1  # rises with each split
+    load: int = 0  # requests per second, at its leader
+    why: str = ""  # the reason for its last split, merge, move or change of the preferred leader
 
 
 class NodeRow(msgspec.Struct, frozen=True):
@@ -128,6 +134,7 @@ class NodeRow(msgspec.Struct, frozen=True):
     leaders: int
     size_bytes: int
     freeing: int  # replicas that have moved away and aren't freed yet
+    load: int = 0  # requests per second, of the shards that it leads
 
 
 class MoveRow(msgspec.Struct, frozen=True):

@@ -19,7 +19,7 @@ def initial_catalog(sharding: Sharding, members: Configuration, node_reports: No
     """Return the first catalog of a cluster."""
     catalog = update_nodes(Catalog(sharding=sharding), members, node_reports)
     factor = min(sharding.replication_factor, len(catalog.nodes))
-    shards = {each.id: each for each in place(sharding.strategy, sharding.shard_count, catalog.nodes, factor=factor)}
+    shards = {each.id: each for each in place(sharding.strategy, sharding.shards_min, catalog.nodes, factor=factor)}
     sites = {node: row.site for node, row in catalog.nodes.items()}
     for move in plan(shards.values(), _states(catalog, node_reports), factor=factor, sites=sites):
         shards[move.shard] = replace(shards[move.shard], voters=move.voters)

@@ -21,10 +21,18 @@ from aegis_replication._core.sharding.decisions import move_refusal
 from aegis_replication._core.sharding.node_reports import NodeReports
 from aegis_replication._core.sharding.splits import order_split
 from aegis_replication.errors import ChangePending, ChangeRefused, InvalidArgument, UnknownMember, WouldLoseQuorum
-from aegis_replication.shard.catalog import SPLIT_BYTES_MAX, SPLIT_BYTES_MIN, Catalog, CatalogNode, Placement
+from aegis_replication.shard.catalog import (
+    BUSY_REQUESTS_MAX,
+    SPLIT_BYTES_MAX,
+    SPLIT_BYTES_MIN,
+    Catalog,
+    CatalogNode,
+    Placement,
+)
 from aegis_replication.shard.planning import HOLDING, Move, crowding
 
 _REPLACE_AFTER_MS_MIN: Final = 1000
+_ADAPTIVE_SETTINGS: Final = ("auto", "adaptive", "busy_requests")
 
 
 def apply_request(request: ManagementRequest, catalog: Catalog, node_reports: NodeReports) -> Catalog:
@@ -117,6 +125,12 @@ def _set_policy(request: SetPolicy, catalog: Catalog) -> Catalog:
         if request.split_bytes and not SPLIT_BYTES_MIN <= request.split_bytes <= SPLIT_BYTES_MAX:
             raise InvalidArgument(f"split_bytes = {request.split_bytes}: give 1 KiB to 1 TiB, or 0 for no splits")
         sharding = replace(sharding, split_bytes=request.split_bytes)
+    if request.busy_requests is not None and not 1 <= request.busy_requests <= BUSY_REQUESTS_MAX:
+        raise InvalidArgument(f"busy_requests = {request.busy_requests}: give 1 to {BUSY_REQUESTS_MAX:,} per second")
+    given = {name: value for name in _ADAPTIVE_SETTINGS if (value := getattr(request, name)) is not None}
+    sharding = replace(sharding, **given)
+    if sharding.auto and request.adaptive is False:
+        raise InvalidArgument("a cluster with an automatic number of shards is always adaptive: turn off auto too")
     return replace(catalog, sharding=sharding)
 
 

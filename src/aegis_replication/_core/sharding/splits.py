@@ -61,7 +61,7 @@ def order_due_splits(catalog: Catalog, node_reports: NodeReports) -> Catalog:
 
 def lacks_shards(catalog: Catalog) -> bool:
     """Return whether shards must still split to reach `shard_count`."""
-    return catalog.sharding.strategy == "hash" and len(catalog.placements) < catalog.sharding.shard_count
+    return len(catalog.placements) < catalog.sharding.shards_min
 
 
 def _initial_splits(catalog: Catalog) -> list[tuple[Placement, bytes | None]]:
