@@ -17,6 +17,7 @@ from aegis_replication._core.consensus.messages import (
 from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication.log import EntryId
 from tests.support.raft_replicas import (
+    COMMANDS,
     CheckedRaft,
     append,
     entry,
@@ -139,6 +140,18 @@ def test_leader_learns_commit_index_from_followers_lost_snapshot(term: int, comm
     raft.step("b", EntriesWanted((Loss.of_state(EntryId(term, 3)),)))
 
     assert (before, raft.log.committed) == (0, committed), "of another entry it learns nothing"
+    assert raft.is_leader
+
+
+def test_leader_steps_down_if_followers_lost_snapshot_holds_an_entry_that_it_has_yet_to_commit() -> None:
+    """Only a later leader can have committed an entry of this term that its own leader hasn't."""
+    raft = leader()
+    proposed = raft.propose(COMMANDS, b"x", count=1)
+    settle(raft)
+
+    raft.step("b", EntriesWanted((Loss.of_state(proposed.id),)))
+
+    assert (raft.role, raft.log.committed) == ("follower", proposed.index)
 
 
 def test_repair_status_names_damaged_snapshot_and_awaited_peers() -> None:

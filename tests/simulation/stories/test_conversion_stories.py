@@ -191,6 +191,23 @@ def test_deposed_leader_that_lacks_the_entry_converts() -> None:
     assert cluster.faults["converted_empty"] == 2
 
 
+def test_leader_steps_down_when_a_sharded_peer_proves_that_a_later_leader_committed_its_entry() -> None:
+    cluster = unsharded(config=CONFIG.replace(check_quorum=False))
+    leader, *others = roles(cluster)
+    for node in others:
+        cluster.cut(node, leader)  # the entry arrives, but no acknowledgement does
+    enable(cluster, leader)
+    cluster.wait_until(lambda: all(holds_entry(cluster, node) for node in others), "replication")
+    cluster.isolate(leader)
+    wait_sharded(cluster, *others)
+    deposed = cluster.hosts[leader].engine.home.raft
+    assert deposed.is_leader
+
+    finish(cluster)
+
+    assert (deposed.role, cluster.faults["converted"]) == ("follower", 3)
+
+
 def test_nodes_that_convert_without_data_elect_no_leader_among_the_voters_that_they_know() -> None:
     cluster = unsharded()
     leader, *stale = roles(cluster)

@@ -38,7 +38,7 @@ from aegis_replication._core.consensus.replication import Replication
 from aegis_replication._core.consensus.role import Handler, Role
 from aegis_replication._core.consensus.transition import LEADER, Transition, to_follower
 from aegis_replication.errors import ChangePending, ChangeRefused, Overloaded
-from aegis_replication.log import FORMAT_COORDINATION, Entry, Kind
+from aegis_replication.log import FORMAT_COORDINATION, Entry, EntryId, Kind
 
 NO_OP, CONFIGURATION = int(Kind.NO_OP), int(Kind.CONFIGURATION)
 
@@ -284,6 +284,13 @@ class Leader(Role):
                 self._is_membership_step_due = True
                 self._is_heartbeat_due |= configuration.sharding is not None  # followers convert at the same time
             state.log.commit_to(index)
+
+    def commit_if_held(self, entry: EntryId) -> Transition | None:
+        """Commit up to `entry`. Step down if that is news about an entry of this term: a later leader committed it."""
+        before = self.state.log.committed
+        super().commit_if_held(entry)
+        is_deposed = entry.term == self.state.term and self.state.log.committed > before
+        return to_follower(None, f"a later leader has committed entry {entry.index}") if is_deposed else None
 
     @property
     def _announced_commit(self) -> LogIndex:

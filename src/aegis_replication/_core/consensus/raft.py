@@ -163,8 +163,7 @@ class Raft(ReplicaView):
 
     def commit_if_held(self, entry: EntryId) -> None:
         """Commit up to `entry`, which is known to be committed, if this log holds it."""
-        if self._state.log.term_at(entry.index) == entry.term:
-            self._state.log.commit_to(entry.index)
+        self._change_role(self.current_role.commit_if_held(entry))
 
     def campaign_soon(self, delay_ms: float) -> None:
         """Start an election within `delay_ms` if no leader is known. Used for a new group that clients wait for."""
@@ -380,7 +379,7 @@ class Raft(ReplicaView):
         """Pass a message of the current term to the role or, if the role has no handler for it, to the repair."""
         role = self.current_role
         if type(message) not in role.handlers:
-            self.repair.step(role, source, message)
+            self._change_role(self.repair.step(role, source, message))
             return
         transition = role.handlers[type(message)](role, source, message)
         if transition is not None:

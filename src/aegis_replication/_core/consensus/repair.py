@@ -13,6 +13,7 @@ from aegis_replication._base.ids import NodeId
 from aegis_replication._core.consensus.messages import EntriesLacked, EntriesWanted, EntryFound, Loss, Message
 from aegis_replication._core.consensus.replica_state import ReplicaState
 from aegis_replication._core.consensus.role import Role
+from aegis_replication._core.consensus.transition import Transition
 from aegis_replication.log import EntryId
 
 ENTRIES_PER_REQUEST = 32
@@ -97,14 +98,15 @@ class Repair:
         state = self._state
         return sorted({*state.configurations.members, state.leader or state.node} - {state.node})
 
-    def step(self, role: Role, source: NodeId, message: Message) -> None:
+    def step(self, role: Role, source: NodeId, message: Message) -> Transition | None:
         """Handle a repair message, for this node's repair or a peer's, regardless of role and term."""
         if isinstance(message, EntriesWanted):
-            _send_intact_entries(role, source, message)
-        elif isinstance(message, EntriesLacked):
+            return _send_intact_entries(role, source, message)
+        if isinstance(message, EntriesLacked):
             self._on_lacked(source, message)
         elif isinstance(message, EntryFound) and self._state.log.repair(message.entry):
             self._state.on_entry_repaired(message.entry.index, source)
+        return None
 
     def _on_lacked(self, source: NodeId, message: EntriesLacked) -> None:
         """Record that `source` has no intact copy. It is asked again, because it may receive the entries later."""
@@ -135,7 +137,7 @@ class Repair:
         return f"{said}: waiting for {', '.join(silent)}{without}{until}"
 
 
-def _send_intact_entries(role: Role, source: NodeId, message: EntriesWanted) -> None:
+def _send_intact_entries(role: Role, source: NodeId, message: EntriesWanted) -> Transition | None:
     """Send `source` the requested entries that are intact here, up to the size of one append.
 
     A lost state is replaced by the next leader. For that, a node replies only if it has lost its own state too.
@@ -144,8 +146,8 @@ def _send_intact_entries(role: Role, source: NodeId, message: EntriesWanted) -> 
     log, left_bytes, lacked = state.log, state.config.append_bytes_max, []
     for loss in message.wanted:
         if loss.is_state and not state.state_damage:
-            if log.term_at(loss.index) == loss.entry.term:
-                log.commit_to(loss.index)  # the same id is the same log up to there, and a snapshot was made of it
+            if (transition := role.commit_if_held(loss.entry)) is not None:  # the lost state had applied that entry
+                return transition
             state.output.state_requests.append((source, loss.index))
             role.on_member_behind(source)
         elif loss.is_state or not log.has_whole(loss.entry):
@@ -158,3 +160,4 @@ def _send_intact_entries(role: Role, source: NodeId, message: EntriesWanted) -> 
         role.on_member_behind(source)
     if lacked:
         state.send(source, EntriesLacked(tuple(lacked)))
+    return None

@@ -8,6 +8,7 @@ from aegis_replication._core.consensus import voting
 from aegis_replication._core.consensus.messages import RequestVote
 from aegis_replication._core.consensus.replica_state import ReplicaState
 from aegis_replication._core.consensus.transition import Transition
+from aegis_replication.log import EntryId
 
 Handler = Callable[[Any, NodeId, Any], Transition | None]
 """Answers one type of message: gets the role, who sent the message, and the message."""
@@ -38,6 +39,12 @@ class Role:
 
     def on_persisted(self) -> None:
         """React to more of the log becoming durable."""
+
+    def commit_if_held(self, entry: EntryId) -> Transition | None:
+        """Commit up to `entry`, which a peer knows to be committed, if this log holds it."""
+        if self.state.log.term_at(entry.index) == entry.term:
+            self.state.log.commit_to(entry.index)
+        return None
 
     def on_peer_disconnected(self, peer: NodeId) -> Transition | None:
         """React to the end of the connection to `peer`."""

@@ -6,12 +6,14 @@ from typing import Any
 from msgspec.structs import replace
 
 from aegis_replication._core.consensus.configuration import decode_configuration
+from aegis_replication._core.consensus.leader import Leader
+from aegis_replication._core.consensus.role import Role
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.replica.commands import Commands
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding import shard_machine
 from aegis_replication._server import conversion
-from aegis_replication.simulation.mutants.mutant import MutantGroup, around
+from aegis_replication.simulation.mutants.mutant import MutantGroup, around, instead
 from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES
 from aegis_replication.state_machine.sessions import head_without_sessions
 
@@ -21,6 +23,11 @@ bugs.add(
     "catalog_saved_before_shard",
     "a node commits its conversion before it has saved the first shard",
     around(conversion, "first_snapshots", lambda snapshots, home, peer: snapshots(home, peer)[::-1]),
+)
+bugs.add(
+    "deposed_leader_commits",
+    "a leader goes on leading after a peer has shown that a later leader committed its entry",
+    instead(Leader, "commit_if_held", Role.commit_if_held),
 )
 
 
