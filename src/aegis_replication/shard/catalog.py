@@ -14,6 +14,12 @@ CATALOG_VOTERS = 5
 SHARDS_MAX = 256
 """The most shards that a cluster may have. Each costs heartbeats on the nodes that hold it."""
 
+HEIRS_MAX = 4 * SHARDS_MAX
+"""How many merges the catalog remembers. This exceeds SHARDS_MAX, so the highest shard id is never forgotten."""
+
+MERGE_BYTES_MAX = 16 * 1024 * 1024
+"""The most bytes of keys and values that a shard may hold when it merges into another. Calls wait for their copy."""
+
 SPLIT_BYTES_MIN = 1024
 SPLIT_BYTES_MAX = 2**40
 """The bounds of `Sharding.split_bytes`, unless it is 0."""
@@ -83,6 +89,13 @@ class SplitOrder(msgspec.Struct, frozen=True, gc=False, array_like=True):
     at: bytes | None = None  # the first token of the new shard; None: the middle
 
 
+class MergeOrder(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """A request that a shard, the donor, give its range to a neighbour."""
+
+    number: int  # higher than that of each earlier order to this shard
+    into: GroupId  # the receiver
+
+
 class Placement(msgspec.Struct, frozen=True, array_like=True):
     """The desired placement of one shard, and the progress towards it.
 
@@ -100,6 +113,7 @@ class Placement(msgspec.Struct, frozen=True, array_like=True):
     why: str = ""  # the reason of the move under way
     split: SplitOrder | None = None
     parent: GroupId = 0  # of a new shard: the shard that it was split off from, which still keeps its keys; 0: none
+    merge: MergeOrder | None = None
 
     @property
     def is_settled(self) -> bool:
@@ -117,7 +131,8 @@ class Placement(msgspec.Struct, frozen=True, array_like=True):
     def settled_at(self, committed: EntryId) -> "Placement":
         """Return the placement when the wanted voters are the only members at entry `committed`."""
         voters = tuple(sorted(self.shard.voters))
-        return Placement(self.shard, voters, self.version, self.version, voters, committed, split=self.split)
+        settled = Placement(self.shard, voters, self.version, self.version, voters, committed)
+        return replace(settled, split=self.split, merge=self.merge)
 
     def split_at(self, at: bytes, new: GroupId) -> tuple["Placement", "Placement"]:
         """Return the placements of this shard and of the following shard `new` after a split at token `at`.
@@ -132,7 +147,7 @@ class Placement(msgspec.Struct, frozen=True, array_like=True):
         for node in founders:
             if node in self.wiped:
                 born = born.without_directory_of(node)
-        return replace(self, shard=left, split=None), born
+        return replace(self, shard=left, split=None, merge=None), born
 
     def without_directory_of(self, node: NodeId) -> "Placement":
         """Return the placement when the holder `node` has a new data directory, which has forgotten its votes.
@@ -156,11 +171,42 @@ class Catalog(msgspec.Struct, frozen=True, array_like=True):
     moves: int = 0  # replicas that were copied to another node since the cluster began
     moved_bytes: int = 0  # their snapshots and logs
     splits: int = 0  # since the cluster began
+    merges: int = 0
+    heirs: dict[GroupId, GroupId] = {}  # for each shard that has merged, the oldest first: the one with its sessions
 
     @property
     def shards(self) -> list[Shard]:
         """The shards with their wanted voters."""
         return [placement.shard for placement in self.placements.values()]
+
+    @property
+    def last_shard(self) -> GroupId:
+        """The highest id that a shard has ever had. A lower id without a placement is that of a merged shard."""
+        return max((*self.placements, *self.heirs), default=0)
+
+    def has_merged(self, shard: GroupId) -> bool:
+        """Return whether `shard` has existed, and has merged into another shard."""
+        return shard not in self.placements and FIRST_SHARD <= shard <= self.last_shard
+
+    def merge_partner(self, shard: GroupId) -> GroupId:
+        """Return the receiver of `shard`, or its donor, while they are ordered to merge; otherwise 0."""
+        if order := self.placements[shard].merge:
+            return order.into
+        return next((donor for donor, each in self.placements.items() if each.merge and each.merge.into == shard), 0)
+
+    def with_placement(self, placement: Placement) -> "Catalog":
+        """Return the catalog with one placement replaced."""
+        return replace(self, placements=self.placements | {placement.shard.id: placement})
+
+    def merged(self, donor: GroupId, receiver: GroupId, generation: int) -> "Catalog":
+        """Return the catalog after `receiver` has taken over the range of `donor`, and has begun `generation`."""
+        placements = dict(self.placements)
+        kept = placements[receiver]
+        left, right = sorted((placements.pop(donor).shard, kept.shard), key=lambda shard: shard.start)
+        shard = replace(kept.shard, start=left.start, end=right.end, generation=generation)
+        placements[receiver] = replace(kept, shard=shard)
+        heirs = [(old, receiver if heir == donor else heir) for old, heir in (*self.heirs.items(), (donor, donor))]
+        return replace(self, placements=placements, merges=self.merges + 1, heirs=dict(heirs[-HEIRS_MAX:]))
 
     def held_by(self, node: NodeId) -> list[GroupId]:
         """Return the shards of which `node` has to keep a replica."""

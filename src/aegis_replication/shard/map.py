@@ -38,6 +38,10 @@ class Shard(msgspec.Struct, frozen=True, gc=False, array_like=True):
     generation: int = 1  # rises whenever the range changes
     voters: tuple[NodeId, ...] = ()  # the nodes that should hold it; the first of them should lead
 
+    def adjoins(self, other: "Shard") -> bool:
+        """Return whether one of the two ranges begins where the other ends."""
+        return self.end == other.start or other.end == self.start
+
 
 class Route(msgspec.Struct, frozen=True, gc=False):
     """The destination of a request: a shard and the nodes that can serve it, in order of preference."""

@@ -19,6 +19,8 @@ class ReplicaReport(msgspec.Struct, frozen=True, gc=False, array_like=True):
     split_at: bytes | None = None  # the token of the split that began this generation, while it keeps those keys
     is_oversized: bool = False  # from a leader: the shard should split for its size
     failed_order: int = 0  # from a leader: the number of an order to split for which it has found no middle
+    last_donor: GroupId = 0  # the shard whose range it took over last
+    declined_merge: tuple[int, str] = (0, "")  # the number of the last order to merge that it declined, and why
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True, tag=1):

@@ -18,6 +18,8 @@ class Routes(msgspec.Struct, frozen=True, array_like=True):
     strategy: Strategy
     shards: list[Shard]
     addresses: dict[NodeId, str]  # where clients connect, as far as the node knows
+    # For each shard that has merged: the one that has its sessions. A retry goes there with the generation 0.
+    heirs: dict[GroupId, GroupId] = {}
 
 
 # --- requests of operators, to the catalog's leader -----------------------------------------------------------------
@@ -57,6 +59,14 @@ class SplitShard(_Request, frozen=True, tag="split"):
     is_dry_run: bool = False
 
 
+class MergeShard(_Request, frozen=True, tag="merge"):
+    """Merge `shard` into its neighbour `into`, unless it has merged already. None: into the smaller neighbour."""
+
+    shard: GroupId
+    into: GroupId | None = None
+    is_dry_run: bool = False
+
+
 class Rebalance(_Request, frozen=True, tag="rebalance"):
     """Move replicas and leaders until they are balanced, even if `auto_rebalance` is off."""
 
@@ -83,7 +93,7 @@ class SetReplicationFactor(_Request, frozen=True, tag="factor"):
 
 
 ManagementRequest: TypeAlias = (
-    Describe | SetNodeState | MoveReplica | SplitShard | Rebalance | SetPolicy | SetReplicationFactor
+    Describe | SetNodeState | MoveReplica | SplitShard | MergeShard | Rebalance | SetPolicy | SetReplicationFactor
 )
 
 
@@ -116,7 +126,7 @@ class ShardRow(msgspec.Struct, frozen=True):
     keys: int
     size_bytes: int  # of one replica's snapshot and log
     start: bytes = b""  # its first token; with "range" that is a key
-    generation: int = 1  # rises with each split
+    generation: int = 1  # rises with each split and merge
     load: int = 0  # requests per second, at its leader
     why: str = ""  # the reason for its last split, merge, move or change of the preferred leader
 
@@ -164,11 +174,13 @@ class ShardOverview(msgspec.Struct, frozen=True):
     notes: tuple[str, ...]  # for people: what the manager waits for, and what it can't reach
     splitting: tuple[GroupId, ...] = ()  # shards that are to split, or whose new part isn't settled yet
     splits: int = 0  # since the cluster began
+    merging: dict[GroupId, GroupId] = {}  # for each shard that is ordered to merge: its receiver
+    merges: int = 0  # since the cluster began
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether no move or split is in progress or planned, and each shard has its preferred leader, if reachable."""
-        return not (self.moving or self.planned or self.splitting) and all(
+        """Whether no move, split or merge is due or in progress, and each reachable preferred leader leads."""
+        return not (self.moving or self.planned or self.splitting or self.merging) and all(
             row.leader in row.voters and (row.leader == row.voters[0] or row.voters[0] not in row.copies)
             for row in self.shards
         )

@@ -23,7 +23,7 @@ _SHARD_RESULT_BYTES: Final = 32 * 1024 * 1024
 
 
 class Revise(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Replace the catalog with `changed` if its revision still matches. Omitted placements stay unchanged."""
+    """Replace the catalog with `changed` if its revision still matches. Omitted placements stay, unless they merged."""
 
     changed: Catalog
 
@@ -36,6 +36,8 @@ def revision_command(old: Catalog, new: Catalog) -> Revise:
 
 class CatalogMachine:
     """The CommandMachine that holds the catalog."""
+
+    comparable_format = 1  # raise it when the catalog gets a field, which earlier releases leave out of their digests
 
     def __init__(self) -> None:
         self.kind = "catalog"
@@ -52,7 +54,8 @@ class CatalogMachine:
         old, changed = self.catalog, command.changed
         if changed.revision != old.revision:
             return False
-        self.catalog = replace(changed, revision=self._index, placements=old.placements | changed.placements)
+        kept = {shard: each for shard, each in old.placements.items() if shard not in changed.heirs}
+        self.catalog = replace(changed, revision=self._index, placements=kept | changed.placements)
         return True
 
     def check(self, command: Any) -> None:

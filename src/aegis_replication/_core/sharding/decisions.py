@@ -90,7 +90,7 @@ def plan_moves(catalog: Catalog, node_reports: NodeReports) -> list[Move]:
     states = _states(catalog, node_reports)
     holding = [node for node, state in states.items() if state in HOLDING]
     is_wanted = catalog.sharding.auto_rebalance or catalog.is_rebalancing
-    shards = [shard for shard in catalog.shards if shard.voters]
+    shards = [each.shard for each in catalog.placements.values() if each.shard.voters and not each.merge]
     factor = min(catalog.sharding.replication_factor, len(holding))
     sites = {node: row.site for node, row in catalog.nodes.items()}
     balance = is_wanted and all(node in node_reports.reports for node in holding)

@@ -16,7 +16,7 @@ from aegis_replication._core.protocol.replies import Caller, reply_invalid, repl
 from aegis_replication._core.replica.administration import WAITING_MAX
 from aegis_replication._core.replica.effects import Effects, RoleChanged
 from aegis_replication._core.replica.replica import Replica
-from aegis_replication._core.sharding import decisions, orders, splits
+from aegis_replication._core.sharding import decisions, merges, orders, splits
 from aegis_replication._core.sharding.catalog_machine import catalog_of, revision_command
 from aegis_replication._core.sharding.node_reports import NodeReports
 from aegis_replication._core.sharding.overview import describe
@@ -60,13 +60,13 @@ class Manager:
     # --- input ---
 
     def on_report(self, node: NodeId, report: Report) -> None:
-        """Record a member's report. During moves and splits, also schedule the next decision soon."""
+        """Record a member's report. During moves, splits and merges, also schedule the next decision soon."""
         home = self._home
         if not self._term or home.raft.configuration.incarnations.get(node, report.incarnation) != report.incarnation:
             return
         before = self._node_reports.reports.get(node)
         self._node_reports.add(node, report)
-        is_moving = any(each.split or not each.is_settled for each in self._catalog.placements.values())
+        is_moving = any(each.split or each.merge or not each.is_settled for each in self._catalog.placements.values())
         if splits.has_unrecorded_split(self._catalog, report):  # writes to that shard wait for the next revision
             self._due_ms = home.now_ms
         elif is_moving or before is None or before.revision != report.revision:
@@ -103,6 +103,7 @@ class Manager:
         if not term:
             return False
         self._node_reports.tick(home.now_ms, raft.configuration.members)
+        self._node_reports.entry_format = raft.configuration.format
         if not self._may_decide():
             return False
         if not (self._requests or self._unanswered or home.now_ms >= self._due_ms):
@@ -113,13 +114,14 @@ class Manager:
         if self._unanswered:
             reply_results([self._unanswered.pop()], [self._describe(catalog)], effects.replies)
         # What has happened is committed first, so that nodes learn of it before anything is placed on them.
-        noted = splits.record_splits(catalog, self._node_reports)
+        noted = splits.record_splits(merges.record_merges(catalog, self._node_reports), self._node_reports)
         noted = decisions.note_leaders(decisions.complete_moves(noted, self._node_reports), self._node_reports)
         noted = decisions.update_nodes(noted, raft.configuration, self._node_reports)
         if self._revise(noted, effects) or self._answer_requests(effects):
             return True
         self._due_ms = home.now_ms + self._node_reports.period_ms
         planned = splits.order_due_splits(decisions.begin_moves(catalog, self._node_reports), self._node_reports)
+        planned = merges.align_donors(planned, self._node_reports)
         return self._revise(planned, effects) or self._change_members()
 
     def _may_decide(self) -> bool:
@@ -213,10 +215,14 @@ def _log_lines(old: Catalog, new: Catalog) -> Iterator[tuple[str, bool]]:
     for node, row in new.nodes.items():
         if node in old.nodes and row.state != old.nodes[node].state:
             yield f"{node} is {'removed' if row.is_removed else row.state}", row.is_lost
+    for shard in sorted(old.placements.keys() - new.placements.keys()):
+        yield f"shard {shard} has merged into shard {new.heirs[shard]}", False
     for shard, placement in new.placements.items():
         before, voters = old.placements.get(shard), ", ".join(placement.shard.voters) or "no node"
         if before is None:
             yield f"shard {shard} is split off from shard {placement.parent}, on {voters}", False
+        elif before.merge and not placement.merge and placement.why:
+            yield f"shard {shard} {placement.why}", False
         elif placement.version != before.version:
             yield f"shard {shard} moves to {voters}: {placement.why}", False
         elif before.settled_version not in (0, placement.settled_version):

@@ -23,6 +23,7 @@ class NodeReports:
         self._heard_ms: dict[NodeId, float] = {}
         # The last report of each node that answers.
         self.reports: dict[NodeId, Report] = {}
+        self.entry_format = 0  # of the catalog's group, of which every node is a member
         # The arguments of the last plan, and its moves. They seldom change, and a large plan takes milliseconds.
         self.last_plan: tuple[object, list[Move]] = (None, [])
 

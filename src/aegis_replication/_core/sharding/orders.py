@@ -10,6 +10,7 @@ from aegis_replication._core.consensus.configuration import Configuration
 from aegis_replication._core.protocol.admin import AdminRequest, Jointly
 from aegis_replication._core.protocol.management import (
     ManagementRequest,
+    MergeShard,
     MoveReplica,
     Rebalance,
     SetNodeState,
@@ -18,6 +19,7 @@ from aegis_replication._core.protocol.management import (
     SplitShard,
 )
 from aegis_replication._core.sharding.decisions import move_refusal
+from aegis_replication._core.sharding.merges import request_merge
 from aegis_replication._core.sharding.node_reports import NodeReports
 from aegis_replication._core.sharding.splits import order_split
 from aegis_replication.errors import ChangePending, ChangeRefused, InvalidArgument, UnknownMember, WouldLoseQuorum
@@ -43,6 +45,9 @@ def apply_request(request: ManagementRequest, catalog: Catalog, node_reports: No
         return _move_replica(request, catalog, node_reports)
     if isinstance(request, SplitShard):
         return order_split(request, _placement(request.shard, catalog), catalog, node_reports)
+    if isinstance(request, MergeShard) and request.shard not in catalog.heirs:  # otherwise, it is a retry
+        _placement(request.shard, catalog)
+        return request_merge(request, catalog, node_reports)
     if isinstance(request, Rebalance):
         return replace(catalog, is_rebalancing=True)
     if isinstance(request, SetPolicy):
@@ -63,6 +68,8 @@ def _member(node: NodeId, catalog: Catalog) -> CatalogNode:
 
 def _placement(shard: GroupId, catalog: Catalog) -> Placement:
     """Return the placement of `shard`. Raises InvalidArgument if there is no such shard."""
+    if shard in catalog.heirs:
+        raise InvalidArgument(f"shard {shard} has merged into shard {catalog.heirs[shard]} (aegis shard map)")
     if shard not in catalog.placements:
         first, last = min(catalog.placements), max(catalog.placements)
         known = f"{first} to {last}" if first < last else f"only shard {first}"
@@ -107,9 +114,9 @@ def _move_replica(request: MoveReplica, catalog: Catalog, node_reports: NodeRepo
     sites = {node: row.site for node, row in catalog.nodes.items()}
     if crowding(move.voters, sites) > crowding(before, sites):
         raise ChangeRefused(f"{target} shares its host or zone with a replica of shard {shard}: choose another node")
-    if obstacle := move_refusal(move, catalog, node_reports):
+    if obstacle := "it is merging" if placement.merge else move_refusal(move, catalog, node_reports):
         raise ChangePending(f"shard {shard} can't move now: {obstacle}; try again later")
-    return replace(catalog, placements=catalog.placements | {shard: placement.moved_to(move.voters, move.why)})
+    return catalog.with_placement(placement.moved_to(move.voters, move.why))
 
 
 def _set_policy(request: SetPolicy, catalog: Catalog) -> Catalog:

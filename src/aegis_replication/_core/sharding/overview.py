@@ -40,6 +40,8 @@ def describe(catalog: Catalog, node_reports: NodeReports, bytes_per_second: int)
         notes=tuple(_notes(catalog, node_reports)),
         splitting=tuple(sorted(splits.splitting(catalog, node_reports))),
         splits=catalog.splits,
+        merging={shard: each.merge.into for shard, each in sorted(catalog.placements.items()) if each.merge},
+        merges=catalog.merges,
     )
 
 

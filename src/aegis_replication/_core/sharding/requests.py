@@ -26,12 +26,12 @@ class ShardRequests:
     def __init__(self, home: Replica, manager: Manager) -> None:
         self._home, self._manager = home, manager
         self._map: ShardMap | None = None
-        self._revision = 0
+        self._catalog = Catalog()
         self._shards: dict[GroupId, Shard] = {}
 
     def set_catalog(self, catalog: Catalog) -> None:
         """Route by this catalog from now on."""
-        self._map, self._revision = ShardMap(catalog.sharding.strategy, catalog.shards), catalog.revision
+        self._map, self._catalog = ShardMap(catalog.sharding.strategy, catalog.shards), catalog
         self._shards = {shard.id: shard for shard in self._map}
 
     def on_cluster_request(self, event: Requested, effects: Effects) -> None:
@@ -68,7 +68,7 @@ class ShardRequests:
             return
         own = home.raft.peer_infos[home.node].client_address
         addresses = home.addresses | ({home.node: own} if own else {})
-        routes = Routes(self._revision, self._map.strategy, list(self._map), addresses)
+        routes = Routes(self._catalog.revision, self._map.strategy, list(self._map), addresses, self._catalog.heirs)
         reply_results([caller], [routes], effects.replies)
 
     def on_shard_request(self, event: Requested, replica: Replica | None, effects: Effects) -> None:

@@ -31,8 +31,12 @@ def record_splits(catalog: Catalog, node_reports: NodeReports) -> Catalog:
     for shard, placement in catalog.placements.items():
         for told in filter(None, [node_reports.replica(node, shard) for node in placement.holders]):
             if told.split_at is not None and told.generation == placement.shard.generation + 1:
-                new = max(placements) + 1
-                placements[shard], placements[new] = placement.split_at(told.split_at, new)
+                new = max(*placements, catalog.last_shard) + 1
+                placements[shard], placements[new] = placements[shard].split_at(told.split_at, new)
+                # An order that was given up may still split a receiver. Its donor may then adjoin the new shard.
+                for donor, each in placements.items():
+                    if each.merge and each.merge.into == shard and each.shard.start == placement.shard.end:
+                        placements[donor] = replace(each, merge=replace(each.merge, into=new))
                 break
             if placement.split is not None and told.failed_order == placement.split.number:
                 placements[shard] = replace(placement, split=None)
@@ -54,7 +58,7 @@ def order_due_splits(catalog: Catalog, node_reports: NodeReports) -> Catalog:
         2 * len(node_reports.copies(each)) > len(each.settled_voters) for each in _splits_in_progress(catalog)
     )
     for placement, at in initial or [(each, None) for each in oversized(catalog, node_reports)]:
-        if free > 0 and _has_capacity(catalog) and not _split_refusal(placement, node_reports):
+        if free > 0 and _has_capacity(catalog) and not _split_refusal(placement, catalog, node_reports):
             catalog, free = _with_split_order(catalog, placement, at), free - 1
     return catalog
 
@@ -94,7 +98,7 @@ def splitting(catalog: Catalog, node_reports: NodeReports) -> set[GroupId]:
     due = [
         each
         for each in oversized(catalog, node_reports)
-        if _has_capacity(catalog) and not _split_refusal(each, node_reports)
+        if _has_capacity(catalog) and not _split_refusal(each, catalog, node_reports)
     ]
     due += [placement for placement, _ in _initial_splits(catalog)]
     return {each.parent or each.shard.id for each in (*due, *_splits_in_progress(catalog))}
@@ -115,7 +119,7 @@ def order_split(request: SplitShard, placement: Placement, catalog: Catalog, nod
         return catalog
     if not _has_capacity(catalog):
         raise ChangeRefused(f"shard {shard.id} can't split: a cluster has at most {SHARDS_MAX} shards")
-    if obstacle := _split_refusal(placement, node_reports):
+    if obstacle := _split_refusal(placement, catalog, node_reports):
         raise ChangePending(f"shard {shard.id} can't split now: {obstacle}; try again later")
     return _with_split_order(catalog, placement, at)
 
@@ -140,10 +144,12 @@ def _has_capacity(catalog: Catalog) -> bool:
     return sum(2 if placement.split else 1 for placement in catalog.placements.values()) < SHARDS_MAX
 
 
-def _split_refusal(placement: Placement, node_reports: NodeReports) -> str:
+def _split_refusal(placement: Placement, catalog: Catalog, node_reports: NodeReports) -> str:
     """Return why a shard can't be ordered to split now; "" if it can."""
     if placement.split is not None:
         return "it is already splitting"
+    if catalog.merge_partner(placement.shard.id):
+        return "it is merging"
     if node_reports.leader(placement) is None:
         return "it has no leader"
     if not placement.is_settled:
@@ -154,5 +160,4 @@ def _split_refusal(placement: Placement, node_reports: NodeReports) -> str:
 
 def _with_split_order(catalog: Catalog, placement: Placement, at: bytes | None) -> Catalog:
     """Return the catalog with the order to split one shard."""
-    ordered = replace(placement, split=SplitOrder(catalog.revision, at))
-    return replace(catalog, placements=catalog.placements | {placement.shard.id: ordered})
+    return catalog.with_placement(replace(placement, split=SplitOrder(catalog.revision, at)))

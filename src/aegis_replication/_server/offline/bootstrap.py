@@ -40,7 +40,8 @@ class ShardBootstrap(msgspec.Struct):
         names = sorted(self.incarnations)
         nodes = {node: CatalogNode(self.incarnations[node]) for node in names}
         placements = dict(sorted(self.placements.items()))
-        machine.inner.catalog = Catalog(meta.index, catalog_of(machine).sharding, nodes, placements)
+        old = catalog_of(machine)
+        machine.inner.catalog = Catalog(meta.index, old.sharding, nodes, placements, heirs=old.heirs)
         members = self._configuration(meta, names)
         configuration = replace(
             members,

@@ -123,8 +123,10 @@ def state_format(machine: Machine) -> int:
     Only replicas with the same number can be compared. The state of a user's class begins with the name of the class.
     An object in it is written with all fields that its class has, and a later version of the class may have more.
     """
-    state = getattr(getattr(machine, "inner", None), "machine", None)
-    if isinstance(state, StateMachine):
+    inner = getattr(machine, "inner", None)
+    if version := getattr(inner, "comparable_format", 0):
+        return COMPARABLE_FORMAT + (version << 8)
+    if isinstance(state := getattr(inner, "machine", None), StateMachine):
         return COMPARABLE_FORMAT + (crc32(type(state).__name__.encode() + _record_forms_of(type(state))) << 8)
     return COMPARABLE_FORMAT + (crc32(b"".join(map(_record_forms_of, classes_of(machine)))) << 8)
 
