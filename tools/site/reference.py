@@ -165,6 +165,8 @@ def _argument_row(argument: Any) -> tuple[str, str]:
 
 def _allowed(kind: Any) -> str:
     match kind:
+        case msgspec.inspect.UnionType():
+            return ", or ".join(map(_allowed, kind.types))
         case msgspec.inspect.LiteralType():
             return _code(kind.values)
         case msgspec.inspect.IntType(ge=int(least), le=int(most)):

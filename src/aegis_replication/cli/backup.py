@@ -3,22 +3,20 @@
 import time
 from pathlib import Path
 from random import SystemRandom
-from typing import Annotated, Literal
+from typing import Literal
 
 import msgspec
-from cyclopts import App, Parameter
+from cyclopts import App
 
 from aegis_replication._client.admin.backup import BACKUP_SECONDS
 from aegis_replication._server.offline.restoring import restore as restore_backup
-from aegis_replication._tools.demo.progress import Progress
-from aegis_replication.cli.loops import run
 from aegis_replication.cli.new_file import refuse_stdout_path, warn_of_misleading_name
-from aegis_replication.cli.options import FORMAT, Format, examples
-from aegis_replication.cli.output import print_record, reporting_result, say
+from aegis_replication.cli.options import FORMAT, Flag, Format, examples
+from aegis_replication.cli.output import print_done, say
 from aegis_replication.cli.progress import progress, progress_callback
 from aegis_replication.cli.target import TARGET, Target
+from aegis_replication.config.sharding import ShardCount
 from aegis_replication.errors import InvalidArgument
-from aegis_replication.storage.backup_file import BackupHead
 
 backup_app = App(
     name="backup",
@@ -33,7 +31,7 @@ restore_app = App(
         "aegis node start --name r2 --data ./r2 --cluster orders-restored --listen 127.0.0.1:7490 \\",
         "    --peer-listen 127.0.0.1:7491 --join 127.0.0.1:7480",
         "aegis restore shards.backup --data ./r1 --name r1 --cluster orders-restored --nodes r1,r2,r3,r4",
-        "aegis restore orders.backup --data ./r1 --name r1 --cluster orders-sharded --shards 4",
+        "aegis restore orders.backup --data ./r1 --name r1 --cluster orders-sharded --shards auto",
     ),
 )
 
@@ -44,7 +42,7 @@ def backup(
     file: Path,
     /,
     *,
-    force: Annotated[bool, Parameter(negative=())] = False,
+    force: Flag = False,
     within: float = BACKUP_SECONDS,
     target: Target = TARGET,
     format: Format = FORMAT,
@@ -65,28 +63,17 @@ def backup(
         The timeout for the whole backup, in seconds.
     """
     refuse_stdout_path(file)
-
-    def size_bytes() -> int:
-        return file.stat().st_size
-
-    async def main(shown: Progress) -> BackupHead:
-        told = progress_callback(shown, "backing up, bytes")
-        async with target.connect() as database:
-            head = await database.backup(file, overwrite=force, on_progress=told, timeout=within)
-            shown.update(size_bytes())
-            shown.end()
-            return head
-
     with progress() as shown:
-        head = run(main(shown))
+        told = progress_callback(shown, "backing up, bytes")
+        head = target.call(lambda db: db.backup(file, overwrite=force, on_progress=told, timeout=within))
+        shown.update(size_bytes := file.stat().st_size)
+        shown.end()
     warn_of_misleading_name(file, "aegis restore")
-    if format.output == "table" and head.shards:
-        say(f"aegis: {file}: cluster {head.cluster}, the catalog and all shards ({head.shards}) at one point in time")
-    elif format.output == "table":
-        say(f"aegis: {file}: cluster {head.cluster} up to entry {head.index} of term {head.term}, by {head.node}")
-    else:
-        with reporting_result(f"{file} was written"):
-            print_record({"path": str(file), "size_bytes": size_bytes(), **msgspec.structs.asdict(head)}, format.output)
+    held = f" up to entry {head.index} of term {head.term}, by {head.node}"
+    if head.shards:
+        held = f", the catalog and all shards ({head.shards}) at one point in time"
+    record = {"path": str(file), "size_bytes": size_bytes, **msgspec.structs.asdict(head)}
+    print_done(f"{file} was written", record, format.output, message=f"{file}: cluster {head.cluster}{held}")
     if missing := ", ".join(head.objects_missing):
         say(f"aegis: {missing} didn't respond: the backup lacks any CRDT updates that no other node has received")
     elif format.output == "table":
@@ -102,9 +89,9 @@ def restore(
     name: str,
     cluster: str,
     nodes: str = "",
-    shards: int | None = None,
+    shards: ShardCount | None = None,
     strategy: Literal["hash", "range"] | None = None,
-    same_cluster: Annotated[bool, Parameter(negative=())] = False,
+    same_cluster: Flag = False,
     format: Format = FORMAT,
 ) -> None:
     """Bootstrap a new cluster from a backup by creating its first node's data directory. Other nodes then join.
@@ -125,9 +112,9 @@ def restore(
         Distribute the shards of the backup over these initial voters, such as r1,r2,r3,r4. Run the same command for
         each voter, with its own --name and --data. Default: the first node holds all shards until other nodes join.
     shards
-        Turn a backup without shards into a cluster with this many hash shards. The running cluster makes the splits.
+        Turn a backup without shards into a sharded cluster: auto, or a minimum number of hash shards.
     strategy
-        range turns a backup without shards into a cluster with one range shard, which splits by size.
+        Shard a backup without shards by hash or by key range. --shards then defaults to auto.
     same_cluster
         Allow --cluster to be the name of the backed-up cluster. All nodes of that cluster must be permanently gone.
     """
@@ -161,5 +148,4 @@ def restore(
             say("  All keys begin in one shard, which the running cluster splits: see aegis shard map.")
     else:
         record = {**msgspec.structs.asdict(restored), "incarnation": f"{restored.incarnation:016x}"}
-        with reporting_result(f"{data} was restored"):
-            print_record(record, format.output)
+        print_done(f"{data} was restored", record, format.output)

@@ -14,6 +14,7 @@ from aegis_replication.cli import exit_codes
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.options import FORMAT, Flag, Format, LocalLoop, LocalTls, LocalTransport, examples
 from aegis_replication.cli.output import print_record, say
+from aegis_replication.config.sharding import ShardCount
 from aegis_replication.transport.kinds import kind_of, without_scheme
 from aegis_replication.transport.tls import Tls
 
@@ -86,7 +87,7 @@ def kv(
     *,
     local: int | None = None,
     endpoints: str | None = None,
-    shards: int | None = None,
+    shards: ShardCount | None = None,
     clients: int = 64,
     pipeline: int = 1,
     value_bytes: int = 256,
@@ -125,7 +126,7 @@ def kv(
         Run against an existing cluster: the comma-separated HOST:PORT of all its nodes. AEGIS_ENDPOINTS is ignored,
         because the benchmark overwrites keys.
     shards
-        The number of shards of the local cluster. Each client writes to all shards. Default: no sharding.
+        The number of shards of the local cluster, or auto. Each client writes to all shards. Default: no sharding.
     clients
         The number of clients. Each has one connection to each leader.
     pipeline
@@ -205,7 +206,7 @@ def kv(
 def failover(
     *,
     local: NodeCount = 3,
-    shards: int | None = None,
+    shards: ShardCount | None = None,
     rounds: int = 30,
     how: Literal["kill", "stop", "blackhole"] = "kill",
     clients: int = 4,
@@ -226,7 +227,7 @@ def failover(
     Parameters
     ----------
     shards
-        The number of shards. A round then lasts until every shard has acknowledged a write. Default: no sharding.
+        The number of shards, or auto. A round lasts until every shard has acknowledged a write. Default: no sharding.
     rounds
         The number of failovers.
     how

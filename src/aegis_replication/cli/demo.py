@@ -25,6 +25,7 @@ from aegis_replication.cli.options import FORMAT, Flag, Format, LocalLoop, Local
 from aegis_replication.cli.output import print_record, print_rows, say
 from aegis_replication.cli.progress import progress
 from aegis_replication.cli.target import DEFAULT_ENDPOINTS
+from aegis_replication.config.sharding import ShardCount
 from aegis_replication.errors import ConfigError
 from aegis_replication.storage.files import RealFiles
 from aegis_replication.transport.kinds import with_scheme
@@ -60,7 +61,7 @@ def demo(
     *,
     check: Flag = False,
     nodes: Annotated[int, Parameter(name=["--nodes", "-n"])] = 3,
-    shards: int | None = None,
+    shards: ShardCount | None = None,
     strategy: Literal["hash", "range"] = "hash",
     add: int = 0,
     lose: str | None = None,
@@ -86,7 +87,7 @@ def demo(
     nodes
         The number of nodes.
     shards
-        The number of shards. Default: no sharding.
+        The number of shards, or auto. Default: no sharding.
     strategy
         How keys are assigned to shards. With range, the cluster starts with one shard, and a shard splits when it
         exceeds 2 MiB.
@@ -111,11 +112,11 @@ def demo(
     if check and nodes < 3:
         raise ConfigError(f"--nodes {nodes}: failover needs a surviving majority: give 3 or more")
     if strategy == "range":
-        if shards not in (None, 1):
+        if shards not in (None, 1, "auto"):
             raise ConfigError(
                 f"--shards {shards}: with --strategy range, a cluster starts with one shard: use --shards 1"
             )
-        shards = 1
+        shards = shards or 1
     if etcd:
         if check or shards is not None:
             raise ConfigError("--etcd needs a running cluster without shards: omit --check and --shards")

@@ -24,6 +24,7 @@ from aegis_replication.cli.options import examples
 from aegis_replication.config import NodeConfig
 from aegis_replication.config.paths import path_warnings
 from aegis_replication.config.remembered import directory_of, load_node_config
+from aegis_replication.config.sharding import ShardCount
 from aegis_replication.errors import ConfigError
 from aegis_replication.storage.base import StoreKind
 from aegis_replication.transport.kinds import TransportKind
@@ -80,7 +81,7 @@ def start(
     peer_advertise: str | None = None,
     peers: str | None = None,
     join: str | None = None,
-    shards: int | None = None,
+    shards: ShardCount | None = None,
     strategy: Literal["hash", "range"] | None = None,
     machine: Annotated[list[str] | None, Parameter(negative=())] = None,
     host: str | None = None,
@@ -131,8 +132,8 @@ def start(
     join
         Join an existing cluster through these client addresses: HOST:PORT,... Can't be combined with --peers.
     shards
-        With --peers: the number of shards of the new cluster. Use the same number on all initial voters. Default: no
-        sharding.
+        With --peers: auto to let the new cluster choose its number of shards, or a minimum number. Use the same value
+        on all initial voters. Default: no sharding.
     strategy
         With --peers: how the new cluster assigns keys to shards. hash (the default) uses a hash of the key. range uses
         key ranges and starts with one shard.

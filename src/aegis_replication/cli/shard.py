@@ -5,7 +5,7 @@ import re
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
 from functools import partial
-from typing import Annotated, Literal, TypeVar
+from typing import Annotated, Literal
 
 import msgspec
 from cyclopts import App, Parameter
@@ -25,19 +25,21 @@ from aegis_replication._core.protocol.management import (
     SplitShard,
 )
 from aegis_replication.cli.confirming import confirm
-from aegis_replication.cli.loops import run
-from aegis_replication.cli.options import FORMAT, Format, examples
+from aegis_replication.cli.loops import Result
+from aegis_replication.cli.options import FORMAT, Format, Yes, examples
 from aegis_replication.cli.output import print_record, print_rows, reporting_result, say, shown, text_or_base64
 from aegis_replication.cli.shard_orders import WAIT_OPTIONS, ShardOperation, WaitOptions, execute
 from aegis_replication.cli.shard_output import print_manager_notes, print_map
 from aegis_replication.cli.sizes import parse_size
 from aegis_replication.cli.target import TARGET, Target
 from aegis_replication.cluster import Cluster
-from aegis_replication.cluster.shards import generation_of, steps_to_factor
-from aegis_replication.config.sharding import requested_sharding
+from aegis_replication.cluster.shards import checked_policy, generation_of, steps_to_factor
+from aegis_replication.config.sharding import ShardCount, requested_sharding
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.shard.catalog import SPLIT_BYTES_MAX
 from aegis_replication.shard.map import ShardMap
+
+ShardNumber = Annotated[int, Parameter(help="The shard number, as shown by `aegis shard map`.")]
 
 app = App(
     name="shard",
@@ -45,18 +47,19 @@ app = App(
     help_epilogue=examples("aegis shard map", "aegis shard lookup user/7", "aegis shard rebalance --dry-run"),
 )
 
-Result = TypeVar("Result")
+Switch = Literal["on", "off", "true", "false"]
 
+_SWITCHES: dict[str | None, bool] = {"on": True, "true": True, "off": False, "false": False}
 _UNIT_MS = {"ms": 1, "s": 1000, "m": 60_000, "min": 60_000, "h": 3_600_000}
 
 
-@app.command(help_epilogue=examples("aegis shard enable --shards 4 --dry-run", "aegis shard enable --strategy range"))
+@app.command(help_epilogue=examples("aegis shard enable --dry-run", "aegis shard enable --strategy range"))
 def enable(
-    shards: int | None = None,
+    shards: ShardCount = "auto",
     *,
     strategy: Literal["hash", "range"] | None = None,
     replication_factor: int | None = None,
-    yes: Annotated[bool, Parameter(negative=())] = False,
+    yes: Yes = False,
     options: WaitOptions = WAIT_OPTIONS,
     target: Target = TARGET,
     format: Format = FORMAT,
@@ -66,16 +69,14 @@ def enable(
     Parameters
     ----------
     shards
-        The number of hash shards, such as one or two for each node that you expect to have.
+        auto lets the cluster choose the number of shards. A number is a minimum, and needs hash sharding.
     strategy
-        hash (the default) uses a hash of the key. range uses key ranges, and starts with one shard that splits by size.
+        hash (the default) uses a hash of the key. range uses key ranges.
     replication_factor
         The number of replicas of each shard. Default: 3.
-    yes
-        Skip the confirmation prompt.
     """
     sharding = requested_sharding(shards, strategy, replication_factor)
-    layout, count = describe_layout(sharding), sharding.shard_count if sharding.strategy == "hash" else 1
+    layout, count = describe_layout(sharding), sharding.shards_min
 
     def confirm_first_run(overview: ShardOverview) -> None:
         if not overview.revision:
@@ -84,21 +85,20 @@ def enable(
         elif replication_factor not in (None, factor := overview.sharding.replication_factor):
             say(f"aegis: the replication factor stays {factor}: change it with `aegis shard policy`")
 
-    async def enable_shards() -> None:
-        async with target.connect() as db:
-            is_sharded = await db.shard_map() is not None
-            order = ShardOperation(
-                EnableShards(sharding),
-                partial(Cluster.enable_shards, shards=sharding),
-                steps_left=lambda now: max(count - len(now.shards), 0) + len(now.moving) + len(now.planned),
-                doing="sharding the cluster",
-                done=f"the cluster {'was already' if is_sharded else 'is'} sharded: see aegis shard map",
-                forecast="the cluster is already sharded" if is_sharded else f"the cluster would get {layout}",
-                confirm=confirm_first_run,
-            )
-            await execute(db, order, options, format.output)
+    async def enable_shards(db: Client) -> None:
+        is_sharded = await db.shard_map() is not None
+        order = ShardOperation(
+            EnableShards(sharding),
+            partial(Cluster.enable_shards, shards=sharding),
+            steps_left=lambda now: max(count - len(now.shards), 0) + len(now.moving) + len(now.planned),
+            doing="sharding the cluster",
+            done=f"the cluster {'was already' if is_sharded else 'is'} sharded: see aegis shard map",
+            forecast="the cluster is already sharded" if is_sharded else f"the cluster would get {layout}",
+            confirm=confirm_first_run,
+        )
+        await execute(db, order, options, format.output)
 
-    run(enable_shards())
+    target.call(enable_shards)
 
 
 @app.command(name="map", help_epilogue=examples("aegis shard map", "aegis shard map -o json"))
@@ -128,7 +128,7 @@ def lookup(*keys: str, target: Target = TARGET, format: Format = FORMAT) -> None
 
 @app.command(help_epilogue=examples("aegis shard move 7 n1 n4", "aegis shard move 7 n1 n4 --dry-run"))
 def move(
-    shard: int,
+    shard: ShardNumber,
     old: str,
     new: str,
     /,
@@ -141,17 +141,13 @@ def move(
 
     Parameters
     ----------
-    shard
-        The shard number, as shown by `aegis shard map`.
     old
         The source node.
     new
         The destination node, which must not hold the shard yet.
     """
-    if not 0 <= shard < 2**32:
-        raise InvalidArgument(f"there is no shard {shard}: see aegis shard map")
     order = ShardOperation(
-        MoveReplica(shard, parse_node_id(old), parse_node_id(new)),
+        MoveReplica(_checked_shard(shard), parse_node_id(old), parse_node_id(new)),
         partial(Cluster.move, shard=shard, source=old, target=new),
         steps_left=lambda overview: sum(row.shard == shard and new in row.targets for row in overview.moving),
         doing=f"moving shard {shard}",
@@ -166,7 +162,7 @@ def move(
 
 @app.command(help_epilogue=examples("aegis shard split 7", "aegis shard split 7 --at user/500"))
 def split(
-    shard: int,
+    shard: ShardNumber,
     /,
     *,
     at: str | None = None,
@@ -178,20 +174,16 @@ def split(
 
     Parameters
     ----------
-    shard
-        The shard number, as shown by `aegis shard map`.
     at
         The first key of the new shard. It doesn't have to exist. Default: the key that divides the shard's data in
         half.
     """
-    if not 0 <= shard < 2**32:
-        raise InvalidArgument(f"there is no shard {shard}: see aegis shard map")
     key = None if at is None else os.fsencode(at)
     where = "in the middle" if key is None else f"at {shown(key)}"
 
     async def split_shard(db: Client) -> None:
         order = ShardOperation(
-            SplitShard(shard, generation_of(await db.manage(Describe()), shard), key),
+            SplitShard(_checked_shard(shard), generation_of(await db.manage(Describe()), shard), key),
             partial(Cluster.split, shard=shard, at=key),
             steps_left=lambda overview: int(shard in overview.splitting),
             doing=f"splitting shard {shard}",
@@ -221,14 +213,17 @@ def rebalance(*, options: WaitOptions = WAIT_OPTIONS, target: Target = TARGET, f
 
 @app.command(
     help_epilogue=examples(
-        "aegis shard policy", "aegis shard policy --auto-rebalance off", "aegis shard policy --replication-factor 5"
+        "aegis shard policy", "aegis shard policy --auto on", "aegis shard policy --replication-factor 5"
     )
 )
 def policy(
     *,
-    auto_rebalance: Literal["on", "off", "true", "false"] | None = None,
+    auto_rebalance: Switch | None = None,
     replace_after: str | None = None,
     split_bytes: str | None = None,
+    auto: Switch | None = None,
+    adaptive: Switch | None = None,
+    busy_requests: int | None = None,
     replication_factor: int | None = None,
     options: WaitOptions = WAIT_OPTIONS,
     target: Target = TARGET,
@@ -246,13 +241,22 @@ def policy(
     split_bytes
         The total size of keys and values above which a shard splits automatically, such as 64MiB. 0 disables automatic
         splits.
+    auto
+        Whether the cluster chooses its number of shards, as with --shards auto. This implies --adaptive.
+    adaptive
+        Whether small neighbours merge, busy shards split, and balancing follows load and size.
+    busy_requests
+        The requests per second above which a shard or a node counts as busy.
     replication_factor
         The number of replicas of each shard. The command waits until replicas have been added or removed.
     """
     request = SetPolicy(
-        None if auto_rebalance is None else auto_rebalance in ("on", "true"),
+        _SWITCHES.get(auto_rebalance),
         None if replace_after is None else _parse_duration_ms(replace_after),
         None if split_bytes is None else _parse_split_bytes(split_bytes),
+        _SWITCHES.get(auto),
+        _SWITCHES.get(adaptive),
+        busy_requests,
     )
     if replication_factor is not None:
         if request != SetPolicy():
@@ -262,9 +266,10 @@ def policy(
         return
     if options != WAIT_OPTIONS:
         raise InvalidArgument("--dry-run, --no-wait and --within apply only to --replication-factor: omit them")
-    overview = _with_sharded_client(target, lambda db: db.manage(request))
+    overview = checked_policy(request, _with_sharded_client(target, lambda db: db.manage(request)))
+    current = {"shard_count": len(overview.shards), "adaptive": overview.sharding.is_adaptive}
     with nullcontext() if request == SetPolicy() else reporting_result("the policy was changed"):
-        print_record(msgspec.structs.asdict(overview.sharding) | {"shard_count": len(overview.shards)}, format.output)
+        print_record(msgspec.structs.asdict(overview.sharding) | current, format.output)
 
 
 def _replication_factor_request(factor: int) -> ShardOperation:
@@ -278,6 +283,13 @@ def _replication_factor_request(factor: int) -> ShardOperation:
         doing=f"changing the replication factor to {factor}",
         done=f"the replication factor is {factor}" + (": a shard now tolerates no node failure" if factor < 3 else ""),
     )
+
+
+def _checked_shard(shard: int) -> int:
+    """Return `shard`. Raises InvalidArgument if no shard can have this number."""
+    if not 0 <= shard < 2**32:
+        raise InvalidArgument(f"there is no shard {shard}: see aegis shard map")
+    return shard
 
 
 def _parse_duration_ms(text: str) -> int:
@@ -301,7 +313,7 @@ async def _shard_map(db: Client) -> ShardMap:
     if shards is None:
         raise InvalidArgument(
             "this cluster has no shards: each node holds all keys (aegis node list). To shard it:  aegis shard "
-            "enable --shards 4 --dry-run"
+            "enable --dry-run"
         )
     return shards
 
@@ -309,9 +321,8 @@ async def _shard_map(db: Client) -> ShardMap:
 def _with_sharded_client(target: Target, use: Callable[[Client], Awaitable[Result]]) -> Result:
     """Return what `use` returns for a client of a sharded cluster."""
 
-    async def main() -> Result:
-        async with target.connect() as db:
-            await _shard_map(db)
-            return await use(db)
+    async def use_if_sharded(db: Client) -> Result:
+        await _shard_map(db)
+        return await use(db)
 
-    return run(main())
+    return target.call(use_if_sharded)

@@ -21,6 +21,7 @@ from aegis_replication._core.protocol.management import (
 )
 from aegis_replication._server.observability.shard_map import move_steps
 from aegis_replication.cli.exit_codes import StillInProgress
+from aegis_replication.cli.options import Flag
 from aegis_replication.cli.output import reporting_result, say
 from aegis_replication.cli.progress import progress, progress_callback
 from aegis_replication.cli.shard_output import counted, format_duration, format_size, print_manager_notes, print_steps
@@ -35,7 +36,7 @@ _CONTINUES_TEXT = "it continues in the background: see aegis shard map"
 class WaitOptions:
     """The options for dry runs and for waiting on a request."""
 
-    dry_run: Annotated[bool, Parameter(negative=())] = False
+    dry_run: Flag = False
     """Print the planned moves and their reasons without changing anything."""
 
     wait: Annotated[bool, Parameter(negative="--no-wait")] = True

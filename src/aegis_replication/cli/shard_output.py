@@ -72,7 +72,8 @@ def _print_shards(overview: ShardOverview) -> None:
         if len(marks) > _GRID_NODES_MAX:
             marks = {"nodes": ", ".join(f"{titles[column]} {mark}" for column, mark in marks.items() if mark != ".")}
         start = {"from key": shown_key(row.start) or None} if is_range else {}
-        rows.append({"shard": row.id, **marks, "keys": row.keys, "size": format_size(row.size_bytes), **start})
+        facts = {"keys": row.keys, "size": format_size(row.size_bytes), "requests/s": row.load}
+        rows.append({"shard": row.id, **marks, **facts, **start, "last change": row.why or None})
     print_rows(rows, "table", columns=list(rows[0]), titles=titles)
     print_bytes(f" {_LEGEND}".encode())
 
@@ -88,6 +89,7 @@ def _node_cells(row: NodeRow) -> dict[str, Any]:
         "replicas": row.replicas,
         "leads": row.leaders,
         "size": format_size(row.size_bytes) if row.is_answering else None,
+        "requests/s": row.load if row.is_answering else None,
     }
 
 

@@ -10,7 +10,7 @@ import msgspec
 from aegis_replication._server.offline.recovering_shards import ShardRecovery, plan_recovery, recover_shards
 from aegis_replication._server.offline.survivors import GroupSurvival
 from aegis_replication.cli.confirming import confirm
-from aegis_replication.cli.output import print_record, print_rows, reporting_result, say, shell_quote
+from aegis_replication.cli.output import print_done, print_rows, say, shell_quote
 from aegis_replication.errors import InvalidArgument
 
 
@@ -42,11 +42,8 @@ def recover(directories: Sequence[Path], abandon: str, *, yes: bool, output: str
     now_ms = time.time_ns() // 1_000_000
     done = recover_shards(directories, now_ms=now_ms, random=SystemRandom(), abandon=shards, confirm=ask)
     result = f"the cluster consists of {', '.join(done.nodes)}"
-    if output == "table":
-        say(f"aegis: {result} now. Start these nodes, then add nodes with empty directories (--join)")
-    else:
-        with reporting_result(result):
-            print_record(msgspec.to_builtins(done), output)
+    message = f"{result} now. Start these nodes, then add nodes with empty directories (--join)"
+    print_done(result, msgspec.to_builtins(done), output, message=message)
 
 
 def _warn_of_data_loss(plan: ShardRecovery) -> None:

@@ -21,7 +21,7 @@ from aegis_replication._core.protocol.management import (
     ShardOverview,
     SplitShard,
 )
-from aegis_replication.config.sharding import requested_sharding
+from aegis_replication.config.sharding import ShardCount, requested_sharding
 from aegis_replication.errors import ChangeRefused, DeadlineExceeded, InvalidArgument, Unavailable
 from aegis_replication.shard.catalog import Sharding
 from aegis_replication.shard.map import Strategy, split_token
@@ -60,7 +60,7 @@ class ClusterShards:
 
     async def enable_shards(
         self,
-        shards: int | Sharding | None = None,
+        shards: ShardCount | Sharding | None = "auto",
         *,
         strategy: Strategy | None = None,
         replication_factor: int | None = None,
@@ -71,8 +71,8 @@ class ClusterShards:
     ) -> ShardOverview:
         """Shard the running cluster, and wait until the shards exist and are balanced. This can't be undone.
 
-        Give a number of hash shards, or `strategy="range"` for one shard that splits by size. The replication factor
-        defaults to 3. Read the `notes` of a dry run first: they say what stops working.
+        `shards` is "auto", or a minimum number of hash shards. The strategy defaults to "hash", and the replication
+        factor to 3. Read the `notes` of a dry run first: they say what stops working.
 
         Repeating the call continues to wait, and changes no setting. Raises ChangeRefused if the cluster has other
         shards, a member is too old, or the nodes run a single `state_machine`.
@@ -205,6 +205,9 @@ class ClusterShards:
         auto_rebalance: bool | None = None,
         replace_after: float | None = None,
         split_bytes: int | None = None,
+        auto: bool | None = None,
+        adaptive: bool | None = None,
+        busy_requests: int | None = None,
         timeout: float | None = None,
     ) -> ShardOverview:
         """Change the cluster's shard policy, shown as `sharding` in the overview. None keeps a setting.
@@ -212,9 +215,15 @@ class ClusterShards:
         * `auto_rebalance`: whether replicas and leaders move for balance. Repair doesn't depend on it.
         * `replace_after`: seconds that a node may be unresponsive before its replicas are recreated elsewhere.
         * `split_bytes`: the size of keys and values above which a shard splits automatically; 0 disables this.
+        * `auto`: whether the cluster chooses the number of shards, as with `shards="auto"`. It implies `adaptive`.
+        * `adaptive`: whether small neighbours merge, busy shards split, and balancing follows load and size.
+        * `busy_requests`: the requests per second above which a shard or a node counts as busy.
+
+        The last three raise ChangeRefused until all nodes support entry format 6.
         """
-        if auto_rebalance is not None and type(auto_rebalance) is not bool:
-            raise InvalidArgument(f"auto_rebalance = {auto_rebalance!r}: give True or False")
+        for name, value in (("auto_rebalance", auto_rebalance), ("auto", auto), ("adaptive", adaptive)):
+            if value is not None and type(value) is not bool:
+                raise InvalidArgument(f"{name} = {value!r}: give True or False")
         replace_after_ms = None
         if replace_after is not None:
             seconds = as_real_number(replace_after)
@@ -222,7 +231,9 @@ class ClusterShards:
                 raise InvalidArgument(f"replace_after = {replace_after!r}: give seconds, 1 or more, such as 300")
             replace_after_ms = round(seconds * 1000)
         size_bytes = None if split_bytes is None else whole("split_bytes", split_bytes)
-        return await self.client.manage(SetPolicy(auto_rebalance, replace_after_ms, size_bytes), timeout=timeout)
+        busy = None if busy_requests is None else whole("busy_requests", busy_requests)
+        request = SetPolicy(auto_rebalance, replace_after_ms, size_bytes, auto, adaptive, busy)
+        return checked_policy(request, await self.client.manage(request, timeout=timeout))
 
     async def set_replication_factor(
         self,
@@ -297,6 +308,14 @@ def state_of(overview: ShardOverview, node: NodeId) -> NodeState | None:
 def generation_of(overview: ShardOverview, shard: GroupId) -> int:
     """Return the generation of `shard`; 0 if there is no such shard."""
     return next((row.generation for row in overview.shards if row.id == shard), 0)
+
+
+def checked_policy(request: SetPolicy, overview: ShardOverview) -> ShardOverview:
+    """Return the reply to `request`. Raises ChangeRefused if an older leader has ignored a setting."""
+    for name in ("auto", "adaptive", "busy_requests"):
+        if getattr(request, name) not in (None, getattr(overview.sharding, name) or False):
+            raise ChangeRefused(f"the catalog's leader is too old to set {name}: upgrade all nodes first")
+    return overview
 
 
 def steps_to_factor(overview: ShardOverview) -> int:

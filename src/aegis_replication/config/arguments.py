@@ -24,7 +24,7 @@ from aegis_replication.config.settings import (
     Peer,
     setting_warnings,
 )
-from aegis_replication.config.sharding import sharding_fields
+from aegis_replication.config.sharding import ShardCount, sharding_fields
 from aegis_replication.errors import ConfigError, StorageError
 from aegis_replication.shard.catalog import Sharding
 from aegis_replication.transport.addresses import is_loopback, parse_address
@@ -154,7 +154,7 @@ def _tls_values(tls: Tls, node: str) -> dict[str, str]:
     }
 
 
-def _with_shards(config: NodeConfig, shards: int | Sharding) -> NodeConfig:
+def _with_shards(config: NodeConfig, shards: ShardCount | Sharding) -> NodeConfig:
     """Return `config` with the argument `shards`. A Sharding replaces all of the file's shard settings."""
     fields = sharding_fields(shards)
     if isinstance(shards, Sharding):

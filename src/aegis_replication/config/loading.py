@@ -186,7 +186,13 @@ def _build_checked_config(given: Mapping[str, _RawSetting]) -> NodeConfig:
 
 def _convert_setting(key: str, field: Any, setting: _RawSetting) -> Any:
     value: Any = setting.value
-    is_whole = get_args(field.type)[0] is int
+    shape = field.type
+    if key == "sharding.shard_count":
+        if str(value).strip().lower() == "auto":
+            return "auto"
+        shape = get_args(get_args(shape)[0])[0]  # the number, with its bounds
+    kind, bounds = get_args(shape)
+    is_whole = kind is int
     if isinstance(value, str) and key != "node.data":  # a name of a directory may end in a blank
         value = value.strip()
     if key == "cluster.peers":
@@ -202,7 +208,7 @@ def _convert_setting(key: str, field: Any, setting: _RawSetting) -> Any:
     elif is_whole:
         value = _coerce_whole_number(value)
     try:
-        return msgspec.convert(value, field.type, strict=is_whole or not isinstance(value, str))
+        return msgspec.convert(value, shape, strict=is_whole or not isinstance(value, str))
     except msgspec.ValidationError as error:
         meta = field.type.__metadata__[0]
         good = (meta.examples or [repr(field.default)])[0]
@@ -210,8 +216,8 @@ def _convert_setting(key: str, field: Any, setting: _RawSetting) -> Any:
         choices = _allowed_values(field)
         expected = f"must be one of {', '.join(map(repr, choices))}" if choices else str(error)
         if is_whole:
-            most = "on" if meta.le is None else f"to {meta.le}"
-            expected = f"must be a whole number from {meta.ge} {most}, without a unit, commas or dots"
+            most = "on" if bounds.le is None else f"to {bounds.le}"
+            expected = f"must be a whole number from {bounds.ge} {most}, without a unit, commas or dots"
         elif isinstance(field.default, bool):
             expected, good = "must be true or false", str(field.default).lower()
         raise ConfigError(

@@ -19,7 +19,7 @@ from aegis_replication.config.sharding import (
     ShardSettings,
     site_of,
 )
-from aegis_replication.shard.catalog import SPLIT_BYTES_MAX
+from aegis_replication.shard.catalog import BUSY_REQUESTS_MAX, SPLIT_BYTES_MAX, Sharding
 from aegis_replication.storage.base import StoreKind
 from aegis_replication.transport.addresses import advertised_address, is_loopback, parse_address, with_port
 from aegis_replication.transport.kinds import TransportKind
@@ -204,12 +204,10 @@ class ShardingSection(_Section, frozen=True):
         _meta("how a new cluster assigns keys to shards: by a hash of the key, or by key range"),
     ] = "hash"
     shard_count: Annotated[
-        int,
+        Annotated[int, Meta(ge=1, le=65_536)] | Literal["auto"],
         _unit(
             "shards",
-            "the number of shards of a new cluster; the cluster is sharded only if a key of [sharding] is set",
-            ge=1,
-            le=65_536,
+            "the minimum number of shards of a new cluster, or 'auto'; only a key of [sharding] enables sharding",
         ),
     ] = 16
     auto_rebalance: Annotated[
@@ -233,6 +231,12 @@ class ShardingSection(_Section, frozen=True):
             le=SPLIT_BYTES_MAX,
         ),
     ] = 64 * 1024 * 1024
+    adaptive: Annotated[
+        bool, _meta("whether a new cluster merges small shards, splits busy ones, and balances by load and size")
+    ] = True
+    busy_requests: Annotated[
+        int, _unit("requests/s", "the load above which a shard or a node counts as busy", ge=1, le=BUSY_REQUESTS_MAX)
+    ] = Sharding().busy_requests
 
 
 class TransportSection(_Section, frozen=True):
@@ -302,6 +306,8 @@ SHARDING_FIELDS: Final = {
     "sharding.auto_rebalance": "auto_rebalance",
     "sharding.replace_after": "replace_after_ms",
     "sharding.split_bytes": "split_bytes",
+    "sharding.adaptive": "adaptive",
+    "sharding.busy_requests": "busy_requests",
     "replication.replication_factor": "replication_factor",
 }
 """By key: the field of `Sharding` that it sets."""

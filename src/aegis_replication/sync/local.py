@@ -19,6 +19,7 @@ from aegis_replication._server.node.event_streams import BUFFERED_EVENTS_DEFAULT
 from aegis_replication._server.offline.restoring import Restored
 from aegis_replication.config.arguments import ConfigLike
 from aegis_replication.config.options import RaftOptions
+from aegis_replication.config.sharding import ShardCount
 from aegis_replication.errors import NodeFailed
 from aegis_replication.shard.catalog import Sharding
 from aegis_replication.shard.map import Strategy
@@ -118,8 +119,8 @@ class LocalCluster:
     * `machines`: StateMachine classes to replicate in addition to the keys, for `instance` and `machine`; the same on
       all nodes.
     * `state_machine`: a StateMachine class to replicate instead of keys and values.
-    * `shards`: spread the keys over this many Raft groups, or pass `Sharding(...)`. The nodes are placed on the hosts
-      h1, h2 and so on, and `leader` is that of the catalog.
+    * `shards`: spread the keys over this many Raft groups, or pass "auto" or `Sharding(...)`. The nodes are on the
+      hosts h1, h2 and so on, and `leader` is that of the catalog.
     * `timeout`: the default timeout of a client's call, in seconds.
     * `consistency_level`, `value_bytes`: explicit settings of the initial nodes, which the cluster adopts.
     * `store`: "disk" keeps the keys and values in RocksDB, as in `open`. It needs `directory`.
@@ -144,7 +145,7 @@ class LocalCluster:
         directory: str | os.PathLike[str] | None = None,
         state_machine: MachineLike = None,
         machines: Iterable[type[StateMachine]] = (),
-        shards: int | Sharding | None = None,
+        shards: ShardCount | Sharding | None = None,
         timeout: float = TIMEOUT_SECONDS,
         seed: int | None = None,
         store: StoreKind = "auto",
@@ -261,7 +262,7 @@ def open(
     insecure: bool = False,
     join: str | Iterable[str] = (),
     joins: bool = False,
-    shards: int | Sharding | None = None,
+    shards: ShardCount | Sharding | None = None,
     host: str = "",
     zone: str = "",
     timeout: float = TIMEOUT_SECONDS,
@@ -303,9 +304,9 @@ def open(
 
     To spread the keys of a new cluster over many Raft groups:
 
-    * `shards`: the number of shards, or `Sharding(...)` with all settings; the same on all initial voters, and on a
-      node that `joins`. With a number, each shard has three replicas, or one on each node while there are fewer. On
-      later starts, the settings in the directory apply.
+    * `shards`: "auto" to let the cluster choose the number of shards, a minimum number, or `Sharding(...)` with all
+      settings; the same on all initial voters, and on a node that `joins`. By default, each shard has three replicas,
+      or one on each node while there are fewer. On later starts, the settings in the directory apply.
     * `host`, `zone`: the node's location; the replicas of a shard are spread over both. `host` is this machine's name
       unless given.
 
@@ -367,7 +368,7 @@ def restore(
     cluster: str,
     node_id: int | str = "n1",
     nodes: Iterable[int | str] = (),
-    shards: int | Sharding | None = None,
+    shards: ShardCount | Sharding | None = None,
     strategy: Strategy | None = None,
     same_cluster: bool = False,
 ) -> Restored:
@@ -381,7 +382,7 @@ def restore(
     here. The name must be new, because nodes of the old cluster would mistake the new cluster for their own. If they
     are gone permanently, `same_cluster=True` allows the old name.
 
-    `shards=4` or `strategy="range"` turns a backup without shards into a sharded cluster. The shards can be spread over
+    `shards` or `strategy` turns a backup without shards into a sharded cluster. The shards can be spread over
     several initial voters: make the same call for each of `nodes`, and open them with each other as `peers`.
 
     Returns what was restored. Raises StorageError, and changes nothing, if `path` isn't empty, and CorruptRecord if the

@@ -77,7 +77,7 @@ def dialed_by(kind: TransportKind) -> TransportKind:
 
 def kind_of(addresses: str) -> TransportKind:
     """Return the transport that the scheme of `addresses` names. Raises ConfigError if it can't be used."""
-    kind = SCHEMES.get(addresses.rpartition("://")[0])
+    kind = SCHEMES.get(addresses.partition("://")[0] if "://" in addresses else "")
     if kind is None:
         raise ConfigError(f"{addresses!r}: give host:port, aegis://host:port or grpc://host:port")
     if kind != "tcp":
@@ -91,8 +91,9 @@ def with_scheme(kind: TransportKind, addresses: str) -> str:
 
 
 def without_scheme(addresses: str) -> str:
-    """Return `addresses` without their scheme, if they have one."""
-    return addresses.rpartition("://")[2]
+    """Return `addresses` without the scheme of the first, which the others may repeat."""
+    scheme, separator, _ = addresses.partition("://")
+    return addresses.replace(scheme + separator, "") if separator else addresses
 
 
 async def wait_streams_closed() -> None:

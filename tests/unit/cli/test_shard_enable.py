@@ -1,5 +1,7 @@
 """Tests of `aegis shard enable`, and of the same request in the blocking API."""
 
+import pytest
+
 from aegis_replication import Sharding
 from aegis_replication.cli import exit_codes
 from aegis_replication.cluster import EnableShards
@@ -42,3 +44,21 @@ def test_blocking_client_enables_shards(served):
     overview = served.manage(EnableShards(Sharding(strategy="range")))
 
     assert (overview.sharding.strategy, served.shard_of("order/1"), served.count()) == ("range", 2, 1)
+
+
+@pytest.mark.parametrize("strategy", ["hash", "range"])
+def test_command_defaults_to_an_automatic_number_of_shards(aegis, served, strategy):
+    ran = aegis("shard", "enable", "--strategy", strategy, "--yes", "-o", "json")
+
+    assert (ran.json["sharding"]["strategy"], ran.json["sharding"]["auto"]) == (strategy, True)
+    assert len(ran.json["shards"]) == 1
+
+
+def test_policy_command_opts_in_to_an_automatic_number_of_shards(aegis, served):
+    served.manage(EnableShards(Sharding(shard_count=1, adaptive=False)))
+
+    before = aegis("shard", "policy", "-o", "json").json
+    after = aegis("shard", "policy", "--auto", "on", "--busy-requests", "50", "-o", "json").json
+
+    assert (before["auto"], before["adaptive"]) == (False, False)
+    assert (after["auto"], after["adaptive"], after["busy_requests"]) == (True, True, 50)

@@ -37,6 +37,16 @@ def test_map_shows_a_move_and_a_missing_copy(capsys):
     assert "1 move in progress, 0 planned, about 3 min left" in printed
 
 
+def test_map_shows_each_load_and_the_reason_for_the_last_change(capsys):
+    shard, node = replace(SHARD, load=1234, why="took over shard 3"), replace(NODES[0], load=2345)
+
+    print_map(replace(WELL, shards=(shard,), nodes=(node,)), "table")
+
+    printed = " ".join(capsys.readouterr().out.split())
+    assert "requests/s last change 2 L 10 2.0 kB 1,234 took over shard 3" in printed
+    assert "0 B 2,345" in printed
+
+
 def test_shard_map_with_many_nodes_lists_replicas_by_name(capsys):
     print_map(replace(WELL, nodes=NODES), "table")
 

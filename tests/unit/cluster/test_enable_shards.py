@@ -71,7 +71,7 @@ def test_repeated_call_continues_to_wait():
     [
         ({"shards": 3}, ChangeRefused, "already sharded, and began with 2 hash shards"),
         ({"strategy": "range", "dry_run": True}, ChangeRefused, "already sharded"),
-        ({}, ConfigError, "give the number of shards"),
+        ({}, ChangeRefused, "began with 2 hash shards"),
         ({"shards": 2, "replication_factor": 0}, ConfigError, "replication_factor = 0"),
     ],
 )

@@ -168,7 +168,7 @@ def test_command_shards_the_golden_backup(tmp_path, capsys):
         ({"state_machine": Tally}, {"strategy": "range"}, InvalidArgument, "single state machine, Tally"),
         ({}, {"shards": 0}, ConfigError, "from 1 to 256"),
         ({}, {"strategy": "ring"}, ConfigError, "give 'hash' or 'range'"),
-        ({}, {"strategy": "hash"}, ConfigError, "give the number of shards"),
+        ({}, {"shards": "many"}, ConfigError, "give a number such as 16, 'auto'"),
         ({}, {"shards": 4, "strategy": "range"}, ConfigError, "omit the number of shards.*shard split 2 --at KEY"),
         ({}, {"nodes": ["n1", "n2"]}, InvalidArgument, "no shards to distribute: add --shards"),
     ],

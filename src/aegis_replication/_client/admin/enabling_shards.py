@@ -21,7 +21,7 @@ from aegis_replication.errors import ChangeRefused, DeadlineExceeded, InvalidCom
 from aegis_replication.shard.catalog import Sharding
 
 _CONSEQUENCES: Final = (
-    "this can't be undone: shards never merge, the strategy is fixed, and no node can return to an older release",
+    "this can't be undone: the strategy is fixed, and no node can return to an older release",
     "calls pause during the change and each split; with the memory store, the pause grows with the data",
     "the etcd gateway stops working",
     "running clients of older releases must be restarted",
@@ -55,8 +55,8 @@ async def enable_shards(client: MembersClient, request: EnableShards, deadline: 
 
 
 def describe_layout(sharding: Sharding) -> str:
-    """Return the settings that can't be changed later, such as "4 hash shards"."""
-    count = sharding.shard_count if sharding.strategy == "hash" else 1
+    """Return the strategy and the number of shards, such as "4 hash shards"."""
+    count = "an automatic number of" if sharding.auto else sharding.shards_min
     return f"{count} {sharding.strategy} shard{'' if count == 1 else 's'}"
 
 

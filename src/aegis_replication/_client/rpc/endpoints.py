@@ -6,7 +6,7 @@ from typing import Final
 
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.transport.addresses import Address, parse_address
-from aegis_replication.transport.kinds import SCHEMES
+from aegis_replication.transport.kinds import SCHEMES, without_scheme
 
 DEFAULT_PORT: Final = 7480
 ENDPOINTS_MAX: Final = 64
@@ -27,7 +27,7 @@ def joined_addresses(addresses: str | Iterable[str] | None) -> str:
 
 
 def parse_endpoints(text: str) -> tuple[str, ...]:
-    """Return the "host:port" of each node that `text` names. It may begin with aegis:// or grpc://.
+    """Return the "host:port" of each node that `text` names. The first or each may have aegis:// or grpc://.
 
     The default port is 7480. Raises InvalidArgument for another scheme, for anything that isn't an address, and unless
     there are 1 to 64.
@@ -38,11 +38,12 @@ def parse_endpoints(text: str) -> tuple[str, ...]:
         raise InvalidArgument(
             "an address must not contain a user or token before '@': use --token-file, or token= in Python"
         )
-    scheme, separator, rest = text.partition("://")
+    scheme, separator, _ = text.partition("://")
     if separator and (not scheme or scheme not in SCHEMES):
         raise InvalidArgument(f"{text!r}: {scheme}:// is not supported; give aegis://host:port,host:port, or grpc://")
-    listed = (rest if separator else text).rstrip("/")
-    parts = [part.strip() for part in listed.split(",") if part.strip()]
+    if "://" in (listed := without_scheme(text)):
+        raise InvalidArgument(f"addresses {text!r} have different schemes: give the same one for all nodes")
+    parts = [part.strip().rstrip("/") for part in listed.split(",") if part.strip()]
     if not 1 <= len(parts) <= ENDPOINTS_MAX:
         raise InvalidArgument(f"{text!r} names {len(parts)} nodes: give 1 to {ENDPOINTS_MAX}, as 'n1:7480,n2:7480'")
     return tuple(dict.fromkeys(_endpoint(part, text) for part in parts))

@@ -60,6 +60,9 @@ def _shard_metrics(overview: ShardOverview) -> Iterator[MetricSample]:
         yield MetricSample("aegis_shard_missing_copies", max(factor - len(shard.copies), 0), labels)
         yield MetricSample("aegis_shard_keys", shard.keys, labels)
         yield MetricSample("aegis_shard_size_bytes", shard.size_bytes, labels)
+        yield MetricSample("aegis_shard_requests_per_second", shard.load, labels)
+        if shard.why:
+            yield MetricSample("aegis_shard_last_change_info", 1, (*labels, shard.why))
         yield MetricSample("aegis_shard_moving", shard.id in moving, labels)
     yield MetricSample("aegis_shard_moves_planned", len(overview.planned))
     yield MetricSample("aegis_shard_moves_remaining_seconds", overview.remaining_s)

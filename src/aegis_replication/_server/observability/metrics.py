@@ -83,6 +83,8 @@ METRICS: Final = (
     _gauge("shard_missing_copies", "replication factor minus reachable voters", "group"),
     _gauge("shard_keys", "keys in the shard", "group"),
     _gauge("shard_size_bytes", "snapshot and log of one replica", "group"),
+    _gauge("shard_requests_per_second", "load at the shard's leader", "group"),
+    _gauge("shard_last_change_info", "1; the label explains the last split, merge or move", "group", "reason"),
     _gauge("shard_moving", "1 while a replica moves", "group"),
     _gauge("shard_moves_planned", "replica and leader moves not yet started"),
     _gauge("shard_moves_remaining_seconds", "estimated time to finish all moves"),

@@ -16,7 +16,7 @@ from aegis_replication._core.consensus.configuration import Intervention, decode
 from aegis_replication._core.sharding.catalog_machine import catalog_machine, catalog_of
 from aegis_replication._server.offline.backup_contents import BackupContents, read_contents
 from aegis_replication._server.offline.bootstrap import ShardBootstrap, first_catalog, first_shard_meta, save_snapshot
-from aegis_replication.config.sharding import requested_sharding
+from aegis_replication.config.sharding import ShardCount, requested_sharding
 from aegis_replication.errors import AegisError, InvalidArgument, StorageError, WrongIdentity
 from aegis_replication.log import FORMAT_COORDINATION, SnapshotMeta, check_format
 from aegis_replication.shard.catalog import FIRST_SHARD, Sharding
@@ -59,7 +59,7 @@ def restore(
     now_ms: int,
     random: Random,
     nodes: Iterable[int | str] = (),
-    shards: int | Sharding | None = None,
+    shards: ShardCount | Sharding | None = None,
     strategy: Strategy | None = None,
     same_cluster: bool = False,
     on_progress: OnProgress | None = None,

@@ -20,6 +20,7 @@ from aegis_replication._core.protocol.status import GroupStatus
 from aegis_replication._tools.harness.link_proxy import LinkProxy
 from aegis_replication._tools.harness.polling import wait_until
 from aegis_replication._tools.harness.processes import LocalProcesses, local_sharding
+from aegis_replication.config.sharding import ShardCount
 from aegis_replication.errors import AegisError, ConfigError, OutcomeUnknown, Unavailable
 from aegis_replication.shard.map import ShardMap
 from aegis_replication.storage.base import StoreKind
@@ -44,7 +45,7 @@ class FailoverBench(msgspec.Struct, frozen=True, kw_only=True):
     """The options of `aegis bench failover`."""
 
     local: int = 3
-    shards: int | None = None  # None: a cluster without shards
+    shards: ShardCount | None = None  # None: a cluster without shards
     rounds: int = 30
     how: FailureKind = "kill"
     clients: int = 4  # connections, each with a few writers

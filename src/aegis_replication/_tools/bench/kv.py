@@ -20,6 +20,7 @@ from aegis_replication._tools.bench.crowd import hold_connections
 from aegis_replication._tools.bench.leaders import find_leaders
 from aegis_replication._tools.bench.load import LoadPlan, LoadResult
 from aegis_replication._tools.harness.processes import LocalProcesses, local_sharding
+from aegis_replication.config.sharding import ShardCount
 from aegis_replication.errors import AegisError, ConfigError
 from aegis_replication.storage.base import StoreKind
 from aegis_replication.transport.kinds import TransportKind, with_scheme
@@ -34,7 +35,7 @@ class KvBench(msgspec.Struct, frozen=True, kw_only=True):
 
     local: int = 3  # nodes to start on this machine; 0: use `endpoints`
     endpoints: tuple[str, ...] = ()
-    shards: int | None = None  # of the nodes that are started; None: a cluster without shards
+    shards: ShardCount | None = None  # of the nodes that are started; None: a cluster without shards
     clients: int = 64
     pipeline: int = 1
     value_bytes: int = 256
@@ -68,8 +69,8 @@ def run_kv(bench: KvBench, say: Callable[[str], None] = lambda _: None) -> dict[
 @contextmanager
 def local_cluster(bench: KvBench, say: Callable[[str], None] = lambda _: None) -> Iterator[LocalProcesses]:
     """Start the nodes of `bench`, yield them when all groups have their leaders, and remove them afterwards."""
-    if sharding := local_sharding(bench.shards, bench.local):
-        sharding = msgspec.structs.replace(sharding, split_bytes=0)  # keep the number of shards fixed
+    if (sharding := local_sharding(bench.shards, bench.local)) and not sharding.auto:
+        sharding = msgspec.structs.replace(sharding, split_bytes=0, adaptive=False)  # keep the shards fixed
     with (
         tempfile.TemporaryDirectory(prefix="aegis-bench-", dir=bench.directory) as directory,
         LocalProcesses(
@@ -133,6 +134,8 @@ def _validate(bench: KvBench) -> None:
         raise ConfigError(
             "--shards can't be combined with --endpoints, because that cluster already has its shards: omit --shards"
         )
+    if bench.shards == "auto" and bench.local > 3 and not bench.api:
+        raise ConfigError("--shards auto splits shards on more than 3 nodes, which only --api follows: add --api")
     if not bench.local and not bench.endpoints:
         raise ConfigError("neither local nodes nor endpoints were given: try --local 3")
 

@@ -14,7 +14,7 @@ from aegis_replication.shard.catalog import SHARDS_MAX
 
 def run_shards(bench: KvBench, say: Callable[[str], None], *, is_idle: bool) -> dict[str, Any]:
     """Start the nodes of `bench`, leave them idle or load them, and return the metrics. Raises AegisError."""
-    if not 1 <= (bench.shards or 0) <= SHARDS_MAX:
+    if bench.shards not in range(1, SHARDS_MAX + 1):
         raise ConfigError(f"--groups {bench.shards}: give 1 to {SHARDS_MAX}")
     if bench.local < 1 or not 0 < bench.seconds <= 3600 or not 0 <= bench.warmup_seconds <= 3600:
         raise ConfigError("--local must be 1 or more, and durations at most an hour: try --local 3 --seconds 10")

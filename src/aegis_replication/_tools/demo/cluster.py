@@ -9,6 +9,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from aegis_replication._tools.harness.processes import LocalProcesses, local_sharding
+from aegis_replication.config.sharding import ShardCount
 from aegis_replication.errors import ConfigError, InvalidArgument
 from aegis_replication.shard.map import Strategy
 from aegis_replication.storage.base import StoreKind
@@ -28,7 +29,7 @@ def demo_cluster(
     directory: Path,
     *,
     nodes: int,
-    shards: int | None = None,
+    shards: ShardCount | None = None,
     strategy: Strategy = "hash",
     loop: str = "auto",
     http: bool = False,

@@ -22,6 +22,8 @@ from aegis_replication._client.rpc.blocking import ask_status as ask_status
 from aegis_replication._core.protocol.management import ShardOverview
 from aegis_replication._core.protocol.status import StatusReport, parse_status
 from aegis_replication._server.node.startup import check_store
+from aegis_replication.config.settings import SHARDING_FIELDS
+from aegis_replication.config.sharding import ShardCount, settings_of, sharding_of
 from aegis_replication.errors import AegisError, InvalidArgument, Unavailable
 from aegis_replication.shard.catalog import SHARDS_MAX, Sharding
 from aegis_replication.storage.base import StoreKind
@@ -38,13 +40,13 @@ _RESERVED_PORTS_MAX = 100
 _reserved_port_sockets: deque[socket.socket] = deque()
 
 
-def local_sharding(shards: int | None, nodes: int) -> Sharding | None:
+def local_sharding(shards: ShardCount | None, nodes: int) -> Sharding | None:
     """Return the settings for `--shards` on `nodes` local nodes. Raises InvalidArgument."""
     if shards is None:
         return None
-    if not 1 <= shards <= SHARDS_MAX:
-        raise InvalidArgument(f"--shards {shards}: give 1 to {SHARDS_MAX}, or omit it for a cluster without shards")
-    return Sharding(shard_count=shards, replication_factor=min(nodes, Sharding().replication_factor))
+    if shards != "auto" and not 1 <= shards <= SHARDS_MAX:
+        raise InvalidArgument(f"--shards {shards}: give 1 to {SHARDS_MAX} or auto, or omit it for no sharding")
+    return sharding_of({"shard_count": shards, "replication_factor": min(nodes, Sharding().replication_factor)})
 
 
 @atexit.register
@@ -251,14 +253,11 @@ class LocalProcesses:
         """Return the environment variables that tell the node `name` its host and `sharding`."""
         if self.sharding is None:
             return {}
-        return {
-            "AEGIS_NODE__HOST": f"h{name.removeprefix('n')}",
-            "AEGIS_SHARDING__STRATEGY": self.sharding.strategy,
-            "AEGIS_SHARDING__SHARD_COUNT": str(self.sharding.shard_count),
-            "AEGIS_SHARDING__AUTO_REBALANCE": str(self.sharding.auto_rebalance).lower(),
-            "AEGIS_SHARDING__REPLACE_AFTER": str(self.sharding.replace_after_ms),
-            "AEGIS_SHARDING__SPLIT_BYTES": str(self.sharding.split_bytes),
-            "AEGIS_REPLICATION__REPLICATION_FACTOR": str(self.sharding.replication_factor),
+        given = settings_of(self.sharding)
+        return {"AEGIS_NODE__HOST": f"h{name.removeprefix('n')}"} | {
+            f"AEGIS_{key.replace('.', '__').upper()}": str(given[field]).lower()
+            for key, field in SHARDING_FIELDS.items()
+            if field in given
         }
 
     @property

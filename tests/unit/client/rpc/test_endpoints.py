@@ -11,6 +11,7 @@ from aegis_replication.errors import InvalidArgument
     [
         ("aegis://n1:7480,n2:7480", ("n1:7480", "n2:7480")),
         ("n1:7480,n2:7480", ("n1:7480", "n2:7480")),
+        ("grpc://n1/, grpc://n2:81", ("n1:7480", "n2:81")),
         ("aegis://n1", ("n1:7480",)),
         ("aegis://n1/", ("n1:7480",)),
         ("n1, n2:81 ,n1", ("n1:7480", "n2:81")),
@@ -28,6 +29,7 @@ def test_scheme_and_port_are_optional(text: str, endpoints: tuple[str, ...]) -> 
         ("", "names 0 nodes"),
         ("aegis://", "names 0 nodes"),
         ("etcd://n1:2379", "etcd:// is not supported"),
+        ("grpc://n1,aegis://n2", "different schemes"),
         ("n1:port", "host:port"),
         ("n1:0", "host:port"),
         ("::1", "host:port"),

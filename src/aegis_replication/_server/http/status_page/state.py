@@ -49,6 +49,8 @@ def _shard_map(overview: ShardOverview) -> dict[str, Any]:
                 "id": row.id,
                 "keys": row.keys,
                 "size_bytes": row.size_bytes,
+                "load": row.load,
+                "why": row.why,
                 "start": row.start[:_KEY_BYTES_MAX].decode(errors="backslashreplace") if is_range else None,
                 "marks": [replica_state(node.node, row, moving.get(row.id)) for node in overview.nodes],
             }
