@@ -12,7 +12,6 @@ from typing import Any
 
 from aegis_replication._client.arguments import seconds_until
 from aegis_replication._client.outcomes import settled_as
-from aegis_replication._client.spans import contains
 from aegis_replication.errors import Unavailable
 from aegis_replication.state_machine.commands import (
     Batch,
@@ -26,6 +25,7 @@ from aegis_replication.state_machine.commands import (
     Operation,
 )
 from aegis_replication.state_machine.limits import INTEGER_HIGHEST
+from aegis_replication.state_machine.message import contains
 
 
 async def write_counters(

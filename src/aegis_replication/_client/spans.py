@@ -9,7 +9,7 @@ from aegis_replication._base.loop_thread import page_items
 from aegis_replication._client.arguments import page_limit, whole
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.state_machine.commands import KeyValue, Page, Range, ReverseRange, text_key
-from aegis_replication.state_machine.message import Span
+from aegis_replication.state_machine.message import Span, contains, intersection
 
 _BUFFERS: Final[tuple[type, ...]] = (bytearray, memoryview)
 
@@ -71,17 +71,6 @@ async def scan_pages(query: Range, read: Callable[[Range], Awaitable[Page]]) -> 
         if page.cursor is None:
             return
         query = resumed(query, page.cursor)
-
-
-def contains(span: Span, key: bytes) -> bool:
-    """Return whether `key` lies in `span`."""
-    return span[0] <= key and (span[1] is None or key < span[1])
-
-
-def intersection(one: Span, other: Span) -> Span | None:
-    """Return the keys that two ranges share, or None if there are none."""
-    start, end = max(one[0], other[0]), min([end for _, end in (one, other) if end is not None], default=None)
-    return (start, end) if end is None or start < end else None
 
 
 def without(span: Span, removed: Iterable[Span]) -> list[Span]:

@@ -42,6 +42,11 @@ class Shard(msgspec.Struct, frozen=True, gc=False, array_like=True):
         """Return whether one of the two ranges begins where the other ends."""
         return self.end == other.start or other.end == self.start
 
+    @property
+    def tokens(self) -> tuple[bytes, bytes | None]:
+        """The pair of `start` and `end`."""
+        return self.start, self.end
+
 
 class Route(msgspec.Struct, frozen=True, gc=False):
     """The destination of a request: a shard and the nodes that can serve it, in order of preference."""
@@ -100,9 +105,9 @@ class ShardMap:
         return self.shards[bisect_right(self._start_tokens, token) - 1]
 
     def shards_within(self, earlier: Shard) -> tuple[Shard, ...]:
-        """Return the shards that a shard of an earlier map has split into, or only that shard if it hasn't split."""
+        """Return the shards that hold the tokens of a shard of an earlier map. After a merge, they hold others too."""
         after = len(self.shards) if earlier.end is None else bisect_left(self._start_tokens, earlier.end)
-        return self.shards[bisect_left(self._start_tokens, earlier.start) : after]
+        return self.shards[bisect_right(self._start_tokens, earlier.start) - 1 : after]
 
     def may_descend_from(self, shard: GroupId, ancestor: GroupId) -> bool:
         """Return whether `shard` can result from one or more splits of `ancestor`, or from enabling shards."""

@@ -25,7 +25,7 @@ from aegis_replication.state_machine.limits import (
     KeyValueLimits,
     check_between,
 )
-from aegis_replication.state_machine.message import NO_KEYS, Footprint, Message
+from aegis_replication.state_machine.message import NO_KEYS, Footprint, Message, Span
 
 LEASE_TTL_MS_MIN: Final = 1_000
 LEASE_TTL_MS_MAX: Final = 9 * 10**12  # as in etcd
@@ -79,7 +79,7 @@ class KeyChange(_Result, frozen=True):
 class Header(_Result, frozen=True):
     """The state from which a query was answered."""
 
-    history_id: int  # changes with a restore or recovery, but not with a split; 0 while tracking is off
+    history_id: int  # changes with a merge, restore or recovery, but not with a split; 0 while tracking is off
     revision: int
     floor: int  # the history is complete above this revision
     term: int
@@ -87,12 +87,27 @@ class Header(_Result, frozen=True):
     lease_clock_ms: int  # comparable with the deadlines of leases
 
 
-class Selection(_Result, frozen=True):
+class Origin(_Result, frozen=True):
+    """An earlier history of a range of tokens, which merges have made a part of the current one.
+
+    Its revisions from `floor` to `last` are higher by `offset` there.
+    """
+
+    tokens: Span
+    id: int
+    floor: int
+    last: int
+    offset: int = 0
+    age: int = 0  # in merges
+
+
+class Selection(_Result, frozen=True, omit_defaults=True):
     """A page of a range. `cursor` is the `start` of the next page, or None after the last one."""
 
     header: Header
     items: list[tuple[bytes, WholeItem]]
     cursor: bytes | None
+    origins: tuple[Origin, ...] = ()  # only for a limit of 0
 
 
 class PastResult(_Result, frozen=True):

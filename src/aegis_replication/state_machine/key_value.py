@@ -264,7 +264,7 @@ class KeyValueMachine:
         if self.tracked is None:
             return None
         history = self.tracked.history
-        history.id = make_history_id(history.id, command.revision)
+        history.id, history.origins = make_history_id(history.id, command.revision), ()
         history.trimmed.horizon_revision = self._revision
         return _run_steps_then_return(None, history.compact(self._revision))
 

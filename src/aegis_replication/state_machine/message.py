@@ -79,3 +79,14 @@ class Message(StrictArray, frozen=True):
 
     # Names of earlier releases.
     needs_new_format = property(lambda self: self.format_lowest > FORMAT_LOWEST and not self.needs_tracking)
+
+
+def contains(span: Span, key: bytes) -> bool:
+    """Return whether `key` lies in `span`."""
+    return span[0] <= key and (span[1] is None or key < span[1])
+
+
+def intersection(one: Span, other: Span) -> Span | None:
+    """Return the keys that two ranges share, or None if there are none."""
+    start, end = max(one[0], other[0]), min([end for _, end in (one, other) if end is not None], default=None)
+    return (start, end) if end is None or start < end else None

@@ -132,7 +132,7 @@ class Mirror(Mapping[Any, bytes]):
             await changes._advance()
             self._is_current = not changes._unreachable
             pending += iter(changes._take, None)
-            if pending and not any(position.row for position in changes._positions.values()):
+            if pending and not any(part.row for each in changes._positions.values() for part in each.parts):
                 for each in pending:
                     if each.value is None:
                         self._items.pop(each.key, None)

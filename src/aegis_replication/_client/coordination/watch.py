@@ -17,6 +17,8 @@ from aegis_replication._core.coordination.client.cursors import (
     Position,
     Span,
     encode_cursor,
+    joined,
+    part_behind,
     position_after,
     position_in,
 )
@@ -24,6 +26,7 @@ from aegis_replication._core.coordination.client.feed import Change, Feed
 from aegis_replication.errors import DeadlineExceeded, InvalidArgument, Unavailable
 from aegis_replication.shard.map import Shard
 from aegis_replication.state_machine.coordination import WAIT_MS_MAX, Changes, Select
+from aegis_replication.state_machine.message import contains
 
 _FAILOVER_SECONDS: Final = 2.0  # after a failed poll, until a watch without a timeout counts a shard as unreachable
 _GRACE_SECONDS: Final = 0.05  # lets a request that times out together with its call report the cause
@@ -48,6 +51,7 @@ class Watch:
         self._connect, self._span, self._initial, self._since = connect, span, initial, since
         self._timeout = timeout  # None: the iteration outlasts any outage
         self._unreachable: set[Shard] = set()  # the shards whose last fetch has failed
+        self._moved: set[Shard] = set()  # the new shards, until `_resume_in` has translated their positions
         self._topology: Topology
         self._feeds: dict[Shard, Feed] = {}
         self._fetches: dict[Shard, asyncio.Task[Any]] = {}
@@ -124,28 +128,53 @@ class Watch:
 
     async def _start_in(self, shard: Shard) -> Position:
         """Return the starting position in `shard`."""
+        if self._since is not None:
+            return await self._resume_in(shard, self._since)
         found = await self._topology.ask(shard, Select(*self._span, limit=0))
         self._terms[shard.id] = found.header.term
-        if self._since is None:
-            return position_after(shard, found, initial=self._initial)
-        position = position_in(shard, self._since)
+        return position_after(shard, found, initial=self._initial)
+
+    async def _resume_in(self, shard: Shard, earlier: list[Position]) -> Position:
+        """Return the position in `shard` that continues from `earlier` ones. Raises Compacted."""
+        found = await self._topology.ask(shard, Select(*self._span, limit=0))
+        self._terms[shard.id] = found.header.term
+        position = position_in(shard, earlier, self._topology.layout.tokens_of(self._span), found)
         position.check(found.header)
         if position.revision <= found.header.floor:  # raises Compacted if the range has lost a change
             await self._topology.ask(shard, Feed(self._span, position).query(0))
-        return await self._skip_empty_listing(shard, position)
+        return joined([replace(part, listing=await self._next_listing(shard, part)) for part in position.parts])
 
-    async def _skip_empty_listing(self, shard: Shard, position: Position) -> Position:
-        """End the listing if a split left `shard` no initial keys, so that `is_synced` turns true with a delivery."""
-        if position.listing is None:
-            return position
-        rest = await self._topology.ask(shard, replace(Feed(self._span, position).query(0), limit=0))
-        return replace(position, listing=rest.cursor)
+    async def _next_listing(self, shard: Shard, part: Position) -> bytes | None:
+        """Return where `part` has its next initial key, or None, so that `is_synced` turns true with a delivery."""
+        tokens, token = (part.start, part.end), self._topology.layout.map.token
+        while part.listing is not None:
+            query = Feed(self._span, part).query(0)
+            page = await self._topology.ask(shard, replace(query, limit=1) if tokens == shard.tokens else query)
+            if any(contains(tokens, token(key)) for key, _ in page.items):
+                break
+            part = replace(part, listing=page.cursor)
+        return part.listing
 
     def _follow(self, topology: Topology, positions: Mapping[Shard, Position]) -> None:
         """Add a feed for each shard. No change may be buffered."""
-        self._topology = topology
-        self._feeds |= {shard: Feed(self._span, position) for shard, position in positions.items()}
+        self._topology, token = topology, topology.layout.map.token
+        self._feeds |= {shard: Feed(self._span, position, token) for shard, position in positions.items()}
         self._positions = {shard.start: feed.position for shard, feed in self._feeds.items()}
+
+    def _follow_new_shards(self) -> None:
+        """Replace the feeds of all shards that have split or merged."""
+        topology, layout, earlier = self._topology, self._topology.layout, []
+        for shard in [each for each in self._feeds if not layout.has(each)]:
+            earlier.append(self._feeds.pop(shard).position)
+            self._terms.pop(shard.id, None)
+            self._unreachable.discard(shard)
+            self._moved.discard(shard)
+            if fetch := self._fetches.pop(shard, None):
+                fetch.cancel()
+        unchanged = {shard.id for shard in self._feeds}
+        new = [shard for shard in topology.shards(self._span) if shard.id not in unchanged]
+        self._moved.update(new)
+        self._follow(topology, {shard: position_in(shard, earlier, layout.tokens_of(self._span)) for shard in new})
 
     async def _advance(self) -> None:
         """Wait for the next reply or failure of any shard, and buffer its changes. Initial keys precede all polls."""
@@ -156,7 +185,8 @@ class Watch:
         if self._is_ready():
             return
         for shard, feed in self._feeds.items():
-            if shard not in fetches and (feed.position.listing is not None or is_synced):
+            is_due = is_synced or shard in self._moved or (feed.position.listing is not None and not self._moved)
+            if is_due and shard not in fetches:
                 fetches[shard] = exchange.spawn(self._fetch(shard, feed))
                 fetches[shard].add_done_callback(self._on_fetch_ended)
         if (oldest := self._oldest_fetched()) is None:
@@ -185,22 +215,24 @@ class Watch:
 
     def _on_fetch_ended(self, fetch: "asyncio.Task[Any]") -> None:
         """Wake the iteration, unless the fetch has done that itself."""
-        if fetch.cancelled() or fetch.exception() or isinstance(fetch.result(), dict):
+        if fetch.cancelled() or fetch.exception() or isinstance(fetch.result(), Position | None):
             self._has_fetched.set()
 
     def _accept(self, shard: Shard, result: Any) -> None:
         """Apply the result of `_fetch`."""
         self._unreachable.discard(shard)
-        if isinstance(result, dict):
-            del self._feeds[shard]
-            self._follow(self._topology, result)
+        if result is None:
+            self._follow_new_shards()
+        elif isinstance(result, Position):
+            self._moved.remove(shard)
+            self._follow(self._topology, {shard: result})
         elif changes := self._feeds[shard].accept(result, self._positions):
             self._ready += changes
         else:
             self._positions[shard.start] = self._feeds[shard].position
 
     async def _fetch(self, shard: Shard, feed: Feed) -> Any:
-        """Return the next page of `feed` or, if `shard` has split, a dict with the position of each part."""
+        """Return the next page of `feed`, the position of a new shard, or None if `shard` has split or merged."""
         topology = self._topology
         wait_ms = wait_min_ms = int(min(WAIT_MS_MAX, max(topology.seconds / 2, 0.1) * 1000))
         if shard in self._unreachable:
@@ -208,6 +240,8 @@ class Watch:
             await asyncio.sleep(RETRY_SECONDS)
         query, seconds = feed.query(wait_ms), self._timeout or min(topology.seconds, _FAILOVER_SECONDS)
         try:
+            if shard in self._moved:
+                return await self._resume_in(shard, [feed.position])
             if isinstance(query, Changes):
                 await asyncio.sleep(0)  # the application's requests leave first; the poll misses nothing by waiting
                 group = topology.group(shard)
@@ -218,11 +252,12 @@ class Watch:
                     group.send_query(Select(*self._span, limit=0), topology.seconds).add_done_callback(ignore_error)
             else:
                 page = await topology.ask(shard, query)
+                if len(parts := feed.position.parts) > 1:  # the remaining keys may all be those of other parts
+                    rest = replace(part_behind(parts), listing=page.cursor)
+                    page = replace(page, cursor=await self._next_listing(shard, rest))
         except ShardSplit:
-            parts = await topology.parts(shard, self._span)
-            return await topology.each(
-                lambda part: self._skip_empty_listing(part, position_in(part, [feed.position])), self._span, parts
-            )
+            await topology.parts(shard)
+            return None
         self._has_fetched.set()  # one iteration of the event loop earlier than the task's callback
         return page
 

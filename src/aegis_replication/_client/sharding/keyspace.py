@@ -8,11 +8,11 @@ from aegis_replication._base.ids import GroupId
 from aegis_replication._client.arguments import Result, deadline_in
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS
 from aegis_replication._client.sharding.layouts import Layout
-from aegis_replication._client.spans import contains, covered, intersection
+from aegis_replication._client.spans import covered
 from aegis_replication._client.transactions.tickets import Ticket
 from aegis_replication._client.transactions.transaction import READ
 from aegis_replication.state_machine.commands import CheckRange, KeyValue, Page, Range, Summarize
-from aegis_replication.state_machine.message import Footprint, Span
+from aegis_replication.state_machine.message import Footprint, Span, contains, intersection
 
 
 class OnLayout(Protocol):

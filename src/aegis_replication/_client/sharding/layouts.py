@@ -30,7 +30,7 @@ from aegis_replication.state_machine.commands import (
     ReverseRange,
     prefix_end,
 )
-from aegis_replication.state_machine.message import Footprint, Message
+from aegis_replication.state_machine.message import Footprint, Message, Span
 
 _PAUSE_SECONDS: Final = 0.01  # between two requests for the routes after a split; it grows up to the next bound
 _PAUSE_SECONDS_MAX: Final = 0.2
@@ -46,6 +46,17 @@ class Layout:
 
     def __init__(self, shards: ShardMap, groups: Mapping[GroupId, Group]) -> None:
         self.map, self.groups = shards, groups
+
+    def has(self, shard: Shard) -> bool:
+        """Return whether `shard` has neither split nor merged in this layout."""
+        return (known := self.map.get(shard.id)) is not None and known.generation <= shard.generation
+
+    def tokens_of(self, span: Span) -> Span:
+        """Return the tokens that decide which shards hold the keys of `span`."""
+        if self.map.strategy == "range":
+            return span
+        token = self.map.token(span[0])
+        return (token, token + b"\0") if _has_one_tag(*span) or _is_one_key(*span) else (b"", None)
 
     def id_of(self, key: bytes) -> GroupId:
         """Return the id of the shard that holds `key`."""
@@ -166,7 +177,7 @@ class Layouts:
     async def after_split(self, shard: Shard, name: str, deadline: float) -> Layout:
         """Return a layout in which `shard` has split. Raises Unavailable, naming the call `name`, at `deadline`."""
         pause = 0.0
-        while (layout := self.newest()).map[shard.id].generation <= shard.generation:
+        while (layout := self.newest()).has(shard):
             if seconds_until(deadline) <= max(pause, _PAUSE_SECONDS):
                 raise Unavailable(
                     f"{name}: timed out; shard {shard.id} has split, and the catalog hasn't recorded the split yet"

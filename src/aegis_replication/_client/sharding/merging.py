@@ -9,8 +9,9 @@ from typing import Final
 from msgspec.structs import replace
 
 from aegis_replication._base.ids import GroupId
-from aegis_replication._client.spans import contains, cursor_after, resumed
+from aegis_replication._client.spans import cursor_after, resumed
 from aegis_replication.state_machine.commands import REPLY_BYTES_MAX, KeyValue, Page, Range, ReverseRange
+from aegis_replication.state_machine.message import contains
 
 # Of n hashed keys a shard holds its share, give or take the square root of that. With so many of these deviations
 # to spare, one round of requests fills most pages.

@@ -16,13 +16,13 @@ from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS, ReadOptio
 from aegis_replication._client.sharding.keyspace import OnLayout, count_keys, read_page
 from aegis_replication._client.sharding.layouts import Layout
 from aegis_replication._client.sharding.shards import read_keys
-from aegis_replication._client.spans import at_most, contains, intersection, range_query, scan_pages, scan_query
+from aegis_replication._client.spans import at_most, range_query, scan_pages, scan_query
 from aegis_replication._client.transactions.transaction import Found
 from aegis_replication.errors import Compacted, Conflict, DeadlineExceeded, InvalidArgument, OutcomeUnknown
 from aegis_replication.shard.map import Shard
 from aegis_replication.state_machine.commands import Batch, KeyValue, MarkRevision, Page, Range, text_key
 from aegis_replication.state_machine.coordination import AsOf
-from aegis_replication.state_machine.message import Span
+from aegis_replication.state_machine.message import Span, contains, intersection
 
 _OPEN: Final = "snapshot"
 _READ: Final = "a read of the snapshot"

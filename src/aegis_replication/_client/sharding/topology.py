@@ -43,10 +43,10 @@ class Topology:
         return [layout.map[each] for each in layout.ids_of_range(*span)]
 
     def group(self, shard: Shard) -> Group:
-        """Return the group of `shard`. Raises ShardSplit if the shard is known to have split."""
+        """Return the group of `shard`. Raises ShardSplit if the shard is known to have split or merged."""
         self.exchange.check_usable()
         layout = self.layout
-        if layout.map[shard.id].generation != shard.generation:
+        if not layout.has(shard):
             raise ShardSplit(self.name, shard.id)
         return layout.groups[shard.id]
 

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Mapping
 from typing import Protocol
 
-from aegis_replication._client.spans import contains, covered, cursor_after, resumed, without
+from aegis_replication._client.spans import covered, cursor_after, resumed, without
 from aegis_replication._client.transactions.tickets import Ticket
 from aegis_replication.state_machine.commands import (
     KEYS_PER_REPLY_MAX,
@@ -15,7 +15,7 @@ from aegis_replication.state_machine.commands import (
     Range,
     ReverseRange,
 )
-from aegis_replication.state_machine.message import Footprint, Span
+from aegis_replication.state_machine.message import Footprint, Span, contains
 
 
 class Keyspace(Protocol):

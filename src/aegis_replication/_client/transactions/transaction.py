@@ -15,7 +15,7 @@ from aegis_replication._base.arguments import several
 from aegis_replication._client.arguments import Text, Write, key_range, range_to_delete, value_bytes, whole
 from aegis_replication._client.guards import Fence, Guards, LeaseLike, Ttl, ttl_ms_of
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS, ReadOptions
-from aegis_replication._client.spans import at_most, contains, intersection, range_query, scan_pages, scan_query
+from aegis_replication._client.spans import at_most, range_query, scan_pages, scan_query
 from aegis_replication._client.transactions.decisions import LogKeys
 from aegis_replication._client.transactions.enlistment import Enlistment
 from aegis_replication._client.transactions.ranges import Keyspace, Ranges
@@ -54,7 +54,7 @@ from aegis_replication.state_machine.commands import (
     text_key,
 )
 from aegis_replication.state_machine.limits import INTEGER_HIGHEST, INTEGER_LOWEST, incremented
-from aegis_replication.state_machine.message import NO_KEYS, Footprint, Span
+from aegis_replication.state_machine.message import NO_KEYS, Footprint, Span, contains, intersection
 
 PAUSE_SECONDS: Final = 0.002
 PAUSE_SECONDS_MAX: Final = 0.25

@@ -8,6 +8,11 @@ from aegis_replication.state_machine._coordination.key_changes import KeyChanges
 from aegis_replication.state_machine._coordination.tables import HistoryRow, RowQueue, row_bytes
 from aegis_replication.state_machine._coordination.trimmed import Trimmed
 from aegis_replication.state_machine.base import STEP_KEYS, Steps
+from aegis_replication.state_machine.coordination import Origin
+from aegis_replication.state_machine.message import Span, intersection
+
+ORIGINS_MAX: Final = 64
+"""How many earlier histories a cursor may be from. Replicated state depends on it: never change it."""
 
 _SMALL_PUT_BYTES: Final = 4_096
 """A row that a put up to this size displaces has reached the history's normal age, and isn't kept."""
@@ -18,6 +23,7 @@ class History:
 
     def __init__(self, rows: RowQueue, id: int, floor: int, rows_max: int, bytes_max: int) -> None:
         self.rows, self.id, self.floor = rows, id, floor
+        self.origins: tuple[Origin, ...] = ()  # the newest first
         self.by_key = KeyChanges()  # Invariant: it has exactly the rows of `rows`.
         self.rows_max, self.bytes_max = rows_max, bytes_max
         self.count = self.size_bytes = 0
@@ -98,3 +104,32 @@ class History:
             self.append(row)
             yield 1
         return moved
+
+    def take_over(
+        self, id: int, revision: int, donor: "History | None", donor_revision: int, boundary: bytes, *, is_left: bool
+    ) -> Steps:
+        """Append the newest rows of a merged neighbour in steps, and take a new `id`. Return the new revision.
+
+        `donor` is consumed; None if it wasn't tracked. With `is_left`, its tokens are those below `boundary`.
+        """
+        left, right = (b"", boundary), (boundary, None)
+        origins, offset = self._as_origins(right if is_left else left, 0, revision, 0), 0
+        if donor is not None:
+            donor.rows_max, donor.bytes_max = self.rows_max // 2, self.bytes_max // 2  # so that own rows survive
+            yield from donor.trim()
+            offset = max(revision - donor.floor, 0)
+            origins += donor._as_origins(left if is_left else right, donor.floor, donor_revision, offset)
+            for row in donor.rows.since(0):
+                self.append((row[0] + offset, *row[1:]))
+                yield 1
+        self.id, self.origins = id, tuple(sorted(origins, key=lambda each: each.age)[:ORIGINS_MAX])
+        yield from self.trim()
+        return max(revision, donor_revision + offset)
+
+    def _as_origins(self, tokens: Span, floor: int, last: int, offset: int) -> list[Origin]:
+        """Return this history and its origins, for a merge that keeps the revisions of `tokens` from `floor` on."""
+        return [
+            Origin(span, old.id, max(old.floor, floor - old.offset), old.last, old.offset + offset, old.age + 1)
+            for old in (Origin(tokens, self.id, 0, last), *self.origins)
+            if (span := intersection(tokens, old.tokens))
+        ]

@@ -14,7 +14,7 @@ from aegis_replication.errors import ProtocolError
 from aegis_replication.state_machine._coordination.items import make_item
 from aegis_replication.state_machine._coordination.state import TrackedState
 from aegis_replication.state_machine._coordination.tables import HistoryRow, Tables, row_bytes
-from aegis_replication.state_machine.coordination import KeyChange, Lease, WholeItem
+from aegis_replication.state_machine.coordination import KeyChange, Lease, Origin, WholeItem
 from aegis_replication.state_machine.store import Row, Stored
 
 _PIECE_BYTES: Final = 128 * 1024
@@ -22,7 +22,7 @@ _LEASE_BYTES: Final = 128
 """The size of a piece, and what a lease counts for in it. Replicated state depends on both: never change them."""
 
 
-class _Head(msgspec.Struct, frozen=True, array_like=True):
+class _Head(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """The scalars of the tracked state, and the numbers of leases and history rows that follow."""
 
     history_id: int
@@ -33,6 +33,7 @@ class _Head(msgspec.Struct, frozen=True, array_like=True):
     now_ms: int
     leases: int
     rows: int
+    origins: tuple[Origin, ...] = ()
 
 
 class _ItemRow(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -59,7 +60,7 @@ def freeze_tracked(state: TrackedState, now_ms: int, only: list[HistoryRow] | No
     history, leases = state.history, state.leases
     rows, count = (history.rows.snapshot(), history.count) if only is None else (only, len(only))
     limits = (history.rows_max, history.bytes_max)
-    head = _Head(history.id, history.floor, *limits, leases.clock_ms, now_ms, len(leases), count)
+    head = _Head(history.id, history.floor, *limits, leases.clock_ms, now_ms, len(leases), count, history.origins)
     return chain(
         [_encode(head)], _encode_pieces(leases.snapshot(), lambda lease: _LEASE_BYTES), _encode_pieces(rows, row_bytes)
     )
@@ -69,7 +70,7 @@ def restore_tracked(stream: Iterator[bytes], tables: Tables) -> Generator[None, 
     """Read the pieces of `freeze_tracked` into empty tables, one a step. Return the state and its `now_ms`."""
     head = _HEAD_DECODER.decode(next(stream, b""))
     state = TrackedState(tables, head.history_id, head.floor, head.rows_max, head.bytes_max)
-    state.leases.clock_ms = head.lease_clock_ms
+    state.leases.clock_ms, state.history.origins = head.lease_clock_ms, head.origins
     while len(state.leases) < head.leases:
         for lease in _LEASES_DECODER.decode(next(stream, b"")):
             state.leases.put(lease)

@@ -3,20 +3,25 @@
 import base64
 import zlib
 from collections.abc import Iterable
-from typing import Annotated, Final, TypeAlias
+from itertools import groupby
+from typing import Annotated, Any, Final, TypeAlias
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from aegis_replication.errors import UNDECODABLE, Compacted, InvalidArgument
 from aegis_replication.shard.map import Shard
 from aegis_replication.state_machine.coordination import Header, Selection
+from aegis_replication.state_machine.message import intersection
 
 Span: TypeAlias = tuple[bytes, bytes | None]
 
+ALL_TOKENS: Final[Span] = (b"", None)
+
 _FORMAT: Final = "c1"
 _FOREIGN_CURSOR_MESSAGE: Final = (
-    "the cursor is from another cluster, or from before a restore or recovery: read the current keys"
+    "the cursor is from another cluster, from before a restore or recovery, or too old for shards that have merged "
+    "since: read the current keys"
 )
 
 
@@ -30,10 +35,47 @@ class Position(msgspec.Struct, frozen=True, gc=False, array_like=True):
     row: Annotated[int, msgspec.Meta(ge=0)] = 0
     listing: bytes | None = None  # the next initial key, as of the previous revision; None: all were delivered
 
+    @property
+    def parts(self) -> "tuple[Position, ...]":
+        """The position of each range of tokens, in their order."""
+        return (self,)
+
+    def advanced(self, revision: int, row: int) -> "Position":
+        """Return the position after all rows before this one."""
+        return Position(self.start, self.end, self.history_id, revision, row)
+
     def check(self, header: Header) -> None:
         """Raise Compacted unless this position belongs to the history that the linearizable `header` describes."""
-        if self.history_id != header.history_id or self.revision > header.revision + 1:
+        if any(each.history_id != header.history_id or each.revision > header.revision + 1 for each in self.parts):
             raise Compacted(_FOREIGN_CURSOR_MESSAGE, header.floor)
+
+
+class _Uneven(Position, frozen=True):
+    """The positions in a merged shard, until they meet. The inherited fields are those of the part that is behind."""
+
+    ranges: tuple[Position, ...] = ()
+
+    @property
+    def parts(self) -> tuple[Position, ...]:
+        """The position of each range of tokens, in their order."""
+        return self.ranges
+
+    def advanced(self, revision: int, row: int) -> Position:
+        """Return the position after all rows before this one. No part goes back."""
+        return joined(each.advanced(*max((revision, row), (each.revision, each.row))) for each in self.ranges)
+
+
+def joined(parts: Iterable[Position]) -> Position:
+    """Return the position that consists of adjacent `parts`."""
+    runs = [[*run] for _, run in groupby(parts, key=lambda each: astuple(each)[2:])]
+    ranges = tuple(replace(run[0], end=run[-1].end) for run in runs)
+    fields: tuple[Any, ...] = (ranges[0].start, ranges[-1].end, *astuple(part_behind(ranges))[2:], ranges)
+    return _Uneven(*fields) if len(ranges) > 1 else ranges[0]
+
+
+def part_behind(parts: Iterable[Position]) -> Position:
+    """Return the part that is read next. Initial keys precede all changes."""
+    return min(parts, key=lambda each: (each.listing is None, each.revision, each.row))
 
 
 def position_after(shard: Shard, found: Selection, *, initial: bool) -> Position:
@@ -44,17 +86,59 @@ def position_after(shard: Shard, found: Selection, *, initial: bool) -> Position
     )
 
 
-def position_in(shard: Shard, positions: Iterable[Position]) -> Position:
-    """Return the position of `shard`, which may have been split off since. Raises Compacted if none covers it."""
-    for each in positions:
-        if each.start <= shard.start and (each.end is None or (shard.end is not None and shard.end <= each.end)):
-            return replace(each, start=shard.start, end=shard.end)
-    raise Compacted(_FOREIGN_CURSOR_MESSAGE)
+def position_in(
+    shard: Shard, positions: Iterable[Position], tokens: Span = ALL_TOKENS, found: Selection | None = None
+) -> Position:
+    """Return the position of `shard`, after any splits and merges. Raises Compacted unless `positions` cover it.
+
+    Only the `tokens` that can have watched keys count. `found` is that of `translated`.
+    """
+    wanted = intersection(shard.tokens, tokens) or shard.tokens
+    parts = _covering(wanted, translated(positions, wanted, found))
+    parts[0] = replace(parts[0], start=shard.start)
+    return joined([*parts[:-1], replace(parts[-1], end=shard.end)])
+
+
+def translated(positions: Iterable[Position], tokens: Span, found: Selection | None = None) -> list[Position]:
+    """Return the parts of `positions` within `tokens`, in their order.
+
+    With `found`, the result of a Select with a limit of 0, they are positions in the history of its shard. Raises
+    Compacted if that history doesn't continue one of them.
+    """
+    parts = [
+        replace(part, start=span[0], end=span[1])
+        for position in positions
+        for part in position.parts
+        if (span := intersection(tokens, (part.start, part.end)))
+    ]
+    if found is not None:
+        parts = [new for part in parts for new in _continued(part, found)]
+    return sorted(parts, key=lambda part: part.start)
+
+
+def _continued(old: Position, found: Selection) -> list[Position]:
+    """Return the positions that correspond to `old` in the history of `found`. Raises Compacted."""
+    if old.history_id == (current := found.header.history_id):
+        return [old]
+    parts = [
+        replace(part, history_id=current, revision=old.revision + origin.offset)
+        for origin in sorted(found.origins, key=lambda origin: origin.tokens[0])
+        if origin.id == old.history_id and origin.floor < old.revision <= origin.last + 1
+        for part in translated([old], origin.tokens)
+    ]
+    return _covering((old.start, old.end), parts)
+
+
+def _covering(tokens: Span, parts: list[Position]) -> list[Position]:
+    """Return `parts`. Raises Compacted unless they cover each of `tokens` once."""
+    if [tokens[0], *[part.end for part in parts]] != [*[part.start for part in parts], tokens[1]]:
+        raise Compacted(_FOREIGN_CURSOR_MESSAGE)
+    return parts
 
 
 def encode_cursor(span: Span, positions: Iterable[Position]) -> str:
     """Return the cursor of a watch on the keys of `span`, as text that is safe in URLs and shells."""
-    body = msgspec.msgpack.encode((span, [*positions]))
+    body = msgspec.msgpack.encode((span, [part for each in positions for part in each.parts]))
     return _FORMAT + base64.urlsafe_b64encode(_checksum(body) + body).decode().rstrip("=")
 
 

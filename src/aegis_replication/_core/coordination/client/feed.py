@@ -1,14 +1,15 @@
 """The changes that a watch delivers, and the queries that fetch them from one shard."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Final, Literal, TypeAlias
 
 import msgspec
 from msgspec.structs import replace
 
-from aegis_replication._core.coordination.client.cursors import Position, Span, encode_cursor
+from aegis_replication._core.coordination.client.cursors import Position, Span, encode_cursor, joined, part_behind
 from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX
 from aegis_replication.state_machine.coordination import ChangePage, Changes, KeyChange, Select, Selection
+from aegis_replication.state_machine.message import contains
 
 Kind: TypeAlias = Literal["put", "delete", "expire"]
 
@@ -45,14 +46,15 @@ class Change(msgspec.Struct, frozen=True, gc=False):
 class Feed:
     """Pages through the initial keys and the changes of one shard: send `query`, `accept` its result, and repeat.
 
-    After a split, each part gets a new Feed at `position`, which follows the last change that `accept` returned.
+    After a split or merge, each new shard gets a Feed at `position`, which follows the last change that `accept`
+    returned. `token` is that of the shard map. It tells the keys of a merged shard apart until their positions meet.
     """
 
-    __slots__ = ("_held", "_next", "_span", "position")
+    __slots__ = ("_held", "_next", "_span", "_token", "position")
 
-    def __init__(self, span: Span, position: Position) -> None:
-        self._span, self.position = span, position
-        self._next = position.revision, position.row
+    def __init__(self, span: Span, position: Position, token: Callable[[bytes], bytes] = bytes) -> None:
+        self._span, self.position, self._token = span, position, token
+        self._next = min((part.revision, part.row) for part in position.parts)
         self._held: list[KeyChange] = []  # the last row of a page, until it is known whether it ends its revision
 
     def query(self, wait_ms: int) -> Select | Changes:
@@ -70,26 +72,42 @@ class Feed:
 
     def _initial_changes(self, page: Selection, watch: tuple[Span, Mapping[bytes, Position]]) -> list[Change]:
         """Return a page of initial keys as changes."""
-        at = self.position = replace(self.position, listing=page.cursor)
-        changes = []
-        for count, (key, item) in enumerate(page.items, 1):
-            after = at if count == len(page.items) else replace(at, listing=key + b"\0")
-            is_last = after.listing is None
-            changes.append(Change("put", key, item.value, None, item.version, at.revision - 1, is_last, after, watch))
+        parts, listed = self.position.parts, part_behind(self.position.parts)
+        items = [(key, item) for key, item in page.items if self._part_of(key) is listed]
+
+        def position_at(listing: bytes | None) -> Position:
+            """Return the position at which the listed part continues with the key `listing`."""
+            if len(parts) == 1:
+                return replace(listed, listing=listing)
+            return joined(replace(part, listing=listing) if part is listed else part for part in parts)
+
+        self.position, revision, changes = position_at(page.cursor), listed.revision - 1, []
+        for count, (key, item) in enumerate(items, 1):
+            listing = page.cursor if count == len(items) else key + b"\0"
+            after, is_last = position_at(listing), listing is None
+            changes.append(Change("put", key, item.value, None, item.version, revision, is_last, after, watch))
         return changes
+
+    def _part_of(self, key: bytes) -> Position:
+        """Return the part of the position that has `key`."""
+        parts = self.position.parts
+        return next(part for part in parts if len(parts) == 1 or contains((part.start, part.end), self._token(key)))
 
     def _history_changes(self, page: ChangePage, watch: tuple[Span, Mapping[bytes, Position]]) -> list[Change]:
         """Return a page of the history as changes."""
         rows, at = self._held + page.changes, self.position
+        if type(at) is not Position:
+            rows = [
+                row for row in rows if (row.revision, row.position) >= ((to := self._part_of(row.key)).revision, to.row)
+            ]
         self._next = page.next_revision, page.next_position
         self._held = [rows.pop()] if rows and rows[-1].revision == page.next_revision else []
         next_row = self._held[0].position if self._held else page.next_position
-        self.position = replace(at, revision=page.next_revision, row=next_row)
+        self.position = at.advanced(page.next_revision, next_row)
         changes = []
         for row, following in zip(rows, [each.revision for each in rows[1:]] + [page.next_revision], strict=False):
             is_last = following != row.revision
-            place = (row.revision + 1, 0) if is_last else (row.revision, row.position + 1)
-            after = Position(at.start, at.end, at.history_id, *place)
+            after = at.advanced(row.revision + 1, 0) if is_last else at.advanced(row.revision, row.position + 1)
             value, version, lease = (row.after.value, row.after.version, row.after.lease) if row.after else (None, 0, 0)
             previous = row.before.value if row.before else None
             kind = _KINDS[row.cause]
