@@ -59,6 +59,11 @@ class Sharding(msgspec.Struct, frozen=True, gc=False):
         """The number of shards with which a cluster begins, and below which it doesn't merge automatically."""
         return 1 if self.auto or self.strategy == "range" else self.shard_count
 
+    @property
+    def large_bytes(self) -> int:
+        """The size from which a shard's data matters for balancing."""
+        return (self.split_bytes or Sharding().split_bytes) // 4
+
     def describe(self) -> str:
         """Return the settings that all initial voters must share. Peers compare this text: never change its form."""
         return (
@@ -87,6 +92,7 @@ class SplitOrder(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
     number: int  # differs from that of each earlier order to this shard
     at: bytes | None = None  # the first token of the new shard; None: the middle
+    is_pinned: bool = False  # whether an operator asked for it, so that no automatic merge undoes it
 
 
 class MergeOrder(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -110,7 +116,7 @@ class Placement(msgspec.Struct, frozen=True, array_like=True):
     settled_voters: tuple[NodeId, ...] = ()
     committed: EntryId = NOTHING  # a committed entry at which `settled_voters` were the shard's only members
     wiped: tuple[NodeId, ...] = ()  # may still be members, by a directory that is gone; get no replica until settled
-    why: str = ""  # the reason of the move under way
+    why: str = ""  # the reason for the last change
     split: SplitOrder | None = None
     parent: GroupId = 0  # of a new shard: the shard that it was split off from, which still keeps its keys; 0: none
     merge: MergeOrder | None = None
@@ -124,7 +130,7 @@ class Placement(msgspec.Struct, frozen=True, array_like=True):
         """Return the placement with other wanted voters. Another order alone only names another leader."""
         shard = replace(self.shard, voters=voters)
         if set(voters) == set(self.shard.voters):
-            return replace(self, shard=shard)
+            return replace(self, shard=shard, why=why if why and self.is_settled else self.why)
         holders = tuple(sorted({*self.holders, *voters}))
         return replace(self, shard=shard, holders=holders, version=self.version + 1, why=why)
 
@@ -132,7 +138,7 @@ class Placement(msgspec.Struct, frozen=True, array_like=True):
         """Return the placement when the wanted voters are the only members at entry `committed`."""
         voters = tuple(sorted(self.shard.voters))
         settled = Placement(self.shard, voters, self.version, self.version, voters, committed)
-        return replace(settled, split=self.split, merge=self.merge)
+        return replace(settled, why=self.why, split=self.split, merge=self.merge)
 
     def split_at(self, at: bytes, new: GroupId) -> tuple["Placement", "Placement"]:
         """Return the placements of this shard and of the following shard `new` after a split at token `at`.
@@ -173,11 +179,17 @@ class Catalog(msgspec.Struct, frozen=True, array_like=True):
     splits: int = 0  # since the cluster began
     merges: int = 0
     heirs: dict[GroupId, GroupId] = {}  # for each shard that has merged, the oldest first: the one with its sessions
+    pinned: tuple[bytes, ...] = ()  # the tokens at which operators have split shards
 
     @property
     def shards(self) -> list[Shard]:
         """The shards with their wanted voters."""
         return [placement.shard for placement in self.placements.values()]
+
+    @property
+    def split_bytes(self) -> int:
+        """The size above which a shard splits. With `auto` it doubles every 16 shards, so data can't exhaust them."""
+        return self.sharding.split_bytes << (len(self.placements) // 16 if self.sharding.auto else 0)
 
     @property
     def last_shard(self) -> GroupId:
@@ -206,7 +218,8 @@ class Catalog(msgspec.Struct, frozen=True, array_like=True):
         shard = replace(kept.shard, start=left.start, end=right.end, generation=generation)
         placements[receiver] = replace(kept, shard=shard)
         heirs = [(old, receiver if heir == donor else heir) for old, heir in (*self.heirs.items(), (donor, donor))]
-        return replace(self, placements=placements, merges=self.merges + 1, heirs=dict(heirs[-HEIRS_MAX:]))
+        merged = replace(self, placements=placements, merges=self.merges + 1, heirs=dict(heirs[-HEIRS_MAX:]))
+        return replace(merged, pinned=tuple(at for at in self.pinned if at != right.start))
 
     def held_by(self, node: NodeId) -> list[GroupId]:
         """Return the shards of which `node` has to keep a replica."""

@@ -21,6 +21,9 @@ class ReplicaReport(msgspec.Struct, frozen=True, gc=False, array_like=True):
     failed_order: int = 0  # from a leader: the number of an order to split for which it has found no middle
     last_donor: GroupId = 0  # the shard whose range it took over last
     declined_merge: tuple[int, str] = (0, "")  # the number of the last order to merge that it declined, and why
+    load: int | None = None  # from a leader that has measured it: requests per second
+    data_bytes: int | None = None  # from a leader that has measured it: an estimate for its keys and values
+    busy_token: bytes | None = None  # from the leader of a busy shard: where a split divides its requests evenly
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True, tag=1):

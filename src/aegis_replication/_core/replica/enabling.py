@@ -35,7 +35,7 @@ def _check_settings(sharding: Sharding) -> None:
     """Raise InvalidArgument for settings that no catalog may have. The client explains each limit."""
     is_split_valid = not sharding.split_bytes or SPLIT_BYTES_MIN <= sharding.split_bytes <= SPLIT_BYTES_MAX
     is_count_valid = 1 <= sharding.shard_count <= SHARDS_MAX and 1 <= sharding.replication_factor <= VOTERS_MAX
-    if not (is_split_valid and is_count_valid and sharding.replace_after_ms >= 1000):
+    if not (is_split_valid and is_count_valid and sharding.replace_after_ms >= 1000 and sharding.busy_requests >= 1):
         raise InvalidArgument(f"{sharding}: a setting is out of range; see `aegis shard enable --help`")
 
 

@@ -1,5 +1,6 @@
 """The manager's decisions, as pure functions from a catalog and the node reports to the next catalog."""
 
+from collections import Counter
 from typing import Final
 
 from msgspec.structs import replace
@@ -7,12 +8,18 @@ from msgspec.structs import replace
 from aegis_replication._base.ids import NodeId
 from aegis_replication._core.consensus.changes import Demote, MemberChange, Promote, Remove
 from aegis_replication._core.consensus.configuration import Configuration
+from aegis_replication._core.sharding.balancing import balance_usage
 from aegis_replication._core.sharding.node_reports import NodeReports
 from aegis_replication.shard.catalog import CATALOG_VOTERS, Catalog, CatalogNode, Placement, Sharding
 from aegis_replication.shard.planning import HOLDING, Move, NodeState, place, plan
 
 CONCURRENT_MOVES_MAX: Final = 2
-"""How many shards are copied at the same time."""
+"""How many shards are copied to one node at the same time."""
+
+
+def concurrent_changes_max(catalog: Catalog, node_reports: NodeReports) -> int:
+    """Return how many shards may move at the same time. As many may split, and as many may merge."""
+    return max(CONCURRENT_MOVES_MAX, len(node_reports.reports) // 2 if node_reports.is_adaptive(catalog) else 0)
 
 
 def initial_catalog(sharding: Sharding, members: Configuration, node_reports: NodeReports) -> Catalog:
@@ -78,7 +85,8 @@ def note_leaders(catalog: Catalog, node_reports: NodeReports) -> Catalog:
     for shard, placement in catalog.placements.items():
         voters = placement.shard.voters
         if unable.intersection(voters[:1]) and (leader := node_reports.leader(placement)) and leader in voters:
-            placements[shard] = placement.moved_to((leader, *(node for node in voters if node != leader)), "")
+            why = f"{voters[0]} has priority 0 or a full disk"
+            placements[shard] = placement.moved_to((leader, *(node for node in voters if node != leader)), why)
     return replace(catalog, placements=placements)
 
 
@@ -95,13 +103,20 @@ def plan_moves(catalog: Catalog, node_reports: NodeReports) -> list[Move]:
     sites = {node: row.site for node, row in catalog.nodes.items()}
     balance = is_wanted and all(node in node_reports.reports for node in holding)
     avoid = {node for node in holding if catalog.nodes[node].state != "up" or not node_reports.has_capacity(node)}
-    arguments = (shards, states, factor, sites, balance, avoid)
+    by_usage = balance and _is_weighted(catalog, node_reports)
+    arguments = (shards, states, factor, sites, balance, by_usage, avoid)
     if arguments != node_reports.last_plan[0]:
         node_reports.last_plan = (
             arguments,
-            plan(shards, states, factor=factor, sites=sites, balance=balance, avoid=avoid),
+            plan(shards, states, factor=factor, sites=sites, balance=balance and not by_usage, avoid=avoid),
         )
-    return node_reports.last_plan[1]
+    moves = node_reports.last_plan[1]
+    return balance_usage(catalog, node_reports.usage, states, avoid) if by_usage and not moves else moves
+
+
+def _is_weighted(catalog: Catalog, node_reports: NodeReports) -> bool:
+    """Return whether balancing follows load and size, instead of the numbers of replicas and leaders."""
+    return node_reports.is_weighted and node_reports.is_adaptive(catalog)
 
 
 def _states(catalog: Catalog, node_reports: NodeReports) -> dict[NodeId, NodeState]:
@@ -124,17 +139,23 @@ def begin_moves(catalog: Catalog, node_reports: NodeReports) -> Catalog:
     if not moves and all(node in node_reports.reports or row.state == "lost" for node, row in catalog.nodes.items()):
         return replace(catalog, is_rebalancing=False)
     first_moves = {move.shard: move for move in reversed(moves)}
-    free = CONCURRENT_MOVES_MAX - sum(_is_copying(placement, node_reports) for placement in placements.values())
+    copying = [placement for placement in placements.values() if _is_copying(placement, node_reports)]
+    free = concurrent_changes_max(catalog, node_reports) - len(copying)
+    arriving = Counter(node for each in copying for node in each.shard.voters if node not in each.settled_voters)
+    # Leaders are counted last, since each copied replica changes that part of the plan.
     has_copies = any(set(move.voters) != set(placements[move.shard].shard.voters) for move in moves)
+    may_change_leaders = not has_copies or _is_weighted(catalog, node_reports)
     for move in moves:
         placement = placements[move.shard]
+        targets = [node for node in move.voters if node not in placement.shard.voters]
+        has_room = free > 0 and all(arriving[node] < CONCURRENT_MOVES_MAX for node in targets)
         if set(move.voters) == set(placement.shard.voters):
-            # Leaders are balanced last, since each copied replica changes that part of the plan.
-            if not has_copies or catalog.nodes[placement.shard.voters[0]].state != "up":
+            if may_change_leaders or catalog.nodes[placement.shard.voters[0]].state != "up":
                 placements[move.shard] = placement.moved_to(move.voters, move.why)
-        elif move is first_moves[move.shard] and free > 0 and not move_refusal(move, catalog, node_reports):
+        elif move is first_moves[move.shard] and has_room and not move_refusal(move, catalog, node_reports):
             placements[move.shard] = placement.moved_to(move.voters, move.why)
             free -= 1
+            arriving.update(targets)
     return replace(catalog, placements=placements)
 
 

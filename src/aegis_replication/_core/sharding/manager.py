@@ -16,7 +16,7 @@ from aegis_replication._core.protocol.replies import Caller, reply_invalid, repl
 from aegis_replication._core.replica.administration import WAITING_MAX
 from aegis_replication._core.replica.effects import Effects, RoleChanged
 from aegis_replication._core.replica.replica import Replica
-from aegis_replication._core.sharding import decisions, merges, orders, splits
+from aegis_replication._core.sharding import adapting, decisions, merges, orders, splits
 from aegis_replication._core.sharding.catalog_machine import catalog_of, revision_command
 from aegis_replication._core.sharding.node_reports import NodeReports
 from aegis_replication._core.sharding.overview import describe
@@ -111,6 +111,8 @@ class Manager:
         catalog = self._catalog
         if not catalog.revision:
             return self._bootstrap(effects)
+        self._node_reports.update_usage(catalog)
+        self._node_reports.quiet_since_ms = adapting.quiet_since(catalog, self._node_reports)
         if self._unanswered:
             reply_results([self._unanswered.pop()], [self._describe(catalog)], effects.replies)
         # What has happened is committed first, so that nodes learn of it before anything is placed on them.
@@ -121,7 +123,7 @@ class Manager:
             return True
         self._due_ms = home.now_ms + self._node_reports.period_ms
         planned = splits.order_due_splits(decisions.begin_moves(catalog, self._node_reports), self._node_reports)
-        planned = merges.align_donors(planned, self._node_reports)
+        planned = merges.align_donors(adapting.order_due_merges(planned, self._node_reports), self._node_reports)
         return self._revise(planned, effects) or self._change_members()
 
     def _may_decide(self) -> bool:

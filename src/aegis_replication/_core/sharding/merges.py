@@ -16,9 +16,11 @@ from aegis_replication.shard.catalog import Catalog, MergeOrder
 from aegis_replication.shard.planning import Move
 
 
-def order_merge(catalog: Catalog, donor: GroupId, receiver: GroupId) -> Catalog:
+def order_merge(catalog: Catalog, donor: GroupId, receiver: GroupId, why: str = "an operator asked for it") -> Catalog:
     """Return the catalog with the order to merge two neighbours. `merge_refusal` must have allowed it."""
-    return catalog.with_placement(replace(catalog.placements[donor], merge=MergeOrder(catalog.revision, receiver)))
+    order, placements = MergeOrder(catalog.revision, receiver), catalog.placements
+    catalog = catalog.with_placement(replace(placements[receiver], why=f"takes over shard {donor}: {why}"))
+    return catalog.with_placement(replace(placements[donor], merge=order, why=f"merges into shard {receiver}: {why}"))
 
 
 def merge_refusal(catalog: Catalog, donor: GroupId, receiver: GroupId, node_reports: NodeReports) -> str:

@@ -4,12 +4,17 @@ from collections.abc import Collection
 from typing import Final
 
 from aegis_replication._base.ids import GroupId, NodeId
+from aegis_replication._core.sharding.balancing import Usage
+from aegis_replication.log import FORMAT_SHARDING
 from aegis_replication.shard.catalog import Catalog, Placement
 from aegis_replication.shard.planning import Move
 from aegis_replication.shard.reports import ReplicaReport, Report
 
 ANSWER_PERIODS: Final = 5
 """A node answers if its last report is younger than so many periods: its own or the leader's, whichever is longer."""
+
+_SMOOTHING_PERIODS: Final = 8
+"""The time constant of the moving average of each shard's load."""
 
 
 class NodeReports:
@@ -26,6 +31,13 @@ class NodeReports:
         self.entry_format = 0  # of the catalog's group, of which every node is a member
         # The arguments of the last plan, and its moves. They seldom change, and a large plan takes milliseconds.
         self.last_plan: tuple[object, list[Move]] = (None, [])
+        # The last known use of each shard, with a moving average of its load, and `age_ms` when that was updated.
+        self.usage: dict[GroupId, Usage] = {}
+        self._usage_ms = 0.0
+        # Whether there is enough load or data to balance by them. Otherwise, replicas and leaders are counted.
+        self.is_weighted = False
+        # By the boundary between two shards: the `age_ms` since which they are small and quiet enough to merge.
+        self.quiet_since_ms: dict[bytes, float] = {}
 
     def tick(self, now_ms: float, members: Collection[NodeId]) -> None:
         """Advance the clock, and drop the reports of silent nodes and non-members."""
@@ -40,6 +52,27 @@ class NodeReports:
     def add(self, node: NodeId, report: Report) -> None:
         """Note the report of a member."""
         self.reports[node], self._heard_ms[node] = report, self.age_ms
+
+    def update_usage(self, catalog: Catalog) -> None:
+        """Update `usage` and `is_weighted` from the latest reports."""
+        weight = min((self.age_ms - self._usage_ms) / (_SMOOTHING_PERIODS * self.period_ms), 1.0)
+        usage = {shard: each for shard, each in self.usage.items() if shard in catalog.placements}
+        for shard, placement in catalog.placements.items():
+            if shard not in usage and (whole := usage.get(placement.parent)):
+                usage[shard] = usage[placement.parent] = Usage(whole.load / 2, whole.data_bytes / 2)
+            if (told := self.current(placement)) and told.load is not None and told.data_bytes is not None:
+                load = usage[shard].load if shard in usage else told.load
+                usage[shard] = Usage(load + weight * (told.load - load), told.data_bytes)
+        self.usage, self._usage_ms = usage, self.age_ms
+        level = max(
+            sum(each.load for each in usage.values()) / catalog.sharding.busy_requests,
+            max((each.data_bytes for each in usage.values()), default=0) / catalog.sharding.large_bytes,
+        )
+        self.is_weighted = level >= (0.25 if self.is_weighted else 1.0)
+
+    def is_adaptive(self, catalog: Catalog) -> bool:
+        """Return whether the adaptive policy is enabled, and all nodes support it."""
+        return catalog.sharding.is_adaptive and self.entry_format >= FORMAT_SHARDING
 
     @property
     def is_complete(self) -> bool:
@@ -72,6 +105,11 @@ class NodeReports:
             if (replica := self.replica(node, placement.shard.id)) and replica.led_term
         ]
         return max(claims)[1] if claims else None
+
+    def current(self, placement: Placement) -> ReplicaReport | None:
+        """Return the report of the shard's leader if it is about the shard's present range."""
+        told = self.replica(self.leader(placement), placement.shard.id)
+        return told if told and told.generation == placement.shard.generation else None
 
     def copies(self, placement: Placement) -> tuple[NodeId, ...]:
         """Return the settled voters that answer and hold the shard."""

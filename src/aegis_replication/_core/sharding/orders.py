@@ -23,6 +23,7 @@ from aegis_replication._core.sharding.merges import request_merge
 from aegis_replication._core.sharding.node_reports import NodeReports
 from aegis_replication._core.sharding.splits import order_split
 from aegis_replication.errors import ChangePending, ChangeRefused, InvalidArgument, UnknownMember, WouldLoseQuorum
+from aegis_replication.log import FORMAT_SHARDING
 from aegis_replication.shard.catalog import (
     BUSY_REQUESTS_MAX,
     SPLIT_BYTES_MAX,
@@ -51,7 +52,7 @@ def apply_request(request: ManagementRequest, catalog: Catalog, node_reports: No
     if isinstance(request, Rebalance):
         return replace(catalog, is_rebalancing=True)
     if isinstance(request, SetPolicy):
-        return _set_policy(request, catalog)
+        return _set_policy(request, catalog, node_reports)
     if isinstance(request, SetReplicationFactor) and request.factor != catalog.sharding.replication_factor:
         check_factor(request.factor, catalog, node_reports)
         return replace(catalog, sharding=replace(catalog.sharding, replication_factor=request.factor))
@@ -119,7 +120,7 @@ def _move_replica(request: MoveReplica, catalog: Catalog, node_reports: NodeRepo
     return catalog.with_placement(placement.moved_to(move.voters, move.why))
 
 
-def _set_policy(request: SetPolicy, catalog: Catalog) -> Catalog:
+def _set_policy(request: SetPolicy, catalog: Catalog, node_reports: NodeReports) -> Catalog:
     """Change the settings that a running cluster can change."""
     sharding = catalog.sharding
     if request.auto_rebalance is not None:
@@ -135,6 +136,10 @@ def _set_policy(request: SetPolicy, catalog: Catalog) -> Catalog:
     if request.busy_requests is not None and not 1 <= request.busy_requests <= BUSY_REQUESTS_MAX:
         raise InvalidArgument(f"busy_requests = {request.busy_requests}: give 1 to {BUSY_REQUESTS_MAX:,} per second")
     given = {name: value for name in _ADAPTIVE_SETTINGS if (value := getattr(request, name)) is not None}
+    if any(given.values()) and node_reports.entry_format < FORMAT_SHARDING:
+        raise ChangeRefused(
+            f"{min(given)} needs entry format {FORMAT_SHARDING} on all nodes: upgrade them, or raise format_highest"
+        )
     sharding = replace(sharding, **given)
     if sharding.auto and request.adaptive is False:
         raise InvalidArgument("a cluster with an automatic number of shards is always adaptive: turn off auto too")

@@ -3,10 +3,12 @@
 from collections.abc import Iterator, Sequence
 from typing import Final
 
+from msgspec.structs import replace
+
 from aegis_replication._base.ids import NodeId
 from aegis_replication._core.protocol.management import MoveRow, NodeRow, ShardOverview, ShardRow
 from aegis_replication._core.sharding import splits
-from aegis_replication._core.sharding.decisions import CONCURRENT_MOVES_MAX, is_half_unresponsive, plan_moves
+from aegis_replication._core.sharding.decisions import concurrent_changes_max, is_half_unresponsive, plan_moves
 from aegis_replication._core.sharding.node_reports import NodeReports
 from aegis_replication.shard.catalog import SHARDS_MAX, Catalog, Placement
 from aegis_replication.shard.planning import HOLDING, Move
@@ -24,7 +26,8 @@ def describe(catalog: Catalog, node_reports: NodeReports, bytes_per_second: int)
     planned = plan_moves(catalog, node_reports)
     left_bytes = [row.size_bytes - row.copied_bytes for row in moving]
     left_bytes += [shards[move.shard].size_bytes for move in _copying(planned, catalog)]
-    changes_s = len(left_bytes) / CONCURRENT_MOVES_MAX * _MOVE_PERIODS * node_reports.period_ms / 1000.0
+    rounds = len(left_bytes) / concurrent_changes_max(catalog, node_reports)
+    changes_s = rounds * _MOVE_PERIODS * node_reports.period_ms / 1000.0
     rows = tuple(shards.values())
     return ShardOverview(
         revision=catalog.revision,
@@ -58,7 +61,8 @@ def _shard_row(placement: Placement, node_reports: NodeReports) -> ShardRow:
     """Return the row of one shard, with the metrics of its leader or, without a leader, of any replica."""
     shard, leader, copies = placement.shard, node_reports.leader(placement), node_reports.copies(placement)
     told = node_reports.replica(leader or next(iter(copies), None), shard.id) or ReplicaReport()
-    return ShardRow(shard.id, shard.voters, copies, leader, told.keys, told.size_bytes, shard.start, shard.generation)
+    row = ShardRow(shard.id, shard.voters, copies, leader, told.keys, told.size_bytes, shard.start, shard.generation)
+    return replace(row, load=told.load or 0, why=placement.why)
 
 
 def _move_row(placement: Placement, row: ShardRow, node_reports: NodeReports) -> MoveRow:
@@ -83,6 +87,7 @@ def _node_row(node: NodeId, catalog: Catalog, shards: Sequence[ShardRow], node_r
         leaders=sum(shard.leader == node for shard in shards),
         size_bytes=sum(node_reports.size_bytes(node, shard) for shard in held),
         freeing=len({*report.replicas, *report.freeing} - set(held)) if report else 0,
+        load=sum(shard.load for shard in shards if shard.leader == node),
     )
 
 

@@ -13,6 +13,7 @@ from aegis_replication._core.replica.events import ChunkStored, Requested, Snaps
 from aegis_replication._core.replica.key_services import KeyServices
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding import admission, reconciliation
+from aegis_replication._core.sharding.load import LoadMeter
 from aegis_replication._core.sharding.saved_catalog import SavedCatalog
 from aegis_replication._core.sharding.shard_machine import WAS_SPLIT, Outdated, SplitOff, shard_state_of
 from aegis_replication._core.sharding.specs import first_snapshot
@@ -42,6 +43,7 @@ class ShardReplica(Replica):
         # The generation that all waiting requests name, and what was split off when the state was last looked at.
         self._generation, self._split_off = self.state.generation, self.state.split_off
         self._splitter: Splitter | None = None  # while this replica leads
+        self._meter = LoadMeter(self.machine, self.now_ms)  # replaced together with the splitter
         # The keys that the host is writing as this shard's first snapshot.
         self._inherited: SplitOff | None = None
         self.is_new = False  # whether to campaign as soon as the first snapshot is loaded
@@ -64,6 +66,7 @@ class ShardReplica(Replica):
         """Return this replica's report for the catalog's leader."""
         raft, splitter, split_off = self.raft, self._splitter, self.state.split_off
         has_converged = reconciliation.has_converged(raft, self._placement)
+        self._meter.end_window(self.now_ms, raft.config.election_timeout_max_ms, self._saved.catalog.sharding)
         return ReplicaReport(
             keys=len(self.state),
             size_bytes=self.size_bytes,
@@ -74,6 +77,9 @@ class ShardReplica(Replica):
             split_at=split_off.at if split_off else None,
             is_oversized=splitter is not None and splitter.is_oversized(self._saved.catalog),
             failed_order=splitter.failed_order if splitter else 0,
+            load=self._meter.load if splitter else None,
+            data_bytes=splitter.estimate_bytes(self._saved.catalog) if splitter else None,
+            busy_token=self._meter.split_token if splitter else None,
         )
 
     # --- requests ---
@@ -84,6 +90,10 @@ class ShardReplica(Replica):
         generation = int.from_bytes(event.body[: wire.GENERATION.size], "little")
         body = event.body[wire.GENERATION.size :]
         if generation == self._generation >= shard.generation:
+            meter = self._meter
+            meter.count += 1
+            if meter.count == meter.next_sample:
+                meter.sample(event.kind, body)
             self.on_request(Requested(event.connection, event.number, event.kind, event.group, body), effects)
             return
         caller = (event.connection, event.number)
@@ -150,6 +160,7 @@ class ShardReplica(Replica):
             self._splitter = None
         elif self._splitter is None or self._splitter.term != self.raft.term:
             self._splitter = Splitter(self, self.state)
+            self._meter = LoadMeter(self.machine, self.now_ms)
             self.commands.held_until = self.raft.log.last_index
 
     def _advance_machine(self, effects: Effects) -> None:

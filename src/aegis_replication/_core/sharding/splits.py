@@ -5,12 +5,14 @@ A split order is only a request. The shard's own log decides, and the catalog re
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
-from typing import Final
+from typing import Final, TypeAlias
 
 from msgspec.structs import replace
 
 from aegis_replication._base.ids import GroupId
 from aegis_replication._core.protocol.management import SplitShard
+from aegis_replication._core.sharding.adapting import busy
+from aegis_replication._core.sharding.decisions import concurrent_changes_max
 from aegis_replication._core.sharding.node_reports import NodeReports
 from aegis_replication.errors import ChangePending, ChangeRefused, InvalidArgument
 from aegis_replication.partition.ranges import even_ranges
@@ -18,21 +20,22 @@ from aegis_replication.shard.catalog import SHARDS_MAX, Catalog, Placement, Spli
 from aegis_replication.shard.map import SPLIT_KEY_BYTES_MAX, ShardMap, split_token
 from aegis_replication.shard.reports import Report
 
-CONCURRENT_SPLITS_MAX: Final = 2
-"""How many shards split for their size at the same time."""
-
 CONCURRENT_INITIAL_SPLITS_MAX: Final = 16
 """How many shards split at the same time to reach `shard_count`. Together they hold no more than the first one did."""
+
+_Due: TypeAlias = tuple[Placement, bytes | None, str]
+"""A shard that should split, the token at which (None: the middle), and the reason."""
 
 
 def record_splits(catalog: Catalog, node_reports: NodeReports) -> Catalog:
     """Return the catalog with the completed splits, and without the orders for which no split point was found."""
-    placements = dict(catalog.placements)
+    placements, pinned = dict(catalog.placements), catalog.pinned
     for shard, placement in catalog.placements.items():
         for told in filter(None, [node_reports.replica(node, shard) for node in placement.holders]):
             if told.split_at is not None and told.generation == placement.shard.generation + 1:
                 new = max(*placements, catalog.last_shard) + 1
                 placements[shard], placements[new] = placements[shard].split_at(told.split_at, new)
+                pinned += (told.split_at,) if placement.split and placement.split.is_pinned else ()
                 # An order that was given up may still split a receiver. Its donor may then adjoin the new shard.
                 for donor, each in placements.items():
                     if each.merge and each.merge.into == shard and each.shard.start == placement.shard.end:
@@ -40,7 +43,8 @@ def record_splits(catalog: Catalog, node_reports: NodeReports) -> Catalog:
                 break
             if placement.split is not None and told.failed_order == placement.split.number:
                 placements[shard] = replace(placement, split=None)
-    return replace(catalog, placements=placements, splits=catalog.splits + len(placements) - len(catalog.placements))
+    splits = catalog.splits + len(placements) - len(catalog.placements)
+    return replace(catalog, placements=placements, splits=splits, pinned=pinned)
 
 
 def has_unrecorded_split(catalog: Catalog, report: Report) -> bool:
@@ -52,15 +56,23 @@ def has_unrecorded_split(catalog: Catalog, report: Report) -> bool:
 
 
 def order_due_splits(catalog: Catalog, node_reports: NodeReports) -> Catalog:
-    """Return the catalog with the split orders that may start now: first to reach `shard_count`, then for size."""
+    """Return the catalog with the split orders that may start now: first to reach `shard_count`, then the others."""
     initial = _initial_splits(catalog)
-    free = (CONCURRENT_INITIAL_SPLITS_MAX if initial else CONCURRENT_SPLITS_MAX) - sum(
+    free = (CONCURRENT_INITIAL_SPLITS_MAX if initial else concurrent_changes_max(catalog, node_reports)) - sum(
         2 * len(node_reports.copies(each)) > len(each.settled_voters) for each in _splits_in_progress(catalog)
     )
-    for placement, at in initial or [(each, None) for each in oversized(catalog, node_reports)]:
+    for placement, at, why in initial or _due_splits(catalog, node_reports):
         if free > 0 and _has_capacity(catalog) and not _split_refusal(placement, catalog, node_reports):
-            catalog, free = _with_split_order(catalog, placement, at), free - 1
+            catalog, free = _with_split_order(catalog, placement, at, why), free - 1
     return catalog
+
+
+def _due_splits(catalog: Catalog, node_reports: NodeReports) -> list[_Due]:
+    """Return the shards that should split for their size, and the others that should split for their load."""
+    why = f"splits above {catalog.split_bytes:,} bytes"
+    large: list[_Due] = [(each, None, why) for each in oversized(catalog, node_reports)]
+    ids = {each.shard.id for each, _, _ in large}
+    return large + [due for due in busy(catalog, node_reports) if due[0].shard.id not in ids]
 
 
 def lacks_shards(catalog: Catalog) -> bool:
@@ -68,7 +80,7 @@ def lacks_shards(catalog: Catalog) -> bool:
     return len(catalog.placements) < catalog.sharding.shards_min
 
 
-def _initial_splits(catalog: Catalog) -> list[tuple[Placement, bytes | None]]:
+def _initial_splits(catalog: Catalog) -> list[_Due]:
     """Return the shards that must split to reach `shard_count`, each with the token at which it splits next.
 
     Only a hash-sharded cluster that began without shards has too few. It gets the boundaries of a new cluster, which
@@ -77,19 +89,18 @@ def _initial_splits(catalog: Catalog) -> list[tuple[Placement, bytes | None]]:
     if not lacks_shards(catalog):
         return []
     starts = [each.start for each in even_ranges(catalog.sharding.shard_count)]
-    due: list[tuple[Placement, bytes | None]] = []
+    due: list[_Due] = []
     for placement in catalog.placements.values():
         start, end = placement.shard.start, placement.shard.end
         if inside := starts[bisect_right(starts, start) : None if end is None else bisect_left(starts, end)]:
-            due.append((placement, inside[len(inside) // 2]))
+            due.append((placement, inside[len(inside) // 2], "splits to reach shard_count"))
     return due
 
 
 def oversized(catalog: Catalog, node_reports: NodeReports) -> Iterator[Placement]:
     """Yield the shards that their leaders find too large."""
-    for shard, placement in catalog.placements.items():
-        told = node_reports.replica(node_reports.leader(placement), shard)
-        if told is not None and told.is_oversized and told.generation == placement.shard.generation:
+    for placement in catalog.placements.values():
+        if (told := node_reports.current(placement)) and told.is_oversized:
             yield placement
 
 
@@ -97,10 +108,10 @@ def splitting(catalog: Catalog, node_reports: NodeReports) -> set[GroupId]:
     """Return the shards that are ordered or about to split, and those whose new shard isn't settled yet."""
     due = [
         each
-        for each in oversized(catalog, node_reports)
+        for each, _, _ in _due_splits(catalog, node_reports)
         if _has_capacity(catalog) and not _split_refusal(each, catalog, node_reports)
     ]
-    due += [placement for placement, _ in _initial_splits(catalog)]
+    due += [placement for placement, _, _ in _initial_splits(catalog)]
     return {each.parent or each.shard.id for each in (*due, *_splits_in_progress(catalog))}
 
 
@@ -121,7 +132,7 @@ def order_split(request: SplitShard, placement: Placement, catalog: Catalog, nod
         raise ChangeRefused(f"shard {shard.id} can't split: a cluster has at most {SHARDS_MAX} shards")
     if obstacle := _split_refusal(placement, catalog, node_reports):
         raise ChangePending(f"shard {shard.id} can't split now: {obstacle}; try again later")
-    return _with_split_order(catalog, placement, at)
+    return _with_split_order(catalog, placement, at, "splits: an operator asked for it", is_pinned=True)
 
 
 def _token_within(key: bytes, placement: Placement, catalog: Catalog) -> bytes:
@@ -158,6 +169,8 @@ def _split_refusal(placement: Placement, catalog: Catalog, node_reports: NodeRep
     return f"the disk of {full[0]} is full" if full else ""
 
 
-def _with_split_order(catalog: Catalog, placement: Placement, at: bytes | None) -> Catalog:
+def _with_split_order(
+    catalog: Catalog, placement: Placement, at: bytes | None, why: str, *, is_pinned: bool = False
+) -> Catalog:
     """Return the catalog with the order to split one shard."""
-    return catalog.with_placement(replace(placement, split=SplitOrder(catalog.revision, at)))
+    return catalog.with_placement(replace(placement, split=SplitOrder(catalog.revision, at, is_pinned), why=why))

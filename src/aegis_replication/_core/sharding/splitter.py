@@ -1,7 +1,7 @@
 """A shard leader's steps in a split: measure the shard, split it on request, and release the split-off keys."""
 
 from collections.abc import Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding import reconciliation
@@ -15,6 +15,18 @@ from aegis_replication.state_machine.commands import NO_SESSION, encode_command
 _REMEASURE_SHARE: Final = 8
 """A shard is measured again only after `split_bytes` divided by this number of bytes have been written."""
 
+_REMEASURE_BYTES_PER_MS: Final = 20
+"""The rate at which an adaptive shard that changes is measured again, unless its number of keys halves or doubles."""
+
+
+class _Measured(NamedTuple):
+    """The result of a sizing, and the shard's progress when it ended."""
+
+    size_bytes: int
+    keys: int
+    applied: int
+    at_ms: float
+
 
 class Splitter:
     """The split work of one term and generation. Its successor starts again from the catalog and the shard's state."""
@@ -22,6 +34,8 @@ class Splitter:
     def __init__(self, replica: Replica, state: ShardState) -> None:
         self._replica, self._state, self.term = replica, state, replica.raft.term
         self._sizing: Sizing | None = None
+        self._measured: _Measured | None = None
+        self._is_stale = False  # whether the adaptive policy needs a new sizing
         # By how much the shard may have grown since the last sizing began, up to the entry `_counted`.
         self._written_bytes, self._counted = replica.size_bytes, replica.applied
         # The token of the next split, and the running count of the rows that it moves.
@@ -31,7 +45,17 @@ class Splitter:
 
     def is_oversized(self, catalog: Catalog) -> bool:
         """Whether the shard should be split for its size."""
-        return self._sizing is not None and self._sizing.is_oversized(catalog.sharding.split_bytes)
+        return self._sizing is not None and self._sizing.is_oversized(catalog.split_bytes)
+
+    def estimate_bytes(self, catalog: Catalog) -> int | None:
+        """Return about how many bytes of keys and values an adaptive shard has, and schedule a sizing if one is due."""
+        replica, keys, last = self._replica, len(self._state), self._measured
+        if last is None or not catalog.sharding.is_adaptive:
+            self._is_stale = catalog.sharding.is_adaptive
+            return None
+        is_old = (replica.now_ms - last.at_ms) * _REMEASURE_BYTES_PER_MS > last.size_bytes
+        self._is_stale = (is_old and replica.applied > last.applied) or not last.keys <= 2 * keys <= 4 * last.keys
+        return last.size_bytes * (keys + 1) // (last.keys + 1)
 
     @property
     def failed_order(self) -> int:
@@ -93,13 +117,14 @@ class Splitter:
 
     def _measure(self, order: SplitOrder | None, catalog: Catalog) -> bool:
         """Measure more keys if a split point is needed or the shard may be too large. Return whether any work ran."""
-        replica, sizing, limit = self._replica, self._sizing, catalog.sharding.split_bytes
+        replica, sizing, limit = self._replica, self._sizing, catalog.split_bytes
         self._written_bytes += replica.raft.log.bytes_between(self._counted, replica.applied)
         self._counted = replica.applied
         if sizing is None or sizing.is_done:
             size_bytes, number = (sizing.size_bytes, sizing.order) if sizing else (0, 0)
             if order is None:
                 is_due = limit > 0 and self._written_bytes > max(limit - size_bytes, limit // _REMEASURE_SHARE)
+                is_due = is_due or self._is_stale
             else:
                 is_due = order.at is None and order.number != number
             if not is_due:
@@ -107,6 +132,9 @@ class Splitter:
             sizing = self._sizing = Sizing(self._state, catalog.sharding.strategy, order.number if order else 0)
             self._written_bytes = 0
         sizing.advance()
+        if sizing.is_done:
+            self._measured = _Measured(sizing.size_bytes, len(self._state), replica.applied, replica.now_ms)
+            self._is_stale = False
         return True
 
     def _propose(self, command: Split | Release) -> bool:

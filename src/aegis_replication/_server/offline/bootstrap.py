@@ -41,7 +41,7 @@ class ShardBootstrap(msgspec.Struct):
         nodes = {node: CatalogNode(self.incarnations[node]) for node in names}
         placements = dict(sorted(self.placements.items()))
         old = catalog_of(machine)
-        machine.inner.catalog = Catalog(meta.index, old.sharding, nodes, placements, heirs=old.heirs)
+        machine.inner.catalog = Catalog(meta.index, old.sharding, nodes, placements, heirs=old.heirs, pinned=old.pinned)
         members = self._configuration(meta, names)
         configuration = replace(
             members,

@@ -1,0 +1,216 @@
+"""The adaptive policy over many rounds, on a seeded model of the nodes: it converges, and then stays at rest."""
+
+from collections import Counter
+from random import Random
+
+import pytest
+from msgspec.structs import replace
+
+from aegis_replication._core.consensus.configuration import Configuration
+from aegis_replication._core.protocol.management import SetPolicy, SplitShard
+from aegis_replication._core.sharding import adapting, decisions, merges, orders, splits
+from aegis_replication._core.sharding.balancing import FOLLOWER_SHARE
+from aegis_replication._core.sharding.node_reports import NodeReports
+from aegis_replication.errors import ChangeRefused, InvalidArgument
+from aegis_replication.shard import Site
+from aegis_replication.shard.catalog import SHARDS_MAX, Sharding
+from aegis_replication.shard.reports import ReplicaReport, Report
+
+PERIOD_MS = 300
+MIB = 2**20
+END = 2**32
+AUTO = Sharding("range", auto=True)
+
+
+def token(position):
+    return int(position * END).to_bytes(4, "big")
+
+
+def bounds(shard):
+    return int.from_bytes(shard.start, "big") / END, 1.0 if shard.end is None else int.from_bytes(shard.end) / END
+
+
+def amount(parts, low, high):
+    """Return how much of the (start, end, amount) parts lies between two positions."""
+    return sum(whole * max(min(high, end) - max(low, start), 0) / (end - start) for start, end, whole in parts)
+
+
+def middle(parts, low, high):
+    start, half = low, amount(parts, low, high) / 2
+    for _ in range(30):
+        at = (low + high) / 2
+        low, high = (at, high) if amount(parts, start, at) < half else (low, at)
+    return token(low)
+
+
+class Model:
+    """Nodes that carry out each order within one period, and report their load with noise."""
+
+    def __init__(self, nodes, sharding=AUTO, *, seed=1, zones=1, entry_format=6):
+        print(f"seed {seed}")
+        self.random, self.load, self.data = Random(seed), [], []
+        self.sites = {f"n{number}": Site(f"h{number}", f"z{number % zones}") for number in range(nodes)}
+        self.reports = NodeReports(PERIOD_MS, 0)
+        self.reports.entry_format = entry_format
+        for node, site in self.sites.items():
+            self.reports.add(node, Report(0, 0, {}, site=site))
+        self.catalog = decisions.initial_catalog(sharding, Configuration(tuple(self.sites)), self.reports)
+        self.run(2)
+
+    def _report(self):
+        catalog, replicas = self.catalog, {node: {} for node in self.sites}
+        for shard, placement in catalog.placements.items():
+            (low, high), generation = bounds(placement.shard), placement.shard.generation
+            load = amount(self.load, low, high) * self.random.uniform(0.9, 1.1)
+            size = int(amount(self.data, low, high))
+            told = ReplicaReport(led_term=1, settled_version=placement.version, generation=generation)
+            told = replace(told, load=round(load), data_bytes=size, is_oversized=0 < catalog.split_bytes < size)
+            if load > catalog.sharding.busy_requests:
+                told = replace(told, busy_token=middle(self.load, low, high))
+            if placement.split:
+                at = placement.split.at or middle(self.data, low, high)
+                told = replace(told, generation=generation + 1, split_at=at)
+            donor = 0 if placement.merge else catalog.merge_partner(shard)
+            if donor and set(catalog.placements[donor].holders) == set(placement.holders):
+                told = replace(told, generation=generation + 1, last_donor=donor)
+            replicas[placement.shard.voters[0]][shard] = told
+            for node in placement.shard.voters[1:]:
+                replicas[node][shard] = ReplicaReport()
+        self.reports.tick(self.reports.age_ms + PERIOD_MS, self.sites)
+        for node, site in self.sites.items():
+            self.reports.add(node, Report(0, catalog.revision, replicas[node], site=site))
+
+    def run(self, rounds):
+        """Decide as the manager does, and return in how many rounds the catalog changed."""
+        changes, reports = 0, self.reports
+        for _ in range(rounds):
+            self._report()
+            before = self.catalog
+            reports.update_usage(before)
+            reports.quiet_since_ms = adapting.quiet_since(before, reports)
+            catalog = splits.record_splits(merges.record_merges(before, reports), reports)
+            if (catalog := decisions.complete_moves(catalog, reports)) == before:
+                catalog = splits.order_due_splits(decisions.begin_moves(catalog, reports), reports)
+                catalog = merges.align_donors(adapting.order_due_merges(catalog, reports), reports)
+            if catalog != before:
+                self.catalog, changes = replace(catalog, revision=before.revision + 1), changes + 1
+        return changes
+
+    def ask(self, request):
+        self.catalog = orders.apply_request(request, self.catalog, self.reports)
+
+    def peak(self, parts, follower_share):
+        """Return the amount on the fullest node, divided by that on an average node."""
+        totals = Counter()
+        for shard in self.catalog.shards:
+            for index, node in enumerate(shard.voters):
+                totals[node] += amount(parts, *bounds(shard)) * (follower_share if index else 1)
+        return max(totals.values()) * len(self.sites) / totals.total()
+
+    @property
+    def count(self):
+        return len(self.catalog.placements)
+
+
+@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 6))])
+@pytest.mark.parametrize("nodes", [4, 9, *(pytest.param(nodes, marks=pytest.mark.long) for nodes in (30, 100))])
+def test_uniform_load_spreads_over_all_nodes_and_then_nothing_moves(nodes, seed):
+    model = Model(nodes, seed=seed)
+    model.load = [(0, 1, 5000 * nodes)]
+
+    model.run(100)
+
+    assert nodes * 2 / 3 <= model.count <= nodes * 3 / 2
+    assert model.peak(model.load, FOLLOWER_SHARE) < 1.4
+    assert model.run(100) <= (0 if nodes < 30 else 10)
+
+
+@pytest.mark.parametrize("zones", [1, 3])
+def test_skewed_load_and_its_data_are_both_spread_within_the_zone_rule(zones):
+    model = Model(9, zones=zones)
+    model.load, model.data = [(0, 1, 4000), (0.5, 0.51, 36_000)], [(0, 1, 1000 * MIB)]
+
+    model.run(120)
+
+    assert model.peak(model.load, FOLLOWER_SHARE) < 1.3
+    assert model.peak(model.data, 1) < 1.4
+    assert all(len({model.sites[node].zone for node in shard.voters}) == zones for shard in model.catalog.shards)
+    assert all(placement.why for placement in model.catalog.placements.values())
+    assert model.run(250) == 0
+
+
+def test_busy_shard_stays_whole_if_every_node_holds_it():
+    model = Model(3)
+    model.load = [(0, 1, 50_000)]
+
+    assert model.run(30) == 0
+
+
+def test_shards_merge_back_a_minute_after_the_load_ends():
+    model = Model(9)
+    model.load, model.data = [(0, 1, 40_000)], [(0, 1, MIB)]
+    model.run(60)
+    model.load, count = [], model.count
+
+    model.run(190)
+    assert model.count == count >= 6
+    model.run(1000)
+    assert model.count == 1
+
+
+def test_shard_count_stays_level_under_a_retention_window():
+    model, counts = Model(5, Sharding("range", adaptive=True)), []
+
+    for step in range(900):
+        model.data = [(step / 1000, step / 1000 + 0.05, 200 * MIB)]
+        model.run(1)
+        counts.append(model.count)
+
+    assert model.catalog.splits > 50
+    assert max(counts) <= 12
+
+
+def test_explicit_count_is_a_minimum_and_an_operators_split_stays():
+    model = Model(3, Sharding("range", adaptive=True))
+    hashed = Model(3, Sharding(shard_count=4, adaptive=True))
+
+    model.ask(SplitShard(2, 1, token(0.5)))
+    model.run(30)
+    hashed.run(30)
+
+    assert (model.count, hashed.count) == (2, 4)
+
+
+def test_auto_raises_the_split_size_so_that_data_never_reaches_the_shard_limit():
+    model = Model(3)
+    model.data = [(0, 1, 2**40)]
+
+    model.run(250)
+
+    assert model.count < SHARDS_MAX * 2 / 3
+    assert not list(splits.oversized(model.catalog, model.reports))
+
+
+@pytest.mark.parametrize(("sharding", "entry_format"), [(Sharding("range"), 6), (AUTO, 5)])
+def test_cluster_ignores_load_until_it_opts_in_and_all_nodes_support_that(sharding, entry_format):
+    model = Model(9, sharding, entry_format=entry_format)
+    model.load = [(0, 1, 40_000)]
+
+    assert model.run(20) == 0
+    model.reports.entry_format = 6
+    model.ask(SetPolicy(adaptive=True))
+    model.run(20)
+    assert model.count > 1
+
+
+@pytest.mark.parametrize(
+    ("request_", "entry_format", "error", "message"),
+    [
+        (SetPolicy(auto=True), 5, ChangeRefused, "auto needs entry format 6"),
+        (SetPolicy(adaptive=False), 6, InvalidArgument, "turn off auto too"),
+        (SetPolicy(busy_requests=0), 6, InvalidArgument, "give 1 to"),
+    ],
+)
+def test_invalid_policy_is_refused(request_, entry_format, error, message):
+    with pytest.raises(error, match=message):
+        Model(3, entry_format=entry_format).ask(request_)
