@@ -1,9 +1,12 @@
 """The reports in which each node describes its replicas to the catalog's leader."""
 
+from typing import TypeAlias
+
 import msgspec
 
 from aegis_replication._base.ids import GroupId, LogIndex, Term
 from aegis_replication.log import NOTHING, EntryId
+from aegis_replication.shard.map import Strategy
 from aegis_replication.shard.planning import Site
 
 
@@ -44,3 +47,15 @@ class Settle(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
     command: bytes  # an encoded Decide, Resolve or Forget
     hops: int = 2  # how often it may still be sent on: to a node that holds the shard, and from there to its leader
+
+
+class PrepareSplit(msgspec.Struct, frozen=True, array_like=True, tag=3):
+    """A leader's announcement of the split that it will propose soon. It is sent once, and only saves time."""
+
+    order: int  # the number of the split order
+    generation: int  # before the split
+    strategy: Strategy
+    at: bytes
+
+
+NodeMessage: TypeAlias = Report | Settle | PrepareSplit

@@ -85,13 +85,17 @@ class FrozenMaps:
 
     def __init__(self) -> None:
         # Empty most of the time. The map's owner looks here before each write.
-        self.alive: list[ref[FrozenMap]] = []
+        self.alive: list[ref[Any]] = []
 
     def freeze(self, items: LargeDict[Stored], keys: Any, after: bytes | None) -> FrozenMap:
         """Return a new copy of the map as it is now, without the keys up to `after`."""
         frozen = FrozenMap(items, keys, after)
-        self.alive.append(ref(frozen, self.alive.remove))
+        self.watch(frozen)
         return frozen
+
+    def watch(self, copy: object) -> None:
+        """Call `copy.keep` as that of a FrozenMap, for as long as `copy` lives."""
+        self.alive.append(ref(copy, self.alive.remove))
 
     def keep(self, key: bytes, *, is_leaving: bool = False) -> None:
         """Keep the item of `key` for all copies. It is about to be written, or deleted if `is_leaving`."""

@@ -35,6 +35,7 @@ from aegis_replication.state_machine._coordination.snapshots import freeze_track
 from aegis_replication.state_machine._coordination.state import NOT_TRACKED, TrackedState
 from aegis_replication.state_machine._coordination.tables import ROW_OVERHEAD_BYTES, Tables
 from aegis_replication.state_machine._coordination.txn_plan import answer_txn, apply_txn
+from aegis_replication.state_machine._divided_rows import LoadedPiece
 from aegis_replication.state_machine._instances.messages import InstanceQuery
 from aegis_replication.state_machine._instances.state import Instances
 from aegis_replication.state_machine._reading import READ_HANDLERS, check_range
@@ -596,6 +597,14 @@ class KeyValueMachine:
             if any(stream) or reference.keys != head.keys:
                 raise ProtocolError(f"the checkpoint's key count ({head.keys}) or layout doesn't match the disk store")
             yield from self.store.attach(reference)
+        elif first and type(first[0]) is LoadedPiece and first[0].rows and type(self.store) is MemoryStore:
+            (rows, expiring), first[0].rows = first[0].rows, None
+            for count, (key, item) in enumerate(expiring.items(), 1):
+                assert tracked is not None, "keys expire in a machine without tracking"
+                tracked.reindex(key, None, item)
+                if not count % STEP_KEYS:
+                    yield
+            self.store.take_over(rows)
         else:
             yield from self.store.restore(_check_row_count(map(decode, chain(first, stream)), head.keys))
         self.instances.replace_tables(instance_tables)

@@ -1,12 +1,13 @@
 """The ordered store in memory: a map of items and a sorted index of their keys."""
 
 from collections.abc import Callable, Collection, Iterable, Iterator
-from itertools import tee
+from itertools import islice, tee
 from typing import Final, cast
 
 import msgspec
 
 from aegis_replication.errors import ProtocolError
+from aegis_replication.state_machine._divided_rows import DividedRows, LoadedPiece
 from aegis_replication.state_machine._large_dict import LargeDict
 from aegis_replication.state_machine._references import Reference, RowTotals
 from aegis_replication.state_machine.base import STEP_KEYS, Steps
@@ -20,7 +21,7 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 class MemoryStore:
     """An OrderedStore in memory. Overwriting a key changes only the map, not the index."""
 
-    __slots__ = ("_frozen", "_items", "_keys", "get")
+    __slots__ = ("_frozen", "_items", "_keys", "divided", "get")
 
     counts_by_scanning = False
 
@@ -33,6 +34,7 @@ class MemoryStore:
         self._items, self._keys = items, keys
         # The open snapshots. They are told of each key before it changes.
         self._frozen = FrozenMaps()
+        self.divided: DividedRows | None = None
         # Binding the map's method saves each read a call.
         self.get: Callable[[bytes], Stored | None] = items.get
 
@@ -129,13 +131,26 @@ class MemoryStore:
         raise ProtocolError("not a key-value snapshot: it is a checkpoint, whose rows are in a disk store")
 
     def count_moving(self, cut: Cut) -> None:
-        """Return None: `split_off` reads the moving rows in any case."""
+        """Return None: `split_off` has no use for totals."""
+
+    def divide(self, cut: Cut | None) -> None:
+        """Create `divided`, whose steps do most of the work of `split_off` beforehand. None discards it."""
+        self.divided = cut and DividedRows(self, cut, MemoryStore(), MemoryStore())
+        if self.divided is not None:
+            self._frozen.watch(self.divided)
+
+    def take_over(self, other: OrderedStore) -> None:
+        """Replace the contents by those of another MemoryStore, which must not be used afterwards."""
+        assert isinstance(other, MemoryStore), f"a {type(other).__name__} has no rows in memory"
+        self._replace_contents(other._items, other._keys)
 
     def split_off(
         self, cut: Cut, piece_bytes: int, *, totals: RowTotals | None = None, on_removed: OnRemoved | None = None
     ) -> Steps:
         """Remove the keys that `cut` moves, and return their rows as encoded pieces."""
-        pieces = []
+        if self.divided is not None and self.divided.cut[:2] == cut[:2]:
+            return (yield from self._split_off_divided(self.divided, piece_bytes, on_removed))
+        self.divided, pieces = None, []
         if cut.is_hashed:
             for rows in self.snapshot(piece_bytes):
                 if moved := [row for row in rows if cut.moves(row[0])]:
@@ -149,6 +164,24 @@ class MemoryStore:
             for rows in in_pieces(self._delete_from(cut.at, on_removed), piece_bytes):
                 pieces.append(_encode(rows))
                 yield max(len(rows), STEP_KEYS)
+        return pieces
+
+    def _split_off_divided(self, divided: DividedRows, piece_bytes: int, on_removed: OnRemoved | None) -> Steps:
+        """Do what `split_off` does with rows that are divided already. Only expiring items go to `on_removed`."""
+        while divided.advance():
+            yield STEP_KEYS
+        pieces = []
+        for piece in divided.pieces(piece_bytes):
+            pieces += [piece] if piece else []
+            yield STEP_KEYS // 10
+        expiring = iter(divided.expiring.items())
+        while on_removed is not None and (items := list(islice(expiring, STEP_KEYS))):
+            on_removed(items)
+            yield STEP_KEYS
+        if pieces:
+            pieces[0] = first = LoadedPiece(pieces[0])
+            first.rows = divided.moved, divided.expiring
+        self.take_over(divided.kept)
         return pieces
 
     def _delete_from(self, start: bytes, on_removed: OnRemoved | None) -> Iterator[tuple[bytes, Stored]]:

@@ -45,7 +45,7 @@ from aegis_replication._core.replica.stamps import SteadyWallClock
 from aegis_replication.errors import CorruptRecord
 from aegis_replication.events import DiskFilled, DiskHasRoom
 from aegis_replication.log import NOTHING
-from aegis_replication.shard.reports import Report, Settle
+from aegis_replication.shard.reports import PrepareSplit, Report, Settle
 from aegis_replication.state_machine.base import Machine
 from aegis_replication.state_machine.key_value import key_value_of
 
@@ -53,7 +53,7 @@ if TYPE_CHECKING:
     from aegis_replication._core.objects.service.service import ObjectService
 
 _SHARDING_KINDS: Final = wire.routed_to("sharding")
-_NOT_FOR_REPLICAS: Final = (wire.Gossip, Report, Settle)
+_NOT_FOR_REPLICAS: Final = (wire.Gossip, Report, Settle, PrepareSplit)
 
 
 class ReplicationEngine:

@@ -6,7 +6,7 @@ docs/internals/wire.md describes the format.
 
 from collections.abc import Callable
 from struct import Struct as Layout
-from typing import Any, Final, Literal, NamedTuple, TypeAlias
+from typing import Any, Final, Literal, NamedTuple, TypeAlias, get_args
 
 import msgspec
 
@@ -37,7 +37,7 @@ from aegis_replication._core.consensus.peer_info import SERVES_OBJECTS as SERVES
 from aegis_replication._core.consensus.peer_info import TRACKS_CHANGES as TRACKS_CHANGES
 from aegis_replication.errors import UNDECODABLE, LimitExceeded, ProtocolError
 from aegis_replication.log import FORMAT_LOWEST, FRAME_HEADER_BYTES, Entry, EntryId, decode_entry
-from aegis_replication.shard.reports import Report, Settle
+from aegis_replication.shard.reports import NodeMessage
 from aegis_replication.state_machine.limits import VALUE_BYTES_HIGHEST
 
 PROTOCOL_LOWEST: Final = 1
@@ -51,7 +51,7 @@ class Gossip(msgspec.Struct, frozen=True, gc=False):
     body: bytes
 
 
-PeerMessage: TypeAlias = Gossip | Message | Report | Settle
+PeerMessage: TypeAlias = Gossip | Message | NodeMessage
 
 MAGIC: Final = b"AEGIS\r\n\x1a"  # line break and end of file: whatever alters text on its way damages them
 LENGTH: Final = Layout("<I")
@@ -394,8 +394,7 @@ _ENCODERS: dict[type, Callable[[GroupId, Any], bytes]] = {
     EntriesLacked: _small_encoder(ENTRIES_LACKED),
     StateWanted: _small_encoder(STATE_WANTED),
     StateDigest: _small_encoder(STATE_DIGEST),
-    Report: _small_encoder(NODE_MESSAGE),
-    Settle: _small_encoder(NODE_MESSAGE),
+    **dict.fromkeys(get_args(NodeMessage), _small_encoder(NODE_MESSAGE)),
 }
 
 
@@ -483,7 +482,7 @@ _DECODERS: dict[int, Callable[[bytes], tuple[GroupId, PeerMessage]]] = {
     ENTRIES_LACKED: _small_decoder(EntriesLacked),
     STATE_WANTED: _small_decoder(StateWanted),
     STATE_DIGEST: _small_decoder(StateDigest),
-    NODE_MESSAGE: _small_decoder(Report | Settle),
+    NODE_MESSAGE: _small_decoder(NodeMessage),
 }
 
 MESSAGE_KINDS: Final = frozenset(_DECODERS)

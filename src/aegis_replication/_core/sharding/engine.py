@@ -40,7 +40,7 @@ from aegis_replication._core.sharding.specs import ShardOptions, shard_config, s
 from aegis_replication._core.sharding.splits import lacks_shards
 from aegis_replication.log import NOTHING, HardState, RecoveredGroup
 from aegis_replication.shard.catalog import Catalog, Placement
-from aegis_replication.shard.reports import Report, Settle
+from aegis_replication.shard.reports import PrepareSplit, Report, Settle
 
 _PAUSE_PERIODS: Final = 10
 """The number of periods before a freed shard may reopen, and before a leadership transfer is retried."""
@@ -282,6 +282,9 @@ class ShardedEngine(ReplicationEngine):
             self._resolver.on_message(event.group, message, self._effects)
         elif replica is None or (replica is not self.home and self._is_other_directory(source, replica)):
             return
+        elif isinstance(message, PrepareSplit):
+            if isinstance(replica, ShardReplica):
+                replica.preparation.begin(message)
         elif isinstance(message, TimeoutNow) and source == replica.raft.leader and self._declines_to_lead(replica):
             self._effects.messages.append((source, event.group, message))
         elif not isinstance(message, wire.Gossip):

@@ -14,6 +14,7 @@ from aegis_replication._core.replica.key_services import KeyServices
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding import admission, reconciliation
 from aegis_replication._core.sharding.load import LoadMeter
+from aegis_replication._core.sharding.preparation import SplitPreparation
 from aegis_replication._core.sharding.saved_catalog import SavedCatalog
 from aegis_replication._core.sharding.shard_machine import WAS_SPLIT, Outdated, SplitOff, shard_state_of
 from aegis_replication._core.sharding.specs import first_snapshot
@@ -42,6 +43,7 @@ class ShardReplica(Replica):
         self.state = shard_state_of(self.machine)
         # The generation that all waiting requests name, and what was split off when the state was last looked at.
         self._generation, self._split_off = self.state.generation, self.state.split_off
+        self.preparation = SplitPreparation(self, self.state)
         self._splitter: Splitter | None = None  # while this replica leads
         self._meter = LoadMeter(self.machine, self.now_ms)  # replaced together with the splitter
         # The keys that the host is writing as this shard's first snapshot.
@@ -150,6 +152,8 @@ class ShardReplica(Replica):
             self.is_new, voters = False, (*self._placement.shard.voters, self.node)
             self.raft.campaign_soon(voters.index(self.node) * self.raft.config.heartbeat_interval_ms)
         commands = self.commands
+        if self.preparation.request is not None and commands.unfinished_entry is None:
+            has_more = self.preparation.advance(self._saved.catalog, effects) or has_more
         if self._splitter is None or commands.applied < commands.held_until or commands.unfinished_entry is not None:
             return has_more
         return self._splitter.advance(self._saved.catalog) or has_more
@@ -159,7 +163,7 @@ class ShardReplica(Replica):
         if not self.raft.is_leader:
             self._splitter = None
         elif self._splitter is None or self._splitter.term != self.raft.term:
-            self._splitter = Splitter(self, self.state)
+            self._splitter = Splitter(self, self.state, self.preparation)
             self._meter = LoadMeter(self.machine, self.now_ms)
             self.commands.held_until = self.raft.log.last_index
 

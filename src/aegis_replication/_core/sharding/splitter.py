@@ -5,10 +5,12 @@ from typing import Final, NamedTuple
 
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding import reconciliation
+from aegis_replication._core.sharding.preparation import SplitPreparation
 from aegis_replication._core.sharding.shard_machine import CountedSplit, Release, ShardState, Split
 from aegis_replication._core.sharding.sizing import Sizing
 from aegis_replication._core.transactions.lock_waits import STUCK_MS
 from aegis_replication.shard.catalog import Catalog, SplitOrder
+from aegis_replication.shard.reports import PrepareSplit
 from aegis_replication.state_machine._references import RowTotals
 from aegis_replication.state_machine.commands import NO_SESSION, encode_command
 
@@ -31,7 +33,8 @@ class _Measured(NamedTuple):
 class Splitter:
     """The split work of one term and generation. Its successor starts again from the catalog and the shard's state."""
 
-    def __init__(self, replica: Replica, state: ShardState) -> None:
+    def __init__(self, replica: Replica, state: ShardState, preparation: SplitPreparation) -> None:
+        self._preparation = preparation
         self._replica, self._state, self.term = replica, state, replica.raft.term
         self._sizing: Sizing | None = None
         self._measured: _Measured | None = None
@@ -86,6 +89,11 @@ class Splitter:
             return False
         at = order.at or (self._sizing.split_token if self._sizing else None)
         if at is None:
+            return False
+        request = PrepareSplit(order.number, state.generation, catalog.sharding.strategy, at)
+        if self._preparation.begin(request):
+            return True
+        if not self._preparation.is_ready:
             return False
         split = self._prepare(Split(catalog.sharding.strategy, at))
         if split is None:

@@ -39,6 +39,7 @@ log = logging.getLogger("aegis.node")
 Result = TypeVar("Result")
 
 _UNFLUSHED_BYTES_MAX: Final = 1024 * 1024  # of a snapshot: flushing more at once would delay the flushes of the log
+_URGENT_FACTOR: Final = 16  # so many times more may be unflushed while writes wait for the snapshot
 _WAITING_CHUNKS_MAX: Final = 16  # of one group: more than a leader's window, so that a correct leader never exceeds it
 _DISK_THREADS: Final = 6  # for a shard that is saved, two that are split off, two that arrive, and the catalog
 _DELETE_RETRY_SECONDS: Final = 10.0  # until files that couldn't be deleted are tried again
@@ -142,7 +143,7 @@ class SnapshotWork:
             for piece in request.pieces:
                 writer.write(piece)
                 unflushed += len(piece)
-                if unflushed < self._unflushed_bytes_max:
+                if unflushed < self._unflushed_bytes_max * (_URGENT_FACTOR if request.is_urgent else 1):
                     await asyncio.sleep(0)
                 else:
                     unflushed = 0

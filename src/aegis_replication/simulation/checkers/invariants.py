@@ -12,7 +12,7 @@ from aegis_replication._core.replica.effects import Effects
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.events import StatesDiffer
 from aegis_replication.log import LogWrite, RecoveredGroup, SnapshotMeta
-from aegis_replication.shard.reports import Report, Settle
+from aegis_replication.shard.reports import NodeMessage
 from aegis_replication.simulation.checkers import linearizability
 from aegis_replication.simulation.checkers.agreement import AgreementChecker
 from aegis_replication.simulation.checkers.backpressure import BackpressureChecker
@@ -107,7 +107,7 @@ class InvariantChecker:
     def on_effects(self, host: Host, effects: Effects) -> None:
         node, agreement, durability = host.node, self.agreement, self.durability
         for target, group, message in effects.messages:
-            if isinstance(message, (Gossip, Report, Settle)):
+            if isinstance(message, Gossip | NodeMessage):
                 continue
             durability.on_sent(node, group, target, message)
             agreement[group].on_sent(node, target, message)

@@ -10,6 +10,8 @@ from aegis_replication._core.replica.effects import SaveSnapshot
 from aegis_replication._core.replica.events import Received, SnapshotFailed, SnapshotSaved
 from aegis_replication._core.sharding import splits
 from aegis_replication._core.sharding.shard_machine import Release, Split
+from aegis_replication.shard.reports import PrepareSplit
+from aegis_replication.state_machine._divided_rows import LoadedPiece
 from aegis_replication.state_machine.commands import Get, encode_command, encode_query
 from tests.support.sharded_engines import SHARD, ShardedEngines, put_body
 
@@ -70,6 +72,17 @@ def assert_is_split(cluster):
         replicas = [cluster.engines[name].replicas[shard] for name in cluster.holders(shard)]
         assert len({replica.machine.digest() for replica in replicas}) == 1
         assert {(len(replica.state), replica.state.split_off) for replica in replicas} == {(1, None)}
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_followers_divide_their_rows_before_the_split_unless_the_announcement_is_lost(is_lost):
+    cluster = filled(format_highest=6)
+    cluster.drops = lambda source, target, group, message: is_lost and isinstance(message, PrepareSplit)
+
+    order_unsaved(cluster)
+
+    is_divided = [type(state(cluster, name).split_off.pieces[-1]) is LoadedPiece for name in cluster.initial_voters]
+    assert is_divided == [True, not is_lost, not is_lost]
 
 
 # --- requests that cross a split ---

@@ -1,0 +1,82 @@
+"""A memory store whose rows were divided beforehand splits into the same bytes as any other."""
+
+from random import Random
+
+import pytest
+
+from aegis_replication._core.sharding.catalog_machine import shard_machine
+from aegis_replication._core.sharding.shard_machine import Split
+from aegis_replication.state_machine import _divided_rows
+from aegis_replication.state_machine.base import finish
+from aegis_replication.state_machine.commands import Put, Store
+from aegis_replication.state_machine.coordination import Track
+from aegis_replication.state_machine.memory_store import MemoryStore
+
+SPLITS = [Split("range", b"0500"), Split("hash", b"\x80")]
+
+
+def change(random, stores):
+    key, choice = b"%04d" % random.randrange(1000), random.random()
+    item = (bytes(random.choice([0, 50, 50, 5000])), 1, *random.choice([(), (1, 2, 0, 0), (1, 1, 0, 9)]))
+    for store in stores:
+        if choice < 0.8:
+            store.put(key, item)
+        elif choice < 0.99:
+            store.delete(key)
+        else:
+            store.delete_first(key, key[:3] + b"9", 1)
+
+
+@pytest.mark.parametrize("steps", [0, 3, 100])
+@pytest.mark.parametrize("split", SPLITS)
+def test_writes_during_division_change_no_piece_and_no_row(split, steps, monkeypatch):
+    monkeypatch.setattr(_divided_rows, "_STEP_BYTES", 16_384)
+    random, cut = Random(steps), split.cut()
+    stores = divided, plain = MemoryStore(), MemoryStore()
+    for _ in range(1000):
+        change(random, stores)
+    divided.divide(cut)
+    for _ in range(steps):
+        divided.divided.advance()
+        for _ in range(5):
+            change(random, stores)
+    removed, expiring = [], []
+
+    pieces = finish(divided.split_off(cut, 10_000, on_removed=expiring.extend))
+
+    assert pieces == finish(plain.split_off(cut, 10_000, on_removed=removed.extend))
+    assert list(divided.items()) == list(plain.items())
+    assert list(pieces[0].rows[0].items()) == removed
+    assert sorted(expiring) == [(key, item) for key, item in removed if any(item[4:])]
+
+
+def test_division_completes_although_keys_are_appended_faster_than_they_are_read():
+    store = MemoryStore()
+    store.put_all((b"%04d" % number, (bytes(100_000), 1)) for number in range(10))
+    store.divide(SPLITS[0].cut())
+
+    for first in range(10, 110, 10):
+        store.put_all((b"%04d" % number, (bytes(100_000), 1)) for number in range(first, first + 10))
+        store.divided.advance()
+
+    assert store.divided.is_complete
+
+
+@pytest.mark.parametrize("split", SPLITS)
+def test_only_first_machine_takes_over_divided_rows_with_their_expiry(split):
+    parent = shard_machine().inner
+    parent.handlers[Track](Track(1, 100, 10_000))
+    for number in range(490, 520):
+        parent.handlers[Put](Put(b"%04d" % number, b"stays"))
+        parent.handlers[Store](Store(b"%04d+" % number, b"expires", 0, 5))
+    parent.store.divide(split.cut())
+    finish(parent.handlers[Split](split))
+    heir, loaded = shard_machine(), shard_machine()
+
+    heir.restore(parent.split_off.first_snapshot())
+    assert parent.split_off.pieces[-1].rows is None
+    loaded.restore(parent.split_off.first_snapshot())
+
+    assert heir.digest() == loaded.digest()
+    for state in (parent, heir.inner):
+        assert list(state.tracked.due_keys(5)) == [key for key, _ in state.store.items() if key.endswith(b"+")] != []
