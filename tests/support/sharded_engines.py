@@ -11,8 +11,8 @@ from aegis_replication._core.consensus.config import RaftConfig
 from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.admin import encode_admin
-from aegis_replication._core.protocol.management import MoveReplica, SplitShard, encode_management
-from aegis_replication._core.replica.effects import DropSnapshots, ReadChunk, StoreChunk
+from aegis_replication._core.protocol.management import MergeShard, MoveReplica, SplitShard, encode_management
+from aegis_replication._core.replica.effects import DropSnapshots, FreeMemory, ReadChunk, StoreChunk
 from aegis_replication._core.replica.events import (
     PeerConnected,
     PeerDisconnected,
@@ -157,6 +157,12 @@ class ShardedEngines:
         self.until(lambda: not any(each.split or each.parent for each in self.catalog.placements.values()))
         self.pass_time(100)
 
+    def merge(self, donor, receiver):
+        status, detail = self.manage(MergeShard(donor, receiver))
+        assert status == wire.OK, detail
+        self.until(lambda: donor not in self.catalog.placements)
+        self.pass_time(100)
+
     def generation_of(self, key):
         return self.catalog.placements[self.shard_of(key)].shard.generation
 
@@ -232,6 +238,8 @@ class ShardedEngines:
             if isinstance(request, DropSnapshots):
                 disk.snapshots.drop(request.group)
                 self._answer(name, SnapshotsDropped(request.group))
+            elif isinstance(request, FreeMemory):
+                list(request.steps)
             elif self.holds(name, request):
                 self.held.append(request)
             elif isinstance(request, ReadChunk):

@@ -106,4 +106,4 @@ def check_coverage(parts: Iterable[Part]) -> None:
     if not named:
         raise Unavailable("the cluster has no shards yet")
     if differing := named.items() ^ {(shard, own[shard]) for shard, own in generations.items()}:
-        raise Unavailable(f"shard {min(differing)[0]} is splitting")
+        raise Unavailable(f"shard {min(differing)[0]} is splitting or merging")

@@ -25,6 +25,10 @@ class PersistentStore(OrderedStore, Protocol):
     def total_bytes(self) -> int:
         """The size of the rows of this store and its siblings, as pieces count it."""
 
+    @property
+    def has_layers(self) -> bool:
+        """Whether rows of a split are still being copied, for which `extend_range` would wait."""
+
     def checkpoint(self, freeze: Callable[[], Iterator[bytes]], heir: GroupId | None = None) -> Iterator[bytes] | None:
         """Call a machine's `freeze` so that it returns a checkpoint. Returns None if the engine takes no writes now.
 

@@ -13,4 +13,5 @@ class SnapshotFormat(IntEnum):
     INHERITANCE = 4  # as GENERATION, with the entry format and the lift that the new shard inherits
     TRACKED_KEYS = 5  # with a history and leases
     DELIMITED = 6  # as INHERITANCE, but a GENERATION head follows the pieces, whose number isn't given
+    MERGES = 7  # of a shard that has taken part in a merge, with the blocks that it has staged
     INSTANCES = 9  # absent if there are no instances

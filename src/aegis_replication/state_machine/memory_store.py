@@ -130,6 +130,10 @@ class MemoryStore:
         """Raise ProtocolError: this store makes no references."""
         raise ProtocolError("not a key-value snapshot: it is a checkpoint, whose rows are in a disk store")
 
+    def extend_range(self) -> Steps:
+        """Return no steps: this store takes any key."""
+        yield from ()
+
     def count_moving(self, cut: Cut) -> None:
         """Return None: `split_off` has no use for totals."""
 

@@ -375,6 +375,16 @@ class SessionMachine:
             session.results[sequence] = result
             self.result_bytes += session.count_result_bytes(sequence)
 
+    def adopt(self, other: "SessionMachine") -> None:
+        """Add the sessions of a shard that merges into this one, within the limits. Call it last in an entry.
+
+        A session that both have is forgotten, because its sequences would be ambiguous.
+        """
+        shared = self._sessions.keys() & other._sessions.keys()
+        joined = [each for each in chain(self._sessions.items(), other._sessions.items()) if each[0] not in shared]
+        self._replace_sessions(OrderedDict(sorted(joined, key=lambda each: each[1].used)[-self._sessions_max :]))
+        self._evict_until_within_limit()
+
     def _evict_idle(self, stamp: int) -> Steps:
         """Evict the sessions that have been idle for too long at `stamp`."""
         oldest_kept, forgotten = stamp - self._idle_timeout_stamp, 0

@@ -21,6 +21,8 @@ Row: TypeAlias = tuple[bytes, bytes, int] | tuple[bytes, bytes, int, int, int, i
 ROW_OVERHEAD_BYTES: Final = 16
 """The size of a row in a piece, besides its key and value. Replicated state depends on it: never change it."""
 
+_BYTES_PER_KEY: Final = 4096  # copying so many bytes counts as one key of a step
+
 OnRemoved: TypeAlias = Callable[[Iterable[tuple[bytes, Stored]]], None]
 """Receives keys that have left a store, with their items."""
 
@@ -106,7 +108,7 @@ class OrderedStore(Protocol):
     def attach(self, reference: Reference) -> Iterator[None]:
         """Replace all items by those of `reference`, in steps. Raises if the store doesn't have these rows."""
 
-    # --- splits ---
+    # --- splits and merges ---
 
     def count_moving(self, cut: Cut) -> Iterator[RowTotals | None] | None:
         """Count the rows that `cut` moves while writes continue. Returns None if `split_off` has no use for totals.
@@ -121,8 +123,11 @@ class OrderedStore(Protocol):
         """Remove the keys that `cut` moves, and return a list of encoded pieces that `resolve` turns into their rows.
 
         `totals` are the current ones from `count_moving`. A store that doesn't index leases and expiry itself passes
-        the removed items to `on_removed`. No key that `cut` moves may be written to this store afterwards.
+        the removed items to `on_removed`. No key that `cut` moves may be written afterwards, until `extend_range`.
         """
+
+    def extend_range(self) -> Steps:
+        """Prepare the store for keys outside of the range that splits have left it. This changes no item."""
 
     # --- further stores of the same machine ---
 
@@ -139,6 +144,16 @@ class OrderedStore(Protocol):
 
     def free_when_replaced(self) -> Iterator[None] | None:
         """Return steps that free the current contents after `restore` has replaced them; None if none are needed."""
+
+
+def copy_items(source: OrderedStore, target: OrderedStore, on_change: Callable[..., None] | None = None) -> Steps:
+    """Put the items of a merged shard into `target`, in steps. `on_change` receives the fields of each Change."""
+    yield from target.extend_range()
+    for key, item in source.items():
+        before = target.put(key, item)
+        if on_change is not None:
+            on_change(key, before, item)
+        yield 1 + len(item[0]) // _BYTES_PER_KEY
 
 
 def in_pieces(items: Iterable[tuple[bytes, Stored]], piece_bytes: int) -> Iterator[list[Row]]:

@@ -48,6 +48,7 @@ class Ticker:
         self._caller = (_CONNECTION - replica.group, 0)
         self._clock: LeaseClock | None = None
         self._queued: Tick | None = None  # the last Tick, until any own command is answered
+        self.is_stopped = False  # whether the shard is frozen for a merge, so that nothing may expire
         self.pending = 0  # the number of own commands without a reply
         self.due_ms = inf  # when `advance` must be called at the latest
 
@@ -88,7 +89,7 @@ class Ticker:
                 interval_ms=raft.config.heartbeat_interval_ms,
                 stall_ms_max=raft.config.election_timeout_min_ms,
             )
-        is_paused = replica.full or replica.commands.pauses or raft.configuration.needs_lift
+        is_paused = self.is_stopped or replica.full or replica.commands.pauses or raft.configuration.needs_lift
         clock.advance(replica.now_ms, takes_renewals=raft.may_propose and not is_paused)
         return clock
 

@@ -11,12 +11,13 @@ Reading order:
 4. `manager`, `node_reports`, `decisions`, `orders`, `overview`: the decisions of the catalog's leader.
 5. `reconciliation`: a move, as a series of membership changes.
 6. `splits`, `splitter`, `sizing`, `shard_machine`: a split, from the order to the new shard's first snapshot.
-7. `resolver`, `backups`: abandoned transactions, and consistent backups of all shards.
+7. `merges`, `merger`, `merge_machine`: a merge, from the order to the takeover.
+8. `resolver`, `backups`: abandoned transactions, and consistent backups of all shards.
 
 Invariants (docs/internals/why-it-is-safe.md has the arguments):
 
 - A node acts only on a catalog revision that is durable on its own disk, so it never goes back to an older one.
-- A shard's own log, not the catalog, decides its members and its splits.
+- A shard's own log, not the catalog, decides its members, its splits and its merges.
 - A request takes effect only in the shard generation that it names.
 - Keys that were split off stay in the parent's state until they are durable on a majority of the new shard.
 """

@@ -18,7 +18,8 @@ def refusal_reason(command: SessionCommand[Any], shard: Shard, catalog: Catalog)
     session, sequence, _, body = command
     if type(body) in _TWO_PHASE:
         _check_transaction(body, (shard.id, session, sequence))
-        if type(body) is Prepare and (primary := primary_of(body.transaction)) not in catalog.placements:
+        primary = primary_of(body.transaction) if type(body) is Prepare else shard.id
+        if primary not in catalog.placements and not catalog.has_merged(primary):
             return f"shard {primary}, the primary shard of this transaction, isn't known here yet: send again"
     strategy = catalog.sharding.strategy
     for key in (body.key,) if type(body) is Put else () if body is None else keys_of(body):

@@ -9,7 +9,7 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from aegis_replication._core.sharding.shard_machine import ShardState
+from aegis_replication._core.sharding.merge_machine import MergingState
 from aegis_replication.errors import InvalidCommand
 from aegis_replication.log import Entry
 from aegis_replication.shard.catalog import Catalog
@@ -95,7 +95,9 @@ def shard_machine(
 ) -> SessionMachine:
     """Return a new machine for a shard. It caches fewer results than an unsharded one, because a node has many."""
     machine: SessionMachine = SessionMachine(
-        ShardState(limits, lambda session, sequence, vote: machine.close_sequence(session, sequence, vote), store),
+        MergingState(
+            limits, lambda *closed: machine.close_sequence(*closed), store, lambda other: machine.adopt(other)
+        ),
         sessions_max=sessions_max,
         idle_ms=idle_ms,
         result_bytes_max=_SESSION_RESULT_BYTES,

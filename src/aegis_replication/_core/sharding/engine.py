@@ -75,7 +75,7 @@ class ShardedEngine(ReplicationEngine):
         self._empty_spec = replace(
             spec, recovered=RecoveredGroup(HardState(), NOTHING, []), snapshot_pieces=None, snapshot_bytes=0
         )
-        # Shards on the disk that are neither opened nor freed yet, as the catalog isn't known.
+        # Shards on the disk that are neither opened nor freed yet, as the catalog isn't known or their heir lags.
         self._unopened_groups = {group: each for group, each in sorted(groups.items()) if group != CATALOG_GROUP}
         self._saved_catalog = SavedCatalog(self.home, spec.recovered.damaged_snapshot)
         self._period_ms = spec.config.election_timeout_max_ms
@@ -94,7 +94,7 @@ class ShardedEngine(ReplicationEngine):
         self._batching = Batching()
         self._disk_space = DiskSpaceChanged(None)
         self._is_leaving = False
-        self._applied_splits = 0  # in the catalog that was applied last, which may not be saved yet
+        self._applied_splits = 0  # with the merges, in the catalog that was applied last, which may not be saved yet
         self._handlers[SnapshotsDropped] = self._on_snapshots_dropped
         self._after_collect({CATALOG_GROUP: self.home}, self._effects)
         self._hasten_first_elections()
@@ -154,7 +154,8 @@ class ShardedEngine(ReplicationEngine):
                     self._reconcile(replica)
                     is_report_due = is_report_due or replica.raft.is_leader
         if CATALOG_GROUP in collected:
-            if self._applied_splits != (splits := catalog_of(self.home.machine).splits):
+            applied = catalog_of(self.home.machine)
+            if self._applied_splits != (splits := applied.splits + applied.merges):
                 self._applied_splits = splits
                 self._announce_commit(self.home)
             if is_revised := self._saved_catalog.advance(effects):
@@ -192,17 +193,25 @@ class ShardedEngine(ReplicationEngine):
     def _follow_catalog(self, effects: Effects) -> None:
         """Free replicas that have moved away, open those placed on this node, and reconcile those that lead."""
         self.freeing.end_pauses(self.now_ms)
+        for shard in sorted(self.replicas.keys() - {CATALOG_GROUP, *self.catalog.placements}):  # they have merged
+            self.replicas.pop(shard).close(effects)
+            self._dirty.pop(shard, None)
+            self._unopened_groups[shard] = self._empty_spec
         if not self._is_in_catalog():
             return
         held = self.catalog.held_by(self.node)
         for shard in sorted({*self.replicas, *self._unopened_groups} - {CATALOG_GROUP, *held}):
-            self._free(shard, effects)
+            if not self._lacks_takeover(self.catalog.heirs.get(shard), held):
+                self._free(shard, effects)
+        donors = {each.merge.into: shard for shard, each in self.catalog.placements.items() if each.merge}
+        partners = donors | {donor: receiver for receiver, donor in donors.items()}
         for shard in held:
             placement = self.catalog.placements[shard]
             if shard not in self.replicas and shard not in self.freeing.until_ms:
                 self._open(placement, effects)
             if isinstance(replica := self._replica(shard), ShardReplica):
                 replica.raft.on_known_committed(placement.committed)
+                replica.partner = self.replicas.get(partners[shard]) if shard in partners else None
                 if replica.store is not None:
                     replica.store.awaits_splits = lacks_shards(self.catalog)
                 if placement.split is not None:
@@ -214,6 +223,13 @@ class ShardedEngine(ReplicationEngine):
                 is_due = self.now_ms >= self._transfer_retry_ms.get(shard, 0.0)
                 if is_due and reconciliation.transfer_to_preferred_leader(replica.raft, self.catalog):
                     self._transfer_retry_ms[shard] = self.now_ms + _PAUSE_PERIODS * self._period_ms
+
+    def _lacks_takeover(self, heir: GroupId | None, held: list[GroupId]) -> bool:
+        """Return whether this node's replica of `heir` lags, so that an offline recovery might need the donor's."""
+        if heir not in held:
+            return False
+        replica, generation = self.replicas.get(heir), self.catalog.placements[heir].shard.generation
+        return not isinstance(replica, ShardReplica) or replica.state.generation < generation
 
     def _open(self, placement: Placement, effects: Effects) -> None:
         """Open the replica of a shard: the one on the disk, or an empty one."""

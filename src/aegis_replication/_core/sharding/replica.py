@@ -14,12 +14,13 @@ from aegis_replication._core.replica.key_services import KeyServices
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding import admission, reconciliation
 from aegis_replication._core.sharding.load import LoadMeter
+from aegis_replication._core.sharding.merge_machine import merging_state_of
+from aegis_replication._core.sharding.merger import Merger
 from aegis_replication._core.sharding.preparation import SplitPreparation
 from aegis_replication._core.sharding.saved_catalog import SavedCatalog
-from aegis_replication._core.sharding.shard_machine import WAS_SPLIT, Outdated, SplitOff, shard_state_of
+from aegis_replication._core.sharding.shard_machine import WAS_SPLIT, Outdated, SplitOff
 from aegis_replication._core.sharding.specs import first_snapshot
-from aegis_replication._core.sharding.splitter import Splitter
-from aegis_replication._core.transactions.commands import Prepare, Resolution, Vote
+from aegis_replication._core.transactions.commands import Commit, Prepare, Resolution, Vote
 from aegis_replication.log import NOTHING, EntryId
 from aegis_replication.shard.catalog import Placement
 from aegis_replication.shard.reports import ReplicaReport
@@ -27,12 +28,12 @@ from aegis_replication.state_machine._coordination.trimmed import Trimmed
 from aegis_replication.state_machine.base import SessionCommand
 from aegis_replication.state_machine.commands import encode_command
 
-_SPLITTING_MESSAGE: Final = "the shard is splitting: send again"
+_SPLITTING_MESSAGE: Final = "the shard is splitting or merging: send again"
 _UNFLUSHED_BYTES_MAX: Final = 512 * 1024  # before a split
 
 
 class ShardReplica(Replica):
-    """A Replica that holds a range of tokens. It can split, and can start from the keys of another's split."""
+    """A Replica that holds a range of tokens. It can split and merge, and start from the keys of another's split."""
 
     key_services: KeyServices
 
@@ -40,11 +41,13 @@ class ShardReplica(Replica):
         super().__init__(*arguments, **options)
         self._saved = saved
         self.key_services.gates.insert(0, self._refuse_inadmissible)
-        self.state = shard_state_of(self.machine)
+        self.state = merging_state_of(self.machine)
+        self.key_services.ticker.is_stopped = self.state.merges.is_frozen
+        self.partner: Replica | None = None  # this node's replica of the shard that this one is ordered to merge with
         # The generation that all waiting requests name, and what was split off when the state was last looked at.
         self._generation, self._split_off = self.state.generation, self.state.split_off
         self.preparation = SplitPreparation(self, self.state)
-        self._splitter: Splitter | None = None  # while this replica leads
+        self._splitter: Merger | None = None  # while this replica leads
         self._meter = LoadMeter(self.machine, self.now_ms)  # replaced together with the splitter
         # The keys that the host is writing as this shard's first snapshot.
         self._inherited: SplitOff | None = None
@@ -67,6 +70,7 @@ class ShardReplica(Replica):
     def report(self) -> ReplicaReport:
         """Return this replica's report for the catalog's leader."""
         raft, splitter, split_off = self.raft, self._splitter, self.state.split_off
+        merges = self.state.merges
         has_converged = reconciliation.has_converged(raft, self._placement)
         self._meter.end_window(self.now_ms, raft.config.election_timeout_max_ms, self._saved.catalog.sharding)
         return ReplicaReport(
@@ -82,6 +86,8 @@ class ShardReplica(Replica):
             load=self._meter.load if splitter else None,
             data_bytes=splitter.estimate_bytes(self._saved.catalog) if splitter else None,
             busy_token=self._meter.split_token if splitter else None,
+            last_donor=merges.takeovers[-1].donor if merges.takeovers else 0,
+            declined_merge=merges.declined,
         )
 
     # --- requests ---
@@ -99,7 +105,8 @@ class ShardReplica(Replica):
             self.on_request(Requested(event.connection, event.number, event.kind, event.group, body), effects)
             return
         caller = (event.connection, event.number)
-        if not 0 < generation < max(self._generation, shard.generation):  # the state or the catalog may lag
+        is_inherited = not generation and event.kind == wire.COMMAND  # first sent to a shard that has merged since
+        if not (is_inherited or 0 < generation < max(self._generation, shard.generation)):  # either one may lag
             effects.replies.append(reply_with(caller, wire.MOVED, [shard]))
         elif event.kind != wire.COMMAND:
             effects.replies.append(reply_with(caller, *WAS_SPLIT))
@@ -125,8 +132,12 @@ class ShardReplica(Replica):
         if self._split_off is not None:  # the catalog may not know that yet
             shard = msgspec.structs.replace(shard, end=self._split_off.at)
         is_draining = self._splitter is not None and self._splitter.is_draining
-        if why := admission.refusal_reason(command, shard, catalog):
+        if (takeovers := self.state.merges.takeovers) and takeovers[-1].generation > shard.generation:
+            replies.append(reply_with(caller, wire.REFUSED, _SPLITTING_MESSAGE))  # this catalog has the old range
+        elif why := admission.refusal_reason(command, shard, catalog):
             replies.append(reply_with(caller, wire.REFUSED, why))
+        elif is_draining and type(asked) is Commit and self._placement.merge:  # a donor drains its records too
+            replies.append(reply_with(caller, wire.REFUSED, _SPLITTING_MESSAGE))
         elif not is_draining or type(asked) is not Prepare or asked.transaction in self.state.intents.prepared:
             return False
         elif asked.may_wait:
@@ -138,7 +149,7 @@ class ShardReplica(Replica):
     # --- one turn ---
 
     def collect(self, effects: Effects) -> bool:
-        """Do the work of `Replica.collect`, and then the next step of a split."""
+        """Do the work of `Replica.collect`, and then the next step of a split or merge."""
         if self.state.generation != self._generation or self.state.split_off is not self._split_off:
             self._handle_split(effects)
         if self.raft.is_leader or self._splitter is not None:
@@ -156,14 +167,16 @@ class ShardReplica(Replica):
             has_more = self.preparation.advance(self._saved.catalog, effects) or has_more
         if self._splitter is None or commands.applied < commands.held_until or commands.unfinished_entry is not None:
             return has_more
-        return self._splitter.advance(self._saved.catalog) or has_more
+        if self._splitter.advance(catalog := self._saved.catalog):
+            return True
+        return (self.partner is not None and self._splitter.advance_merge(catalog, self.partner)) or has_more
 
     def _note_leadership(self) -> None:
         """Keep a new leader from proposing commands until it has applied its log, which may contain a split."""
         if not self.raft.is_leader:
             self._splitter = None
         elif self._splitter is None or self._splitter.term != self.raft.term:
-            self._splitter = Splitter(self, self.state, self.preparation)
+            self._splitter = Merger(self, self.state, self.preparation)
             self._meter = LoadMeter(self.machine, self.now_ms)
             self.commands.held_until = self.raft.log.last_index
 
@@ -187,10 +200,11 @@ class ShardReplica(Replica):
         self._released_at = 0
 
     def _handle_split(self, effects: Effects) -> None:
-        """After a split, ask all waiting callers to retry. After a release, record its entry."""
+        """After a split, freeze or takeover, ask all waiting callers to retry. After a release, record its entry."""
         state = self.state
         if state.generation != self._generation:
             self._generation, self._splitter, self.has_split = state.generation, None, True
+            self.key_services.ticker.is_stopped = state.merges.is_frozen
             self._refuse_pending_commands(effects)
             self._refuse_pending_reads(effects)
         if state.split_off is None and self._split_off is not None:
@@ -219,7 +233,9 @@ class ShardReplica(Replica):
         """Save the keys that the parent split off as this replica's first snapshot, if it is empty and owns them."""
         split_off, tracked = parent.state.split_off, parent.state.tracked
         is_empty = not self.raft.log.last_index and self.raft.leader is None
-        if is_empty and self._inherited is None and split_off and split_off.at == self._placement.shard.start:
+        shard = self._placement.shard  # after a merge, the parent may split at the same token again
+        is_own = split_off is not None and (split_off.at, split_off.generation) == (shard.start, shard.generation)
+        if is_empty and self._inherited is None and split_off and is_own:
             self._inherited, self._trimmed = split_off, None if tracked is None else tracked.history.split_off
             meta = first_snapshot(self._placement, split_off, parent.raft.log.last_stamp)  # time must not go back
             self.snapshots.save_first(meta, split_off.first_snapshot(), effects)

@@ -102,7 +102,10 @@ class Resolver:
     def _send(self, steps: list[resolution.Step], effects: Effects) -> None:
         """Send steps towards the leaders of their shards."""
         for shard, command in resolution.commands_for(steps):
-            self.on_message(shard, Settle(msgspec.msgpack.encode(command)), effects)
+            if self._saved.catalog.has_merged(shard):  # it froze with no lock and no record, so its answer is known
+                self._send(resolution.steps_after(shard, command, [False] * len(command.items)), effects)
+            else:
+                self.on_message(shard, Settle(msgspec.msgpack.encode(command)), effects)
 
     def _next_hop(self, shard: GroupId, replica: Replica | None) -> NodeId | None:
         """Return a node that leads `shard`, or else one that holds it, a connected one if any is known; or None."""

@@ -9,10 +9,11 @@ from aegis_replication._core.sharding.preparation import SplitPreparation
 from aegis_replication._core.sharding.shard_machine import CountedSplit, Release, ShardState, Split
 from aegis_replication._core.sharding.sizing import Sizing
 from aegis_replication._core.transactions.lock_waits import STUCK_MS
-from aegis_replication.shard.catalog import Catalog, SplitOrder
+from aegis_replication.shard.catalog import Catalog, Placement, SplitOrder
 from aegis_replication.shard.reports import PrepareSplit
 from aegis_replication.state_machine._references import RowTotals
 from aegis_replication.state_machine.commands import NO_SESSION, encode_command
+from aegis_replication.state_machine.message import Message
 
 _REMEASURE_SHARE: Final = 8
 """A shard is measured again only after `split_bytes` divided by this number of bytes have been written."""
@@ -43,7 +44,7 @@ class Splitter:
         self._written_bytes, self._counted = replica.size_bytes, replica.applied
         # The token of the next split, and the running count of the rows that it moves.
         self._count: tuple[bytes, Iterator[RowTotals | None]] | None = None
-        # Whether a split waits for the prepared transactions to end, so that no new one may prepare.
+        # Whether a split or merge waits for the prepared transactions to end, so that no new one may prepare.
         self.is_draining = False
 
     def is_oversized(self, catalog: Catalog) -> bool:
@@ -71,10 +72,8 @@ class Splitter:
         replica, state = self._replica, self._state
         placement = catalog.placements[replica.group]
         self.is_draining = False
-        if placement.shard.generation != state.generation or replica.commands.pauses or not replica.raft.may_propose:
+        if not self._may_change(placement):
             return False
-        if replica.raft.configurations.current.needs_lift:
-            return False  # a new shard would inherit the revision from before the lift
         if state.split_off is not None:
             return are_children_durable(replica, catalog) and self._propose(Release())
         order = placement.split
@@ -107,6 +106,14 @@ class Splitter:
             replica.commands.held_until = replica.raft.log.last_index  # the totals must include all earlier entries
             return False
         return self._propose(split)
+
+    def _may_change(self, placement: Placement) -> bool:
+        """Return whether the catalog knows the shard's range, and this leader may log a change of it."""
+        replica = self._replica
+        if replica.raft.configurations.current.needs_lift:
+            return False  # another shard would inherit the revision from before the lift
+        is_known = placement.shard.generation == self._state.generation
+        return is_known and not replica.commands.pauses and replica.raft.may_propose
 
     def _prepare(self, split: Split) -> Split | None:
         """Return `split`, with the current totals if the group can use them. Return None after a step of counting."""
@@ -145,7 +152,7 @@ class Splitter:
             self._is_stale = False
         return True
 
-    def _propose(self, command: Split | Release) -> bool:
+    def _propose(self, command: Message) -> bool:
         """Append a command, and return True."""
         replica = self._replica
         replica.commands.propose_exclusive(encode_command(NO_SESSION, 0, 0, command), replica.now_ms, replica.wall_ms)

@@ -9,13 +9,14 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from random import Random
-from typing import TypeAlias
+from typing import TypeAlias, cast
 
 import msgspec
 from msgspec.structs import replace
 
 from aegis_replication._base.ids import CATALOG_GROUP, GroupId, NodeId
 from aegis_replication._core.consensus.configuration import Intervention
+from aegis_replication._core.sharding.catalog_machine import CatalogMachine
 from aegis_replication._server.offline.bootstrap import ShardBootstrap, save_snapshot
 from aegis_replication._server.offline.recovering import last_stamp
 from aegis_replication._server.offline.survivors import Directory, GroupSurvival, Survivors, read_directory
@@ -146,6 +147,7 @@ def _rewrite_directories(
         for node in voters:
             _replace_group(storages[node], shard.id, meta, machine.freeze(), new.origin)
     meta, machine = _next_snapshot_meta(survivors, CATALOG_GROUP), survivors.replay(CATALOG_GROUP)
+    cast(CatalogMachine, machine.inner).catalog = survivors.catalog  # with the merges that only shards have logged
     meta, pieces = new.catalog(machine, meta, note, survivors.members.addresses)
     for storage in storages.values():
         _replace_group(storage, CATALOG_GROUP, meta, pieces, new.origin)

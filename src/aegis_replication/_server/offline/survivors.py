@@ -9,6 +9,7 @@ from aegis_replication._base.ids import CATALOG_GROUP, GroupId, LogIndex, NodeId
 from aegis_replication._core.consensus.configuration import Configuration
 from aegis_replication._core.sharding.catalog_machine import catalog_machine, catalog_of, shard_machine
 from aegis_replication._core.sharding.shard_machine import shard_state_of
+from aegis_replication._server.offline.merged_copies import MergedCopies
 from aegis_replication._server.offline.recovering import configuration_of, last_entry
 from aegis_replication._server.offline.shard_states import ShardStates
 from aegis_replication.errors import ChangeRefused, InvalidArgument
@@ -71,12 +72,13 @@ class Survivors:
         _check_same_cluster(directories)
         self.directories = directories
         self.members = self.configuration(CATALOG_GROUP)
-        self.catalog = catalog_of(self.replay(CATALOG_GROUP))
+        copies = MergedCopies(catalog_of(self.replay(CATALOG_GROUP)), self.replay)
+        self.catalog = copies.catalog
         if not self.catalog.revision:
             raise ChangeRefused(
                 "none of these nodes has a record of any shard: give other survivors, or bootstrap a new cluster"
             )
-        self.states = ShardStates(self.catalog, filter(self.holders, self.catalog.placements), self.replay)
+        self.states = ShardStates(self.catalog, filter(self.holders, self.catalog.placements), copies.replay)
 
     def holders(self, group: GroupId) -> list[Directory]:
         """Return the directories that hold something of `group`, the one with the newest log first (§5.4.1)."""

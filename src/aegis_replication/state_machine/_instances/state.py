@@ -163,6 +163,13 @@ class Instances:
         self.replace_tables(self.tables)
         return list(_with_head(moved))
 
+    def absorb(self, donor: "Instances") -> Steps:
+        """Add the instances of a shard that merges into this one, in steps."""
+        for name, source in sorted(donor.tables.items()):
+            if name not in self.tables:
+                self.tables[name] = self._new_table(source.cls)
+            yield from self.tables[name].absorb(source)
+
 
 def explain_missing(node: str, name: str) -> str:
     """Return the message that `node` was started without the class `name`."""

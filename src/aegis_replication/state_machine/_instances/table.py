@@ -12,9 +12,9 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from aegis_replication.state_machine._instances.classes import Instance, InstanceClass
 from aegis_replication.state_machine._instances.messages import CallInstance, InstanceCommand, ListInstances
-from aegis_replication.state_machine.base import Failure
+from aegis_replication.state_machine.base import Failure, Steps
 from aegis_replication.state_machine.commands import REPLY_BYTES_MAX, KeyValue, Page
-from aegis_replication.state_machine.store import OrderedStore
+from aegis_replication.state_machine.store import OrderedStore, copy_items
 
 _DECODE_CACHE_ROWS_MAX: Final = 8
 _BYTES_PER_KEY: Final = 64
@@ -122,6 +122,18 @@ class InstanceTable:
         else:
             self.rows.put(key, (cls.encode_row(instance), item[1]))
         self.work += size // _BYTES_PER_KEY
+
+    def absorb(self, source: "InstanceTable") -> Steps:
+        """Add the instances of a table with other keys, in steps."""
+        yield from copy_items(source.rows, self.rows)
+        self.attribute_names = tuple(dict.fromkeys(self.attribute_names + source.attribute_names))
+        self.active |= source.active
+        self.oversized |= source.oversized
+        self.deferred_commands += source.deferred_commands
+        while self.cls is not None and len(self.active) > self.residency.active_max:
+            self._evict(self.cls, next(iter(self.active)))
+            work, self.work = self.work, 0
+            yield work
 
     # --- queries ---
 

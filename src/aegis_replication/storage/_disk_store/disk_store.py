@@ -450,6 +450,13 @@ class DiskStore(PersistentStore):
             self._replace_contents(0, layers, self._keys, self.size_bytes)
         return True
 
+    def extend_range(self) -> Steps:
+        """Finish copying from the layers, whose range would hide the new keys after the next split."""
+        while self._layers.tables:
+            self._is_waiting_for_engine = not self.absorb_layers() or self._table_space.is_refusing_writes
+            yield STEP_KEYS
+        self._layers, self._is_waiting_for_engine = Layers(), False
+
     @property
     def has_layers(self) -> bool:
         """Whether `absorb_layers` has yet to finish."""

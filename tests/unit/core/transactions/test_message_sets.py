@@ -10,6 +10,7 @@ from aegis_replication._core.auth.rights import Rights
 from aegis_replication._core.auth.rules import Role
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.sharding.catalog_machine import shard_machine
+from aegis_replication._core.sharding.merge_machine import Decline, Freeze, Stage, TakeOver
 from aegis_replication._core.sharding.shard_machine import CountedSplit, Outdated, Release, Split
 from aegis_replication._core.transactions.commands import IGNORING_LOCKS, Defer, Prepare, transaction_id
 from aegis_replication._core.transactions.intents import Intent, Intents
@@ -32,6 +33,10 @@ LEADER_ONLY = [
     CountedSplit("range", b"m", RowTotals(0, 0)),
     Release(),
     Outdated(),
+    Freeze(),
+    Decline(1, ""),
+    Stage(0, b""),
+    TakeOver(3, 3, b"m", is_left=False),
 ]
 COMMANDS = {*KeyValueMachine().handlers, *shard_machine().inner.handlers}
 QUERIES = {Get, *shard_machine().inner._queries}  # Get is answered without the table

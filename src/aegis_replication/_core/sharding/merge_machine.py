@@ -1,0 +1,237 @@
+"""The leader-only commands that merge two shards, and the state that they change.
+
+The donor's Freeze begins a generation that no map names, so every request to it is outdated from then on. The
+receiver's log carries the donor's snapshot in Stage commands, and TakeOver is the commit point.
+"""
+
+from collections.abc import Callable, Iterable, Iterator
+from io import BytesIO
+from itertools import chain, islice
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from aegis_replication._base.ids import GroupId, SessionId
+from aegis_replication._core.sharding.shard_machine import ShardState, Split, shard_state_of
+from aegis_replication._core.transactions.commands import Vote
+from aegis_replication.errors import InvalidCommand
+from aegis_replication.log import FORMAT_SHARDING
+from aegis_replication.state_machine._coordination.state import TrackedState
+from aegis_replication.state_machine._snapshot_formats import SnapshotFormat
+from aegis_replication.state_machine.base import STEP_KEYS, Machine, Steps
+from aegis_replication.state_machine.coordination import Track
+from aegis_replication.state_machine.key_value import make_history_id
+from aegis_replication.state_machine.limits import KeyValueLimits
+from aegis_replication.state_machine.message import NO_KEYS, Footprint, Message
+from aegis_replication.state_machine.sessions import SessionMachine
+from aegis_replication.state_machine.store import OrderedStore, copy_items
+
+_HISTORY_BYTES_MAX: Final = 4 * 1024 * 1024
+_TAKEOVERS_KEPT: Final = 16
+"""How much history a donor keeps, and how many takeovers a receiver remembers. Replicated state depends on both."""
+
+_BLOCK_BYTES: Final = 256 * 1024
+_LENGTH_BYTES: Final = 4
+
+
+class _MergeCommand(Message, frozen=True):
+    """A step of a merge. Result: None."""
+
+    result = None
+    format_lowest = FORMAT_SHARDING
+
+    def footprint(self) -> Footprint:
+        """Return no keys: the handlers check for locks themselves."""
+        return NO_KEYS
+
+    def validate(self, limits: KeyValueLimits) -> None:
+        """Refuse the command from any client."""
+        raise InvalidCommand(f"only a shard's leader makes a {type(self).__name__}: use `aegis shard merge`")
+
+
+class Freeze(_MergeCommand, frozen=True, tag=65):
+    """Stop serving for good, unless a transaction is prepared or on record."""
+
+
+class Decline(_MergeCommand, frozen=True, tag=66):
+    """Record that the shard will never freeze for the merge orders up to `order`."""
+
+    order: int
+    why: str
+
+    result, footprint, validate = None, _MergeCommand.footprint, _MergeCommand.validate
+
+
+class Stage(_MergeCommand, frozen=True, tag=67):
+    """Keep block `number` of the donor's snapshot, and drop any later ones. Each leader begins with block 0."""
+
+    number: int
+    block: bytes
+
+    result, footprint, validate = None, _MergeCommand.footprint, _MergeCommand.validate
+
+
+class TakeOver(_MergeCommand, frozen=True, tag=68):
+    """Join the staged state to this one and begin `generation`, unless a transaction is prepared."""
+
+    donor: GroupId
+    generation: int
+    boundary: bytes  # the token at which the two ranges meet
+    is_left: bool  # whether the donor has the tokens below it
+    lease_clock_ms: int = 0  # the leader's reading, which the replicated clock may lag
+
+    result, footprint, validate = None, _MergeCommand.footprint, _MergeCommand.validate
+
+
+class MergeProgress(msgspec.Struct, frozen=True, array_like=True):
+    """What a shard's log has decided about merges."""
+
+    is_frozen: bool = False
+    declined: tuple[int, str] = (0, "")  # the fields of the last Decline
+    takeovers: tuple[TakeOver, ...] = ()  # the oldest first
+
+
+_HEAD_DECODER: Final = msgspec.msgpack.Decoder(tuple[str, int, int, int])  # kind, format, staged blocks, 0
+
+
+class MergingState(ShardState):
+    """A ShardState that can merge. `adopt_sessions` is `SessionMachine.adopt` of the sessions around it."""
+
+    def __init__(
+        self,
+        limits: KeyValueLimits | None,
+        close: Callable[[SessionId, int, Vote], None],
+        store: OrderedStore | None,
+        adopt_sessions: Callable[[SessionMachine], None],
+    ) -> None:
+        super().__init__(limits, close, store)
+        self._adopt_sessions = adopt_sessions
+        self.merges = MergeProgress()
+        self.staged: list[bytes] = []
+        self._handlers |= {Freeze: self._stop, Decline: self._decline, Stage: self._stage, TakeOver: self._take_over}
+
+    # --- the donor ---
+
+    def _stop(self, command: Freeze) -> Steps:
+        """Begin the last generation, and drop the history that is too old to be copied."""
+        if self.intents.prepared or self.intents.records:
+            return
+        self.generation += 1
+        self.merges = replace(self.merges, is_frozen=True)
+        if self.tracked is not None:
+            history = self.tracked.history
+            limit, history.bytes_max = history.bytes_max, min(history.bytes_max, _HISTORY_BYTES_MAX)
+            yield from history.trim()
+            history.bytes_max = limit  # a receiver without a history inherits it
+
+    def _decline(self, command: Decline) -> None:
+        """Record a declined order."""
+        self.merges = replace(self.merges, declined=(command.order, command.why))
+
+    # --- the receiver ---
+
+    def _stage(self, command: Stage) -> None:
+        """Keep a block."""
+        self.staged[command.number :] = [command.block]
+
+    def _split(self, command: Split) -> Steps:
+        """Split, and drop the staged blocks: the donor may now adjoin the new shard."""
+        self.staged = []
+        return super()._split(command)
+
+    def _take_over(self, command: TakeOver) -> Steps:
+        """Load the staged snapshot into a machine in memory, and absorb that."""
+        if self.intents.prepared:  # a locked range would come to include the donor's keys
+            return
+        state = MergingState(None, self._close, None, self._adopt_sessions)
+        state.instances.classes = self.instances.classes
+        donor = SessionMachine(state)
+        for _ in donor.restore_in_steps(_from_blocks(self.staged)):
+            yield STEP_KEYS
+        yield from self.absorb(donor, command)
+
+    def absorb(self, machine: SessionMachine, command: TakeOver) -> Steps:
+        """Add the keys, leases, history, instances and sessions of a donor's machine, which is unusable afterwards."""
+        donor = shard_state_of(machine)
+        if donor.tracked is not None:
+            history = donor.tracked.history
+            self._enable_tracking(Track(make_history_id(history.id, 0), history.rows_max, history.bytes_max))
+        yield from copy_items(donor.store, self.store, None if self.tracked is None else self.tracked.reindex)
+        if self.tracked is not None:
+            yield from self._join_leases(self.tracked, donor.tracked, command.lease_clock_ms)
+            yield from self._join_history(self.tracked, donor, command)
+        self._revision = max(self._revision, donor.revision)
+        yield from self.instances.absorb(donor.instances)
+        self._adopt_sessions(machine)
+        self.generation, self.staged, self.split_off = command.generation, [], None  # a recovery ignores releases
+        self.merges = replace(self.merges, takeovers=(*self.merges.takeovers, command)[-_TAKEOVERS_KEPT:])
+
+    def _join_leases(self, own: TrackedState, donor: TrackedState | None, clock_ms: int) -> Steps:
+        """Add the donor's leases with the time that they have left. One that both shards have keeps the longer time."""
+        leases = own.leases
+        leases.clock_ms = max(leases.clock_ms, clock_ms)
+        if donor is not None:
+            for lease in donor.leases.snapshot():
+                deadline_ms = leases.clock_ms + lease.deadline_ms - donor.leases.clock_ms
+                known = leases.get(lease.id) or lease
+                if known is lease or known.deadline_ms < deadline_ms:
+                    leases.put(replace(known, deadline_ms=deadline_ms))
+                yield 1
+
+    def _join_history(self, own: TrackedState, donor: ShardState, command: TakeOver) -> Steps:
+        """Append the donor's newest changes to the history, which gets an id that no other merge yields."""
+        id, theirs = make_history_id(own.history.id, command.donor), donor.tracked and donor.tracked.history
+        self._revision = yield from own.history.take_over(
+            id, self._revision, theirs, donor.revision, command.boundary, is_left=command.is_left
+        )
+
+    # --- snapshots ---
+
+    def freeze(self) -> Iterator[bytes]:
+        """Return a consistent copy of the state. If the shard has taken part in a merge, that progress comes first."""
+        if self.merges == MergeProgress() and not self.staged:
+            return super().freeze()
+        head = (self.kind, SnapshotFormat.MERGES, len(self.staged), 0)
+        return chain(map(msgspec.msgpack.encode, (head, self.merges, *self.staged)), super().freeze())
+
+    def restore_in_steps(self, pieces: Iterable[bytes]) -> Iterator[None]:
+        """Replace the state with the one that `freeze` wrote, in bounded steps (`base.restore_in_steps`)."""
+        stream = iter(pieces)
+        first = next(stream, b"")
+        kind, format_version, count, _ = _HEAD_DECODER.decode(first)
+        merges, staged = MergeProgress(), []
+        if (kind, format_version) == (self.kind, SnapshotFormat.MERGES):
+            merges = msgspec.msgpack.decode(next(stream, b""), type=MergeProgress)
+            for piece in islice(stream, count):
+                staged.append(msgspec.msgpack.decode(piece, type=bytes))
+                yield
+        else:
+            stream = chain([first], stream)
+        yield from super().restore_in_steps(stream)
+        self.merges, self.staged = merges, staged
+
+
+def merging_state_of(machine: Machine) -> MergingState:
+    """Return the state in a shard's machine, however it is wrapped."""
+    state = shard_state_of(machine)
+    assert isinstance(state, MergingState), f"{type(state).__name__} can't merge"
+    return state
+
+
+def to_blocks(pieces: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield the pieces of a snapshot, each after its length, in blocks that fit into an entry."""
+    pending = bytearray()
+    for piece in pieces:
+        pending += len(piece).to_bytes(_LENGTH_BYTES, "little") + piece
+        while len(pending) > _BLOCK_BYTES:
+            yield bytes(pending[:_BLOCK_BYTES])
+            del pending[:_BLOCK_BYTES]
+    yield bytes(pending)
+
+
+def _from_blocks(blocks: list[bytes]) -> Iterator[bytes]:
+    """Yield the pieces that `to_blocks` was given."""
+    stream = BytesIO(b"".join(blocks))
+    while length := stream.read(_LENGTH_BYTES):
+        yield stream.read(int.from_bytes(length, "little"))

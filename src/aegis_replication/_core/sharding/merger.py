@@ -1,0 +1,108 @@
+"""A shard leader's steps in a merge: freeze or decline as the donor, or copy and take over as the receiver."""
+
+from collections.abc import Iterator
+from itertools import islice
+
+from aegis_replication._core.replica.replica import Replica
+from aegis_replication._core.sharding import reconciliation
+from aegis_replication._core.sharding.merge_machine import Decline, Freeze, Stage, TakeOver, merging_state_of, to_blocks
+from aegis_replication._core.sharding.sizing import Sizing
+from aegis_replication._core.sharding.splitter import Splitter
+from aegis_replication._core.transactions.lock_waits import STUCK_MS
+from aegis_replication.errors import CorruptRecord
+from aegis_replication.log import FORMAT_SHARDING
+from aegis_replication.shard.catalog import MERGE_BYTES_MAX, Catalog
+from aegis_replication.shard.map import Shard
+from aegis_replication.state_machine.commands import NO_SESSION, encode_command
+
+
+class Merger(Splitter):
+    """The split and merge work of one term and generation. A successor copies the donor again from the start."""
+
+    _donor_size: Sizing | None = None
+    # This node's replica of the donor, and the blocks of its snapshot that are still to be logged.
+    _copy: tuple[Replica, Iterator[tuple[int, bytes]]] | None = None
+    _staged_at = 0  # the entry of the last block
+
+    def advance_merge(self, catalog: Catalog, partner: Replica) -> bool:
+        """Take the next step after `advance` has taken none, and return whether one was taken.
+
+        `partner` is this node's replica of the other shard.
+        """
+        replica, state = self._replica, self._state
+        own, other = catalog.placements[replica.group], catalog.placements.get(partner.group)
+        if other is None or not self._may_change(own) or state.split_off or replica.full:
+            return False
+        if not (_is_ready(replica) and _is_ready(partner)):
+            return False
+        if other.merge and other.merge.into == replica.group:
+            is_frozen = merging_state_of(partner.machine).merges.is_frozen and not partner.commands.unfinished_entry
+            return is_frozen and self._receive(own.shard, other.shard, partner)
+        if own.merge is None or own.merge.number <= merging_state_of(replica.machine).merges.declined[0]:
+            return False
+        # Calls wait from the freeze on, so the receiver must be able to take over at once.
+        is_aligned = own.is_settled and other.is_settled and own.settled_voters == other.settled_voters
+        is_receiver_free = partner.raft.leader and not (partner.store is not None and partner.store.has_layers)
+        if not (is_aligned and is_receiver_free and reconciliation.has_converged(replica.raft, own)):
+            return False
+        if self._donor_size is None or self._donor_size.order != own.merge.number:
+            self._donor_size = Sizing(state, catalog.sharding.strategy, own.merge.number)
+        if not self._donor_size.is_done:
+            self._donor_size.advance()
+            return True
+        if why := self._reason_to_decline(self._donor_size.size_bytes, partner):
+            return self._propose(Decline(own.merge.number, why))
+        self.is_draining = True
+        return not (state.intents.prepared or state.intents.records) and self._propose(Freeze())
+
+    def _reason_to_decline(self, size_bytes: int, receiver: Replica) -> str:
+        """Return why this shard must not freeze; "" if it may."""
+        raft = self._replica.raft
+        if size_bytes > MERGE_BYTES_MAX:
+            return f"it holds more than {MERGE_BYTES_MAX // 2**20} MiB"
+        if _is_stuck(self._replica, with_records=True) or _is_stuck(receiver):
+            return "a transaction is unsettled (aegis tx list)"
+        programs = {info.commands for node, info in raft.peer_infos.items() if node in raft.configuration.voters}
+        if self._state.instances.tables and len(programs - {b""}) > 1:
+            return "its nodes run different versions of a class"  # an older one might not read the copy
+        return ""
+
+    def _receive(self, own: Shard, other: Shard, donor: Replica) -> bool:
+        """Log the next block of the frozen donor, or take over. Clients' commands are logged between the blocks."""
+        replica = self._replica
+        if replica.applied < self._staged_at:
+            return False
+        try:
+            if self._copy is None or self._copy[0] is not donor:
+                self._copy = donor, enumerate(to_blocks(donor.machine.freeze()))
+            block = next(self._copy[1], None)
+        except CorruptRecord:  # the replica repairs its state
+            self._copy = None
+            return False
+        if block is not None:
+            command = encode_command(NO_SESSION, 0, 0, Stage(*block))
+            self._staged_at = replica.commands.propose_own(command, replica.now_ms, replica.wall_ms)
+            return True
+        self.is_draining = not _is_stuck(replica)
+        if self._state.intents.prepared:
+            return False
+        clock = replica.key_services and replica.key_services.ticker.read_clock()
+        generation, is_left = max(own.generation, other.generation) + 1, other.start < own.start
+        takeover = TakeOver(other.id, generation, max(own.start, other.start), is_left, int(clock.ms) if clock else 0)
+        wall_ms = max(replica.wall_ms, donor.raft.log.last_stamp >> 16)  # time must not go back for the donor's keys
+        replica.commands.propose_exclusive(encode_command(NO_SESSION, 0, 0, takeover), replica.now_ms, wall_ms)
+        return True
+
+
+def _is_ready(replica: Replica) -> bool:
+    """Return whether a replica has a whole state, in a group that can log the commands of a merge."""
+    flow = replica.snapshot_flow
+    is_whole = flow.restoring is None and not flow.is_state_lost
+    return is_whole and replica.raft.configuration.format >= FORMAT_SHARDING
+
+
+def _is_stuck(replica: Replica, *, with_records: bool = False) -> bool:
+    """Return whether a shard's oldest lock, or commit record, is so old that draining might not end."""
+    waits, intents = replica.commands.waits, merging_state_of(replica.machine).intents
+    oldest = [*islice(intents.prepared, 1), *islice(intents.records, with_records)]
+    return waits is not None and any(waits.age_ms(transaction) >= STUCK_MS for transaction in oldest)
