@@ -131,14 +131,15 @@ class DistributedTransaction:
         raise InvalidArgument(f"{operation!r} is not an operation: give a Read, Write, Delete or CompareAndSwap")
 
     async def _require_shard(self, shard: int, key: bytes | str) -> None:
-        """Raise InvalidArgument unless `key` belongs to `shard`, or may have belonged to it before a split."""
+        """Raise InvalidArgument unless `key` belongs to `shard`, or may have belonged to it before a split or merge."""
         owner = await self._db.shard_of(key)
         if shard == owner and not isinstance(shard, bool):
             return
         if owner == DATA_GROUP:
             raise InvalidArgument(f"shard {shard!r} doesn't exist: this cluster keeps all keys in shard {DATA_GROUP}")
         shards = await self._db.shard_map()
-        if shards is None or not shards.may_descend_from(owner, shard):
+        heir = self._db._routes.heir(shard) or shard
+        if shards is None or not (heir == owner or shards.may_descend_from(owner, heir)):
             raise InvalidArgument(f"key {key[:60]!r} is in shard {owner}, not {shard!r}: call db.shard_of(key)")
 
     async def commit(self) -> None:

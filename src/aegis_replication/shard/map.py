@@ -110,13 +110,14 @@ class ShardMap:
         return self.shards[bisect_right(self._start_tokens, earlier.start) - 1 : after]
 
     def may_descend_from(self, shard: GroupId, ancestor: GroupId) -> bool:
-        """Return whether `shard` can result from one or more splits of `ancestor`, or from enabling shards."""
+        """Return whether `shard` can have keys that were split off from `ancestor`, or from enabling shards."""
         new = self[shard]
         if ancestor == DATA_GROUP and not isinstance(ancestor, bool):
             return all(each.generation > 1 for each in self)
-        return new.generation > 1 and any(
-            old.id == ancestor and old.generation > 1 and old.id < new.id and old.start < new.start for old in self
-        )
+        old = self.get(ancestor)
+        if old is None or min(old.generation, new.generation) == 1 or old.start >= new.start:
+            return False
+        return old.id < new.id or new.generation > 2  # what was split off may have merged into an older shard
 
     def shards_for_range(self, start: str | bytes = b"", end: str | bytes | None = None) -> tuple[Shard, ...]:
         """Return the shards that may hold keys from `start` (inclusive) to `end` (exclusive), in token order.

@@ -8,7 +8,7 @@ from typing import Any, Final, Self
 
 from aegis_replication._base import clock
 from aegis_replication._client.coordination.lease_requests import grant, new_lease_id, renew, revoke
-from aegis_replication._client.coordination.renewal import Kept, Renewals
+from aegis_replication._client.coordination.renewal import ENDED, Kept, Renewals
 from aegis_replication._client.rpc.calls import ShardSplit
 from aegis_replication._client.rpc.interruptions import InterruptedWrites, LeaseLostDuringWrite
 from aegis_replication._client.rpc.links import ignore_error
@@ -129,10 +129,13 @@ class Lease:
         """Grant the lease in `shard`, and start renewing it. A slow grant is renewed before it is trusted."""
         validity, deadline_ms = self._validity, clock.now_ms() + topology.seconds * 1000
         self._asked[shard] = None
-        exists = False
+        exists = is_inherited = validity.overlaps(shard)
         while (sent_ms := clock.now_ms()) < deadline_ms:
             if exists:
                 exists = is_fresh = all(await renew(topology, shard, self.id))
+                if is_inherited and not exists:  # a new grant would hide the loss
+                    self._lose(ENDED)
+                    return
             else:
                 exists, is_fresh = True, await grant(topology, shard, self.id, validity.ttl_ms)
             if is_fresh and clock.now_ms() < sent_ms + validity.ttl_ms / 2:

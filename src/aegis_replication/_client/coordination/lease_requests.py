@@ -44,10 +44,14 @@ async def renew(topology: Topology, shard: Shard, *ids: int) -> list[int]:
 
 async def revoke(topology: Topology, id: int, shards: Iterable[Shard] | None = None) -> bool:
     """End a lease in `shards`, by default in all, and return whether any of them had it."""
-    results = await topology.each(
-        lambda shard: topology.as_owner(lambda owner: topology.write(shard, Revoke(id, owner))), shards=shards
-    )
-    return any(results.values())
+    results = []  # also of the shards that merge meanwhile
+
+    async def send(shard: Shard) -> None:
+        """End the lease in one shard."""
+        results.append(await topology.as_owner(lambda owner: topology.write(shard, Revoke(id, owner))))
+
+    await topology.each(send, shards=shards)
+    return any(results)
 
 
 async def lease_page(topology: Topology, shard: Shard, first: int, limit: int = 1_000) -> LeasePage:

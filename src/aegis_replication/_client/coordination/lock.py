@@ -158,7 +158,8 @@ class Lock:
     async def _attempt(self, lease: Lease, deadline: float | None, entry: Entry) -> Acquired | None:
         """Acquire the lock with `lease`. Return None if another lease must be tried."""
         try:
-            acquired = await self._run_recipe(lease, deadline, entry)
+            if acquired := await self._run_recipe(lease, deadline, entry):
+                await lease._grant_for_key(acquired.fence.key)  # after a merge, a handoff may come from other tokens
         except LeaseLost:
             return None
         except (Retryable, DeadlineExceeded, OutcomeUnknown) as error:

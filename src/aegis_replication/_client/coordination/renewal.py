@@ -18,6 +18,7 @@ from aegis_replication.shard.map import Shard
 from aegis_replication.state_machine.coordination import LEASES_PER_RENEWAL_MAX
 
 CHECK_SECONDS: Final = 0.1  # well below the renewal interval of the shortest lease
+ENDED: Final = "it has expired or was revoked"
 
 
 class Kept(NamedTuple):
@@ -32,21 +33,22 @@ class Renewals:
     """The leases that one client keeps alive."""
 
     def __init__(self) -> None:
-        self._kept: dict[Shard, list[Kept]] = {}
+        self._kept: dict[Shard, dict[Kept, None]] = {}  # after a merge, a lease may be added twice
 
     def add(self, topology: Topology, shard: Shard, lease: Kept) -> None:
         """Start renewing `lease` in `shard`."""
         if shard not in self._kept:
-            leases = self._kept[shard] = []
+            leases = self._kept[shard] = {}
             task = topology.exchange.spawn(self._run(topology, shard, leases))
             task.add_done_callback(partial(self._on_ended, shard, leases))
-        self._kept[shard].append(lease)
+        self._kept[shard][lease] = None
 
-    async def _run(self, topology: Topology, shard: Shard, leases: list[Kept]) -> None:
-        """Renew the leases of `shard` until none is left, or the shard splits."""
+    async def _run(self, topology: Topology, shard: Shard, leases: dict[Kept, None]) -> None:
+        """Renew the leases of `shard` until none is left, or the shard splits or merges."""
         while leases:
             await asyncio.sleep(CHECK_SECONDS)
-            leases[:] = [each for each in leases if not each.validity.is_ended]
+            for ended in [each for each in leases if each.validity.is_ended]:
+                del leases[ended]
             with suppress(Retryable, OutcomeUnknown):
                 try:
                     await _renew_due(topology, shard, leases)
@@ -59,7 +61,7 @@ class Renewals:
                     leases.clear()
         del self._kept[shard]
 
-    def _on_ended(self, shard: Shard, leases: list[Kept], task: "asyncio.Task[None]") -> None:
+    def _on_ended(self, shard: Shard, leases: dict[Kept, None], task: "asyncio.Task[None]") -> None:
         """If renewal has failed permanently, report the leases as lost."""
         if task.cancelled() or task.exception():
             del self._kept[shard]
@@ -67,7 +69,7 @@ class Renewals:
                 lease.lose("its client was closed" if task.cancelled() else str(task.exception()))
 
 
-async def _renew_due(topology: Topology, shard: Shard, leases: list[Kept]) -> None:
+async def _renew_due(topology: Topology, shard: Shard, leases: dict[Kept, None]) -> None:
     """If a lease is due, renew it together with those that are nearly due, and check the keys of their locks."""
     now_ms = clock.now_ms()
     if all(each.validity.due_ms(shard) > now_ms + CHECK_SECONDS * 1000 for each in leases):
@@ -79,7 +81,7 @@ async def _renew_due(topology: Topology, shard: Shard, leases: list[Kept]) -> No
             if ttl_ms:
                 lease.validity.on_acknowledged(shard, sent_ms, clock.now_ms())
             else:
-                lease.lose("it has expired or was revoked")
+                lease.lose(ENDED)
     topology.exchange.spawn(_check_fences(topology, shard, due)).add_done_callback(ignore_error)
 
 

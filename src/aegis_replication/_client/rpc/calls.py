@@ -173,10 +173,10 @@ class ForeignSession(PermissionDenied):
 
 
 class ShardSplit(Unavailable):
-    """The call `what` was made for an earlier generation of `shard`. None of its attempts has had an effect."""
+    """The call `what` was made for `shard` before a split or merge. None of its attempts has had an effect."""
 
     def __init__(self, what: str, shard: GroupId, deadline: float = 0.0) -> None:
-        super().__init__(f"{what}: shard {shard} has split")
+        super().__init__(f"{what}: shard {shard} has split or merged")
         self.what, self.shard = what, shard
         self.deadline = deadline  # of the call, if it was sent
 

@@ -9,6 +9,7 @@ import os
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from typing import Any, Final, TypeVar, cast
+from weakref import WeakKeyDictionary
 
 from aegis_replication._base.forks import call_after_fork, used_after_fork_error
 from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP, GroupId
@@ -65,7 +66,8 @@ class Exchange:
     def __init__(self, connector: Connector, addresses: AddressBook) -> None:
         self.addresses = addresses
         self.endpoints = addresses.endpoints
-        self.senders: list[Sender] = []  # notified when a connection is lost
+        # Notified when a connection is lost. That of an outdated shard is freed after its last call.
+        self.senders = WeakKeyDictionary[Sender, None]()
         self.calls: dict[int, Call] = {}  # pending calls by request number, oldest first
         self.links = Links(connector, self.calls, self._on_replies, self._on_lost)
         self.consistency_level = ""  # the cluster's default level; "" until a node reports it
@@ -206,7 +208,7 @@ class Exchange:
         """Call `function` once, after the next calls have completed and freed capacity."""
         self._after_ended[function] = None
 
-    def _on_calls_ended(self) -> None:
+    def on_calls_ended(self) -> None:
         """Call the functions of `call_after_ended`."""
         functions, self._after_ended = self._after_ended, {}
         for function in functions:
@@ -271,7 +273,7 @@ class Exchange:
                 call.future = self.loop.create_future()
             call.future.set_result(body)
         if self._after_ended:
-            self._on_calls_ended()
+            self.on_calls_ended()
 
     def _on_refusal(self, call: Call, link: Link, status: int, body: bytes) -> None:
         """Fail a call if its refusal is final; otherwise pass it to its sender for a retry."""
@@ -294,7 +296,7 @@ class Exchange:
         for call in [*self.calls.values()]:
             if call.link is link and call.sender is None:
                 self.fail(call, Unavailable(reason))
-        for sender in self.senders:
+        for sender in [*self.senders]:
             sender.on_lost(link, reason)
 
     def _on_sharded(self) -> None:
@@ -415,7 +417,7 @@ class Exchange:
         for call in due:
             self.fail(call, self._timeout_error(call))
         if due:
-            self._on_calls_ended()
+            self.on_calls_ended()
         for link in dict.fromkeys(call.link for call in self.calls.values() if call.sender is not None):
             if link is not None:
                 self._check_alive(link, now)

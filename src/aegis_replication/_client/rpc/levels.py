@@ -92,6 +92,8 @@ class Voters:
         """
         try:
             voters = await self._voters(seconds_until(deadline))
+        except ShardSplit:
+            raise
         except AegisError as error:
             raise NotEverywhere(what, (), str(error), is_read=is_read) from None
         reads = {

@@ -44,6 +44,9 @@ class Locator(Protocol):
     def group(self) -> GroupId:
         """The id of the group."""
 
+    def heir(self) -> GroupId | None:
+        """Return the group that has this one's sessions, as `RouteTable.heir` does. The other methods find that one."""
+
     def candidates(self, failures: int) -> list[str]:
         """Return the addresses at which to look for the group after `failures` failed searches."""
 
@@ -69,6 +72,10 @@ class HomeLocator:
     def group(self) -> GroupId:
         """The id of the group, according to the handshakes so far."""
         return CATALOG_GROUP if self._exchange.links.is_sharded else DATA_GROUP
+
+    def heir(self) -> GroupId | None:
+        """Return the group itself, which never merges."""
+        return self.group
 
     def candidates(self, failures: int) -> list[str]:
         """Return the addresses of all known nodes."""
@@ -100,17 +107,22 @@ class ShardLocator:
         self.generation = wire.GENERATION.pack(shard.generation)
         self.label = f"shard {shard.id}: "
 
+    def heir(self) -> GroupId | None:
+        """Return the shard that has this one's sessions."""
+        return self._routes.heir(self.group)
+
     def candidates(self, failures: int) -> list[str]:
         """Return the addresses of the shard's assigned voters, and periodically after failures those of all nodes."""
-        voters = self._routes.voter_addresses(self.group)
+        voters = self._routes.voter_addresses(self.heir() or self.group)
         if voters and failures % WIDE_SEARCH_EVERY != 1:
             return voters
         return [*dict.fromkeys([*voters, *self._exchange.endpoints])]
 
     async def ask(self, address: str) -> tuple[Link, LeaderClaim]:
         """Return the link to `address` and that node's leader claim. Only a leader returns the members."""
+        group = self.heir() or self.group
         try:
-            link, body = await self._exchange.ask_node(address, wire.ADMIN, self.group, _MEMBERS, "members")
+            link, body = await self._exchange.ask_node(address, wire.ADMIN, group, _MEMBERS, "members")
         except Declined as declined:
             if declined.status == wire.MOVED:
                 self.on_not_found()
@@ -144,5 +156,5 @@ class UnshardedLocator:
     def _act_as(self, other: Locator) -> None:
         """Take the attributes and methods of `other`."""
         self.group, self.generation, self.label = other.group, other.generation, other.label
-        self.candidates, self.ask = other.candidates, other.ask
+        self.heir, self.candidates, self.ask = other.heir, other.candidates, other.ask
         self.on_not_found, self.refresh_addresses = other.on_not_found, other.refresh_addresses

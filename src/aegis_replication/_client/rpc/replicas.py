@@ -11,6 +11,7 @@ from aegis_replication._client.rpc.locators import Locator
 from aegis_replication._client.rpc.timeouts import failover_seconds
 from aegis_replication._core.protocol import wire
 from aegis_replication.errors import DeadlineExceeded, ProtocolError, Refused, Unavailable
+from aegis_replication.shard.catalog import SHARDS_MAX
 
 CONNECT_SECONDS: Final = 1.0
 ANSWER_SECONDS: Final = 0.5  # timeout of one replica, before the read fails over
@@ -51,6 +52,8 @@ class Replicas:
         refusing: set[str] = set()  # the addresses that have rejected this client's handshake
         while (left := deadline - now()) > 0:
             exchange.check_usable()
+            if failures and locator.heir() != locator.group:
+                raise ShardSplit(what, locator.group, deadline)
             address = once_at or (self._choose(locator) if at is None else links.addresses().get(*at))
             link = None
             try:
@@ -86,6 +89,8 @@ class Replicas:
     def _choose(self, locator: Locator) -> str:
         """Return the address of the group's current replica, chosen at random on the first read."""
         if locator.group not in self._chosen:
+            if len(self._chosen) > 2 * SHARDS_MAX:  # most of them have merged
+                self._chosen.clear()
             self._chosen[locator.group] = self._random.choice(locator.candidates(0))
         return self._chosen[locator.group]
 

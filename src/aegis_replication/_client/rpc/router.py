@@ -5,6 +5,7 @@ from collections.abc import Callable
 from random import Random
 from typing import Any, Final
 
+from aegis_replication._base.ids import GroupId
 from aegis_replication._client.rpc.calls import Call, ShardSplit, backpressure_error, refusal_error, reply_text
 from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.rpc.leadership import Leadership
@@ -12,7 +13,7 @@ from aegis_replication._client.rpc.links import Link
 from aegis_replication._client.rpc.locators import Locator
 from aegis_replication._client.rpc.timeouts import backoff_seconds
 from aegis_replication._core.protocol import wire
-from aegis_replication.errors import ProtocolError, Refused
+from aegis_replication.errors import OutcomeUnknown, ProtocolError, Refused
 
 BACKPRESSURE_SECONDS: Final = 1.0  # for this long after backpressure, a reply doesn't reset the backoff
 
@@ -21,6 +22,8 @@ BACKPRESSURE_SECONDS: Final = 1.0  # for this long after backpressure, a reply d
 PROBE_BYTES: Final = 64 * 1024
 PROBE_BYTES_PER_SECOND: Final = 1024 * 1024
 PAUSE_LARGE_MAX_SECONDS: Final = 2.0
+
+_OF_MERGED_SHARD: Final = wire.GENERATION.pack(0)  # the heir returns a write's earlier result, or else OUTDATED
 
 
 class Router:
@@ -49,7 +52,7 @@ class Router:
         self._failures = 0  # backoffs since the last reply, or since backpressure began
         self._backpressure_until = 0.0
         self._is_probing = False  # backpressure rejected calls, and none has been accepted since
-        exchange.senders.append(self)
+        exchange.senders[self] = None
 
     @property
     def last_error(self) -> str:
@@ -160,6 +163,8 @@ class Router:
         """Send all queued calls to the leader; under backpressure, only the first PROBE_BYTES."""
         leader = self._leadership.leader
         assert leader is not None, f"{len(self._waiting)} calls are to be sent, and nobody leads"
+        group = self._follow_merge()
+        generation = self._locator.generation if group == self._locator.group else _OF_MERGED_SHARD
         waiting, self._waiting = self._waiting, []
         sent_bytes = 0
         for position, call in enumerate(waiting):
@@ -169,10 +174,27 @@ class Router:
                 return
             if call.number in self._exchange.calls:
                 sent_bytes += len(call.body)
-                self._exchange.send(call, leader, self._locator.group, self._locator.generation)
+                self._exchange.send(call, leader, group, generation)
+
+    def _follow_merge(self) -> GroupId:
+        """Return the group for the queued calls. After a merge, keep only the writes whose outcome the heir knows."""
+        shard, heir = self._locator.group, self._locator.heir()
+        if heir != shard:
+            waiting, self._waiting = self._waiting, []
+            for call in waiting:
+                if call.session is None or not (call.may_have_applied or call.link):
+                    self._exchange.fail(call, ShardSplit(call.what, shard, call.deadline))
+                elif heir is None:
+                    call.on_unknown = None
+                    self._exchange.fail(call, OutcomeUnknown(call.what, f"shard {shard} was merged too long ago"))
+                else:
+                    self._waiting.append(call)
+            self._exchange.loop.call_soon(self._exchange.on_calls_ended)
+        return heir or shard
 
     async def _find_leader(self) -> None:
         """Search for the leader while calls are queued, then send them."""
+        self._follow_merge()
         while self._waiting:
             try:
                 is_found = await self._leadership.find(self._failures)
@@ -189,6 +211,7 @@ class Router:
                 self._failures += 1  # this backoff grows at half the rate, because an election or a split ends soon
                 await asyncio.sleep(backoff_seconds(self._failures // 2, self._random))
             self._waiting = [call for call in self._waiting if call.number in self._exchange.calls]
+            self._follow_merge()
 
     # --- backoff ---
 

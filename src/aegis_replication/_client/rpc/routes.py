@@ -31,6 +31,7 @@ class RouteTable:
         self._exchange, self._random = exchange, random
         self.map: ShardMap | None = None  # None: not fetched yet, or the cluster has no shards
         self._revision = 0
+        self._heirs: dict[GroupId, GroupId] = {}
         self._addresses: dict[NodeId, str] = {}
         self._waiting: list[Call] = []
         self._fetching: asyncio.Task[None] | None = None
@@ -38,7 +39,7 @@ class RouteTable:
         self._is_status_due = True  # a node's status has the cluster's default level, which a restart may change
         self.last_error = "no node has answered yet"
         self.leader_timeout = LeaderTimeout()
-        exchange.senders.append(self)
+        exchange.senders[self] = None
 
     async def fetch(self, request: Any, timeout: float) -> float:
         """Fetch the shard map, and return the seconds that remain of `timeout`.
@@ -58,10 +59,19 @@ class RouteTable:
         if is_idle and loop.time() >= self._fetched_at + age_seconds and not self._exchange.is_closed:
             self._fetching = self._exchange.spawn(self._fetch_for_all())
 
+    def heir(self, shard: GroupId) -> GroupId | None:
+        """Return the shard that has the sessions of `shard`: itself unless it has merged; None if that is forgotten."""
+        for _ in range(len(self._heirs) + 1):
+            if self.map is None or self.map.get(shard):
+                return shard
+            shard = self._heirs.get(shard, shard)
+        return None
+
     def voter_addresses(self, shard: GroupId) -> list[str]:
         """Return the known addresses of the shard's voters, preferring connected ones to advertised ones."""
         addresses = self._addresses | self._exchange.links.addresses()
-        return [addresses[node] for node in self.map[shard].voters if node in addresses] if self.map else []
+        found = self.map.get(shard) if self.map else None
+        return [addresses[node] for node in found.voters if node in addresses] if found else []
 
     def all_addresses(self) -> list[str]:
         """Return all known node addresses, including those beyond the limit of endpoints."""
@@ -122,14 +132,15 @@ class RouteTable:
     def _adopt(self, routes: Routes, address: str) -> None:
         """Record the addresses in `routes`, and adopt their shard map unless a newer one is known."""
         found = ShardMap(routes.strategy, routes.shards)
-        if self.map is not None and not _are_versions_of_one_map(found, self.map):
+        is_newer, is_older = self.map is None or _follows(found, self.map), _follows(self.map or found, found)
+        if not (is_newer or is_older):
             why = (
                 f"{address} has different shards than the cluster had at this client's first call: create a new client"
             )
             self._exchange.refuse(partial(Refused, why))
             return
-        if (len(found), routes.revision) >= (len(self.map or ()), self._revision):
-            self.map, self._revision = found, routes.revision
+        if is_newer and (not is_older or routes.revision >= self._revision):
+            self.map, self._revision, self._heirs = found, routes.revision, routes.heirs
         reachable = {node: each for node, each in routes.addresses.items() if not is_unreachable(each)}
         self._addresses |= reachable
         self._exchange.addresses.add(reachable)
@@ -157,12 +168,10 @@ class RouteTable:
         """Do nothing: this sender has no timers."""
 
 
-def _are_versions_of_one_map(one: ShardMap, other: ShardMap) -> bool:
-    """Whether one map can have resulted from the other by moves and splits."""
-    earlier, later = sorted((one, other), key=len)
-    return one.strategy == other.strategy and all(
-        (new := later.get(old.id)) is not None
-        and new.start == old.start
-        and (new.generation == old.generation if new.end == old.end else new.generation > old.generation)
+def _follows(later: ShardMap, earlier: ShardMap) -> bool:
+    """Whether `later` can result from `earlier`: each split or merge raises the generation of all its tokens."""
+    return later.strategy == earlier.strategy and all(
+        new.generation > old.generation or (new.id, new.tokens, new.generation) == (old.id, old.tokens, old.generation)
         for old in earlier
+        for new in later.shards_within(old)
     )

@@ -10,7 +10,7 @@ from typing import Any, Self
 import msgspec
 
 from aegis_replication._base.ids import SessionId
-from aegis_replication._client.rpc.calls import OPEN_SESSION, Call, ForeignSession
+from aegis_replication._client.rpc.calls import OPEN_SESSION, Call, ForeignSession, ShardSplit
 from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.rpc.interruptions import WHY, known_outcome
 from aegis_replication._client.rpc.locators import Locator
@@ -130,14 +130,14 @@ class Writer:
         try:
             session.open(msgspec.msgpack.decode(future.result(), type=int))
             self._session = session
-        except (Unavailable, OutcomeUnknown):
-            pass  # it timed out or its answer was lost: writes that still wait try again, under another name
         except ForeignSession as error:
             self._exchange.session_prefix = error.prefix
         except Exception as error:
-            queue, self._queue = self._queue, deque()
-            for call in queue:
-                self._exchange.fail(call, error)
+            # If it timed out or its answer was lost, the writes that still wait try again, under another name.
+            if isinstance(error, ShardSplit) or not isinstance(error, Unavailable | OutcomeUnknown):
+                queue, self._queue = self._queue, deque()
+                for call in queue:
+                    self._exchange.fail(call, error)
         self._send_queued()
 
     def _on_session_expired(self, call: Call) -> None:

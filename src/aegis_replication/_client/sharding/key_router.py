@@ -1,4 +1,4 @@
-"""The loops that follow splits."""
+"""The loops that follow splits and merges."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Protocol
@@ -22,7 +22,7 @@ class KeyRouter(Protocol):
         """The newest known layout."""
 
     async def after_split(self, shard: Shard, name: str, deadline: float) -> Layout:
-        """Return a layout in which `shard` has split. Raises Unavailable at `deadline`."""
+        """Return a layout in which `shard` has split or merged. Raises Unavailable at `deadline`."""
 
 
 async def retry_on_split(

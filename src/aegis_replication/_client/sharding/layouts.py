@@ -1,4 +1,4 @@
-"""Immutable snapshots of a client's shard map, and their refresh after a split."""
+"""Immutable snapshots of a client's shard map, and their refresh after a split or merge."""
 
 import asyncio
 from collections import defaultdict
@@ -82,7 +82,7 @@ class Layout:
     def ids_of_batch_item(self, piece: Condition | Operation) -> list[GroupId]:
         """Return the shards that a condition or operation of a batch accesses. Raises InvalidCommand."""
         if isinstance(piece, Guard) and piece.shard:  # without a shard, a guard is routed by its keys
-            return [self._id_of_guard(piece)]
+            return self._ids_of_guard(piece)
         if not isinstance(piece, _BATCH_ITEMS):
             raise InvalidCommand(
                 f"batch: {piece!r:.80} is not a condition or an operation: give a command such as Put or Delete"
@@ -97,15 +97,17 @@ class Layout:
             )
         return shards
 
-    def _id_of_guard(self, guard: Guard) -> GroupId:
-        """Return the shard that `guard` names. Raises Conflict if keys of its range may have left that shard."""
-        if (shard := self.map.get(guard.shard)) is None:
+    def _ids_of_guard(self, guard: Guard) -> list[GroupId]:
+        """Return the shard that `guard` names, if any. Raises Conflict if that shard has other keys now."""
+        shard = self.map.get(guard.shard)
+        if isinstance(guard, Priority):
+            return [shard.id] if shard else []
+        if shard is None and all(each.generation <= guard.generation for each in self.map):
             raise InvalidCommand(f"batch: there is no shard {guard.shard}: use db.transaction() to read ranges")
-        if not isinstance(guard, Priority) and guard.generation != shard.generation:
-            raise Conflict(
-                guard.start, f"shard {shard.id} has split since the keys from {guard.start[:60]!r} were read"
-            )
-        return shard.id
+        if shard is None or guard.generation != shard.generation:
+            why = f"shard {guard.shard} has split or merged since the keys from {guard.start[:60]!r} were read"
+            raise Conflict(guard.start, why)
+        return [shard.id]
 
     def divide(self, footprint: Footprint) -> dict[GroupId, Footprint]:
         """Return the part of `footprint` in each shard that it touches."""
@@ -171,16 +173,18 @@ class Layouts:
                 if known is None or known.generation != shard.generation:
                     group = self.groups[shard.id] = self._make_group(shard)
                     group.wait_applied_after_split = partial(self._wait_applied_after_split, shard)
+            for merged in [each for each in self.groups if not shards.get(each)]:
+                del self.groups[merged]
             layout = self._layout = Layout(shards, dict(self.groups))
         return layout
 
     async def after_split(self, shard: Shard, name: str, deadline: float) -> Layout:
-        """Return a layout in which `shard` has split. Raises Unavailable, naming the call `name`, at `deadline`."""
+        """Return a layout in which `shard` has split or merged. Raises Unavailable, naming `name`, at `deadline`."""
         pause = 0.0
         while (layout := self.newest()).has(shard):
             if seconds_until(deadline) <= max(pause, _PAUSE_SECONDS):
                 raise Unavailable(
-                    f"{name}: timed out; shard {shard.id} has split, and the catalog hasn't recorded the split yet"
+                    f"{name}: timed out; shard {shard.id} has split or merged, and the catalog hasn't recorded that yet"
                 )
             await asyncio.sleep(pause)
             await self._routes.fetch(name, seconds_until(deadline))
@@ -188,7 +192,7 @@ class Layouts:
         return layout
 
     async def _wait_applied_after_split(self, shard: Shard, name: str, deadline: float) -> None:
-        """Do what `Group.wait_applied` does in each of the shards into which `shard` has split."""
+        """Do what `Group.wait_applied` does in each of the shards that have taken the place of `shard`."""
         try:
             layout = await self.after_split(shard, name, deadline)
         except AegisError as error:

@@ -5,6 +5,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext
 from functools import partial
+from itertools import groupby
 from typing import Any, Final, TypeAlias
 
 from msgspec.structs import replace
@@ -19,6 +20,7 @@ from aegis_replication._client.rpc.routes import RouteTable
 from aegis_replication._client.rpc.timeouts import PAUSE_MAX_SECONDS
 from aegis_replication._client.sharding.key_router import retry_on_split
 from aegis_replication._client.sharding.layouts import Layout, Layouts, gather_by_shard
+from aegis_replication._client.sharding.merging import Merge
 from aegis_replication._client.transactions.commits import Commits, KeyReserved
 from aegis_replication._client.transactions.tickets import Ticket
 from aegis_replication._client.transactions.transaction import COMMIT
@@ -33,6 +35,7 @@ from aegis_replication.state_machine.commands import (
     Batch,
     BatchResult,
     Count,
+    Delete,
     DeleteRange,
     Get,
     GetMany,
@@ -42,12 +45,13 @@ from aegis_replication.state_machine.commands import (
     Page,
     Range,
 )
-from aegis_replication.state_machine.message import Message
+from aegis_replication.state_machine.message import Message, contains, intersection
 
 KeyQuery: TypeAlias = Get | QueryInstance | Range | Count
 """The queries that can be routed, and whose replies from several shards can be merged."""
 
 _ALL_TOKENS: Final = Shard(0)
+_DELETES_PER_BATCH: Final = 250
 
 
 class ShardedRouter:
@@ -63,7 +67,7 @@ class ShardedRouter:
         return self._layouts.newest()
 
     async def after_split(self, shard: Shard, name: str, deadline: float) -> Layout:
-        """Return a layout in which `shard` has split. Raises Unavailable at `deadline`."""
+        """Return a layout in which `shard` has split or merged. Raises Unavailable at `deadline`."""
         return await self._layouts.after_split(shard, name, deadline)
 
     # --- reads ---
@@ -137,9 +141,15 @@ class ShardedRouter:
     async def _delete_range(
         self, command: DeleteRange, within: Shard, consistency: str | None, layout: Layout, seconds: float
     ) -> int:
-        """Delete a range in the shards that lie `within` a token range, and return the number of deleted keys."""
+        """Delete a range in the shards that hold the tokens `within`, and return the number of deleted keys."""
+        holders = layout.map.shards_within(within)
+        held = intersection((holders[0].start, holders[-1].end), layout.tokens_of((command.start, command.end)))
+        if held and (own := intersection(held, within.tokens)) != held:  # after a merge, the others' part may be done
+            if own is None or layout.map.strategy == "hash":
+                return await self._delete_listed(command, within, consistency, layout, deadline_in(seconds))
+            command = DeleteRange(*own, command.limit)
         wanted, deadline = set(layout.ids_of_range(command.start, command.end)), deadline_in(seconds)
-        shards = [shard.id for shard in layout.map.shards_within(within) if shard.id in wanted]
+        shards = [shard.id for shard in holders if shard.id in wanted]
         if command.limit <= 0 or len(shards) == 1:
             return await self._delete(layout, dict.fromkeys(shards, command), consistency, deadline)
         # Callers take 0 for "the range is empty", so look again if somebody else has removed all the keys found.
@@ -148,16 +158,24 @@ class ShardedRouter:
                 return removed
         return 0
 
-    async def _delete_in_shard(
-        self, layout: Layout, shard: GroupId, command: DeleteRange, consistency: str | None, deadline: float
+    async def _delete_listed(
+        self, command: DeleteRange, within: Shard, consistency: str | None, layout: Layout, deadline: float
     ) -> int:
-        """Delete a range in one shard, or in its parts after a split, and return the number of deleted keys."""
+        """Delete one by one the keys of a range that have the tokens `within`, and return their number."""
+        merge = layout.merge([shard.id for shard in layout.map.shards_within(within)], command.start, command.end)
+        keys, removed = list[bytes](), 0
+        while not merge.is_done and not 0 < command.limit <= len(keys):
+            found = await _next_keys(layout, merge, KEYS_PER_REPLY_MAX, deadline)
+            keys += [key for key in found if contains(within.tokens, layout.map.token(key))]
+        deletes = [*map(Delete, keys[: command.limit or None])]
         try:
-            return int(await layout.groups[shard].write(command, consistency, seconds_until(deadline)))
-        except ShardSplit as split:
-            await self.after_split(layout.map[shard], split.what, deadline)
-        again = partial(self._delete_range, command, layout.map[shard], consistency)
-        return await retry_on_split(self, again, seconds_until(deadline))
+            with unknown_if_interrupted("delete range"):
+                for first in range(0, len(deletes), _DELETES_PER_BATCH):
+                    batch = Batch(tuple(deletes[first : first + _DELETES_PER_BATCH]))
+                    removed += sum(map(bool, (await self.write(batch, consistency, seconds_until(deadline))).results))
+        except AegisError as error:
+            raise OutcomeUnknown("delete range", f"at least {removed:,} keys were removed: {error}") from error
+        return removed
 
     async def _delete(
         self, layout: Layout, parts: Mapping[GroupId, DeleteRange], consistency: str | None, deadline: float
@@ -166,18 +184,34 @@ class ShardedRouter:
 
         If some shards fail and others may have removed keys, it raises OutcomeUnknown: other errors mean "no effect".
         """
-        errors = list[AegisError]()
+        errors, outdated = list[AegisError](), set[GroupId]()
 
         async def delete(shard: GroupId) -> int:
-            """Return how many keys one shard has removed, or note its error."""
+            """Return how many keys one shard has removed, or note why it has failed."""
             try:
-                return await self._delete_in_shard(layout, shard, parts[shard], consistency, deadline)
+                return int(await layout.groups[shard].write(parts[shard], consistency, seconds_until(deadline)))
+            except ShardSplit:
+                outdated.add(shard)
+            except AegisError as error:
+                errors.append(error)
+            return 0
+
+        async def delete_again(run: list[Shard]) -> int:
+            """Return how many keys were removed in the place of adjacent outdated shards, or note the error."""
+            command = replace(parts[run[0].id], limit=sum(parts[shard.id].limit for shard in run))
+            again = partial(self._delete_range, command, Shard(0, run[0].start, run[-1].end), consistency)
+            try:
+                await self.after_split(run[0], "delete range", deadline)
+                return await retry_on_split(self, again, seconds_until(deadline))
             except AegisError as error:
                 errors.append(error)
                 return 0
 
         with unknown_if_interrupted("delete range") if len(parts) > 1 else nullcontext():
             removed = sum((await gather_by_shard({shard: delete(shard) for shard in parts})).values())
+            if outdated:
+                runs = [[*run] for is_due, run in groupby(layout.map, lambda each: each.id in outdated) if is_due]
+                removed += sum((await gather_by_shard({run[0].id: delete_again(run) for run in runs})).values())
         if not errors:
             return removed
         failed = [error for error in errors if not isinstance(error, NotEverywhere)]
@@ -207,7 +241,7 @@ class ShardedRouter:
                 raise Unavailable(next(iter(found.silent_shards.values())))
             return None
         shards = found.transactions[0].shards
-        if unknown := {primary_of(transaction), *shards} - self._layouts.groups.keys():
+        if unknown := {each for each in (primary_of(transaction), *shards) if self._routes.heir(each) is None}:
             raise Unavailable(f"resolve transaction: shard {min(unknown)} is new, and isn't known yet: try again")
         return await self._commits.resolver.resolve(transaction, shards, deadline)
 
@@ -264,13 +298,17 @@ async def _divide_limit(
     """Return the commands by which `shards` together remove the first `command.limit` keys of the range."""
     merge, counts, last = layout.merge(shards, command.start, command.end), Counter[GroupId](), b""
     while not merge.is_done and (left := command.limit - counts.total()):
-        ranges = merge.requests(min(left, KEYS_PER_REPLY_MAX))
-        queries = {shard: Keys(each.start, each.end, each.limit) for shard, each in ranges.items()}
-        found = await layout.read_each(queries, READ_OPTIONS[QUORUM], deadline, "delete range")
-        pages = {
-            shard: Page(tuple(KeyValue(key, b"", 0) for key in page.keys), page.cursor) for shard, page in found.items()
-        }
-        for item in merge.add(pages)[:left]:
-            last = item.key
+        for last in (await _next_keys(layout, merge, left, deadline))[:left]:
             counts[layout.id_of(last)] += 1
     return {shard: DeleteRange(command.start, last + b"\0", count) for shard, count in counts.items()}
+
+
+async def _next_keys(layout: Layout, merge: Merge, wanted: int, deadline: float) -> list[bytes]:
+    """Return about `wanted` further keys of `merge`, in their order."""
+    ranges = merge.requests(min(wanted, KEYS_PER_REPLY_MAX))
+    queries = {shard: Keys(each.start, each.end, each.limit) for shard, each in ranges.items()}
+    found = await layout.read_each(queries, READ_OPTIONS[QUORUM], deadline, "delete range")
+    pages = {
+        shard: Page(tuple(KeyValue(key, b"", 0) for key in page.keys), page.cursor) for shard, page in found.items()
+    }
+    return [item.key for item in merge.add(pages)]

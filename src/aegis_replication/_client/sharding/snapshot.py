@@ -4,6 +4,8 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import pairwise
+from operator import itemgetter
 from types import TracebackType
 from typing import Any, Final, Self, TypeAlias
 
@@ -18,17 +20,28 @@ from aegis_replication._client.sharding.layouts import Layout
 from aegis_replication._client.sharding.shards import read_keys
 from aegis_replication._client.spans import at_most, range_query, scan_pages, scan_query
 from aegis_replication._client.transactions.transaction import Found
+from aegis_replication._core.coordination.client.cursors import Position, translated
 from aegis_replication.errors import Compacted, Conflict, DeadlineExceeded, InvalidArgument, OutcomeUnknown
-from aegis_replication.shard.map import Shard
-from aegis_replication.state_machine.commands import Batch, KeyValue, MarkRevision, Page, Range, text_key
-from aegis_replication.state_machine.coordination import AsOf
+from aegis_replication.shard.map import Shard, ShardMap
+from aegis_replication.state_machine.commands import (
+    KEYS_PER_REPLY_MAX,
+    Batch,
+    GetMany,
+    KeyValue,
+    MarkRevision,
+    Page,
+    Range,
+    Summary,
+    text_key,
+)
+from aegis_replication.state_machine.coordination import AsOf, Select
 from aegis_replication.state_machine.message import Span, contains, intersection
 
 _OPEN: Final = "snapshot"
 _READ: Final = "a read of the snapshot"
 
-_Marks: TypeAlias = dict[Shard, tuple[int, int]]
-"""The history id and the revision of each shard."""
+_Marks: TypeAlias = dict[Shard, Position]
+"""The position after the snapshot in each shard."""
 
 
 class Snapshot:
@@ -42,7 +55,7 @@ class Snapshot:
     InvalidArgument, and omitted bounds default to those of that range.
     """
 
-    __slots__ = ("_deadline", "_marks", "_on_layout", "_parts", "_span", "_timeout", "_write")
+    __slots__ = ("_deadline", "_marks", "_on_layout", "_parts", "_pasts", "_span", "_timeout", "_write")
 
     def __init__(
         self,
@@ -58,6 +71,7 @@ class Snapshot:
         self._parts = parts or [span]  # the ranges that are going to be read
         self._deadline = deadline  # if set, all reads share it
         self._marks: _Marks = {}  # empty outside the block
+        self._pasts: dict[Layout, Layout] = {}  # the last layout that was read, as of the marks
 
     async def get(self, key: Text) -> KeyValue | None:
         """Return the value of `key` with its version, or None if the key was absent."""
@@ -112,14 +126,14 @@ class Snapshot:
             raise InvalidArgument("this snapshot is already open: call db.snapshot() for another one")
         deadline = deadline_in(self._timeout)
         while not self._marks:
-            with suppress(Conflict):  # a shard has split, and the client has learned the new layout
+            with suppress(Conflict):  # a shard has split or merged, and the client has learned the new layout
                 self._marks = await self._on_layout(self._mark, seconds_until(deadline), _OPEN)
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        self._marks = {}
+        self._marks, self._pasts = {}, {}
 
     async def _mark(self, layout: Layout, seconds: float) -> _Marks:
         """Read the revisions of all shards concerned in one transaction, which locks the range until it commits."""
@@ -129,7 +143,8 @@ class Snapshot:
             done = await self._write(batch, QUORUM, seconds, name=_OPEN)
         except OutcomeUnknown as error:  # the batch writes nothing
             raise DeadlineExceeded(f"{_OPEN}: {error.why}") from None
-        return {shard: mark for (shard, _), mark in zip(parts, done.results, strict=True)}
+        marks = zip(parts, done.results, strict=True)
+        return {shard: Position(*shard.tokens, id, revision + 1) for (shard, _), (id, revision) in marks}
 
     def _range(self, prefix: Text | None, start: Text | None, end: Text | None) -> Span:
         """Return the range that the arguments of a read name."""
@@ -158,8 +173,17 @@ class Snapshot:
         if not (marks := self._marks):
             raise InvalidArgument("this snapshot is not open: read it inside its `with` block")
         seconds = self._timeout if self._deadline is None else seconds_until(self._deadline)
+
+        async def attempt(layout: Layout, left: float) -> Result:
+            """Read on the past of `layout`."""
+            deadline = deadline_in(left)
+            if (past := self._pasts.get(layout)) is None:
+                past = await _past(layout, marks, self._span, deadline)
+                self._pasts = {layout: past} if marks is self._marks else {}
+            return await read(past, seconds_until(deadline))
+
         try:
-            return await self._on_layout(lambda layout, left: read(_past(layout, marks), left), seconds, _READ)
+            return await self._on_layout(attempt, seconds, _READ)
         except Compacted as error:
             error.args = ("the snapshot is older than the change history: take a new one, or keep a longer history",)
             raise
@@ -175,8 +199,8 @@ class _PastReply(msgspec.Struct, array_like=True):
 class _PastGroup(Group):
     """A group that answers queries as of one revision. It supports only `read`, `send_query` and `get_many`."""
 
-    def __init__(self, group: Group, history_id: int, revision: int) -> None:
-        self._group, self._as_of = group, partial(AsOf, history_id, revision)
+    def __init__(self, group: Group, after: Position) -> None:
+        self._group, self._as_of = group, partial(AsOf, after.history_id, after.revision - 1)
 
     async def read(
         self, query: Any, options: ReadOptions | None, seconds: float, name: str = "", *, is_raw: bool = False
@@ -191,10 +215,41 @@ class _PastGroup(Group):
         return asyncio.ensure_future(self.read(query, READ_OPTIONS[QUORUM], seconds, name, is_raw=True))
 
 
-def _past(layout: Layout, marks: _Marks) -> Layout:
-    """Return `layout` as of `marks`. A shard that was split off since has inherited the history of its keys."""
-    parts = {part.id: mark for shard, mark in marks.items() for part in layout.map.shards_within(shard)}
-    return Layout(layout.map, {shard: _PastGroup(layout.groups[shard], *mark) for shard, mark in parts.items()})
+class _PastPart(_PastGroup):
+    """A _PastGroup for the tokens of `after`, in a merged shard whose other keys are read at another revision."""
+
+    def __init__(self, group: Group, after: Position, shards: ShardMap) -> None:
+        super().__init__(group, after)
+        self._tokens, self._shards = (after.start, after.end), shards
+
+    async def read(
+        self, query: Any, options: ReadOptions | None, seconds: float, name: str = "", *, is_raw: bool = False
+    ) -> Any:
+        """Return the result that `query` had at the revision, without the keys of other tokens."""
+        if isinstance(query, GetMany):
+            return await super().read(query, options, seconds, name, is_raw=is_raw)
+        asked = query if isinstance(query, Range) else Range(query.start, query.end, KEYS_PER_REPLY_MAX)
+        if self._shards.strategy == "range":
+            asked = type(asked)(*intersection((asked.start, asked.end), self._tokens) or (b"", b""), asked.limit)
+        page = await super().read(asked, options, seconds, name)
+        items = tuple(item for item in page.items if contains(self._tokens, self._shards.token(item.key)))
+        result = Page(items, page.cursor) if isinstance(query, Range) else Summary(len(items), 0, page.cursor)
+        return msgspec.msgpack.encode(result) if is_raw else result
+
+
+async def _past(layout: Layout, marks: _Marks, span: Span, deadline: float) -> Layout:
+    """Return `layout` as of `marks`, for the keys of `span`. Each part of a merged shard appears as a shard."""
+    groups = [(mark.start, _PastGroup(layout.groups[old.id], mark)) for old, mark in marks.items() if layout.has(old)]
+    new = {shard.id for old in marks if not layout.has(old) for shard in layout.map.shards_within(old)}
+    queries = dict.fromkeys(new.intersection(layout.ids_of_range(*span)), Select(b"", b"", limit=0))
+    for shard, found in (await layout.read_each(queries, READ_OPTIONS[QUORUM], deadline, _READ)).items():
+        group, tokens = layout.groups[shard], layout.map[shard].tokens
+        parts = translated(marks.values(), intersection(tokens, layout.tokens_of(span)) or tokens, found)
+        groups += [(at.start, _PastPart(group, at, layout.map) if parts[1:] else _PastGroup(group, at)) for at in parts]
+    groups.sort(key=itemgetter(0))
+    bounds = pairwise([b"", *[start for start, _ in groups[1:]], None])  # nothing reads the gaps between the marks
+    shards = ShardMap(layout.map.strategy, [Shard(id, start or b"", end) for id, (start, end) in enumerate(bounds)])
+    return Layout(shards, dict(enumerate(group for _, group in groups)))
 
 
 def _outside(what: str) -> InvalidArgument:

@@ -51,7 +51,7 @@ class Topology:
         return layout.groups[shard.id]
 
     async def parts(self, shard: Shard, span: Span = ALL_KEYS) -> list[Shard]:
-        """Return the shards into which `shard` has split, if they may hold keys of `span`."""
+        """Return the shards that have taken the place of `shard`, if they may hold keys of `span`."""
         layout = await self._router.after_split(shard, self.name, deadline_in(self._timeout()))
         wanted = set(layout.ids_of_range(*span))
         return [part for part in layout.map.shards_within(shard) if part.id in wanted]
@@ -59,24 +59,32 @@ class Topology:
     async def each(
         self, work: Callable[[Shard], Awaitable[Result]], span: Span = ALL_KEYS, shards: Iterable[Shard] | None = None
     ) -> dict[Shard, Result]:
-        """Run `work` concurrently for `shards`, by default those of `span`. After a split, run it for the parts."""
+        """Run `work` concurrently for `shards`, by default those of `span`, and return the results by shard.
 
-        async def run(shard: Shard) -> dict[Shard, Result]:
-            """Return the result for one shard, or for each of its parts."""
-            try:
-                return {shard: await work(shard)}
-            except ShardSplit:
-                return await self.each(work, span, await self.parts(shard, span))
-
-        chosen = self.shards(span) if shards is None else [*shards]
-        if len(chosen) == 1:
-            return await run(chosen[0])
+        After a split or merge, it runs for the new shards. Their results replace those of all outdated shards.
+        """
+        wanted = chosen = self.shards(span) if shards is None else [*shards]
         results: dict[Shard, Result] = {}
-        for outcome in await asyncio.gather(*map(run, chosen), return_exceptions=True):
-            if isinstance(outcome, BaseException):
-                raise outcome
-            results |= outcome
-        return results
+
+        async def run(shard: Shard) -> None:
+            """Record the result of one shard, or wait for the layout that replaces it."""
+            try:
+                results[shard] = await work(shard)
+            except ShardSplit:
+                await self.parts(shard)
+
+        while True:
+            if len(chosen) == 1:
+                await run(chosen[0])
+            else:
+                for error in filter(None, await asyncio.gather(*map(run, chosen), return_exceptions=True)):
+                    raise error
+            if all(shard in results for shard in chosen):
+                return dict(sorted(results.items(), key=lambda pair: pair[0].start))
+            layout = self.layout
+            results = {shard: result for shard, result in results.items() if layout.has(shard)}
+            left = {new.id for old in wanted for new in layout.map.shards_within(old)} - {each.id for each in results}
+            chosen = [shard for shard in self.shards(span) if shard.id in left]
 
     async def ask(self, shard: Shard, query: Message) -> Any:
         """Return the result of a linearizable query."""

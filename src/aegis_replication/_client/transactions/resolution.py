@@ -10,9 +10,10 @@ import msgspec
 
 from aegis_replication._base.ids import GroupId
 from aegis_replication._client.arguments import seconds_until
+from aegis_replication._client.rpc.calls import ShardSplit
 from aegis_replication._client.rpc.groups import Group
 from aegis_replication._core.protocol import wire
-from aegis_replication._core.transactions.commands import Forget, Resolution, Resolve, TransactionId
+from aegis_replication._core.transactions.commands import Decide, Forget, Resolution, Resolve, TransactionId
 from aegis_replication._core.transactions.resolution import Step, commands_for, decide_step, steps_after
 from aegis_replication.errors import AegisError
 from aegis_replication.state_machine.commands import NO_SESSION, encode_command
@@ -57,7 +58,9 @@ class TransactionResolver:
         """Take `steps` and all that follow, and return each command with its result. Raises the first error."""
         done = []
         for shard, command in commands_for(steps):
-            result = msgspec.msgpack.decode(await self._send(shard, command, seconds_until(deadline)))
+            with suppress(ShardSplit):
+                await (answer := self._send(shard, command, seconds_until(deadline)))
+            result = _result_of(command, answer)
             done += [(command, result), *await self.complete(steps_after(shard, command, result), deadline)]
         return done
 
@@ -90,6 +93,10 @@ class TransactionResolver:
 
     def _send(self, shard: GroupId, command: Resolution, seconds: float) -> "asyncio.Future[bytes]":
         """Send a command outside of any session, and return the future of its answer."""
+        if shard not in self._groups:
+            merged = asyncio.get_running_loop().create_future()
+            merged.set_exception(ShardSplit("resolve transaction", shard))
+            return merged
         router, body = self._groups[shard].router, encode_command(NO_SESSION, 0, 0, command)
         call = router.new_call(wire.COMMAND, command, body, seconds, is_internal=True)
         router.send(call)
@@ -98,5 +105,13 @@ class TransactionResolver:
     def _on_answered(self, shard: GroupId, command: Resolution, answer: "asyncio.Future[bytes]") -> None:
         """Queue the follow-up steps of a command if it succeeded."""
         self._sent.discard(answer)
-        if answer.exception() is None:
-            self.add(steps_after(shard, command, msgspec.msgpack.decode(answer.result())))
+        with suppress(AegisError):
+            self.add(steps_after(shard, command, _result_of(command, answer)))
+
+
+def _result_of(command: Resolution, answer: "asyncio.Future[bytes]") -> Any:
+    """Return the result in a finished `answer`. A shard that has merged had neither locks nor commit records."""
+    try:
+        return msgspec.msgpack.decode(answer.result())
+    except ShardSplit:
+        return [False] * len(command.items) if isinstance(command, Decide) else None

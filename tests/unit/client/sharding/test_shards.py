@@ -18,6 +18,7 @@ from aegis_replication.errors import (
     Refused,
     Unavailable,
 )
+from aegis_replication.shard.map import ShardMap
 from aegis_replication.transaction import Read, TransactionCoordinator, Write
 from tests.support.fake_nodes import FakeCluster
 from tests.support.fake_shards import FakeShards
@@ -163,7 +164,9 @@ async def test_successor_of_a_silent_leader_is_found(cluster: FakeShards, db: Cl
 async def test_inconsistent_shard_ranges_require_a_new_client(cluster: FakeShards, db: Client) -> None:
     await db.put(cluster.key_in(2), "1")
 
-    cluster.map = cluster.map.with_newer([replace(cluster.map[2], generation=8)])
+    first, second, *others = cluster.map
+    moved = second.start + b"1"  # without a new generation for the second shard
+    cluster.map = ShardMap("hash", [replace(first, end=moved, generation=8), replace(second, start=moved), *others])
 
     with pytest.raises(Refused, match=r"different shards .* create a new client"):
         await db.get(cluster.key_in(2))

@@ -247,7 +247,10 @@ def one_newest_for_all_pages(ranges):
             instead(Ranges, "operations", lambda ranges: [each for each in ranges.checks if each.count]),
             test_phantom_in_an_empty_shard_is_a_conflict,
         ),
-        (instead(Layout, "_id_of_guard", lambda layout, guard: guard.shard), test_split_since_the_read_is_a_conflict),
+        (
+            instead(Layout, "_ids_of_guard", lambda layout, guard: [guard.shard]),
+            test_split_since_the_read_is_a_conflict,
+        ),
     ],
     ids=["one newest version for all pages", "empty shards are not checked", "splits are ignored"],
 )

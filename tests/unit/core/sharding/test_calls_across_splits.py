@@ -228,7 +228,7 @@ async def test_error_names_split_missing_from_catalog(cluster, db):
     cluster.pass_time(50)
     cluster.drops = lambda source, target, group, message: group == 0
 
-    with pytest.raises(Unavailable, match="shard 2 has split, and the catalog"):
+    with pytest.raises(Unavailable, match="shard 2 has split or merged, and the catalog"):
         await db.increment("z", timeout=1.0)
 
     cluster.heal()

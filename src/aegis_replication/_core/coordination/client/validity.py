@@ -7,6 +7,7 @@ from typing import Final
 from aegis_replication._core.consensus.leader_lease import SAFE_LEASE_FRACTION
 from aegis_replication.shard.map import Shard
 from aegis_replication.state_machine.commands import Condition
+from aegis_replication.state_machine.message import contains, intersection
 
 RENEWALS_PER_TTL: Final = 3
 
@@ -38,7 +39,11 @@ class Validity:
 
     def covers(self, token: bytes) -> bool:
         """Return whether the lease was granted for `token`. A second grant could hide the loss of its keys."""
-        return any(each.start <= token and (each.end is None or token < each.end) for each in self._sent_ms)
+        return any(contains(each.tokens, token) for each in self._sent_ms)
+
+    def overlaps(self, shard: Shard) -> bool:
+        """Return whether the lease was granted for any token of `shard`, which has then inherited it."""
+        return any(intersection(each.tokens, shard.tokens) for each in self._sent_ms)
 
     def due_ms(self, shard: Shard) -> float:
         """Return the time of the next renewal in `shard`."""
@@ -50,5 +55,6 @@ class Validity:
         self._sent_ms[shard] = sent_ms
 
     def on_split(self, shard: Shard, parts: Iterable[Shard]) -> None:
-        """Replace `shard` by its parts, each of which has inherited the lease."""
-        self._sent_ms.update(dict.fromkeys(parts, self._sent_ms.pop(shard)))
+        """Replace `shard` by the shards that have inherited the lease. A merged one counts from its earliest time."""
+        sent_ms = self._sent_ms.pop(shard)
+        self._sent_ms |= {part: min(sent_ms, self._sent_ms.get(part, inf)) for part in parts}
