@@ -1,7 +1,10 @@
 """Measure what 1 to 64 shards cost, idle and busy, beside a cluster without shards.
 
 Each round starts a new cluster for each number of shards, in turns, so that a slow minute of the machine meets all of
-them. The medians over the rounds are printed. 0 shards is the cluster without shards.
+them. The medians over the rounds are printed. 0 shards is the cluster without shards. `of_unsharded` compares the
+writes per CPU second of the nodes with that cluster's, and `by_clock` the writes per second.
+
+    python benchmarks/many_groups.py --shards 1 --api --clients 255
 """
 
 import argparse
@@ -55,6 +58,7 @@ def main() -> int:
     rows = [{"shards": shards, "runs": len(done), **medians(done)} for shards, done in runs.items() if done]
     for row in rows:
         row["of_unsharded"] = round(row["writes_per_cpu_second"] / rows[0]["writes_per_cpu_second"], 2)
+        row["by_clock"] = round(row["writes_per_second"] / rows[0]["writes_per_second"], 2)
     print_rows(rows, asked.output, columns=list(rows[0]))
     return int(any(len(done) < asked.rounds for done in runs.values()))
 

@@ -64,7 +64,8 @@ class Layout:
 
     def group_of(self, key: bytes) -> Group:
         """Return the Group of the shard that holds `key`."""
-        return self.groups[self.map.shard_for_key(key).id]
+        shards = self.map.shards
+        return self.groups[(self.map.shard_for_key(key) if shards[-1].start else shards[0]).id]
 
     def owner_of(self, asked: Message | Condition) -> GroupId:
         """Return the shard that holds the whole footprint of `asked`. Raises InvalidCommand if no single shard does."""

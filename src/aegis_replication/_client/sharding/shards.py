@@ -43,6 +43,7 @@ from aegis_replication.state_machine.commands import (
     Keys,
     KeyValue,
     Page,
+    Put,
     Range,
 )
 from aegis_replication.state_machine.message import Message, contains, intersection
@@ -86,6 +87,13 @@ class ShardedRouter:
 
     async def write(self, command: Message, consistency: str | None, seconds: float, name: str = "") -> Any:
         """Execute a command in the shards of its keys, and return its result."""
+        if type(command) is Put:  # the most common write makes its first attempt without the general path
+            layout = self._layouts.newest()
+            try:
+                return await layout.group_of(command.key).write(command, consistency, seconds, name)
+            except ShardSplit as split:
+                await self.after_split(layout.map[split.shard], split.what, split.deadline)
+                seconds = seconds_until(split.deadline)
         return await retry_on_split(self, partial(self._write, command, consistency, name), seconds)
 
     async def _write(self, command: Message, consistency: str | None, name: str, layout: Layout, seconds: float) -> Any:

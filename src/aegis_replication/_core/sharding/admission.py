@@ -21,6 +21,8 @@ def refusal_reason(command: SessionCommand[Any], shard: Shard, catalog: Catalog)
         primary = primary_of(body.transaction) if type(body) is Prepare else shard.id
         if primary not in catalog.placements and not catalog.has_merged(primary):
             return f"shard {primary}, the primary shard of this transaction, isn't known here yet: send again"
+    if not shard.start and shard.end is None:
+        return ""  # the only shard holds every key
     strategy = catalog.sharding.strategy
     for key in (body.key,) if type(body) is Put else () if body is None else keys_of(body):
         token = token_of(strategy, key)

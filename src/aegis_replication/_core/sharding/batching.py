@@ -27,6 +27,7 @@ class Batching:
     def __init__(self) -> None:
         self.commands: list[Requested] = []
         self.count = self._size_bytes = 0
+        self.is_useful = False  # whether the cluster has several shards
         # When the commands are to be taken; infinite if there are none.
         self.due_ms = inf
         # The pause ends at this time, or with so many commands.

@@ -180,6 +180,7 @@ class ShardedEngine(ReplicationEngine):
 
     def _update_settings(self) -> None:
         """Give the shards the budgets and timeouts that suit their number in the present catalog."""
+        self._batching.is_useful = len(self.catalog.placements) > 1
         config = shard_config(self.home.raft.config, self.catalog)
         for shard, replica in self.replicas.items():
             if shard in self.catalog.placements:
@@ -324,6 +325,9 @@ class ShardedEngine(ReplicationEngine):
     def _on_requested(self, event: Requested) -> None:
         """Check a client's request against the catalog, and dispatch it."""
         if event.kind == wire.COMMAND and event.group != CATALOG_GROUP:
+            if not (self._batching.is_useful or self._batching.count):
+                self._requests.on_shard_request(event, self._replica(event.group), self._effects)
+                return
             self._batching.add(event)
             if self._batching.count >= _BATCHED_MAX:
                 self._dispatch_batched()
