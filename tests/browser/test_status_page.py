@@ -75,10 +75,11 @@ def test_shard_map_shows_splits_moves_and_keys_as_text(page, start_cluster, scre
 
     aegis(cluster, "shard", "split", "2", "--at", MARKUP)
 
-    expect(page.locator("#shard-summary")).to_contain_text("1 split so far")
+    expect(page.locator("#shard-summary")).to_contain_text("1 split and 0 merges so far")
     expect(page.locator("#shard-map .leader")).to_have_count(2)
     expect(page.locator("#shard-map").get_by_text(MARKUP, exact=True)).to_be_visible()
     expect(page.locator("img")).to_have_count(0)
+    expect(page.locator("#shard-map tr", has_text="Requests/s").locator("td")).to_have_count(2)
 
     cluster.add("n4").start()
     expect(row(page, "n4").get_by_text("up", exact=True)).to_be_visible()

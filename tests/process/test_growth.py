@@ -239,12 +239,12 @@ async def test_application_keeps_running_while_one_node_grows_to_a_sharded_clust
         assert await db.shard_map() is None
 
         await reader.follow("Enable shards", wait_progress)
-        assert len((await Cluster(db).shards()).shards) == 4
+        assert (await Cluster(db).shards()).sharding.auto
 
         await reader.follow("Grow to six nodes", wait_progress)
         overview = await Cluster(db).wait_at_rest(timeout=HUNG_SECONDS)
         names = [f"n{number}" for number in range(1, 7)]
-        assert Counter(node for row in overview.shards for node in row.voters) == dict.fromkeys(names, 2)
+        assert Counter(node for row in overview.shards for node in row.voters) == dict.fromkeys(names, 1)
         assert all((tmp_path / name / "store").is_dir() for name in ("data", *names[1:]))
         assert await db.get("oldest") == oldest
         assert 0 < await db.ttl("oldest") < 3600

@@ -1,4 +1,4 @@
-"""The commands of `aegis shard`: enable, inspect, move, split and rebalance shards, and set their policy."""
+"""The commands of `aegis shard`: enable, inspect, move, split, merge and rebalance shards, and set their policy."""
 
 import os
 import re
@@ -17,6 +17,7 @@ from aegis_replication._core.consensus.changes import VOTERS_MAX
 from aegis_replication._core.protocol.management import (
     Describe,
     EnableShards,
+    MergeShard,
     MoveReplica,
     Rebalance,
     SetPolicy,
@@ -43,7 +44,7 @@ ShardNumber = Annotated[int, Parameter(help="The shard number, as shown by `aegi
 
 app = App(
     name="shard",
-    help="Enable, inspect, move, split and rebalance shards.",
+    help="Enable, inspect, move, split, merge and rebalance shards.",
     help_epilogue=examples("aegis shard map", "aegis shard lookup user/7", "aegis shard rebalance --dry-run"),
 )
 
@@ -103,7 +104,7 @@ def enable(
 
 @app.command(name="map", help_epilogue=examples("aegis shard map", "aegis shard map -o json"))
 def map_(*, target: Target = TARGET, format: Format = FORMAT) -> None:
-    """Show each shard's replicas, leader and size, and the moves in progress."""
+    """Show each shard's replicas, leader, size, load and last change, and the moves in progress."""
     print_map(_with_sharded_client(target, lambda db: db.manage(Describe())), format.output)
 
 
@@ -170,7 +171,7 @@ def split(
     target: Target = TARGET,
     format: Format = FORMAT,
 ) -> None:
-    """Split SHARD in two. Its reads and writes pause briefly. Shards can't be merged.
+    """Split SHARD in two. Its reads and writes pause briefly.
 
     Parameters
     ----------
@@ -193,6 +194,41 @@ def split(
         await execute(db, order, options, format.output)
 
     _with_sharded_client(target, split_shard)
+
+
+@app.command(help_epilogue=examples("aegis shard merge 7", "aegis shard merge 7 --into 4 --dry-run"))
+def merge(
+    shard: ShardNumber,
+    /,
+    *,
+    into: int | None = None,
+    options: WaitOptions = WAIT_OPTIONS,
+    target: Target = TARGET,
+    format: Format = FORMAT,
+) -> None:
+    """Merge SHARD, which may hold up to 16 MiB, into a neighbour. Its reads and writes pause while it is copied.
+
+    Parameters
+    ----------
+    into
+        The shard that receives the keys. Its range must adjoin that of SHARD. Default: the smaller neighbour.
+    """
+    request = MergeShard(_checked_shard(shard), None if into is None else _checked_shard(into))
+
+    async def merge_shard(db: Client) -> None:
+        receiver = (await db.manage(msgspec.structs.replace(request, is_dry_run=True))).merging.get(shard)
+        merged = f"shard {shard} has merged into shard {receiver}" if receiver else f"shard {shard} had already merged"
+        order = ShardOperation(
+            msgspec.structs.replace(request, into=receiver),
+            partial(Cluster.merge, shard=shard, into=receiver),
+            steps_left=lambda now: (shard in now.merging) + sum(move.shard == shard for move in now.moving),
+            doing=f"merging shard {shard}",
+            done=f"{merged}: see aegis shard map",
+            forecast=f"shard {shard} would merge into shard {receiver}" if receiver else merged,
+        )
+        await execute(db, order, options, format.output)
+
+    _with_sharded_client(target, merge_shard)
 
 
 @app.command(help_epilogue=examples("aegis shard rebalance --dry-run", "aegis shard rebalance"))

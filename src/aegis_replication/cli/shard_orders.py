@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from aegis_replication._client.client import Client
 from aegis_replication._core.protocol.management import (
     EnableShards,
+    MergeShard,
     MoveReplica,
     Rebalance,
     SetNodeState,
@@ -53,7 +54,7 @@ WAIT_OPTIONS = WaitOptions()
 class ShardOperation:
     """A request, the call that waits for its end, and what to say about it."""
 
-    request: SetNodeState | MoveReplica | SplitShard | Rebalance | SetReplicationFactor | EnableShards
+    request: SetNodeState | MoveReplica | SplitShard | MergeShard | Rebalance | SetReplicationFactor | EnableShards
     call: Callable[..., Awaitable[object]]  # a method of Cluster; is given the cluster, `on_progress` and `timeout`
     steps_left: Callable[[ShardOverview], int]
     doing: str  # such as "draining n2"

@@ -121,6 +121,8 @@ def summary_line(overview: ShardOverview) -> str:
     moves = "no moves in progress" if overview.is_at_rest else "some shards aren't led by their preferred leader"
     if overview.splitting:
         moves = f"splitting {named_shards(overview.splitting)}"
+    elif overview.merging:
+        moves = "merging " + ", ".join(f"shard {donor} into {into}" for donor, into in overview.merging.items())
     elif overview.moving or overview.planned:
         moves = (
             f"{counted(len(overview.moving), 'move')} in progress, {len(overview.planned)} planned, about "

@@ -3,6 +3,7 @@
 from aegis_replication._core.protocol.management import (
     Describe,
     EnableShards,
+    MergeShard,
     MoveReplica,
     Rebalance,
     SetNodeState,
@@ -39,6 +40,7 @@ __all__ = [
     "SetNodeState",
     "MoveReplica",
     "SplitShard",
+    "MergeShard",
     "Rebalance",
     "SetPolicy",
 ]

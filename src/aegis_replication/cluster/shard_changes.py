@@ -10,9 +10,9 @@ from aegis_replication._core.protocol.management import MoveRow, ShardOverview, 
 
 
 class ShardChange(msgspec.Struct, frozen=True):
-    """An event: a shard has started or finished a move, was split off, is under-replicated, or has recovered."""
+    """An event: a shard has begun or ended a move, was split off or merged away, is under-replicated, or recovered."""
 
-    kind: Literal["moving", "moved", "split_off", "under_replicated", "replicated"]
+    kind: Literal["moving", "moved", "split_off", "merged", "under_replicated", "replicated"]
     shard: GroupId
     copies: tuple[NodeId, ...]  # the nodes that hold it as voters now, and answer
     sources: tuple[NodeId, ...] = ()  # of a move: the nodes that lose their replica
@@ -23,6 +23,8 @@ def shard_changes(before: ShardOverview, after: ShardOverview) -> Iterator[Shard
     """Yield the changes from `before` to `after`. A move completed entirely in between yields only "moved"."""
     old_rows = {row.id: row for row in before.shards}
     old_moves, moves = ({move.shard: move for move in each.moving} for each in (before, after))
+    for shard in sorted(old_rows.keys() - {row.id for row in after.shards}):
+        yield ShardChange("merged", shard, ())
     for row in after.shards:
         old_row, old_move, move = old_rows.get(row.id, row), old_moves.get(row.id), moves.get(row.id)
         was_short, is_short = row.id in before.under_replicated, row.id in after.under_replicated

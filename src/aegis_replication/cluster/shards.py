@@ -1,4 +1,4 @@
-"""The methods of `Cluster` that enable, inspect, move and split shards."""
+"""The methods of `Cluster` that enable, inspect, move, split and merge shards."""
 
 import asyncio
 from collections.abc import Callable
@@ -13,6 +13,7 @@ from aegis_replication._core.protocol.management import (
     Describe,
     EnableShards,
     ManagementRequest,
+    MergeShard,
     MoveReplica,
     Rebalance,
     SetNodeState,
@@ -55,7 +56,7 @@ class ClusterShards:
     client: Client
 
     async def shards(self, *, timeout: float | None = None) -> ShardOverview:
-        """Return the shards with their replicas, leaders and sizes, the states of the nodes, and the moves."""
+        """Return the shards with their replicas, leaders, sizes and loads, the states of the nodes, and the moves."""
         return await self.client.manage(Describe(), timeout=timeout)
 
     async def enable_shards(
@@ -180,6 +181,32 @@ class ClusterShards:
             return True
 
         return await self._submit(request, has_split if wait and not dry_run else None, on_progress, timeout)
+
+    async def merge(
+        self,
+        shard: GroupId,
+        *,
+        into: GroupId | None = None,
+        dry_run: bool = False,
+        wait: bool = True,
+        on_progress: OnOverview | None = None,
+        timeout: float | None = None,
+    ) -> ShardOverview:
+        """Merge `shard` into its neighbour `into`, by default the smaller one. Does nothing if it has merged already.
+
+        Raises InvalidCommand if `into` is not a neighbour. Raises ChangeRefused if `shard` holds more than 16 MiB or a
+        stuck lock, if the cluster has its minimum number of shards, or if a member is too old.
+        """
+        request = MergeShard(whole("shard", shard), None if into is None else whole("into", into), dry_run)
+
+        def has_merged(overview: ShardOverview) -> bool:
+            """Whether the shard is gone."""
+            row = next((row for row in overview.shards if row.id == request.shard), None)
+            if row is not None and row.id not in overview.merging:
+                raise ChangeRefused(f"shard {shard} was not merged, and keeps its keys ({row.why or 'it has split'})")
+            return row is None
+
+        return await self._submit(request, has_merged if wait and not dry_run else None, on_progress, timeout)
 
     async def rebalance(
         self,
@@ -332,6 +359,7 @@ def _is_at_rest(overview: ShardOverview) -> bool:
 def _unfinished_moves_error(overview: ShardOverview, why: str) -> DeadlineExceeded:
     """Return the error of a call that has stopped waiting for moves."""
     moves = f"moves in progress: {len(overview.moving)}, planned: {len(overview.planned)}"
-    splits = [f"splitting shards: {len(overview.splitting)}"] if overview.splitting else []
-    facts = "; ".join([moves, *splits, *overview.notes])
+    changing = {"splitting": overview.splitting, "merging": overview.merging}
+    counts = [f"{what} shards: {len(shards)}" for what, shards in changing.items() if shards]
+    facts = "; ".join([moves, *counts, *overview.notes])
     return DeadlineExceeded(f"{why}; {facts}. The moves continue: repeat the call, or see `aegis status`")

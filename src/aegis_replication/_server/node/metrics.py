@@ -64,6 +64,8 @@ def _shard_metrics(overview: ShardOverview) -> Iterator[MetricSample]:
         if shard.why:
             yield MetricSample("aegis_shard_last_change_info", 1, (*labels, shard.why))
         yield MetricSample("aegis_shard_moving", shard.id in moving, labels)
+    yield MetricSample("aegis_shard_splits_total", overview.splits)
+    yield MetricSample("aegis_shard_merges_total", overview.merges)
     yield MetricSample("aegis_shard_moves_planned", len(overview.planned))
     yield MetricSample("aegis_shard_moves_remaining_seconds", overview.remaining_s)
 

@@ -86,6 +86,8 @@ METRICS: Final = (
     _gauge("shard_requests_per_second", "load at the shard's leader", "group"),
     _gauge("shard_last_change_info", "1; the label explains the last split, merge or move", "group", "reason"),
     _gauge("shard_moving", "1 while a replica moves", "group"),
+    _counter("shard_splits", "splits since the cluster began"),
+    _counter("shard_merges", "merges since the cluster began"),
     _gauge("shard_moves_planned", "replica and leader moves not yet started"),
     _gauge("shard_moves_remaining_seconds", "estimated time to finish all moves"),
     _counter("shard_tx_commits", "cross-shard commits answered as the primary shard", "group"),

@@ -33,7 +33,7 @@ def page_state(own: StatusReport, diagnosis: Diagnosis, points: Sequence[Activit
 def _shard_map(overview: ShardOverview) -> dict[str, Any]:
     """Return the shard map. Of more than SHARDS_MAX shards, those that are unhealthy or changing are listed first."""
     moving = {row.shard: row for row in overview.moving}
-    notable = {*moving, *overview.splitting, *overview.under_replicated}
+    notable = {*moving, *overview.splitting, *overview.merging, *overview.under_replicated}
     shown = sorted(overview.shards, key=lambda row: row.leader is not None and row.id not in notable)[:SHARDS_MAX]
     is_range = overview.sharding.strategy == "range"
     steps = move_steps(overview)
@@ -60,6 +60,8 @@ def _shard_map(overview: ShardOverview) -> dict[str, Any]:
         "step_count": len(steps),
         "remaining_s": overview.remaining_s,
         "splitting": overview.splitting,
+        "merging": [*overview.merging],
         "moves": overview.moves,
         "splits": overview.splits,
+        "merges": overview.merges,
     }

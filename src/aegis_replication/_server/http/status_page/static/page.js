@@ -64,6 +64,7 @@ function verdictOf({ leader, problems, shards }) {
   if (leader === null) return ["No leader", "bad"];
   if (problems.length) return ["Degraded", "warn"];
   if (shards?.splitting.length) return ["Splitting", "accent"];
+  if (shards?.merging.length) return ["Merging", "accent"];
   if (shards?.step_count) return ["Rebalancing", "accent"];
   return ["Healthy", "good"];
 }
@@ -233,17 +234,18 @@ function shardSummary(shards) {
     `by ${shards.strategy}`,
     `${counted(shards.replication_factor, "replica")} each`,
     size(shards.size_bytes),
-    `${counted(shards.moves, "move")} and ${counted(shards.splits, "split")} so far`,
+    `${counted(shards.moves, "move")}, ${counted(shards.splits, "split")} and ${counted(shards.merges, "merge")} so far`,
     shards.step_count && `${count(shards.step_count)} pending, about ${duration(Math.max(shards.remaining_s, 1))} left`,
     shards.rows.length < shards.count && `${shards.rows.length} shown; aegis shard map lists all`,
   ];
   return parts.filter(Boolean).join(" · ");
 }
 
-function shardMap({ rows, nodes, strategy, splitting }) {
+function shardMap({ rows, nodes, strategy, splitting, merging }) {
   const line = (title, cell) => html("tr", {}, html("th", { scope: "row" }, title), rows.map(cell));
   const fact = (text) => html("td", { class: "fact muted", title: text }, text);
-  const name = ({ id }) => (splitting.includes(id) ? span("badge accent", `${id} splitting`) : id);
+  const change = (id) => (splitting.includes(id) && "splitting") || (merging.includes(id) && "merging");
+  const name = ({ id }) => (change(id) ? span("badge accent", `${id} ${change(id)}`) : id);
   return html(
     "table",
     { class: "map" },
@@ -251,7 +253,9 @@ function shardMap({ rows, nodes, strategy, splitting }) {
     nodes.map((node, index) => line(node, (row) => html("td", {}, mark(row.marks[index])))),
     line("Keys", (row) => fact(compact(row.keys))),
     line("Size", (row) => fact(size(row.size_bytes))),
+    line("Requests/s", (row) => fact(compact(row.load))),
     strategy === "range" && line("First key", (row) => fact(row.start || "–")),
+    line("Last change", (row) => html("td", { class: "fact reason muted" }, row.why || "–")),
   );
 }
 
