@@ -88,6 +88,7 @@ def test_shard_map_shows_splits_moves_and_keys_as_text(page, start_cluster, scre
     expect(page.locator("#verdict")).to_have_text("Rebalancing")
     expect(page.locator("#shard-map .arriving")).to_be_visible()
     expect(page.locator("#moves tr", has=page.locator("progress"))).to_contain_text("n1 → n4")
+    expect(page.locator("#shard-map .reason").last).to_contain_text("an operator")
     screenshot("rebalancing")
 
 
