@@ -5,10 +5,10 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Any, Literal
 
 import msgspec
-from cyclopts import App, Parameter
+from cyclopts import App
 
 from aegis_replication._tools.verify.history import load_history
 from aegis_replication._tools.verify.judgement import check_linearizability
@@ -17,8 +17,9 @@ from aegis_replication._tools.verify.run import verify as run_verify
 from aegis_replication.cli import exit_codes
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.new_file import refuse_stdout_path
-from aegis_replication.cli.options import FORMAT, Format, examples
+from aegis_replication.cli.options import FORMAT, Flag, Format, LocalLoop, LocalTransport, examples
 from aegis_replication.cli.output import print_record, say
+from aegis_replication.config.sharding import ShardCount
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.storage.output_file import resolve_output
 
@@ -44,7 +45,7 @@ _DEFAULT_KEY_COUNTS = {"register": 5, "bank": 20, "append": 8, "crdt": 2, "watch
 def verify(
     *,
     local: int = 3,
-    shards: int | None = None,
+    shards: ShardCount | None = None,
     workload: Literal["register", "bank", "append", "crdt", "watch", "lock", "queue"] = "register",
     seconds: float = 60.0,
     faults: str = "kill,pause,partition",
@@ -53,11 +54,11 @@ def verify(
     keys: int | None = None,
     history: Path | None = None,
     check: Path | None = None,
-    transport: Literal["tcp", "grpc"] = "tcp",
+    transport: LocalTransport = "tcp",
     store: Literal["memory", "disk"] = "memory",
-    loop: Literal["auto", "uvloop", "asyncio"] = "auto",
+    loop: LocalLoop = "auto",
     data: Path | None = None,
-    quiet: Annotated[bool, Parameter(negative=())] = False,
+    quiet: Flag = False,
     format: Format = FORMAT,
 ) -> int:
     """Start local nodes, inject faults under client load, heal the cluster, and check the results for consistency.
@@ -70,7 +71,7 @@ def verify(
     local
         The number of local nodes to start.
     shards
-        The number of shards. Default: no sharding.
+        The number of shards, or auto. Default: no sharding.
     workload
         The client workload. register: get, put, cas and increment on a few keys. bank: transactions that transfer money
         between accounts or sum all accounts. append: transactions and snapshot reads on lists stored as key ranges.
@@ -97,12 +98,8 @@ def verify(
         Write all requests and responses to this file, as JSON Lines.
     check
         Check the history in this file instead of starting nodes.
-    transport
-        The transport between nodes and clients.
     store
         Whether the local nodes keep keys and values in memory or on disk.
-    loop
-        The event loop of the local nodes. auto uses uvloop if it is installed.
     data
         The parent directory for the nodes' data directories and logs, which are kept on exit. Default: a temporary
         directory that is removed on exit.

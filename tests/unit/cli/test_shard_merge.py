@@ -29,3 +29,16 @@ def test_cluster_keeps_its_minimum_number_of_shards(aegis, served):
 
     assert ran.code == exit_codes.CONFLICT
     assert "keeps at least 2 shards" in ran.err
+
+
+@RANGES
+def test_merge_keeps_all_keys_and_can_be_repeated(aegis, served):
+    served.batch().put("apple", "1").put("pear", "2").commit()
+    aegis("shard", "split", "2", "--at", "m")
+
+    first, again = aegis("shard", "merge", "3", "-o", "json"), aegis("shard", "merge", "3")
+
+    assert ([row["id"] for row in first.json["shards"]], first.json["merges"]) == ([2], 1)
+    assert "shard 3 has merged into shard 2" in first.err
+    assert (again.code, "had already merged" in again.err) == (exit_codes.OK, True)
+    assert (served.shard_of("pear"), served.count()) == (2, 2)

@@ -31,6 +31,7 @@ from aegis_replication._tools.verify.plan import ENABLE_SHARDS, KINDS, NODES_MIN
 from aegis_replication._tools.verify.queues import QueueWorkload
 from aegis_replication._tools.verify.register import TIMEOUT_SECONDS, RegisterClient
 from aegis_replication._tools.verify.stalls import explain_longest_stall
+from aegis_replication.config.sharding import ShardCount
 from aegis_replication.errors import InvalidArgument, Unavailable
 from aegis_replication.storage.base import StoreKind
 from aegis_replication.transport.kinds import TransportKind
@@ -62,7 +63,7 @@ class VerifyPlan(msgspec.Struct, frozen=True, kw_only=True):
     transport: TransportKind = "tcp"
     store: StoreKind = "auto"
     workload: str = "register"  # or "bank", "append", "crdt", "watch", "lock" or "queue"
-    shards: int | None = None
+    shards: ShardCount | None = None
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True):
