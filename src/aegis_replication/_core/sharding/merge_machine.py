@@ -181,7 +181,7 @@ class MergingState(ShardState):
 
     def _join_history(self, own: TrackedState, donor: ShardState, command: TakeOver) -> Steps:
         """Append the donor's newest changes to the history, which gets an id that no other merge yields."""
-        id, theirs = make_history_id(own.history.id, command.donor), donor.tracked and donor.tracked.history
+        id, theirs = make_history_id(own.history.id, command.donor), donor.tracked.history if donor.tracked else None
         self._revision = yield from own.history.take_over(
             id, self._revision, theirs, donor.revision, command.boundary, is_left=command.is_left
         )

@@ -10,8 +10,11 @@ from aegis_replication._core.replica.effects import SaveSnapshot
 from aegis_replication._core.replica.events import DiskSpaceChanged
 from aegis_replication._core.sharding import merge_machine, merger
 from aegis_replication._core.sharding.merge_machine import Freeze, Stage, TakeOver
+from aegis_replication._core.sharding.shard_machine import Split
 from aegis_replication._core.transactions.commands import Commit, Prepare, transaction_id
+from aegis_replication.errors import Unavailable
 from aegis_replication.log import Kind
+from aegis_replication.shard.backups import Part, check_coverage
 from aegis_replication.state_machine.commands import Batch, Get, Increment, Put, Store, encode_command, encode_query
 from aegis_replication.state_machine.coordination import Grant
 from tests.support.sharded_engines import SHARD, ShardedEngines
@@ -131,7 +134,7 @@ def test_a_donor_on_other_nodes_moves_to_those_of_its_receiver_first():
 
 
 @pytest.mark.parametrize("step", [Freeze, Stage, TakeOver])
-@pytest.mark.parametrize("is_replicated", [False, True])
+@pytest.mark.parametrize("is_replicated", [pytest.param(False, marks=pytest.mark.long), True])
 @pytest.mark.parametrize("fault", ["leader", "restart"])
 def test_a_merge_completes_after_a_leader_change_or_restart_at_any_step(step, is_replicated, fault):
     cluster = halves()
@@ -166,6 +169,56 @@ def test_a_frozen_donor_follows_a_receiver_whose_lost_node_is_replaced():
     cluster.engines["n1"].replicas[SHARD].commands.pauses -= 1
 
     assert_is_merged(cluster)
+
+
+def test_a_node_that_was_down_throughout_catches_up_and_frees_the_donor():
+    cluster = halves()
+    cluster.engines["n1"].replicas[RIGHT].commands.pauses += 1
+    order(cluster)
+    cluster.kill("n3")
+    cluster.engines["n1"].replicas[RIGHT].commands.pauses -= 1
+    cluster.until(lambda: RIGHT not in cluster.catalog.placements)
+
+    cluster.start("n3")
+
+    assert_is_merged(cluster)
+
+
+def test_a_merge_continues_when_full_disks_have_space_again():
+    cluster = halves()
+    stop_at(cluster, Stage)
+    for engine in cluster.engines.values():
+        engine.handle(DiskSpaceChanged(0, "full"))
+    cluster.heal()
+    cluster.pass_time(1000)
+    assert RIGHT in cluster.catalog.placements
+
+    for engine in cluster.engines.values():
+        engine.handle(DiskSpaceChanged(None))
+
+    assert_is_merged(cluster)
+
+
+def test_a_donor_merges_into_the_new_shard_if_an_earlier_order_still_splits_its_receiver():
+    cluster = halves()
+    stop_at(cluster, Freeze)
+    engine = cluster.engines[cluster.leader(SHARD)]
+    engine._replica(SHARD)._splitter._propose(Split("range", b"g"))
+    cluster.heal()
+
+    cluster.until(lambda: RIGHT not in cluster.catalog.placements)
+
+    assert (cluster.catalog.heirs, cluster.shard_of(b"z"), cluster.get(b"z")) == ({RIGHT: 4}, 4, b"right")
+
+
+def test_a_backup_is_refused_while_a_shard_is_frozen():
+    cluster = halves()
+    stop_at(cluster, Stage)
+    generations = {shard: state(cluster, shard).generation for shard in (SHARD, RIGHT)}
+    parts = [Part(shard, None, 0, {shard: generation}) for shard, generation in generations.items()]
+
+    with pytest.raises(Unavailable, match="shard 3 is splitting or merging"):
+        check_coverage([Part(0, None, 0, {each.id: each.generation for each in cluster.catalog.shards}), *parts])
 
 
 def test_a_node_keeps_the_donors_files_until_its_own_receiver_has_taken_over():
@@ -290,6 +343,20 @@ def test_a_donor_that_is_too_large_declines_and_keeps_serving(monkeypatch):
     monkeypatch.setattr(merger, "MERGE_BYTES_MAX", 1000)
     order(cluster)
     assert_is_merged(cluster)
+
+
+def test_a_donor_with_a_stuck_lock_declines():
+    cluster = halves()
+    cluster.split(b"t")
+    cluster.rest()
+    command(cluster, RIGHT, None, SESSION, 0)
+    command(cluster, RIGHT, Prepare(transaction_id(4, SESSION, 1), Batch((Put(b"n", b""),))), SESSION)
+    cluster.drops = lambda source, target, group, message: group == 4
+
+    order(cluster)
+    cluster.until(lambda: not cluster.catalog.placements[RIGHT].merge)
+
+    assert "a transaction is unsettled" in cluster.catalog.placements[RIGHT].why
 
 
 def test_a_merge_is_refused_with_the_reason():
