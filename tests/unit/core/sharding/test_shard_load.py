@@ -8,7 +8,7 @@ from aegis_replication._core.protocol import wire
 from aegis_replication._core.sharding.catalog_machine import shard_machine
 from aegis_replication._core.sharding.load import LoadMeter
 from aegis_replication.shard.catalog import Sharding
-from aegis_replication.state_machine.commands import Get, GetMany, Put, encode_command, encode_query
+from aegis_replication.state_machine.commands import Delete, Get, GetMany, Put, encode_command, encode_query
 from tests.support.sharded_engines import ShardedEngines, put_body
 
 
@@ -73,6 +73,23 @@ def test_busy_shard_splits_and_the_overview_has_its_load_and_the_reason():
     assert row.why.endswith("requests per second")
     cluster.rest()
     assert 0x50 < cluster.overview.shards[1].start[0] < 0xB0
+
+
+def test_emptied_shards_merge_under_a_retention_window():
+    cluster = ShardedEngines(format_highest=6, strategy="range", adaptive=True, split_bytes=1024)
+    counts = []
+
+    for number in range(40):
+        cluster.put(b"%03d" % number, bytes(300))
+        if number >= 4:
+            old = b"%03d" % (number - 4)
+            body = wire.GENERATION.pack(cluster.generation_of(old)) + encode_command(b"", 1, 1, Delete(old))
+            assert cluster.ask_leader(wire.COMMAND, cluster.shard_of(old), body)[0] == wire.OK
+        cluster.rest()
+        counts.append(len(cluster.catalog.placements))
+
+    assert cluster.catalog.splits > 15
+    assert max(counts) <= 7
 
 
 def test_overview_has_the_load_of_shards_and_nodes_without_the_adaptive_policy():
