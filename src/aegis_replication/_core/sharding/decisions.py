@@ -84,7 +84,7 @@ def note_leaders(catalog: Catalog, node_reports: NodeReports) -> Catalog:
     placements = dict(catalog.placements)
     for shard, placement in catalog.placements.items():
         voters = placement.shard.voters
-        if unable.intersection(voters[:1]) and (leader := node_reports.leader(placement)) and leader in voters:
+        if unable.intersection(voters[:1]) and (leader := node_reports.leader(placement)) and leader in voters[1:]:
             why = f"{voters[0]} has priority 0 or a full disk"
             placements[shard] = placement.moved_to((leader, *(node for node in voters if node != leader)), why)
     return replace(catalog, placements=placements)
@@ -136,7 +136,9 @@ def _states(catalog: Catalog, node_reports: NodeReports) -> dict[NodeId, NodeSta
 def begin_moves(catalog: Catalog, node_reports: NodeReports) -> Catalog:
     """Return the catalog with the planned moves that may begin now."""
     moves, placements = plan_moves(catalog, node_reports), dict(catalog.placements)
-    if not moves and all(node in node_reports.reports or row.state == "lost" for node, row in catalog.nodes.items()):
+    is_weighted = _is_weighted(catalog, node_reports)  # such a plan leaves out the shards that are moving
+    is_done = not moves and (not is_weighted or all(each.is_settled for each in placements.values()))
+    if is_done and all(node in node_reports.reports or row.state == "lost" for node, row in catalog.nodes.items()):
         return replace(catalog, is_rebalancing=False)
     first_moves = {move.shard: move for move in reversed(moves)}
     copying = [placement for placement in placements.values() if _is_copying(placement, node_reports)]
@@ -144,13 +146,12 @@ def begin_moves(catalog: Catalog, node_reports: NodeReports) -> Catalog:
     arriving = Counter(node for each in copying for node in each.shard.voters if node not in each.settled_voters)
     # Leaders are counted last, since each copied replica changes that part of the plan.
     has_copies = any(set(move.voters) != set(placements[move.shard].shard.voters) for move in moves)
-    may_change_leaders = not has_copies or _is_weighted(catalog, node_reports)
     for move in moves:
         placement = placements[move.shard]
         targets = [node for node in move.voters if node not in placement.shard.voters]
         has_room = free > 0 and all(arriving[node] < CONCURRENT_MOVES_MAX for node in targets)
         if set(move.voters) == set(placement.shard.voters):
-            if may_change_leaders or catalog.nodes[placement.shard.voters[0]].state != "up":
+            if is_weighted or not has_copies or catalog.nodes[placement.shard.voters[0]].state != "up":
                 placements[move.shard] = placement.moved_to(move.voters, move.why)
         elif move is first_moves[move.shard] and has_room and not move_refusal(move, catalog, node_reports):
             placements[move.shard] = placement.moved_to(move.voters, move.why)

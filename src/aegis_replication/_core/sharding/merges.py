@@ -85,7 +85,8 @@ def record_merges(catalog: Catalog, node_reports: NodeReports) -> Catalog:
                 break
             if (told := node_reports.replica(node, donor)) and told.declined_merge[0] >= order.number:
                 why = f"can't merge into shard {order.into}: {told.declined_merge[1]}"
-                catalog = catalog.with_placement(replace(placement, merge=None, why=why))
+                receiver = replace(catalog.placements[order.into], why=f"shard {donor} {why}")
+                catalog = catalog.with_placement(replace(placement, merge=None, why=why)).with_placement(receiver)
                 break
     return catalog
 

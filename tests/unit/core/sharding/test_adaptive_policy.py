@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from aegis_replication._core.consensus.configuration import Configuration
-from aegis_replication._core.protocol.management import SetPolicy, SplitShard
+from aegis_replication._core.protocol.management import Rebalance, SetPolicy, SplitShard
 from aegis_replication._core.sharding import adapting, decisions, merges, orders, splits
 from aegis_replication._core.sharding.balancing import FOLLOWER_SHARE
 from aegis_replication._core.sharding.node_reports import NodeReports
@@ -137,6 +137,20 @@ def test_skewed_load_and_its_data_are_both_spread_within_the_zone_rule(zones):
     assert all(len({model.sites[node].zone for node in shard.voters}) == zones for shard in model.catalog.shards)
     assert all(placement.why for placement in model.catalog.placements.values())
     assert model.run(250) == 0
+
+
+def test_rebalance_continues_until_all_replicas_of_a_shard_have_moved():
+    model = Model(9, Sharding(shard_count=2, auto_rebalance=False, adaptive=True))
+    model.load = [(0, 1, 40_000)]
+    first, second = model.catalog.placements.values()
+    model.catalog = model.catalog.with_placement(second.moved_to(first.shard.voters, "").settled_at(second.committed))
+    assert model.run(10) == 0
+
+    model.ask(Rebalance())
+    model.run(20)
+
+    assert len({node for shard in model.catalog.shards for node in shard.voters}) == 6
+    assert not model.catalog.is_rebalancing
 
 
 def test_busy_shard_stays_whole_if_every_node_holds_it():

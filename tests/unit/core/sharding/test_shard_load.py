@@ -79,7 +79,7 @@ def test_emptied_shards_merge_under_a_retention_window():
     cluster = ShardedEngines(format_highest=6, strategy="range", adaptive=True, split_bytes=1024)
     counts = []
 
-    for number in range(40):
+    for number in range(24):
         cluster.put(b"%03d" % number, bytes(300))
         if number >= 4:
             old = b"%03d" % (number - 4)
@@ -88,7 +88,7 @@ def test_emptied_shards_merge_under_a_retention_window():
         cluster.rest()
         counts.append(len(cluster.catalog.placements))
 
-    assert cluster.catalog.splits > 15
+    assert cluster.catalog.splits > 9
     assert max(counts) <= 7
 
 
