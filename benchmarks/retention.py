@@ -52,7 +52,8 @@ async def main() -> None:
     print("| Store | Seconds | Keys written | Shards | Empty shards | Splits | Merges |")
     print("| --- | ---: | ---: | ---: | ---: | ---: | ---: |")
     for store in options.store:
-        with tempfile.TemporaryDirectory(prefix="retention-") as directory:
+        with tempfile.TemporaryDirectory(prefix="retention-") as path:
+            directory = path if store == "disk" else None
             async with LocalCluster(3, directory=directory, store=store, shards=sharding, timeout=60) as cluster:
                 await run(cluster.client(), store, options.seconds)
 

@@ -130,13 +130,14 @@ def test_skewed_load_and_its_data_are_both_spread_within_the_zone_rule(zones):
     model = Model(9, zones=zones)
     model.load, model.data = [(0, 1, 4000), (0.5, 0.51, 36_000)], [(0, 1, 1000 * MIB)]
 
-    model.run(120)
+    for _ in range(120):
+        model.run(1)
+        assert all(len({model.sites[node].zone for node in shard.voters}) == zones for shard in model.catalog.shards)
 
     assert model.peak(model.load, FOLLOWER_SHARE) < 1.3
     assert model.peak(model.data, 1) < 1.4
-    assert all(len({model.sites[node].zone for node in shard.voters}) == zones for shard in model.catalog.shards)
     assert all(placement.why for placement in model.catalog.placements.values())
-    assert model.run(250) == 0
+    assert model.run(100) == 0
 
 
 def test_rebalance_continues_until_all_replicas_of_a_shard_have_moved():
@@ -147,7 +148,9 @@ def test_rebalance_continues_until_all_replicas_of_a_shard_have_moved():
     assert model.run(10) == 0
 
     model.ask(Rebalance())
-    model.run(20)
+    for _ in range(20):
+        model.run(1)
+        model.catalog = decisions.begin_moves(model.catalog, model.reports)  # decide again before the moves are done
 
     assert len({node for shard in model.catalog.shards for node in shard.voters}) == 6
     assert not model.catalog.is_rebalancing
