@@ -150,7 +150,8 @@ def test_rebalance_continues_until_all_replicas_of_a_shard_have_moved():
     model.ask(Rebalance())
     for _ in range(20):
         model.run(1)
-        model.catalog = decisions.begin_moves(model.catalog, model.reports)  # decide again before the moves are done
+        for _ in range(3):  # decide again before the moves are done
+            model.catalog = decisions.begin_moves(model.catalog, model.reports)
 
     assert len({node for shard in model.catalog.shards for node in shard.voters}) == 6
     assert not model.catalog.is_rebalancing
