@@ -148,10 +148,9 @@ def test_rebalance_continues_until_all_replicas_of_a_shard_have_moved():
     assert model.run(10) == 0
 
     model.ask(Rebalance())
-    for _ in range(20):
-        model.run(1)
-        for _ in range(3):  # decide again before the moves are done
-            model.catalog = decisions.begin_moves(model.catalog, model.reports)
+    moving = {shard: replace(each, version=each.version + 1) for shard, each in model.catalog.placements.items()}
+    assert decisions.begin_moves(replace(model.catalog, placements=moving), model.reports).is_rebalancing
+    model.run(20)
 
     assert len({node for shard in model.catalog.shards for node in shard.voters}) == 6
     assert not model.catalog.is_rebalancing
