@@ -9,18 +9,14 @@ from msgspec.structs import replace
 
 from aegis_replication._client.client import Client
 from aegis_replication._core.protocol import wire
-from aegis_replication._core.transactions.commands import Commit, Prepare, Resolution
+from aegis_replication._core.transactions.message_sets import AnyCommand
 from aegis_replication._server.node.probes import _replica_status
 from aegis_replication.errors import Unavailable
-from aegis_replication.state_machine.commands import Command
-from aegis_replication.state_machine.coordination import LeaseCommand
 from tests.support.fake_nodes import Connection
 from tests.support.sharded_engines import STEP_MS, ShardedEngines
 from tests.support.virtual_time import run
 
-_COMMAND = msgspec.msgpack.Decoder(
-    tuple[bytes, int, int, Command | LeaseCommand | Prepare | Commit | Resolution | None]
-)
+_COMMAND = msgspec.msgpack.Decoder(tuple[bytes, int, int, AnyCommand | None])
 
 
 def story(test, **settings):
