@@ -14,7 +14,7 @@ import aegis_replication as aegis
 from aegis_replication import Client, Index, LocalCluster
 from aegis_replication._core.protocol.management import MergeShard
 from aegis_replication.cluster import Cluster
-from aegis_replication.shard import Sharding
+from aegis_replication.shard.catalog import Sharding
 from tests.support import virtual_time
 from tests.support.stored_shards import _quick_disks  # noqa: F401
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
@@ -90,7 +90,7 @@ async def run_all_features(cluster: LocalCluster, directory: Path, seed: int) ->
 
     async def register() -> bool:
         await users.put(name := str(next(numbers)), User(name))
-        return [key async for key, _ in users.find(email=name)] == [name]
+        return len((await users.find(email=name)).items) == 1
 
     async with db.watch(prefix="key/") as changes, db.mirror("key/") as mirror, db.lease(ttl=3) as lease:
         await asyncio.gather(*(db.put(b"leased/" + key, "", lease=lease) for key in KEYS))
