@@ -3,7 +3,6 @@
 import asyncio
 import gc
 from collections import defaultdict
-from functools import partial
 from random import Random
 
 import pytest
@@ -274,13 +273,28 @@ async def test_snapshot_survives_merges_and_splits(cluster, db):
 
 
 @story
+async def test_watch_gets_only_the_undelivered_changes_of_both_sides(cluster, db):
+    async with db.watch() as changes:
+        await fill(db)
+        seen = await drain(changes)
+        cursor = changes.cursor
+    await fill(db, "1")
+    merge(cluster, cluster.right, cluster.left)
+    await fill(db, "2")
+
+    async with db.watch(since=cursor) as changes:
+        assert by_key(seen + await drain(changes)) == {key: [0, 1, 2] for key in KEYS}
+
+
+@pytest.mark.long
+@story
 async def test_watch_and_its_cursors_miss_and_repeat_nothing(cluster, db):
     other, random, seen = cluster.client(), Random(4), []
     await fill(other)
 
     async with db.watch(initial=True) as changes, cluster.client().mirror("") as mirror:
         for value in range(1, 6):
-            seen += [await changes.get() for _ in range(random.randrange(1, 25))]
+            seen += [await changes.get() for _ in range(random.randrange(20, 31))]
             reshard(cluster, random)
             await fill(other, str(value))
         seen += await drain(changes)
