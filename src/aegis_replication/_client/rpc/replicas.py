@@ -52,8 +52,6 @@ class Replicas:
         refusing: set[str] = set()  # the addresses that have rejected this client's handshake
         while (left := deadline - now()) > 0:
             exchange.check_usable()
-            if failures and locator.heir() != locator.group:
-                raise ShardSplit(what, locator.group, deadline)
             address = once_at or (self._choose(locator) if at is None else links.addresses().get(*at))
             link = None
             try:

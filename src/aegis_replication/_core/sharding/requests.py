@@ -13,6 +13,7 @@ from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding.catalog_machine import catalog_of
 from aegis_replication._core.sharding.manager import Manager
 from aegis_replication._core.sharding.replica import ShardReplica
+from aegis_replication._core.sharding.shard_machine import WAS_SPLIT
 from aegis_replication.errors import ChangePending, ChangeRefused, InvalidArgument
 from aegis_replication.shard.catalog import Catalog
 from aegis_replication.shard.map import Shard, ShardMap
@@ -72,10 +73,12 @@ class ShardRequests:
         reply_results([caller], [routes], effects.replies)
 
     def on_shard_request(self, event: Requested, replica: Replica | None, effects: Effects) -> None:
-        """Give a request to `replica`. If there is none, answer MOVED."""
+        """Give a request to `replica`. If there is none, answer MOVED, or OUTDATED for a read of a merged shard."""
         caller, body, shard = (event.connection, event.number), event.body, self._shards.get(event.group)
         try:
-            if shard is None or type(replica) is not ShardReplica:
+            if shard is None and event.kind == wire.READ and self._catalog.has_merged(event.group):
+                effects.replies.append(reply_with(caller, *WAS_SPLIT))
+            elif shard is None or type(replica) is not ShardReplica:
                 effects.replies.append(reply_with(caller, wire.MOVED, [shard] if shard else []))
             elif event.kind in _GROUP_KINDS:
                 if event.kind == wire.ADMIN and not isinstance(decode_admin(body), Members):

@@ -12,7 +12,6 @@ import pytest
 
 import aegis_replication as aegis
 from aegis_replication import Client, Index, LocalCluster
-from aegis_replication._core.protocol.management import MergeShard
 from aegis_replication.cluster import Cluster
 from aegis_replication.shard.catalog import Sharding
 from tests.support import virtual_time
@@ -45,9 +44,7 @@ async def reshard(admin: Client, random: Random) -> None:
             shards = (await admin.shard_map()).shards
             first = random.randrange(len(shards) - 1)
             donor, receiver = random.sample(shards[first : first + 2], 2)
-            await admin.manage(MergeShard(donor.id, receiver.id))
-            while (await admin.shard_map()).get(donor.id):
-                await asyncio.sleep(0.2)
+            await operator.merge(donor.id, into=receiver.id)
 
 
 async def run_all_features(cluster: LocalCluster, directory: Path, seed: int) -> None:

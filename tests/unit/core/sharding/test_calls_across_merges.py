@@ -3,6 +3,7 @@
 import asyncio
 import gc
 from collections import defaultdict
+from itertools import pairwise
 from random import Random
 
 import pytest
@@ -39,7 +40,7 @@ def story(test):
         cluster.split(KEYS[7])  # so that a merge doesn't go below the number of shards at the start
         shards = shards_of(cluster)
         keys = [[key for key in KEYS if cluster.shard_of(key) == shard.id] for shard in shards]
-        cluster.left, cluster.right = next((a[0], b[0]) for a, b in zip(keys, keys[1:], strict=False) if a and b)
+        cluster.left, cluster.right = next((a[0], b[0]) for a, b in pairwise(keys) if a and b)
         await test(cluster, db)
 
     @pytest.mark.parametrize("strategy", ["hash", pytest.param("range", marks=pytest.mark.long)])
