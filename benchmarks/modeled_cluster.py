@@ -146,7 +146,13 @@ class ModeledCluster:
         async def take_port(address: str, *, what: str) -> Port:
             return Port(address)
 
-        with patch.object(assembly, "take_port", take_port), patch.object(startup, "Configuration", _grown_members):
+        def seeded(seed: int = 0) -> Random:
+            return Random(self._random.getrandbits(64))
+
+        with (
+            patch.multiple(assembly, take_port=take_port, Random=seeded),
+            patch.object(startup, "Configuration", _grown_members),
+        ):
             processes = {Process(self.world): name for name in self._peers}
             self._finish([process.spawn(self._start_node(process, name)) for process, name in processes.items()])
         self._wait_for("a ready cluster", self._is_ready)
