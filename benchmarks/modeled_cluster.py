@@ -43,9 +43,10 @@ VALUE = bytes(256)
 SNAPSHOT_COMMANDS = 1_000_000  # the default of `aegis node start`
 WAIT_SECONDS_MAX = 30.0  # of virtual time, for elections and connections
 STEP_SECONDS = 0.01
-WARM_UP_WRITES = 200  # per second and client, in one burst: about a hundredth of the full load
+BURSTS = 10  # in each second of the warm-up
+BURST_WRITES = 20  # of each client, which makes about a hundredth of the full load
 WARM_UP_BUSY_REQUESTS = Sharding().busy_requests // 100  # the policy's threshold, lowered as much as the load
-STEADY_SECONDS = 30  # without a change of the placement, after which the warm-up ends
+STEADY_SECONDS = 15  # without a change of the placement, after which the warm-up ends
 METER_STEP_SECONDS = 5e-6  # for each reading of the clock, in a repeatable run
 
 
@@ -212,15 +213,16 @@ class ModeledCluster:
 
     def warm_up(self) -> None:
         """Write lightly until the placement is steady, or the scenario's time for that is over."""
-        placement, changed_at = None, 0
+        placement, changed_at, bursts = None, 0, []
         while self._warm_up_seconds < min(self.scenario.warm_up_seconds_max, changed_at + STEADY_SECONDS):
-            began = self.world.now
-            bursts = {process: [self._random_key() for _ in range(WARM_UP_WRITES)] for process in self.clients}
-            self._finish([process.spawn(_put_all(self.clients[process], keys)) for process, keys in bursts.items()])
-            self.world.run(max(began + 1.0 - self.world.now, 0.0))
+            for _ in range(BURSTS):
+                for process, client in self.clients.items():
+                    bursts.append(process.spawn(_put_all(client, [self._random_key() for _ in range(BURST_WRITES)])))
+                self.world.run(1 / BURSTS)
             self._warm_up_seconds += 1
             if placement != (shards := self._catalog().shards):
                 placement, changed_at = shards, self._warm_up_seconds
+        self._finish(bursts)
         self._wait_for("the end of all moves", self._is_ready)
 
     def measure(self) -> Result:

@@ -29,8 +29,8 @@ CHECK_SHARDS = (0, 16)
 CHECK_ERROR_MAX = 0.25
 BASELINE = "no shards"
 CHARTS = {
-    "scale-out-writes.svg": ("Simulated writes against the number of nodes", "writes per second", "writes_per_second"),
-    "scale-out-p99.svg": ("Simulated latency against the number of nodes", "p99 of a write, ms", "p99_ms"),
+    "scale-out-writes.svg": ("Simulated writes", "thousands per second", "writes_per_second", 1000),
+    "scale-out-p99.svg": ("Simulated latency", "p99 of a write, ms", "p99_ms", 1),
 }
 
 Row = dict[str, Any]
@@ -121,11 +121,11 @@ def simulate_all(asked: argparse.Namespace) -> Iterator[Row]:
 def draw_charts(rows: list[Row], directory: Path) -> None:
     """Draw a line for each load. The baseline is drawn as a level."""
     level = [rows[0] | {"nodes": nodes} for nodes in (3, max(row["nodes"] for row in rows))]
-    for name, (title, label, figure) in CHARTS.items():
-        series = {f"3 nodes, {BASELINE}": [(row["nodes"], row[figure]) for row in level]}
+    for name, (title, label, figure, unit) in CHARTS.items():
+        series = {f"3 nodes, {BASELINE}": [(row["nodes"], row[figure] / unit) for row in level]}
         for row in rows[1:]:
-            series.setdefault(row["load"], []).append((row["nodes"], row[figure]))
-        (directory / name).write_text(draw(title, "nodes", label, series))
+            series.setdefault(row["load"], []).append((row["nodes"], row[figure] / unit))
+        (directory / name).write_text(draw(f"{title} against the number of nodes", "nodes", label, series))
 
 
 if __name__ == "__main__":
