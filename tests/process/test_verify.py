@@ -208,7 +208,7 @@ async def test_workload_holds_while_shards_are_enabled_under_kills(tmp_path, wor
     )
 
     assert report.is_good, f"seed {SEED}: {report.why}"
-    assert report.shards >= 4  # watch and lock add splits of their own
+    assert report.shards >= 4  # the run adds splits of its own
     assert report.faults["kill-while-enabling"] >= 1
 
 

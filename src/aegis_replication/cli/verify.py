@@ -71,7 +71,7 @@ def verify(
     local
         The number of local nodes to start.
     shards
-        The number of shards, or auto. Default: no sharding.
+        The number of shards, or auto. They split and merge during the run. Default: no sharding.
     workload
         The client workload. register: get, put, cas and increment on a few keys. bank: transactions that transfer money
         between accounts or sum all accounts. append: transactions and snapshot reads on lists stored as key ranges.

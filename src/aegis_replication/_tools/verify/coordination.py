@@ -4,7 +4,6 @@ import asyncio
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Sequence
-from contextlib import suppress
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -18,11 +17,9 @@ from aegis_replication._tools.verify.lock_history import Fenced, LockEvent, Lost
 from aegis_replication._tools.verify.register import PAUSE_SECONDS_MAX
 from aegis_replication._tools.verify.watch_history import Dropped, Seen, WatchEvent, Write
 from aegis_replication._tools.verify.workers import Event, Worker, WorkerPool
-from aegis_replication.cluster import Cluster
-from aegis_replication.errors import AegisError, DeadlineExceeded, OutcomeUnknown, Retryable, SessionExpired
+from aegis_replication.errors import DeadlineExceeded, OutcomeUnknown, Retryable, SessionExpired
 
 WATCHER_COUNT: Final = 3
-SPLITS_PER_RUN: Final = 3  # attempted in a run with shards
 
 _TTL_SECONDS_MAX: Final = 0.2
 
@@ -35,13 +32,12 @@ class WorkloadSetup(NamedTuple):
     seed: int
     clients: int
     keys: int
-    seconds: float
     faults: Collection[str]
     is_sharded: bool
 
 
 class Workload(ABC, Generic[Event]):
-    """Worker processes, their faults, and splits of the shards that they use. Call `start`, `run` and `check`."""
+    """Worker processes and their faults. Call `start`, `run` and `check`."""
 
     crew: WorkerPool[Event]
 
@@ -58,11 +54,7 @@ class Workload(ABC, Generic[Event]):
 
     async def run(self) -> None:
         """Disturb the workers until `end` is called."""
-        splitting = asyncio.create_task(self._split_periodically())
-        try:
-            await self.crew.inject_faults(self._setup.faults, self._is_preferred_victim, self._stop_event)
-        finally:
-            splitting.cancel()
+        await self.crew.inject_faults(self._setup.faults, self._is_preferred_victim, self._stop_event)
 
     def end(self) -> None:
         """End the faults of the workers, which keep running."""
@@ -88,10 +80,6 @@ class Workload(ABC, Generic[Event]):
     def _find_violations(self) -> list[str]:
         """Return the violations in the history."""
 
-    @abstractmethod
-    def _split_key(self) -> str:
-        """Return a key at which to split a shard."""
-
     def _is_preferred_victim(self, events: list[Event]) -> bool:
         """Return whether the worker with these events is a preferred victim now."""
         return False
@@ -105,15 +93,6 @@ class Workload(ABC, Generic[Event]):
             kind,
             setup.directory / f"{name}.log",
         )
-
-    async def _split_periodically(self) -> None:
-        """Split shards at even intervals. A split that is refused or interrupted by a fault is not repeated."""
-        cluster = Cluster(self._database)
-        for _ in range(SPLITS_PER_RUN * self._setup.is_sharded):
-            await asyncio.sleep(self._setup.seconds / (SPLITS_PER_RUN + 1))
-            with suppress(AegisError):
-                key = self._split_key()
-                await cluster.split(await self._database.shard_of(key), at=key, wait=False)
 
 
 class WatchWorkload(Workload[WatchEvent]):
@@ -166,9 +145,6 @@ class WatchWorkload(Workload[WatchEvent]):
                 self._writes, worker.events, is_sharded=self._setup.is_sharded
             )
         ]
-
-    def _split_key(self) -> str:
-        return self._random.choice(self._keys)
 
     async def _keep_writing(self, random: Random) -> None:
         """Write one key, or up to three in a batch, until `end` is called."""
@@ -249,9 +225,6 @@ class LockWorkload(Workload[LockEvent]):
 
     def _find_violations(self) -> list[str]:
         return lock_history.find_violations({each.name: each.events for each in self.crew.workers}, self._final_counts)
-
-    def _split_key(self) -> str:
-        return f"locks/{{name{self._random.randrange(self._setup.keys)}}}/"
 
     def _is_preferred_victim(self, events: list[LockEvent]) -> bool:
         """Return whether the worker holds a lock."""

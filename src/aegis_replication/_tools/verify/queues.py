@@ -69,9 +69,6 @@ class QueueWorkload(Workload[JobEvent]):
         events = [each for worker in self.crew.workers for each in worker.events]
         return list(find_violations(self._puts, events, self._writes))
 
-    def _split_key(self) -> str:
-        return f"queues/{{{self._random.choice(self._names)}}}/"
-
     async def _produce(self, queue: Queue[int], random: Random) -> None:
         """Enqueue jobs until `end` is called, but only while the backlog is small enough to drain quickly."""
         while not self._stop_event.is_set():

@@ -30,6 +30,7 @@ from aegis_replication._tools.verify.objects import UNSUPPORTED_FAULTS, ObjectCl
 from aegis_replication._tools.verify.plan import ENABLE_SHARDS, KINDS, NODES_MIN_BY_FAULT, Fault, draw_faults
 from aegis_replication._tools.verify.queues import QueueWorkload
 from aegis_replication._tools.verify.register import TIMEOUT_SECONDS, RegisterClient
+from aegis_replication._tools.verify.resharding import keep_resharding
 from aegis_replication._tools.verify.stalls import explain_longest_stall
 from aegis_replication.config.sharding import ShardCount
 from aegis_replication.errors import InvalidArgument, Unavailable
@@ -79,6 +80,8 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     seconds: float
     seed: int
     shards: int = 0  # at the end
+    splits: int = 0
+    merges: int = 0
     why: str = ""  # the reason for a failure
 
     @property
@@ -285,11 +288,12 @@ class _Run:
         self.objects = ObjectOutcomes(parse_endpoints(self.cluster.endpoints)) if plan.workload == "crdt" else None
         self.coordination: Workload[Any] | None = None
         if plan.workload in _COORDINATION_WORKLOADS:
-            options = (plan.seed, plan.clients, plan.keys, plan.seconds, plan.faults, plan.shards is not None)
+            options = (plan.seed, plan.clients, plan.keys, plan.faults, plan.shards is not None)
             self.coordination = _COORDINATION_WORKLOADS[plan.workload][0](
                 WorkloadSetup(self.cluster.url, directory, *options)
             )
-        self._first_term = self._last_term = self._shard_count = 0
+        self._first_term = self._last_term = 0
+        self._shard_counts: dict[str, int] = {}  # for the report
 
     async def start(self, stack: AsyncExitStack) -> None:
         """Start the proxy and the nodes, and wait for a leader."""
@@ -316,13 +320,21 @@ class _Run:
         async with asyncio.TaskGroup() as group:
             for client in self.clients:
                 group.create_task(client.run())
+            resharding = group.create_task(self._reshard())
             try:
                 await self.nemesis.run(self.faults)
                 await asyncio.sleep(max(0.0, until - time.monotonic()))
             finally:
+                resharding.cancel()
                 await self.nemesis.heal()
             for client in self.clients:
                 client.end()
+
+    async def _reshard(self) -> None:
+        """Split and merge shards until the task is cancelled. Without shards, do nothing."""
+        if self.plan.shards is not None:
+            async with self._connect() as operator:
+                await keep_resharding(operator, Random(f"{self.plan.seed}/shards"))
 
     async def _add_clients(self, stack: AsyncExitStack) -> None:
         """Prepare the workload, and connect its clients."""
@@ -359,7 +371,11 @@ class _Run:
         try:
             if self.cluster.sharding is not None:
                 overview = await asyncio.to_thread(self.cluster.wait_at_rest, timeout=CATCH_UP_SECONDS)
-                self._shard_count = len(overview.shards)
+                self._shard_counts = {
+                    "shards": len(overview.shards),
+                    "splits": overview.splits,
+                    "merges": overview.merges,
+                }
             if self.coordination is not None:  # first, because the logs grow while its workers run
                 await self.coordination.check(CATCH_UP_SECONDS)
             await asyncio.to_thread(self.cluster.wait_caught_up, timeout=CATCH_UP_SECONDS)
@@ -475,7 +491,7 @@ class _Run:
             "clients": plan.clients,
             "seconds": plan.seconds,
             "seed": plan.seed,
-            "shards": self._shard_count,
+            **self._shard_counts,
             "why": "; ".join(filter(None, (wrong, not_live, *self.nemesis.violations))),
         }
 
