@@ -22,7 +22,7 @@ def split(parent):
 
 
 def stages(donor):
-    return [Stage(*each) for each in enumerate(to_blocks(donor.freeze()))]
+    return [Stage(*each) for each in enumerate(to_blocks(donor.freeze(), 256 * 1024))]
 
 
 def take_over(receiver, donor, donor_id=3, lease_clock_ms=0):

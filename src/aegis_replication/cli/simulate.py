@@ -193,7 +193,7 @@ def _print_report(report: Report, output: str) -> None:
         "operations_acknowledged": report.operations_acknowledged,
         "operations_unknown": report.operations_unknown,
         "elections": report.elections,
-        **({"shards": report.shards, "moves": report.moves, "splits": report.splits} if report.shards else {}),
+        **({name: getattr(report, name) for name in ("shards", "moves", "splits", "merges")} if report.shards else {}),
         **({} if report.transactions is None else {"transactions": report.transactions}),
         "faults": ", ".join(f"{kind} {count:,}" for kind, count in report.faults.items() if count),
         "violations": len(report.violations),

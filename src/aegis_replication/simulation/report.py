@@ -39,6 +39,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     shards: int = 0  # of each cluster; 0: the clusters weren't sharded
     moves: int = 0  # replicas of shards that were copied to another node
     splits: int = 0  # of shards
+    merges: int = 0
     transactions: int | None = None  # over several shards that were committed; None: the runs had no such workload
     crdt: bool = False  # whether the clients used objects instead of keys
     scenario: str | None = None
@@ -80,5 +81,6 @@ def combine(reports: dict[int, Report]) -> Report:
         shards=ordered[0].shards,
         moves=sum(each.moves for each in ordered),
         splits=sum(each.splits for each in ordered),
+        merges=sum(each.merges for each in ordered),
         transactions=None if ordered[0].transactions is None else sum(each.transactions or 0 for each in ordered),
     )

@@ -89,7 +89,7 @@ class SnapshotSending:
     """The snapshots of one group that this node, as leader, sends to followers."""
 
     def __init__(self, group: GroupId, pace: SnapshotRateLimiter, chunk_bytes: int) -> None:
-        self._group, self._pace, self._chunk_bytes = group, pace, pace.limit_chunk_bytes(chunk_bytes)
+        self._group, self._pace, self.chunk_bytes = group, pace, pace.limit_chunk_bytes(chunk_bytes)
         # By follower; empty when nobody is being sent a snapshot.
         self.transfers: dict[NodeId, _Transfer] = {}
 
@@ -124,9 +124,9 @@ class SnapshotSending:
         for target, transfer in self.transfers.items():
             if not self._may_read(transfer):
                 self._pace.withdraw((self._group, target))
-            elif self._pace.try_acquire((self._group, target), self._chunk_bytes, now_ms):
+            elif self._pace.try_acquire((self._group, target), self.chunk_bytes, now_ms):
                 transfer.is_reading = True
-                found.append(ReadChunk(self._group, target, transfer.meta, transfer.sent, self._chunk_bytes))
+                found.append(ReadChunk(self._group, target, transfer.meta, transfer.sent, self.chunk_bytes))
         return found
 
     def _may_read(self, transfer: _Transfer) -> bool:
@@ -135,7 +135,7 @@ class SnapshotSending:
             return False
         # Until its first answer the follower may have much of it already, or be gone.
         chunks = WINDOW_CHUNKS if transfer.highest_offset else 1
-        return transfer.sent - transfer.acknowledged <= (chunks - 1) * self._chunk_bytes
+        return transfer.sent - transfer.acknowledged <= (chunks - 1) * self.chunk_bytes
 
     def on_read(self, event: ChunkRead, now_ms: float) -> bool:
         """Record a chunk that the host has read, and return whether it should still be sent."""

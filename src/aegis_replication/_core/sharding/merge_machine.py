@@ -31,7 +31,6 @@ _HISTORY_BYTES_MAX: Final = 4 * 1024 * 1024
 _TAKEOVERS_KEPT: Final = 16
 """How much history a donor keeps, and how many takeovers a receiver remembers. Replicated state depends on both."""
 
-_BLOCK_BYTES: Final = 256 * 1024
 _LENGTH_BYTES: Final = 4
 
 
@@ -147,7 +146,7 @@ class MergingState(ShardState):
         state = MergingState(None, self._close, None, self._adopt_sessions)
         state.instances.classes = self.instances.classes
         donor = SessionMachine(state)
-        for _ in donor.restore_in_steps(_from_blocks(self.staged)):
+        for _ in donor.restore_in_steps(from_blocks(self.staged)):
             yield STEP_KEYS
         yield from self.absorb(donor, command)
 
@@ -219,18 +218,18 @@ def merging_state_of(machine: Machine) -> MergingState:
     return state
 
 
-def to_blocks(pieces: Iterable[bytes]) -> Iterator[bytes]:
-    """Yield the pieces of a snapshot, each after its length, in blocks that fit into an entry."""
+def to_blocks(pieces: Iterable[bytes], block_bytes: int) -> Iterator[bytes]:
+    """Yield the pieces of a snapshot, each after its length, in blocks of at most `block_bytes`."""
     pending = bytearray()
     for piece in pieces:
         pending += len(piece).to_bytes(_LENGTH_BYTES, "little") + piece
-        while len(pending) > _BLOCK_BYTES:
-            yield bytes(pending[:_BLOCK_BYTES])
-            del pending[:_BLOCK_BYTES]
+        while len(pending) > block_bytes:
+            yield bytes(pending[:block_bytes])
+            del pending[:block_bytes]
     yield bytes(pending)
 
 
-def _from_blocks(blocks: list[bytes]) -> Iterator[bytes]:
+def from_blocks(blocks: list[bytes]) -> Iterator[bytes]:
     """Yield the pieces that `to_blocks` was given."""
     stream = BytesIO(b"".join(blocks))
     while length := stream.read(_LENGTH_BYTES):

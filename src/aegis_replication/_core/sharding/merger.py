@@ -53,7 +53,12 @@ class Merger(Splitter):
         if why := self._reason_to_decline(self._donor_size.size_bytes, partner):
             return self._propose(Decline(own.merge.number, why))
         self.is_draining = True
-        return not (state.intents.prepared or state.intents.records) and self._propose(Freeze())
+        return self._is_drained and self._propose(Freeze())
+
+    @property
+    def _is_drained(self) -> bool:
+        """Whether the shard holds no lock and no commit record."""
+        return not (self._state.intents.prepared or self._state.intents.records)
 
     def _reason_to_decline(self, size_bytes: int, receiver: Replica) -> str:
         """Return why this shard must not freeze; "" if it may."""
@@ -74,7 +79,7 @@ class Merger(Splitter):
             return False
         try:
             if self._copy is None or self._copy[0] is not donor:
-                self._copy = donor, enumerate(to_blocks(donor.machine.freeze()))
+                self._copy = donor, enumerate(to_blocks(donor.machine.freeze(), replica.sending.chunk_bytes))
             block = next(self._copy[1], None)
         except CorruptRecord:  # the replica repairs its state
             self._copy = None

@@ -21,6 +21,7 @@ class CatalogChecker:
         self.members: dict[GroupId, Configuration] = defaultdict(Configuration)
         # By the incarnation of a data directory: the highest revision that its node has acted on.
         self._revisions_in_use: dict[int, LogIndex] = defaultdict(int)
+        self.merged: set[GroupId] = set()  # the shards that the catalog has dropped
 
     def on_replica(self, raft: Raft) -> None:
         """Note what a replica has committed, and check the group's members if they have changed."""
@@ -33,8 +34,9 @@ class CatalogChecker:
             detail = f"shard {group} goes from placement {before.placement} back to {after.placement}"
             raise InvariantBroken("no move is undone", detail)
         if after is not before:
-            for shard in self.newest.placements if group == CATALOG_GROUP else [group]:
-                self._check_majority(shard)
+            for shard in self.newest.placements:
+                if group in (CATALOG_GROUP, shard):
+                    self._check_majority(shard)
 
     def on_applied(self, node: NodeId, catalog: Catalog) -> None:
         """Check the catalog that `node` has applied: against other nodes', or against the one before if it is new."""
@@ -44,9 +46,13 @@ class CatalogChecker:
             return
         before, self.newest = self.newest, catalog
         _check_token_coverage(catalog)
+        if reused := self.merged.intersection(catalog.placements):
+            raise InvariantBroken("no shard id is reused", f"revision {catalog.revision} has {reused} again")
+        self.merged |= before.placements.keys() - catalog.placements.keys()
         _check_replication_factor(before, catalog)
         for shard, old in before.placements.items():
-            new = catalog.placements[shard]
+            if (new := catalog.placements.get(shard)) is None:
+                continue
             if len(set(old.shard.voters) - {*new.shard.voters, *new.wiped}) > 1:
                 detail = (
                     f"revision {catalog.revision} moves shard {shard} from {old.shard.voters} to {new.shard.voters}"
@@ -78,6 +84,8 @@ class CatalogChecker:
 
     def on_shard_freed(self, node: NodeId, shard: GroupId) -> None:
         """Check that neither the shard's committed members nor the newest catalog name the node that frees it."""
+        if shard in self.merged:
+            return
         members, holders = self.members[shard].members, self.newest.placements[shard].holders
         if node in members or node in holders:
             detail = f"{node} frees shard {shard}, whose members are {sorted(members)}, and its holders {holders}"
@@ -92,7 +100,7 @@ def _check_replication_factor(before: Catalog, after: Catalog) -> None:
         detail = f"revision {after.revision} sets factor {factor} on {sorted(usable)}"
         raise InvariantBroken("the replication factor is kept", detail)
     for shard, old in before.placements.items():
-        new = after.placements[shard]
+        new = after.placements.get(shard, old)
         dropped = usable.intersection(old.shard.voters).difference(new.shard.voters, new.wiped)
         if dropped and len(new.shard.voters) < min(factor, len(old.shard.voters)):
             detail = f"revision {after.revision} leaves shard {shard} on {new.shard.voters} at factor {factor}"

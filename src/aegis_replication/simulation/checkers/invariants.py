@@ -244,7 +244,8 @@ class InvariantChecker:
     def check_final_state(self, hosts: Sequence[Host], journal: Journal) -> None:
         """Check that the members' states agree and that the clients' history is linearizable."""
         for group in self.groups:
-            holders = holding(hosts, group)
+            if not (holders := holding(hosts, group)) and getattr(self.machines[group].model, "heir", None):
+                continue
             newest = max((host.replica(group).raft for host in holders), key=lambda raft: raft.log.committed)
             members = newest.configuration.members
             for host in holders:

@@ -75,6 +75,7 @@ class MachineChecker:
                     self.model.promise,
                     f"{node} answers entry {entry.term}:{index} with {answers!r:.300}, expected {expected!r:.300}",
                 )
+        self.model.on_state(index, machine)
         if not index % DIGEST_INTERVAL_ENTRIES:
             self.compare(node, index, machine.digest())
 

@@ -12,7 +12,7 @@ import msgspec
 from aegis_replication._core.protocol.wire import INVALID, NOT_AN_INTEGER, REFUSED, SESSION_EXPIRED
 from aegis_replication.log import Entry
 from aegis_replication.state_machine import commands
-from aegis_replication.state_machine.base import Failure
+from aegis_replication.state_machine.base import Failure, Machine
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_untyped = msgspec.msgpack.Decoder().decode
@@ -85,6 +85,9 @@ class SessionModel:
             del self.sessions[name]
         return [self._apply_command(entry.index, *command) for command in self.decode(entry.payload)]
 
+    def on_state(self, index: int, machine: Machine) -> None:
+        """Look at the machine of a replica that has just applied entry `index`."""
+
     def _apply_command(self, index: int, name: bytes, sequence: int, floor: int, body: Any) -> Answer:
         self._last_position += 1
         if not name:
@@ -114,6 +117,14 @@ class SessionModel:
         if len(self.sessions) > self.sessions_max:
             del self.sessions[min(self.sessions, key=lambda each: self.sessions[each].used)]
         return 1024
+
+    def _adopt_sessions(self, sessions: dict[bytes, _ModelSession]) -> None:
+        """Add the sessions of another group, and keep those that were used last. A name that both have expires."""
+        both = [each for side in (self.sessions, sessions) for each in sorted(side.items(), key=lambda it: it[1].used)]
+        both = [each for each in both if (each[0] in sessions) != (each[0] in self.sessions)]
+        self.sessions = dict(sorted(both, key=lambda each: each[1].last_used_stamp)[-self.sessions_max :])
+        for session in self.sessions.values():
+            session.used = self._last_position = self._last_position + 1
 
     def position(self, session: bytes, sequence: int, body: Any) -> int:
         """Return a command's position in the order of effects, or 0 if it was never applied."""

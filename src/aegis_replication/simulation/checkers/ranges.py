@@ -1,9 +1,10 @@
 """The reference model of a shard that also validates ranges and serves snapshots."""
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, Self
 
 from aegis_replication._core.protocol.wire import REFUSED
+from aegis_replication._core.sharding.merge_machine import TakeOver
 from aegis_replication._core.sharding.shard_machine import Split
 from aegis_replication._core.transactions.commands import Defer
 from aegis_replication.errors import InvariantBroken
@@ -11,6 +12,7 @@ from aegis_replication.simulation.checkers.model import Answer, entry_decoder, f
 from aegis_replication.simulation.checkers.transactions import Items, ShardModel, TransactionLedger, Writes, _Body
 from aegis_replication.state_machine import commands
 from aegis_replication.state_machine.coordination import Track
+from aegis_replication.state_machine.key_value import make_history_id
 
 
 class RangeModel(ShardModel):
@@ -20,7 +22,7 @@ class RangeModel(ShardModel):
 
     def __init__(self, ledger: TransactionLedger, sessions_max: int, idle_ms: int) -> None:
         super().__init__(ledger, sessions_max, idle_ms)
-        self.history_id = 0
+        self.history_id = self.floor = self.rows_max = 0
         self.seen: dict[commands.CheckRange, Items] = {}  # what a client read before it made each check
 
     def append_serial_state(self, batch: commands.Batch, writes: Writes) -> None:
@@ -38,7 +40,9 @@ class RangeModel(ShardModel):
         if isinstance(body, Defer):
             return ["locked", [body.key], None]
         if isinstance(body, Track):
-            self.history_id, self.revision = self.history_id or body.history_id, max(self.revision, 1)
+            if not self.history_id:
+                self.history_id, self.floor, self.revision = body.history_id, self.revision, max(self.revision, 1)
+                self.rows_max = body.rows_max
             return None
         return super().execute(body)
 
@@ -70,8 +74,26 @@ class RangeModel(ShardModel):
         super()._split(split)
         new = self.split_off[split.at]
         assert isinstance(new, RangeModel), f"a split made a {type(new).__name__}"
-        new.history_id = self.history_id
+        new.history_id, new.floor, new.rows_max = self.history_id, self.floor, self.rows_max
         return True
+
+    def _take_over(self, donor: Self, step: TakeOver) -> None:
+        """Take a new history id if either shard has a history. The donor's changes follow all own ones."""
+        if donor.history_id and not self.history_id:
+            self.execute(Track(make_history_id(donor.history_id, 0), donor.rows_max, 0))
+        if self.history_id:
+            offset = self._append_history(donor) if donor.history_id else 0
+            self._ledger.joined_histories += [
+                (self.tokens, self.history_id, 0, 0),
+                (donor.tokens, donor.history_id, donor.floor, offset),
+            ]
+            self.history_id = make_history_id(self.history_id, step.donor)
+            self.revision = max(self.revision, donor.revision + offset)
+        super()._take_over(donor, step)
+
+    def _append_history(self, donor: Self) -> int:
+        """Add the changes that `donor` has kept, and return by how much their revisions rise."""
+        return max(self.revision - donor.floor, 0)
 
 
 def _items_in_range(items: Items, check: commands.CheckRange) -> Items:

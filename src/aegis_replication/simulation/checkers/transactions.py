@@ -5,10 +5,13 @@ Commit, also in the shards that are told later. Each answer must fit a moment be
 strict serializability.
 """
 
+from collections import defaultdict
 from collections.abc import Iterable
-from typing import Any, ClassVar, TypeAlias
+from copy import deepcopy
+from typing import Any, ClassVar, Self, TypeAlias
 
 from aegis_replication._core.protocol.wire import OUTDATED, REFUSED
+from aegis_replication._core.sharding.merge_machine import Decline, Freeze, Stage, TakeOver, from_blocks
 from aegis_replication._core.sharding.shard_machine import CountedSplit, Outdated, Release, Split
 from aegis_replication._core.transactions.commands import (
     Commit,
@@ -21,7 +24,7 @@ from aegis_replication._core.transactions.commands import (
     place_of,
 )
 from aegis_replication.errors import InvariantBroken
-from aegis_replication.shard.map import token_of
+from aegis_replication.shard.map import Strategy, token_of
 from aegis_replication.simulation.checkers.model import (
     Answer,
     KeyValueModel,
@@ -30,13 +33,14 @@ from aegis_replication.simulation.checkers.model import (
     failure_answer,
 )
 from aegis_replication.state_machine import commands
+from aegis_replication.state_machine.base import Machine
+from aegis_replication.state_machine.message import Span, contains
 
 Items: TypeAlias = dict[bytes, tuple[bytes, int]]
 Writes: TypeAlias = dict[bytes, tuple[bytes, int] | None]
 
-_Body: TypeAlias = (
-    commands.Command | commands.Lift | Prepare | Commit | Resolution | Split | CountedSplit | Release | Outdated | None
-)
+Resharding: TypeAlias = Split | CountedSplit | Release | Outdated | Freeze | Decline | Stage | TakeOver
+_Body: TypeAlias = commands.Command | commands.Lift | Prepare | Commit | Resolution | Resharding | None
 
 
 class TransactionLedger:
@@ -44,7 +48,10 @@ class TransactionLedger:
 
     def __init__(self, model: "type[ShardModel] | None" = None) -> None:
         self.model = model or ShardModel
-        self.shards: list[ShardModel] = []
+        self.shards: list[ShardModel] = []  # without those that were taken over
+        self.changes: defaultdict[bytes, list[Any]] = defaultdict(list)  # by key, with the revisions of its shard
+        # Each side of each merge, in order: its tokens, its history's id and floor, and the offset of its revisions.
+        self.joined_histories: list[tuple[Span, int, int, int]] = []
         self.committed: set[bytes] = set()
         self.aborted: set[bytes] = set()  # those that a shard or a caller was told have no effect
 
@@ -80,7 +87,14 @@ class ShardModel(KeyValueModel):
         self.prepared: dict[bytes, tuple[commands.Batch, Writes]] = {}
         self.records: dict[bytes, set[int]] = {}
         self.serial_states: list[Items] = [{}]  # the oldest first
-        self._last_split: Split | None = None
+        self.id = self.heir = 0  # of this shard once the catalog has it, and of the one that has taken it over
+        self.strategy: Strategy = "range"
+        self.tokens: Span = (b"", None)
+        self.is_frozen = False
+        self._staged: list[bytes] = []
+        # From the freeze on: the sessions after each entry, and the entry of each snapshot that a replica could make.
+        self._frozen_sessions: dict[int, dict[bytes, Any]] = {}
+        self._frozen_snapshots: dict[tuple[bytes, ...], int] = {}
         self.split_off: dict[bytes, ShardModel] = {}  # the models of new shards, by their first tokens
 
     # --- the serial order ---
@@ -115,7 +129,8 @@ class ShardModel(KeyValueModel):
                 return not self.prepared and self._split(body)
             case commands.Lift():
                 return super().execute(body)
-            case Release():
+            case Release() | Decline() | Freeze() | Stage() | TakeOver():
+                self._merge(body)
                 return None
             case Outdated():
                 return failure_answer(OUTDATED)
@@ -123,25 +138,62 @@ class ShardModel(KeyValueModel):
 
     def _split(self, split: Split) -> bool:
         """Move the keys from a token on to the model of a new shard, and return True."""
-        self._last_split = split
+        self._check_keys(split, ())
         new = self.split_off[split.at] = type(self)(self._ledger, self.sessions_max, self.idle_ms)
-        new.items = {key: item for key, item in self.items.items() if self._is_split_off(key)}
+        new.strategy, new.tokens, self.tokens = self.strategy, (split.at, self.tokens[1]), (self.tokens[0], split.at)
+        new.items = {key: item for key, item in self.items.items() if new.holds(key)}
         new.revision, new._last_position, new.serial_states = self.revision, self._last_position, [dict(new.items)]
         new.history = {key: [(0, item)] for key, item in new.items.items()}
         self.items = {key: item for key, item in self.items.items() if key not in new.items}
         self.serial_states.append(dict(self.items))
         return True
 
-    def _is_split_off(self, key: bytes) -> bool:
-        """Whether `key` belongs to a shard that was split off from this one."""
-        return self._last_split is not None and token_of(self._last_split.strategy, key) >= self._last_split.at
+    def on_state(self, index: int, machine: Machine) -> None:
+        """Remember each state of a frozen shard. Retries still change its sessions, and any state may be copied."""
+        if self.is_frozen and not self.heir:
+            self._frozen_sessions.setdefault(index, deepcopy(self.sessions))
+            self._frozen_snapshots[tuple(map(bytes, machine.freeze()))] = index
+
+    def _merge(self, step: Any) -> None:
+        """Take a step of a merge, unless a transaction prevents it."""
+        if isinstance(step, Freeze) and not self.prepared and not any(self.records.values()):
+            self.is_frozen = True
+        elif isinstance(step, Stage):
+            self._staged[step.number :] = [step.block]
+        elif isinstance(step, TakeOver) and not self.prepared:
+            self._check_keys(step, ())
+            donor: Any = next((shard for shard in self._ledger.shards if shard.id == step.donor), None)
+            index = donor and donor._frozen_snapshots.get(tuple(from_blocks(self._staged)))
+            if not index or self.tokens[not step.is_left] != donor.tokens[step.is_left]:
+                raise InvariantBroken("each key has one shard", f"shard {self.id} has no frozen neighbour for {step}")
+            self._take_over(donor, step)
+            self._adopt_sessions(donor._frozen_sessions[index])
+
+    def _take_over(self, donor: Self, step: TakeOver) -> None:
+        """Add the tokens and keys of `donor`, and continue from the higher revision."""
+        self._ledger.shards.remove(donor)
+        donor.heir, self.items = self.id, self.items | donor.items
+        self.tokens = (donor.tokens[0], self.tokens[1]) if step.is_left else (self.tokens[0], donor.tokens[1])
+        self.revision = max(self.revision, donor.revision)
+        self._last_position = max(self._last_position, donor._last_position)
+        self.serial_states.append(dict(self.items))
+
+    def holds(self, key: bytes) -> bool:
+        """Return whether `key` is in the shard's range."""
+        return contains(self.tokens, token_of(self.strategy, key))
+
+    def _check_keys(self, body: Any, keys: Iterable[bytes]) -> None:
+        """Raise InvariantBroken if the shard is frozen, or doesn't hold all `keys`."""
+        if self.is_frozen:
+            raise InvariantBroken("no write follows a freeze", f"shard {self.id} executes {body!r:.200}")
+        if not all(map(self.holds, keys)):
+            raise InvariantBroken("each key has one shard", f"{body!r:.200} is executed after a split")
 
     def _write(self, body: Any) -> Answer:
         """Return the answer to a command about keys."""
         plain = getattr(body, "part", body)
         batch = plain if isinstance(plain, commands.Batch) else commands.Batch((plain,))
-        if any(map(self._is_split_off, commands.keys_of(batch))):
-            raise InvariantBroken("each key has one shard", f"{body!r:.200} is executed after a split")
+        self._check_keys(body, commands.keys_of(batch))
         if any(_batches_conflict(batch, held) for held, _ in self.prepared.values()):
             return failure_answer(REFUSED) if getattr(body, "may_wait", True) else ["locked", [], None]
         before = dict(self.items)

@@ -44,9 +44,10 @@ class CoordinatingClient(ScriptedClient):
         }
 
     def _follow_splits(self, shards: Iterable[Shard]) -> dict[Shard, tuple[Shard, ...]]:
-        """Adopt the newest known map, and return the parts of those `shards` that have split."""
+        """Adopt the newest known map, and return the successors of those `shards` that have split or merged."""
         ranges = self._ranges = self.map or self._ranges
-        return {each: ranges.shards_within(each) for each in shards if ranges[each.id].generation != each.generation}
+        current = {(each.id, each.generation) for each in ranges}
+        return {each: ranges.shards_within(each) for each in shards if (each.id, each.generation) not in current}
 
     def _request_routes(self) -> None:
         """Ask for routes, if the cluster has shards."""

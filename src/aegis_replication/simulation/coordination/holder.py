@@ -109,11 +109,11 @@ class LockHolder(CoordinatingClient):
     # --- leases ---
 
     def _current_shards(self) -> list[Shard]:
-        """Follow splits, and return the shards that have the lease."""
+        """Follow splits and merges, and return the shards that have the lease."""
         lease = self._lease
         for shard, parts in self._follow_splits(lease.shards).items():
             lease.validity.on_split(shard, parts)
-            lease.shards = [each for each in (*lease.shards, *parts) if each != shard]
+            lease.shards = [each for each in dict.fromkeys((*lease.shards, *parts)) if each != shard]
         return lease.shards
 
     def _renew_lease(self) -> Script:

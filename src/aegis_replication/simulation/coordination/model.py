@@ -1,10 +1,10 @@
 """The reference model of a group that keeps a history, leases and expiring keys. It never forgets a change."""
 
-from collections import defaultdict
 from collections.abc import Iterable
 from typing import Any, ClassVar, Final, NamedTuple, Self
 
 from aegis_replication._core.protocol.wire import LEASE_NOT_FOUND, REFUSED
+from aegis_replication._core.sharding.merge_machine import TakeOver
 from aegis_replication._core.sharding.shard_machine import Split
 from aegis_replication._core.transactions.commands import Prepare
 from aegis_replication.errors import InvariantBroken
@@ -51,12 +51,12 @@ class CoordinationModel(RangeModel):
 
     def __init__(self, ledger: TransactionLedger, sessions_max: int, idle_ms: int) -> None:
         super().__init__(ledger, sessions_max, idle_ms)
-        # Shared with the shards that are split off.
-        self.changes: defaultdict[bytes, list[KeyChange]] = defaultdict(list)
+        self.changes: dict[bytes, list[KeyChange]] = ledger.changes
+        self.donor_floor = 0  # the keys of merged shards may lack changes up to this revision
         self.leases: dict[int, tuple[int, int]] = {}  # ttl and deadline
         self.expired: set[int] = set()  # the leases that a Tick has ended in this shard
         self.reached: dict[int, int] = {}  # the revision after each entry
-        self.clock_ms = self.floor = self._rows_max = self.term = 0
+        self.clock_ms = self.term = 0
         self._retained_changes: list[tuple[int, bytes]] = []  # the revision and the key of each change above the floor
 
     def apply(self, entry: Entry) -> list[Answer]:
@@ -83,9 +83,8 @@ class CoordinationModel(RangeModel):
     def execute(self, body: Any) -> Answer:
         """Return the answer to a command that is to have its effect now."""
         if isinstance(body, _TrackingCommand):
+            self._check_keys(body, ())
             return self._execute_tracking_command(body) if self.history_id else failure_answer(REFUSED)
-        if isinstance(body, Track) and not self.history_id:
-            self.floor, self._rows_max = self.revision, body.rows_max
         answer = super().execute(body)
         if isinstance(body, commands.Lift) and self.history_id:
             self.history_id = make_history_id(self.history_id, body.revision)
@@ -106,7 +105,7 @@ class CoordinationModel(RangeModel):
             case Revoke(id):
                 return id in leases and self._end_lease(id, "delete")
             case LimitHistory(rows_max):
-                self._rows_max = rows_max
+                self.rows_max = rows_max
                 self._trim_history()
                 return self.floor
             case Tick(term, clock_ms) if term == self.term:
@@ -169,11 +168,31 @@ class CoordinationModel(RangeModel):
         super()._split(split)
         new = self.split_off[split.at]
         assert isinstance(new, CoordinationModel), f"a split made a {type(new).__name__}"
-        new.changes, new.leases, new.clock_ms = self.changes, dict(self.leases), self.clock_ms
-        new.floor, new._rows_max = self.floor, self._rows_max
-        new._retained_changes = [row for row in self._retained_changes if self._is_split_off(row[1])]
-        self._retained_changes = [row for row in self._retained_changes if not self._is_split_off(row[1])]
+        new.donor_floor, new.leases, new.clock_ms = self.donor_floor, dict(self.leases), self.clock_ms
+        new._retained_changes = [row for row in self._retained_changes if new.holds(row[1])]
+        self._retained_changes = [row for row in self._retained_changes if self.holds(row[1])]
         return True
+
+    def _take_over(self, donor: Self, step: TakeOver) -> None:
+        """Also add the donor's leases. Each keeps the longest time that it has left in either shard."""
+        super()._take_over(donor, step)
+        self._trim_history()
+        self.clock_ms = max(self.clock_ms, step.lease_clock_ms)
+        for id, (ttl_ms, deadline_ms) in donor.leases.items():
+            moved = ttl_ms, self.clock_ms + deadline_ms - donor.clock_ms
+            self.leases[id] = max(moved, self.leases.get(id, moved))
+        self.expired = (self.expired | donor.expired) - self.leases.keys()
+
+    def _append_history(self, donor: Self) -> int:
+        """Add the donor's newest changes, up to half of the limit, and return by how much their revisions rise."""
+        donor.rows_max = self.rows_max // 2
+        donor._trim_history()
+        offset = super()._append_history(donor)
+        self.donor_floor = max(donor.floor, donor.donor_floor) + offset
+        self._retained_changes += [(revision + offset, key) for revision, key in donor._retained_changes]
+        for key in filter(donor.holds, self.changes):
+            self.changes[key] = [row._replace(revision=row.revision + offset) for row in self.changes[key]]
+        return offset
 
     # --- expiry ---
 
@@ -218,6 +237,6 @@ class CoordinationModel(RangeModel):
 
     def _trim_history(self) -> None:
         """Drop the oldest whole revisions until the history is within its limit."""
-        while len(self._retained_changes) > self._rows_max:
+        while len(self._retained_changes) > self.rows_max:
             self.floor = self._retained_changes[0][0]
             self._retained_changes = [row for row in self._retained_changes if row[0] > self.floor]

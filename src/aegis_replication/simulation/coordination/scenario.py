@@ -120,9 +120,9 @@ def _check_trimmed_history(replica: Replica, model: Any, random: Random) -> None
     An answer must be complete, and a refusal needs a trimmed change of that key.
     """
     machine, keys = key_value_of(replica.machine), [*model.items]
-    if machine is None or (state := machine.tracked) is None or not keys:
+    if machine is None or (state := machine.tracked) is None or not keys or model.heir:
         return
-    first = max(state.history.trimmed.horizon_revision + 1, model.floor - 30)
+    first = max(state.history.trimmed.horizon_revision + 1, model.donor_floor + 1, model.floor - 30)
     key, revision = random.choice(keys), random.randint(first, max(first, model.floor))
     due = [row.revision for row in model.changes[key] if row.revision >= revision]
     page = machine.query(encode_query(Changes(key, key + b"\0", revision)))
@@ -139,17 +139,13 @@ def _check_trimmed_history(replica: Replica, model: Any, random: Random) -> None
 class _CoordinationSubject(KeyValueSubject):
     """The key-value machine and its model, with sessions for the additional clients."""
 
-    def __init__(self, ledger: TransactionLedger) -> None:
-        super().__init__()
-        self._ledger = ledger
-
     def make_machine(self, sessions_max: int, idle_ms: int) -> Machine:
         """Return a new machine for one replica."""
         return super().make_machine(sessions_max + _HOLDER_COUNT, idle_ms)
 
     def make_model(self, sessions_max: int, idle_ms: int) -> SessionModel:
-        """Return the model of one group."""
-        return CoordinationModel(self._ledger, sessions_max + _HOLDER_COUNT, idle_ms)
+        """Return the model of one group. It has a ledger of its own, because groups use the same keys."""
+        return CoordinationModel(TransactionLedger(), sessions_max + _HOLDER_COUNT, idle_ms)
 
 
 class CoordinationRun(ReplicationRun):
@@ -158,10 +154,10 @@ class CoordinationRun(ReplicationRun):
     counted = (*ReplicationRun.counted, *_COUNTED)
 
     def __init__(self, seed: int, options: Options) -> None:
-        ledger = TransactionLedger(CoordinationModel)
-        super().__init__(seed, options, _CoordinationSubject(ledger))
+        super().__init__(seed, options, _CoordinationSubject())
         cluster, random = self.cluster, self.cluster.clock.random("more backups")
-        self._coordination = _CoordinationClients(cluster, ledger, 2.0 * self.plan.config().election_timeout_min_ms)
+        timeout_ms = 2.0 * self.plan.config().election_timeout_min_ms
+        self._coordination = _CoordinationClients(cluster, TransactionLedger(), timeout_ms)
         if self.backup_client is None and self.variant is None and self.plan.groups == 1 and random.random() < 0.4:
             self.backup_client = backups.BackupClient(cluster, random)
 

@@ -2,16 +2,19 @@
 
 from bisect import bisect_right
 from collections import Counter
+from itertools import dropwhile
 from typing import Any, Final
 
 from msgspec.structs import replace
 
 from aegis_replication._core.coordination.client.cursors import (
+    ALL_TOKENS,
     Position,
     Span,
     decode_cursor,
     position_after,
     position_in,
+    translated,
 )
 from aegis_replication._core.coordination.client.feed import Change, Feed
 from aegis_replication.errors import Compacted, InvariantBroken
@@ -20,6 +23,7 @@ from aegis_replication.simulation.coordination.client import COMPACTED, Coordina
 from aegis_replication.simulation.coordination.model import KeyChange
 from aegis_replication.simulation.shards.transaction_clients import Script
 from aegis_replication.state_machine.coordination import ChangePage, Changes, Select
+from aegis_replication.state_machine.message import contains, intersection
 
 FAULT_COUNTERS: Final = ("change_watched", "watch_resumed", "watch_compacted")
 
@@ -42,8 +46,10 @@ class Watcher(CoordinatingClient):
         self._follow_splits(())
         if self._random.random() < 0.15:
             self._cursor = ""
-        positions = yield from (self._resume_watch() if self._cursor else self._start_watch())
-        feeds = {shard: Feed(self._span, position) for shard, position in positions.items()}
+        positions = yield from (
+            self._resume_watch(decode_cursor(self._cursor)[1]) if self._cursor else self._start_watch()
+        )
+        feeds = {shard: Feed(self._span, position, self._ranges.token) for shard, position in positions.items()}
         for _ in range(self._random.choice((2, 10, 40))):
             if not feeds or self.stopped or not (yield from self._fetch_next_pages(feeds)):
                 return
@@ -62,35 +68,41 @@ class Watcher(CoordinatingClient):
         self._starts, self._delivered = [*positions.values()], Counter()
         return positions
 
-    def _resume_watch(self) -> Script:
-        """Return the positions of the cursor; none if a shard didn't answer, or the cursor is too old."""
-        span, saved = decode_cursor(self._cursor)
-        positions = {shard: position_in(shard, saved) for shard in self._ranges.shards_for_range(*span)}
-        found = yield from self._ask_each(dict.fromkeys(positions, Select(*span, limit=0)))
+    def _resume_watch(self, saved: list[Position]) -> Script:
+        """Return the positions that continue from `saved`; none if a shard didn't answer, or they are too old."""
+        shards, positions = self._ranges.shards_for_range(*self._span), {}
+        found = yield from self._ask_each(dict.fromkeys(shards, Select(*self._span, limit=0)))
         for shard, selection in found.items():
             try:
+                positions[shard] = position_in(shard, saved, self._tokens, selection)
                 positions[shard].check(selection.header)
             except Compacted:
-                self._on_compacted(shard, positions[shard])
+                self._on_compacted(position_in(shard, saved, self._tokens))
                 return {}
         self._cluster.faults["watch_resumed"] += 1
-        return positions if len(found) == len(positions) else {}
+        return positions if len(found) == len(shards) else {}
+
+    @property
+    def _tokens(self) -> Span:
+        """The tokens that can have watched keys."""
+        return self._span if self._ranges.strategy == "range" else ALL_TOKENS
 
     def _fetch_next_pages(self, feeds: dict[Shard, Feed]) -> Script:
         """Fetch and check a page of each feed. Return False if the watch has ended, with or without a cursor."""
-        for shard, parts in self._follow_splits(feeds).items():
-            position, wanted = feeds.pop(shard).position, self._ranges.shards_for_range(*self._span)
-            feeds |= {part: Feed(self._span, position_in(part, [position])) for part in parts if part in wanted}
+        if self._follow_splits(feeds):
+            positions = yield from self._resume_watch([feeds.pop(shard).position for shard in [*feeds]])
+            feeds |= {shard: Feed(self._span, position, self._ranges.token) for shard, position in positions.items()}
+            return bool(feeds)
         called_ms = self.clock.now_ms
         pages = yield from self._ask_each({shard: self._next_query(feed) for shard, feed in feeds.items()})
         for shard, page in pages.items():
             feed = feeds[shard]
             if page is COMPACTED:
-                self._on_compacted(shard, feed.position)
+                self._on_compacted(feed.position)
                 return False
             self._check_page(shard, feed.position, page, called_ms)
             for change in feed.accept(page, {each.start: other.position for each, other in feeds.items()}):
-                self._check_change(shard, change)
+                self._check_change(shard, feed.position.history_id, change)
                 self._cursor = change.cursor
                 if self._random.random() < 0.02:  # the rest of the page is dropped
                     return False
@@ -110,9 +122,28 @@ class Watcher(CoordinatingClient):
         """Return a revision of `shard` that was acknowledged to some client before `time_ms`."""
         return self._model(shard.id).reached.get(self._cluster.watch.acknowledged[shard.id].before(time_ms), 0)
 
+    def _follow_merges(self, token: bytes, history_id: int, revision: int) -> tuple[int, int, bool]:
+        """Return the history id and the revision after all merges of `token`, and whether a merge dropped it."""
+        joined = [each for each in self._ledger.joined_histories if contains(each[0], token)]
+        later, is_dropped = [*dropwhile(lambda each: each[1] != history_id, joined)], False
+        for _, _, floor, offset in later:
+            revision, is_dropped = revision + offset, is_dropped or revision <= floor
+        return self._model_of(token).history_id if later else history_id, revision, is_dropped
+
+    def _model_of(self, token: bytes) -> Any:
+        """Return the model that holds `token` now. The models of the catalog and of a former group have no history."""
+        models: list[Any] = self._ledger.shards if self._is_sharded else [self._model(self._shard_of(token))]
+        return max((each for each in models if contains(each.tokens, token)), key=lambda each: each.history_id)
+
+    def _revision_at(self, positions: list[Position], key: bytes) -> int:
+        """Return the revision of `positions` for `key`, as the shard that holds the key now counts."""
+        token = self._ranges.token(key)
+        (part,) = translated(positions, (token, token + b"\0"))
+        return self._follow_merges(token, part.history_id, part.revision)[1]
+
     def _expected_changes(self, shard: Shard, key: bytes) -> list[KeyChange]:
         """Return all changes of `key` that the watch must deliver so far, beginning with the initial one."""
-        rows, start = self._model(shard.id).changes[key], position_in(shard, self._starts).revision
+        rows, start = self._model(shard.id).changes[key], self._revision_at(self._starts, key)
         first = bisect_right(rows, start - 1, key=lambda row: row.revision)
         if self._is_initial and first and rows[first - 1].version:
             return [rows[first - 1]._replace(revision=start - 1, previous=None), *rows[first:]]
@@ -120,14 +151,15 @@ class Watcher(CoordinatingClient):
 
     def _check_page(self, shard: Shard, position: Position, page: Any, called_ms: float) -> None:
         """Check that a page comes from the watch's history, and from a replica that is fresh."""
-        if position.history_id != self._model(shard.id).history_id:
+        if self._follow_merges(shard.start, position.history_id, 0)[0] != self._model_of(shard.start).history_id:
             raise InvariantBroken(_EXACT, f"{self.name} continues at {position} after a restore")
         if page.header.revision < (least := self._revision_before(shard, called_ms - _STALENESS_MS_MAX)):
             raise InvariantBroken("a watcher catches up", f"{self.name} is answered by {page.header}, after {least}")
 
-    def _check_change(self, shard: Shard, change: Change) -> None:
+    def _check_change(self, shard: Shard, history_id: int, change: Change) -> None:
         """Check that `change` is the next one of its key."""
-        key, row = change.key, KeyChange(change.revision, change.kind, change.value, change.previous, change.version)
+        key, revision = change.key, self._follow_merges(self._ranges.token(change.key), history_id, change.revision)[1]
+        row = KeyChange(revision, change.kind, change.value, change.previous, change.version)
         if [row] != (due := self._expected_changes(shard, key)[self._delivered[key] :][:1]):
             raise InvariantBroken(_EXACT, f"{self.name} gets {row!r:.300} for {key!r}, expected {due!r:.300}")
         self._delivered[key] += 1
@@ -135,17 +167,20 @@ class Watcher(CoordinatingClient):
 
     def _check_complete(self, shard: Shard, position: Position) -> None:
         """Check that all changes before `position` have been delivered."""
-        (start, end), token = self._span, self._ranges.token
         for key in self._model(shard.id).changes if position.listing is None else ():
-            if start <= key < (end or b"\xff") and shard.start <= token(key) < (shard.end or token(key) + b"\0"):
+            if contains(self._span, key) and contains(shard.tokens, self._ranges.token(key)):
                 for row in self._expected_changes(shard, key)[self._delivered[key] :][:1]:
-                    if row.revision < position.revision:
+                    if row.revision < self._revision_at([position], key):
                         raise InvariantBroken(_EXACT, f"{self.name} is at {position} without {row!r:.300} of {key!r}")
 
-    def _on_compacted(self, shard: Shard, position: Position) -> None:
-        """Check that the history has really lost the changes at `position`, and drop the cursor."""
-        model = self._model(shard.id)
-        if position.history_id == model.history_id and position.revision > model.floor:
-            raise InvariantBroken("Compacted only below the floor", f"{position} is refused; floor {model.floor}")
-        self._cluster.faults["watch_compacted"] += 1
-        self._cursor = ""
+    def _on_compacted(self, position: Position) -> None:
+        """Check that the history has really lost the changes at some part of `position`, and drop the cursor."""
+        spans = [*(each.tokens for each in self._ledger.shards), *(each[0] for each in self._ledger.joined_histories)]
+        for part in translated([position], self._tokens):
+            for token, _ in filter(None, (intersection((part.start, part.end), span) for span in (ALL_TOKENS, *spans))):
+                history_id, revision, is_dropped = self._follow_merges(token, part.history_id, part.revision)
+                if is_dropped or history_id != (model := self._model_of(token)).history_id or revision <= model.floor:
+                    self._cluster.faults["watch_compacted"] += 1
+                    self._cursor = ""
+                    return
+        raise InvariantBroken("Compacted only below the floor", f"{position} is refused")

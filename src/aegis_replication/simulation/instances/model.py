@@ -5,10 +5,9 @@ from typing import Any, ClassVar, Union
 
 import msgspec
 
-from aegis_replication._core.sharding.shard_machine import CountedSplit, Outdated, Release, Split
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.simulation.checkers.model import Answer, entry_decoder, to_model_answer
-from aegis_replication.simulation.checkers.transactions import ShardModel, TransactionLedger
+from aegis_replication.simulation.checkers.transactions import Resharding, ShardModel, TransactionLedger
 from aegis_replication.state_machine._instances.messages import DeleteInstance, InstanceCommand, QueryInstance
 from aegis_replication.state_machine._user.api import StateMachine
 from aegis_replication.state_machine._user.machine import UserMachine
@@ -61,12 +60,11 @@ class InstanceModel(ShardModel):
         "an instance acts as one object (does a command depend on anything besides its state and arguments?)"
     )
     _ledger: InstanceLedger
-    decoder = entry_decoder(Command | Lift | Split | CountedSplit | Release | Outdated | InstanceCommand | None)
+    decoder = entry_decoder(Command | Lift | Resharding | InstanceCommand | None)
 
     def execute(self, body: Any) -> Answer:
         """Return the answer to a command that is to have its effect now."""
         if not isinstance(body, InstanceCommand):
             return super().execute(body)
-        if self._is_split_off(body.key):
-            raise InvariantBroken("each key has one shard", f"{body!r:.200} is executed after a split")
+        self._check_keys(body, [body.key])
         return self._ledger.apply(body, self._stamp >> STAMP_LOGICAL_BITS)

@@ -25,6 +25,7 @@ class RoutingClient(Client):
         super().__init__(index, **options)
         self.map: ShardMap | None = None  # of the newest routes
         self._shards: dict[GroupId, Shard] = {}
+        self._heirs: dict[GroupId, GroupId] = {}
         self._routes_revision = 0  # of the newest routes
         self._next_refresh_ms = 0.0  # when routes may be asked for again
 
@@ -32,6 +33,7 @@ class RoutingClient(Client):
         """Return one of the shard's voters, or any node if none is known. Asks for newer routes now and then."""
         if self.clock.now_ms >= self._next_refresh_ms:
             self._request_routes()
+        group = self._heirs.get(group, group)
         voters = self._shards[group].voters if group in self._shards else ()
         return self._random.choice([node for node in voters if node in self.nodes] or self.nodes)
 
@@ -42,13 +44,16 @@ class RoutingClient(Client):
         self.send(self.site, self._random.choice(self.nodes), packet)
 
     def _encode_request(self, kind: int, group: GroupId, number: int, body: bytes) -> bytes:
-        """Return the packet of a request. Each attempt names the generation for which the request was made."""
-        generation = self.pending[number].asked.generation
+        """Return the packet of a request. It names the generation for which it was made, or 0 for a shard's heir."""
+        generation = 0 if group in self._heirs else self.pending[number].asked.generation
+        group = self._heirs.get(group, group)
         return wire.encode_request(kind, group, number, wire.GENERATION.pack(generation) + body)
 
     def receive(self, packet: bytes) -> None:
         """Take a node's reply, and what it says about the places of shards."""
         number, status, body = wire.decode_reply(packet[4:])
+        if (waiting := self.pending.get(number)) and waiting.asked.is_query and waiting.asked.group in self._heirs:
+            status = wire.OUTDATED if status == wire.MOVED else status  # an heir answers only commands
         if status == wire.MOVED:
             self._shards.update({shard.id: shard for shard in msgspec.msgpack.decode(body, type=list[Shard])})
         elif status == wire.OUTDATED and number in self.pending:
@@ -57,11 +62,11 @@ class RoutingClient(Client):
             routes = decode_routes(body)
             if routes.revision >= self._routes_revision:
                 self._routes_revision, self._shards = routes.revision, {shard.id: shard for shard in routes.shards}
-                self.map = ShardMap(routes.strategy, routes.shards)
+                self.map, self._heirs = ShardMap(routes.strategy, routes.shards), routes.heirs
         super().receive(packet)
 
     def _on_shard_split(self, waiting: Pending) -> None:
-        """End a request whose shard has split. In a session, the answer speaks for all its attempts."""
+        """End a request whose shard has split or merged. In a session, the answer speaks for all its attempts."""
         waiting.open_attempts -= 1
         if waiting.session is not None and waiting.asked.actions:
             waiting.open_attempts = 0
@@ -70,7 +75,7 @@ class RoutingClient(Client):
         self._give_up(waiting)
 
     def _history_key(self, group: GroupId, key: bytes) -> str:
-        """Return the key itself: its history goes on in another shard after a split."""
+        """Return the key itself: its history goes on in another shard after a split or merge."""
         return key.decode()
 
 

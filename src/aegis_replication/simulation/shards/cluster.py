@@ -68,9 +68,12 @@ class ShardedCluster(Cluster):
         self.sharding, self._zones = sharding, zones
         self.commands = b""  # that the program of a new node reads; only runs with an upgrade describe them
         # The ids and ranges of the first shards. Only the catalog knows their nodes.
-        self.ranges = place(sharding.strategy, sharding.shard_count, ["any"], factor=1)
+        self.ranges = place(sharding.strategy, sharding.shards_min, ["any"], factor=1)
         options["machine"] = options.get("machine") or ShardSubject(TransactionLedger())
         super().__init__(nodes, groups=[CATALOG_GROUP, *(shard.id for shard in self.ranges)], **options)
+        for shard in self.ranges:
+            model = self.watch.model(shard.id)
+            model.id, model.strategy, model.tokens = shard.id, sharding.strategy, shard.tokens
         self.period_ms = self._config.election_timeout_max_ms
 
     def _make_host(self, name: NodeId, *, is_initial_voter: bool) -> Host:

@@ -1,4 +1,4 @@
-"""The faults of a sharded cluster: nodes that come, go and die, shards moved and split, and crashes amid that."""
+"""The faults of a sharded cluster: nodes that come, go and die, shards that change, and crashes amid that."""
 
 from collections.abc import Callable, Mapping
 from random import Random
@@ -8,6 +8,7 @@ from aegis_replication._base.ids import NodeId
 from aegis_replication._core.consensus.changes import Remove
 from aegis_replication._core.consensus.quorum import is_supported
 from aegis_replication._core.protocol.management import (
+    MergeShard,
     MoveReplica,
     Rebalance,
     SetNodeState,
@@ -30,6 +31,11 @@ _CRASH_COUNTER_BY_STEP: Final[Mapping[ShardChangeStep, str]] = {
     "freeing": "crash_while_freeing",
     "splitting": "crash_while_splitting",
 }
+_CRASH_COUNTER_BY_MERGE_STEP: Final[Mapping[ShardChangeStep, str]] = {
+    "freezing": "crash_while_freezing",
+    "staging": "crash_while_staging",
+    "taking over": "crash_while_taking_over",
+}
 
 FAULT_COUNTERS: Final = (
     "node_added",
@@ -46,9 +52,11 @@ FAULT_COUNTERS: Final = (
     "shard_moved_away",
     "shard_moved_back",
     "split_ordered",
+    "merge_ordered",
     "rebalance_ordered",
     "snapshots_stalled",
     *_CRASH_COUNTER_BY_STEP.values(),
+    *_CRASH_COUNTER_BY_MERGE_STEP.values(),
     "replica_freed",
     "replica_returned",
 )
@@ -66,6 +74,9 @@ class ShardFaults:
         self._crash_chance_by_step = {
             step: random.choice((0.0, 0.0, 0.0, 0.0, 0.2, 0.2, 1.0)) for step in _CRASH_COUNTER_BY_STEP
         }
+        self._merge_random = cluster.clock.random("merges")
+        for step in _CRASH_COUNTER_BY_MERGE_STEP:  # a merge stages many blocks
+            self._crash_chance_by_step[step] = self._merge_random.choice((0.0, 0.05 if step == "staging" else 0.6))
         self._absent_nodes: list[NodeId] = []  # switched off until the cluster has replaced them
         self._lost: set[NodeId] = set()  # whose directory was wiped, removed or lost for good
         self.split_keys: list[bytes] = []  # the keys that clients use
@@ -77,6 +88,8 @@ class ShardFaults:
         self._call_within_periods(1.0, self._inject)
         if self._random.random() < 0.7:
             self._call_within_periods(6.0, self._split)
+        if self._merge_random.random() < 0.7:
+            self._call_within_periods(2.0, self._merge)
         if self.replication_factors:
             self._call_within_periods(2.0, self._change_factor)
 
@@ -193,6 +206,19 @@ class ShardFaults:
             self._call_within_periods(0.5, self._inject_once)
         self._call_within_periods(16.0, self._split)
 
+    def _merge(self) -> None:
+        """Merge a key's shard, or split it if there are too few. Often add another fault, and schedule the next."""
+        random, shards = self._merge_random, self._cluster.shards
+        shard = shards.shard_for_key(key := random.choice(self.split_keys))
+        if len(shards) <= self._cluster.sharding.shards_min:
+            self._ask("split_ordered", order(SplitShard(shard.id, shard.generation, key)))
+        else:
+            into = random.choice([None, *(each.id for each in shards if each.adjoins(shard))])
+            self._ask("merge_ordered", order(MergeShard(shard.id, into)))
+        if random.random() < 0.2:
+            self._call_within_periods(1.0, self._inject_once)
+        self._call_within_periods(3.0, self._merge)
+
     def move_and_back(self) -> None:
         """Move a replica to another node, and back as soon as the manager allows. Adds a node if none is free."""
         shard = self._random.choice(self._cluster.catalog.shards)
@@ -206,7 +232,7 @@ class ShardFaults:
 
     def _move_back(self, move: MoveReplica, tries: int) -> None:
         """Ask for `move` while the replica is away, up to `tries` times: an operator gives up before a pause ends."""
-        if move.source in self._cluster.catalog.placements[move.shard].shard.voters:
+        if (shard := self._cluster.shards.get(move.shard)) and move.source in shard.voters:
             self._ask("shard_moved_back", order(move))
         if tries > 1:
             self._call_within_periods(12.0, self._move_back, move, tries - 1)
@@ -244,7 +270,7 @@ class ShardFaults:
     def _crash(self, host: Host, life: int, step: ShardChangeStep) -> None:
         """Crash process `life` of a node, unless it has ended."""
         if host.life == life:
-            self._cluster.faults[_CRASH_COUNTER_BY_STEP[step]] += 1
+            self._cluster.faults[{**_CRASH_COUNTER_BY_STEP, **_CRASH_COUNTER_BY_MERGE_STEP}[step]] += 1
             self._cluster.crash(host.node, losing=self._random.choice(("nothing", "some", "unsynced")))
 
     # --- directories that are gone ---

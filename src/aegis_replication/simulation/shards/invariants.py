@@ -1,7 +1,7 @@
 """All checkers of a sharded cluster: those of each group, over replicas that come and go, and that of the catalog."""
 
-from collections.abc import Callable
-from typing import Any, Literal, TypeAlias
+from collections.abc import Callable, Sequence
+from typing import Any, Final, Literal, TypeAlias
 
 from msgspec.structs import replace
 
@@ -9,6 +9,7 @@ from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP, GroupId, Node
 from aegis_replication._core.replica.effects import Effects, RoleChanged, SaveSnapshot
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding.catalog_machine import catalog_machine, catalog_of
+from aegis_replication._core.sharding.merge_machine import Freeze, Stage, TakeOver
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.log import Entry, RecoveredGroup
 from aegis_replication.shard.catalog import FIRST_ENTRY
@@ -17,10 +18,16 @@ from aegis_replication.simulation.checkers.invariants import InvariantChecker
 from aegis_replication.simulation.checkers.transactions import ShardModel
 from aegis_replication.simulation.host import Host
 from aegis_replication.simulation.shards.host import ShardedHost
+from aegis_replication.simulation.workload import Client, Journal, Pending
 from aegis_replication.state_machine.base import Machine
 
-ShardChangeStep: TypeAlias = Literal["revising", "steering", "freeing", "splitting"]
-"""The catalog's leader writes a change, a shard's leader a configuration, a node frees or splits a shard."""
+ShardChangeStep: TypeAlias = Literal[
+    "revising", "steering", "freeing", "splitting", "freezing", "staging", "taking over"
+]
+"""The catalog's leader writes a change, a shard's leader a configuration or a step of a merge, or a node frees or
+splits a shard."""
+
+_MERGE_STEPS: Final[dict[type, ShardChangeStep]] = {Freeze: "freezing", Stage: "staging", TakeOver: "taking over"}
 
 
 class ShardInvariantChecker(InvariantChecker):
@@ -59,6 +66,7 @@ class ShardInvariantChecker(InvariantChecker):
             if group == CATALOG_GROUP:
                 self.catalog.on_applied(host.node, catalog_of(replica.machine))
                 self._add_new_shards()
+                self._check_merged_shards()
                 self.catalog.on_catalog_in_use(host.node, host.incarnation, host.engine.catalog.revision)
             elif (host.node, group) not in self._open_replicas:
                 self._on_opened(host, group)
@@ -71,8 +79,36 @@ class ShardInvariantChecker(InvariantChecker):
             parent, start = self.machines[placements[shard].parent].model, placements[shard].shard.start
             if not isinstance(parent, ShardModel) or start not in parent.split_off:
                 raise InvariantBroken("each key has one shard", f"no shard has split at {start!r}, as the catalog says")
+            parent.split_off[start].id = shard
             self._add_group(shard, parent.split_off.pop(start))
             self.agreement[shard].committed.append((FIRST_ENTRY, 0))
+
+    def _check_merged_shards(self) -> None:
+        """Check that some shard's log has taken over each shard that the catalog has dropped."""
+        if lost := [shard for shard in self.catalog.merged if not self.model(shard).heir]:
+            raise InvariantBroken("each key has one shard", f"the catalog drops {lost}, which no shard has taken over")
+
+    def model(self, shard: GroupId) -> ShardModel:
+        """Return the model of a shard."""
+        model = self.machines[shard].model
+        assert isinstance(model, ShardModel), f"shard {shard} has a {type(model).__name__}"
+        return model
+
+    def on_answer(self, client: Client, pending: Pending, result: Any) -> None:
+        """Check a client's result against the log of its shard, or of the heir that has refused the command."""
+        shard, command = pending.asked.group, pending.session and (pending.session.name, pending.sequence)
+        while command and command not in (model := self.model(shard)).answers and model.heir:
+            shard = model.heir
+        if command and shard != pending.asked.group:
+            self.machines[shard].on_acknowledged(*command, result, len(self.agreement[shard].committed))
+        else:
+            super().on_answer(client, pending, result)
+
+    def check_final_state(self, hosts: Sequence[Host], journal: Journal) -> None:
+        """Check the final states and the history, and that no shard is left frozen."""
+        if frozen := [shard for shard in self.catalog.newest.placements if self.model(shard).is_frozen]:
+            raise InvariantBroken("liveness", f"shards {frozen} stay frozen")
+        super().check_final_state(hosts, journal)
 
     def _on_opened(self, host: Host, shard: GroupId) -> None:
         """Check that a node may have a new replica of `shard`."""
@@ -95,6 +131,8 @@ class ShardInvariantChecker(InvariantChecker):
                     self._on_freeing(host, write.group)
                 elif write.group == CATALOG_GROUP and host.leads and any(each.payload for each in write.entries):
                     self.on_step(host, "revising")
+                elif write.entries and (step := self._merge_step(write.entries[-1], host.replica(write.group))):
+                    self.on_step(host, step)
                 elif write.entries and _is_own_split_or_release(write.entries[-1], host.replica(write.group)):
                     self.on_step(host, "splitting")
             for changed in effects.configurations:
@@ -104,6 +142,12 @@ class ShardInvariantChecker(InvariantChecker):
             changes = [change for change in effects.changes if not self._is_manager_log_line(host, change)]
             effects = replace(effects, writes=writes, changes=changes)
         super().on_effects(host, effects)
+
+    def _merge_step(self, entry: Entry, replica: Replica) -> ShardChangeStep | None:
+        """Return the step of a merge that a leader has just logged in `entry`, if any."""
+        if entry.count != 1 or not replica.raft.is_leader or getattr(replica, "partner", None) is None:
+            return None
+        return _MERGE_STEPS.get(type(self.model(replica.group).decode(entry.payload)[0][3]))
 
     def _is_manager_log_line(self, host: Host, change: RoleChanged) -> bool:
         """Whether `change` is only a log line of a node that leads the catalog already, such as "n2 is lost"."""

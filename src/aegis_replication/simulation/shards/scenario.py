@@ -1,4 +1,4 @@
-"""The scenario "shards": faults while clients work and shards move and split."""
+"""The scenario "shards": faults while clients work and shards move, split and merge."""
 
 from random import Random
 from typing import Any, Final
@@ -6,6 +6,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from aegis_replication._core.consensus.leader_lease import CLOCK_DRIFT_MAX
+from aegis_replication._core.protocol.management import SetPolicy
 from aegis_replication._core.replica.spec import ReplicaLimits
 from aegis_replication.errors import InvariantBroken, Unavailable
 from aegis_replication.shard.catalog import SPLIT_BYTES_MIN, Sharding
@@ -19,7 +20,7 @@ from aegis_replication.simulation.faults.timing import ClockPlan, with_follower_
 from aegis_replication.simulation.plan import FAULT_COUNTERS, KINDS, Plan, draw_plan
 from aegis_replication.simulation.shards import backups, faults
 from aegis_replication.simulation.shards.clients import ShardWorkload
-from aegis_replication.simulation.shards.cluster import ShardedCluster
+from aegis_replication.simulation.shards.cluster import ShardedCluster, order
 from aegis_replication.simulation.subject import Subject
 
 SHARDED_FAULT_COUNTERS: Final = (
@@ -61,7 +62,7 @@ class ShardedRun(Run):
         )
         cluster = self.cluster = self.cluster_type(
             plan.nodes,
-            sharding,
+            _draw_policy(Random(f"{seed}/policy"), sharding),
             zones=random.choice((1, 1, 1, 2, 3)),
             seed=seed,
             machine=subject,
@@ -131,6 +132,10 @@ class ShardedRun(Run):
             raise InvariantBroken("liveness", detail) from None
         self.faults.add_missing_nodes()
         cluster.recover(within_ms=within_ms)
+        if cluster.sharding.is_adaptive:  # the shards become quiet now, and would merge during the final checks
+            while not cluster.administer(order(SetPolicy(auto=False, adaptive=False))):
+                cluster.recover(within_ms=within_ms)
+            cluster.recover(within_ms=within_ms)
 
     def check(self) -> None:
         """Read all keys, and check the states and the history."""
@@ -140,8 +145,9 @@ class ShardedRun(Run):
         cluster.check()
 
     def report_fields(self) -> dict[str, Any]:
-        """Return the numbers of moves and splits."""
-        return {"moves": self.cluster.catalog.moves, "splits": self.cluster.catalog.splits}
+        """Return the numbers of moves, splits and merges."""
+        catalog = self.cluster.catalog
+        return {"moves": catalog.moves, "splits": catalog.splits, "merges": catalog.merges}
 
 
 def _draw_plan(random: Random) -> Plan:
@@ -161,6 +167,14 @@ def _draw_plan(random: Random) -> Plan:
         priorities={"a": 0, "b": 2} if random.random() < 0.1 else {},
         raft={**plan.raft, **timing, "snapshot_threshold": random.choice((6, 12, 30))},
     )
+
+
+def _draw_policy(random: Random, sharding: Sharding) -> Sharding:
+    """Return `sharding`, in half of the runs with the adaptive policy, and limits that a few clients reach."""
+    if random.random() < 0.5:
+        return replace(sharding, adaptive=False)
+    limits = {"busy_requests": random.choice((5, 20, 1000)), "split_bytes": random.choice((2, 8, 64)) * SPLIT_BYTES_MIN}
+    return replace(sharding, adaptive=True, auto=random.random() < 0.5, **limits)
 
 
 def _draw_clock_plan(random: Random) -> ClockPlan:

@@ -175,7 +175,8 @@ class ScriptedClient(RoutingClient):
             session.next_sequence += 1
         age_ms = feed.POLL_AGE_MS if isinstance(body, Changes) else 0
         is_anywhere = is_query and (age_ms > 0 or self._random.random() < 0.3)
-        asked = Ask(shard, body, (), is_query, is_anywhere, age_ms, self._ranges[shard].generation)
+        known = self._ranges.get(shard)  # a resolution step may follow a merge
+        asked = Ask(shard, body, (), is_query, is_anywhere, age_ms, known.generation if known else 0)
         self._last_request_number = number = self._last_request_number + 1
         self.pending[number] = Pending(number, asked, session, sequence, 0, self.clock.now_ms + 6 * self.timeout_ms)
         self._attempt(number)

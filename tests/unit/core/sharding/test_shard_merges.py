@@ -25,7 +25,7 @@ SESSION = b"s" * 16
 
 @pytest.fixture(autouse=True)
 def small_blocks(monkeypatch):
-    monkeypatch.setattr(merge_machine, "_BLOCK_BYTES", 32)
+    monkeypatch.setattr(merger, "to_blocks", lambda pieces, _: merge_machine.to_blocks(pieces, 32))
 
 
 def halves(nodes=3, format_highest=6, **settings):
