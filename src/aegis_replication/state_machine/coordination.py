@@ -101,7 +101,7 @@ class Origin(_Result, frozen=True):
     age: int = 0  # in merges
 
 
-class Selection(_Result, frozen=True, omit_defaults=True):
+class Selection(_Result, frozen=True):
     """A page of a range. `cursor` is the `start` of the next page, or None after the last one."""
 
     header: Header

@@ -10,9 +10,10 @@ Reading order:
 3. `requests`, `admission`, `batching`, `replica`: the path of a client's request to a shard.
 4. `manager`, `node_reports`, `decisions`, `orders`, `overview`: the decisions of the catalog's leader.
 5. `reconciliation`: a move, as a series of membership changes.
-6. `splits`, `splitter`, `sizing`, `shard_machine`: a split, from the order to the new shard's first snapshot.
+6. `splits`, `splitter`, `sizing`, `preparation`, `shard_machine`: a split, from the order to the first snapshot.
 7. `merges`, `merger`, `merge_machine`: a merge, from the order to the takeover.
-8. `resolver`, `backups`: abandoned transactions, and consistent backups of all shards.
+8. `load`, `adapting`, `balancing`: the measured load, and the splits, merges and moves that follow from it.
+9. `resolver`, `backups`: abandoned transactions, and consistent backups of all shards.
 
 Invariants (docs/internals/why-it-is-safe.md has the arguments):
 

@@ -22,7 +22,7 @@ _LEASE_BYTES: Final = 128
 """The size of a piece, and what a lease counts for in it. Replicated state depends on both: never change them."""
 
 
-class _Head(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
+class _Head(msgspec.Struct, frozen=True, array_like=True):
     """The scalars of the tracked state, and the numbers of leases and history rows that follow."""
 
     history_id: int
@@ -61,8 +61,10 @@ def freeze_tracked(state: TrackedState, now_ms: int, only: list[HistoryRow] | No
     rows, count = (history.rows.snapshot(), history.count) if only is None else (only, len(only))
     limits = (history.rows_max, history.bytes_max)
     head = _Head(history.id, history.floor, *limits, leases.clock_ms, now_ms, len(leases), count, history.origins)
+    # Without origins, the bytes must equal those of earlier releases, whose replicas compare their states with ours.
+    first = _encode(head if head.origins else msgspec.structs.astuple(head)[:-1])
     return chain(
-        [_encode(head)], _encode_pieces(leases.snapshot(), lambda lease: _LEASE_BYTES), _encode_pieces(rows, row_bytes)
+        [first], _encode_pieces(leases.snapshot(), lambda lease: _LEASE_BYTES), _encode_pieces(rows, row_bytes)
     )
 
 

@@ -78,7 +78,7 @@ def test_first_select_on_leader_enables_change_tracking():
     assert cluster.answer(cluster.read(cluster.follower, co.Select()))[0] == wire.NOT_LEADER
     assert cluster.replica(cluster.leader).machine.inner.tracked is None
 
-    status, (header, items, _) = cluster.answer(cluster.read(cluster.leader, co.Select()))
+    status, (header, items, *_) = cluster.answer(cluster.read(cluster.leader, co.Select()))
 
     assert (status, items) == (wire.OK, [[b"a", [b"1", 1]]])
     assert co.Header(*header).term == cluster.replica(cluster.leader).raft.term
