@@ -175,7 +175,9 @@ class CoordinationModel(RangeModel):
 
     def _take_over(self, donor: Self, step: TakeOver) -> None:
         """Also add the donor's leases. Each keeps the longest time that it has left in either shard."""
+        floor = donor.floor
         super()._take_over(donor, step)
+        donor.floor = floor  # only the copy of its history is trimmed
         self._trim_history()
         self.clock_ms = max(self.clock_ms, step.lease_clock_ms)
         for id, (ttl_ms, deadline_ms) in donor.leases.items():

@@ -12,6 +12,7 @@ from aegis_replication._core.protocol.management import (
     MoveReplica,
     Rebalance,
     SetNodeState,
+    SetPolicy,
     SetReplicationFactor,
     SplitShard,
 )
@@ -207,14 +208,16 @@ class ShardFaults:
         self._call_within_periods(16.0, self._split)
 
     def _merge(self) -> None:
-        """Merge a key's shard, or split it if there are too few. Often add another fault, and schedule the next."""
+        """Merge a key's shard, or make that possible if there are too few. Often add a fault. Schedule the next."""
         random, shards = self._merge_random, self._cluster.shards
         shard = shards.shard_for_key(key := random.choice(self.split_keys))
-        if len(shards) <= self._cluster.sharding.shards_min:
-            self._ask("split_ordered", order(SplitShard(shard.id, shard.generation, key)))
+        merge = order(MergeShard(shard.id, random.choice([None, *(each.id for each in shards if each.adjoins(shard))])))
+        if len(shards) > self._cluster.catalog.sharding.shards_min:
+            self._ask("merge_ordered", merge)
+        elif len(shards) > 1 and random.random() < 0.5:
+            self._ask("merge_ordered", order(SetPolicy(auto=True)), merge)
         else:
-            into = random.choice([None, *(each.id for each in shards if each.adjoins(shard))])
-            self._ask("merge_ordered", order(MergeShard(shard.id, into)))
+            self._ask("split_ordered", order(SplitShard(shard.id, shard.generation, key)))
         if random.random() < 0.2:
             self._call_within_periods(1.0, self._inject_once)
         self._call_within_periods(3.0, self._merge)

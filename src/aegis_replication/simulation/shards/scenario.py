@@ -132,7 +132,7 @@ class ShardedRun(Run):
             raise InvariantBroken("liveness", detail) from None
         self.faults.add_missing_nodes()
         cluster.recover(within_ms=within_ms)
-        if cluster.sharding.is_adaptive:  # the shards become quiet now, and would merge during the final checks
+        if cluster.catalog.sharding.is_adaptive:  # the shards become quiet, and would merge during the final checks
             while not cluster.administer(order(SetPolicy(auto=False, adaptive=False))):
                 cluster.recover(within_ms=within_ms)
             cluster.recover(within_ms=within_ms)
