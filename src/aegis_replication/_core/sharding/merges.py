@@ -13,7 +13,7 @@ from aegis_replication._core.sharding.node_reports import NodeReports
 from aegis_replication.errors import ChangePending, ChangeRefused, InvalidArgument
 from aegis_replication.log import FORMAT_SHARDING
 from aegis_replication.shard.catalog import Catalog, MergeOrder
-from aegis_replication.shard.planning import Move
+from aegis_replication.shard.planning import HOLDING, Move
 
 
 def order_merge(catalog: Catalog, donor: GroupId, receiver: GroupId, why: str = "an operator asked for it") -> Catalog:
@@ -102,6 +102,9 @@ def align_donors(catalog: Catalog, node_reports: NodeReports) -> Catalog:
         surplus.sort(key=lambda node: (catalog.nodes[node].state != "lost", node_reports.has_capacity(node)))
         exchanged = (*(node for node in voters if node not in surplus[:1]), *missing[:1])
         move = Move(donor, exchanged, f"merges into shard {order.into}")
+        is_too_few = len(exchanged) < min(len(voters), catalog.sharding.replication_factor)
+        if is_too_few and catalog.nodes[surplus[0]].state in HOLDING:
+            continue  # the receiver lacks a replica, and is repaired first
         if (missing or surplus) and not move_refusal(move, catalog, node_reports):
             catalog = catalog.with_placement(placement.moved_to(move.voters, move.why))
     return catalog

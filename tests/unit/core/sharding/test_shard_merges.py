@@ -8,7 +8,7 @@ from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.management import MergeShard, SplitShard
 from aegis_replication._core.replica.effects import SaveSnapshot
 from aegis_replication._core.replica.events import DiskSpaceChanged
-from aegis_replication._core.sharding import merge_machine, merger
+from aegis_replication._core.sharding import merge_machine, merger, merges
 from aegis_replication._core.sharding.merge_machine import Freeze, Stage, TakeOver
 from aegis_replication._core.sharding.shard_machine import Split
 from aegis_replication._core.transactions.commands import Commit, Prepare, transaction_id
@@ -387,3 +387,14 @@ def test_a_merge_is_refused_below_the_shard_count_and_before_entry_format_6():
 
     assert "keeps at least 2 shards" in at_minimum.manage(MergeShard(RIGHT))[1][1]
     assert "merges need entry format 6" in old.manage(MergeShard(RIGHT))[1][1]
+
+
+def test_a_donor_keeps_its_replicas_while_its_receiver_has_too_few():
+    cluster = halves()
+    catalog, node_reports = cluster.catalog, cluster.engines[cluster.leader(0)].manager._node_reports
+    short = catalog.placements[SHARD].moved_to(("n1", "n2"), "n3 has a new directory")
+    ordered = merges.order_merge(catalog.with_placement(short), RIGHT, SHARD, "")
+
+    aligned = merges.align_donors(ordered, node_reports)
+
+    assert sorted(aligned.placements[RIGHT].shard.voters) == ["n1", "n2", "n3"]
