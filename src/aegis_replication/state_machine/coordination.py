@@ -108,6 +108,7 @@ class Selection(_Result, frozen=True):
     items: list[tuple[bytes, WholeItem]]
     cursor: bytes | None
     origins: tuple[Origin, ...] = ()  # only for a limit of 0
+    unchanged_since: tuple[int, ...] = ()  # for each origin: from there to its floor, the range has no change
 
 
 class PastResult(_Result, frozen=True):

@@ -212,7 +212,8 @@ class ShardedEngine(ReplicationEngine):
                 self._open(placement, effects)
             if isinstance(replica := self._replica(shard), ShardReplica):
                 replica.raft.on_known_committed(placement.committed)
-                replica.partner = self.replicas.get(partners[shard]) if shard in partners else None
+                replica.partner = partner = self.replicas.get(partners[shard]) if shard in partners else None
+                replica.state.partners = {partner.group: partner.state} if isinstance(partner, ShardReplica) else {}
                 if replica.store is not None:
                     replica.store.awaits_splits = lacks_shards(self.catalog)
                 if placement.split is not None:

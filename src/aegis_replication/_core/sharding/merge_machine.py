@@ -108,6 +108,7 @@ class MergingState(ShardState):
         self._adopt_sessions = adopt_sessions
         self.merges = MergeProgress()
         self.staged: list[bytes] = []
+        self.partners: dict[GroupId, MergingState] = {}  # this node's replica of the other shard; only for queries
         self._handlers |= {Freeze: self._stop, Decline: self._decline, Stage: self._stage, TakeOver: self._take_over}
 
     # --- the donor ---
@@ -148,6 +149,9 @@ class MergingState(ShardState):
         donor = SessionMachine(state)
         for _ in donor.restore_in_steps(from_blocks(self.staged)):
             yield STEP_KEYS
+        twin = self.partners.get(command.donor)
+        if twin is not None and twin.merges.is_frozen and twin.tracked and state.tracked:
+            state.tracked.history.learn_from(twin.tracked.history)
         yield from self.absorb(donor, command)
 
     def absorb(self, machine: SessionMachine, command: TakeOver) -> Steps:

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from math import inf
-from typing import Final
+from typing import Final, NamedTuple
 
 from aegis_replication.state_machine._coordination.key_changes import KeyChanges
 from aegis_replication.state_machine._coordination.tables import HistoryRow, RowQueue, row_bytes
@@ -18,12 +18,21 @@ _SMALL_PUT_BYTES: Final = 4_096
 """A row that a put up to this size displaces has reached the history's normal age, and isn't kept."""
 
 
+class _Gap(NamedTuple):
+    """The rows that a merge has dropped from a donor's history, which continued an origin."""
+
+    trimmed: Trimmed
+    offset: int = 0  # of the origin in that history
+    floor: int = 0  # of the origin, before the merge
+
+
 class History:
     """All changes above the revision `floor`. Beyond either limit, the oldest revisions are trimmed whole."""
 
     def __init__(self, rows: RowQueue, id: int, floor: int, rows_max: int, bytes_max: int) -> None:
         self.rows, self.id, self.floor = rows, id, floor
         self.origins: tuple[Origin, ...] = ()  # the newest first
+        self._gaps: dict[Origin, tuple[_Gap, ...]] = {}  # not replicated
         self.by_key = KeyChanges()  # Invariant: it has exactly the rows of `rows`.
         self.rows_max, self.bytes_max = rows_max, bytes_max
         self.count = self.size_bytes = 0
@@ -118,18 +127,37 @@ class History:
             donor.rows_max, donor.bytes_max = self.rows_max // 2, self.bytes_max // 2  # so that own rows survive
             yield from donor.trim()
             offset = max(revision - donor.floor, 0)
-            origins += donor._as_origins(left if is_left else right, donor.floor, donor_revision, offset)
+            donor.trimmed.discard_all_rows()
+            origins |= donor._as_origins(left if is_left else right, donor.floor, donor_revision, offset)
             for row in donor.rows.since(0):
                 self.append((row[0] + offset, *row[1:]))
                 yield 1
         self.id, self.origins = id, tuple(sorted(origins, key=lambda each: each.age)[:ORIGINS_MAX])
+        self._gaps = {origin: origins[origin] for origin in self.origins}
         yield from self.trim()
         return max(revision, donor_revision + offset)
 
-    def _as_origins(self, tokens: Span, floor: int, last: int, offset: int) -> list[Origin]:
+    def unchanged_since(self, origin: Origin, start: bytes, end: bytes | None) -> int:
+        """Return a revision of `origin` after which [start, end) has no change up to the origin's floor."""
+        lost = [(gap.trimmed.last_lost(start, end) - gap.offset, gap.floor) for gap in self._gaps_of(origin)]
+        return max((revision for revision, floor in lost if revision > floor), default=0)
+
+    def _gaps_of(self, origin: Origin) -> tuple[_Gap, ...]:
+        """Return the gaps below the floor of `origin`. A replica that hasn't applied the merge knows only the floor."""
+        return self._gaps.get(origin, (_Gap(Trimmed(origin.floor)),))
+
+    def _as_origins(self, tokens: Span, floor: int, last: int, offset: int) -> dict[Origin, tuple[_Gap, ...]]:
         """Return this history and its origins, for a merge that keeps the revisions of `tokens` from `floor` on."""
-        return [
-            Origin(span, old.id, max(old.floor, floor - old.offset), old.last, old.offset + offset, old.age + 1)
+        return {
+            Origin(span, old.id, max(old.floor, floor - old.offset), old.last, old.offset + offset, old.age + 1): (
+                self._gaps_of(old) + ((_Gap(self.trimmed, old.offset, old.floor),) if floor else ())
+            )
             for old in (Origin(tokens, self.id, 0, last), *self.origins)
             if (span := intersection(tokens, old.tokens))
-        ]
+        }
+
+    def learn_from(self, twin: "History") -> None:
+        """Copy what another replica of this history knows about the rows that have left it."""
+        if (twin.id, twin.floor, twin.count) == (self.id, self.floor, self.count):
+            twin.trimmed.discard_all_rows()
+            self.trimmed, self._gaps = twin.trimmed.split_off(lambda key: False), twin._gaps

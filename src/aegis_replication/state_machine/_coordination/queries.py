@@ -73,12 +73,14 @@ class TrackingQueries:
             return Failure(BEHIND, f"revision {at} is ahead of this replica, which is at {current}")
         items: list[Any] = []
         size, origins = 0, () if query.limit else state.history.origins
+        unchanged = tuple(state.history.unchanged_since(origin, query.start, query.end) for origin in origins)
         for key, item in self._items_at(state, query.start, query.end, at):
             if len(items) >= query.limit or size >= REPLY_BYTES_MAX:
-                return Selection(self._header(), items, items[-1][0] + b"\0" if items else query.start, origins)
+                cursor = items[-1][0] + b"\0" if items else query.start
+                return Selection(self._header(), items, cursor, origins, unchanged)
             items.append((key, item))
             size += len(key) + len(item[0])
-        return Selection(self._header(), items, None, origins)
+        return Selection(self._header(), items, None, origins, unchanged)
 
     def _items_at(
         self, state: TrackedState, start: bytes, end: bytes | None, revision: int

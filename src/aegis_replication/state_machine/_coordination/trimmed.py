@@ -59,6 +59,12 @@ class Trimmed:
                 return True
         return False
 
+    def last_lost(self, start: bytes, end: bytes | None) -> int:
+        """Return the lowest revision for which `has_lost` is false."""
+        self._summarize()
+        lost = (newest for first, last, newest in self._ranges if start <= last and (end is None or first < end))
+        return max(self.horizon_revision, min(self._watched.get((start, end), self._newest), next(lost, 0)))
+
     def since(self, revision: int, position: int = 0) -> list[HistoryRow]:
         """Return the kept rows from a revision and position on."""
         return self.rows[bisect_left(self.rows, (revision, position)) :]

@@ -340,6 +340,29 @@ async def test_cursor_beyond_the_copied_history_raises_compacted(cluster, db):
         assert by_key(await drain(changes)) == {cluster.left: [1]}
 
 
+@story
+async def test_watch_outlasts_merges_that_drop_only_changes_of_other_keys(cluster, db):
+    cluster.split(KEYS[20])  # leaves room for a second merge
+    donor = cluster.shard_of(cluster.right)
+    busy = next(key for n in range(999) if cluster.shard_of(key := cluster.right + b"/%d" % n) == donor)
+    async with db.watch(cluster.right) as quiet, db.watch(busy) as behind:
+        topology = await db._topology("limit")
+        await topology.each(lambda shard: topology.write(shard, LimitHistory(rows_max=10)))
+
+    for _ in range(2):
+        for _ in range(20):
+            await db.increment(busy)
+        ids = [shard.id for shard in shards_of(cluster)]
+        index = ids.index(cluster.shard_of(busy))
+        merge_shards(cluster, ids[index], ids[index - 1 if index else 1])
+    await db.put(cluster.right, "1")
+
+    async with db.watch(since=quiet.cursor) as changes:
+        assert by_key(await drain(changes)) == {cluster.right: [1]}
+    with pytest.raises(Compacted):
+        await db.watch(since=behind.cursor).get()
+
+
 # --- leases, locks and queues ---
 
 

@@ -94,9 +94,23 @@ def position_in(
     Only the `tokens` that can have watched keys count. `found` is that of `translated`.
     """
     wanted = intersection(shard.tokens, tokens) or shard.tokens
-    parts = _covering(wanted, translated(positions, wanted, found))
+    parts = translated(positions, wanted)
+    if found is not None:
+        parts = translated([new for part in parts for new in _past_floors(part, found)], wanted, found)
+    parts = _covering(wanted, parts)
     parts[0] = replace(parts[0], start=shard.start)
     return joined([*parts[:-1], replace(parts[-1], end=shard.end)])
+
+
+def _past_floors(old: Position, found: Selection) -> list[Position]:
+    """Return the parts of `old`, each after the revisions that merges have dropped if the selected keys have none."""
+    parts = [
+        part if part.revision > origin.floor else replace(part, revision=origin.floor + 1, row=0)
+        for origin, unchanged_since in zip(found.origins, found.unchanged_since, strict=True)
+        if origin.id == old.history_id and unchanged_since < old.revision <= origin.last + 1
+        for part in translated([old], origin.tokens)
+    ]
+    return parts if parts and old.listing is None else [old]
 
 
 def translated(positions: Iterable[Position], tokens: Span, found: Selection | None = None) -> list[Position]:
@@ -123,7 +137,7 @@ def _continued(old: Position, found: Selection) -> list[Position]:
     parts = [
         replace(part, history_id=current, revision=old.revision + origin.offset)
         for origin in sorted(found.origins, key=lambda origin: origin.tokens[0])
-        if origin.id == old.history_id and origin.floor < old.revision <= origin.last + 1
+        if origin.id == old.history_id and origin.floor < old.revision <= max(origin.last, origin.floor) + 1
         for part in translated([old], origin.tokens)
     ]
     return _covering((old.start, old.end), parts)
