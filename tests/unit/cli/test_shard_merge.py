@@ -28,7 +28,7 @@ def test_cluster_keeps_its_minimum_number_of_shards(aegis, served):
     ran = aegis("shard", "merge", "3")
 
     assert ran.code == exit_codes.CONFLICT
-    assert "keeps at least 2 shards" in ran.err
+    assert "keeps at least 2 shards; to allow fewer, run `aegis shard policy --auto on`" in ran.err
 
 
 @RANGES

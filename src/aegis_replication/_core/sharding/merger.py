@@ -64,7 +64,7 @@ class Merger(Splitter):
         """Return why this shard must not freeze; "" if it may."""
         raft = self._replica.raft
         if size_bytes > MERGE_BYTES_MAX:
-            return f"it holds more than {MERGE_BYTES_MAX // 2**20} MiB"
+            return f"it holds more than {MERGE_BYTES_MAX // 2**20} MiB; merge the smaller shard into the larger one"
         if _is_stuck(self._replica, with_records=True) or _is_stuck(receiver):
             return "a transaction is unsettled (aegis tx list)"
         programs = {info.commands for node, info in raft.peer_infos.items() if node in raft.configuration.voters}

@@ -57,7 +57,8 @@ def request_merge(request: MergeShard, catalog: Catalog, node_reports: NodeRepor
     if placement.merge and request.into in (None, placement.merge.into):
         return catalog  # a retry: the request is idempotent
     if minimum := _minimum_refusal(catalog):
-        raise ChangeRefused(f"shard {donor.id} can't merge: {minimum}")
+        advice = "; to allow fewer, run `aegis shard policy --auto on`" if catalog.sharding.shards_min > 1 else ""
+        raise ChangeRefused(f"shard {donor.id} can't merge: {minimum}{advice}")
     sizes = {
         shard: node_reports.size_bytes(node_reports.leader(each), shard)
         for shard, each in catalog.placements.items()
