@@ -42,3 +42,16 @@ def test_merge_keeps_all_keys_and_can_be_repeated(aegis, served):
     assert "shard 3 has merged into shard 2" in first.err
     assert (again.code, "had already merged" in again.err) == (exit_codes.OK, True)
     assert (served.shard_of("pear"), served.count()) == (2, 2)
+
+
+@RANGES
+def test_repeating_a_merge_with_another_receiver_is_refused(aegis, served):
+    aegis("shard", "split", "2", "--at", "g")
+    aegis("shard", "split", "3", "--at", "m")
+    aegis("shard", "merge", "3", "--into", "2")
+
+    same, other = aegis("shard", "merge", "3", "--into", "2"), aegis("shard", "merge", "3", "--into", "4")
+
+    assert same.code == exit_codes.OK
+    assert (other.code, "shard 3 has merged into shard 2" in other.err) == (exit_codes.USAGE, True)
+    assert "this cluster has 2 to 4, with gaps" in aegis("shard", "merge", "9").err

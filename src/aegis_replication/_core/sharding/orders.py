@@ -46,7 +46,10 @@ def apply_request(request: ManagementRequest, catalog: Catalog, node_reports: No
         return _move_replica(request, catalog, node_reports)
     if isinstance(request, SplitShard):
         return order_split(request, _placement(request.shard, catalog), catalog, node_reports)
-    if isinstance(request, MergeShard) and request.shard not in catalog.heirs:  # otherwise, it is a retry
+    if isinstance(request, MergeShard):
+        heir = catalog.heirs.get(request.shard)
+        if heir is not None and (request.into is None or catalog.heirs.get(request.into, request.into) == heir):
+            return catalog  # a retry
         _placement(request.shard, catalog)
         return request_merge(request, catalog, node_reports)
     if isinstance(request, Rebalance):
@@ -74,6 +77,8 @@ def _placement(shard: GroupId, catalog: Catalog) -> Placement:
     if shard not in catalog.placements:
         first, last = min(catalog.placements), max(catalog.placements)
         known = f"{first} to {last}" if first < last else f"only shard {first}"
+        if len(catalog.placements) <= last - first:
+            known += ", with gaps"
         raise InvalidArgument(f"there is no shard {shard}: this cluster has {known} (aegis shard map)")
     return catalog.placements[shard]
 
