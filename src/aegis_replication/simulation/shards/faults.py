@@ -77,7 +77,7 @@ class ShardFaults:
         }
         self._merge_random = cluster.clock.random("merges")
         for step in _CRASH_COUNTER_BY_MERGE_STEP:  # a merge stages many blocks
-            self._crash_chance_by_step[step] = self._merge_random.choice((0.0, 0.05 if step == "staging" else 0.6))
+            self._crash_chance_by_step[step] = self._merge_random.choice((0.0, 0.2 if step == "staging" else 0.6))
         self._absent_nodes: list[NodeId] = []  # switched off until the cluster has replaced them
         self._lost: set[NodeId] = set()  # whose directory was wiped, removed or lost for good
         self.split_keys: list[bytes] = []  # the keys that clients use
