@@ -140,5 +140,6 @@ def test_manual_range_split_survives_a_kill(cluster_of, capfd):
 
     shown = json.loads(aegis("shard", "map", "-o", "json"))
     assert ([row["start"] for row in shown["shards"]], shown["sharding"]["split_bytes"]) == (["", "m", "b"], 2**20)
-    assert [line.split()[-1] for line in aegis("shard", "map").splitlines()[:4]] == ["key", "-", "b", "m"]
+    header, *rows = aegis("shard", "map").splitlines()[:4]
+    assert [row[header.index("from key") :].split()[0] for row in rows] == ["-", "b", "m"]
     assert [json.loads(line)["key"] for line in aegis("export").splitlines()] == [*"abz"]

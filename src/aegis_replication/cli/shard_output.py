@@ -72,8 +72,8 @@ def _print_shards(overview: ShardOverview) -> None:
         if len(marks) > _GRID_NODES_MAX:
             marks = {"nodes": ", ".join(f"{titles[column]} {mark}" for column, mark in marks.items() if mark != ".")}
         start = {"from key": shown_key(row.start) or None} if is_range else {}
-        facts = {"keys": row.keys, "size": format_size(row.size_bytes), "requests/s": row.load}
-        rows.append({"shard": row.id, **marks, **facts, **start, "last change": row.why or None})
+        facts = {"keys": row.keys, "size": format_size(row.size_bytes), **start}
+        rows.append({"shard": row.id, **marks, **facts, "requests/s": row.load, "last change": row.why or None})
     print_rows(rows, "table", columns=list(rows[0]), titles=titles)
     print_bytes(f" {_LEGEND}".encode())
 
