@@ -15,6 +15,7 @@ class StampChecker:
 
     def __init__(self) -> None:
         self._last_stamp_by_leader: dict[NodeId, tuple[Term, LogIndex, int, float]] = {}
+        self.donor_ms = 0  # the time of the shard that was taken over last, to which stamps may jump
 
     def on_turn(self, node: NodeId, replica: Replica) -> None:
         """Compare the time in a new entry's stamp with the time that has passed since the one before."""
@@ -32,7 +33,8 @@ class StampChecker:
         if before is None or before[0] != raft.term:
             return
         passed_ms, shown_ms = replica.now_ms - before[3], (entry.stamp >> 16) - before[2]
-        if not SLEW_RATE * passed_ms - 2.0 <= shown_ms <= 2.0 * passed_ms + _SMALL_LEAPS * LEAP_MS:
+        jump_ms = max(0, self.donor_ms - before[2])
+        if not SLEW_RATE * passed_ms - 2.0 <= shown_ms <= jump_ms + 2.0 * passed_ms + _SMALL_LEAPS * LEAP_MS:
             raise InvariantBroken(
                 "time goes on",
                 f"{node} stamps entries {before[1]} and {entry.index} {shown_ms} ms apart, {passed_ms:.0f} ms passed",

@@ -70,7 +70,15 @@ class ShardInvariantChecker(InvariantChecker):
                 self.catalog.on_catalog_in_use(host.node, host.incarnation, host.engine.catalog.revision)
             elif (host.node, group) not in self._open_replicas:
                 self._on_opened(host, group)
+            self._note_takeover(replica)
         super().on_turn(host)
+
+    def _note_takeover(self, replica: Replica) -> None:
+        """Let a shard's stamps jump to the donor's time if its leader has just logged a takeover."""
+        donor, log, index = getattr(replica, "partner", None), replica.raft.log, replica.commands.held_until
+        is_pending = max(replica.applied, log.base.index) < index <= log.last_index
+        if donor is not None and is_pending and self._merge_step(log.get(index), replica) == "taking over":
+            self.stamps[replica.group].donor_ms = donor.raft.log.last_stamp >> 16
 
     def _add_new_shards(self) -> None:
         """Make the checkers of the shards that are new in the catalog. Some shard's log must have split each off."""

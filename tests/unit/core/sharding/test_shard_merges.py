@@ -96,6 +96,19 @@ def assert_is_merged(cluster, receiver=SHARD):
 # --- the whole merge ---
 
 
+@pytest.mark.parametrize("ahead", [SHARD, RIGHT])
+def test_a_merged_shard_continues_from_the_later_of_the_two_times(ahead):
+    cluster = halves()
+    later_ms = int(cluster.now_ms) + 600_000
+    cluster.engines[cluster.leader(ahead)].replicas[ahead].commands.stamp_ms(cluster.now_ms, later_ms)
+    cluster.put(b"b", b"")
+    cluster.put(b"y", b"")
+
+    cluster.merge(RIGHT, SHARD)
+
+    assert later_ms <= cluster.raft(cluster.leader(SHARD)).log.last_stamp >> 16 < later_ms + 30_000
+
+
 @pytest.mark.parametrize(("donor", "receiver"), [(RIGHT, SHARD), (SHARD, RIGHT)])
 def test_a_shard_merges_into_either_neighbour_and_versions_keep_rising(donor, receiver):
     cluster = halves()
