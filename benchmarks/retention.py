@@ -2,7 +2,7 @@
 
 Three nodes in this process shard by range. The last shard keeps splitting, and the emptied shards merge.
 
-    python benchmarks/retention.py [--store memory disk] [--seconds 10] [--no-merges]
+    python benchmarks/retention.py [--store memory disk] [--seconds 40] [--no-merges]
 """
 
 import argparse
@@ -45,7 +45,7 @@ async def main() -> None:
     """Print a Markdown table."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--store", nargs="+", choices=("memory", "disk"), default=["memory", "disk"])
-    parser.add_argument("--seconds", type=int, default=10, help="for each store (10)")
+    parser.add_argument("--seconds", type=int, default=40, help="for each store (40)")
     parser.add_argument("--no-merges", action="store_true", help="turn the adaptive policy off, for comparison")
     options = parser.parse_args()
     sharding = Sharding("range", split_bytes=SPLIT_BYTES, adaptive=not options.no_merges)
