@@ -304,7 +304,8 @@ class ShardedEngine(ReplicationEngine):
             if isinstance(replica, ShardReplica):
                 replica.preparation.begin(message)
         elif isinstance(message, TimeoutNow) and source == replica.raft.leader and self._declines_to_lead(replica):
-            self._effects.messages.append((source, event.group, message))
+            if message.term >= replica.raft.term:  # a delayed offer of an earlier term needs no answer
+                self._effects.messages.append((source, event.group, message))
         elif not isinstance(message, wire.Gossip):
             replica.on_message(source, message, self._effects)
 
