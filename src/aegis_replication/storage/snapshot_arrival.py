@@ -3,6 +3,8 @@
 from typing import Final
 from zlib import crc32
 
+import msgspec
+
 from aegis_replication._base.ids import GroupId
 from aegis_replication.errors import UNDECODABLE
 from aegis_replication.log import SnapshotMeta
@@ -120,7 +122,8 @@ class Arrival:
             return False
         group: GroupId = HEAD.unpack_from(head)[3]
         check_owner(self._path, group=self._group, cluster=self._cluster, found_group=group, found_cluster=cluster)
-        return meta == self._meta
+        # Replicas stamp a new shard's first snapshot themselves, and a repair gives one of them another's file.
+        return msgspec.structs.replace(meta, stamp=self._meta.stamp) == self._meta
 
     def _mark_verified(self, used: int) -> int:
         """Note that a part of the file is complete and good with the next `used` bytes, and return `used`."""

@@ -4,6 +4,7 @@ import errno
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from aegis_replication.errors import DiskFailed, DiskFull
 from aegis_replication.log import EntryId
@@ -146,3 +147,14 @@ def test_full_disk_discards_partial_snapshot_and_keeps_log_writable(
     lab.write(lab.append(4, 6))
     assert take(lab, data) == len(data), "the transfer restarts once there is space"
     assert pieces_of(lab) == PIECES
+
+
+@pytest.mark.parametrize(("field", "is_accepted"), [("stamp", True), ("configuration_index", False)])
+def test_only_the_stamp_of_a_received_file_may_differ_from_the_leaders_meta(field: str, is_accepted: bool) -> None:
+    data, lab = sent(), Lab(memory=MemoryFiles())
+    lab.start()
+    meta = replace(lab.meta(9), **{field: getattr(lab.meta(9), field) + 1})
+
+    wanted = lab.storage.snapshots.receiver.receive(1, meta, 0, len(data), data)
+
+    assert wanted == (len(data) if is_accepted else 0)
