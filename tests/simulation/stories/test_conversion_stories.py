@@ -245,3 +245,10 @@ def test_former_leader_serves_no_stale_read_under_its_lease() -> None:
 
     cluster.hosts[leader].stall_snapshots(0)
     finish(cluster)
+
+
+@pytest.mark.long
+def test_run_ends_although_the_operator_last_asked_a_node_that_never_joined() -> None:
+    report = run(13_774_996, scenario="enable-shards")
+
+    assert report.is_good, "\n".join(map(str, report.failures))

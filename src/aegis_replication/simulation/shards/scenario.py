@@ -5,6 +5,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from aegis_replication._base.ids import CATALOG_GROUP
 from aegis_replication._core.consensus.leader_lease import CLOCK_DRIFT_MAX
 from aegis_replication._core.protocol.management import SetPolicy
 from aegis_replication._core.replica.spec import ReplicaLimits
@@ -133,9 +134,21 @@ class ShardedRun(Run):
         self.faults.add_missing_nodes()
         cluster.recover(within_ms=within_ms)
         if cluster.catalog.sharding.is_adaptive:  # the shards become quiet, and would merge during the final checks
-            while not cluster.administer(order(SetPolicy(auto=False, adaptive=False))):
-                cluster.recover(within_ms=within_ms)
+            self._end_adaptive_policy(within_ms)
+
+    def _end_adaptive_policy(self, within_ms: float) -> None:
+        """Turn the adaptive policy off, and wait for rest. Raises InvariantBroken if it is refused for `within_ms`."""
+        cluster = self.cluster
+        until_ms = cluster.clock.now_ms + within_ms
+        while not cluster.administer(order(SetPolicy(auto=False, adaptive=False))):
+            if cluster.clock.now_ms > until_ms:
+                raise InvariantBroken(
+                    "liveness", f"the policy can't be set; {describe_hosts(cluster.hosts, within_ms)}"
+                )
             cluster.recover(within_ms=within_ms)
+            for operator in cluster.operators.values():  # it may have asked a node that never joined, and has no shards
+                operator.target = cluster.current_leader(CATALOG_GROUP)
+        cluster.recover(within_ms=within_ms)
 
     def check(self) -> None:
         """Read all keys, and check the states and the history."""
