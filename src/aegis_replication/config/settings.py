@@ -15,11 +15,10 @@ from aegis_replication.config.sharding import (
     FACTOR_MAX,
     LABEL_CHARACTERS_MAX,
     REPLACE_AFTER_MS_MAX,
-    REPLACE_AFTER_MS_MIN,
     ShardSettings,
     site_of,
 )
-from aegis_replication.shard.catalog import BUSY_REQUESTS_MAX, SPLIT_BYTES_MAX, Sharding
+from aegis_replication.shard.catalog import BUSY_REQUESTS_MAX, REPLACE_AFTER_MS_MIN, SPLIT_BYTES_MAX, Sharding
 from aegis_replication.storage.base import StoreKind
 from aegis_replication.transport.addresses import advertised_address, is_loopback, parse_address, with_port
 from aegis_replication.transport.kinds import TransportKind

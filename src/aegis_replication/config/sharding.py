@@ -7,13 +7,19 @@ import msgspec
 
 from aegis_replication._base.arguments import as_whole_number
 from aegis_replication.errors import ConfigError
-from aegis_replication.shard.catalog import BUSY_REQUESTS_MAX, SHARDS_MAX, SPLIT_BYTES_MAX, SPLIT_BYTES_MIN, Sharding
+from aegis_replication.shard.catalog import (
+    BUSY_REQUESTS_MAX,
+    REPLACE_AFTER_MS_MIN,
+    SHARDS_MAX,
+    SPLIT_BYTES_MAX,
+    SPLIT_BYTES_MIN,
+    Sharding,
+)
 from aegis_replication.shard.map import STRATEGIES
 from aegis_replication.shard.planning import Site
 
 FACTOR_MAX: Final = 99
 LABEL_CHARACTERS_MAX: Final = 255
-REPLACE_AFTER_MS_MIN: Final = 1000
 REPLACE_AFTER_MS_MAX: Final = 365 * 24 * 3600 * 1000
 
 ShardCount: TypeAlias = int | Literal["auto"]

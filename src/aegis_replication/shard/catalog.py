@@ -24,6 +24,9 @@ SPLIT_BYTES_MIN = 1024
 SPLIT_BYTES_MAX = 2**40
 """The bounds of `Sharding.split_bytes`, unless it is 0."""
 
+REPLACE_AFTER_MS_MIN = 1000
+"""The lower bound of `Sharding.replace_after_ms`."""
+
 BUSY_REQUESTS_MAX = 10**9
 """The upper bound of `Sharding.busy_requests`. The lower one is 1."""
 

@@ -9,7 +9,7 @@ from aegis_replication._core.consensus.peer_info import SINGLE_GROUP
 from aegis_replication._core.protocol.management import ShardingPlan
 from aegis_replication.errors import ChangePending, ChangeRefused, InvalidArgument
 from aegis_replication.log import FORMAT_SHARDING, EntryId
-from aegis_replication.shard.catalog import SHARDS_MAX, SPLIT_BYTES_MAX, SPLIT_BYTES_MIN, Sharding
+from aegis_replication.shard.catalog import REPLACE_AFTER_MS_MIN, SHARDS_MAX, SPLIT_BYTES_MAX, SPLIT_BYTES_MIN, Sharding
 
 
 def plan_sharding(leader: Leader, sharding: Sharding) -> ShardingPlan:
@@ -35,7 +35,8 @@ def _check_settings(sharding: Sharding) -> None:
     """Raise InvalidArgument for settings that no catalog may have. The client explains each limit."""
     is_split_valid = not sharding.split_bytes or SPLIT_BYTES_MIN <= sharding.split_bytes <= SPLIT_BYTES_MAX
     is_count_valid = 1 <= sharding.shard_count <= SHARDS_MAX and 1 <= sharding.replication_factor <= VOTERS_MAX
-    if not (is_split_valid and is_count_valid and sharding.replace_after_ms >= 1000 and sharding.busy_requests >= 1):
+    is_policy_valid = sharding.replace_after_ms >= REPLACE_AFTER_MS_MIN and sharding.busy_requests >= 1
+    if not (is_split_valid and is_count_valid and is_policy_valid):
         raise InvalidArgument(f"{sharding}: a setting is out of range; see `aegis shard enable --help`")
 
 

@@ -84,7 +84,7 @@ class TakeOver(_MergeCommand, frozen=True, tag=68):
 
 
 class MergeProgress(msgspec.Struct, frozen=True, array_like=True):
-    """What a shard's log has decided about merges."""
+    """The replicated merge state of a shard: whether it is frozen, its last declined order, and its takeovers."""
 
     is_frozen: bool = False
     declined: tuple[int, str] = (0, "")  # the fields of the last Decline

@@ -26,6 +26,7 @@ from aegis_replication.errors import ChangePending, ChangeRefused, InvalidArgume
 from aegis_replication.log import FORMAT_SHARDING
 from aegis_replication.shard.catalog import (
     BUSY_REQUESTS_MAX,
+    REPLACE_AFTER_MS_MIN,
     SPLIT_BYTES_MAX,
     SPLIT_BYTES_MIN,
     Catalog,
@@ -34,7 +35,6 @@ from aegis_replication.shard.catalog import (
 )
 from aegis_replication.shard.planning import HOLDING, Move, crowding
 
-_REPLACE_AFTER_MS_MIN: Final = 1000
 _ADAPTIVE_SETTINGS: Final = ("auto", "adaptive", "busy_requests")
 
 
@@ -131,7 +131,7 @@ def _set_policy(request: SetPolicy, catalog: Catalog, node_reports: NodeReports)
     if request.auto_rebalance is not None:
         sharding = replace(sharding, auto_rebalance=request.auto_rebalance)
     if request.replace_after_ms is not None:
-        if request.replace_after_ms < _REPLACE_AFTER_MS_MIN:
+        if request.replace_after_ms < REPLACE_AFTER_MS_MIN:
             raise InvalidArgument(f"replace_after = {request.replace_after_ms} ms: give at least one second")
         sharding = replace(sharding, replace_after_ms=request.replace_after_ms)
     if request.split_bytes is not None:
