@@ -94,4 +94,5 @@ class TurnHost:
         host = self._host
         host.trace.note(host.node, "has received snapshot", request.meta.id)
         host.watcher.on_snapshot(host, request.group, request.meta)
-        host.disk.faults["state_repaired"] += host.replica(request.group).raft.repair.lacks_state
+        if replica := host.engine.replicas.get(request.group):  # a node that has become sharded has closed the group
+            host.disk.faults["state_repaired"] += replica.raft.repair.lacks_state

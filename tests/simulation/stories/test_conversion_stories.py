@@ -252,3 +252,10 @@ def test_run_ends_although_the_operator_last_asked_a_node_that_never_joined() ->
     report = run(13_774_996, scenario="enable-shards")
 
     assert report.is_good, "\n".join(map(str, report.failures))
+
+
+@pytest.mark.long
+def test_snapshot_of_the_old_group_may_arrive_after_the_conversion() -> None:
+    report = run(15_050_319, scenario="enable-shards")
+
+    assert report.is_good, "\n".join(map(str, report.failures))
