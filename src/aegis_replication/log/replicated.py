@@ -18,22 +18,6 @@ class ReplicatedLog:
     The log does no I/O: `take_unwritten` returns the entries to write, and `on_written` records that they are durable.
     """
 
-    __slots__ = (
-        "_cumulative_bytes",
-        "_entries",
-        "handed_to",
-        "_in_flight",
-        "_written_index",
-        "base",
-        "base_stamp",
-        "committed",
-        "damage",
-        "durable",
-        "first",
-        "group",
-        "last_index",
-    )
-
     def __init__(
         self,
         group: GroupId,

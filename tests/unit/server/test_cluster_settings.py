@@ -4,13 +4,21 @@ import asyncio
 from contextlib import AsyncExitStack
 from functools import wraps
 
-import msgspec
 import pytest
 
 import aegis_replication as aegis
+from aegis_replication._base.typed_decoders import decoder_of
 from aegis_replication._core.protocol import admin
+from aegis_replication._core.replica import administration
 from aegis_replication._server.observability.setting_differences import setting_differences
-from aegis_replication.errors import ChangeRefused, ConfigError, LimitExceeded, NotEverywhere, PermissionDenied
+from aegis_replication.errors import (
+    ChangeRefused,
+    ConfigError,
+    InvalidArgument,
+    LimitExceeded,
+    NotEverywhere,
+    PermissionDenied,
+)
 from tests.support.virtual_nodes import _nodes_in_virtual_time  # noqa: F401
 from tests.support.virtual_time import run
 
@@ -116,7 +124,8 @@ async def test_settings_change_requires_valid_values_admin_role_and_new_format()
 
 @virtual
 async def test_settings_change_asks_to_upgrade_an_older_leader(monkeypatch):
-    monkeypatch.setattr(admin, "_REQUEST_DECODER", msgspec.msgpack.Decoder(admin.Members | admin.Transfer))
+    older = decoder_of(admin.Members | admin.Transfer, "not a request about members", InvalidArgument)
+    monkeypatch.setattr(administration, "decode_admin", older)
 
     async with aegis.open() as db:
         with pytest.raises(ChangeRefused, match="upgrade it first"):

@@ -19,8 +19,8 @@ class AccessChanges:
 
     def __init__(self, raft: Raft) -> None:
         self._raft = raft
-        # The entry of each change, until when it waits for all members, and who asked. Bounded by SPREAD_MS, since no
-        # change is taken before the last one is committed.
+        # The entry of each change, until when it waits for all members, and who asked. Bounded by PROPAGATION_WAIT_MS,
+        # since no change is taken before the last one is committed.
         self.waiting: list[tuple[LogIndex, float, Caller]] = []
 
     def on_request(self, body: bytes, caller: Caller, now_ms: float, replies: list[Reply]) -> None:
@@ -37,7 +37,7 @@ class AccessChanges:
             self.waiting.append((raft.configuration_index, now_ms + PROPAGATION_WAIT_MS, caller))
 
     def poll(self, now_ms: float, replies: list[Reply]) -> bool:
-        """Answer the committed changes that all connected members hold, or that have waited SPREAD_MS for them.
+        """Answer the committed changes that all connected members hold, or that have waited PROPAGATION_WAIT_MS.
 
         Returns whether changes are still pending.
         """

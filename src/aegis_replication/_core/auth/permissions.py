@@ -15,12 +15,7 @@ from aegis_replication._core.transactions.reservations import Reserve, decode_re
 from aegis_replication.errors import UNDECODABLE, InvalidArgument, ProtocolError
 from aegis_replication.state_machine.base import SessionCommand
 from aegis_replication.state_machine.commands import Get, Put
-from aegis_replication.state_machine.coordination import (
-    HistoryCommand,
-    LeaseCommand,
-    LeaseKeys,
-    Leases,
-)
+from aegis_replication.state_machine.coordination import HistoryCommand, LeaseCommand, LeaseKeys, Leases
 from aegis_replication.state_machine.message import NO_KEYS, Message
 
 _QUOTED_KEY_BYTES_MAX: Final = 60

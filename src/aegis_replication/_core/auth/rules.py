@@ -12,7 +12,8 @@ import msgspec
 from msgspec.structs import replace
 
 from aegis_replication._base.ids import NodeId
-from aegis_replication.errors import UNDECODABLE, ChangeRefused, InvalidArgument, LimitExceeded, ProtocolError
+from aegis_replication._base.typed_decoders import Decoder, decoder_of
+from aegis_replication.errors import ChangeRefused, InvalidArgument, LimitExceeded
 
 RULES_BYTES_MAX: Final = 128 * 1024
 """How large the encoded rules may be. Each configuration entry and each chunk of a snapshot carries them."""
@@ -159,12 +160,15 @@ class AccessReply(_ArrayStruct, frozen=True):
     lagging: tuple[NodeId, ...] = ()  # members that have not confirmed the change, and may go by the former rules
 
 
+_decode_request: Decoder[AccessRequest] = decoder_of(
+    AccessRequest, "malformed user management request", InvalidArgument
+)
+_decode_rules: Decoder[Rules] = decoder_of(Rules, "malformed access rules")
+
+
 def decode_access(body: bytes) -> AccessRequest:
     """Decode the body of an ACCESS request. Raises InvalidArgument if it is malformed."""
-    try:
-        request = msgspec.msgpack.decode(body, type=AccessRequest)
-    except UNDECODABLE as error:
-        raise InvalidArgument(f"malformed user management request: {error}") from None
+    request = _decode_request(body)
     if request.change is not None:
         check_change(request.change)
         if not request.id:
@@ -218,10 +222,7 @@ def describe_change(change: AccessChange) -> str:
 
 def decode_rules(encoded: bytes) -> Rules:
     """Return the rules in `Configuration.access`. Raises ProtocolError for other bytes."""
-    try:
-        return msgspec.msgpack.decode(encoded, type=Rules) if encoded else Rules()
-    except UNDECODABLE as error:
-        raise ProtocolError(f"malformed access rules: {error}") from None
+    return _decode_rules(encoded) if encoded else Rules()
 
 
 def list_users(encoded: bytes) -> tuple[User, ...]:

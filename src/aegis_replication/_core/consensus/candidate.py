@@ -8,15 +8,7 @@ from aegis_replication._core.consensus.messages import AppendEntries, InstallSna
 from aegis_replication._core.consensus.quorum import election_outcome
 from aegis_replication._core.consensus.replica_state import ReplicaState
 from aegis_replication._core.consensus.role import Handler, Role
-from aegis_replication._core.consensus.transition import (
-    CANDIDATE,
-    PRE_CANDIDATE,
-    Transition,
-    to_candidate,
-    to_follower,
-    to_leader,
-    to_pre_candidate,
-)
+from aegis_replication._core.consensus.transition import CANDIDATE, LEADER, PRE_CANDIDATE, Transition, to_follower
 
 
 class Campaign(Role):
@@ -32,16 +24,12 @@ class Campaign(Role):
         configuration = self.state.configuration
         return sorted({*configuration.voters, *configuration.outgoing} - {self.state.node})
 
-    def outcome(self) -> bool | None:
-        """True if the vote is won, False if it is lost, None while it is open."""
-        configuration = self.state.configuration
-        return election_outcome(configuration.voters, configuration.outgoing, self.votes)
-
     def count(self, voter: NodeId, granted: bool) -> bool | None:
-        """Count a vote, and return the outcome so far. A delayed refusal doesn't cancel a granted vote."""
+        """Count a vote, and return `election_outcome` so far. A delayed refusal doesn't cancel a granted vote."""
         if not self.votes.get(voter, False):
             self.votes[voter] = granted
-        return self.outcome()
+        configuration = self.state.configuration
+        return election_outcome(configuration.voters, configuration.outgoing, self.votes)
 
     def vote_summary(self) -> str:
         """The current vote count, for the log."""
@@ -62,7 +50,13 @@ class Campaign(Role):
         if not voting.may_lead(state):
             return to_follower(None, "is no longer a voter")
         why = f"no majority in time: {self.vote_summary()}"
-        return to_pre_candidate(why) if state.config.pre_vote else to_candidate(why)
+        return Transition(PRE_CANDIDATE if state.config.pre_vote else CANDIDATE, why)
+
+    handlers: ClassVar[dict[type, Handler]] = {
+        AppendEntries: on_leader,
+        InstallSnapshot: on_leader,
+        RequestVote: Role.on_request_vote,
+    }
 
 
 class PreCandidate(Campaign):
@@ -90,15 +84,10 @@ class PreCandidate(Campaign):
         if outcome is None:
             return None
         if outcome:
-            return to_candidate(f"would win with {self.vote_summary()}")
+            return Transition(CANDIDATE, f"would win with {self.vote_summary()}")
         return to_follower(None, f"would not win: {self.vote_summary()}")
 
-    handlers: ClassVar[dict[type, Handler]] = {
-        AppendEntries: Campaign.on_leader,
-        InstallSnapshot: Campaign.on_leader,
-        RequestVote: Role.on_request_vote,
-        VoteReply: on_vote_reply,
-    }
+    handlers: ClassVar[dict[type, Handler]] = Campaign.handlers | {VoteReply: on_vote_reply}
 
 
 class Candidate(Campaign):
@@ -127,12 +116,7 @@ class Candidate(Campaign):
         if outcome is None:
             return None
         if outcome:
-            return to_leader(f"won election with {self.vote_summary()}")
+            return Transition(LEADER, f"won election with {self.vote_summary()}")
         return to_follower(None, f"lost election with {self.vote_summary()}")
 
-    handlers: ClassVar[dict[type, Handler]] = {
-        AppendEntries: Campaign.on_leader,
-        InstallSnapshot: Campaign.on_leader,
-        RequestVote: Role.on_request_vote,
-        VoteReply: on_vote_reply,
-    }
+    handlers: ClassVar[dict[type, Handler]] = Campaign.handlers | {VoteReply: on_vote_reply}

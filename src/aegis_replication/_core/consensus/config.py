@@ -194,8 +194,8 @@ class RaftConfig:
             value = values[name]
             if kind is int:
                 _checked_count(name, value)
-            elif kind is bool:
-                _check_bool(name, value)
+            elif kind is bool and not isinstance(value, bool):
+                raise ConfigError(f"{name} = {value!r}: must be true or false; try true")
             object.__setattr__(self, name, value)
 
     @property
@@ -280,25 +280,16 @@ def _parse_peers(peers: Any) -> tuple[set[NodeId], dict[NodeId, str]]:
 
 def _election_timeout(both: Any, least: Duration | None, most: Duration | None) -> tuple[float, float]:
     """Return the bounds of the election timeout in ms. An explicit bound takes precedence over `both`."""
-    low: Duration
-    high: Duration
     if both is None:
-        low = 150 if least is None else least
-        high = (
-            (300 if least is None else 2 * _parse_duration_ms("election_timeout_min", low, 150))
-            if most is None
-            else most
-        )
+        low, high = 150.0, 2 * _parse_duration_ms("election_timeout_min", 150 if least is None else least, 150)
     elif isinstance(both, tuple | list):
         if len(both) != 2:
             raise ConfigError(f"election_timeout = {both!r}: must be one duration or (min, max) in ms; try (150, 300)")
         low, high = both
     else:
-        low = both
-        high = 2 * _parse_duration_ms("election_timeout", both, 150)
-    low = low if least is None else least
-    high = high if most is None else most
-    return _parse_duration_ms("election_timeout_min", low, 150), _parse_duration_ms("election_timeout_max", high, 300)
+        low, high = both, 2 * _parse_duration_ms("election_timeout", both, 150)
+    low_ms = _parse_duration_ms("election_timeout_min", low if least is None else least, 150)
+    return low_ms, _parse_duration_ms("election_timeout_max", high if most is None else most, 300)
 
 
 def _parse_duration_ms(key: str, value: Any, good: float) -> float:
@@ -328,12 +319,6 @@ def _checked_format(value: Any) -> int:
         known = f"this release supports formats {FORMAT_LOWEST} to {FORMAT_HIGHEST}"
         raise ConfigError(f"format_highest = {value!r}: {known}; try {FORMAT_HIGHEST}")
     return value
-
-
-def _check_bool(name: str, value: Any) -> None:
-    """Raise ConfigError unless `value` is true or false."""
-    if not isinstance(value, bool):
-        raise ConfigError(f"{name} = {value!r}: must be true or false; try true")
 
 
 _ATTRIBUTES: Final[dict[str, Any]] = get_type_hints(RaftConfig)

@@ -1,14 +1,13 @@
 """Configurations: the members of a group, and the entry at which they took effect (Raft §6; thesis §4.1, §4.3)."""
 
 from collections.abc import Iterable, Mapping
-from typing import Any
 
 import msgspec
 
 from aegis_replication._base.ids import LogIndex, NodeId, Term
+from aegis_replication._base.typed_decoders import Decoder, decoder_of
 from aegis_replication._core.consensus.cluster_settings import ClusterSettings
 from aegis_replication._core.consensus.peer_info import CHECKS_ACCESS, Cause, PeerInfo, PeerRefusal
-from aegis_replication.errors import UNDECODABLE, ProtocolError
 from aegis_replication.log import FORMAT_COORDINATION, FORMAT_LOWEST, NOTHING, EntryId, ReplicatedLog
 from aegis_replication.shard.catalog import Sharding
 
@@ -125,17 +124,14 @@ def make_configuration(
 
 def decode_configuration(payload: bytes | memoryview) -> Configuration:
     """Decode the configuration in an entry's payload or a snapshot's header. Raises ProtocolError if malformed."""
-    try:
-        configuration: Configuration = _DECODER.decode(payload)
-        if configuration.access:
-            return msgspec.structs.replace(configuration, format=configuration.format - _WITH_ACCESS)
-        return configuration
-    except UNDECODABLE as error:
-        raise ProtocolError(f"malformed configuration: {error}") from None
+    configuration = _decode(payload)
+    if configuration.access:
+        return msgspec.structs.replace(configuration, format=configuration.format - _WITH_ACCESS)
+    return configuration
 
 
 _ENCODER: "msgspec.msgpack.Encoder" = msgspec.msgpack.Encoder(order="sorted")
-_DECODER: "msgspec.msgpack.Decoder[Any]" = msgspec.msgpack.Decoder(Configuration)
+_decode: Decoder[Configuration] = decoder_of(Configuration, "malformed configuration")
 
 
 class ConfigurationStack:

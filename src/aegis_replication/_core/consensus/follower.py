@@ -21,7 +21,7 @@ from aegis_replication._core.consensus.messages import (
 )
 from aegis_replication._core.consensus.replica_state import ReplicaState
 from aegis_replication._core.consensus.role import Handler, Role
-from aegis_replication._core.consensus.transition import FOLLOWER, Transition, to_candidate, to_pre_candidate
+from aegis_replication._core.consensus.transition import CANDIDATE, FOLLOWER, PRE_CANDIDATE, Transition
 from aegis_replication.errors import ProtocolError
 from aegis_replication.log import Entry, EntryId, Kind, SnapshotMeta
 
@@ -218,7 +218,7 @@ class Follower(Role):
         """Request the read index for `ticket` from the leader (thesis §6.4)."""
         state = self.state
         assert state.leader is not None, "a follower without a leader takes a read"
-        number = state.draw_read_number()
+        number = state.random.getrandbits(62)  # unique, also after a restart
         self.asked[number] = (ticket, state.now_ms, state.now_ms)
         state.reply(state.leader, ReadIndex(state.term, number))
 
@@ -243,11 +243,7 @@ class Follower(Role):
         state.output.reads.append((ticket, message.index))
 
     def leave(self) -> str:
-        """Drop the reads that wait for this leader. Their callers must retry."""
-        return self._drop_reads()
-
-    def _drop_reads(self) -> str:
-        """Drop the reads that wait for this leader, and return their number for the log."""
+        """Drop the reads that wait for this leader, whose callers must retry. Return their number for the log."""
         count = len(self.asked)
         self.state.output.lost_reads += [ticket for ticket, _, _ in self.asked.values()]
         self.asked.clear()
@@ -272,7 +268,7 @@ class Follower(Role):
         if not voting.may_lead(state) or state.is_disk_full:
             state.send(source, message)  # it could take no writes: the leader is to go on at once
             return None
-        return to_candidate(f"leader {source} transferred leadership", force=True)
+        return Transition(CANDIDATE, f"leader {source} transferred leadership", force=True)
 
     def on_deadline(self) -> Transition | None:
         """Start a pre-vote, because an election timeout has passed without a leader or a granted vote (§5.2)."""
@@ -284,7 +280,7 @@ class Follower(Role):
         if not voting.may_lead(state):
             self.deadline_ms = state.draw_election_deadline()
             if state.leader is not None:
-                lost = self._drop_reads()
+                lost = self.leave()
                 state.leader = None
                 state.note_change(why + lost)
                 self.owes_acknowledgement = False
@@ -293,7 +289,7 @@ class Follower(Role):
             self._has_deferred = True
             self.deadline_ms = state.now_ms + state.config.election_timeout_max_ms
             return None
-        return to_pre_candidate(why) if state.config.pre_vote else to_candidate(why)
+        return Transition(PRE_CANDIDATE if state.config.pre_vote else CANDIDATE, why)
 
     def on_peer_disconnected(self, peer: NodeId) -> None:
         """Schedule an early pre-vote if the connection to the leader has closed.

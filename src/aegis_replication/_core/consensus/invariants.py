@@ -90,15 +90,14 @@ def _check_leader(raft: Raft, role: Leader) -> None:
     assert last_index >= role.first_own, f"no-op {role.first_own} is not in the log that ends in {log.last}"
     expected = raft.configurations.members - {raft.node}
     assert followers.keys() == expected, f"progress of {sorted(followers)}, members {sorted(expected)}"
+    last_round = role.heartbeat_rounds.round
     assert matches[raft.node] <= log.durable, f"own ack {matches[raft.node]}, durable {log.durable}"
     for peer, progress in followers.items():
         assert matches[peer] == progress.match <= last_index, (
             f"{peer}: match {progress.match}, counted as {matches[peer]}, log ends at {last_index}"
         )
         assert progress.match < progress.next <= last_index + 1, f"{peer}: {progress.match} < {progress.next}"
-        assert progress.round <= role.heartbeat_rounds.round, (
-            f"{peer} answered round {progress.round} of {role.heartbeat_rounds.round}"
-        )
+        assert progress.round <= last_round, f"{peer} answered round {progress.round} of {last_round}"
         assert progress.in_flight_bytes == sum(size for _, size in progress.in_flight), f"{peer}: window"
         assert progress.mode is REPLICATE or not progress.in_flight, f"{peer}: {progress.mode} in flight"
         assert progress.mode is PROBE or not progress.is_probing, f"{peer}: {progress.mode} is probing"
@@ -118,8 +117,6 @@ def _check_members(raft: Raft, role: Leader) -> None:
     if log.committed >= role.first_own:
         pending = stack.count_uncommitted(log.committed)
         assert pending <= 1, f"{pending} configurations are not committed yet"
-    leadership_transfer = role.leadership_transfer
-    if leadership_transfer is not None and leadership_transfer.is_sent:
-        assert log.last_index == leadership_transfer.last_index, (
-            f"log grew to {log.last} after {leadership_transfer.target} was told to lead"
-        )
+    transfer = role.leadership_transfer
+    if transfer is not None and transfer.is_sent:
+        assert log.last_index == transfer.last_index, f"log grew to {log.last} after {transfer.target} was told to lead"

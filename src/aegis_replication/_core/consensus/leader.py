@@ -122,10 +122,7 @@ class Leader(Role):
 
     def propose_change(self, change: MemberChange, *, joint: bool) -> Entry | None:
         """Append the first configuration of `change`. Return None if the change is already in effect (thesis §4.1)."""
-        if self.leadership_transfer is not None:
-            raise ChangePending(
-                f"leadership is being transferred to {self.leadership_transfer.target}: try again shortly"
-            )
+        self.check_change()
         wanted = self.membership.decide(change, joint=joint)
         return None if wanted is None else self._append(wanted)
 
@@ -164,12 +161,9 @@ class Leader(Role):
 
     def check_change(self) -> None:
         """Raise ChangePending unless a configuration may be appended now."""
-        if self.leadership_transfer is not None:
-            raise ChangePending(
-                f"leadership is being transferred to {self.leadership_transfer.target}: try again shortly"
-            )
-        refusal = self.membership.change_refusal()
-        if refusal:
+        if (transfer := self.leadership_transfer) is not None:
+            raise ChangePending(f"leadership is being transferred to {transfer.target}: try again shortly")
+        if refusal := self.membership.change_refusal():
             raise ChangePending(f"only one membership change at a time: {refusal}; try again shortly")
 
     # --- what followers answer ---
@@ -299,8 +293,8 @@ class Leader(Role):
         A leader that is being removed withholds the commit of its removal until it has chosen a successor, because
         followers that apply the removal ignore its messages.
         """
-        state, leadership_transfer = self.state, self.leadership_transfer
-        if leadership_transfer is None or not leadership_transfer.is_last or leadership_transfer.is_sent:
+        state, transfer = self.state, self.leadership_transfer
+        if transfer is None or not transfer.is_last or transfer.is_sent:
             return state.log.committed
         return min(state.log.committed, state.configurations.index - 1)
 
@@ -436,12 +430,10 @@ class Leader(Role):
         state = self.state
         if target == state.node:
             return
-        if self.leadership_transfer is not None:
-            if target in (None, self.leadership_transfer.target):
+        if (transfer := self.leadership_transfer) is not None:
+            if target in (None, transfer.target):
                 return
-            raise ChangePending(
-                f"leadership is already being transferred to {self.leadership_transfer.target}: try again shortly"
-            )
+            raise ChangePending(f"leadership is already being transferred to {transfer.target}: try again shortly")
         if target is None:
             target = best_target(state, self.replication.progress, without=without)
             if target is None:
@@ -453,10 +445,8 @@ class Leader(Role):
 
     def _begin_transfer(self, target: NodeId, *, is_last: bool = False) -> None:
         """Stop accepting proposals, so that `target` can catch up."""
-        state = self.state
-        self.leadership_transfer = LeadershipTransfer(
-            target, state.now_ms + state.config.election_timeout_max_ms, is_last=is_last
-        )
+        deadline_ms = self.state.now_ms + self.state.config.election_timeout_max_ms
+        self.leadership_transfer = LeadershipTransfer(target, deadline_ms, is_last=is_last)
 
     def _begin_transfer_if_better(self) -> None:
         """Start a leadership transfer if another node is better suited to lead."""
@@ -465,30 +455,24 @@ class Leader(Role):
             if target is not None:
                 self._begin_transfer(target)
 
-    def _send_timeout_now(self, leadership_transfer: LeadershipTransfer) -> None:
+    def _send_timeout_now(self, transfer: LeadershipTransfer) -> None:
         """Send TimeoutNow to the transfer's target as soon as it has the whole log."""
         state = self.state
-        if leadership_transfer.may_send_timeout_now(
-            self.replication.progress.get(leadership_transfer.target), state.log.last_index
-        ):
-            leadership_transfer.last_index = state.log.last_index
+        if transfer.may_send_timeout_now(self.replication.progress.get(transfer.target), state.log.last_index):
+            transfer.last_index = state.log.last_index
             self.heartbeat_rounds.lease.give_up()  # from now on another may lead at any time
-            state.send(leadership_transfer.target, TimeoutNow(state.term))
+            state.send(transfer.target, TimeoutNow(state.term))
 
-    def _is_transfer_over(self, leadership_transfer: LeadershipTransfer) -> bool:
+    def _is_transfer_over(self, transfer: LeadershipTransfer) -> bool:
         """Whether the transfer has timed out or its target is no longer a voter."""
-        state = self.state
-        return (
-            state.now_ms >= leadership_transfer.deadline_ms
-            or leadership_transfer.target not in state.configuration.voters
-        )
+        return self.state.now_ms >= transfer.deadline_ms or transfer.target not in self.state.configuration.voters
 
     def on_timeout_now(self, source: NodeId, message: TimeoutNow) -> Transition | None:
         """Abort the leadership transfer, because the target has declined by returning TimeoutNow."""
-        leadership_transfer = self.leadership_transfer
-        if leadership_transfer is None or not leadership_transfer.is_sent or leadership_transfer.target != source:
+        transfer = self.leadership_transfer
+        if transfer is None or not transfer.is_sent or transfer.target != source:
             return None  # it comes late
-        if leadership_transfer.is_last:
+        if transfer.is_last:
             return to_follower(None, "is no longer a voter")
         self._succession.on_declined(source)
         self.leadership_transfer = None

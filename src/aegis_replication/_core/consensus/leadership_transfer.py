@@ -63,8 +63,9 @@ class SuccessorChooser:
             return self._target_for_full_disk(settled_for_ms > pause_ms)
         if settled_for_ms < pause_ms:
             return None
-        target = better_target(state, self._progress)
-        if target is None:
+        lagging = [node for node, progress in self._progress.items() if not progress.has_caught_up]
+        target = best_target(state, self._progress, without=lagging)
+        if target is None or state.priority_of(target) <= state.config.priority:
             return None
         # Back off exponentially, because a transfer blocks writes and may fail or be reversed.
         tried = state.priority_transfer_attempts.get(target, 0)
@@ -112,19 +113,6 @@ def best_target(
         (state.priority_of(node), progress[node].match, node)
         for node in state.configuration.voters
         if node in progress and node not in without and state.priority_of(node) > 0 and _is_heard(state, progress[node])
-    ]
-    return max(fit)[2] if fit else None
-
-
-def better_target(state: ReplicaState, progress: Mapping[NodeId, Progress]) -> NodeId | None:
-    """Return a voter of higher priority than this node that has caught up."""
-    fit = [
-        (state.priority_of(node), progress[node].match, node)
-        for node in state.configuration.voters
-        if node in progress
-        and state.priority_of(node) > state.config.priority
-        and progress[node].has_caught_up
-        and _is_heard(state, progress[node])
     ]
     return max(fit)[2] if fit else None
 

@@ -19,7 +19,7 @@ from aegis_replication._core.consensus.peer_info import CHECKS_ACCESS
 from aegis_replication._core.consensus.progress import Progress
 from aegis_replication._core.consensus.quorum import is_supported
 from aegis_replication._core.consensus.replica_state import ReplicaState
-from aegis_replication.errors import ChangePending, ChangeRefused, LearnerLags, NoPeerPort, WouldLoseQuorum
+from aegis_replication.errors import ChangeRefused, LearnerLags, NoPeerPort, WouldLoseQuorum
 from aegis_replication.log import FORMAT_COORDINATION
 
 
@@ -67,11 +67,8 @@ class Membership:
     def decide(self, change: MemberChange, *, joint: bool = False) -> Configuration | None:
         """Return the configuration to append for `change`, or None if the change is already in effect.
 
-        Raises ChangePending or ChangeRefused.
+        The caller has checked `change_refusal`. Raises ChangeRefused.
         """
-        refusal = self.change_refusal()
-        if refusal:
-            raise ChangePending(f"only one membership change at a time: {refusal}; try again shortly")
         now = self._state.configuration
         wanted = apply_change(now, change, joint=joint)
         if wanted is now:

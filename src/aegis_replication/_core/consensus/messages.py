@@ -184,9 +184,6 @@ Message: TypeAlias = (
     | TimeoutNow
     | ReadIndex
     | ReadIndexReply
-    | EntriesWanted
-    | EntryFound
-    | EntriesLacked
-    | StateWanted
-    | StateDigest
+    | RepairMessage
+    | ComparisonMessage
 )

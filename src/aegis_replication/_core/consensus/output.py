@@ -2,16 +2,17 @@
 
 import msgspec
 
-from aegis_replication._base.ids import LogIndex, NodeId, Term
+from aegis_replication._base.ids import GroupId, LogIndex, NodeId, Term
 from aegis_replication._core.consensus.messages import InstallSnapshot, Message, SnapshotReply
 from aegis_replication.log import Entry, LogWrite
 
 
-class RoleChange(msgspec.Struct, frozen=True):
-    """A change of a replica's role, term or leader, or another event that the host should log."""
+class RoleChanged(msgspec.Struct, frozen=True, gc=False):
+    """A change of role, term or leader, or another notification in `why`. The host logs it as one line."""
 
+    group: GroupId
     term: Term
-    role: str
+    role: str  # "follower", "pre-candidate", "candidate", "leader"
     leader: NodeId | None
     why: str
     is_alarming: bool = False  # an operator should look at it
@@ -33,23 +34,11 @@ class Output(msgspec.Struct):
     state_requests: list[tuple[NodeId, LogIndex]] = []
     received_chunks: list[tuple[NodeId, InstallSnapshot]] = []  # of a leader's snapshot: have them stored
     chunk_replies: list[tuple[NodeId, SnapshotReply]] = []  # followers that took a chunk and want the next one
-    changes: list[RoleChange] = []  # of role, term or leader: one log line each
+    changes: list[RoleChanged] = []  # of role, term or leader: one log line each
     # As `reads`, with the end of the lease: serve before that time by this node's clock, or ask a majority.
     leased_reads: list[tuple[int, LogIndex, float]] = []
     lost_reads: list[int] = []  # tickets that will never be confirmed: whoever waits must ask again
 
     def __bool__(self) -> bool:
         """Return whether the output contains any work for the host."""
-        return bool(
-            self.messages
-            or self.write
-            or self.committed
-            or self.reads
-            or self.snapshot_targets
-            or self.state_requests
-            or self.received_chunks
-            or self.chunk_replies
-            or self.changes
-            or self.leased_reads
-            or self.lost_reads
-        )
+        return any(msgspec.structs.astuple(self))

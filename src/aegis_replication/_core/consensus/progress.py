@@ -21,27 +21,6 @@ PROBE, REPLICATE, SNAPSHOT = Mode.PROBE, Mode.REPLICATE, Mode.SNAPSHOT
 class Progress:
     """The leader's replication state for one follower."""
 
-    __slots__ = (
-        "catch_up_index",
-        "catch_up_start_ms",
-        "has_caught_up",
-        "heard_ms",
-        "in_flight",
-        "in_flight_bytes",
-        "incarnation",
-        "is_probing",
-        "is_searching",
-        "lost_index",
-        "match",
-        "match_round",
-        "mode",
-        "last_progress_ms",
-        "next",
-        "awaiting_reply_since_ms",
-        "resend_after_ms",
-        "round",
-    )
-
     def __init__(self, next_index: LogIndex, now_ms: float) -> None:
         self.mode = PROBE
         # Highest index known durable on the follower. Only rises, unless its disk loses it. Invariant: match < next.

@@ -224,9 +224,7 @@ class Raft(ReplicaView):
 
     def read_by_round(self) -> int:
         """Start a read that a majority confirms even if there is a lease, and return its ticket. Raises NotLeader."""
-        self._ticket += 1
-        self._leader_role().heartbeat_rounds.read(self._ticket, by_lease=False)
-        return self._ticket
+        return self.read(by_lease=False)
 
     def ask_leader(self) -> int:
         """Start a read on any replica and return its ticket. A follower asks its leader for the read index.

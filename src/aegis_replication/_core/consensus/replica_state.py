@@ -11,7 +11,7 @@ from aegis_replication._core.consensus.configuration import Configuration, Confi
 from aegis_replication._core.consensus.durability import PersistentState
 from aegis_replication._core.consensus.freshness import Freshness
 from aegis_replication._core.consensus.leader_lease import NEVER
-from aegis_replication._core.consensus.output import RoleChange
+from aegis_replication._core.consensus.output import RoleChanged
 from aegis_replication._core.consensus.peer_info import USES_DISK_STORE, PeerInfo
 from aegis_replication._core.consensus.transition import FOLLOWER
 from aegis_replication.log import NOTHING, Entry, EntryId, HardState, ReplicatedLog
@@ -157,10 +157,6 @@ class ReplicaState(PersistentState):
             low, spread = low * stretch, spread * stretch
         return self.now_ms + self.timeout_for(self.leader, low) + spread * self.random.random()
 
-    def draw_read_number(self) -> int:
-        """Return a unique number (62 random bits) for a ReadIndex request."""
-        return self.random.getrandbits(62)
-
     # --- what is wrong with this node's disk ---
 
     @property
@@ -216,4 +212,4 @@ class ReplicaState(PersistentState):
 
     def note_change(self, why: str, *, is_alarming: bool = False) -> None:
         """Report a change of role, term or leader, or another event for the operator's log."""
-        self.output.changes.append(RoleChange(self.term, self.role_name, self.leader, why, is_alarming))
+        self.output.changes.append(RoleChanged(self.group, self.term, self.role_name, self.leader, why, is_alarming))

@@ -18,25 +18,10 @@ class Transition(msgspec.Struct, frozen=True):
     role: str
     why: str
     leader: NodeId | None = None
-    force: bool = False  # to_candidate: the leader itself asked for it
+    force: bool = False  # of a candidate: the leader itself asked for it
     redeliver: bool = False  # hand the message that caused this to the new role too
 
 
 def to_follower(leader: NodeId | None, why: str, *, redeliver: bool = False) -> Transition:
     """Return the transition to a follower of `leader`, which may be unknown."""
     return Transition(FOLLOWER, why, leader=leader, redeliver=redeliver)
-
-
-def to_pre_candidate(why: str) -> Transition:
-    """Return the transition that starts a pre-vote."""
-    return Transition(PRE_CANDIDATE, why)
-
-
-def to_candidate(why: str, *, force: bool = False) -> Transition:
-    """Return the transition that starts an election."""
-    return Transition(CANDIDATE, why, force=force)
-
-
-def to_leader(why: str) -> Transition:
-    """Return the transition of a candidate that has won its election."""
-    return Transition(LEADER, why)

@@ -7,12 +7,13 @@ from typing import Final, NamedTuple, TypeAlias
 import msgspec
 from xxhash import xxh3_128_intdigest
 
+from aegis_replication._base.typed_decoders import Decoder, decoder_of
 from aegis_replication._core.objects.lifecycle import EMPTY_LIFECYCLE, Control, Horizon, Lifecycle
 from aegis_replication._core.objects.methods import type_of
 from aegis_replication._core.objects.version_vectors import Number, Versions
 from aegis_replication.crdt import Delta, kernel
 from aegis_replication.crdt._incremental import Steps, batches, decode, merge_stores
-from aegis_replication.errors import UNDECODABLE, UndecodableBytes
+from aegis_replication.errors import UndecodableBytes
 
 Work: TypeAlias = Iterator[int]
 """Incremental work. Each step yields its cost, where a small update costs 1."""
@@ -24,7 +25,7 @@ _SLICE_BYTES: Final = 256 * 1024  # a slice is larger only if it has a single en
 
 # Begins a slice that holds a Lifecycle or a Horizon. Older clients pass it on, and older nodes refuse the copy.
 _METADATA_PREFIX: Final = b"\xc1"
-_METADATA_DECODER: Final = msgspec.msgpack.Decoder(Lifecycle | Horizon)
+_decode_metadata: Final = decoder_of(Lifecycle | Horizon, "malformed metadata in a copy of objects", UndecodableBytes)
 
 
 class _Change(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
@@ -35,7 +36,7 @@ class _Change(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     control: Control | None = None
 
 
-_CHANGE_DECODER: Final = msgspec.msgpack.Decoder(_Change)
+_decode_envelope: Decoder[_Change] = decoder_of(_Change, "not a change of an object", UndecodableBytes)
 
 
 class Run(msgspec.Struct, array_like=True, tag=1):
@@ -95,20 +96,9 @@ def decode_large_change(change: bytes) -> Steps[tuple[str, Delta, Control | None
     return decoded.name, (yield from decode(decoded.delta)), decoded.control
 
 
-def _decode_envelope(change: bytes) -> _Change:
-    """Decode a change, except for its delta. Raises UndecodableBytes."""
-    try:
-        return _CHANGE_DECODER.decode(change)
-    except UNDECODABLE as error:
-        raise UndecodableBytes(f"not a change of an object: {error}") from None
-
-
 def metadata_in(encoded: bytes) -> Lifecycle | Horizon | None:
     """Return the metadata in a slice, or None if the slice holds entries. Raises UndecodableBytes."""
-    try:
-        return _METADATA_DECODER.decode(encoded[1:]) if encoded.startswith(_METADATA_PREFIX) else None
-    except UNDECODABLE as error:
-        raise UndecodableBytes(f"malformed metadata in a copy of objects: {error}") from None
+    return _decode_metadata(encoded[1:]) if encoded.startswith(_METADATA_PREFIX) else None
 
 
 def slices_of(state: Delta) -> Iterator[bytes]:

@@ -19,14 +19,8 @@ RUNNING_TOTALS: Final = ("GCounter", "PNCounter")
 LARGE_BYTES: Final = 16 * 1024  # a larger object is merged and read in steps
 _WALKED_BYTES_PER_COST: Final = 4096
 _GENERATION: Final = "(generation)"  # the actor under which a read context carries `Lifecycle.generation`
-_GENERATION_FENCED_TYPES: Final = (
-    "ResettableCounter",
-    "Bag",
-    "RWSet",
-    "ORMap",
-    "List",
-    "Text",
-)  # collection affects their contexts
+_GENERATION_FENCED_TYPES: Final = ("ResettableCounter", "Bag", "RWSet", "ORMap", "List", "Text")
+"""The types whose read contexts are affected by a collection."""
 
 
 class Stored:

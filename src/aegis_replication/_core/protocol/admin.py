@@ -1,23 +1,15 @@
 """Administrative requests and replies: membership changes, leadership transfers, leases and the member list."""
 
-from typing import Any, Final, TypeAlias
+from typing import Final, TypeAlias
 
 import msgspec
 
 from aegis_replication._base.ids import NodeId
-from aegis_replication._core.consensus.changes import (
-    AddLearner,
-    Demote,
-    MemberChange,
-    Promote,
-    Remove,
-    Replace,
-    SetAddress,
-)
+from aegis_replication._base.typed_decoders import Decoder, decoder_of
+from aegis_replication._core.consensus.changes import MemberChange
 from aegis_replication._core.consensus.cluster_settings import ClusterSettings
 from aegis_replication._core.protocol.management import EnableShards
 from aegis_replication.errors import (
-    UNDECODABLE,
     AegisError,
     ChangePending,
     ChangeRefused,
@@ -25,7 +17,6 @@ from aegis_replication.errors import (
     LearnerLags,
     MemberExists,
     NoPeerPort,
-    ProtocolError,
     UnknownMember,
     WouldLoseQuorum,
 )
@@ -44,7 +35,7 @@ class Transfer(msgspec.Struct, frozen=True, gc=False, array_like=True, tag="tran
 class Jointly(msgspec.Struct, frozen=True, array_like=True, tag="jointly"):
     """Perform a change through a joint configuration, even if a single step would suffice."""
 
-    change: AddLearner | Promote | Demote | Remove | Replace | SetAddress
+    change: MemberChange
 
 
 class SetLease(msgspec.Struct, frozen=True, gc=False, array_like=True, tag="lease"):
@@ -103,37 +94,16 @@ class MemberList(msgspec.Struct, frozen=True):
         return next((row for row in self.members if row.node == node), None)
 
 
-_encode = msgspec.msgpack.Encoder().encode
-_REQUEST_DECODER: "msgspec.msgpack.Decoder[Any]" = msgspec.msgpack.Decoder(AdminRequest)
-_MEMBER_LIST_DECODER: "msgspec.msgpack.Decoder[MemberList]" = msgspec.msgpack.Decoder(MemberList)
-
-
 def encode_admin(request: AdminRequest) -> bytes:
     """Return the body of an ADMIN request."""
-    return _encode(request)
+    return msgspec.msgpack.encode(request)
 
 
-def decode_admin(body: bytes) -> AdminRequest:
-    """Decode the body of an ADMIN request. Raises InvalidArgument if it is malformed."""
-    try:
-        request: AdminRequest = _REQUEST_DECODER.decode(body)
-    except UNDECODABLE as error:
-        raise InvalidArgument(f"not a request about members: {error}") from None
-    return request
+decode_admin: Decoder[AdminRequest] = decoder_of(AdminRequest, "not a request about members", InvalidArgument)
+"""Decodes the body of an ADMIN request."""
 
-
-def encode_members(members: MemberList) -> bytes:
-    """Return the body of the reply to an ADMIN request."""
-    return _encode(members)
-
-
-def decode_members(body: bytes) -> MemberList:
-    """Decode the member list in a reply. Raises ProtocolError if it is malformed."""
-    try:
-        return _MEMBER_LIST_DECODER.decode(body)
-    except UNDECODABLE as error:
-        raise ProtocolError(f"malformed list of members: {error}") from None
-
+decode_members: Decoder[MemberList] = decoder_of(MemberList, "malformed list of members")
+"""Decodes the member list in a reply."""
 
 _REFUSALS: Final[dict[str, type[AegisError]]] = {
     kind.__name__: kind

@@ -1,11 +1,12 @@
 """Shard management requests and replies: routes for clients, and status and commands for operators."""
 
-from typing import Any, Literal, TypeAlias
+from typing import Literal, TypeAlias
 
 import msgspec
 
 from aegis_replication._base.ids import GroupId, LogIndex, NodeId
-from aegis_replication.errors import UNDECODABLE, InvalidArgument, ProtocolError
+from aegis_replication._base.typed_decoders import Decoder, decoder_of
+from aegis_replication.errors import InvalidArgument
 from aegis_replication.shard.catalog import Sharding
 from aegis_replication.shard.map import Shard, Strategy
 from aegis_replication.shard.planning import Move, NodeState
@@ -186,42 +187,21 @@ class ShardOverview(msgspec.Struct, frozen=True):
         )
 
 
-_REQUEST_DECODER: "msgspec.msgpack.Decoder[Any]" = msgspec.msgpack.Decoder(ManagementRequest)
-
-
 def encode_management(request: ManagementRequest | EnableShards) -> bytes:
     """Return the body of a MANAGE request."""
     return msgspec.msgpack.encode(request)
 
 
-def decode_management(body: bytes) -> ManagementRequest:
-    """Decode the body of a MANAGE request. Raises InvalidArgument if it is malformed."""
-    try:
-        request: ManagementRequest = _REQUEST_DECODER.decode(body)
-    except UNDECODABLE as error:
-        raise InvalidArgument(f"not a request about shards: {error}") from None
-    return request
+decode_management: Decoder[ManagementRequest] = decoder_of(
+    ManagementRequest, "not a request about shards", InvalidArgument
+)
+"""Decodes the body of a MANAGE request."""
 
+decode_overview: Decoder[ShardOverview] = decoder_of(ShardOverview, "malformed overview of shards")
+"""Decodes the reply to a MANAGE request."""
 
-def decode_overview(body: bytes) -> ShardOverview:
-    """Decode the reply to a MANAGE request. Raises ProtocolError if it is malformed."""
-    try:
-        return msgspec.msgpack.decode(body, type=ShardOverview)
-    except UNDECODABLE as error:
-        raise ProtocolError(f"malformed overview of shards: {error}") from None
+decode_plan: Decoder[ShardingPlan] = decoder_of(ShardingPlan, "malformed plan for shards")
+"""Decodes the reply to EnableShards."""
 
-
-def decode_plan(body: bytes) -> ShardingPlan:
-    """Decode the reply to EnableShards. Raises ProtocolError if it is malformed."""
-    try:
-        return msgspec.msgpack.decode(body, type=ShardingPlan)
-    except UNDECODABLE as error:
-        raise ProtocolError(f"malformed plan for shards: {error}") from None
-
-
-def decode_routes(body: bytes) -> Routes:
-    """Decode the reply to a ROUTES request. Raises ProtocolError if it is malformed."""
-    try:
-        return msgspec.msgpack.decode(body, type=Routes)
-    except UNDECODABLE as error:
-        raise ProtocolError(f"malformed routes: {error}") from None
+decode_routes: Decoder[Routes] = decoder_of(Routes, "malformed routes")
+"""Decodes the reply to a ROUTES request."""

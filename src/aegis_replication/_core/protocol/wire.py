@@ -11,6 +11,7 @@ from typing import Any, Final, Literal, NamedTuple, TypeAlias, get_args
 import msgspec
 
 from aegis_replication._base.ids import OWN_GROUP, GroupId, NodeId
+from aegis_replication._base.typed_decoders import decoder_of
 from aegis_replication._core.consensus.cluster_settings import ClusterSettings
 from aegis_replication._core.consensus.messages import (
     AppendEntries,
@@ -35,7 +36,7 @@ from aegis_replication._core.consensus.peer_info import RESERVES_KEYS as RESERVE
 from aegis_replication._core.consensus.peer_info import RUNS_INSTANCES as RUNS_INSTANCES
 from aegis_replication._core.consensus.peer_info import SERVES_OBJECTS as SERVES_OBJECTS
 from aegis_replication._core.consensus.peer_info import TRACKS_CHANGES as TRACKS_CHANGES
-from aegis_replication.errors import UNDECODABLE, LimitExceeded, ProtocolError
+from aegis_replication.errors import LimitExceeded, ProtocolError
 from aegis_replication.log import FORMAT_LOWEST, FRAME_HEADER_BYTES, Entry, EntryId, decode_entry
 from aegis_replication.shard.reports import NodeMessage
 from aegis_replication.state_machine.limits import VALUE_BYTES_HIGHEST
@@ -145,7 +146,6 @@ def routed_to(*routes: Route) -> tuple[int, ...]:
     return tuple(kind.number for kind in REQUESTS.values() if kind.route in routes)
 
 
-REQUEST_KINDS: Final = frozenset(REQUESTS)
 OBJECT_KINDS: Final = routed_to("objects")
 FEATURES: Final = (
     TRACKS_CHANGES | COMPARES_STATES | sum({kind.feature.bit for kind in REQUESTS.values() if kind.feature})
@@ -229,13 +229,13 @@ class Hello(msgspec.Struct, frozen=True):
     sharded_at: EntryId | None = None
 
 
-_HELLO_ENCODER = msgspec.msgpack.Encoder()
+_ENCODER = msgspec.msgpack.Encoder()
 _HELLO_DECODER = msgspec.msgpack.Decoder(Hello)
 
 
 def encode_hello(hello: Hello) -> bytes:
     """Return a handshake's packet. It begins with MAGIC, so that other bytes are recognised at once."""
-    body = MAGIC + _HELLO_ENCODER.encode(hello)
+    body = MAGIC + _ENCODER.encode(hello)
     return LENGTH.pack(len(body) + 1) + bytes([HELLO]) + body
 
 
@@ -297,7 +297,7 @@ def with_shards(own: Hello) -> Hello:
 
 def encode_settings_notice(own: Hello) -> bytes:
     """Return the packet that sends a connected client the node's changed handshake."""
-    return encode_reply(SETTINGS_NOTICE, OK, MAGIC + _HELLO_ENCODER.encode(own))
+    return encode_reply(SETTINGS_NOTICE, OK, MAGIC + _ENCODER.encode(own))
 
 
 def read_peer_info(hello: Hello) -> PeerInfo:
@@ -337,7 +337,19 @@ _FRAME_LENGTH = Layout(f"<{FRAME_HEADER_BYTES - 8}xI")  # of the payload: the la
 _ENTRY_FOUND_HEADER = Layout("<IBI")  # length, kind, group
 _INSTALL_HEADER = Layout("<IBIQQQI")  # length, kind, group, term, offset, total bytes, meta bytes
 
-_ENCODER = msgspec.msgpack.Encoder()
+_SMALL_MESSAGES: dict[int, type] = {  # encoded as msgpack
+    REQUEST_VOTE: RequestVote,
+    VOTE_REPLY: VoteReply,
+    APPEND_REPLY: AppendReply,
+    SNAPSHOT_REPLY: SnapshotReply,
+    TIMEOUT_NOW: TimeoutNow,
+    READ_INDEX: ReadIndex,
+    READ_INDEX_REPLY: ReadIndexReply,
+    ENTRIES_WANTED: EntriesWanted,
+    ENTRIES_LACKED: EntriesLacked,
+    STATE_WANTED: StateWanted,
+    STATE_DIGEST: StateDigest,
+}
 
 
 def _small_encoder(kind: int) -> Callable[[GroupId, Any], bytes]:
@@ -380,20 +392,10 @@ def _encode_found(group: GroupId, message: EntryFound) -> bytes:
 
 _ENCODERS: dict[type, Callable[[GroupId, Any], bytes]] = {
     Gossip: lambda _, message: LENGTH.pack(1 + len(message.body)) + bytes([GOSSIP]) + message.body,
-    RequestVote: _small_encoder(REQUEST_VOTE),
-    VoteReply: _small_encoder(VOTE_REPLY),
     AppendEntries: _encode_append,
-    AppendReply: _small_encoder(APPEND_REPLY),
     InstallSnapshot: _encode_install,
-    SnapshotReply: _small_encoder(SNAPSHOT_REPLY),
-    TimeoutNow: _small_encoder(TIMEOUT_NOW),
-    ReadIndex: _small_encoder(READ_INDEX),
-    ReadIndexReply: _small_encoder(READ_INDEX_REPLY),
-    EntriesWanted: _small_encoder(ENTRIES_WANTED),
     EntryFound: _encode_found,
-    EntriesLacked: _small_encoder(ENTRIES_LACKED),
-    StateWanted: _small_encoder(STATE_WANTED),
-    StateDigest: _small_encoder(STATE_DIGEST),
+    **{message: _small_encoder(kind) for kind, message in _SMALL_MESSAGES.items()},
     **dict.fromkeys(get_args(NodeMessage), _small_encoder(NODE_MESSAGE)),
 }
 
@@ -468,20 +470,10 @@ def _small_decoder(message: Any) -> Callable[[bytes], tuple[GroupId, Message]]:
 
 _DECODERS: dict[int, Callable[[bytes], tuple[GroupId, PeerMessage]]] = {
     GOSSIP: lambda body: (OWN_GROUP, Gossip(bytes(body))),
-    REQUEST_VOTE: _small_decoder(RequestVote),
-    VOTE_REPLY: _small_decoder(VoteReply),
     APPEND: _decode_append,
-    APPEND_REPLY: _small_decoder(AppendReply),
     INSTALL_SNAPSHOT: _decode_install,
-    SNAPSHOT_REPLY: _small_decoder(SnapshotReply),
-    TIMEOUT_NOW: _small_decoder(TimeoutNow),
-    READ_INDEX: _small_decoder(ReadIndex),
-    READ_INDEX_REPLY: _small_decoder(ReadIndexReply),
-    ENTRIES_WANTED: _small_decoder(EntriesWanted),
     ENTRY_FOUND: _decode_found,
-    ENTRIES_LACKED: _small_decoder(EntriesLacked),
-    STATE_WANTED: _small_decoder(StateWanted),
-    STATE_DIGEST: _small_decoder(StateDigest),
+    **{kind: _small_decoder(message) for kind, message in _SMALL_MESSAGES.items()},
     NODE_MESSAGE: _small_decoder(NodeMessage),
 }
 
@@ -577,16 +569,13 @@ def encode_backup_read(snapshot: EntryId, offset: int) -> bytes:
 
 def decode_backup_read(body: bytes) -> tuple[EntryId, int]:
     """Return which snapshot a BACKUP asks for, and from which byte on. Raises ProtocolError for anything else."""
-    try:
-        term, index, offset = _BACKUP_DECODER.decode(body)
-    except UNDECODABLE as error:
-        raise ProtocolError(f"malformed request for a backup: {error}") from None
+    term, index, offset = _decode_backup_read(body)
     if min(term, index, offset) < 0 or max(term, index, offset) >= 1 << 63:
         raise ProtocolError(f"invalid backup request for snapshot {term}:{index} from byte {offset}")
     return EntryId(term, index), offset
 
 
-_BACKUP_DECODER: "msgspec.msgpack.Decoder[tuple[int, int, int]]" = msgspec.msgpack.Decoder(tuple[int, int, int])
+_decode_backup_read: Final = decoder_of(tuple[int, int, int], "malformed request for a backup")
 
 
 def encode_reply(number: int, status: int, body: bytes) -> bytes:

@@ -29,8 +29,6 @@ from aegis_replication.state_machine._user.member_programs import machine_names
 WAITING_MAX = 1_000
 """How many operators' requests may wait in one group. The next one is refused."""
 
-Replies = list[Reply]
-
 
 class Administration:
     """The `Service` for ADMIN requests: membership changes, leadership transfers and the member list."""
@@ -53,7 +51,7 @@ class Administration:
         else:
             self._refused.pop(node, None)
 
-    def on_request(self, body: bytes, caller: Caller, now_ms: float, replies: Replies) -> None:
+    def on_request(self, body: bytes, caller: Caller, now_ms: float, replies: list[Reply]) -> None:
         """Handle an operator's request. It is answered immediately if it is refused or changes nothing."""
         try:
             request = decode_admin(body)
@@ -65,7 +63,7 @@ class Administration:
         except (ChangePending, ChangeRefused) as error:
             replies.append(reply_refused(caller, error))
 
-    def _start(self, request: AdminRequest, caller: Caller, replies: Replies) -> None:
+    def _start(self, request: AdminRequest, caller: Caller, replies: list[Reply]) -> None:
         """Start the requested change, or reply immediately if it is already in effect."""
         raft = self._raft
         entry: Entry | None = None
@@ -90,9 +88,9 @@ class Administration:
         if entry is not None:
             self._changes.append((entry.index, caller, plan))
         else:
-            self._reply(caller, plan, replies)
+            replies.append(reply_with(caller, wire.OK, plan or self.members()))
 
-    def poll(self, now_ms: float, replies: Replies) -> bool:
+    def poll(self, now_ms: float, replies: list[Reply]) -> bool:
         """Answer committed changes and failed leadership transfers. Returns whether requests are still pending."""
         raft = self._raft
         if raft.leadership_transfer is None:
@@ -107,12 +105,12 @@ class Administration:
         waiting, self._changes = self._changes, []
         for index, caller, plan in waiting:
             if index <= committed:
-                self._reply(caller, plan, replies)
+                replies.append(reply_with(caller, wire.OK, plan or self.members()))
             else:
                 self._changes.append((index, caller, plan))
         return bool(self._changes or self._transfers)
 
-    def fail_pending(self, replies: Replies) -> list[Caller]:
+    def fail_pending(self, replies: list[Reply]) -> list[Caller]:
         """Answer that leadership transfers have succeeded, and that the outcome of changes is unknown."""
         for target, caller in self._transfers:
             replies.append(reply_with(caller, wire.OK, target))
@@ -122,10 +120,6 @@ class Administration:
         return []
 
     # --- answers ---
-
-    def _reply(self, caller: Caller, plan: ShardingPlan | None, replies: Replies) -> None:
-        """Answer a request with its plan, or else with the members as they are now."""
-        replies.append(reply_with(caller, wire.OK, plan or self.members()))
 
     @property
     def _leader(self) -> Leader:

@@ -7,6 +7,7 @@ import msgspec
 
 from aegis_replication._base.ids import GroupId, LogIndex, NodeId
 from aegis_replication._core.consensus.configuration import Configuration
+from aegis_replication._core.consensus.output import RoleChanged as RoleChanged
 from aegis_replication._core.protocol.replies import Caller, Reply
 from aegis_replication._core.protocol.wire import PeerMessage
 from aegis_replication.events import NodeEvent
@@ -70,17 +71,6 @@ class FreeMemory(msgspec.Struct, frozen=True, gc=False):
 
 SnapshotRequest: TypeAlias = SaveSnapshot | ReadChunk | StoreChunk | DropSnapshots | FreeMemory
 """What the engine asks of its host about snapshots. The answer is an event."""
-
-
-class RoleChanged(msgspec.Struct, frozen=True, gc=False):
-    """A change of role, term or leader, or another notification in `why`. The host logs it as one line."""
-
-    group: GroupId
-    term: int
-    role: str  # "follower", "pre-candidate", "candidate", "leader"
-    leader: NodeId | None
-    why: str
-    is_alarming: bool = False  # an operator should look at it
 
 
 class ConfigurationChanged(msgspec.Struct, frozen=True, gc=False):

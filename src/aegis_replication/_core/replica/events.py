@@ -37,7 +37,7 @@ class Requested(msgspec.Struct, frozen=True, gc=False):
 
     connection: ConnectionNumber
     number: int  # which the client gave the request
-    kind: int  # one of wire.REQUEST_KINDS
+    kind: int  # a key of wire.REQUESTS
     group: GroupId
     body: bytes
 

@@ -30,13 +30,7 @@ from aegis_replication._core.replica.snapshot_flow import SnapshotFlow
 from aegis_replication._core.replica.snapshot_sending import SnapshotRateLimiter, SnapshotSending
 from aegis_replication._core.replica.snapshots import Snapshots
 from aegis_replication._core.replica.spec import GroupSpec
-from aegis_replication.errors import (
-    ChangePending,
-    ChangeRefused,
-    CorruptRecord,
-    InvalidArgument,
-    InvalidCommand,
-)
+from aegis_replication.errors import ChangePending, ChangeRefused, CorruptRecord, InvalidArgument, InvalidCommand
 from aegis_replication.log import NOTHING
 from aegis_replication.state_machine._user.member_programs import MIXED_PYTHON_WARNING, MemberPrograms, minor_version
 from aegis_replication.state_machine.commands import encode_query
@@ -197,10 +191,8 @@ class Replica:
         if self.raft.configurations.current.sharding is not None and event.kind != wire.ADMIN:
             effects.replies.append(reply_with(caller, wire.DROPPED, "the cluster is being sharded: send again"))
             return
-        if self.commands.halted or (not self.raft.is_leader and event.kind != wire.READ):
-            effects.replies.append(self.not_leader(caller))
-            return
-        if self.snapshot_flow.is_state_lost and self.snapshots.is_state_on_disk:
+        is_store_lost = self.snapshot_flow.is_state_lost and self.snapshots.is_state_on_disk
+        if self.commands.halted or is_store_lost or (not self.raft.is_leader and event.kind != wire.READ):
             effects.replies.append(self.not_leader(caller))
             return
         restoring = self.snapshot_flow.restoring
@@ -484,9 +476,7 @@ class Replica:
 
     def _report_role_changes(self, output: Output, effects: Effects) -> None:
         """Report role changes to the host, and fail the pending requests if this replica has stepped down."""
-        for change in output.changes:
-            changed = RoleChanged(self.group, change.term, change.role, change.leader, change.why, change.is_alarming)
-            effects.changes.append(changed)
+        effects.changes += output.changes
         # If leadership was lost and won again between two calls, its callers from before must not wait on either.
         raft = self.raft
         if not raft.is_leader or self._led_term not in (0, raft.term):

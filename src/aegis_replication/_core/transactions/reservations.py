@@ -13,12 +13,13 @@ from typing import Annotated, Any, Final, Protocol, TypeAlias
 import msgspec
 
 from aegis_replication._base.ids import LogIndex
+from aegis_replication._base.typed_decoders import Decoder, decoder_of
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import Caller, Reply, reply_with
 from aegis_replication._core.transactions.commands import ABORT_AFTER_MS_MAX, Commit, Defer, Prepare, Vote
 from aegis_replication._core.transactions.lock_waits import STUCK_MS, WAITERS_MAX, WAITING_BYTES_MAX
-from aegis_replication.errors import UNDECODABLE, InvalidArgument
+from aegis_replication.errors import InvalidArgument
 from aegis_replication.state_machine.base import SessionCommand
 from aegis_replication.state_machine.commands import Batch, GetMany, Item, Priority, encode_command
 from aegis_replication.state_machine.footprints import LockSet, locks_of
@@ -59,15 +60,8 @@ class ReservationStatus(msgspec.Struct, frozen=True, array_like=True):
     values: tuple[Item | None, ...] = ()  # of all keys that are read, or none. Leadership is not confirmed for them.
 
 
-_RESERVE_DECODER: Final = msgspec.msgpack.Decoder(Reserve)
-
-
-def decode_reserve(body: bytes) -> Reserve:
-    """Return the request in `body`. Raises InvalidArgument if it is malformed."""
-    try:
-        return _RESERVE_DECODER.decode(body)
-    except UNDECODABLE as error:
-        raise InvalidArgument(f"not a reservation: {error}") from None
+decode_reserve: Decoder[Reserve] = decoder_of(Reserve, "not a reservation", InvalidArgument)
+"""Decodes the body of a RESERVE request."""
 
 
 class _Reservation(msgspec.Struct):
