@@ -1,7 +1,8 @@
 """The rows of a memory store, divided for a split while writes continue, so that the split itself reads few of them."""
 
 from bisect import bisect_right, insort
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from itertools import chain, islice
 from typing import Final, TypeAlias
 
 import msgspec
@@ -9,12 +10,18 @@ import msgspec
 from aegis_replication.state_machine.store import ROW_OVERHEAD_BYTES, Cut, OrderedStore, Stored, in_pieces
 
 _RUN_BYTES: Final = 4096
-_STEP_BYTES: Final = 128 * 1024
+_STEP_BYTES: Final = 32 * 1024
+"""How much one step reads for the first time. A write needs several turns, and waits for one step in each."""
+
+_CHANGED_STEP_BYTES: Final = 256 * 1024
+"""How much one step reads again at most. It is more, because the steps must keep up with the writes."""
 
 _encode: Final = msgspec.msgpack.Encoder().encode
+_decode_rows: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
-_Run: TypeAlias = tuple[int, int, bytes]
-"""Adjacent rows: the size that they count for in a piece, how many of them move, and those rows encoded."""
+_Run: TypeAlias = tuple[int, int, bytes, tuple[int, ...]]
+"""Adjacent rows: the size that they count for in a piece, how many of them move, those rows encoded, and the size of
+each row that counts, which is negative if the row stays."""
 
 
 class LoadedPiece(bytes):
@@ -48,64 +55,81 @@ class DividedRows:
         while left > 0 and not self.is_complete:
             left -= self._refresh(last := self._starts[-1])
             self.is_complete = last == self._starts[-1] or self._starts[-1] > self._last_key
-        while left > -_STEP_BYTES and self._stale:
+        left = _CHANGED_STEP_BYTES
+        while left > 0 and len(self._stale) > (0 if self.is_complete else 1):  # the unread rest is one stale run
             left -= self._refresh(next(iter(self._stale)))
         return bool(self._stale)
 
-    def _items_of(self, start: bytes) -> Iterator[tuple[bytes, Stored]]:
-        """Iterate over the current keys and items of the run that begins at `start`."""
-        after = bisect_right(self._starts, start)
-        return self._source.items(start, self._starts[after] if after < len(self._starts) else None)
-
     def _refresh(self, start: bytes) -> int:
         """Read one run, and return the work in bytes. What exceeds the size of a run becomes a new, stale one."""
-        items = self._items_of(start)
+        after = bisect_right(self._starts, start)
+        items = self._source.items(start, self._starts[after] if after < len(self._starts) else None)
         rows = next(in_pieces(items, _RUN_BYTES), [])
         self._stale.pop(start, None)
         if following := next(items, None):
             insort(self._starts, following[0])
             self._stale[following[0]] = None
-        moving, get = [], self._source.get
+        moving, sizes, get = [], [], self._source.get
         for row in rows:
             key = row[0]
             item = get(key) or row[1:]  # the source's own tuple, which saves memory
+            size = len(key) + len(row[1]) + ROW_OVERHEAD_BYTES
             if not self.cut.moves(key):
                 self.kept.put(key, item)
+                if self.cut.is_hashed:
+                    sizes.append(-size)
                 continue
             self.moved.put(key, item)
             moving.append(row)
+            sizes.append(size)
             if any(item[4:]):
                 self.expiring[key] = item
             elif self.expiring:
                 self.expiring.pop(key, None)
-        counted = rows if self.cut.is_hashed else moving
-        size_bytes = sum([len(row[0]) + len(row[1]) + ROW_OVERHEAD_BYTES for row in counted])
-        self._runs[start] = size_bytes, len(moving), _encode(moving)[len(_array_header(len(moving))) :]
+        size_bytes, encoded = sum(map(abs, sizes)), _encode(moving)[len(_array_header(len(moving))) :]
+        self._runs[start] = size_bytes, len(moving), encoded, tuple(sizes)
         return max(size_bytes, _RUN_BYTES)
 
-    def pieces(self, piece_bytes: int) -> Iterator[bytes]:
-        """Yield the pieces of `OrderedStore.split_off`, and b"" for one without moving rows. No run may be stale."""
-        parts: list[bytes] = []
-        size_bytes = count = 0
-        for start in self._starts:
-            whole = self._runs[start]
-            for size, moving, encoded in (whole,) if size_bytes + whole[0] < piece_bytes else self._single_rows(start):
-                parts.append(encoded)
-                size_bytes, count = size_bytes + size, count + moving
-                if size_bytes >= piece_bytes:
-                    yield b"".join([_array_header(count), *parts]) if count else b""
-                    parts, size_bytes, count = [], 0, 0
-        if count:
-            yield b"".join([_array_header(count), *parts])
+    def pieces(self, piece_bytes: int) -> Iterable[bytes]:
+        """Return the pieces of `OrderedStore.split_off`, which later writes don't change. No run may be stale."""
+        runs = [run for run in map(self._runs.__getitem__, self._starts) if run[0]]
+        if not (first := LoadedPiece(next(_join(runs, piece_bytes), b""))):
+            return ()
+        first.rows = self.moved, self.expiring
+        return _Pieces(first, runs, piece_bytes)
 
-    def _single_rows(self, start: bytes) -> Iterator[_Run]:
-        """Yield each row of a run as a run of its own."""
-        for key, item in self._items_of(start):
-            size_bytes = len(key) + len(item[0]) + ROW_OVERHEAD_BYTES
-            if self.cut.moves(key):
-                yield size_bytes, 1, _encode((key, *item))
-            elif self.cut.is_hashed:
-                yield size_bytes, 0, b""
+
+class _Pieces:
+    """Pieces that are joined each time they are read. Allocating memory for all of them would prolong the split."""
+
+    def __init__(self, first: LoadedPiece, runs: list[_Run], piece_bytes: int) -> None:
+        self._first, self._runs, self._piece_bytes = first, runs, piece_bytes
+
+    def __iter__(self) -> Iterator[bytes]:
+        return chain([self._first], islice(_join(self._runs, self._piece_bytes), 1, None))
+
+
+def _join(runs: list[_Run], piece_bytes: int) -> Iterator[bytes]:
+    """Yield the moving rows of `runs` in pieces. Each piece ends with the row that brings its size to `piece_bytes`."""
+    parts: list[bytes] = []
+    size_bytes = count = 0
+    for run in runs:
+        for size, moving, encoded, _ in (run,) if size_bytes + run[0] < piece_bytes else _single_rows(run):
+            parts.append(encoded)
+            size_bytes, count = size_bytes + size, count + moving
+            if size_bytes >= piece_bytes:
+                if count:
+                    yield b"".join([_array_header(count), *parts])
+                parts, size_bytes, count = [], 0, 0
+    if count:
+        yield b"".join([_array_header(count), *parts])
+
+
+def _single_rows(run: _Run) -> list[_Run]:
+    """Return each row of a run as a run of its own."""
+    _, count, encoded, sizes = run
+    rows = iter(_decode_rows(_array_header(count) + encoded))
+    return [(size, 1, bytes(next(rows)), ()) if size > 0 else (-size, 0, b"", ()) for size in sizes]
 
 
 def _array_header(length: int) -> bytes:

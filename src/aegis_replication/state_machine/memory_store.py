@@ -7,7 +7,7 @@ from typing import Final, cast
 import msgspec
 
 from aegis_replication.errors import ProtocolError
-from aegis_replication.state_machine._divided_rows import DividedRows, LoadedPiece
+from aegis_replication.state_machine._divided_rows import DividedRows
 from aegis_replication.state_machine._large_dict import LargeDict
 from aegis_replication.state_machine._references import Reference, RowTotals
 from aegis_replication.state_machine.base import STEP_KEYS, Steps
@@ -174,19 +174,12 @@ class MemoryStore:
         """Do what `split_off` does with rows that are divided already. Only expiring items go to `on_removed`."""
         while divided.advance():
             yield STEP_KEYS
-        pieces = []
-        for piece in divided.pieces(piece_bytes):
-            pieces += [piece] if piece else []
-            yield STEP_KEYS // 10
         expiring = iter(divided.expiring.items())
         while on_removed is not None and (items := list(islice(expiring, STEP_KEYS))):
             on_removed(items)
             yield STEP_KEYS
-        if pieces:
-            pieces[0] = first = LoadedPiece(pieces[0])
-            first.rows = divided.moved, divided.expiring
         self.take_over(divided.kept)
-        return pieces
+        return divided.pieces(piece_bytes)
 
     def _delete_from(self, start: bytes, on_removed: OnRemoved | None) -> Iterator[tuple[bytes, Stored]]:
         """Remove the keys from `start` on in small batches, and yield each with its item."""

@@ -120,7 +120,7 @@ class OrderedStore(Protocol):
     def split_off(
         self, cut: Cut, piece_bytes: int, *, totals: RowTotals | None = None, on_removed: OnRemoved | None = None
     ) -> Steps:
-        """Remove the keys that `cut` moves, and return a list of encoded pieces that `resolve` turns into their rows.
+        """Remove the keys that `cut` moves, and return reiterable pieces that `resolve` turns into their rows.
 
         `totals` are the current ones from `count_moving`. A store that doesn't index leases and expiry itself passes
         the removed items to `on_removed`. No key that `cut` moves may be written afterwards, until `extend_range`.

@@ -1,5 +1,6 @@
 """A memory store whose rows were divided beforehand splits into the same bytes as any other."""
 
+import tracemalloc
 from random import Random
 
 import pytest
@@ -31,6 +32,7 @@ def change(random, stores):
 @pytest.mark.parametrize("split", SPLITS)
 def test_writes_during_division_change_no_piece_and_no_row(split, steps, monkeypatch):
     monkeypatch.setattr(_divided_rows, "_STEP_BYTES", 16_384)
+    monkeypatch.setattr(_divided_rows, "_CHANGED_STEP_BYTES", 16_384)
     random, cut = Random(steps), split.cut()
     stores = divided, plain = MemoryStore(), MemoryStore()
     for _ in range(1000):
@@ -42,12 +44,52 @@ def test_writes_during_division_change_no_piece_and_no_row(split, steps, monkeyp
             change(random, stores)
     removed, expiring = [], []
 
-    pieces = finish(divided.split_off(cut, 10_000, on_removed=expiring.extend))
+    pieces = list(finish(divided.split_off(cut, 10_000, on_removed=expiring.extend)))
 
     assert pieces == finish(plain.split_off(cut, 10_000, on_removed=removed.extend))
     assert list(divided.items()) == list(plain.items())
     assert list(pieces[0].rows[0].items()) == removed
     assert sorted(expiring) == [(key, item) for key, item in removed if any(item[4:])]
+
+
+def filled_store():
+    store = MemoryStore()
+    store.put_all((b"%04d" % number, (bytes(1000), 1)) for number in range(1000))
+    return store
+
+
+@pytest.mark.parametrize("split", SPLITS)
+def test_split_copies_no_moving_rows_and_its_pieces_outlast_later_writes(split):
+    store, cut = filled_store(), split.cut()
+    store.divide(cut)
+    while store.divided.advance():
+        pass
+
+    tracemalloc.start()
+    try:
+        pieces = finish(store.split_off(cut, 10_000))
+        _, allocated_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    for half in (store, next(iter(pieces)).rows[0]):
+        finish(half.free_memory())
+
+    assert allocated_bytes < 100_000  # of 500,000 that move
+    assert list(pieces) == list(pieces) == finish(filled_store().split_off(cut, 10_000))
+
+
+def test_step_reads_few_new_rows_but_all_that_were_written_since_the_last_one():
+    store = filled_store()
+    store.divide(SPLITS[0].cut())
+    for _ in range(10):
+        store.divided.advance()
+    read = list(store.divided.kept.keys())
+    store.put_all((key, (b"new", 2)) for key in read[:200])
+
+    store.divided.advance()
+
+    assert 200 < len(read) < 500
+    assert {store.divided.kept.get(key) for key in read[:200]} == {(b"new", 2)}
 
 
 def test_division_completes_although_keys_are_appended_faster_than_they_are_read():
@@ -74,7 +116,7 @@ def test_only_first_machine_takes_over_divided_rows_with_their_expiry(split):
     heir, loaded = shard_machine(), shard_machine()
 
     heir.restore(parent.split_off.first_snapshot())
-    assert parent.split_off.pieces[-1].rows is None
+    assert next(iter(parent.split_off.rows)).rows is None
     loaded.restore(parent.split_off.first_snapshot())
 
     assert heir.digest() == loaded.digest()

@@ -253,7 +253,7 @@ def test_precounted_split_reads_no_rows_and_matches_memory_store(strategy, monke
     restored.restore(on_disk.freeze())
 
     assert list(on_disk.freeze()) == list(in_memory.freeze()) == list(restored.freeze())
-    assert restored.inner.split_off == in_memory.inner.split_off
+    assert list(restored.inner.split_off.freeze()) == list(in_memory.inner.split_off.freeze())
 
 
 def test_bulk_load_matches_regular_batches_and_can_be_rolled_back():

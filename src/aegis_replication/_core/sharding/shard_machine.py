@@ -124,25 +124,22 @@ class SplitOff(msgspec.Struct, frozen=True):
     entry_format: int = FORMAT_LOWEST
     needs_lift: bool = False
     is_delimited: bool = False  # after a CountedSplit, a disk store doesn't know how many pieces its rows fill
+    rows: Iterable[bytes] = ()  # the pieces after `pieces`, which a store may make only when they are read
 
-    def freeze(self) -> list[bytes]:
+    def freeze(self) -> Iterator[bytes]:
         """Return the pieces with which the parent's snapshot begins."""
-        count = 1 + sum(map(_pieces_in, self.pieces))
+        count, pieces = 1 + sum(map(_pieces_in, chain(self.pieces, self.rows))), chain(self.pieces, self.rows)
         if self.entry_format < FORMAT_COORDINATION:
-            return [_head(self.generation, count), self.at, *self.pieces]
+            return chain([_head(self.generation, count), self.at], pieces)
         inheritance = _encode((self.at, self.entry_format, self.needs_lift))
         if self.is_delimited:
-            return [
-                _head(self.generation, 0, SnapshotFormat.DELIMITED),
-                inheritance,
-                *self.pieces,
-                _head(self.generation, 0),
-            ]
-        return [_head(self.generation, count, SnapshotFormat.INHERITANCE), inheritance, *self.pieces]
+            head = _head(self.generation, 0, SnapshotFormat.DELIMITED)
+            return chain([head, inheritance], pieces, [_head(self.generation, 0)])
+        return chain([_head(self.generation, count, SnapshotFormat.INHERITANCE), inheritance], pieces)
 
     def first_snapshot(self) -> Iterator[bytes]:
         """Return the pieces of the new shard's first snapshot. They are the same on every node."""
-        return chain([head_without_sessions(KEYS_AND_VALUES), _head(self.generation, 0)], self.pieces)
+        return chain([head_without_sessions(KEYS_AND_VALUES), _head(self.generation, 0)], self.pieces, self.rows)
 
 
 class ShardState(Participant):
@@ -186,7 +183,7 @@ class ShardState(Participant):
             return False
         revision, count = self._revision, len(self)
         cut, totals = command.cut(), command.totals if isinstance(command, CountedSplit) else None
-        pieces = yield from self.store.split_off(cut, _PIECE_BYTES, totals=totals, on_removed=self._unindex)
+        rows = yield from self.store.split_off(cut, _PIECE_BYTES, totals=totals, on_removed=self._unindex)
         self._revision = revision
         tracked = yield from self._take_tracked(cut)
         instances = yield from self.instances.split_off(cut)
@@ -194,8 +191,8 @@ class ShardState(Participant):
         head = self._encode_head(count - len(self))
         # In earlier formats, a member may run a release that begins each new shard with the lowest format.
         inherited = self._entry_format if self._entry_format >= FORMAT_COORDINATION else FORMAT_LOWEST
-        snapshot = (*instances, head, *tracked, *pieces)
-        self.split_off = SplitOff(command.at, self.generation, snapshot, inherited, is_delimited=totals is not None)
+        pieces, is_delimited = (*instances, head, *tracked), totals is not None
+        self.split_off = SplitOff(command.at, self.generation, pieces, inherited, is_delimited=is_delimited, rows=rows)
         return True
 
     def _unindex(self, items: Iterable[tuple[bytes, Stored]]) -> None:
@@ -236,7 +233,7 @@ class ShardState(Participant):
         """
         split_off = self.split_off
         if split_off is not None and is_head(split_off.pieces[0]):
-            self.split_off = msgspec.structs.replace(split_off, pieces=())
+            self.split_off = msgspec.structs.replace(split_off, pieces=(), rows=())
         try:
             return super().comparable_pieces()
         finally:

@@ -81,7 +81,8 @@ def test_followers_divide_their_rows_before_the_split_unless_the_announcement_is
 
     order_unsaved(cluster)
 
-    is_divided = [type(state(cluster, name).split_off.pieces[-1]) is LoadedPiece for name in cluster.initial_voters]
+    first_pieces = [next(iter(state(cluster, name).split_off.rows)) for name in cluster.initial_voters]
+    is_divided = [type(piece) is LoadedPiece for piece in first_pieces]
     assert is_divided == [True, not is_lost, not is_lost]
 
 
