@@ -39,7 +39,7 @@ log = logging.getLogger("aegis.node")
 Result = TypeVar("Result")
 
 _UNFLUSHED_BYTES_MAX: Final = 1024 * 1024  # of a snapshot: flushing more at once would delay the flushes of the log
-_URGENT_FACTOR: Final = 16  # so many times more may be unflushed while writes wait for the snapshot
+_URGENT_FACTOR: Final = 7  # times more if writes wait for it; at 8 MiB the file would flush itself, in the event loop
 _WAITING_CHUNKS_MAX: Final = 16  # of one group: more than a leader's window, so that a correct leader never exceeds it
 _DISK_THREADS: Final = 6  # for a shard that is saved, two that are split off, two that arrive, and the catalog
 _DELETE_RETRY_SECONDS: Final = 10.0  # until files that couldn't be deleted are tried again
