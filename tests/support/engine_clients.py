@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from aegis_replication._client.client import Client
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.transactions.message_sets import AnyCommand
-from aegis_replication._server.node.probes import _replica_status
+from aegis_replication._server.node.probes import replica_status
 from aegis_replication.errors import Unavailable
 from tests.support.fake_nodes import Connection
 from tests.support.sharded_engines import STEP_MS, ShardedEngines
@@ -79,7 +79,7 @@ class ServedEngines(ShardedEngines):
     def on_request(self, connection, request):
         name, command = connection.node.name, None
         if request.kind == wire.STATUS:
-            groups = {str(group): _replica_status(each) for group, each in self.engines[name].replicas.items()}
+            groups = {str(group): replica_status(each) for group, each in self.engines[name].replicas.items()}
             connection.answer(request, (wire.OK, {"node": name, "groups": groups}))
             return
         if request.kind == wire.COMMAND:

@@ -8,9 +8,8 @@ from grpc import StatusCode
 
 from aegis_replication._gateway import kv, leases, locks, members, statuses, watches
 from aegis_replication._gateway.backend import Backend, BackendPool
-from aegis_replication._gateway.schema import PACKAGE, Proto, pb
+from aegis_replication._gateway.schema import PACKAGE, Proto, Stream, pb
 from aegis_replication._gateway.statuses import EtcdError, Status, status_of
-from aegis_replication._gateway.streams import Stream
 from aegis_replication.errors import AegisError
 
 # The first row whose word occurs in an unknown gRPC method or JSON path applies.

@@ -14,10 +14,9 @@ from google.protobuf.message import DecodeError
 from aegis_replication._gateway.api import Api, Method, unimplemented_status
 from aegis_replication._gateway.health import GRPC_HANDLERS
 from aegis_replication._gateway.requests import MESSAGE_BYTES_MAX, decompress
-from aegis_replication._gateway.schema import Proto
+from aegis_replication._gateway.schema import Proto, Stream
 from aegis_replication._gateway.security import token_of
 from aegis_replication._gateway.statuses import EtcdError, Status, invalid, status_of
-from aegis_replication._gateway.streams import Stream
 from aegis_replication.errors import AegisError
 from aegis_replication.transport.grpc.relay import Relay, bound_socket, new_target, socket_address
 from aegis_replication.transport.grpc.runtime import start_grpc

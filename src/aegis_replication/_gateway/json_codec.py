@@ -15,9 +15,8 @@ BODY_BYTES_MAX: Final = MESSAGE_BYTES_MAX * 3 // 2
 """The size of one request, allowing for base64."""
 
 _PUNCTUATION_MAX: Final = 100_000  # the punctuation of one request, which bounds the work of parsing it
-_PUNCTUATION_PATTERN: Final = re.compile(
-    rb'(?:\\.[^"\\]*){1,1000}|[{}\[\]",\\]', re.DOTALL
-)  # a run of escapes is one mark
+# A run of escapes is one mark.
+_PUNCTUATION_PATTERN: Final = re.compile(rb'(?:\\.[^"\\]*){1,1000}|[{}\[\]",\\]', re.DOTALL)
 _BASE64_PATTERN: Final = re.compile(r"[\w+/\r\n-]*=?=?\s?", re.ASCII)
 _BYTES_FIELDS: Final = ("key", "value", "range_end", "rangeEnd", "name")
 

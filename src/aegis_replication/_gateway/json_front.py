@@ -15,10 +15,9 @@ from aegis_replication._gateway.api import Api, Method, unimplemented_status
 from aegis_replication._gateway.health import PROBES, answer_probe
 from aegis_replication._gateway.json_codec import BODY_BYTES_MAX, format_response, parse_request, split_objects
 from aegis_replication._gateway.members import VERSION
-from aegis_replication._gateway.schema import Proto
+from aegis_replication._gateway.schema import Proto, Stream
 from aegis_replication._gateway.security import token_of
 from aegis_replication._gateway.statuses import REQUEST_TOO_LARGE, EtcdError, Status, invalid, status_of
-from aegis_replication._gateway.streams import Stream
 from aegis_replication.errors import AegisError
 
 _BODY_TIMEOUT_SECONDS: Final = 60.0

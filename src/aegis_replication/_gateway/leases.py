@@ -7,9 +7,8 @@ from typing import Final
 from aegis_replication._gateway import statuses
 from aegis_replication._gateway.backend import Backend
 from aegis_replication._gateway.requests import unsigned_lease
-from aegis_replication._gateway.schema import Proto, pb
+from aegis_replication._gateway.schema import Proto, Stream, pb
 from aegis_replication._gateway.statuses import EtcdError
-from aegis_replication._gateway.streams import Stream
 from aegis_replication.errors import Retryable
 from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX
 from aegis_replication.state_machine.coordination import (

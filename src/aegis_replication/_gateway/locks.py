@@ -15,9 +15,8 @@ from aegis_replication._gateway import kv, leases, statuses
 from aegis_replication._gateway.backend import Backend
 from aegis_replication._gateway.feeds import RETRY_SECONDS
 from aegis_replication._gateway.requests import span_of, unsigned_lease
-from aegis_replication._gateway.schema import Proto, pb
+from aegis_replication._gateway.schema import Proto, Stream, pb
 from aegis_replication._gateway.statuses import EtcdError, Status
-from aegis_replication._gateway.streams import Stream
 from aegis_replication.errors import AegisError, Compacted
 from aegis_replication.state_machine.coordination import WAIT_MS_MAX, Changes, Header, KeyChange, WholeItem
 from aegis_replication.state_machine.message import Span

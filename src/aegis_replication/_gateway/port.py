@@ -6,12 +6,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from aegis_replication._base.descriptors import descriptors_max
-from aegis_replication.transport.sockets import (
-    as_transport,
-    first_of_busiest,
-    remote_address,
-    tune_socket,
-)
+from aegis_replication.transport.sockets import as_transport, first_of_busiest, remote_address, tune_socket
 from aegis_replication.transport.tls_layer import is_encrypted
 
 CONNECTIONS_MAX: Final = 4096

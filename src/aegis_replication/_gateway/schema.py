@@ -1,7 +1,8 @@
 """The protobuf messages of the etcd v3 API. A private descriptor pool keeps them apart from those of etcd clients."""
 
+from collections.abc import AsyncIterator, Awaitable, Callable
 from types import SimpleNamespace
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from google.protobuf.descriptor_pb2 import DescriptorProto, FieldDescriptorProto, FileDescriptorProto
 from google.protobuf.descriptor_pool import DescriptorPool
@@ -9,6 +10,15 @@ from google.protobuf.message_factory import GetMessageClass
 
 Proto: TypeAlias = Any
 """An instance of a class in `pb`."""
+
+
+class Stream(NamedTuple):
+    """Both directions of a call. `send` waits while the caller doesn't read, and allows one sender at a time."""
+
+    requests: AsyncIterator[Proto]
+    send: Callable[[Proto], Awaitable[None]]
+    requires_leader: bool = False  # whether the stream ends when the cluster has no leader
+
 
 PACKAGE: Final = "etcdserverpb"
 

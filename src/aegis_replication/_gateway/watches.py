@@ -11,9 +11,8 @@ from aegis_replication._gateway.backend import Backend
 from aegis_replication._gateway.feeds import Inbox, Subscription, change_bytes
 from aegis_replication._gateway.kv import compacted_revision, fill_key_value
 from aegis_replication._gateway.requests import WRITE_BYTES_MAX, span_of
-from aegis_replication._gateway.schema import Proto, pb
+from aegis_replication._gateway.schema import Proto, Stream, pb
 from aegis_replication._gateway.statuses import EtcdError
-from aegis_replication._gateway.streams import Stream
 from aegis_replication.errors import Compacted, PermissionDenied
 from aegis_replication.state_machine.coordination import Header, KeyChange, Select, WholeItem
 from aegis_replication.state_machine.limits import INTEGER_HIGHEST

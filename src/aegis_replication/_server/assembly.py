@@ -8,7 +8,7 @@ import contextlib
 import os
 import platform
 import secrets
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from importlib import import_module
 from pathlib import Path
@@ -61,7 +61,7 @@ StorageLike: TypeAlias = Storage | str | os.PathLike[str] | None
 """A directory, a Storage, or None (also "memory") to keep all in memory, for as long as the node lives."""
 
 MachineLike: TypeAlias = Any
-"""None for keys and values, a StateMachine class, or what else state_machine.user_machine.machine_for takes."""
+"""None for keys and values, a StateMachine class, or what else `machine_for` takes."""
 
 
 class LocalPorts(dict[str, LocalPort]):
@@ -265,12 +265,8 @@ def _check_peers(config: NodeConfig, parts: NodeParts) -> None:
             f"peers: no address for {', '.join(missing)}: give an address for every node, including this one, as "
             f"{{{missing[0]!r}: '127.0.0.1:7101', ...}}; or only ids for nodes in this process"
         )
-    is_checked = parts.checks_peers and not config.peers
-    if (
-        is_checked
-        and isinstance(parts.transport, MemoryNetwork)
-        and (others := parts.transport.who_knows(config.node_id))
-    ):
+    network = parts.transport if parts.checks_peers and not config.peers else None
+    if isinstance(network, MemoryNetwork) and (others := network.who_knows(config.node_id)):
         raise ConfigError(
             f"peers: none were given, but {', '.join(others)} in this process list node {config.node_id} as a peer: "
             "list all members, as at the first start"
@@ -296,7 +292,11 @@ async def _bind_ports(
 async def _wait_for_cluster(config: NodeConfig, parts: NodeParts) -> wire.Hello:
     """Return the handshake of the cluster that the node is to join, and answer probes until it arrives."""
     name = config.cluster.name if config.names_cluster else ""
-    async with _answering_probes(config, "is waiting to join its cluster", parts.credentials):
+    async with contextlib.AsyncExitStack() as serving:
+        if config.node.http:
+            port = _make_startup_port(config, "is waiting to join its cluster", parts.credentials)
+            await port.start()
+            serving.push_async_callback(port.stop)
         hello = await greet_cluster(config.node_id, name, config.cluster.join, parts.credentials, config.transport.kind)
     if hello.is_sharded and not parts.allows_shards:
         raise ConfigError(f"the cluster {hello.cluster!r} has shards: join it with open(), without state_machine")
@@ -403,23 +403,15 @@ def http_setting(config: NodeConfig) -> str:
     return "http" if config.origin("node.http") == ARGUMENT else "node.http"
 
 
-@contextlib.asynccontextmanager
-async def _answering_probes(config: NodeConfig, why: str, credentials: Credentials | None) -> AsyncIterator[None]:
-    """Tell probes during the block that the process is alive, and `why` it has no node yet."""
-    if not config.node.http:
-        yield
-        return
-    with _requiring_http_extra(http_setting(config), config.node.http):
+def _make_startup_port(config: NodeConfig, why: str, credentials: Credentials | None) -> AdminPort:
+    """Return an HTTP port that tells probes that the process is alive, and `why` it has no node yet."""
+    listen, setting = config.node.http, http_setting(config)
+    with _requiring_http_extra(setting, listen):
         from aegis_replication._server.http.metrics import metrics_page
         from aegis_replication._server.http.pages import startup_pages
         from aegis_replication._server.http.port import HttpPort
-    port = HttpPort(config.node_id, listen=config.node.http, setting=http_setting(config), credentials=credentials)
-    port.pages = startup_pages(config.node_id, why, metrics_page([lambda: [MetricSample("aegis_node_ready", 0)]]))
-    await port.start()
-    try:
-        yield
-    finally:
-        await port.stop()
+    pages = startup_pages(config.node_id, why, metrics_page([lambda: [MetricSample("aegis_node_ready", 0)]]))
+    return HttpPort(config.node_id, pages, listen=listen, setting=setting, credentials=credentials)
 
 
 @contextlib.contextmanager

@@ -6,7 +6,7 @@ conversion; until then the old group is intact, and a restart begins again. The 
 """
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import partial
 from typing import Final, TypeAlias
 
@@ -131,16 +131,14 @@ def first_snapshots(home: Replica, sharded_peer: PeerInfo | None) -> list[SaveSn
         stamp = raft.snapshot_meta().stamp | ((1 << STAMP_LOGICAL_BITS) - 1)
         meta = SnapshotMeta(*last.sharded_at, stamp, replace(last, sharding=None).encode(), last.sharded_at.index)
         catalog = SaveSnapshot(CATALOG_GROUP, meta, first_catalog(last.sharding, meta, FIRST_GENERATION).freeze())
-        return [] if pieces is None else [_shard_snapshot(home, first_shard_meta(meta), pieces), catalog]
+        if pieces is None:
+            return []
+        kind: Final = "full" if home.store is None else "checkpoint"  # which refers to the tables of the old group
+        return [SaveSnapshot(FIRST_SHARD, first_shard_meta(meta), pieces, is_urgent=True, kind=kind), catalog]
     if sharded_peer is None or (is_intact and raft.log.matches(sharded_peer.sharded_at or NOTHING)):
         return []
     # Another leader may still send the entry. A leader that lacks it is deposed, and no peer is left to tell it so.
     return [_empty_catalog(home, sharded_peer)] if raft.leader in (None, raft.node) else []
-
-
-def _shard_snapshot(home: Replica, meta: SnapshotMeta, pieces: Iterator[bytes]) -> SaveSnapshot:
-    """Return the first snapshot of the shard. With the disk store, it refers to the tables of the old group."""
-    return SaveSnapshot(FIRST_SHARD, meta, pieces, is_urgent=True, kind="full" if home.store is None else "checkpoint")
 
 
 def _empty_catalog(home: Replica, sharded_peer: PeerInfo) -> SaveSnapshot:

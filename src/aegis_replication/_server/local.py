@@ -6,6 +6,7 @@ import os
 import time
 from collections.abc import Iterable, Mapping
 from functools import partial
+from itertools import combinations, product
 from pathlib import Path
 from random import Random, SystemRandom
 from types import TracebackType
@@ -641,11 +642,9 @@ class LocalCluster:
         placed = [[self._member(name).id for name in side] for side in sides]
         placed.append([name for name in self._members if not any(name in side for side in placed)])
         self._network.heal()
-        for position, side in enumerate(placed):
-            for other in placed[position + 1 :]:
-                for source in side:
-                    for target in other:
-                        self._network.cut(source, target)
+        for side, other in combinations(placed, 2):
+            for source, target in product(side, other):
+                self._network.cut(source, target)
 
     def heal(self) -> None:
         """Restore all connections that `partition` has cut."""

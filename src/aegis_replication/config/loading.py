@@ -66,15 +66,22 @@ class _RawSetting(NamedTuple):
 
 def _merge_sources(sources: Iterable[Iterable[tuple[str, _RawSetting]]]) -> NodeConfig:
     """Return the checked configuration of `sources`, of which each overrides those before it."""
-    return _build_checked_config(
-        {_resolve_key(key, setting.origin): setting for source in sources for key, setting in source}
-    )
+    given = {_resolve_key(key, setting.origin): setting for source in sources for key, setting in source}
+    values: dict[str, dict[str, Any]] = {section: {} for section in SECTIONS}
+    for key, field in _fields_by_key().items():
+        if key in given:
+            values[key.partition(".")[0]][field.name] = _convert_setting(key, field, given[key])
+    sections: dict[str, Any] = {section: shape(**values[section]) for section, shape in SECTIONS.items()}
+    config = NodeConfig(**sections, origins={key: setting.origin for key, setting in given.items()})
+    _check_names(config)
+    _check_values(config)
+    return config
 
 
-def _from_file(path: str | Path) -> Iterator[tuple[str, _RawSetting]]:
+def _from_file(path: str | Path) -> list[tuple[str, _RawSetting]]:
     try:
         with Path(path).open("rb") as file:
-            return iter([*_from_toml(file, str(path))])
+            return list(_from_toml(file, str(path)))
     except OSError as error:
         raise ConfigError(f"{path}: cannot read the configuration ({error.strerror}): give another --config") from None
 
@@ -170,18 +177,6 @@ def _place(origin: str) -> str:
 
 
 # --- validation
-
-
-def _build_checked_config(given: Mapping[str, _RawSetting]) -> NodeConfig:
-    values: dict[str, dict[str, Any]] = {section: {} for section in SECTIONS}
-    for key, field in _fields_by_key().items():
-        if key in given:
-            values[key.partition(".")[0]][field.name] = _convert_setting(key, field, given[key])
-    sections: dict[str, Any] = {section: shape(**values[section]) for section, shape in SECTIONS.items()}
-    config = NodeConfig(**sections, origins={key: setting.origin for key, setting in given.items()})
-    _check_names(config)
-    _check_values(config)
-    return config
 
 
 def _convert_setting(key: str, field: Any, setting: _RawSetting) -> Any:
@@ -312,22 +307,16 @@ def _check_reachable(config: NodeConfig) -> None:
             )
     if config.cluster.join or config.peers:
         with_ports = config.listening_at(clients=CLIENT_PORT, peers=PEER_PORT)  # the system may yet have to choose them
-        if not with_ports.peer_advertise:
-            raise _missing_advertise_error(
-                config, "peer_listen", config.peer_listen, "other nodes", "peer_advertise", PEER_PORT
-            )
-        if not with_ports.advertise:
-            raise _missing_advertise_error(config, "listen", config.node.listen, "clients", "advertise", CLIENT_PORT)
-
-
-def _missing_advertise_error(
-    config: NodeConfig, listen: str, address: str, who: str, advertise: str, port: int
-) -> ConfigError:
-    return ConfigError(
-        f"{_place(config.origin(f'node.{listen}'))}node.{listen} = {address!r}: {who} can't connect to a wildcard "
-        f"address: advertise a reachable one with --{advertise.replace('_', '-')} (node.{advertise}), such as "
-        f"'10.0.0.4:{port}'"
-    )
+        for listen, address, who, advertise, port in (
+            ("node.peer_listen", config.peer_listen, "other nodes", "peer_advertise", PEER_PORT),
+            ("node.listen", config.node.listen, "clients", "advertise", CLIENT_PORT),
+        ):
+            if not getattr(with_ports, advertise):
+                raise ConfigError(
+                    f"{_place(config.origin(listen))}{listen} = {address!r}: {who} can't connect to a wildcard "
+                    f"address: advertise a reachable one with --{advertise.replace('_', '-')} (node.{advertise}), "
+                    f"such as '10.0.0.4:{port}'"
+                )
 
 
 def _parse_node_id(value: str, key: str) -> NodeId:

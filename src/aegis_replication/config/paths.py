@@ -23,12 +23,8 @@ def resolve_paths(config: NodeConfig) -> NodeConfig:
 def path_warnings(config: NodeConfig) -> list[str]:
     """Return a warning if the node would create its data directory although there is one beside the file."""
     if found := _path_beside_config_file(config, "data"):
-        return [
-            (
-                f"node.data refers to the new directory {os.path.abspath(config.node.data)}: to use {found}, set "
-                "node.data to that path"
-            )
-        ]
+        new = os.path.abspath(config.node.data)
+        return [f"node.data refers to the new directory {new}: to use {found}, set node.data to that path"]
     return []
 
 

@@ -57,8 +57,5 @@ class Reference(msgspec.Struct, frozen=True, array_like=True):
 
 def decode_reference(piece: bytes) -> Reference | None:
     """Return the Reference that `piece` encodes; None for any other piece."""
-    return (
-        msgspec.msgpack.decode(piece[len(_REFERENCE_MARKER) :], type=Reference)
-        if piece[: len(_REFERENCE_MARKER)] == _REFERENCE_MARKER
-        else None
-    )
+    size = len(_REFERENCE_MARKER)
+    return msgspec.msgpack.decode(piece[size:], type=Reference) if piece[:size] == _REFERENCE_MARKER else None

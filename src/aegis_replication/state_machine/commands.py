@@ -21,7 +21,19 @@ from aegis_replication.state_machine.limits import (
     KeyValueLimits,
     check_between,
 )
-from aegis_replication.state_machine.message import NO_KEYS, Footprint, Message, Span, StrictArray
+from aegis_replication.state_machine.message import (
+    NO_KEYS,
+    Footprint,
+    Message,
+    Span,
+    StrictArray,
+    accept_any,
+    check_key,
+    no_keys,
+    reads_key,
+    reads_range,
+    writes_key,
+)
 
 SESSION_BYTES = 16
 
@@ -124,10 +136,7 @@ class Put(Message, frozen=True, tag=1):
     value: bytes
 
     result = int
-
-    def footprint(self) -> Footprint:
-        """Return the key, as written."""
-        return Footprint(written=(self.key,))
+    footprint = writes_key
 
     def validate(self, limits: KeyValueLimits) -> None:
         """Check the sizes of the key and the value."""
@@ -140,14 +149,8 @@ class Delete(Message, frozen=True, tag=2):
     key: bytes
 
     result = int
-
-    def footprint(self) -> Footprint:
-        """Return the key, as written."""
-        return Footprint(written=(self.key,))
-
-    def validate(self, limits: KeyValueLimits) -> None:
-        """Check the size of the key."""
-        limits.check(self.key)
+    footprint = writes_key
+    validate = check_key
 
 
 class Take(Message, frozen=True, tag=3):
@@ -156,14 +159,8 @@ class Take(Message, frozen=True, tag=3):
     key: bytes
 
     result = Item | None
-
-    def footprint(self) -> Footprint:
-        """Return the key, as written."""
-        return Footprint(written=(self.key,))
-
-    def validate(self, limits: KeyValueLimits) -> None:
-        """Check the size of the key."""
-        limits.check(self.key)
+    footprint = writes_key
+    validate = check_key
 
 
 class CompareAndSet(Message, frozen=True, tag=4):
@@ -178,10 +175,7 @@ class CompareAndSet(Message, frozen=True, tag=4):
     expect_version: int | None = None
 
     result = Swap
-
-    def footprint(self) -> Footprint:
-        """Return the key, as written."""
-        return Footprint(written=(self.key,))
+    footprint = writes_key
 
     def validate(self, limits: KeyValueLimits) -> None:
         """Check the sizes and the comparison."""
@@ -199,10 +193,7 @@ class Increment(Message, frozen=True, tag=5):
     by: int = 1
 
     result = int
-
-    def footprint(self) -> Footprint:
-        """Return the key, as written."""
-        return Footprint(written=(self.key,))
+    footprint = writes_key
 
     def validate(self, limits: KeyValueLimits) -> None:
         """Check the sizes of the key and of `by`."""
@@ -244,10 +235,7 @@ class Store(Message, frozen=True, tag=17):
 
     result = int
     needs_tracking = True
-
-    def footprint(self) -> Footprint:
-        """Return the key, as written."""
-        return Footprint(written=(self.key,))
+    footprint = writes_key
 
     def validate(self, limits: KeyValueLimits) -> None:
         """Check the sizes and the expiry."""
@@ -267,10 +255,7 @@ class CompareAndStore(Message, frozen=True, tag=18):
 
     result = Swap
     needs_tracking = True
-
-    def footprint(self) -> Footprint:
-        """Return the key, as written."""
-        return Footprint(written=(self.key,))
+    footprint = writes_key
 
     def validate(self, limits: KeyValueLimits) -> None:
         """Check the sizes, the comparison and the expiry."""
@@ -287,10 +272,7 @@ class Touch(Message, frozen=True, tag=19):
 
     result = int
     needs_tracking = True
-
-    def footprint(self) -> Footprint:
-        """Return the key, as written."""
-        return Footprint(written=(self.key,))
+    footprint = writes_key
 
     def validate(self, limits: KeyValueLimits) -> None:
         """Check the size of the key, and the ttl."""
@@ -315,10 +297,7 @@ class CheckRange(Message, frozen=True, tag=50):
 
     result = Swap
     format_lowest = FORMAT_COORDINATION
-
-    def footprint(self) -> Footprint:
-        """Return the range, as read."""
-        return Footprint(scanned=((self.start, self.end),))
+    footprint = reads_range
 
     def validate(self, limits: KeyValueLimits) -> None:
         """Check the count."""
@@ -335,13 +314,8 @@ class MarkRevision(Message, frozen=True, tag=51):
 
     result = tuple[int, int]
     needs_tracking = True
-
-    def footprint(self) -> Footprint:
-        """Return the range, as read."""
-        return Footprint(scanned=((self.start, self.end),))
-
-    def validate(self, limits: KeyValueLimits) -> None:
-        """Accept any range."""
+    footprint = reads_range
+    validate = accept_any
 
 
 class Priority(Message, frozen=True, tag=52):
@@ -353,13 +327,8 @@ class Priority(Message, frozen=True, tag=52):
 
     result = None
     format_lowest = FORMAT_COORDINATION
-
-    def footprint(self) -> Footprint:
-        """Return no keys: the machine ignores this operation."""
-        return NO_KEYS
-
-    def validate(self, limits: KeyValueLimits) -> None:
-        """Accept any age, since priorities don't affect correctness."""
+    footprint = no_keys  # the machine ignores this operation
+    validate = accept_any  # priorities don't affect correctness
 
 
 class Condition(StrictArray, frozen=True):
@@ -369,9 +338,7 @@ class Condition(StrictArray, frozen=True):
     expect: bytes | None = None
     expect_version: int | None = None
 
-    def footprint(self) -> Footprint:
-        """Return the key, as read."""
-        return Footprint(read=(self.key,))
+    footprint = reads_key
 
     def validate(self, limits: KeyValueLimits) -> None:
         """Check the size of the key, and the comparison."""
@@ -456,10 +423,7 @@ class Lift(Message, frozen=True, tag=16):
 
     result = None
     format_lowest = FORMAT_COORDINATION
-
-    def footprint(self) -> Footprint:
-        """Return no keys: existing keys keep their versions."""
-        return NO_KEYS
+    footprint = no_keys  # existing keys keep their versions
 
     def validate(self, limits: KeyValueLimits) -> None:
         """Refuse the command from any client."""
@@ -485,19 +449,20 @@ def _validate_comparison(condition: CompareAndSet | CompareAndStore | Condition)
 # --- queries --------------------------------------------------------------------------------------------------------
 
 
+def _check_page_size(self: Any, limits: KeyValueLimits) -> None:
+    """Raise InvalidCommand if the `limit` of a query is out of bounds."""
+    if not 1 <= self.limit <= KEYS_PER_REPLY_MAX:
+        raise InvalidCommand(f"limit = {self.limit}: give 1 to {KEYS_PER_REPLY_MAX:,} and continue with the cursor")
+
+
 class Get(Message, frozen=True, tag=33):
     """Read one key. Result: Item, or None."""
 
     key: bytes
 
     result = Item | None
-
-    def footprint(self) -> Footprint:
-        """Return the key, as read."""
-        return Footprint(read=(self.key,))
-
-    def validate(self, limits: KeyValueLimits) -> None:
-        """Accept any key: it may have been written under a higher limit."""
+    footprint = reads_key
+    validate = accept_any  # the key may have been written under a higher limit
 
 
 class GetMany(Message, frozen=True, tag=34):
@@ -531,14 +496,8 @@ class Range(Message, frozen=True, tag=35):
     limit: int = 1_000
 
     result = Page
-
-    def footprint(self) -> Footprint:
-        """Return the range, as read."""
-        return Footprint(scanned=((self.start, self.end),))
-
-    def validate(self, limits: KeyValueLimits) -> None:
-        """Check the page size."""
-        _validate_page_size(self.limit)
+    footprint = reads_range
+    validate = _check_page_size
 
 
 class ReverseRange(Range, frozen=True, tag=54):
@@ -552,13 +511,8 @@ class Summarize(Message, frozen=True, tag=55):
     end: bytes | None = None
 
     result = Summary
-
-    def footprint(self) -> Footprint:
-        """Return the range, as read."""
-        return Footprint(scanned=((self.start, self.end),))
-
-    def validate(self, limits: KeyValueLimits) -> None:
-        """Accept any range."""
+    footprint = reads_range
+    validate = accept_any
 
 
 class Keys(Message, frozen=True, tag=36):
@@ -569,14 +523,8 @@ class Keys(Message, frozen=True, tag=36):
     limit: int = 1_000
 
     result = KeyPage
-
-    def footprint(self) -> Footprint:
-        """Return the range, as read."""
-        return Footprint(scanned=((self.start, self.end),))
-
-    def validate(self, limits: KeyValueLimits) -> None:
-        """Check the page size."""
-        _validate_page_size(self.limit)
+    footprint = reads_range
+    validate = _check_page_size
 
 
 class Count(Message, frozen=True, tag=37):
@@ -586,35 +534,19 @@ class Count(Message, frozen=True, tag=37):
     end: bytes | None = None
 
     result = int
-
-    def footprint(self) -> Footprint:
-        """Return the range, as read."""
-        return Footprint(scanned=((self.start, self.end),))
-
-    def validate(self, limits: KeyValueLimits) -> None:
-        """Accept any range."""
+    footprint = reads_range
+    validate = accept_any
 
 
 class Stats(Message, frozen=True, tag=38):
     """Read the number of keys and the revision. Result: MachineStats."""
 
     result = MachineStats
-
-    def footprint(self) -> Footprint:
-        """Return no keys: the result reveals none."""
-        return NO_KEYS
-
-    def validate(self, limits: KeyValueLimits) -> None:
-        """Accept the query, which has no arguments."""
+    footprint = no_keys  # the result reveals none
+    validate = accept_any
 
 
 Query: TypeAlias = Get | GetMany | Range | ReverseRange | Summarize | Keys | Count | Stats
-
-
-def _validate_page_size(limit: int) -> None:
-    """Raise InvalidCommand if the `limit` of a query is out of bounds."""
-    if not 1 <= limit <= KEYS_PER_REPLY_MAX:
-        raise InvalidCommand(f"limit = {limit}: give 1 to {KEYS_PER_REPLY_MAX:,} and continue with the cursor")
 
 
 # --- bytes ----------------------------------------------------------------------------------------------------------

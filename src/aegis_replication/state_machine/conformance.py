@@ -1,6 +1,7 @@
 """Checks that a program's DurableCommandMachine, a machine in its own storage, keeps its contract."""
 
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from typing import Any, TypeAlias
 
 from aegis_replication.log import NOTHING, Entry, EntryId, Kind, make_entry
@@ -38,8 +39,6 @@ def check_durable_machine(make: Make, commands: Sequence[Any]) -> None:
 
 class _Machine(DurableSessionMachine):
     """The machine with sessions, opened. `found` is the position that it said it was at."""
-
-    __slots__ = ("found",)
 
     def __init__(self, own: DurableCommandMachine) -> None:
         super().__init__(own)
@@ -167,14 +166,9 @@ def _check_restore(make: Make, entries: Sequence[Entry]) -> None:
         yield from pieces[:-1]
         raise OSError("the copy can't be read on")
 
-    try:
+    with suppress(OSError):
         target.restore_at(broken(), position)
-    except OSError:
-        pass
-    else:
-        raise AssertionError(
-            "the DurableCommandMachine contract is violated: restoring an unreadable copy must raise the read error"
-        )
+        _must(False, "restoring an unreadable copy must raise the read error")
     target.close()
     target = _Machine(make("target"))
     _must(target.digest() == before, "a copy that can't be read must leave the state as it was")

@@ -19,13 +19,15 @@ from aegis_replication.state_machine.commands import (
     Summarize,
     _Result,
 )
-from aegis_replication.state_machine.limits import (
-    INTEGER_HIGHEST,
-    LEASE_ID_HIGHEST,
-    KeyValueLimits,
-    check_between,
+from aegis_replication.state_machine.limits import INTEGER_HIGHEST, LEASE_ID_HIGHEST, KeyValueLimits, check_between
+from aegis_replication.state_machine.message import (
+    Footprint,
+    Message,
+    Span,
+    accept_any,
+    no_keys,
+    reads_range,
 )
-from aegis_replication.state_machine.message import NO_KEYS, Footprint, Message, Span
 
 LEASE_TTL_MS_MIN: Final = 1_000
 LEASE_TTL_MS_MAX: Final = 9 * 10**12  # as in etcd
@@ -171,10 +173,7 @@ class Grant(Message, frozen=True, tag=20):
 
     result = bool
     needs_tracking = True
-
-    def footprint(self) -> Footprint:
-        """Return no keys."""
-        return NO_KEYS
+    footprint = no_keys
 
     def validate(self, limits: KeyValueLimits) -> None:
         """Check the id, the ttl and the owner."""
@@ -190,10 +189,7 @@ class Renew(Message, frozen=True, tag=21):
 
     result = list[int]
     needs_tracking = True
-
-    def footprint(self) -> Footprint:
-        """Return no keys."""
-        return NO_KEYS
+    footprint = no_keys
 
     def validate(self, limits: KeyValueLimits) -> None:
         """Check the ids and the owner."""
@@ -210,10 +206,7 @@ class Revoke(Message, frozen=True, tag=22):
 
     result = bool
     needs_tracking = True
-
-    def footprint(self) -> Footprint:
-        """Return no keys: attaching a key authorized its deletion, and the handler checks locks itself."""
-        return NO_KEYS
+    footprint = no_keys  # attaching a key authorized its deletion, and the handler checks locks itself
 
     def validate(self, limits: KeyValueLimits) -> None:
         """Check the id and the owner."""
@@ -227,10 +220,7 @@ class Compact(Message, frozen=True, tag=23):
 
     result = int
     needs_tracking = True
-
-    def footprint(self) -> Footprint:
-        """Return no keys."""
-        return NO_KEYS
+    footprint = no_keys
 
     def validate(self, limits: KeyValueLimits) -> None:
         """Check the revision."""
@@ -245,10 +235,7 @@ class LimitHistory(Message, frozen=True, tag=24):
 
     result = int
     needs_tracking = True
-
-    def footprint(self) -> Footprint:
-        """Return no keys."""
-        return NO_KEYS
+    footprint = no_keys
 
     def validate(self, limits: KeyValueLimits) -> None:
         """Check both limits."""
@@ -265,10 +252,7 @@ class Track(Message, frozen=True, tag=25):
 
     result = None
     format_lowest = FORMAT_COORDINATION
-
-    def footprint(self) -> Footprint:
-        """Return no keys."""
-        return NO_KEYS
+    footprint = no_keys
 
     def validate(self, limits: KeyValueLimits) -> None:
         """Refuse the command from any client."""
@@ -286,10 +270,7 @@ class Tick(Message, frozen=True, tag=26):
 
     result = None
     format_lowest = FORMAT_COORDINATION
-
-    def footprint(self) -> Footprint:
-        """Return no keys: the handler checks locks itself."""
-        return NO_KEYS
+    footprint = no_keys  # the handler checks locks itself
 
     def validate(self, limits: KeyValueLimits) -> None:
         """Refuse the command from any client."""
@@ -326,15 +307,12 @@ class Select(Message, frozen=True, tag=41):
     history_id: int = 0
 
     result = Selection
+    footprint = reads_range
 
     @property
     def obeys_locks(self) -> bool:
         """Whether the query reads the present. No transaction can change a past revision."""
         return not self.at
-
-    def footprint(self) -> Footprint:
-        """Return the range, as read."""
-        return Footprint(scanned=((self.start, self.end),))
 
     def validate(self, limits: KeyValueLimits) -> None:
         """Check the revision and the page size."""
@@ -350,11 +328,7 @@ class AsOf(Message, frozen=True, tag=56):
     query: GetMany | Range | ReverseRange | Summarize
 
     result = PastResult
-
-    @property
-    def obeys_locks(self) -> bool:
-        """False: no transaction can change a past revision."""
-        return False
+    obeys_locks = False  # no transaction can change a past revision
 
     def footprint(self) -> Footprint:
         """Return the footprint of the query."""
@@ -382,15 +356,8 @@ class Changes(Message, frozen=True, tag=42):
     history_id: int = 0
 
     result = ChangePage
-
-    @property
-    def obeys_locks(self) -> bool:
-        """False: a transaction enters the history when it is resolved."""
-        return False
-
-    def footprint(self) -> Footprint:
-        """Return the range, as read."""
-        return Footprint(scanned=((self.start, self.end),))
+    obeys_locks = False  # a transaction enters the history when it is resolved
+    footprint = reads_range
 
     def validate(self, limits: KeyValueLimits) -> None:
         """Check the starting point and the waiting time."""
@@ -407,10 +374,7 @@ class Leases(Message, frozen=True, tag=43):
     owner: bytes = ANY_OWNER
 
     result = LeasePage
-
-    def footprint(self) -> Footprint:
-        """Return no keys: the result reveals none."""
-        return NO_KEYS
+    footprint = no_keys  # the result reveals none
 
     def validate(self, limits: KeyValueLimits) -> None:
         """Check the id, the page size and the owner."""
@@ -425,10 +389,7 @@ class LeaseKeys(Message, frozen=True, tag=44):
     start: bytes = b""
 
     result = KeyPage
-
-    def footprint(self) -> Footprint:
-        """Return no keys, so that the query waits for no lock."""
-        return NO_KEYS
+    footprint = no_keys  # so that the query waits for no lock
 
     def validate(self, limits: KeyValueLimits) -> None:
         """Check the id."""
@@ -439,13 +400,8 @@ class TrackingStats(Message, frozen=True, tag=45):
     """Describe the history and the deadlines, without turning tracking on. Result: TrackingReport."""
 
     result = TrackingReport
-
-    def footprint(self) -> Footprint:
-        """Return no keys: the result reveals none."""
-        return NO_KEYS
-
-    def validate(self, limits: KeyValueLimits) -> None:
-        """Accept the query, which has no arguments."""
+    footprint = no_keys  # the result reveals none
+    validate = accept_any
 
 
 TrackingQuery: TypeAlias = Select | AsOf | Changes | Leases | LeaseKeys | TrackingStats

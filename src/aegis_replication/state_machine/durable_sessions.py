@@ -14,13 +14,7 @@ from aegis_replication._base.ids import SessionId
 from aegis_replication.errors import UNDECODABLE, StorageError
 from aegis_replication.log import Entry, EntryId
 from aegis_replication.state_machine.base import CommandMachine, DurableCommandMachine, SessionRows, Steps
-from aegis_replication.state_machine.sessions import (
-    IDLE_MS,
-    SESSIONS_MAX,
-    SessionMachine,
-    read_session,
-    write_session,
-)
+from aegis_replication.state_machine.sessions import IDLE_MS, SESSIONS_MAX, SessionMachine, read_session, write_session
 
 _Row: TypeAlias = tuple[int, int, bytes]
 """A stored session: the stamp of its last use, its rank among the sessions used at that stamp, and the session."""
@@ -40,10 +34,7 @@ class DurableSessionMachine(SessionMachine):
         self._stored_sessions: set[SessionId] = set()
 
     def open(self) -> EntryId:
-        """Load the state from the disk, and return the last entry in it.
-
-        Also loads the sessions that the machine stores.
-        """
+        """Load the state and its sessions from the disk, and return the last entry in it."""
         term, index = self.own.open()
         try:
             rows = [(*_ROW_DECODER.decode(row), name) for name, row in self.own.sessions()]

@@ -3,7 +3,7 @@
 from bisect import bisect_left
 from collections.abc import Collection, Sequence
 
-from aegis_replication.state_machine.message import NO_KEYS, Footprint, Message, Span
+from aegis_replication.state_machine.message import NO_KEYS, Footprint, Message, Span, contains, intersection
 
 
 class LockSet:
@@ -35,8 +35,8 @@ class LockSet:
             keys, spans = toucher.read | toucher.written, toucher.read_ranges + toucher.cleared
             found += [key for key in writer.written if key in keys or (spans and _any_key_in_spans(spans, (key,)))]
             for own in writer.cleared:
-                found += [key for key in keys if _any_key_in_spans((own,), (key,))]
-                found += [max(own[0], span[0]) for span in spans if _ranges_overlap(own, span)]
+                found += [key for key in keys if contains(own, key)]
+                found += [shared[0] for span in spans if (shared := intersection(own, span))]
         return min(found)
 
     def is_in_read_range(self, key: bytes) -> bool:
@@ -52,7 +52,7 @@ class LockSet:
             _any_key_in_spans(spans, self.written)
             or _any_key_in_spans(self.cleared, other.read)
             or _any_key_in_spans(self.cleared, other.written)
-            or any(_ranges_overlap(own, span) for own in self.cleared for span in spans)
+            or any(intersection(own, span) for own in self.cleared for span in spans)
         )
 
 
@@ -68,9 +68,3 @@ def _any_key_in_spans(spans: Sequence[Span], keys: Collection[bytes]) -> bool:
         firsts = ((bisect_left(ordered, start), end) for start, end in spans)
         return any(first < len(ordered) and (end is None or ordered[first] < end) for first, end in firsts)
     return any(start <= key and (end is None or key < end) for start, end in spans for key in keys)
-
-
-def _ranges_overlap(one: Span, other: Span) -> bool:
-    """Whether two ranges have a key in common."""
-    start = max(one[0], other[0])
-    return all(end is None or start < end for end in (one[1], other[1]))

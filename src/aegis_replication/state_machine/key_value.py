@@ -4,7 +4,7 @@ An OrderedStore holds the items. The machine's revision rises by one with every 
 version is the revision of its last write. So versions are the same on every replica, and don't depend on the positions
 of entries in the log.
 
-After a Track command, the machine also keeps a history, leases and deadlines. The package `_tracking` holds these.
+After a Track command, the machine also keeps a history, leases and deadlines. The package `_coordination` holds these.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -186,7 +186,7 @@ class KeyValueMachine:
             **dict.fromkeys(READ_HANDLERS, self._read),
             Keys: self._range_keys,
             Count: self._count,
-            Stats: self._stats,
+            Stats: lambda query: MachineStats(len(self.store), self._revision),
             Txn: partial(answer_txn, self),
             **TrackingQueries(self).handlers(),
             **self.instances.query_handlers(),
@@ -501,11 +501,8 @@ class KeyValueMachine:
         try:
             asked = _QUERY_DECODER.decode(query)
         except UNDECODABLE as error:
-            why = (
-                misdirected(query, get_args(KeyValueQuery), self.kind)
-                or f"not a query of the key-value machine: {error}"
-            )
-            return Failure(INVALID, why)
+            why = misdirected(query, get_args(KeyValueQuery), self.kind)
+            return Failure(INVALID, why or f"not a query of the key-value machine: {error}")
         return self._answer_query(asked)
 
     def _answer_query(self, query: Message) -> Any:
@@ -524,31 +521,19 @@ class KeyValueMachine:
         return READ_HANDLERS[type(query)](self.store, query)
 
     def _range_keys(self, query: Keys) -> Any:
-        """Return a page of keys."""
+        """Return a page of keys, and its cursor."""
         keys: list[bytes] = []
         size = 0
-        for key in islice(self.store.keys(query.start, query.end), query.limit):
+        for key in self.store.keys(query.start, query.end):
+            if len(keys) == query.limit or size >= REPLY_BYTES_MAX:
+                return keys, keys[-1] + b"\0"
             keys.append(key)
             size += len(key)
-            if size >= REPLY_BYTES_MAX:
-                break
-        else:
-            if len(keys) < query.limit:
-                return keys, None
-        return keys, self._next_page_cursor(keys[-1], query.end)
-
-    def _next_page_cursor(self, last: bytes, end: bytes | None) -> bytes | None:
-        """Return the key just after `last`, where the next page begins; None if nothing of the range is left now."""
-        following = last + b"\0"
-        return None if next(self.store.keys(following, end), None) is None else following
+        return keys, None
 
     def _count(self, query: Count) -> Any:
         """Return how many keys a range has, or Steps if the store needs more than one to count them."""
         return first_step(self.store.count_in_steps(query.start, query.end))
-
-    def _stats(self, query: Stats) -> MachineStats:
-        """Return how many keys there are, and the revision."""
-        return MachineStats(len(self.store), self._revision)
 
     # --- snapshots ---
 

@@ -33,7 +33,8 @@ class Message(StrictArray, frozen=True):
     """A command or query, encoded as an array that begins with its tag.
 
     Defining a subclass without `result`, `footprint` or `validate` raises TypeError. A subclass that adds fields can't
-    inherit these, because the inherited ones would ignore the new fields.
+    inherit these, because the inherited ones would ignore the new fields. It may assign the common methods below, as in
+    `footprint = writes_key`.
     """
 
     result: ClassVar[Any]
@@ -51,6 +52,9 @@ class Message(StrictArray, frozen=True):
     `needs_tracking = True` implies at least FORMAT_COORDINATION. A command with parts defines a property.
     """
 
+    obeys_locks: ClassVar[Any] = True
+    """Whether this query waits for the transactions that have locked a part of its footprint. May be a property."""
+
     def __init_subclass__(cls) -> None:
         declared = vars(cls)
         missing = [name for name in ("result", "footprint", "validate") if name not in declared]
@@ -59,11 +63,6 @@ class Message(StrictArray, frozen=True):
         if cls.needs_tracking is True:
             cls.format_lowest = max(cls.format_lowest, FORMAT_COORDINATION)
         cls.decode_result = msgspec.msgpack.Decoder(cls.result).decode
-
-    @property
-    def obeys_locks(self) -> bool:
-        """Whether this query waits for the transactions that have locked a part of its footprint."""
-        return True
 
     def footprint(self) -> Footprint:
         """Return all keys and ranges that this message may read or write, whatever the state is."""
@@ -79,6 +78,35 @@ class Message(StrictArray, frozen=True):
 
     # Names of earlier releases.
     needs_new_format = property(lambda self: self.format_lowest > FORMAT_LOWEST and not self.needs_tracking)
+
+
+def no_keys(self: Any) -> Footprint:
+    """Return the footprint of a message that accesses no keys."""
+    return NO_KEYS
+
+
+def reads_key(self: Any) -> Footprint:
+    """Return the message's `key`, as read."""
+    return Footprint(read=(self.key,))
+
+
+def writes_key(self: Any) -> Footprint:
+    """Return the message's `key`, as written."""
+    return Footprint(written=(self.key,))
+
+
+def reads_range(self: Any) -> Footprint:
+    """Return the range from the message's `start` to its `end`, as read."""
+    return Footprint(scanned=((self.start, self.end),))
+
+
+def accept_any(self: Any, limits: KeyValueLimits) -> None:
+    """Accept the message, whatever its arguments are."""
+
+
+def check_key(self: Any, limits: KeyValueLimits) -> None:
+    """Check the size of the message's `key`."""
+    limits.check(self.key)
 
 
 def contains(span: Span, key: bytes) -> bool:

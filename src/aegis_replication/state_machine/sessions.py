@@ -57,7 +57,7 @@ IDLE_MS: Final = 60 * 60 * 1000
 
 _UNCOUNTED_RESULT_TYPES: Final = frozenset((int, bool, float, type(None)))
 _UNCOUNTED_RESULT_BYTES: Final = 16
-"""Results of up to so many encoded bytes aren't counted, since their number is bounded. Types in _LIGHT never count."""
+"""Results of these types, or of up to so many encoded bytes, aren't counted, since their number is bounded."""
 
 _FAILURE_BYTES: Final = 1_024
 """What each remembered Failure counts for, since the text of an error may differ between versions of Python."""
@@ -126,10 +126,8 @@ def has_result(machine: object, command: SessionCommand[Any]) -> bool:
 _HEAD_DECODER = msgspec.msgpack.Decoder(_Head)
 _PARTS_DECODER = msgspec.msgpack.Decoder(tuple[bytes, int, int, msgspec.Raw])
 _ALL_PARTS_DECODER = msgspec.msgpack.Decoder(list[tuple[bytes, int, int, msgspec.Raw]])
-_SESSION_ROWS_DECODER: msgspec.msgpack.Decoder[list[_SessionRow]] = msgspec.msgpack.Decoder(list[_SessionRow])
-_SESSION_DECODER: msgspec.msgpack.Decoder[tuple[int, int, list[_ResultRow]]] = msgspec.msgpack.Decoder(
-    tuple[int, int, list[_ResultRow]]
-)
+_SESSION_ROWS_DECODER = msgspec.msgpack.Decoder(list[_SessionRow])
+_SESSION_DECODER = msgspec.msgpack.Decoder(tuple[int, int, list[_ResultRow]])
 
 
 class _Session:
@@ -144,8 +142,7 @@ class _Session:
         self.results: dict[int, Any] = {}
         # The stamp of the last entry that used this session. Monotonic.
         self.used = used
-        # The encoded bytes of each result that counts (see _LIGHT_BYTES), and their sum. They follow from `results`, so
-        # snapshots leave them out.
+        # The encoded bytes of each result that counts, and their sum. Snapshots omit them: they follow from `results`.
         self.weights: dict[int, int] = {}
         self.bytes = 0
 
@@ -210,9 +207,7 @@ class SessionMachine:
         body: Any = Union[(*inner.handlers, None)]
         command: Any = tuple[bytes, int, int, body]
         # Decodes one command, to check it before it is logged.
-        self._command_decoder: msgspec.msgpack.Decoder[SessionCommand[Any]] = msgspec.msgpack.Decoder(
-            SessionCommand[body]
-        )
+        self._command_decoder = msgspec.msgpack.Decoder(SessionCommand[body])
         # Decodes a command as deep in the stack as it may be when it is applied. Needed for users' types alone: fields
         # that they don't know are skipped, and may nest deeply.
         self._decode_at_stack_depth: Callable[[bytes], Any] | None = None
@@ -222,9 +217,7 @@ class SessionMachine:
                 deep = tuple[deep]
             self._decode_at_stack_depth = msgspec.msgpack.Decoder(deep).decode
         # Decodes all commands of an entry in one call.
-        self._decode_commands: Callable[[memoryview], list[tuple[bytes, int, int, Any]]] = msgspec.msgpack.Decoder(
-            list[command]
-        ).decode
+        self._decode_commands = msgspec.msgpack.Decoder(list[command]).decode
         # The check of a user's class that decoding has lost no field of a command, if its commands can have any.
         self._check_logged = getattr(inner, "check_logged", None) if getattr(inner, "with_records", None) else None
 
@@ -430,12 +423,8 @@ class SessionMachine:
         parts = range(0, len(table), _SESSIONS_PER_PIECE)
         yield _ENCODER.encode(_Head(self.inner.kind, FORMAT_VERSION, len(table), len(parts)))
         for first in parts:
-            yield _ENCODER.encode(
-                [
-                    (name, floor, used, [_result_to_row(sequence, results[sequence]) for sequence in sorted(results)])
-                    for name, floor, used, results in table[first : first + _SESSIONS_PER_PIECE]
-                ]
-            )
+            part = table[first : first + _SESSIONS_PER_PIECE]
+            yield _ENCODER.encode([(name, floor, used, _result_rows(results)) for name, floor, used, results in part])
         yield from inner
 
     def comparable_pieces(self) -> Iterator[bytes]:
@@ -524,8 +513,7 @@ def _session_full_failure(held: int, limit: int) -> Failure:
 
 def write_session(session: _Session) -> bytes:
     """Return a session as bytes, for machines that keep their own state."""
-    lines = [_result_to_row(sequence, session.results[sequence]) for sequence in sorted(session.results)]
-    return _ENCODER.encode((session.floor, session.used, lines))
+    return _ENCODER.encode((session.floor, session.used, _result_rows(session.results)))
 
 
 def read_session(packed: bytes) -> _Session:
@@ -554,9 +542,9 @@ def _result_from_row(encoded: msgspec.Raw) -> Any:
         return encoded.copy()
 
 
-def _result_to_row(sequence: int, result: Any) -> tuple[Any, ...]:
-    """Return a remembered result as a snapshot holds it, see _ResultLine."""
-    return (sequence, *result) if type(result) is Failure else (sequence, result)
+def _result_rows(results: dict[int, Any]) -> list[tuple[Any, ...]]:
+    """Return the remembered results of a session as a snapshot holds them, see _ResultRow."""
+    return [(number, *each) if type(each) is Failure else (number, each) for number, each in sorted(results.items())]
 
 
 def _check_session(session: bytes, sequence: int, floor: int, body: Any) -> None:

@@ -9,7 +9,11 @@ from aegis_replication.errors import InvalidCommand, LimitExceeded
 from aegis_replication.state_machine.commands import OPERATIONS_PER_BATCH_MAX, _Result
 from aegis_replication.state_machine.coordination import Header, WholeItem
 from aegis_replication.state_machine.limits import INTEGER_HIGHEST, LEASE_ID_HIGHEST, KeyValueLimits, check_between
-from aegis_replication.state_machine.message import Footprint, Message, StrictArray
+from aegis_replication.state_machine.message import (
+    Footprint,
+    Message,
+    StrictArray,
+)
 
 ALWAYS: Final = 0
 """The branch of the steps outside any If."""
@@ -107,16 +111,12 @@ class Txn(Message, frozen=True, tag=29):
 
     result = TxnResult
     needs_tracking = True
+    obeys_locks = False  # only shards have locks, and they refuse a Txn at once
 
     @property
     def is_read_only(self) -> bool:
         """Whether no branch writes."""
         return all(isinstance(step, If | Read) for step in self.steps)
-
-    @property
-    def obeys_locks(self) -> bool:
-        """False: only shards have locks, and they refuse a Txn at once."""
-        return False
 
     def footprint(self) -> Footprint:
         """Return the keys and ranges of all branches."""

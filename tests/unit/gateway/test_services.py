@@ -11,8 +11,7 @@ from aegis_replication import LocalCluster
 from aegis_replication._gateway import backend, feeds, health, kv, statuses, watches
 from aegis_replication._gateway.api import Api
 from aegis_replication._gateway.requests import span_of
-from aegis_replication._gateway.schema import pb
-from aegis_replication._gateway.streams import Stream
+from aegis_replication._gateway.schema import Stream, pb
 from aegis_replication.cluster import Cluster
 from aegis_replication.errors import AegisError, Compacted, ConfigError, Refused
 from aegis_replication.state_machine._coordination import queries, txn_plan

@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+from collections import Counter
 from contextlib import suppress
 from email.utils import formatdate
 from typing import Final, Protocol
@@ -36,6 +37,8 @@ class Port(Protocol):
     """The interface of the accepting port, as used by a connection."""
 
     report: Reporter
+    connections: set["HttpConnection"]
+    refused: Counter[str]
 
     @property
     def limits(self) -> HttpLimits:
@@ -43,12 +46,6 @@ class Port(Protocol):
 
     async def answer(self, request: Request) -> HttpResponse:
         """Return the answer to a request."""
-
-    def count_refusal(self, reason: str) -> None:
-        """Count a connection that is closed for `reason`."""
-
-    def on_ended(self, connection: "HttpConnection") -> None:
-        """Forget a connection."""
 
 
 class HttpConnection:
@@ -72,15 +69,11 @@ class HttpConnection:
     async def _run(self, refusal: HttpResponse | None) -> None:
         """Serve the caller, or turn it away, and close the connection."""
         try:
-            if refusal is not None:
-                await self._send(refusal)
-                await self._linger()
-            else:
-                await self._serve()
+            await (self._serve() if refusal is None else self._send_final_response(refusal))
         except (OSError, TimeoutError):
             pass  # the caller has left, or takes no answer, which was counted already
         finally:
-            self._port.on_ended(self)
+            self._port.connections.discard(self)
             self._writer.transport.abort()
 
     async def _serve(self) -> None:
@@ -173,7 +166,7 @@ class HttpConnection:
 
     def _record_refusal(self, reason: str, text: str) -> None:
         """Count and log a connection that is about to be closed."""
-        self._port.count_refusal(reason)
+        self._port.refused[reason] += 1
         self._port.report.log_rate_limited(reason, f"closed {self.remote}: {text}", logging.INFO)
 
     async def _send_final_response(self, answer: HttpResponse) -> None:

@@ -12,7 +12,7 @@ from aegis_replication._server.observability.versions import versions
 
 
 class ObservedNode(Protocol):
-    """The node interface that pages use. All calls are read-only and non-blocking."""
+    """The node interface that pages and the monitor of the status page use. No call blocks."""
 
     id: NodeId
 
@@ -26,8 +26,11 @@ class ObservedNode(Protocol):
     def readiness(self) -> Mapping[str, str]:
         """Return the failure of each readiness check, or "" if it passes."""
 
-    def status_report(self) -> StatusReport:
-        """Return the node's status. The node must have started."""
+    def status_report(self, *, with_activity: bool = False) -> StatusReport:
+        """Return the status of a started node, and optionally its samples."""
+
+    def sample_activity(self) -> None:
+        """Record the throughput and latency since the last call."""
 
     def shard_overview(self) -> ShardOverview | None:
         """Return the cluster's shards and moves; None unless the node leads a catalog."""

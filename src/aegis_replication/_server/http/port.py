@@ -112,38 +112,27 @@ class HttpPort:
         call_after_fork(writer.transport, close_copy)
         connection = HttpConnection(self, reader, writer)
         alike = sum(each.remote == connection.remote for each in self.connections)
+        limits = self.limits
         surplus, limit = max(
-            (len(self.connections) - self.limits.connections, f"{self.limits.connections} connections"),
-            (
-                alike - self.limits.connections_per_address,
-                f"{self.limits.connections_per_address} connections from your address",
-            ),
+            (len(self.connections) - limits.connections, f"{limits.connections} connections"),
+            (alike - limits.connections_per_address, f"{limits.connections_per_address} connections from your address"),
         )
+        refusal = None
         if surplus >= 0:
-            self.count_refusal("surplus")
+            self.refused["surplus"] += 1
             self.report.log_if_changed("surplus", f"rejected {connection.remote}: {len(self.connections)} connections")
-        if surplus >= self.limits.surplus:
+            reason = f"{self.node} has reached its limit of {limit}: close some, or try again later"
+            refusal = error(503, reason, ("Retry-After", "5"))
+        if surplus >= limits.surplus:
             writer.transport.abort()
             return
         self.connections.add(connection)
-        if surplus >= 0:
-            reason = f"{self.node} has reached its limit of {limit}: close some, or try again later"
-            connection.start(error(503, reason, ("Retry-After", "5")))
-        else:
-            connection.start(None)
-
-    def count_refusal(self, reason: str) -> None:
-        """Count a connection that is closed for `reason`."""
-        self.refused[reason] += 1
+        connection.start(refusal)
 
     def _on_tls_refused(self, text: str) -> None:
         """Count and log a caller that is refused for its TLS or its certificate."""
-        self.count_refusal("refused")
+        self.refused["refused"] += 1
         self.report.log_if_changed("stranger", text)
-
-    def on_ended(self, connection: HttpConnection) -> None:
-        """Forget a connection."""
-        self.connections.discard(connection)
 
     async def answer(self, request: Request) -> HttpResponse:
         """Return the answer to a request. Each is made in a turn of the event loop of its own."""

@@ -114,12 +114,11 @@ class EventStream:
         if _is_in_event_loop():
             raise InvalidArgument("this would block the event loop: use `async for`")
         with self._condition:
-            while True:
-                if (event := self._next_event()) is not None:
-                    return event
+            while (event := self._next_event()) is None:
                 if self._is_closed:
                     raise StopIteration
                 self._condition.wait()
+            return event
 
 
 def _is_routine_shard_event(event: NodeEvent) -> bool:

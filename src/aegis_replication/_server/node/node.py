@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import platform
 import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -10,6 +11,7 @@ from typing import Any, Final
 
 import msgspec
 
+from aegis_replication import __version__
 from aegis_replication._base.clock import now_ms, now_seconds
 from aegis_replication._base.ids import DATA_GROUP, GroupId, NodeId
 from aegis_replication._base.renamed import Renamed
@@ -38,7 +40,7 @@ from aegis_replication._server.node.drain import Drain
 from aegis_replication._server.node.event_streams import BUFFERED_EVENTS_DEFAULT, EventStream
 from aegis_replication._server.node.guard import Guard
 from aegis_replication._server.node.notifications import Notifications
-from aegis_replication._server.node.probes import NOT_RUNNING, Checks, Phase, Readiness, liveness_checks, node_status
+from aegis_replication._server.node.probes import NOT_RUNNING, Checks, Phase, Readiness, liveness_checks, replica_status
 from aegis_replication._server.node.settings import NodeSettings
 from aegis_replication._server.node.startup import (
     NodeOptions,
@@ -146,7 +148,7 @@ class Node:
             Flusher(self.storage, self._loop, stall_ms=self.options.config.election_timeout_min_ms),
             quiet_ms=self.options.config.heartbeat_interval_ms,
             take_turn=self._take_turn,
-            on_failed=self._fail,
+            on_failed=self.abort,
             on_timer=self._record_loop_lag,
             may_run_at_once=not self.options.transport_iterations,
             clock=now_seconds,
@@ -178,21 +180,19 @@ class Node:
             self.storage,
             self._snapshot_work,
             on_converted=self._become_sharded,
-            on_failed=self._fail,
+            on_failed=self.abort,
             clock=now_seconds,
         )
         self._driver.open(Turn(self.engine, self._host))
-        if self.options.checks_peers and (difference := peer_mismatch_warning(self.options.config, [self.engine.home])):
+        if self.options.checks_peers and (difference := peer_mismatch_warning(self.options.config, self.engine.home)):
             log.warning("node=%s: %s", self.id, difference)
         self._started_at = now_seconds()
         self.sample_activity()  # the baseline
         self._phase = Phase.RUNNING
         if state is not None:
-            self._snapshot_work.use_store(state, self._driver.on_store_changed, self._fail, StoreDelays())
+            self._snapshot_work.use_store(state, self._driver.on_store_changed, self.abort, StoreDelays())
         try:
-            self._host.set_peers(
-                self.engine.peer_addresses
-            )  # before the first handshake, which says what this node holds
+            self._host.set_peers(self.engine.peer_addresses)  # before the first handshake, which says what it holds
             await self.peer_transport.start(self)
             for position, client_port in enumerate(self.client_ports):
                 await client_port.start(PortHandler(self, position, len(self.client_ports)))
@@ -328,10 +328,6 @@ class Node:
         return await asyncio.shield(self._failure_future)
 
     def abort(self, error: BaseException) -> None:
-        """Make the node fail with `error`, which its owner has found."""
-        self._fail(error)
-
-    def _fail(self, error: BaseException) -> None:
         """Stop because of `error`, and write it to the log. Nothing more is written, sent or acknowledged."""
         if self._failure_future.done():
             return
@@ -567,24 +563,32 @@ class Node:
 
     def status_report(self, *, with_activity: bool = False) -> StatusReport:
         """Return the status of a started node, and optionally the samples of `sample_activity`."""
-        report = node_status(
-            self.options,
-            self.engine,
-            self.storage,
-            self.peer_transport,
-            loop=self._loop,
-            uptime_seconds=now_seconds() - self._started_at,
-            refused_by=self._peer_refusal_reasons,
-        )
-        age_seconds = None if self.engine.bootstrap_guard is None else report.uptime_s
-        return msgspec.structs.replace(
-            self._settings.add_to(report),
+        engine, options, uptime_s = self.engine, self.options, round(now_seconds() - self._started_at, 3)
+        age_seconds = None if engine.bootstrap_guard is None else uptime_s
+        report = StatusReport(
+            node=self.id,
+            version=__version__,
+            python=platform.python_version(),
+            incarnation=f"{self.storage.identity.incarnation:016x}",
+            founding=engine.bootstrap_guard.refusal if engine.bootstrap_guard is not None else "",
+            connected_peers=sorted(self.peer_transport.connected()),
+            addresses=dict(sorted(engine.addresses.items())),
+            groups={str(group): replica_status(replica) for group, replica in engine.replicas.items()},
+            disk=self.storage.stats(),
+            cluster=options.cluster,
+            uptime_s=uptime_s,
+            loop=type(self._loop).__module__.partition(".")[0],
+            client_address=options.peer_info.client_address,
+            peer_address=options.peer_info.peer_address,
+            refused_by=dict(self._peer_refusal_reasons),
+            objects=msgspec.UNSET if engine.objects is None else engine.objects.status(),
             turns=self.turns,
             slow_turns=self.slow_turns,
             protocol_errors=self.protocol_errors,
             elections=self.notifications.total_elections,
             activity=self._activity.report(time.time(), age_seconds) if with_activity else msgspec.UNSET,
         )
+        return self._settings.add_to(report)
 
     # Names of earlier releases.
     doors = Renamed("client_ports")

@@ -1,31 +1,25 @@
-"""A node's liveness and readiness checks, and its status.
+"""A node's liveness and readiness checks, and the status of its replicas.
 
 They are computed on demand, never during a turn.
 """
 
-import asyncio
-import platform
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from enum import Enum, auto
 from typing import Final, TypeAlias
 
 import msgspec
 from msgspec.structs import asdict
 
-from aegis_replication import __version__
 from aegis_replication._base.ids import GroupId, LogIndex, NodeId
 from aegis_replication._core.consensus.configuration import Configuration
 from aegis_replication._core.consensus.follower import Follower
 from aegis_replication._core.engine.engine import ReplicationEngine
-from aegis_replication._core.protocol.status import GroupStatus, InterventionStatus, StatusReport, TransactionStatus
+from aegis_replication._core.protocol.status import GroupStatus, InterventionStatus, TransactionStatus
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding.engine import ShardedEngine
 from aegis_replication._core.transactions.commands import format_id, primary_of
 from aegis_replication._core.transactions.lock_waits import LockWaits
 from aegis_replication._server.node.catalog_notifications import DECOMMISSIONED_TEXT, is_decommissioned
-from aegis_replication._server.node.startup import NodeOptions
-from aegis_replication.storage.base import Storage
-from aegis_replication.transport.base import PeerTransport
 
 Checks: TypeAlias = dict[str, str]
 """The checks of a probe by name, in order. The value says what is wrong, and is "" if the check passed."""
@@ -155,40 +149,9 @@ def _describe_full_disk(replica: Replica) -> str:
     )
 
 
-def node_status(
-    options: NodeOptions,
-    engine: ReplicationEngine,
-    storage: Storage,
-    peers: PeerTransport,
-    *,
-    loop: asyncio.AbstractEventLoop,
-    uptime_seconds: float,
-    refused_by: Mapping[NodeId, str],
-) -> StatusReport:
-    """Return a node's status without counters and settings. `refused_by` has the reasons of peers that refuse it."""
-    return StatusReport(
-        node=engine.node,
-        version=__version__,
-        python=platform.python_version(),
-        incarnation=f"{storage.identity.incarnation:016x}",
-        founding=engine.bootstrap_guard.refusal if engine.bootstrap_guard is not None else "",
-        connected_peers=sorted(peers.connected()),
-        addresses=dict(sorted(engine.addresses.items())),
-        groups={str(group): _replica_status(replica) for group, replica in engine.replicas.items()},
-        disk=storage.stats(),
-        cluster=options.cluster,
-        uptime_s=round(uptime_seconds, 3),
-        loop=type(loop).__module__.partition(".")[0],
-        client_address=options.peer_info.client_address,
-        peer_address=options.peer_info.peer_address,
-        refused_by=dict(refused_by),
-        objects=msgspec.UNSET if engine.objects is None else engine.objects.status(),
-    )
-
-
-def _replica_status(replica: Replica) -> GroupStatus:
+def replica_status(replica: Replica) -> GroupStatus:
     """Return the status of one replica."""
-    raft = replica.raft
+    raft, waits = replica.raft, replica.key_services.waits if replica.key_services else None
     return GroupStatus(
         machine=replica.programs.kind,
         role=raft.role,
@@ -218,11 +181,7 @@ def _replica_status(replica: Replica) -> GroupStatus:
         uncommitted_bytes=raft.log.uncommitted_bytes + replica.intake.size_bytes,
         unapplied_bytes=raft.log.bytes_between(replica.applied, raft.log.committed),
         commands_refused=replica.intake.refused,
-        **(
-            {"transactions": lock_status(replica.key_services.waits)}
-            if replica.key_services and replica.key_services.waits
-            else {}
-        ),
+        transactions=lock_status(waits) if waits else msgspec.UNSET,
     )
 
 

@@ -195,34 +195,29 @@ def _holds_only_stale_bootstrap(recovered: RecoveredGroup, bootstrap: Configurat
     return is_first and any(entry.payload != bootstrap.encode() for entry in recovered.entries)
 
 
-def peer_mismatch_warning(config: RaftConfig, replicas: Iterable[Replica]) -> str:
+def peer_mismatch_warning(config: RaftConfig, home: Replica) -> str:
     """Return a warning if the peers that a node was started with aren't the members that its directory knows, or "".
 
     The list of peers bootstraps the cluster at the first start. After that it only says where to call the others. A
     node that was given no other peers gets no warning for those that it lacks.
     """
-    given = set(config.voters)
-    for replica in replicas:
-        configuration = replica.raft.configuration
-        strangers, missing = given - configuration.members, set(configuration.voters) - given
-        if not configuration.members or not (strangers or (missing and config.peers)):
-            continue
-        text = (
-            f"its peers are configured as {_names(given)}, but its data directory lists "
-            f"{_names(configuration.members)} as members"
+    given, configuration = set(config.voters), home.raft.configuration
+    strangers, missing = given - configuration.members, set(configuration.voters) - given
+    if not configuration.members or not (strangers or (missing and config.peers)):
+        return ""
+    members = _names(configuration.members)
+    text = f"its peers are configured as {_names(given)}, but its data directory lists {members} as members"
+    if strangers:
+        text += (
+            f". Not members: {_names(strangers)}. Add them with `aegis node add` or by starting them on empty "
+            "directories, or delete them from the peers if they were removed from the cluster"
         )
-        if strangers:
-            text += (
-                f". Not members: {_names(strangers)}. Add them with `aegis node add` or by starting them on empty "
-                "directories, or delete them from the peers if they were removed from the cluster"
-            )
-        if missing:
-            text += (
-                f". Missing from the peers: {_names(missing)}. List them too: if this directory is ever lost, the "
-                "node contacts its configured peers to find its cluster"
-            )
-        return text
-    return ""
+    if missing:
+        text += (
+            f". Missing from the peers: {_names(missing)}. List them too: if this directory is ever lost, the "
+            "node contacts its configured peers to find its cluster"
+        )
+    return text
 
 
 def _names(nodes: Iterable[NodeId]) -> str:

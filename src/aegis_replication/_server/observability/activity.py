@@ -26,7 +26,7 @@ class Sample(msgspec.Struct, frozen=True, array_like=True):
     slot: int
     writes_per_second: float  # commands that the node proposed as a leader
     requests_per_second: float
-    latencies: list[int]  # applied entries, by the buckets of SHORT_SECONDS
+    latencies: list[int]  # applied entries, by the buckets of SHORT_BUCKETS_SECONDS
 
 
 class Report(msgspec.Struct, frozen=True):
@@ -105,7 +105,7 @@ class ClusterActivity:
             self._samples.setdefault(sample.slot + shift, {})[node] = sample
 
     def points(self, nodes: Sequence[NodeId], wall_seconds: float) -> list[ActivityPoint | None]:
-        """Return a point for each of the last SLOTS slots, oldest first; None for a slot without samples."""
+        """Return a point for each of the last SLOT_COUNT slots, oldest first; None for a slot without samples."""
         end = slot_of(wall_seconds - _SAMPLING_DELAY_SECONDS)
         window = range(end - SLOT_COUNT, end)
         self._samples = {slot: samples for slot, samples in self._samples.items() if slot in window}

@@ -14,13 +14,7 @@ from aegis_replication._server.observability.writing import LineWriter, printabl
 LogFormat = Literal["text", "json"]
 LogLevel = Literal["debug", "info", "warning", "error"]
 
-_RESERVED_FIELDS: Final = (
-    "time",
-    "level",
-    "logger",
-    "message",
-    "exception",
-)  # reserved: a message's fields cannot replace these
+_RESERVED_FIELDS: Final = ("time", "level", "logger", "message", "exception")  # a message's fields can't replace these
 _NUMERIC_FIELDS: Final = frozenset(("group", "term", "index", "size_bytes", "lease_ms", "elapsed_ms"))
 
 

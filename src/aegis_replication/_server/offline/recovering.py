@@ -10,11 +10,12 @@ That breaks a promise of Raft: writes that only the lost voters had are gone, ac
 
 import os
 from collections.abc import Iterable
+from contextlib import closing
 from random import Random
 
 import msgspec
 
-from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP, FIRST_SHARD, GroupId, LogIndex, NodeId, Term
+from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP, FIRST_SHARD, LogIndex, NodeId, Term
 from aegis_replication._core.consensus.configuration import (
     Configuration,
     Intervention,
@@ -66,10 +67,8 @@ class Recovered(msgspec.Struct, frozen=True):
     incarnation: str  # the new one, in hexadecimal
 
 
-def read_survivor(
-    directory: str | os.PathLike[str], group: GroupId = DATA_GROUP, *, files: Files | None = None
-) -> Survivor:
-    """Return what a stopped node's directory holds of a group. Changes nothing.
+def read_survivor(directory: str | os.PathLike[str], *, files: Files | None = None) -> Survivor:
+    """Return what a stopped node's directory holds of its group. Changes nothing.
 
     Raises DirectoryInUse while a node runs on it, StorageError for a damaged directory or none, and ChangeRefused if
     the node was never a member or its cluster is sharded.
@@ -84,7 +83,7 @@ def read_survivor(
             raise ChangeRefused(
                 f"{os.fspath(directory)} was being converted to shards: start its node once, stop it, and repeat this"
             )
-        found = inspection.groups().get(group)
+        found = inspection.groups().get(DATA_GROUP)
         whose = inspection.identity
     configuration = configuration_of(found) if found is not None else Configuration()
     if found is None or not configuration.members:
@@ -113,7 +112,6 @@ def recover_as_sole_voter(
     *,
     now_ms: int,
     random: Random,
-    group: GroupId = DATA_GROUP,
     files: Files | None = None,
     segment_bytes: int = SEGMENT_BYTES,
 ) -> Recovered:
@@ -122,12 +120,11 @@ def recover_as_sole_voter(
     After an interruption the same call may be made again. Raises DirectoryInUse while a node runs on the directory,
     ChangeRefused if the node is the only voter already, and CorruptRecord for damage.
     """
-    survivor = read_survivor(directory, group, files=files)
+    survivor = read_survivor(directory, files=files)
     if survivor.voters == (survivor.node,):
         raise ChangeRefused(f"{survivor.node} is already the only voter: start it")
-    storage = DirectoryStorage.open(directory, files=files, segment_bytes=segment_bytes)
-    try:
-        found = storage.recover()[group]
+    with closing(DirectoryStorage.open(directory, files=files, segment_bytes=segment_bytes)) as storage:
+        found = storage.recover()[DATA_GROUP]
         old, last = configuration_of(found), last_entry(found)
         identity = storage.identity.with_new_incarnation(random.getrandbits(64))
         # The new incarnation is written first. If the process ends after that, the old cluster refuses the node, and
@@ -153,11 +150,9 @@ def recover_as_sole_voter(
         term = found.hard_state.term + 1  # later than any that this node has seen
         stamp = last_stamp(found) + 1
         payload, format = configuration.encode(), old.format
-        entry = make_entry(group, term, last.index + 1, Kind.CONFIGURATION, payload, stamp=stamp, format=format)
+        entry = make_entry(DATA_GROUP, term, last.index + 1, Kind.CONFIGURATION, payload, stamp=stamp, format=format)
         state = HardState(term, survivor.node, identity.incarnation)
-        storage.write([LogWrite(group, 0, hard_state=state, entries=(entry,))], durable=True)
-    finally:
-        storage.close()
+        storage.write([LogWrite(DATA_GROUP, 0, hard_state=state, entries=(entry,))], durable=True)
     return Recovered(
         survivor.directory,
         survivor.cluster,

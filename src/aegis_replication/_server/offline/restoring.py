@@ -173,10 +173,8 @@ def _snapshots_for_voter(
         machine, parts = catalog_machine(), {shard: (backup.parts[shard].meta, shard) for shard in backup.shards}
         machine.restore(backup.pieces())
     else:
-        machine, parts = (
-            first_catalog(sharding, backup.meta),
-            {FIRST_SHARD: (first_shard_meta(backup.meta), head.group)},
-        )
+        machine = first_catalog(sharding, backup.meta)
+        parts = {FIRST_SHARD: (first_shard_meta(backup.meta), head.group)}
     catalog = catalog_of(machine)
     if differing := catalog.placements.keys() ^ parts.keys():
         raise StorageError(

@@ -49,10 +49,8 @@ class ShardStates:
             self.mismatched_shards.add(shard.id)
             self.shards[shard.id] = replace(shard, generation=max(shard.generation, least_generation))
         is_parent = least_generation < shard.generation
-        self.source_shards[shard.id], self.keys[shard.id] = (
-            shard.id,
-            _count_keys(self._align_with_catalog(machine, shard)),
-        )
+        self.source_shards[shard.id] = shard.id
+        self.keys[shard.id] = _count_keys(self._align_with_catalog(machine, shard))
         if not is_parent:
             self.keys[shard.id] += _count_keys(_machine_from_split(state.split_off))
         return is_parent

@@ -24,13 +24,6 @@ IDLE_TIMEOUT_SECONDS: Final = 60.0  # without a request, until a snapshot is no 
 _encode = msgspec.msgpack.Encoder().encode
 
 
-class _PinnedSnapshot:
-    """A snapshot that is kept for backups, and when it was last asked for."""
-
-    def __init__(self, file: SnapshotHold, used_at: float) -> None:
-        self.file, self.used_at = file, used_at  # the time in seconds, on the node's clock
-
-
 class BackupWork:
     """Answers requests for a snapshot's bytes. The client sets the pace: it gets one chunk for each request."""
 
@@ -38,15 +31,15 @@ class BackupWork:
         self,
         storage: Storage,
         loop: asyncio.AbstractEventLoop,
-        sendable: Callable[[GroupId], SnapshotStore] | None = None,
+        sendable: Callable[[GroupId], SnapshotStore],
         *,
         chunk_bytes: int | None = None,
         clock: Callable[[], float] = now_seconds,
     ) -> None:
         self._chunk_bytes, self._now = chunk_bytes or CHUNK_BYTES, clock
-        self._sendable_snapshots, self._loop = sendable or (lambda group: storage.snapshots), loop
+        self._sendable_snapshots, self._loop = sendable, loop
         self._cluster_and_node = (storage.identity.cluster, storage.identity.node)  # told with each chunk
-        self._held: dict[tuple[GroupId, EntryId], _PinnedSnapshot] = {}  # in the order of their last use
+        self._held: dict[tuple[GroupId, EntryId], tuple[SnapshotHold, float]] = {}  # with the time of the last use
         self._timer: asyncio.TimerHandle | None = None  # runs while anything is held
 
     def answer(self, group: GroupId, request: int, body: bytes, index_max: float = inf) -> bytes:
@@ -67,32 +60,28 @@ class BackupWork:
 
     def _pin_snapshot(self, group: GroupId, snapshot: EntryId) -> SnapshotHold | None:
         """Return the file of a snapshot and keep it for further requests. None if this node doesn't have it."""
-        held = self._held.pop((group, snapshot), None)
-        if held is None:
-            file = self._sendable_snapshots(group).hold(group, snapshot)
-            if file is None:
-                return None
-            held = _PinnedSnapshot(file, 0.0)
-            if len(self._held) >= HOLDS_MAX:
-                self._release(next(iter(self._held)))
-        held.used_at = self._now()
-        self._held[group, snapshot] = held
+        file, _ = self._held.pop((group, snapshot), (None, 0.0))
+        if file is None and (file := self._sendable_snapshots(group).hold(group, snapshot)) is None:
+            return None
+        if len(self._held) >= HOLDS_MAX:
+            self._release(next(iter(self._held)))  # the least recently used
+        self._held[group, snapshot] = file, self._now()
         if self._timer is None:
             self._timer = self._loop.call_later(IDLE_TIMEOUT_SECONDS, self._release_idle)
-        return held.file
+        return file
 
     def _release_idle(self) -> None:
         """Release the snapshots that nobody has asked for lately."""
         self._timer = None
         idle_since = self._now() - IDLE_TIMEOUT_SECONDS
-        for key in [key for key, held in self._held.items() if held.used_at <= idle_since]:
+        for key in [key for key, (_, used_at) in self._held.items() if used_at <= idle_since]:
             self._release(key)
         if self._held:
             self._timer = self._loop.call_later(IDLE_TIMEOUT_SECONDS / 2, self._release_idle)
 
     def _release(self, key: tuple[GroupId, EntryId]) -> None:
         """Release a snapshot, so that its file is deleted once a newer one replaces it."""
-        self._held.pop(key).file.close()
+        self._held.pop(key)[0].close()
 
     def stop(self) -> None:
         """Release all snapshots."""

@@ -68,7 +68,7 @@ class TrackedState:
 
 
 class TrackingMachine(Protocol):
-    """The part of a key-value machine that the commands and queries of tracking use."""
+    """The part of a key-value machine that the handlers of tracking, queues and instances use."""
 
     store: OrderedStore
     tracked: TrackedState | None

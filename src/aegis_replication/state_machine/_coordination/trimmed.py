@@ -38,9 +38,7 @@ class Trimmed:
         self.horizon_revision = self._newest = horizon  # `_newest` is the highest summarized revision
         self.rows: list[HistoryRow] = []  # in the order of the history
         self._size_bytes = 0
-        self._dropped_revision = (
-            0  # the revision that `_shrink_to_limits` has dropped while more of its rows may follow
-        )
+        self._dropped_revision = 0  # dropped by `_shrink_to_limits`, while more of its rows may follow
         self._keys: dict[bytes, int] = {}  # not summarized yet, each with its newest lost revision
         self._ranges: list[_Range] = []  # they may overlap; the newest comes first
         self._watched: dict[_Span, int] = {}  # no later revision was summarized in the range; least recently used first

@@ -125,11 +125,8 @@ class TxnPlan:
 
     def _compare_holds(self, compare: Compare) -> Steps:
         """Return whether a compare holds on the state before the Txn."""
-        relation, field, operand = (
-            _COMPARISON_OPERATORS[compare.relation],
-            FIELD_GETTERS[compare.field],
-            compare.operand,
-        )
+        relation, field = _COMPARISON_OPERATORS[compare.relation], FIELD_GETTERS[compare.field]
+        operand = compare.operand
         holds = isinstance(operand, int) and relation(0, operand)
 
         def check(pair: KeyItemPair) -> bool:
@@ -205,9 +202,8 @@ class TxnPlan:
         overlay: Overlay = {}
         start, end = read.start, read.end
         if self._prefers_index(read):
-            for key, former, item in HistoricalStoreView(self._machine.store, self._state, read.at).versions(
-                start, end
-            ):
+            past = HistoricalStoreView(self._machine.store, self._state, read.at)
+            for key, former, item in past.versions(start, end):
                 if former is not item:
                     overlay[key] = former
                 yield self._charge_examined_row()

@@ -10,7 +10,14 @@ import msgspec
 from aegis_replication.log import FORMAT_COORDINATION
 from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX, Page
 from aegis_replication.state_machine.limits import KeyValueLimits, check_between
-from aegis_replication.state_machine.message import Footprint, Message
+from aegis_replication.state_machine.message import (
+    Message,
+    accept_any,
+    check_key,
+    reads_key,
+    reads_range,
+    writes_key,
+)
 
 
 class CallInstance(Message, frozen=True, tag=60):
@@ -22,14 +29,8 @@ class CallInstance(Message, frozen=True, tag=60):
 
     result = msgspec.Raw
     format_lowest = FORMAT_COORDINATION
-
-    def footprint(self) -> Footprint:
-        """Return the key, as written."""
-        return Footprint(written=(self.key,))
-
-    def validate(self, limits: KeyValueLimits) -> None:
-        """Check the size of the key. The leader checks the call against the class."""
-        limits.check(self.key)
+    footprint = writes_key
+    validate = check_key  # the leader checks the call against the class
 
 
 class DeleteInstance(Message, frozen=True, tag=61):
@@ -40,14 +41,8 @@ class DeleteInstance(Message, frozen=True, tag=61):
 
     result = bool
     format_lowest = FORMAT_COORDINATION
-
-    def footprint(self) -> Footprint:
-        """Return the key, as written."""
-        return Footprint(written=(self.key,))
-
-    def validate(self, limits: KeyValueLimits) -> None:
-        """Check the size of the key."""
-        limits.check(self.key)
+    footprint = writes_key
+    validate = check_key
 
 
 class QueryInstance(Message, frozen=True, tag=62):
@@ -58,18 +53,9 @@ class QueryInstance(Message, frozen=True, tag=62):
     call: bytes
 
     result = msgspec.Raw
-
-    @property
-    def obeys_locks(self) -> bool:
-        """False, because a lock on a key doesn't cover the instances with that key."""
-        return False
-
-    def footprint(self) -> Footprint:
-        """Return the key, as read."""
-        return Footprint(read=(self.key,))
-
-    def validate(self, limits: KeyValueLimits) -> None:
-        """Accept any key: the instance may have been created under a higher limit."""
+    obeys_locks = False  # a lock on a key doesn't cover the instances with that key
+    footprint = reads_key
+    validate = accept_any  # the instance may have been created under a higher limit
 
 
 class ListInstances(Message, frozen=True, tag=63):
@@ -81,15 +67,8 @@ class ListInstances(Message, frozen=True, tag=63):
     limit: int = 1_000
 
     result = Page
-
-    @property
-    def obeys_locks(self) -> bool:
-        """False, because a lock on a key doesn't cover the instances with that key."""
-        return False
-
-    def footprint(self) -> Footprint:
-        """Return the range, as read."""
-        return Footprint(scanned=((self.start, self.end),))
+    obeys_locks = False  # a lock on a key doesn't cover the instances with that key
+    footprint = reads_range
 
     def validate(self, limits: KeyValueLimits) -> None:
         """Check the page size."""

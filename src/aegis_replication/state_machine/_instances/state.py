@@ -2,11 +2,12 @@
 
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping
 from itertools import chain
-from typing import Any, Final, Protocol, TypeAlias
+from typing import Any, Final, TypeAlias
 
 import msgspec
 
 from aegis_replication.errors import IncompatibleVersion
+from aegis_replication.state_machine._coordination.state import TrackingMachine
 from aegis_replication.state_machine._instances import snapshots
 from aegis_replication.state_machine._instances.classes import InstanceClass
 from aegis_replication.state_machine._instances.messages import (
@@ -21,7 +22,7 @@ from aegis_replication.state_machine._snapshot_formats import SnapshotFormat
 from aegis_replication.state_machine.base import INVALID, SESSION_EXPIRED, STEP_KEYS, Failure, Steps
 from aegis_replication.state_machine.commands import Page
 from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES
-from aegis_replication.state_machine.store import Cut, OrderedStore
+from aegis_replication.state_machine.store import Cut
 
 _RESULT_LOST: Final = Failure(SESSION_EXPIRED, "the result of this command was lost in a recovery")
 _HEAD_DECODER: Final = msgspec.msgpack.Decoder(tuple[str, int, int, int])  # kind, format, tables, 0
@@ -29,17 +30,10 @@ _HEAD_DECODER: Final = msgspec.msgpack.Decoder(tuple[str, int, int, int])  # kin
 Tables: TypeAlias = dict[str, InstanceTable]
 
 
-class InstanceOwner(Protocol):
-    """The part of a KeyValueMachine that its instances use."""
-
-    store: OrderedStore
-    now_ms: int
-
-
 class Instances:
     """A table for each class that has instances in this group."""
 
-    def __init__(self, owner: InstanceOwner) -> None:
+    def __init__(self, owner: TrackingMachine) -> None:
         self._owner = owner
         self.classes: Mapping[str, InstanceClass] = {}
         self.tables: Tables = {}  # Invariant: between commands, no table is empty.

@@ -101,7 +101,7 @@ async def test_readyz_fails_with_a_reason_while_draining_and_after_stop(node: No
 
 
 async def test_livez_fails_with_the_reason_after_a_node_failure(node: Node) -> None:
-    node._fail(DiskFailed("n1.log: the disk refused a write"))
+    node.abort(DiskFailed("n1.log: the disk refused a write"))
 
     assert ask(node, "/livez") == (
         503,

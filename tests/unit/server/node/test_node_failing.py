@@ -99,7 +99,7 @@ async def test_stop_of_a_failing_node_waits_until_storage_is_closed(
     monkeypatch.setattr(node._snapshot_work, "stop", held.wait)
     monkeypatch.setattr(storage, "close", lambda: closed.append(1))
 
-    node._fail(RuntimeError("by itself"))
+    node.abort(RuntimeError("by itself"))
     await asyncio.sleep(0)
     stopping = asyncio.create_task(node.stop())
     for _ in range(5):

@@ -13,7 +13,7 @@ KNOWN: Any = SimpleNamespace(group=1, raft=SimpleNamespace(configuration=make_co
 
 
 def difference(node: str, peers: str) -> str:
-    return peer_mismatch_warning(RaftConfig(node_id=node, peers=list(peers)), [KNOWN])
+    return peer_mismatch_warning(RaftConfig(node_id=node, peers=list(peers)), KNOWN)
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,7 @@ import asyncio
 import time
 from collections.abc import Callable
 from math import inf
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 import msgspec
 
@@ -28,23 +28,13 @@ IDLE_TIMEOUT_SECONDS: Final = 10.0
 """The connections to other nodes are closed when nobody has asked for this long."""
 
 
-class MonitoredNode(ObservedNode, Protocol):
-    """The node interface that the monitor uses."""
-
-    def sample_activity(self) -> None:
-        """Record the throughput and latency since the last call."""
-
-    def status_report(self, *, with_activity: bool = False) -> StatusReport:
-        """Return the node's status, and optionally its samples."""
-
-
 class ClusterMonitor:
     """Asks all nodes for their status as `aegis status` does, but only while somebody views the page.
 
     `needs_token` says whether the other nodes require the viewer's token, because this node has no certificate to show.
     """
 
-    def __init__(self, node: MonitoredNode, dialer: Dialer, needs_token: Callable[[], bool]) -> None:
+    def __init__(self, node: ObservedNode, dialer: Dialer, needs_token: Callable[[], bool]) -> None:
         self._node, self._needs_token = node, needs_token
         self._links = NodeLinks(dialer)
         self._activity = ClusterActivity()
