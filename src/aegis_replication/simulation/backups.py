@@ -34,9 +34,6 @@ def are_taken(groups: int, random: Random) -> bool:
 class BackupClient:
     """Takes backups repeatedly, as `Client.backup` does, and keeps the newest on its own disk."""
 
-    # fmt: off
-    # fmt: on
-
     def __init__(self, cluster: Cluster, random: Random) -> None:
         self._cluster, self._random = cluster, random
         self._operator = cluster.add_operator()

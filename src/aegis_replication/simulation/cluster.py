@@ -12,9 +12,11 @@ All invariants are checked at each step. The step that breaks one raises Invaria
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import combinations
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from aegis_replication._base.ids import GroupId, NodeId
 from aegis_replication._core.consensus.config import RaftConfig
@@ -28,12 +30,12 @@ from aegis_replication.simulation.clock import Clock
 from aegis_replication.simulation.cluster_state import describe_hosts, has_caught_up, hold_the_same, running
 from aegis_replication.simulation.disk import ROOT, DiskSpeed, Losing, SimulatedDisk
 from aegis_replication.simulation.host import Host
-from aegis_replication.simulation.host_settings import HostSettings
+from aegis_replication.simulation.host_settings import CHUNK_BYTES, HostSettings
 from aegis_replication.simulation.network import CALM, Network, Weather
 from aegis_replication.simulation.operator import Operator, OperatorRequest, Task
 from aegis_replication.simulation.subject import KeyValueSubject, Subject, UserSubject, check_size
 from aegis_replication.simulation.trace import Trace
-from aegis_replication.simulation.workload import Ask, Client, Journal, Pending
+from aegis_replication.simulation.workload import Ask, Client, Journal, Pending, put_request, read_request, swap_request
 from aegis_replication.state_machine import commands
 from aegis_replication.state_machine._user.api import QUERY_KIND, StateMachine, call, decode_method_result, method_of
 from aegis_replication.state_machine.sessions import IDLE_MS, SESSIONS_MAX
@@ -101,7 +103,7 @@ class Cluster:
         )
         self._config, self._groups, self._disk_speed = config, tuple(groups), speed
         self._flush_in_background = flush_aside
-        self._limits = msgspec.structs.replace(
+        self._limits = replace(
             limits or ReplicaLimits(frame_bytes=segment_bytes // 4), compare_every_ms=compare_every_ms
         )
         self._priorities = dict(priorities or {})
@@ -125,10 +127,11 @@ class Cluster:
             self._groups,
             self.watch.make_machine,
             self._open_storage,
+            replace(self._limits, chunk_bytes=CHUNK_BYTES, restore_pieces=1),
             aside=self._flush_in_background,
-            limits=self._limits,
+            clock_error=self._clock_error,
+            lease_ms=self._lease_ms,
         )
-        settings.lease_ms, settings.clock_error = self._lease_ms, self._clock_error
         disk = SimulatedDisk(self.clock.random(f"disk {name}"), self.faults, self._disk_speed)
         incarnation = self.clock.random(f"incarnation {name}").getrandbits(64)
         parts = (name, settings, self.clock, disk, self._send, self.watch, self.trace)
@@ -316,9 +319,8 @@ class Cluster:
     def partition(self, *sides: Iterable[NodeId]) -> None:
         """Cut all links between nodes of different sides. Clients still reach every node."""
         split = [list(side) for side in sides]
-        for position, side in enumerate(split):
-            for other in split[position + 1 :]:
-                self.network.split(side, other)
+        for side, other in combinations(split, 2):
+            self.network.split(side, other)
         self.trace.note("network", "is split", split)
 
     def isolate(self, node: NodeId) -> None:
@@ -406,15 +408,13 @@ class Cluster:
         raises OutcomeUnknown if no answer comes.
         """
         name, text = commands.text_key(key), commands.text_key(value)
-        version: int = self.ask(Ask(self.group_of(name), commands.Put(name, text), ((name, ("put", text)),)))
+        version: int = self.ask(put_request(self.group_of(name), name, text))
         return version
 
     def send(self, key: str | bytes, value: str | bytes, *, at: NodeId) -> None:
         """Ask the node `at` to set `key`, without waiting for an answer."""
         name, text = commands.text_key(key), commands.text_key(value)
-        self._client_pinned_to(at).ask(
-            Ask(self.group_of(name), commands.Put(name, text), ((name, ("put", text)),)), timeout_ms=1_000.0
-        )
+        self._client_pinned_to(at).ask(put_request(self.group_of(name), name, text), timeout_ms=1_000.0)
 
     def get(
         self,
@@ -431,14 +431,8 @@ class Cluster:
         that stale.
         """
         name = commands.text_key(key)
-        asked = Ask(
-            self.group_of(name),
-            commands.Get(name),
-            ((name, ("get",)),),
-            True,
-            anywhere or staleness_ms > 0,
-            staleness_ms,
-        )
+        asked = read_request(self.group_of(name), commands.Get(name), [name])
+        asked = replace(asked, is_anywhere=anywhere or staleness_ms > 0, staleness_ms=staleness_ms)
         item = self.ask(asked, at=at, within_ms=within_ms)
         return None if item is None else item[0]
 
@@ -452,9 +446,7 @@ class Cluster:
         """Set `key` if it holds `expect`, or if it is absent and `expect` is None. Returns whether it was set."""
         name, text = commands.text_key(key), commands.text_key(value)
         expected = None if expect is None else commands.text_key(expect)
-        version = 0 if expected is None else None
-        swap = commands.CompareAndSet(name, text, expect=expected, expect_version=version)
-        return bool(self.ask(Ask(self.group_of(name), swap, ((name, ("cas", text, expected)),)))[0])
+        return bool(self.ask(swap_request(self.group_of(name), name, text, expected))[0])
 
     def delete(self, key: str | bytes) -> bool:
         """Remove `key`, and return whether it existed."""

@@ -58,9 +58,6 @@ class DurableWrite(NamedTuple):
 class SimulatedDisk:
     """The Files of one node. Every call counts as a step at which the power may fail."""
 
-    # fmt: off
-    # fmt: on
-
     def __init__(self, random: Random, faults: Counter[str] | None = None, speed: DiskSpeed | None = None) -> None:
         self.random = random
         self.faults: Counter[str] = Counter() if faults is None else faults
@@ -102,16 +99,9 @@ class SimulatedDisk:
     def copy(self) -> "SimulatedDisk":
         """Return an image of the disk. No process may be running on it."""
         twin = SimulatedDisk(self.random, self.faults, self.speed)
-        parts = (
-            self._names,
-            self._directories,
-            self._durable_names,
-            self._durable_directories,
-            self._unsynced_name_changes,
-        )
-        (
-            twin._names, twin._directories, twin._durable_names, twin._durable_directories, twin._unsynced_name_changes
-        ) = deepcopy(parts)  # fmt: skip
+        names = deepcopy((self._names, self._durable_names, self._unsynced_name_changes))  # which share their files
+        twin._names, twin._durable_names, twin._unsynced_name_changes = names
+        twin._directories, twin._durable_directories = set(self._directories), set(self._durable_directories)
         twin.store = self.store and self.store.copy()
         return twin
 
@@ -245,13 +235,9 @@ class SimulatedDisk:
         self._count_mutating_call()
         self._require_directory(path)
         self._add_flush_latency()
-        kept = []
-        for change in self._unsynced_name_changes:
-            if change[0] == path:
-                self._persist_name_change(change)
-            else:
-                kept.append(change)
-        self._unsynced_name_changes = kept
+        for change in [change for change in self._unsynced_name_changes if change[0] == path]:
+            self._persist_name_change(change)
+        self._unsynced_name_changes = [change for change in self._unsynced_name_changes if change[0] != path]
 
     def lock(self, path: str, owner: bytes | None) -> int:
         self._check_powered()
@@ -278,7 +264,7 @@ class SimulatedDisk:
 
     def cut_power(self, losing: Losing = "some") -> None:
         """End all processes, and discard the non-durable data that `losing` selects."""
-        self._reset_process_state()
+        self.kill()
         if losing == "nothing":
             return
         for cut in self.beside:
@@ -302,9 +288,6 @@ class SimulatedDisk:
 
     def kill(self) -> None:
         """End all processes. Unsynced data stays readable, but doesn't become durable."""
-        self._reset_process_state()
-
-    def _reset_process_state(self) -> None:
         self._is_powered_off, self.cut_at, self.failing = False, 0, False
         self.failed.clear()
         while self._in_memory:

@@ -57,7 +57,7 @@ class Scenario(NamedTuple):
     summary: str
     make: Callable[[int, Options], Run]  # called with the seed
     shards_min: int | None = None  # None: the scenario can't be sharded
-    shards_default: int = 0
+    shards_default: int = 3  # if it can be
     accepts_machine: bool = False
 
 

@@ -1,6 +1,7 @@
 """One simulated node: a machine with a disk, on which processes are started, paused and killed."""
 
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from random import Random
 from typing import Any, NamedTuple
 
@@ -39,39 +40,28 @@ class ProcessId(NamedTuple):
     knows_members: bool
 
 
+@dataclass(eq=False, repr=False)
 class Host:
     """The machine of one node. Its disk stays while its processes come and go."""
 
-    def __init__(
-        self,
-        node: NodeId,
-        settings: HostSettings,
-        clock: Clock,
-        disk: SimulatedDisk,
-        send: Callable[[str, str, bytes], None],
-        watcher: Watcher,
-        trace: Trace,
-        *,
-        incarnation: int = 0,
-        is_initial_voter: bool = True,
-    ) -> None:
-        self.node = node
-        self.settings = settings
-        self.clock = clock
-        self.disk = disk
-        self.send = send
-        self.watcher = watcher
-        self.trace = trace
-        self.incarnation = incarnation  # of the data directory on its disk
-        # Whether the node is an initial voter, which starts with the list of peers. Others wait to be added.
-        self.is_initial_voter = is_initial_voter
-        if not is_initial_voter:
+    node: NodeId
+    settings: HostSettings
+    clock: Clock
+    disk: SimulatedDisk
+    send: Callable[[str, str, bytes], None]
+    watcher: Watcher
+    trace: Trace
+    incarnation: int  # of the data directory on its disk
+    is_initial_voter: bool  # whether it starts with the list of peers; others wait to be added
+
+    def __post_init__(self) -> None:
+        if not self.is_initial_voter:
             self.upgrade()
         # If not 0, the node starts as the only initial voter, and listens this long before it bootstraps.
         self.listening_ms = 0.0
         self.is_retired = False  # whether it is switched off for good
         # The time that this machine shows. It differs from that of other machines, and runs at another rate.
-        self.own_clock = drawn_clock(clock, node, settings.clock_error)
+        self.own_clock = drawn_clock(self.clock, self.node, self.settings.clock_error)
         self.stall_ms = 0.0  # for which the process stands still in its next turn, between peers and clients
 
         self.state: HostState = "down"
@@ -89,7 +79,7 @@ class Host:
         self.peers: dict[NodeId, str] = {}  # the nodes that its engine wants connections with
         self.announced_peer_info = PeerInfo()  # what its engine wants handshakes to say
         self._had_log = False  # what handshakes say of the log while the node is down
-        self._random: Random = clock.random(f"node {node}")
+        self._random: Random = self.clock.random(f"node {self.node}")
 
     @property
     def is_up(self) -> bool:
@@ -247,10 +237,7 @@ class Host:
             self.process.loop.close()
         self.state = "down"
         self.life += 1
-        if losing == "nothing":
-            self.disk.kill()
-        else:
-            self.disk.cut_power(losing)
+        self.disk.cut_power(losing)
 
     def stop(self) -> None:
         """Shut the process down cleanly."""

@@ -1,6 +1,7 @@
 """The settings of a simulated node, and the contract of the checkers that watch it."""
 
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from typing import Any, Final, Literal, Protocol, TypeAlias
 
 import msgspec
@@ -52,28 +53,19 @@ class Watcher(Protocol):
         """Check the engine after it has handled the events of a turn, before any effect is carried out."""
 
 
+@dataclass
 class HostSettings:
     """The settings of a host, apart from its place in the cluster."""
 
-    def __init__(
-        self,
-        config: RaftConfig,
-        groups: tuple[GroupId, ...],
-        make_machine: Callable[[NodeId, GroupId], Machine],
-        open_storage: Callable[[SimulatedDisk, NodeId], Storage],
-        *,
-        aside: bool = False,
-        limits: ReplicaLimits | None = None,
-    ) -> None:
-        self.config = config
-        self.groups = groups
-        self.make_machine = make_machine
-        self.open_storage = open_storage
-        self.aside = aside  # whether each process starts with background flushes
-        self.limits = msgspec.structs.replace(limits or ReplicaLimits(), chunk_bytes=CHUNK_BYTES, restore_pieces=1)
-        self.wall_skew_ms = 0.0  # by which the host's wall clock is wrong
-        self.clock_error = 0.0  # by which share the host's clock may run too fast or too slow
-        self.lease_ms = 0  # the lease time in the first configuration of each group
+    config: RaftConfig
+    groups: tuple[GroupId, ...]
+    make_machine: Callable[[NodeId, GroupId], Machine]
+    open_storage: Callable[[SimulatedDisk, NodeId], Storage]
+    limits: ReplicaLimits
+    aside: bool  # whether each process starts with background flushes
+    clock_error: float  # by which share the host's clock may run too fast or too slow
+    lease_ms: int  # the lease time in the first configuration of each group
+    wall_skew_ms: float = 0.0  # by which the host's wall clock is wrong
 
     def first_configuration(self, config: RaftConfig) -> Configuration:
         """Return the configuration with which an initial voter bootstraps."""

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Callable, Iterable
+from itertools import product
 from random import Random
 
 import msgspec
@@ -29,9 +30,6 @@ class Network:
     If `is_orderly` is set, each link delivers in order, as TCP does. Only stragglers, which model packets of an earlier
     connection, arrive out of order.
     """
-
-    # fmt: off
-    # fmt: on
 
     def __init__(
         self, clock: Clock, deliver: Callable[[str, str, bytes], None], *, weather: Weather = CALM, faults: Counter[str]
@@ -110,11 +108,9 @@ class Network:
 
     def split(self, one: Iterable[str], other: Iterable[str]) -> None:
         """Cut all links between the two sides, in both directions."""
-        sides = list(one), list(other)
-        for left in sides[0]:
-            for right in sides[1]:
-                self.cut(left, right, kind="partition")
-                self.cut(right, left, kind="partition")
+        for left, right in product(one, other):
+            self.cut(left, right, kind="partition")
+            self.cut(right, left, kind="partition")
 
     def slow(self, source: str, target: str, extra_ms: float) -> None:
         """Delay packets from `source` to `target` by about `extra_ms`."""

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 from random import Random
-from typing import Any, NamedTuple
+from typing import NamedTuple, cast
 
 from aegis_replication.simulation.disk import Losing, SimulatedDisk
 from aegis_replication.state_machine.base import SessionRows
@@ -93,8 +93,6 @@ class KeyValueOnDisk(KeyValueMachine):
 
 def own_disk(disk: SimulatedDisk, group: int) -> OwnDisk:
     """Return the storage of the group's machine on `disk`, creating it on first use."""
-    found: Any = disk.own.get(group)
-    if found is None:
-        found = disk.own[group] = OwnDisk(disk)
-    result: OwnDisk = found
-    return result
+    if group not in disk.own:
+        disk.own[group] = OwnDisk(disk)
+    return cast(OwnDisk, disk.own[group])

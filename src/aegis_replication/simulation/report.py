@@ -5,6 +5,11 @@ from collections import Counter
 import msgspec
 from xxhash import xxh3_128
 
+_SUMMED_FIELDS = (
+    *("seeds", "events", "simulated_seconds", "operations_acknowledged", "operations_unknown", "elections"),
+    *("undecided", "moves", "splits", "merges"),
+)
+
 
 class Violation(msgspec.Struct, frozen=True):
     """An invariant that a run violated, with the step and the last lines of the trace."""
@@ -62,25 +67,12 @@ def combine(reports: dict[int, Report]) -> Report:
     for seed in sorted(reports):
         faults.update(reports[seed].faults)
         digest.update(f"{seed} {reports[seed].trace_digest}\n".encode())
-    return Report(
-        seeds=len(ordered),
-        events=sum(each.events for each in ordered),
-        simulated_seconds=sum(each.simulated_seconds for each in ordered),
-        operations_acknowledged=sum(each.operations_acknowledged for each in ordered),
-        operations_unknown=sum(each.operations_unknown for each in ordered),
+    return msgspec.structs.replace(
+        ordered[0],
+        **{name: sum(getattr(each, name) for each in ordered) for name in _SUMMED_FIELDS},
         faults=dict(faults),
-        elections=sum(each.elections for each in ordered),
         violations=tuple(violation for each in ordered for violation in each.violations),
         not_live=tuple(violation for each in ordered for violation in each.not_live),
-        undecided=sum(each.undecided for each in ordered),
         trace_digest=digest.hexdigest(),
-        scenario=ordered[0].scenario,
-        mutant=ordered[0].mutant,
-        machine=ordered[0].machine,
-        crdt=ordered[0].crdt,
-        shards=ordered[0].shards,
-        moves=sum(each.moves for each in ordered),
-        splits=sum(each.splits for each in ordered),
-        merges=sum(each.merges for each in ordered),
         transactions=None if ordered[0].transactions is None else sum(each.transactions or 0 for each in ordered),
     )

@@ -28,40 +28,28 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
         each.name: Scenario(each.summary, partial(ReplicationRun, variant=each), accepts_machine=each.accepts_machine)
         for each in VARIANTS
     },
-    "shards": Scenario("shards move and split while nodes join and leave", ShardedRun, shards_min=1, shards_default=3),
+    "shards": Scenario("shards move and split while nodes join and leave", ShardedRun, shards_min=1),
     "replication-factor": Scenario(
-        "the replication factor and the settings change", ReplicationFactorRun, shards_min=1, shards_default=3
+        "the replication factor and the settings change", ReplicationFactorRun, shards_min=1
     ),
-    "transactions": Scenario("transactions across shards", TransactionRun, shards_min=2, shards_default=3),
+    "transactions": Scenario("transactions across shards", TransactionRun, shards_min=2),
     "disk-store": Scenario(
         "replication with the disk store and its faults",
         partial(DiskStoreRun, partial(ReplicationRun, subject=KeyValueSubject())),
     ),
-    "disk-store-shards": Scenario(
-        "shards on the disk store", partial(DiskStoreRun, ShardedRun), shards_min=1, shards_default=3
-    ),
+    "disk-store-shards": Scenario("shards on the disk store", partial(DiskStoreRun, ShardedRun), shards_min=1),
     "disk-store-transactions": Scenario(
-        "transactions on the disk store", partial(DiskStoreRun, TransactionRun), shards_min=2, shards_default=3
+        "transactions on the disk store", partial(DiskStoreRun, TransactionRun), shards_min=2
     ),
-    "ranges": Scenario("range reads, snapshots and reservations", RangeRun, shards_min=2, shards_default=3),
-    "instances": Scenario(
-        "instances of a class, spread over shards", InstanceRun, shards_min=1, shards_default=3, accepts_machine=True
-    ),
-    "disk-store-instances": Scenario(
-        "instances on the disk store",
-        partial(DiskStoreRun, InstanceRun),
-        shards_min=1,
-        shards_default=3,
-    ),
+    "ranges": Scenario("range reads, snapshots and reservations", RangeRun, shards_min=2),
+    "instances": Scenario("instances of a class, spread over shards", InstanceRun, shards_min=1, accepts_machine=True),
+    "disk-store-instances": Scenario("instances on the disk store", partial(DiskStoreRun, InstanceRun), shards_min=1),
     "coordination": Scenario("watches, expiring keys, leases and locks", CoordinationRun),
     "coordination-shards": Scenario(
-        "watches, leases and locks while shards move and split", ShardedCoordinationRun, shards_min=2, shards_default=3
+        "watches, leases and locks while shards move and split", ShardedCoordinationRun, shards_min=2
     ),
     "disk-store-coordination": Scenario(
-        "watches, leases and locks on the disk store",
-        partial(DiskStoreRun, ShardedCoordinationRun),
-        shards_min=2,
-        shards_default=3,
+        "watches, leases and locks on the disk store", partial(DiskStoreRun, ShardedCoordinationRun), shards_min=2
     ),
     "enable-shards": Scenario("a running cluster gains shards", make_conversion_run, shards_min=1, shards_default=2),
     "queue": Scenario("producers and workers of queues", make_queue_run, shards_min=2, shards_default=2),
@@ -86,7 +74,7 @@ def select(
         raise InvalidArgument(f"there is no scenario {name!r}: choose one of {', '.join(SCENARIOS)}")
     row = SCENARIOS[name]
     if shards is None:
-        shards = row.shards_default
+        shards = 0 if row.shards_min is None else row.shards_default
     elif row.shards_min is None:
         raise InvalidArgument(f"runs of scenario {name!r} have no shards: omit shards")
     elif not 1 <= shards <= SHARDS_MAX:

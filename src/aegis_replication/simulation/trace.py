@@ -1,7 +1,7 @@
 """The trace of a simulated run: a digest of all events, and the most recent events of each site."""
 
-from collections import deque
-from collections.abc import Callable, Mapping
+from collections import defaultdict, deque
+from collections.abc import Callable
 from struct import Struct as Layout
 from typing import Any
 from zlib import crc32
@@ -21,23 +21,19 @@ class Trace:
     The digest depends only on the seed and the code. Equal digests mean that two runs behaved identically.
     """
 
-    def __init__(self, clock: Clock, *, remembered: int = 60) -> None:
+    def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._digest = xxh3_128()
-        self._recent_events_max = remembered
         self._listener: Callable[[str], Any] | None = None
         self._from_step = 0
         # The last events of each site as (step, time, what, detail), formatted on demand.
-        self._recent_by_site: dict[str, deque[tuple[int, float, str, Any]]] = {}
+        self._recent_by_site: dict[str, deque[tuple[int, float, str, Any]]] = defaultdict(lambda: deque(maxlen=60))
 
     def note(self, site: str, what: str, detail: Any = None, *, mark: bytes = b"") -> None:
         """Record that `what` happened at `site`. `mark` represents the detail in the digest."""
         clock = self._clock
         self._digest.update(_EVENT_DIGEST_LAYOUT.pack(clock.now_ms, crc32(mark)) + f"{site} {what}".encode())
-        story = self._recent_by_site.get(site)
-        if story is None:
-            story = self._recent_by_site[site] = deque(maxlen=self._recent_events_max)
-        story.append((clock.steps, clock.now_ms, what, detail))
+        self._recent_by_site[site].append((clock.steps, clock.now_ms, what, detail))
         if self._listener is not None and clock.steps >= self._from_step:
             self._listener(_format_event(clock.now_ms, site, what, detail))
 
@@ -49,11 +45,10 @@ class Trace:
     def digest(self) -> str:
         return self._digest.hexdigest()
 
-    def story(self, site: str | None = None, *, last: int = 40) -> list[str]:
-        """Return the last events of one site or of all sites, oldest first."""
-        chosen: Mapping[str, deque[tuple[int, float, str, Any]]]
-        chosen = self._recent_by_site if site is None else {site: self._recent_by_site.get(site, deque())}
-        notes = [(step, now_ms, name, what, of) for name, each in chosen.items() for step, now_ms, what, of in each]
+    def story(self, *, last: int = 40) -> list[str]:
+        """Return the last events of all sites, oldest first."""
+        sites = self._recent_by_site.items()
+        notes = [(step, now_ms, name, what, of) for name, each in sites for step, now_ms, what, of in each]
         notes.sort(key=lambda note: note[:2])  # stable: within a step and site they stay in order
         return [_format_event(now_ms, name, what, of) for _, now_ms, name, what, of in notes[-last:]]
 

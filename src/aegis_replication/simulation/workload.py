@@ -5,6 +5,7 @@ deduplicated, and follows leader hints. When it gives up, it records whether the
 """
 
 from collections.abc import Callable, Sequence
+from dataclasses import KW_ONLY, dataclass
 from random import Random
 from typing import Any, Final
 
@@ -41,42 +42,50 @@ class Ask(msgspec.Struct, frozen=True):
     generation: int = 1  # of a shard, in the map by which the request was made
 
 
+def read_request(group: GroupId, query: Any, keys: Sequence[bytes]) -> Ask:
+    """Return the request for a linearizable `query`, which reads `keys`."""
+    return Ask(group, query, tuple((key, ("get",)) for key in keys), is_query=True)
+
+
+def put_request(group: GroupId, key: bytes, value: bytes) -> Ask:
+    """Return the request that sets `key`."""
+    return Ask(group, commands.Put(key, value), ((key, ("put", value)),))
+
+
+def swap_request(group: GroupId, key: bytes, value: bytes, expected: bytes | None) -> Ask:
+    """Return the request that sets `key` if it holds `expected`, or if it is absent and `expected` is None."""
+    swap = commands.CompareAndSet(key, value, expect=expected, expect_version=0 if expected is None else None)
+    return Ask(group, swap, ((key, ("cas", value, expected)),))
+
+
 def _writes_unique_value(asked: Ask) -> bool:
     """Return whether the request writes a unique value. Only such commands are sent without a session."""
     return bool(asked.actions) and isinstance(asked.body, commands.Put | commands.CompareAndSet | commands.Batch)
 
 
+@dataclass(eq=False)
 class Session:
     """A client's session in one group."""
 
-    def __init__(self, name: bytes) -> None:
-        self.name = name
-        self.is_open = False
-        self.next_sequence = 1
+    name: bytes
+    is_open: bool = False
+    next_sequence: int = 1
 
 
+@dataclass(eq=False)
 class Pending:
     """A request in flight. Without a session it is a query, or a command that must not be retried."""
 
-    # fmt: off
-    # fmt: on
-
-    def __init__(
-        self, number: int, asked: Ask, session: Session | None, sequence: int, called: int, deadline_ms: float
-    ) -> None:
-        self.number = number
-        self.asked = asked
-        self.session = session
-        self.sequence = sequence
-        self.called = called
-        self.called_ms = 0.0
-        self.deadline_ms = deadline_ms
-        # Incremented by each attempt and reply, to identify stale timers.
-        self.turn = 0
-        # The number of attempts that may have taken effect.
-        self.open_attempts = 0
-        # The group's highest acknowledged index at the time of the call. A read must reflect it.
-        self.since = 0
+    number: int
+    asked: Ask
+    session: Session | None
+    sequence: int
+    called: int
+    deadline_ms: float
+    called_ms: float = 0.0
+    turn: int = 0  # incremented by each attempt and reply, to identify stale timers
+    open_attempts: int = 0  # the number of attempts that may have taken effect
+    since: int = 0  # the group's highest acknowledged index at the time of the call; a read must reflect it
 
 
 class Journal:
@@ -98,40 +107,27 @@ class Journal:
         return self._last_position
 
 
+@dataclass(eq=False, repr=False)
 class Client:
     """A client with up to `depth` requests in flight, pauses between requests, and one session per group."""
 
-    def __init__(
-        self,
-        index: int,
-        *,
-        clock: Clock,
-        nodes: Sequence[NodeId],
-        send: Callable[[str, str, bytes], None],
-        journal: Journal,
-        choose: Callable[["Client", Random], Ask] | None,
-        on_called: Callable[["Pending"], None],
-        on_answer: Callable[["Client", "Pending", Any], None],
-        pause_ms: float = 30.0,
-        timeout_ms: float = 250.0,
-        depth: int = 1,
-        without_session: float = 0.0,
-        on_result: Callable[[Ask, Any], None] | None = None,
-    ) -> None:
-        self.index = index
-        self.name = f"client {index}"
-        self.site = f"#{index}"
-        self.clock = clock
-        self.nodes = list(nodes)
-        self.send = send
-        self.journal = journal
-        self.on_called = on_called
-        self.on_answer = on_answer
-        self.on_result = on_result
-        self.pause_ms = pause_ms
-        self.timeout_ms = timeout_ms
-        self.depth = depth
-        self.without_session = without_session
+    index: int
+    _: KW_ONLY
+    clock: Clock
+    nodes: list[NodeId]
+    send: Callable[[str, str, bytes], None]
+    journal: Journal
+    choose: Callable[["Client", Random], Ask] | None
+    on_called: Callable[[Pending], None]
+    on_answer: Callable[["Client", Pending, Any], None]
+    pause_ms: float = 30.0
+    timeout_ms: float = 250.0
+    depth: int = 1
+    without_session: float = 0.0
+    on_result: Callable[[Ask, Any], None] | None = None
+
+    def __post_init__(self) -> None:
+        self.name, self.site = f"client {self.index}", f"#{self.index}"
         self.stopped = False
         # Whether to use a long deadline, as is needed after the faults have ended.
         self.is_patient = False
@@ -139,8 +135,7 @@ class Client:
         self.pending: dict[int, Pending] = {}
         # The reply to the last failed command.
         self.last_failure: Any = None
-        self._choose_request = choose
-        self._random = clock.random(f"client {index}")
+        self._random = self.clock.random(self.name)
         self._last_request_number = 0
         self._target: dict[GroupId, NodeId] = {}
 
@@ -150,17 +145,17 @@ class Client:
             self.clock.after(self._random.random() * 4 * self.pause_ms, self._send_next_request)
 
     def _send_next_request(self) -> None:
-        if not self.stopped and self._choose_request is not None and len(self.pending) < self.depth:
-            self.ask(self._choose_request(self, self._random))
+        if not self.stopped and self.choose is not None and len(self.pending) < self.depth:
+            self.ask(self.choose(self, self._random))
 
     def _schedule_next_request(self) -> None:
         self.clock.after(self._random.expovariate(1.0) * self.pause_ms, self._send_next_request)
 
     def press(self, node: NodeId, count: int) -> None:
         """Send a burst of `count` requests to `node`, or fewer if too many are pending."""
-        if self._choose_request is not None and not self.stopped:
+        if self.choose is not None and not self.stopped:
             for _ in range(min(count, WAITING_MAX - len(self.pending))):
-                asked = self._choose_request(self, self._random)
+                asked = self.choose(self, self._random)
                 self._target[asked.group] = node
                 self.ask(asked)
 
@@ -389,18 +384,13 @@ class KeyValueWorkload:
             number = number.ljust(random.randint(10, 1500), b"~")
         chance = random.random()
         if chance < 0.28:
-            return Ask(group, commands.Get(key), ((key, ("get",)),), is_query=True)
+            return read_request(group, commands.Get(key), [key])
         if chance < 0.33:
-            return Ask(
-                group, commands.Range(b"", None, 100), tuple((each, ("get",)) for each in self.keys), is_query=True
-            )
+            return read_request(group, commands.Range(b"", None, 100), self.keys)
         if chance < 0.36:
-            return Ask(
-                group, commands.GetMany(tuple(self.keys)), tuple((each, ("get",)) for each in self.keys), is_query=True
-            )
+            return read_request(group, commands.GetMany(tuple(self.keys)), self.keys)
         if self.is_uniform:
-            value = number[:20].ljust(20, b"~")
-            return Ask(group, commands.Put(key, value), ((key, ("put", value)),))
+            return put_request(group, key, number[:20].ljust(20, b"~"))
         if key.startswith(b"n") or chance < 0.38:
             by = random.randint(1, 9)
             return Ask(group, commands.Increment(key, by), ((key, ("increment", by)),))
@@ -408,14 +398,9 @@ class KeyValueWorkload:
 
     def _write(self, group: GroupId, key: bytes, value: bytes, chance: float, random: Random) -> Ask:
         if chance < 0.62:
-            return Ask(group, commands.Put(key, value), ((key, ("put", value)),))
+            return put_request(group, key, value)
         if chance < 0.82:
-            expected = self.seen.get((group, key))
-            if expected is None:
-                swap = commands.CompareAndSet(key, value, expect_version=0)
-            else:
-                swap = commands.CompareAndSet(key, value, expect=expected)
-            return Ask(group, swap, ((key, ("cas", value, expected)),))
+            return swap_request(group, key, value, self.seen.get((group, key)))
         if chance < 0.88:
             return Ask(group, commands.Delete(key), ((key, ("delete",)),))
         if chance < 0.92:
@@ -423,10 +408,8 @@ class KeyValueWorkload:
         if chance < 0.94 or len(self.keys) == 1:
             return Ask(group, commands.DeleteRange(key, key + b"\0"), ((key, ("clear",)),))
         other = random.choice([each for each in self.keys if each != key])
-        puts = commands.batch(
-            [commands.Put(key, value), commands.Put(other, b"7" if other.startswith(b"n") else value)]
-        )
-        return Ask(group, puts, tuple((put.key, ("put", put.value)) for put in puts.operations))  # type: ignore[union-attr]
+        puts = [commands.Put(key, value), commands.Put(other, b"7" if other.startswith(b"n") else value)]
+        return Ask(group, commands.batch(puts), tuple((put.key, ("put", put.value)) for put in puts))
 
     def learn(self, asked: Ask, result: Any) -> None:
         """Remember the values that an answer shows."""
@@ -438,8 +421,4 @@ class KeyValueWorkload:
 
     def read_all(self) -> list[Ask]:
         """Return a read request for each key."""
-        return [
-            Ask(group, commands.Get(key), ((key, ("get",)),), is_query=True)
-            for group in self.groups
-            for key in self.keys
-        ]
+        return [read_request(group, commands.Get(key), [key]) for group in self.groups for key in self.keys]

@@ -6,6 +6,7 @@ import signal
 import time
 from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
+from dataclasses import dataclass, field
 from itertools import count, cycle
 from pathlib import Path
 from random import Random
@@ -21,7 +22,7 @@ from aegis_replication._tools.harness.link_proxy import LinkProxy
 from aegis_replication._tools.harness.polling import wait_until
 from aegis_replication._tools.harness.processes import LocalProcesses, local_sharding
 from aegis_replication.config.sharding import ShardCount
-from aegis_replication.errors import AegisError, ConfigError, OutcomeUnknown, Unavailable
+from aegis_replication.errors import ConfigError, OutcomeUnknown, Unavailable
 from aegis_replication.shard.map import ShardMap
 from aegis_replication.storage.base import StoreKind
 from aegis_replication.transport.kinds import TransportKind
@@ -74,9 +75,7 @@ async def run_failover(bench: FailoverBench, directory: Path, say: Callable[[str
             store=bench.store,
         )
         stack.callback(cluster.kill_all)
-        proxy: LinkProxy | None = None
-        if bench.how == "blackhole":
-            proxy = await _start_proxy(cluster, stack)
+        proxy = await _start_proxy(cluster, stack) if bench.how == "blackhole" else None
         say(f"starting {bench.local} nodes in {directory}")
         await asyncio.to_thread(cluster.start)
         await asyncio.to_thread(cluster.wait_leader)
@@ -85,11 +84,11 @@ async def run_failover(bench: FailoverBench, directory: Path, say: Callable[[str
             for _ in range(bench.clients)
         ]
         stream = _WriteLoad(databases, _shard_key_prefixes(await databases[0].shard_map()))
-        rounds = _FailoverRounds(bench, cluster, proxy, stream, say)
+        rounds = _FailoverRounds(bench, cluster, proxy, stream, say, Random(bench.seed))
         async with asyncio.TaskGroup() as group:
             writing = [group.create_task(each) for each in stream.writers()]
             try:
-                await rounds.run()
+                await (rounds.run() if cluster.sharding is None else rounds.run_on_shards())
             finally:
                 for task in writing:
                     task.cancel()
@@ -171,28 +170,22 @@ class _WriteLoad:
         return answered
 
 
+@dataclass
 class _FailoverRounds:
     """Runs the failover rounds and collects their results."""
 
-    def __init__(
-        self,
-        bench: FailoverBench,
-        cluster: LocalProcesses,
-        proxy: LinkProxy | None,
-        stream: _WriteLoad,
-        say: Callable[[str], None],
-    ) -> None:
-        self._bench, self._cluster, self._proxy, self._write_load, self._print_line = bench, cluster, proxy, stream, say
-        self._random = Random(bench.seed)
-        self.failover_seconds: list[float] = []
-        self.elections = 0
-        self.needless_elections = 0
+    _bench: FailoverBench
+    _cluster: LocalProcesses
+    _proxy: LinkProxy | None
+    _write_load: _WriteLoad
+    _print_line: Callable[[str], None]
+    _random: Random
+    failover_seconds: list[float] = field(default_factory=list)
+    elections: int = 0
+    needless_elections: int = 0
 
     async def run(self) -> None:
-        """Run all rounds. Each starts with a stable leader and all nodes caught up."""
-        if self._cluster.sharding is not None:
-            await self._run_on_shards()
-            return
+        """Run all rounds without shards. Each starts with a stable leader and all nodes caught up."""
         leader, term = await self._wait_caught_up()
         for number in range(1, self._bench.rounds + 1):
             await asyncio.sleep(self._random.uniform(0.0, _FAULT_DELAY_SECONDS_MAX))
@@ -207,7 +200,7 @@ class _FailoverRounds:
             _, term = await self._wait_caught_up()
             self.needless_elections += term - new_term
 
-    async def _run_on_shards(self) -> None:
+    async def run_on_shards(self) -> None:
         """Fail the leader of a random shard in each round. Leadership transfers don't count as elections."""
         cluster = self._cluster
         for number in range(1, self._bench.rounds + 1):
@@ -231,16 +224,12 @@ class _FailoverRounds:
     async def _measure_failover(self, leader: NodeId) -> float:
         """Fail `leader`, and return the seconds until writes are acknowledged again."""
         began = time.monotonic()
-        self._fail_leader(leader)
-        self.failover_seconds.append(await self._write_load.wait_all_shards_writable(began) - began)
-        return self.failover_seconds[-1]
-
-    def _fail_leader(self, leader: NodeId) -> None:
         if self._proxy is not None:
             self._proxy.isolate(leader)
         else:
-            number = signal.SIGKILL if self._bench.how == "kill" else signal.SIGSTOP
-            os.kill(self._cluster.nodes[leader].pid, number)
+            os.kill(self._cluster.nodes[leader].pid, signal.SIGKILL if self._bench.how == "kill" else signal.SIGSTOP)
+        self.failover_seconds.append(await self._write_load.wait_all_shards_writable(began) - began)
+        return self.failover_seconds[-1]
 
     async def _recover_node(self, leader: NodeId) -> None:
         node = self._cluster.nodes[leader]
@@ -297,8 +286,6 @@ class _FailoverRounds:
     def metrics(self) -> dict[str, Any]:
         """Return the report. Its keys are a stable interface for scripts."""
         ordered = sorted(self.failover_seconds)
-        if not ordered:
-            raise AegisError("no round was finished")
         return {
             "median_s": round(median(ordered), 4),
             "p90_s": round(ordered[min(len(ordered) - 1, int(len(ordered) * 0.9))], 4),

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from typing import Any
 
 import msgspec
 
@@ -78,22 +79,15 @@ def find_leaders(endpoints: Iterable[str], tls: Tls | None = None, login: Login 
     )
     addresses = {group: endpoint for _, group, endpoint in claims}  # the highest term counts
     files = (str(tls.cert), str(tls.key), str(tls.ca)) if tls else None
+    access: dict[str, Any] = {"tls_files": files, "token": login.token, "insecure": login.allows_remote_hosts}
     if DATA_GROUP in addresses:
-        return Leaders(
-            {DATA_GROUP: addresses[DATA_GROUP]}, tls_files=files, token=login.token, insecure=login.allows_remote_hosts
-        )
+        return Leaders({DATA_GROUP: addresses[DATA_GROUP]}, **access)
     routes = _fetch_shard_map(addresses[min(addresses)], tls, login) if addresses else None
     if routes is None or any(shard.id not in addresses for shard in routes.shards):
         whose = " of some shards" if addresses else ""
         raise ConfigError(f"no leader{whose} among {', '.join(groups)}: give the endpoints of all nodes")
-    return Leaders(
-        {shard.id: addresses[shard.id] for shard in routes.shards},
-        routes.strategy,
-        tuple(routes.shards),
-        files,
-        login.token,
-        login.allows_remote_hosts,
-    )
+    leading = {shard.id: addresses[shard.id] for shard in routes.shards}
+    return Leaders(leading, routes.strategy, tuple(routes.shards), **access)
 
 
 def _fetch_shard_map(address: str, tls: Tls | None, login: Login) -> Routes | None:

@@ -327,18 +327,13 @@ class LoadGenerator:
 
     def _key_batches(self, keys: Iterable[bytes], size: int) -> Iterator[tuple[Connection, Shard, list[bytes]]]:
         """Yield the keys in parts of one shard and at most `size`, each with a connection to the shard's leader."""
-        by_shard: dict[Shard, list[bytes]] = {}
+        leaders, by_shard = self.plan.leaders, dict[Shard, list[bytes]]()
         for key in keys:
             by_shard.setdefault(self.shards.shard_for_key(key), []).append(key)
         for shard, own in by_shard.items():
-            with Connection(
-                self.plan.leaders.addresses[shard.id],
-                timeout=30.0,
-                tls=self.plan.leaders.tls,
-                login=self.plan.leaders.login,
-            ) as connection:
+            with Connection(leaders.addresses[shard.id], timeout=30.0, tls=leaders.tls, login=leaders.login) as link:
                 for first in range(0, len(own), size):
-                    yield connection, shard, own[first : first + size]
+                    yield link, shard, own[first : first + size]
 
 
 def main() -> None:

@@ -76,13 +76,10 @@ class LeaderMonitor:
         answers = self._cluster.reports()
         leading: list[tuple[int, NodeId]] = []
         for name, answer in answers.items():
-            process = processes.get(name)  # a node may have been added meanwhile
-            if process is None:
-                continue
-            self.statuses[name, process.pid] = answer
-            group = answer.home
-            if group.is_leader:
-                leading.append((group.term, name))
+            if process := processes.get(name):  # a node may have been added meanwhile
+                self.statuses[name, process.pid] = answer
+                if answer.home.is_leader:
+                    leading.append((answer.home.term, name))
         if leading:
             with self._lock:
                 self._record_leader(*max(leading))

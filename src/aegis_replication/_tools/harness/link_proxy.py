@@ -71,15 +71,18 @@ class LinkProxy:
 
     def hold(self, source: NodeId, target: NodeId) -> None:
         """Hold back all bytes from `source` to `target` until `heal`. Neither of them notices anything else."""
-        self._link(source, target).hold()
+        self._link(source, target).traffic_allowed.clear()
 
     def cut(self, source: NodeId, target: NodeId) -> None:
         """Reset the connections that carry bytes from `source` to `target`, and all new ones until `heal`."""
-        self._link(source, target).cut()
+        link = self._link(source, target)
+        link.is_cut = True
+        link.reset()
 
     def slow(self, source: NodeId, target: NodeId, *, delay_ms: float = 0.0, bytes_per_second: float = 0.0) -> None:
         """Add latency from `source` to `target`, and limit the bandwidth (0: unlimited)."""
-        self._link(source, target).set_slowdown(delay_ms / 1000.0, bytes_per_second)
+        link = self._link(source, target)
+        link.delay_seconds, link.bytes_per_second = delay_ms / 1000.0, bytes_per_second
 
     def isolate(self, node: NodeId) -> None:
         """Hold every link to and from `node`."""
@@ -120,43 +123,27 @@ class LinkProxy:
 class _Link:
     """One direction between two nodes: its state, and its connections."""
 
-    __slots__ = ("bytes_per_second", "delay_seconds", "busy_until", "is_cut", "is_held", "traffic_allowed", "pipes")
-
     def __init__(self) -> None:
         self.pipes: set[_Pipe] = set()
-        self.is_held = self.is_cut = False
+        self.is_cut = False
         self.delay_seconds = self.bytes_per_second = 0.0
         self.busy_until = 0.0  # when a link with a limit has sent what it was given
-        self.traffic_allowed = asyncio.Event()
+        self.traffic_allowed = asyncio.Event()  # cleared while the link is held
         self.traffic_allowed.set()
 
     @property
     def is_fault_free(self) -> bool:
         """Whether bytes pass at once."""
-        return not (self.is_held or self.delay_seconds or self.bytes_per_second)
-
-    def hold(self) -> None:
-        """Hold back all bytes."""
-        self.is_held = True
-        self.traffic_allowed.clear()
-
-    def cut(self) -> None:
-        """Reset all connections, and let no new one be made."""
-        self.is_cut = True
-        self.reset()
+        return self.traffic_allowed.is_set() and not (self.delay_seconds or self.bytes_per_second)
 
     def reset(self) -> None:
         """Reset all connections."""
         for pipe in [*self.pipes]:
             pipe.reset()
 
-    def set_slowdown(self, delay_seconds: float, bytes_per_second: float) -> None:
-        """Set the latency and the bandwidth limit."""
-        self.delay_seconds, self.bytes_per_second = delay_seconds, bytes_per_second
-
     def heal(self) -> None:
         """Clear all faults, and forward the buffered bytes."""
-        self.is_held = self.is_cut = False
+        self.is_cut = False
         self.delay_seconds = self.bytes_per_second = self.busy_until = 0.0
         self.traffic_allowed.set()
         for pipe in [*self.pipes]:
@@ -172,18 +159,6 @@ class _Link:
 
 class _Pipe:
     """One connection's bytes in one direction, from a socket that reads to a socket that writes."""
-
-    __slots__ = (
-        "_is_source_closed",
-        "_is_sink_full",
-        "_link",
-        "_timer",
-        "_delayed_chunks",
-        "reverse_pipe",
-        "sink",
-        "source",
-        "delayed_bytes",
-    )
 
     def __init__(self, link: _Link) -> None:
         self._link = link
@@ -231,7 +206,7 @@ class _Pipe:
             self._timer.cancel()
             self._timer = None
         sink = self.sink
-        if sink is not None and not self._link.is_held:
+        if sink is not None and self._link.traffic_allowed.is_set():
             now = _now()
             while self._delayed_chunks and self._delayed_chunks[0][0] <= now:
                 _, data = self._delayed_chunks.popleft()

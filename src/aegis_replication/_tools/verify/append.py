@@ -13,7 +13,6 @@ from aegis_replication._client.sharding.snapshot import Snapshot
 from aegis_replication._client.transactions.transaction import Transaction
 from aegis_replication._tools.verify.append_history import ListRead, TransactionAttempt, find_anomalies
 from aegis_replication._tools.verify.bank import ANOMALIES_MAX
-from aegis_replication._tools.verify.register import PAUSE_SECONDS_MAX
 from aegis_replication.errors import Compacted, DeadlineExceeded, OutcomeUnknown, Retryable, SessionExpired
 
 LIST_LENGTH_MAX: Final = 30  # a list of this length is replaced by a new one
@@ -47,17 +46,6 @@ class AppendClient:
 
     def __init__(self, lists: AppendLists, database: Client, random: Random) -> None:
         self._lists, self._database, self._random = lists, database, random
-        self._is_ending = False
-
-    def end(self) -> None:
-        """Stop after the current transaction."""
-        self._is_ending = True
-
-    async def run(self) -> None:
-        """Run transactions and snapshots until `end` is called."""
-        while not self._is_ending:
-            await self.run_one()
-            await asyncio.sleep(self._random.uniform(0.0, PAUSE_SECONDS_MAX))
 
     async def run_one(self) -> None:
         """Run one snapshot, or one transaction with its retries, and record each attempt."""

@@ -7,7 +7,6 @@ from typing import Final
 
 from aegis_replication._client.client import Client
 from aegis_replication._core.protocol.status import TransactionStatus, parse_status
-from aegis_replication._tools.verify.register import PAUSE_SECONDS_MAX
 from aegis_replication.errors import Conflict, DeadlineExceeded, OutcomeUnknown, Retryable, SessionExpired
 from aegis_replication.state_machine.commands import KeyValue
 
@@ -84,32 +83,22 @@ class BankClient:
 
     def __init__(self, bank: Bank, database: Client, random: Random) -> None:
         self._bank, self._database, self._random = bank, database, random
-        self._is_ending = False
 
-    def end(self) -> None:
-        """Stop after the current transaction."""
-        self._is_ending = True
-
-    async def run(self) -> None:
-        """Run transactions until `end` is called."""
-        while not self._is_ending:
-            self._bank.ended[await self._run_transaction()] += 1
-            await asyncio.sleep(self._random.uniform(0.0, PAUSE_SECONDS_MAX))
-
-    async def _run_transaction(self) -> str:
-        """Run one transaction and return its outcome."""
+    async def run_one(self) -> None:
+        """Run one transaction, and count its outcome."""
+        outcome = "committed"
         try:
             if self._random.random() < 0.2:
                 await self._bank.audit(self._database, one_by_one=self._random.random() < 0.1)
             else:
                 await self._transfer()
         except Conflict:
-            return "aborted"
+            outcome = "aborted"
         except (OutcomeUnknown, SessionExpired):
-            return "unknown"
+            outcome = "unknown"
         except (Retryable, DeadlineExceeded):  # nobody led, or answered: nothing was written
-            return "aborted"
-        return "committed"
+            outcome = "aborted"
+        self._bank.ended[outcome] += 1
 
     async def _transfer(self) -> None:
         payer, payee = self._random.sample(self._bank.accounts, 2)

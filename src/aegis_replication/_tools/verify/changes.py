@@ -74,25 +74,19 @@ class MembershipChanges:
         async with self._change_lock:
             victim = self._member_or_substitute(victim)
             await self._wait_replicated()
-            match how:
-                case "replaced" | "added" if self._cluster.sharding is not None:
-                    new = await self._start_new_node()
-                    await self._ask(lambda operator: operator.add_node(new, self._proxy.addresses[new]))
-                    await asyncio.sleep(lasts_s)
-                    await self._decommission(victim if how == "replaced" else new)
-                case "replaced":
-                    new = await self._start_new_node("--learner")
-                    await self._ask(lambda operator: operator.replace_node(victim, new, self._proxy.addresses[new]))
-                    await self._discard_node(victim)
-                case "added":
-                    new = await self._start_new_node()
-                    await self._ask(lambda operator: operator.add_node(new, self._proxy.addresses[new]))
-                    await asyncio.sleep(lasts_s)
-                    await self._remove(new)
-                case _:
-                    await self._remove(victim)
-                    new = await self._start_new_node()
-                    await self._ask(lambda operator: operator.add_node(new, self._proxy.addresses[new]))
+            is_sharded = self._cluster.sharding is not None
+            if how == "replaced" and not is_sharded:
+                new = await self._start_new_node("--learner")
+                await self._ask(lambda operator: operator.replace_node(victim, new, self._proxy.addresses[new]))
+                await self._discard_node(victim)
+                return
+            if how == "removed":
+                await self._remove(victim)
+            new = await self._start_new_node()
+            await self._ask(lambda operator: operator.add_node(new, self._proxy.addresses[new]))
+            if how != "removed":
+                await asyncio.sleep(lasts_s)
+                await (self._decommission if is_sharded else self._remove)(victim if how == "replaced" else new)
 
     async def enable_shards(self, sharding: Sharding, on_step: Callable[[], object]) -> None:
         """Shard the cluster, and wait for the splits. Call `on_step` before the request, and once it has succeeded."""

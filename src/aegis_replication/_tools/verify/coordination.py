@@ -34,6 +34,7 @@ class WorkloadSetup(NamedTuple):
     keys: int
     faults: Collection[str]
     is_sharded: bool
+    ended: asyncio.Event  # ends the load and the faults of the workers, which keep running
 
 
 class Workload(ABC, Generic[Event]):
@@ -43,7 +44,6 @@ class Workload(ABC, Generic[Event]):
 
     def __init__(self, setup: WorkloadSetup) -> None:
         self._setup, self._random = setup, Random(f"{setup.seed}/workers")
-        self._stop_event = asyncio.Event()
         self._database: Client
         self._liveness_failures: list[str] = []
 
@@ -53,12 +53,8 @@ class Workload(ABC, Generic[Event]):
         await self.crew.start()
 
     async def run(self) -> None:
-        """Disturb the workers until `end` is called."""
-        await self.crew.inject_faults(self._setup.faults, self._is_preferred_victim, self._stop_event)
-
-    def end(self) -> None:
-        """End the faults of the workers, which keep running."""
-        self._stop_event.set()
+        """Disturb the workers until the run ends."""
+        await self.crew.inject_faults(self._setup.faults, self._is_preferred_victim, self._setup.ended)
 
     @abstractmethod
     async def check(self, seconds: float) -> None:
@@ -109,7 +105,7 @@ class WatchWorkload(Workload[WatchEvent]):
         self._value_sequence = count()
 
     async def run(self) -> None:
-        """Write and disturb the watchers until `end` is called."""
+        """Write and disturb the watchers until the run ends."""
         async with asyncio.TaskGroup() as group:
             for number in range(self._setup.clients):
                 group.create_task(self._keep_writing(Random(f"{self._setup.seed}/client {number}")))
@@ -147,8 +143,8 @@ class WatchWorkload(Workload[WatchEvent]):
         ]
 
     async def _keep_writing(self, random: Random) -> None:
-        """Write one key, or up to three in a batch, until `end` is called."""
-        while not self._stop_event.is_set():
+        """Write one key, or up to three in a batch, until the run ends."""
+        while not self._setup.ended.is_set():
             keys = random.sample(self._keys, min(random.choice((1, 1, 2, 3)), len(self._keys)))
             ttl = random.uniform(0.001, _TTL_SECONDS_MAX) if random.random() < 0.2 else None
             await self._write([(key, random.random() < 0.8) for key in keys], ttl)

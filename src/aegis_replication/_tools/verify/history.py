@@ -11,12 +11,12 @@ took effect at any time after its call, or never; no `returned_ns`) or "failed" 
 from collections.abc import Iterable, Iterator
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, Final, Literal, TypeAlias
+from typing import Final, Literal, TypeAlias
 
 import msgspec
 
 from aegis_replication.errors import InvalidArgument
-from aegis_replication.simulation.checkers.linearizability import NEVER_RETURNED, UNKNOWN, Operation
+from aegis_replication.simulation.checkers.linearizability import NEVER_RETURNED, Operation
 from aegis_replication.storage.output_file import atomic_output
 
 OPERATIONS_MAX: Final = 5_000_000
@@ -44,8 +44,6 @@ class Record(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, forbid_u
 
 class History:
     """The recorded requests, in order of completion."""
-
-    __slots__ = ("records",)
 
     def __init__(self, records: Iterable[Record] = ()) -> None:
         self.records: list[Record] = list(records)
@@ -97,9 +95,7 @@ def load_history(path: Path) -> History:
     history = History()
     try:
         with path.open("rb") as file:
-            number = 0
-            while line := file.readline(LINE_BYTES_MAX + 1):
-                number += 1
+            for number, line in enumerate(iter(lambda: file.readline(LINE_BYTES_MAX + 1), b""), 1):
                 if len(line) > LINE_BYTES_MAX:
                     raise InvalidArgument(f"{path}:{number}: the line is longer than {LINE_BYTES_MAX:,} bytes")
                 if not line.strip():
@@ -118,14 +114,9 @@ def load_history(path: Path) -> History:
     return history
 
 
-_REQUIRED_FIELDS: Final[dict[Kind, tuple[str, ...]]] = {"put": ("value",), "cas": ("value",), "increment": ("by",)}
-_ALLOWED_FIELDS: Final[dict[Kind, frozenset[str]]] = {
-    "get": frozenset(),
-    "put": frozenset(("value",)),
-    "cas": frozenset(("value", "expect")),
-    "increment": frozenset(("by",)),
-    "delete": frozenset(),
-}
+_FIELDS: Final[dict[Kind, tuple[str, ...]]] = {"put": ("value",), "cas": ("value", "expect"), "increment": ("by",)}
+"""The arguments of each kind of request. Only the first is required."""
+
 _RESULT_TYPES: Final[dict[Kind, tuple[type, ...]]] = {
     "get": (str, type(None)),
     "put": (type(None), bool, int),  # nothing, or a version
@@ -137,11 +128,11 @@ _RESULT_TYPES: Final[dict[Kind, tuple[type, ...]]] = {
 
 def _validation_error(record: Record) -> str:
     """Return why `record` is invalid, or "" if it is valid."""
-    for name in _REQUIRED_FIELDS.get(record.op, ()):
+    for name in (allowed := _FIELDS.get(record.op, ()))[:1]:
         if getattr(record, name) is None:
             return f"a {record.op} without `{name}`"
     for name in ("value", "expect", "by"):
-        if getattr(record, name) is not None and name not in _ALLOWED_FIELDS[record.op]:
+        if getattr(record, name) is not None and name not in allowed:
             return f"a {record.op} with `{name}`, which means nothing there"
     if record.outcome != "ok":
         has_answer = record.result is not None or record.returned_ns is not None
@@ -158,28 +149,14 @@ def _validation_error(record: Record) -> str:
 
 
 def _to_operation(record: Record) -> Operation:
-    is_answered = record.outcome == "ok"
-    returned = record.returned_ns if is_answered and record.returned_ns is not None else NEVER_RETURNED
-    result: Any = _to_checker_result(record) if is_answered else UNKNOWN
-    return Operation(record.client, record.key, _to_checker_action(record), record.called_ns, returned, result)
-
-
-def _to_checker_action(record: Record) -> tuple[Any, ...]:
-    match record.op:
-        case "put":
-            return ("put", _to_bytes(record.value))
-        case "cas":
-            return ("cas", _to_bytes(record.value), _to_bytes(record.expect))
-        case "increment":
-            return ("increment", record.by)
-        case _:
-            return (record.op,)
-
-
-def _to_checker_result(record: Record) -> Any:
-    if record.op == "get":
-        return _to_bytes(record.result if isinstance(record.result, str) else None)
-    return True if record.op == "put" else record.result
+    """Return a valid record in the terms of the linearizability checker."""
+    value, expect = _to_bytes(record.value), _to_bytes(record.expect)
+    arguments = {"put": (value,), "cas": (value, expect), "increment": (record.by,)}.get(record.op, ())
+    call = record.client, record.key, (record.op, *arguments), record.called_ns
+    if record.outcome != "ok" or record.returned_ns is None:
+        return Operation(*call)
+    result = record.result.encode() if isinstance(record.result, str) else record.result
+    return Operation(*call, record.returned_ns, True if record.op == "put" else result)
 
 
 def _to_bytes(text: str | None) -> bytes | None:

@@ -101,7 +101,7 @@ class Nemesis:
         told = f"{words} {victim} at {fault.at_s:.1f} s"
         self.watch.faults.append(told)
         try:
-            await _INJECTORS[fault.kind](self, fault, victim, other)
+            await _INJECTORS.get(fault.kind, Nemesis._set_node_fault)(self, fault, victim, other)
         finally:
             self.watch.faults.remove(told)
 
@@ -214,29 +214,23 @@ class Nemesis:
 
     # --- disks, files and clocks ---
 
-    async def _slow_disk(self, fault: Fault, victim: NodeId, _: NodeId) -> None:
-        await self._inject_temporarily(victim, fault.lasts_s, flush_seconds=fault.amount)
-
-    async def _full_disk(self, fault: Fault, victim: NodeId, _: NodeId) -> None:
-        await self._inject_temporarily(victim, fault.lasts_s, full=fault.how)
+    async def _set_node_fault(self, fault: Fault, victim: NodeId, _: NodeId) -> None:
+        """Inject a fault that is one field of the victim's `NodeFaults`."""
+        fields: dict[str, dict[str, float | str]] = {
+            "slow-disk": {"flush_seconds": fault.amount},
+            "stalled-disk": {"flush_seconds": fault.amount},
+            "full-disk": {"full": fault.how},
+            "few-files": {"few_files": True},
+            "drift": {"drift": fault.amount},
+            "clock": {"clock_seconds" if fault.how == "jump" else "clock_rate": fault.amount},
+        }
+        await self._inject_temporarily(victim, fault.lasts_s, **fields[fault.kind])
 
     async def _unreadable_disk(self, fault: Fault, victim: NodeId, _: NodeId) -> None:
         faults = [self._inject_temporarily(victim, fault.lasts_s, unreadable=True)]
         if fault.how == "starting":  # only then does a node read much
             faults.append(self._kill(msgspec.structs.replace(fault, lasts_s=0.0), victim, victim))
         await asyncio.gather(*faults)
-
-    async def _exhaust_file_descriptors(self, fault: Fault, victim: NodeId, _: NodeId) -> None:
-        await self._inject_temporarily(victim, fault.lasts_s, few_files=True)
-
-    async def _drift_clock(self, fault: Fault, victim: NodeId, _: NodeId) -> None:
-        await self._inject_temporarily(victim, fault.lasts_s, drift=fault.amount)
-
-    async def _clock(self, fault: Fault, victim: NodeId, _: NodeId) -> None:
-        if fault.how == "jump":
-            await self._inject_temporarily(victim, fault.lasts_s, clock_seconds=fault.amount)
-        else:
-            await self._inject_temporarily(victim, fault.lasts_s, clock_rate=fault.amount)
 
     async def _inject_temporarily(self, victim: NodeId, seconds: float, **what: float | str) -> None:
         self._set_faults(victim, **what)
@@ -300,14 +294,8 @@ _INJECTORS: Final[dict[str, Callable[[Nemesis, Fault, NodeId, NodeId], Awaitable
     "pause": Nemesis._pause,
     "partition": Nemesis._partition,
     "slow-link": Nemesis._slow_link,
-    "slow-disk": Nemesis._slow_disk,
-    "full-disk": Nemesis._full_disk,
-    "clock": Nemesis._clock,
     "absence": Nemesis._kill,
-    "stalled-disk": Nemesis._slow_disk,
     "unreadable-disk": Nemesis._unreadable_disk,
-    "few-files": Nemesis._exhaust_file_descriptors,
-    "drift": Nemesis._drift_clock,
     "wiped-disk": Nemesis._wiped_disk,
     "members": Nemesis._change_members,
     "flood": Nemesis._flood,

@@ -56,25 +56,18 @@ class ObjectClient:
     def __init__(self, objects: ObjectOutcomes, database: Client, random: Random) -> None:
         self._objects, self._database, self._random = objects, database, random
         self._view = SessionView(objects.tally)
-        self._is_ended = False
 
-    def end(self) -> None:
-        """Let `run` return when the client would change its node."""
-        self._is_ended = True
-
-    async def run(self) -> None:
-        """Make calls until `end`."""
-        random = self._random
-        while not self._is_ended:
-            node = random.choice(self._objects.addresses)
-            try:
-                for _ in range(random.randint(1, 30)):
-                    await random.choice((self._increment, self._change_set, self._read))(node)
-                    await asyncio.sleep(_PAUSE_SECONDS)
-            except OutcomeUnknown:
-                self._objects.ended["unknown"] += 1
-            except (Retryable, DeadlineExceeded, NotEverywhere):
-                self._objects.ended["refused"] += 1
+    async def run_one(self) -> None:
+        """Make up to 30 calls at one node."""
+        node = self._random.choice(self._objects.addresses)
+        try:
+            for _ in range(self._random.randint(1, 30)):
+                await self._random.choice((self._increment, self._change_set, self._read))(node)
+                await asyncio.sleep(_PAUSE_SECONDS)
+        except OutcomeUnknown:
+            self._objects.ended["unknown"] += 1
+        except (Retryable, DeadlineExceeded, NotEverywhere):
+            self._objects.ended["refused"] += 1
 
     def _draw_consistency_level(self) -> ObjectLevel:
         """Choose a random consistency level."""

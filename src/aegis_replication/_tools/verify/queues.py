@@ -33,7 +33,7 @@ class QueueWorkload(Workload[JobEvent]):
         self._writes: dict[tuple[int, ...], int] | None = None
 
     async def run(self) -> None:
-        """Enqueue jobs and disturb the workers until `end` is called."""
+        """Enqueue jobs and disturb the workers until the run ends."""
         async with asyncio.TaskGroup() as group:
             for name in self._names:
                 group.create_task(self._produce(self._database.queue(name, int), Random(f"{self._setup.seed}/{name}")))
@@ -70,8 +70,8 @@ class QueueWorkload(Workload[JobEvent]):
         return list(find_violations(self._puts, events, self._writes))
 
     async def _produce(self, queue: Queue[int], random: Random) -> None:
-        """Enqueue jobs until `end` is called, but only while the backlog is small enough to drain quickly."""
-        while not self._stop_event.is_set():
+        """Enqueue jobs until the run ends, but only while the backlog is small enough to drain quickly."""
+        while not self._setup.ended.is_set():
             await asyncio.sleep(random.uniform(0.0, PAUSE_SECONDS_MAX))
             with suppress(Retryable, DeadlineExceeded, SessionExpired):
                 if (await queue.stats()).waiting < _BACKLOG_MAX:

@@ -1,10 +1,9 @@
 """The workload "register": many clients get, put, compare-and-set and increment a few keys."""
 
-import asyncio
 import time
 from collections.abc import Awaitable, Sequence
 from random import Random
-from typing import Final
+from typing import Any, Final
 
 from aegis_replication._client.client import Client
 from aegis_replication._tools.verify.history import History, Kind, Outcome, Record, Result
@@ -29,90 +28,51 @@ class RegisterClient:
         # The last value seen for each key, used as the expected value of a compare-and-set.
         self._last_seen_values: dict[str, str | None] = {}
         self._write_count = 0
-        self._is_ending = False
 
-    def end(self) -> None:
-        """Stop after the current request."""
-        self._is_ending = True
-
-    async def run(self) -> None:
-        """Send requests until `end` is called."""
-        while not self._is_ending:
-            await self.ask(self._random.choice(self._keys))
-            await asyncio.sleep(self._random.uniform(0.0, PAUSE_SECONDS_MAX))
-
-    async def ask(self, key: str) -> None:
-        """Send and record one random request for `key`."""
-        chance = self._random.random()
-        if chance < 0.4:
-            await self.read(key)
-        elif chance < 0.6:
-            await self._put(key)
-        elif chance < 0.85:
-            await self._compare_and_set(key)
+    async def run_one(self) -> None:
+        """Send and record one random request. A compare-and-set of a key whose value is unknown becomes a read."""
+        key, chance = self._random.choice(self._keys), self._random.random()
+        if chance >= 0.85:
+            await self._record(key, "increment", self._increment(key), by=1)
+        elif chance >= 0.6 and key in self._last_seen_values:
+            value, expect = self._new_value(), self._last_seen_values.pop(key)
+            await self._record(key, "cas", self._compare_and_set(key, value, expect), value=value, expect=expect)
+        elif 0.4 <= chance < 0.6:
+            value = self._new_value()
+            await self._record(key, "put", self._put(key, value), value=value)
         else:
-            await self._increment(key)
+            await self.read(key)
 
     async def read(self, key: str) -> None:
         """Perform and record a linearizable read."""
+        await self._record(key, "get", self._get(key))
 
-        async def get() -> Result:
-            found = await self._database.get(key)
-            self._last_seen_values[key] = None if found is None else found.value.decode()
-            return self._last_seen_values[key]
+    async def _get(self, key: str) -> str | None:
+        found = await self._database.get(key)
+        self._last_seen_values[key] = None if found is None else found.value.decode()
+        return self._last_seen_values[key]
 
-        await self._record(key, "get", get())
+    async def _put(self, key: str, value: str) -> None:
+        await self._database.put(key, value)
+        self._last_seen_values[key] = value
 
-    async def _put(self, key: str) -> None:
-        value = self._new_value()
-
-        async def put() -> Result:
-            await self._database.put(key, value)
+    async def _compare_and_set(self, key: str, value: str, expect: str | None) -> bool:
+        swap = await self._database.cas(key, value, expect=expect, expect_version=0 if expect is None else None)
+        if swap:
             self._last_seen_values[key] = value
-            return None
+        return swap.succeeded
 
-        await self._record(key, "put", put(), value=value)
-
-    async def _compare_and_set(self, key: str) -> None:
-        if key not in self._last_seen_values:
-            await self.read(key)
-            return
-        value, expect = self._new_value(), self._last_seen_values.pop(key)
-
-        async def compare_and_set() -> Result:
-            if expect is None:
-                swap = await self._database.cas(key, value, expect_version=0)
-            else:
-                swap = await self._database.cas(key, value, expect=expect)
-            if swap:
-                self._last_seen_values[key] = value
-            return swap.succeeded
-
-        await self._record(key, "cas", compare_and_set(), value=value, expect=expect)
-
-    async def _increment(self, key: str) -> None:
-        async def increment() -> Result:
-            total = await self._database.increment(key)
-            self._last_seen_values[key] = str(total)
-            return total
-
-        await self._record(key, "increment", increment(), by=1)
+    async def _increment(self, key: str) -> int:
+        total = await self._database.increment(key)
+        self._last_seen_values[key] = str(total)
+        return total
 
     def _new_value(self) -> str:
         """Return a value that is unique across all clients."""
         self._write_count += 1
         return str((int(self.name[1:]) * 10_000_000 + self._write_count) * _VALUE_SPACING)
 
-    async def _record(
-        self,
-        key: str,
-        op: Kind,
-        asking: Awaitable[Result],
-        *,
-        value: str | None = None,
-        expect: str | None = None,
-        by: int | None = None,
-    ) -> None:
+    async def _record(self, key: str, op: Kind, asking: Awaitable[Result], **arguments: Any) -> None:
         called = time.monotonic_ns()
         result: Result = None
         outcome: Outcome
@@ -124,4 +84,4 @@ class RegisterClient:
         except Retryable:  # nobody could be reached, or took it: it had no effect
             outcome = "failed"
         returned = time.monotonic_ns() if outcome == "ok" else None
-        self._history.records.append(Record(self.name, key, op, called, outcome, returned, value, expect, by, result))
+        self._history.records.append(Record(self.name, key, op, called, outcome, returned, result=result, **arguments))

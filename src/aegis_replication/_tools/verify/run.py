@@ -4,7 +4,7 @@ import asyncio
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
 from random import Random
@@ -29,7 +29,7 @@ from aegis_replication._tools.verify.nemesis import Nemesis
 from aegis_replication._tools.verify.objects import UNSUPPORTED_FAULTS, ObjectClient, ObjectOutcomes
 from aegis_replication._tools.verify.plan import ENABLE_SHARDS, KINDS, NODES_MIN_BY_FAULT, Fault, draw_faults
 from aegis_replication._tools.verify.queues import QueueWorkload
-from aegis_replication._tools.verify.register import TIMEOUT_SECONDS, RegisterClient
+from aegis_replication._tools.verify.register import PAUSE_SECONDS_MAX, TIMEOUT_SECONDS, RegisterClient
 from aegis_replication._tools.verify.resharding import keep_resharding
 from aegis_replication._tools.verify.stalls import explain_longest_stall
 from aegis_replication.config.sharding import ShardCount
@@ -282,7 +282,8 @@ class _Run:
             node.environment[FAULT_FILE_VARIABLE] = str(fault_path(self.cluster, name))
         self.nemesis = Nemesis(self.cluster, self.proxy, say, sharding)
         self.history = History()
-        self.clients: list[RegisterClient | BankClient | AppendClient | ObjectClient | Workload[Any]] = []
+        self._keys = [f"r{number}" for number in range(plan.keys)]
+        self._ended = asyncio.Event()  # set when the clients are to stop
         self.append_lists = AppendLists(plan.keys) if plan.workload == "append" else None
         self.bank = Bank(plan.keys) if plan.workload == "bank" else None
         self.objects = ObjectOutcomes(parse_endpoints(self.cluster.endpoints)) if plan.workload == "crdt" else None
@@ -290,7 +291,7 @@ class _Run:
         if plan.workload in _COORDINATION_WORKLOADS:
             options = (plan.seed, plan.clients, plan.keys, plan.faults, plan.shards is not None)
             self.coordination = _COORDINATION_WORKLOADS[plan.workload][0](
-                WorkloadSetup(self.cluster.url, directory, *options)
+                WorkloadSetup(self.cluster.url, directory, *options, self._ended)
             )
         self._first_term = self._last_term = 0
         self._shard_counts: dict[str, int] = {}  # for the report
@@ -315,11 +316,11 @@ class _Run:
         """Run the clients while faults are injected, then heal the cluster and stop the clients."""
         watching = asyncio.create_task(self.nemesis.watch.run())
         stack.callback(watching.cancel)
-        await self._add_clients(stack)
+        clients = await self._prepare_clients(stack)
         until = time.monotonic() + self.plan.seconds
         async with asyncio.TaskGroup() as group:
-            for client in self.clients:
-                group.create_task(client.run())
+            for client in clients:
+                group.create_task(client)
             resharding = group.create_task(self._reshard())
             try:
                 await self.nemesis.run(self.faults)
@@ -327,8 +328,7 @@ class _Run:
             finally:
                 resharding.cancel()
                 await self.nemesis.heal()
-            for client in self.clients:
-                client.end()
+            self._ended.set()
 
     async def _reshard(self) -> None:
         """Split and merge shards until the task is cancelled. Without shards, do nothing."""
@@ -336,32 +336,36 @@ class _Run:
             async with self._connect() as operator:
                 await keep_resharding(operator, Random(f"{self.plan.seed}/shards"))
 
-    async def _add_clients(self, stack: AsyncExitStack) -> None:
-        """Prepare the workload, and connect its clients."""
+    async def _prepare_clients(self, stack: AsyncExitStack) -> list[Coroutine[Any, Any, None]]:
+        """Prepare the workload, and return a coroutine for each of its clients."""
         if self.coordination is not None:
             stack.push_async_callback(self.coordination.crew.kill)
             await self.coordination.start(await stack.enter_async_context(self._connect()))
-            self.clients.append(self.coordination)
-            return
-        plan = self.plan
-        keys = [f"r{number}" for number in range(plan.keys)]
+            return [self.coordination.run()]
         if self.bank is not None:
             async with self._connect() as database:
                 await self.bank.open(database)
-            if plan.shards is not None:
+            if self.plan.shards is not None:
                 database = await stack.enter_async_context(self._connect())
                 stack.callback(asyncio.create_task(self.bank.sample_lock_ages(database)).cancel)
-        for number in range(1, plan.clients + 1):
-            database = await stack.enter_async_context(self._connect())
-            random = Random(f"{plan.seed}/client {number}")
-            if self.bank is not None:
-                self.clients.append(BankClient(self.bank, database, random))
-            elif self.append_lists is not None:
-                self.clients.append(AppendClient(self.append_lists, database, random))
-            elif self.objects is not None:
-                self.clients.append(ObjectClient(self.objects, database, random))
-            else:
-                self.clients.append(RegisterClient(f"c{number}", database, keys, self.history, random))
+        databases = [await stack.enter_async_context(self._connect()) for _ in range(self.plan.clients)]
+        return [self._run_client(number, database) for number, database in enumerate(databases, 1)]
+
+    async def _run_client(self, number: int, database: Client) -> None:
+        """Send the workload's requests, one at a time, until the run ends."""
+        random = Random(f"{self.plan.seed}/client {number}")
+        if self.bank is not None:
+            run_one = BankClient(self.bank, database, random).run_one
+        elif self.append_lists is not None:
+            run_one = AppendClient(self.append_lists, database, random).run_one
+        elif self.objects is not None:
+            run_one = ObjectClient(self.objects, database, random).run_one
+        else:
+            run_one = RegisterClient(f"c{number}", database, self._keys, self.history, random).run_one
+        while not self._ended.is_set():
+            await run_one()
+            if self.objects is None:  # those clients pause between their calls
+                await asyncio.sleep(random.uniform(0.0, PAUSE_SECONDS_MAX))
 
     async def wait_converged(self, stack: AsyncExitStack) -> str:
         """Wait until all nodes have caught up, and read every key again. Return the liveness failure, or ""."""
@@ -389,9 +393,8 @@ class _Run:
         elif self.bank is not None:
             await self.bank.audit(database)
         elif self.objects is None and self.coordination is None:
-            keys = [f"r{number}" for number in range(self.plan.keys)]
-            reader = RegisterClient("c0", database, keys, self.history, Random(self.plan.seed))
-            for key in keys:
+            reader = RegisterClient("c0", database, self._keys, self.history, Random(self.plan.seed))
+            for key in self._keys:
                 await reader.read(key)
         self._last_term = await self._sum_of_terms()
         return ""

@@ -4,7 +4,7 @@ import asyncio
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
-from itertools import combinations, pairwise
+from itertools import combinations
 from typing import Final
 
 import msgspec
@@ -54,10 +54,7 @@ def explain_longest_stall(stalls: Iterable[tuple[int, int]], moments: Sequence[C
 
 def _condition_intervals(moments: Sequence[ClusterCondition]) -> list[tuple[ClusterCondition, int]]:
     """Return each moment with its end time."""
-    if not moments:
-        return []
-    forever = 2**63
-    return [*((moment, after.at_ns) for moment, after in pairwise(moments)), (moments[-1], forever)]
+    return list(zip(moments, [*(moment.at_ns for moment in moments[1:]), 2**63]))
 
 
 def _majority_intervals(moments: Sequence[ClusterCondition]) -> list[tuple[int, int]]:
@@ -130,10 +127,8 @@ class StallMonitor:
         alive = [name for name, node in nodes.items() if self._is_alive(name, node)]
         is_there = has_majority(nodes, alive, lambda source, target: self.silent[source, target] > 0)
         moment = ClusterCondition(now_ns, is_there, tuple(self.faults))
-        if (
-            not self.conditions
-            or msgspec.structs.replace(moment, at_ns=self.conditions[-1].at_ns) != self.conditions[-1]
-        ):
+        last = self.conditions[-1] if self.conditions else None
+        if last is None or (last.has_majority, last.faults) != (is_there, moment.faults):
             self.conditions.append(moment)
 
     def _is_alive(self, name: NodeId, node: NodeProcess) -> bool:

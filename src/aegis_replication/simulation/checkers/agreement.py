@@ -1,5 +1,6 @@
 """Checks Raft's safety properties: one leader and vote per term, matching logs, one committed prefix (Figure 3)."""
 
+from collections import defaultdict
 from zlib import crc32
 
 from aegis_replication._base.ids import GroupId, LogIndex, NodeId, Term
@@ -48,7 +49,7 @@ class AgreementChecker:
         self.entries: dict[EntryId, tuple[int, Term]] = {}
         # The committed prefix, as id and checksum; position 0 is entry 1. Only grows.
         self.committed: list[tuple[EntryId, int]] = []
-        self.seen: dict[NodeId, ObservedState] = {}
+        self.seen: dict[NodeId, ObservedState] = defaultdict(ObservedState)
 
     def _broken(self, invariant: str, detail: str) -> InvariantBroken:
         return InvariantBroken(invariant, f"group {self.group}: {detail}")
@@ -89,8 +90,9 @@ class AgreementChecker:
 
     def on_role_change(self, node: NodeId, change: RoleChanged, replica: Replica) -> None:
         """Check that a term has one leader, with all committed entries (Election Safety, Leader Completeness)."""
-        if change.role in ("candidate", "leader"):
-            self._check_needs_no_repair(node, change, replica)
+        # A candidate or leader that needs repair couldn't replicate its corrupt data (FAST'18).
+        if change.role in ("candidate", "leader") and replica.raft.repair.is_needed:
+            raise self._broken("a damaged disk doesn't lead", f"{node} is {change.role} of term {change.term}")
         if change.role != "leader":
             return
         first = self.leaders.setdefault(change.term, node)
@@ -108,11 +110,6 @@ class AgreementChecker:
                 "leader completeness",
                 f"{node} leads term {change.term} without committed {last.term}:{last.index} (there: term {held})",
             )
-
-    def _check_needs_no_repair(self, node: NodeId, change: RoleChanged, replica: Replica) -> None:
-        """Check that a candidate or leader needs no repair, since it couldn't replicate corrupt data (FAST'18)."""
-        if replica.raft.repair.is_needed:
-            raise self._broken("a damaged disk doesn't lead", f"{node} is {change.role} of term {change.term}")
 
     # --- what a node holds ---
 
@@ -147,10 +144,7 @@ class AgreementChecker:
 
     def on_turn(self, node: NodeId, replica: Replica) -> None:
         """Check that term and indexes never decrease, and committed entries agree and are durable on a majority."""
-        raft, seen = replica.raft, self.seen.get(node)
-        if seen is None:
-            seen = self.seen[node] = ObservedState()
-        log = raft.log
+        raft, log, seen = replica.raft, replica.raft.log, self.seen[node]
         if raft.term < seen.term or log.committed < seen.committed or replica.applied < seen.applied:
             raise self._broken(
                 "marks only rise",

@@ -5,8 +5,7 @@ promise more than the shadow holds. A restart must recover the shadow, followed 
 """
 
 from collections import deque
-from collections.abc import Callable, Iterator
-from typing import Any
+from collections.abc import Iterator
 
 from aegis_replication._base.ids import GroupId, LogIndex, NodeId, Term
 from aegis_replication._core.consensus.messages import (
@@ -128,11 +127,8 @@ class DurabilityChecker:
 
     def on_sent(self, node: NodeId, group: GroupId, target: NodeId, message: Message) -> None:
         """Check that a message promises nothing that a power cut could undo."""
-        check = _CHECKS_BY_MESSAGE_TYPE.get(type(message))
-        if check is not None:
-            fault = check(self.model_of(node, group), node, target, message)
-            if fault:
-                raise InvariantBroken("promise before flush", f"{node} tells {target} {message!r}, but {fault}")
+        if fault := _unkept_promise(self.model_of(node, group), node, target, message):
+            raise InvariantBroken("promise before flush", f"{node} tells {target} {message!r}, but {fault}")
 
     def on_recovered(
         self, node: NodeId, group: GroupId, recovered: RecoveredGroup, *, is_damaged: bool = False
@@ -195,50 +191,16 @@ def _describe_difference(expected: DurableModel, recovered: RecoveredGroup) -> s
     return None
 
 
-# --- what each message promises -------------------------------------------------------------------------------------
-
-
-def _check_vote_reply(shadow: DurableModel, node: NodeId, target: NodeId, message: VoteReply) -> str | None:
-    if message.pre:
-        return None
+def _unkept_promise(shadow: DurableModel, node: NodeId, target: NodeId, message: Message) -> str | None:
+    """Describe what `message` promises and `shadow` lacks, or return None."""
     held = shadow.hard_state
-    if held.term < message.term:
-        return f"term {held.term} is what its disk holds"
-    if message.granted and held.term == message.term and held.voted_for != target:
-        return f"its disk holds a vote for {held.voted_for} in term {held.term}"
+    match message:
+        case AppendEntries(term=term) | AppendReply(term=term) | VoteReply(term=term, pre=False) if held.term < term:
+            return f"term {held.term} is what its disk holds"
+        case AppendReply(matched=index) | SnapshotReply(installed=index) if index > shadow.applicable_index:
+            return f"its disk holds entries up to {shadow.applicable_index}"
+        case VoteReply(term=term, pre=False, granted=True) if held.term == term and held.voted_for != target:
+            return f"its disk holds a vote for {held.voted_for} in term {held.term}"
+        case RequestVote(term=term, pre=False) if held.term < term or (held.term == term and held.voted_for != node):
+            return f"its disk holds term {held.term} and a vote for {held.voted_for}"
     return None
-
-
-def _check_request_vote(shadow: DurableModel, node: NodeId, target: NodeId, message: RequestVote) -> str | None:
-    held = shadow.hard_state
-    if message.pre or held.term > message.term or (held.term, held.voted_for) == (message.term, node):
-        return None
-    return f"its disk holds term {held.term} and a vote for {held.voted_for}"
-
-
-def _check_append_entries(shadow: DurableModel, node: NodeId, target: NodeId, message: AppendEntries) -> str | None:
-    held = shadow.hard_state
-    return f"term {held.term} is what its disk holds" if held.term < message.term else None
-
-
-def _check_append_reply(shadow: DurableModel, node: NodeId, target: NodeId, message: AppendReply) -> str | None:
-    if shadow.hard_state.term < message.term:
-        return f"term {shadow.hard_state.term} is what its disk holds"
-    if message.matched > shadow.applicable_index:
-        return f"its disk holds entries up to {shadow.applicable_index}"
-    return None
-
-
-def _check_snapshot_reply(shadow: DurableModel, node: NodeId, target: NodeId, message: SnapshotReply) -> str | None:
-    if message.installed > shadow.applicable_index:
-        return f"its disk holds entries up to {shadow.applicable_index}"
-    return None
-
-
-_CHECKS_BY_MESSAGE_TYPE: dict[type, Callable[[DurableModel, NodeId, NodeId, Any], str | None]] = {
-    VoteReply: _check_vote_reply,
-    RequestVote: _check_request_vote,
-    AppendEntries: _check_append_entries,
-    AppendReply: _check_append_reply,
-    SnapshotReply: _check_snapshot_reply,
-}

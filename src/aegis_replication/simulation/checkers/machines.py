@@ -122,7 +122,6 @@ class CheckedMachine:
         self.inner = inner
         self._node = node
         self._checker = checker
-        self.applied: LogIndex = 0
 
     def check(self, command: bytes) -> Any:
         return self.inner.check(command)
@@ -136,7 +135,6 @@ class CheckedMachine:
 
     def apply_in_steps(self, entry: Entry) -> Steps:
         results = yield from apply_in_steps(self.inner, entry)
-        self.applied = entry.index
         self._checker.on_applied(self._node, entry, results, self.inner)
         return results
 
@@ -162,9 +160,7 @@ class CheckedDurableMachine(CheckedMachine):
     inner: DurableMachine
 
     def open(self) -> EntryId:
-        position = self.inner.open()
-        self.applied = position.index
-        return position
+        return self.inner.open()
 
     def sync(self, position: EntryId) -> None:
         self.inner.sync(position)

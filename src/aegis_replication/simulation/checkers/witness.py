@@ -5,7 +5,7 @@ orders would take too long, this one is enough. It must respect real time, and e
 """
 
 from bisect import bisect_left
-from collections.abc import Hashable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 from aegis_replication.simulation.checkers.linearizability import NEVER_RETURNED, Anomaly, Operation, apply_to_register
@@ -30,22 +30,20 @@ def check_in_log_order(placed: Iterable[PositionedOperation], reads: Iterable[Op
     return None
 
 
-def _check_key(key: str, writes: Sequence[Operation], reads: Sequence[Operation]) -> Anomaly | None:
+def _check_key(key: str, writes: list[Operation], reads: Sequence[Operation]) -> Anomaly | None:
     states: list[Any] = [None]  # the key's value before the first write, after it, ...
     latest_call = 0
     for position, write in enumerate(writes):
         state, answer = apply_to_register(states[-1], write.action)
         # A write violates real-time order if it returned before an earlier write in the log was called.
         if write.returned < latest_call or (write.returned != NEVER_RETURNED and answer != write.result):
-            return _anomaly(key, write, states[-1:], writes[max(0, position - 6) : position])
+            return Anomaly(key, write, states[-1:], writes[max(0, position - 6) : position])
         latest_call = max(latest_call, write.called)
         states.append(state)
     return _place_reads(key, writes, states, reads)
 
 
-def _place_reads(
-    key: str, writes: Sequence[Operation], states: Sequence[Any], reads: Sequence[Operation]
-) -> Anomaly | None:
+def _place_reads(key: str, writes: list[Operation], states: list[Any], reads: Sequence[Operation]) -> Anomaly | None:
     """Give each read, in the order of their calls, the earliest place that real time and its answer allow."""
     returns = sorted((write.returned, position) for position, write in enumerate(writes))
     over = [returned for returned, _ in returns]
@@ -62,10 +60,6 @@ def _place_reads(
                 break
             place += 1
         else:
-            return _anomaly(key, read, states[low : place + 1], writes[max(0, low - 6) : place])
+            return Anomaly(key, read, states[low : place + 1], writes[max(0, low - 6) : place])
         ended.append((read.returned, place))
     return None
-
-
-def _anomaly(key: str, operation: Operation, possible: Sequence[Hashable], recent: Sequence[Operation]) -> Anomaly:
-    return Anomaly(key, operation, list(possible), list(recent))

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from random import Random
-from typing import Any, Final
+from typing import Final
 
 from aegis_replication.simulation.cluster import GROUP, Cluster
 from aegis_replication.simulation.cluster_state import running
@@ -17,10 +17,8 @@ class Overload:
     """Pauses a leader's followers while clients send the leader far more than its limit."""
 
     def __init__(self, cluster: Cluster, random: Random, later: Callable[..., None]) -> None:
-        self._cluster = cluster
-        self._random = random
-        # later(delay_ms, action, *arguments) schedules an action, which is skipped if the faults have ended.
-        self._later: Callable[..., Any] = later
+        self._cluster, self._random = cluster, random
+        self._later = later  # (delay_ms, action, *arguments); skipped if the faults have ended
 
     def begin(self) -> None:
         """Pause the followers. In a cluster of five, one sometimes keeps running, which is too few for a majority."""

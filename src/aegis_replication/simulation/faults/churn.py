@@ -156,10 +156,8 @@ class MembershipChurn:
             told = host.peer_info
             incarnation = told.incarnation if self._random.random() < 0.5 else 0  # operators seldom know it
             requests = [Remove(victim), AddLearner(victim, told.peer_address, incarnation, promote=True)]
-        cluster.clock.after(200.0 + 600.0 * self._random.random(), self._submit_repair, requests)
-
-    def _submit_repair(self, requests: list[AdminRequest]) -> None:
-        self._operator.do(Task(requests, self._on_repaired, must=True))
+        repair = Task(requests, self._on_repaired, must=True)
+        cluster.clock.after(200.0 + 600.0 * self._random.random(), self._operator.do, repair)
 
     def _is_incarnation_known(self, node: NodeId, configuration: Configuration) -> bool:
         """Return whether all members are up and intact, and have applied the incarnation of `node`.
@@ -190,12 +188,8 @@ class MembershipChurn:
 
     def _configuration(self) -> Configuration | None:
         """Return the configuration of the leader with the highest term, or None without a leader."""
-        leading = [
-            host.replica(GROUP).raft
-            for host in self._cluster.hosts.values()
-            if host.is_up and host.replica(GROUP).raft.is_leader
-        ]
-        return max(leading, key=lambda raft: raft.term).configuration if leading else None
+        leader = self._cluster.current_leader(GROUP)
+        return None if leader is None else self._cluster.hosts[leader].replica(GROUP).raft.configuration
 
     def _new_host(self) -> tuple[NodeId, str, int] | None:
         """Start an empty node and return its name, address and incarnation; None if there are too many hosts."""

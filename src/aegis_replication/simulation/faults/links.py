@@ -1,9 +1,9 @@
 """Temporary network faults: partitions, slow or flapping links, and packet loss."""
 
-from collections.abc import Callable
-from random import Random
+from abc import ABC, abstractmethod
 
 from aegis_replication._base.ids import NodeId
+from aegis_replication.simulation.clock import Agenda
 from aegis_replication.simulation.cluster import Cluster
 from aegis_replication.simulation.cluster_state import running
 from aegis_replication.simulation.disk import DiskSpeed
@@ -12,26 +12,25 @@ from aegis_replication.simulation.network import Weather
 from aegis_replication.simulation.plan import Plan
 
 
-class LinkFaults:
-    """Injects network faults.
+class LinkFaults(ABC):
+    """The base class of the nemesis: its choice of victims and durations, and its network faults."""
 
-    The nemesis supplies three callbacks: `victim` chooses a host, `later` schedules an action, and `alone` injects
-    further faults into an isolated leader.
-    """
+    def __init__(self, cluster: Cluster, plan: Plan) -> None:
+        self._cluster, self._plan, self._random = cluster, plan, cluster.clock.random("nemesis")
+        self._scheduler = Agenda(cluster.clock)
+        self._later = self._scheduler.later
+        self._election_timeout_ms = plan.config().election_timeout_max_ms  # the unit of fault durations
 
-    def __init__(
-        self,
-        cluster: Cluster,
-        plan: Plan,
-        random: Random,
-        *,
-        victim: Callable[[], Host | None],
-        later: Callable[..., None],
-        alone: Callable[[Host], None],
-    ) -> None:
-        self._cluster, self._plan, self._random = cluster, plan, random
-        self._choose_victim, self._later, self._alone = victim, later, alone
-        self._election_timeout_ms = plan.config().election_timeout_max_ms
+    @abstractmethod
+    def _corrupt_tail(self, host: Host) -> None:
+        """Perhaps corrupt the uncommitted entries of an isolated leader."""
+
+    def _choose_victim(self) -> Host | None:
+        """Return a running node, or None. Half of the time the choice is limited to leaders."""
+        up = running(self._cluster.hosts)
+        leading = [host for host in up if host.leads]
+        chosen = leading if leading and self._random.random() < 0.5 else up
+        return self._random.choice(chosen) if chosen else None
 
     def _draw_duration_ms(self) -> float:
         """Draw a fault's duration: usually about an election timeout, occasionally much longer."""
@@ -68,7 +67,7 @@ class LinkFaults:
             if self._random.random() < 0.6:  # so that it is still writing when its tail is truncated
                 host.disk.speed = DiskSpeed(self._election_timeout_ms * (1.0 + 5.0 * self._random.random()))
                 self._later(10.0 * self._election_timeout_ms, self._reset_disk_speed, host)
-            self._later(self._election_timeout_ms * (3.0 + 2.0 * self._random.random()), self._alone, host)
+            self._later(self._election_timeout_ms * (3.0 + 2.0 * self._random.random()), self._corrupt_tail, host)
             self._later(self._election_timeout_ms * (3.0 + 5.0 * self._random.random()), self._cluster.network.heal)
 
     def _send_request_burst(self, host: Host) -> None:
@@ -140,15 +139,3 @@ class LinkFaults:
 
     def _reset_disk_speed(self, host: Host) -> None:
         host.disk.speed = DiskSpeed(self._plan.flush_ms)
-
-
-INJECTORS: dict[str, Callable[[LinkFaults], None]] = {
-    "partition": LinkFaults.partition,
-    "isolate": LinkFaults.isolate,
-    "lonely_leader": LinkFaults.isolate_busy_leader,
-    "one_way": LinkFaults.cut_one_way,
-    "ring": LinkFaults.partition_into_ring,
-    "flap": LinkFaults.flap_link,
-    "slow_link": LinkFaults.slow_link,
-    "storm": LinkFaults.start_packet_storm,
-}

@@ -1,6 +1,7 @@
 """The nemesis, which injects the faults of a plan while clients work."""
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from random import Random
 from typing import Final
 
@@ -8,12 +9,11 @@ from aegis_replication._base.ids import GroupId, NodeId
 from aegis_replication._core.consensus.messages import AppendReply, Message, RequestVote, VoteReply
 from aegis_replication._core.protocol import wire
 from aegis_replication.log import EntryId
-from aegis_replication.simulation.clock import Agenda
 from aegis_replication.simulation.cluster import Cluster
 from aegis_replication.simulation.cluster_state import running
 from aegis_replication.simulation.disk import LOG, DiskSpeed
 from aegis_replication.simulation.faults import churn as churning
-from aegis_replication.simulation.faults import links, timing
+from aegis_replication.simulation.faults import timing
 from aegis_replication.simulation.faults.backpressure import BACKPRESSURE_FAULT, Overload
 from aegis_replication.simulation.faults.bit_rot import BitRot
 from aegis_replication.simulation.faults.churn import MembershipChurn
@@ -28,39 +28,38 @@ from aegis_replication.simulation.plan import FREEING, HEAVY, KINDS, Plan
 from aegis_replication.simulation.sectors import SECTOR_BYTES
 
 
-class Nemesis:
+class Nemesis(LinkFaults):
     """Injects faults at random times. Each fault ends after a random duration, or when the cluster is healed."""
 
     def __init__(self, cluster: Cluster, plan: Plan, clock_plan: ClockPlan, transfers: TransferPlan) -> None:
-        self.cluster = cluster
-        self.plan = plan
-        self.random: Random = cluster.clock.random("nemesis")
-        self._scheduler = Agenda(cluster.clock)
-        self._later = self._scheduler.later
-        self.churn = MembershipChurn(cluster, cluster.clock.random("churn"))
-        self.clock_faults = ClockFaults(cluster, clock_plan, cluster.clock.random("clock faults"))
-        self.rot = BitRot(cluster, cluster.clock.random("rot"))
-        self.transfer_faults = TransferFaults(cluster, transfers, cluster.clock.random("transfer faults"), self.rot)
-        self.stale_acks = StaleAcks(cluster, cluster.clock.random("echoes"))
-        self.older_copies = DiskRollbacks(cluster, cluster.clock.random("older copies"))
-        self.overload = Overload(cluster, cluster.clock.random("pressure"), self._later)
-        self.isolated_leader = IsolatedLeader(cluster, cluster.clock.random("solitude"), self._later, self.churn)
-        self.link_faults = LinkFaults(
-            cluster, plan, self.random, victim=self._choose_victim, later=self._later, alone=self._corrupt_tail
-        )
+        super().__init__(cluster, plan)
+        random = cluster.clock.random
+        self.churn = MembershipChurn(cluster, random("churn"))
+        self.clock_faults = ClockFaults(cluster, clock_plan, random("clock faults"))
+        self.rot = BitRot(cluster, random("rot"))
+        self.transfer_faults = TransferFaults(cluster, transfers, random("transfer faults"), self.rot)
+        self.stale_acks = StaleAcks(cluster, random("echoes"))
+        self._injectors: dict[str, Callable[[], None]] = {
+            **{kind: partial(inject, self) for kind, inject in _INJECTORS.items()},
+            **{kind: partial(inject, self.churn) for kind, inject in churning.INJECTORS.items()},
+            **{kind: partial(inject, self.clock_faults) for kind, inject in timing.INJECTORS.items()},
+            STALE_ACK_FAULT: self.stale_acks.begin,
+            BACKPRESSURE_FAULT: Overload(cluster, random("pressure"), self._later).begin,
+            OLDER_COPY: DiskRollbacks(cluster, random("older copies")).begin,
+            ISOLATED_LEADER_FAULT: IsolatedLeader(cluster, random("solitude"), self._later, self.churn).begin,
+        }
         self._fault_kinds = (
             clock_plan.kinds if clock_plan.is_alone and clock_plan.kinds else (*plan.kinds, *clock_plan.kinds)
         )
-        self._election_timeout_ms = plan.config().election_timeout_max_ms  # the unit of fault durations
         self._fault_weights = [3 if kind in HEAVY else 1 for kind in self._fault_kinds]
         self._restarting_nodes: set[NodeId] = set()  # nodes whose restart is scheduled
 
     def begin(self) -> None:
-        self._later(self.random.expovariate(1.0) * self.plan.gap_ms, self._inject)
+        self._later(self._random.expovariate(1.0) * self._plan.gap_ms, self._inject)
         self._later(50.0, self._schedule_restarts)
         self.transfer_faults.begin()
-        random = self.cluster.clock.random("flush modes")
-        if gap_ms := self.plan.flush_switch_ms or random.choice((0.0, 30.0, 200.0)):
+        random = self._cluster.clock.random("flush modes")
+        if gap_ms := self._plan.flush_switch_ms or random.choice((0.0, 30.0, 200.0)):
             self._disturb_flushes(random, gap_ms)
 
     def stop(self) -> None:
@@ -70,79 +69,50 @@ class Nemesis:
         self.clock_faults.settle()
         self.transfer_faults.settle()
         self.stale_acks.settle()
-        for host in self.cluster.hosts.values():
+        for host in self._cluster.hosts.values():
             host.disk.put_back()
 
     def _inject(self) -> None:
         # Another fault would disturb these multi-step faults.
         if not (self.clock_faults.is_quiet or self.clock_faults.is_overtaking or self.stale_acks.is_active):
-            self._inject_now()
-        self._later(self.random.expovariate(1.0) * self.plan.gap_ms, self._inject)
-
-    def _inject_now(self) -> None:
-        kind = self.random.choices(self._fault_kinds, self._fault_weights)[0]
-        self.cluster.trace.note("nemesis", kind)
-        if kind in churning.INJECTORS:
-            churning.INJECTORS[kind](self.churn)
-        elif kind in timing.INJECTORS:
-            timing.INJECTORS[kind](self.clock_faults)
-        elif kind in links.INJECTORS:
-            links.INJECTORS[kind](self.link_faults)
-        elif kind == STALE_ACK_FAULT:
-            self.stale_acks.begin()
-        elif kind == BACKPRESSURE_FAULT:
-            self.overload.begin()
-        elif kind == OLDER_COPY:
-            self.older_copies.begin()
-        elif kind == ISOLATED_LEADER_FAULT:
-            self.isolated_leader.begin()
-        else:
-            _INJECTORS[kind](self)
+            kind = self._random.choices(self._fault_kinds, self._fault_weights)[0]
+            self._cluster.trace.note("nemesis", kind)
+            self._injectors[kind]()
+        self._later(self._random.expovariate(1.0) * self._plan.gap_ms, self._inject)
 
     def _schedule_restarts(self) -> None:
         """Schedule a restart for each node that is down or has refused to start on a damaged disk."""
-        for name, host in self.cluster.hosts.items():
+        for name, host in self._cluster.hosts.items():
             if host.state in ("down", "refused") and name not in self._restarting_nodes:
                 self._restarting_nodes.add(name)
-                self._later(self.random.choice((20.0, 200.0, 1000.0)) * self.random.random(), self._start, name)
+                self._later(self._random.choice((20.0, 200.0, 1000.0)) * self._random.random(), self._start, name)
         self._later(50.0, self._schedule_restarts)
 
     def _start(self, name: NodeId) -> None:
         self._restarting_nodes.discard(name)
-        host = self.cluster.hosts[name]
+        host = self._cluster.hosts[name]
         if host.state == "refused":
-            self.cluster.faults["damage_refused"] += 1
+            self._cluster.faults["damage_refused"] += 1
             host.disk.put_back()
             self.rot.corrupted_nodes.discard(name)
         if host.state in ("down", "refused"):
-            self.cluster.start(name)
-
-    def _choose_victim(self) -> Host | None:
-        """Return a running node, or None. Half of the time the choice is limited to leaders."""
-        up = running(self.cluster.hosts)
-        leading = [host for host in up if host.leads]
-        chosen = leading if leading and self.random.random() < 0.5 else up
-        return self.random.choice(chosen) if chosen else None
-
-    def _fault_duration_ms(self) -> float:
-        """Return a fault's duration: usually about an election timeout, sometimes much longer."""
-        return self._election_timeout_ms * self.random.choice((0.3, 1.0, 3.0, 8.0)) * self.random.random()
+            self._cluster.start(name)
 
     # --- processes ---
 
     def _crash(self) -> None:
         if host := self._choose_victim():
-            self._crash_when_writing(host, host.life, self.random.choice((0, 1, 1, 1, 2, 3)), 400)
+            self._crash_when_writing(host, host.life, self._random.choice((0, 1, 1, 1, 2, 3)), 400)
 
     def _crash_when_writing(self, host: Host, life: int, least: int, polls_left: int) -> None:
         """Cut the power when `least` writes are in flight, or after `polls_left` polls."""
         if host.life != life or not host.is_up:
             return
         if host.writes_in_flight < least and polls_left:
-            self._later(0.5 * self.random.random(), self._crash_when_writing, host, life, least, polls_left - 1)
+            self._later(0.5 * self._random.random(), self._crash_when_writing, host, life, least, polls_left - 1)
             return
-        self.cluster.faults["crash"] += 1
-        self.cluster.crash(host.node, losing=self.random.choice(("some", "some", "some", "unsynced")))
+        self._cluster.faults["crash"] += 1
+        self._cluster.crash(host.node, losing=self._random.choice(("some", "some", "some", "unsynced")))
 
     def _crash_while_freeing(self) -> None:
         if host := self._choose_victim():
@@ -155,61 +125,61 @@ class Nemesis:
         if self._oldest_segment(host) == segment:
             self._later(0.5, self._cut_when_freed, host, life, segment, polls_left - 1)
             return
-        self.cluster.faults["crash"] += 1
-        self.cluster.crash(host.node, losing="unsynced")
+        self._cluster.faults["crash"] += 1
+        self._cluster.crash(host.node, losing="unsynced")
 
     def _oldest_segment(self, host: Host) -> str:
         return next(name for name in host.disk.list(LOG) if name.endswith(".wal"))
 
     def _kill(self) -> None:
         if host := self._choose_victim():
-            self.cluster.faults["kill"] += 1
-            self.cluster.crash(host.node, losing="nothing")
+            self._cluster.faults["kill"] += 1
+            self._cluster.crash(host.node, losing="nothing")
 
     def _crash_all(self) -> None:
-        self.cluster.faults["crash_all"] += 1
-        for host in self.cluster.hosts.values():
-            self.cluster.crash(host.node, losing=self.random.choice(("some", "unsynced", "nothing")))
+        self._cluster.faults["crash_all"] += 1
+        for host in self._cluster.hosts.values():
+            self._cluster.crash(host.node, losing=self._random.choice(("some", "unsynced", "nothing")))
 
     def _crash_in_disk_call(self) -> None:
         """Cut a node's power during one of its next calls that modify files."""
         if host := self._choose_victim():
-            host.disk.cut_at = host.disk.calls + self.random.choice((1, 2, 3, 5, 8, 20))
+            host.disk.cut_at = host.disk.calls + self._random.choice((1, 2, 3, 5, 8, 20))
 
     def _crash_loop(self) -> None:
         """Restart a node and cut its power several times in a row."""
         if host := self._choose_victim():
-            self._continue_crash_loop(host.node, self.random.randint(2, 6))
+            self._continue_crash_loop(host.node, self._random.randint(2, 6))
 
     def _continue_crash_loop(self, name: NodeId, left: int) -> None:
         """Start a node and cut its power after a few flushes, `left` times."""
-        host = self.cluster.hosts[name]
+        host = self._cluster.hosts[name]
         if host.state == "down":
-            self.cluster.start(name)
+            self._cluster.start(name)
         if left and host.is_up:
-            flushes = self.random.choice(self.plan.torn_writes.flushes)
+            flushes = self._random.choice(self._plan.torn_writes.flushes)
             self._crash_after_flushes(host, host.life, flushes, 60)
-            self._later(5.0 + 60.0 * self.random.random(), self._continue_crash_loop, name, left - 1)
+            self._later(5.0 + 60.0 * self._random.random(), self._continue_crash_loop, name, left - 1)
 
     def _crash_after_flushes(self, host: Host, life: int, flushes: int, polls_left: int) -> None:
         if host.life != life or not host.is_up:
             return
         if polls_left and (host.process.flushes < flushes or host.writes_in_flight):
-            self._later(self.random.random(), self._crash_after_flushes, host, life, flushes, polls_left - 1)
+            self._later(self._random.random(), self._crash_after_flushes, host, life, flushes, polls_left - 1)
             return
-        self.cluster.faults["crash_loop"] += 1
-        self.cluster.crash(host.node, losing="some")
+        self._cluster.faults["crash_loop"] += 1
+        self._cluster.crash(host.node, losing="some")
 
     def _restart(self) -> None:
         if host := self._choose_victim():
-            self.cluster.faults["restart"] += 1
-            self.cluster.stop(host.node)
+            self._cluster.faults["restart"] += 1
+            self._cluster.stop(host.node)
 
     def _pause(self) -> None:
         if host := self._choose_victim():
-            self.cluster.faults["pause"] += 1
-            self.cluster.pause(host.node)
-            self._later(2.0 * self._fault_duration_ms(), self.cluster.resume, host.node)
+            self._cluster.faults["pause"] += 1
+            self._cluster.pause(host.node)
+            self._later(2.0 * self._draw_duration_ms(), self._cluster.resume, host.node)
 
     def _corrupt_tail(self, host: Host) -> None:
         if {"rot", "damage"} & {*self._fault_kinds}:
@@ -219,11 +189,9 @@ class Nemesis:
 
     def _inject_stranger_messages(self) -> None:
         """Send a node plausible Raft messages from a non-member."""
-        host = self._choose_victim()
-        if host is None:
-            return
-        for group in host.engine.replicas:
-            self._send_as_stranger(host, group, self.random.randint(0, 2), 12)
+        if host := self._choose_victim():
+            for group in host.engine.replicas:
+                self._send_as_stranger(host, group, self._random.randint(0, 2), 12)
 
     def _send_as_stranger(self, host: Host, group: GroupId, which: int, left: int) -> None:
         if host.is_up and left:
@@ -235,68 +203,65 @@ class Nemesis:
                 message = VoteReply(raft.term, True)
             else:
                 message = RequestVote(raft.term + 1, EntryId(raft.term + 1, raft.log.last_index + 1), force=True)
-            self.cluster.faults["stranger"] += 1
+            self._cluster.faults["stranger"] += 1
             host.receive("stranger", wire.encode_message(group, message))
-            self._later(3.0 * self.random.random(), self._send_as_stranger, host, group, which, left - 1)
+            self._later(3.0 * self._random.random(), self._send_as_stranger, host, group, which, left - 1)
 
     # --- disks ---
 
     def _disturb_flushes(self, random: Random, gap_ms: float) -> None:
         """Switch a node's flush mode or, rarely, kill its flush helper. Repeats beside the other faults."""
-        host = random.choice([*self.cluster.hosts.values()])
+        host = random.choice([*self._cluster.hosts.values()])
         if host.is_up and host.process.helper is not None and host.writes_in_flight and random.random() < 0.1:
-            self.cluster.faults["flush_helper_killed"] += 1
+            self._cluster.faults["flush_helper_killed"] += 1
             host.process.helper.close()
         elif host.is_up:
-            self.cluster.faults["flush_mode_switched"] += 1
+            self._cluster.faults["flush_mode_switched"] += 1
             host.process.switch_flush_mode()
         self._later(random.expovariate(1.0) * gap_ms, self._disturb_flushes, random, gap_ms)
 
     def _slow_disk(self) -> None:
         if host := self._choose_victim():
             host.disk.speed = DiskSpeed(
-                self.plan.flush_ms, slow=0.3, slow_max_ms=self.random.choice((50.0, 300.0, 1000.0))
+                self._plan.flush_ms, slow=0.3, slow_max_ms=self._random.choice((50.0, 300.0, 1000.0))
             )
-            self._later(3.0 * self._fault_duration_ms(), self._restore_disk_speed, host)
-
-    def _restore_disk_speed(self, host: Host) -> None:
-        host.disk.speed = DiskSpeed(self.plan.flush_ms)
+            self._later(3.0 * self._draw_duration_ms(), self._reset_disk_speed, host)
 
     def _crash_while_flushing(self) -> None:
         """Make a follower catch up on a slow disk, and cut its power during a write of several sectors."""
-        following = [host for host in running(self.cluster.hosts) if not host.leads]
+        following = [host for host in running(self._cluster.hosts) if not host.leads]
         if following:
-            host = self.random.choice(following)
+            host = self._random.choice(following)
             host.pause()
-            torn = self.plan.torn_writes
+            torn = self._plan.torn_writes
             if torn.burst:
                 self._send_burst()
-            pause_ms = self._election_timeout_ms * (torn.pause_min + torn.pause_spread * self.random.random())
+            pause_ms = self._election_timeout_ms * (torn.pause_min + torn.pause_spread * self._random.random())
             self._later(pause_ms, self._resume_on_slow_disk, host)
 
     def _send_burst(self) -> None:
         """Send the leader a burst of requests, so that a paused follower falls behind."""
-        leading = [host for host in running(self.cluster.hosts) if host.leads]
-        for client in self.cluster.workload_clients:
+        leading = [host for host in running(self._cluster.hosts) if host.leads]
+        for client in self._cluster.workload_clients:
             if leading and len(client.pending) < 8:
-                client.press(leading[0].node, self.random.randint(1, 12))
+                client.press(leading[0].node, self._random.randint(1, 12))
 
     def _resume_on_slow_disk(self, host: Host) -> None:
-        host.disk.speed = DiskSpeed(30.0 + 100.0 * self.random.random())
-        self.cluster.resume(host.node)
-        sectors = self.random.choice(self.plan.torn_writes.sectors)
+        host.disk.speed = DiskSpeed(30.0 + 100.0 * self._random.random())
+        self._cluster.resume(host.node)
+        sectors = self._random.choice(self._plan.torn_writes.sectors)
         self._crash_when_unsynced(host, host.life, max(1, sectors * SECTOR_BYTES), 300)
 
     def _crash_when_unsynced(self, host: Host, life: int, least_bytes: int, polls_left: int) -> None:
         if host.life != life or not host.is_up:
-            self._restore_disk_speed(host)
+            self._reset_disk_speed(host)
         elif polls_left and host.disk.unsynced_bytes(LOG) < least_bytes:
             self._later(1.0, self._crash_when_unsynced, host, life, least_bytes, polls_left - 1)
         else:
-            self._restore_disk_speed(host)
-            self.cluster.faults["crash_while_flushing"] += 1
-            self.cluster.crash(host.node, losing=self.plan.torn_writes.losing)
-            self._continue_crash_loop(host.node, self.random.randint(2, 8))
+            self._reset_disk_speed(host)
+            self._cluster.faults["crash_while_flushing"] += 1
+            self._cluster.crash(host.node, losing=self._plan.torn_writes.losing)
+            self._continue_crash_loop(host.node, self._random.randint(2, 8))
 
     def _failing_disk(self) -> None:
         if host := self._choose_victim():
@@ -305,10 +270,10 @@ class Nemesis:
     def _full_disk(self) -> None:
         """Fill one disk or all disks. Sometimes overwrites fail too, as on a copy-on-write file system."""
         if host := self._choose_victim():
-            for full in running(self.cluster.hosts) if self.random.random() < 0.3 else [host]:
+            for full in running(self._cluster.hosts) if self._random.random() < 0.3 else [host]:
                 full.disk.full = True
-                full.disk.full_in_place = self.random.random() < 0.3
-                self._later(5.0 * self._fault_duration_ms(), self._free_disk, full)
+                full.disk.full_in_place = self._random.random() < 0.3
+                self._later(5.0 * self._draw_duration_ms(), self._free_disk, full)
 
     def _free_disk(self, host: Host) -> None:
         host.disk.full = host.disk.full_in_place = False
@@ -318,27 +283,27 @@ class Nemesis:
         host = self._choose_victim()
         if host is None:
             return
-        self.cluster.crash(host.node, losing=self.random.choice(("nothing", "some", "unsynced")))
+        self._cluster.crash(host.node, losing=self._random.choice(("nothing", "some", "unsynced")))
         ends = [write for write in host.disk.durable_writes if write.path.startswith(LOG)]
         if ends:
             path, after = ends[-1].path, ends[-1].offset + ends[-1].length
-            for _ in range(self.random.randint(1, 4)):
+            for _ in range(self._random.randint(1, 4)):
                 # Leave a gap for unflushed writes, which the next start may still find.
-                if host.disk.flip(path, after + 4096 + self.random.randrange(4096), self.random.randrange(8)):
-                    self.cluster.faults["garbage_behind_tail"] += 1
+                if host.disk.flip(path, after + 4096 + self._random.randrange(4096), self._random.randrange(8)):
+                    self._cluster.faults["garbage_behind_tail"] += 1
 
     # --- clocks and clients ---
 
     def _clock_jump(self) -> None:
         if host := self._choose_victim():
-            self.cluster.faults["clock_jump"] += 1
+            self._cluster.faults["clock_jump"] += 1
             host.settings.wall_skew_ms += (
-                self.random.choice((-60_000.0, -500.0, 200.0, 700.0, 60_000.0)) * self.random.random()
+                self._random.choice((-60_000.0, -500.0, 200.0, 700.0, 60_000.0)) * self._random.random()
             )
 
     def _client_crash(self) -> None:
-        self.cluster.faults["client_crash"] += 1
-        self.random.choice(self.cluster.workload_clients).crash()
+        self._cluster.faults["client_crash"] += 1
+        self._random.choice(self._cluster.workload_clients).crash()
 
 
 _INJECTORS: Final[Mapping[str, Callable[[Nemesis], None]]] = {
@@ -357,11 +322,17 @@ _INJECTORS: Final[Mapping[str, Callable[[Nemesis], None]]] = {
     "full_disk": Nemesis._full_disk,
     "damage": lambda nemesis: nemesis.rot.damage(),
     "rot": lambda nemesis: nemesis.rot.rot(),
+    "partition": Nemesis.partition,
+    "isolate": Nemesis.isolate,
+    "lonely_leader": Nemesis.isolate_busy_leader,
+    "one_way": Nemesis.cut_one_way,
+    "ring": Nemesis.partition_into_ring,
+    "flap": Nemesis.flap_link,
+    "slow_link": Nemesis.slow_link,
+    "storm": Nemesis.start_packet_storm,
     "garbage": Nemesis._garbage,
     "clock_jump": Nemesis._clock_jump,
     "client_crash": Nemesis._client_crash,
 }
 
-assert {*_INJECTORS, *links.INJECTORS} == {*KINDS, FREEING}, (
-    f"plans draw from {KINDS}, the nemesis knows {[*_INJECTORS, *links.INJECTORS]}"
-)
+assert {*_INJECTORS} == {*KINDS, FREEING}, f"plans draw from {KINDS}, the nemesis knows {[*_INJECTORS]}"

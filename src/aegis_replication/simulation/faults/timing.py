@@ -146,8 +146,7 @@ class ClockFaults:
     def delay_replica(self) -> None:
         """Delay a leader's messages to one replica while clients keep sending requests to both."""
         host = self._draw_leader()
-        others = [] if host is None else self._other_hosts(host)
-        if host is None or not others:
+        if host is None or not (others := self._other_hosts(host)):
             return
         random, config = self._random, host.settings.config
         late = random.choice(others)
@@ -191,8 +190,7 @@ class ClockFaults:
         The disconnected nodes keep requesting votes. Clients are paused, so that all logs stay up to date.
         """
         host = self._draw_leader()
-        others = [] if host is None else self._other_hosts(host)
-        if host is None or len(others) < 2 or self.is_quiet:
+        if host is None or len(others := self._other_hosts(host)) < 2 or self.is_quiet:
             return
         cluster, random = self._cluster, self._random
         timeout_ms = host.settings.config.election_timeout_max_ms

@@ -232,7 +232,6 @@ def read_without_round(contact: HeartbeatRounds, ticket: int, *, by_lease: bool 
 @bugs.around(Replica, "_fail_pending")
 def unknown_called_dropped(give_up: Any, replica: Replica, effects: Any) -> None:
     """A deposed leader says that commands in its log had no effect."""
-    # Report commands that are in the log as dropped instead of unknown.
     first = len(effects.replies)
     give_up(replica, effects)
     for position in range(first, len(effects.replies)):
@@ -262,11 +261,10 @@ def stale_snapshot_installed(follower: Follower, source: NodeId, message: Instal
 
 
 @bugs.around(Raft, "on_snapshot_installed")
-def conflicting_log_kept(on_snapshot_installed: Any, raft: Raft, source: NodeId, meta: SnapshotMeta) -> bool:
+def conflicting_log_kept(on_snapshot_installed: Any, raft: Raft, source: NodeId, meta: SnapshotMeta) -> Any:
     """A log that contradicts an installed snapshot is kept after it."""
     log = raft.log
     held = log.term_at(meta.index)
     if held is not None and held != meta.term and meta.index > raft.applied_to:
         meta = msgspec.structs.replace(meta, term=held)
-    result: bool = on_snapshot_installed(raft, source, meta)
-    return result
+    return on_snapshot_installed(raft, source, meta)

@@ -52,7 +52,6 @@ def trial_leaves_rows(roll_back: Any, machine: KeyValueMachine, changes: list[An
 @bugs.around(History, "extract_moved_rows", scenario="coordination-shards")
 def split_drops_history(extract: Any, history: History, is_moved: Callable[[bytes], bool]) -> Steps:
     """A shard that is split off has no history."""
-    # Remove the rows of the keys that leave, and hand none on.
     yield from extract(history, is_moved)
     return []
 
@@ -79,7 +78,6 @@ bugs.add(
 @bugs.around(TrackingCommands, "_tick")
 def leases_go_by_stamps(tick: Any, commands: TrackingCommands, state: TrackedState, command: Tick) -> Any:
     """Leases expire by the leader's wall clock."""
-    # Take the lease clock from the entry's stamp.
     return tick(commands, state, replace(command, lease_clock_ms=commands._machine.now_ms))
 
 
@@ -128,7 +126,6 @@ def resolve_checks_lease(store: Any, machine: KeyValueMachine, command: Store) -
 @bugs.around(Reads, "add")
 def polls_accept_any_age(add: Any, reads: Reads, kind: int, body: bytes, *rest: Any) -> None:
     """A stale replica answers polls."""
-    # Remove the staleness bound of each poll.
     if kind == wire.READ and (query := bytes(wire.decode_read(body)[1])).startswith(_POLL_PREFIX):
         body = wire.encode_read(wire.ANY_AGE_MS, query)
     add(reads, kind, body, *rest)
@@ -144,6 +141,5 @@ bugs.add(
 @bugs.around(Recipe, "_acquired")
 def handoff_without_fence(acquired: Any, *arguments: Any) -> Acquired:
     """A holder that has lost its lock still hands it over."""
-    # Remove the holder's fence from its handoff.
     fence, handoff = acquired(*arguments)
     return Acquired(fence, handoff and replace(handoff, conditions=handoff.conditions[1:]))

@@ -19,7 +19,6 @@ from aegis_replication._core.consensus.membership import Membership
 from aegis_replication._core.consensus.peer_info import PeerInfo
 from aegis_replication._core.consensus.progress import Progress
 from aegis_replication._core.consensus.replica_state import ReplicaState
-from aegis_replication._core.consensus.transition import Transition
 from aegis_replication._core.engine.engine import ReplicationEngine
 from aegis_replication._core.replica.commands import Commands
 from aegis_replication.log import HardState, ReplicatedLog
@@ -58,31 +57,35 @@ def _append_and_step(append: Any, leader: Leader, configuration: Configuration) 
 
 
 @bugs.around(Membership, "next_step", also=around(Leader, "_append", _append_and_step))
-def joint_left_at_once(next_step: Any, membership: Membership) -> Configuration | None:
+def joint_left_at_once(next_step: Any, membership: Membership) -> Any:
     """A joint configuration is left before it is committed."""
     state = membership._state
     if not state.configuration.is_joint or state.log.committed < membership._first_own:
-        return next_step(membership)  # type: ignore[no-any-return]
+        return next_step(membership)
     committed, state.log.committed = state.log.committed, state.log.last_index
     try:
-        wanted: Configuration | None = next_step(membership)
+        return next_step(membership)
     finally:
         state.log.committed = committed
-    return wanted
 
 
 # --- who counts -----------------------------------------------------------------------------------------------------
 
 
-@bugs.around(Leader, "_commit")
-def learner_counts(commit: Any, leader: Leader) -> None:
-    """A learner's acknowledgement commits."""
-    configuration = leader.state.configurations.current
-    held = sorted([leader.replication.matches.get(node, 0) for node in configuration.members], reverse=True)
-    index = held[len(configuration.voters) // 2]
-    if index > leader.state.log.committed and leader.state.log.term_at(index) == leader.state.term:
+def _commit_counting(leader: Leader, nodes: Collection[NodeId]) -> None:
+    """Commit what as many of `nodes` hold as make a majority of the voters."""
+    state = leader.state
+    held = sorted([leader.replication.matches.get(node, 0) for node in nodes], reverse=True)
+    index = held[len(state.configurations.current.voters) // 2]
+    if index > state.log.committed and state.log.term_at(index) == state.term:
         leader._is_membership_step_due = True
-        leader.state.log.commit_to(index)
+        state.log.commit_to(index)
+
+
+@bugs.instead(Leader, "_commit")
+def learner_counts(leader: Leader) -> None:
+    """A learner's acknowledgement commits."""
+    _commit_counting(leader, leader.state.configurations.current.members)
 
 
 @bugs.instead(leading, "jointly_committed")
@@ -100,13 +103,8 @@ def removed_leader_counts(commit: Any, leader: Leader) -> None:
     configuration = state.configurations.current
     if configuration.is_voter(state.node) or configuration.is_joint:
         commit(leader)
-        return
-    voters = (*configuration.voters, state.node)
-    held = sorted([leader.replication.matches.get(voter, 0) for voter in voters], reverse=True)
-    index = held[len(configuration.voters) // 2]
-    if index > state.log.committed and state.log.term_at(index) == state.term:
-        leader._is_membership_step_due = True
-        state.log.commit_to(index)
+    else:
+        _commit_counting(leader, (*configuration.voters, state.node))
 
 
 @bugs.around(Progress, "check_catching_up")
@@ -123,12 +121,11 @@ def configuration_not_rolled_back(stack: ConfigurationStack, log: ReplicatedLog)
 
 
 @bugs.around(Leader, "_advance_membership_change")
-def removed_leader_stays(take_step: Any, leader: Leader) -> Transition | None:
+def removed_leader_stays(take_step: Any, leader: Leader) -> Any:
     """A leader whose removal is committed goes on leading."""
     if leader.membership.is_leader_removed:
         return None
-    transition: Transition | None = take_step(leader)
-    return transition
+    return take_step(leader)
 
 
 bugs.add(

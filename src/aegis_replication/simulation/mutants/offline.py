@@ -7,7 +7,7 @@ from aegis_replication._core.replica.backups import Backups
 from aegis_replication._core.replica.commands import Commands
 from aegis_replication._core.sharding.backups import FrozenGroup
 from aegis_replication._server.offline import recovering, restoring, shard_states
-from aegis_replication.log import NOTHING, EntryId, RecoveredGroup, SnapshotMeta
+from aegis_replication.log import NOTHING, EntryId, RecoveredGroup
 from aegis_replication.simulation.mutants.mutant import MutantGroup, instead
 
 bugs = MutantGroup()
@@ -20,10 +20,9 @@ def survivors_tail_overwritten(found: RecoveredGroup) -> EntryId:
 
 
 @bugs.around(recovering, "make_configuration")
-def intervention_not_noted(make: Any, *arguments: Any, interventions: Any, **options: Any) -> Configuration:
+def intervention_not_noted(make: Any, *arguments: Any, interventions: Any, **options: Any) -> Any:
     """A recovery doesn't record that it made a survivor the only voter."""
-    configuration: Configuration = make(*arguments, **options)
-    return configuration
+    return make(*arguments, **options)
 
 
 @bugs.around(Backups, "on_request")
@@ -35,10 +34,9 @@ def backup_without_round(on_request: Any, backups: Backups, body: bytes, caller:
 
 
 @bugs.instead(restoring, "_first_snapshot_meta")
-def old_members_restored(backup: Any, identity: Any, now_ms: int) -> SnapshotMeta:
+def old_members_restored(backup: Any, identity: Any, now_ms: int) -> Any:
     """A cluster that begins from a backup keeps the members of the one that the backup is from."""
-    meta: SnapshotMeta = backup.meta
-    return meta
+    return backup.meta
 
 
 bugs.add(

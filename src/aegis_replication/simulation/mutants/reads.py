@@ -63,7 +63,6 @@ def lease_of_any_answer(confirm_reads: Any, contact: HeartbeatRounds) -> None:
 @bugs.around(Leader, "before_output")
 def reads_ask_failed_follower(before_output: Any, leader: Leader) -> Any:
     """Rounds for reads keep going to a follower that has stopped answering."""
-    # Keep asking the same followers after a heartbeat, although they may have failed.
     responders = leader.heartbeat_rounds.responders
     transition = before_output(leader)
     leader.heartbeat_rounds.responders = responders or leader.heartbeat_rounds.responders
@@ -128,10 +127,9 @@ def age_not_looked_at(until_ms: Any, freshness: Freshness, age_ms: float, applie
 
 
 @bugs.around(Freshness, "until_ms")
-def proof_not_applied(until_ms: Any, freshness: Freshness, age_ms: float, applied: LogIndex) -> float:
+def proof_not_applied(until_ms: Any, freshness: Freshness, age_ms: float, applied: LogIndex) -> Any:
     """A state counts as young before the entry that proves it is applied."""
-    result: float = until_ms(freshness, age_ms, 2**62)
-    return result
+    return until_ms(freshness, age_ms, 2**62)
 
 
 # --- levels ---------------------------------------------------------------------------------------------------------

@@ -98,7 +98,6 @@ def segment_job_not_awaited(wait: Any, jobs: SegmentJobs) -> None:
 @bugs.instead(SnapshotWork, "_in_thread")
 async def snapshot_flush_not_awaited(work: SnapshotWork, function: Callable[..., Any], *arguments: object) -> Any:
     """A snapshot counts as saved before its thread has flushed and renamed it."""
-    # Start a flush of a snapshot's file in a thread, and continue at once.
     result = work._loop.run_in_executor(None, function, *arguments)
     return 0 if function.__name__ == "publish" and not arguments else await result
 

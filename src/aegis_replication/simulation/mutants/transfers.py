@@ -54,14 +54,13 @@ def another_snapshots_chunk(
     offset: int,
     total: int,
     data: bytes,
-) -> int:
+) -> Any:
     """A transfer goes on with the bytes of another snapshot, and only its length is looked at."""
     coming = receiver._transfers.get(group)
     if coming is not None and offset:
         coming.meta, coming.total_bytes = meta, total
         coming.verifier._meta, coming.verifier._total_bytes = meta, total
-    wanted: int = receive(receiver, group, meta, offset, total, data)
-    return wanted
+    return receive(receiver, group, meta, offset, total, data)
 
 
 @bugs.instead(SnapshotSending, "_may_read")

@@ -95,10 +95,8 @@ class ObjectCluster(Cluster):
 
     def request(self, node: NodeId, request: Changing | Reading, then: Callable[[int, Any], None], ms: float) -> None:
         """Send a request, and call `then` with the status and body of its reply; with UNKNOWN if `ms` pass first."""
-        number, kind = (
-            next(self._request_numbers),
-            wire.OBJECT_UPDATE if isinstance(request, Changing) else wire.OBJECT_QUERY,
-        )
+        number = next(self._request_numbers)
+        kind = wire.OBJECT_UPDATE if isinstance(request, Changing) else wire.OBJECT_QUERY
         self._reply_callbacks[number] = then
         self._send("#1", node, wire.encode_request(kind, OWN_GROUP, number, msgspec.msgpack.encode(request)))
         self.clock.after(ms, self._end_request, number, wire.UNKNOWN, None)
