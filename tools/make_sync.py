@@ -8,7 +8,8 @@ import re
 import subprocess
 import sys
 import textwrap
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 
 PACKAGE = Path(__file__).parents[1] / "src" / "aegis_replication"
@@ -111,6 +112,10 @@ Written by `make sync` (tools/make_sync.py) from the async twins: change those.
 {imports}
 '''
 
+LINE_LENGTH = 120
+ANY_ARGUMENTS = "*args, **kwargs"
+TWIN_MODULE = "aegis_replication.sync._twin"
+
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 
 
@@ -159,7 +164,10 @@ def make_stub() -> str:
 def make_file(name: str) -> str:
     writer = Writer(module_of(name))
     parts = [writer.twin(each, module) for each, module in FILES[name]]
-    head = HEAD.format(subject=SUBJECTS[name], imports="\n".join(writer.imports()))
+    imports = writer.imports()
+    if any("@implemented_by" in part for part in parts):
+        imports = ['# mypy: disable-error-code="empty-body"', *imports, f"from {TWIN_MODULE} import implemented_by"]
+    head = HEAD.format(subject=SUBJECTS[name], imports="\n".join(imports))
     return formatted(name, head + "\n\n" + "\n\n\n".join(parts) + "\n")
 
 
@@ -167,7 +175,7 @@ def formatted(name: str, text: str) -> str:
     """Return the text of the file `name` as ruff sorts and formats it."""
     ruff = str(Path(sys.executable).with_name("ruff"))
     target = ["--stdin-filename", str(PACKAGE / name)]
-    for command in (["check", "--fix", "--quiet", "--select=I,SIM117", *target], ["format", "--quiet", *target]):
+    for command in (["check", "--fix", "--quiet", "--select=I,F401,SIM117", *target], ["format", "--quiet", *target]):
         text = subprocess.run([ruff, *command, "-"], input=text, capture_output=True, text=True, check=True).stdout
     return text
 
@@ -177,10 +185,7 @@ class Writer:
 
     def __init__(self, module: str) -> None:
         self.module = module
-        self.needed: set[str] = {
-            "from typing import Any, Self",
-            "from aegis_replication._base.loop_thread import LoopThread",
-        }
+        self.needed = {"from typing import Any, Self", f"from {TWIN_MODULE} import GeneratedTwin"}
 
     def imports(self) -> list[str]:
         """Import statements, the standard library first."""
@@ -203,41 +208,38 @@ class Writer:
         # Only clients survive a fork.
         thread = "BackgroundThreadProxy" if original.name == "connect" else "background_thread"
         self.needed.add(f"from aegis_replication._base.loop_thread import {thread}")
-        made = f"{source.alias}.{original.name}({call_arguments(original)})"
         is_awaited = isinstance(original, ast.AsyncFunctionDef)
-        result = f"{thread}().call({made})" if is_awaited else f"{twin}.around({made}, {thread}())"
-        return f"def {original.name}({signature(original)}) -> {twin}:\n{docstring(original, 1)}    return {result}"
+
+        def body(arguments: str) -> str:
+            made = f"{source.alias}.{original.name}({arguments})"
+            return f"return {thread}().call({made})" if is_awaited else f"return {twin}.around({made}, {thread}())"
+
+        return forwarding(original, f"def {original.name}({signature(original)}) -> {twin}:\n", body, 1)
 
     def class_(self, original: ast.ClassDef, source: "Source") -> str:
         name = original.name
         bases = [base.id for base in original.bases if isinstance(base, ast.Name) and base.id in TWINS]
         self.needed.add(source.alias_import)
         self.need_twins(bases)
-        head = f"class {name}({', '.join(bases)}):" if bases else f"class {name}:"
+        head = f"class {name}({', '.join(bases) or 'GeneratedTwin'}):"
         methods = [method for method in original.body if isinstance(method, ast.FunctionDef | ast.AsyncFunctionDef)]
         parts = [head + "\n" + docstring(original, 1).rstrip("\n"), self.beginning(name, methods, source)]
         for method in methods:
-            text = self.method(name, method, source)
-            if text:
+            is_inherited = "Client" in bases and method.name in ("__aenter__", "__aexit__")
+            if not is_inherited and (text := self.method(name, method, source)):
                 parts.append(text)
         return "\n\n".join(parts)
 
     def beginning(self, name: str, methods: list[Function], source: "Source") -> str:
         """How a twin gets what it is the twin of."""
-        around = (
-            f"    _inner: {source.alias}.{name}\n    _thread: LoopThread\n\n"
-            "    @classmethod\n"
-            f"    def around(cls, inner: Any, thread: LoopThread) -> Self:\n"
-            '        """Return the blocking form of `inner`, which lives on the event loop of `thread`."""\n'
-            "        self = cls.__new__(cls)\n        self._inner, self._thread = inner, thread\n        return self"
-        )
+        inner = f"    _inner: {source.alias}.{name}"
         if name != "LocalCluster":
-            return around
+            return inner
         original = next(method for method in methods if method.name == "__init__")
         self.need(source, original)
         self.needed.add("from aegis_replication._base.loop_thread import background_thread")
         return (
-            f"{around}\n\n    def __init__(self, {signature(original)}) -> None:\n"
+            f"{inner}\n\n    def __init__(self, {signature(original)}) -> None:\n"
             f"        self._inner = {source.alias}.{name}({call_arguments(original)})\n"
             "        self._thread = background_thread()"
         )
@@ -271,17 +273,16 @@ class Writer:
         if "overload" in decorators:
             self.needed.add("from typing import overload")
             return f"{head.rstrip()} ..."
-        is_property = "property" in decorators
         if name in COPIED:
             self.needed.add(COPIED[name])
-        body = copied(method) if name in COPIED else "        " + self.body(method, returns, is_property=is_property)
-        return head + docstring(method, 2) + body
+            return head + docstring(method, 2) + copied(method)
+        if "property" in decorators:
+            return f"{head}{docstring(method, 2)}        return self._thread.call_function(lambda: self._inner.{name})"
+        return forwarding(method, head, partial(self.body, method, returns), 2)
 
-    def body(self, method: Function, returns: str, *, is_property: bool) -> str:
+    def body(self, method: Function, returns: str, arguments: str) -> str:
+        """Return the statements that pass `arguments` to the async method."""
         there = f"self._inner.{method.name}"
-        arguments = call_arguments(method)
-        if is_property:
-            return f"return self._thread.call_function(lambda: {there})"
         if returns == "Self" and isinstance(method, ast.FunctionDef):
             return f"{there}({arguments})\n        return self"
         if returns == "Self":
@@ -289,7 +290,8 @@ class Writer:
         if proxy := PROXIES.get(method.name):
             self.need_twins([proxy])
             self.needed.add("from typing import cast")
-            return f"return cast({returns!r}, {proxy}.around({there}({arguments}), self._thread))"
+            made = f"{proxy}.around({there}({arguments}), self._thread)"
+            return f"return {made}" if arguments == ANY_ARGUMENTS else f"return cast({returns!r}, {made})"
         if (twin := returns.partition("[")[0]) in TWINS:
             self.need_twins([twin])
             inner = f"{there}({arguments})"
@@ -376,6 +378,19 @@ def call_arguments(node: Function) -> str:
     parts += [f"{each.arg}={each.arg}" for each in node.args.kwonlyargs]
     parts += [f"**{node.args.kwarg.arg}"] if node.args.kwarg else []
     return ", ".join(parts)
+
+
+def forwarding(node: Function, head: str, body: Callable[[str], str], depth: int) -> str:
+    """Return a function that begins with `head`, and runs `body` with its arguments.
+
+    If the call would need several lines, a decorator makes it without repeating the parameters.
+    """
+    indent, statements = "    " * depth, body(call_arguments(node))
+    if len(indent + statements) <= LINE_LENGTH or "\n" in statements:
+        return head + docstring(node, depth) + indent + statements
+    parameters = f"self, {ANY_ARGUMENTS}" if depth > 1 else ANY_ARGUMENTS
+    function = f"lambda {parameters}: {body(ANY_ARGUMENTS).removeprefix('return ')}"
+    return f"{indent[4:]}@implemented_by({function})\n{head}{docstring(node, depth).rstrip()}"
 
 
 def docstring(node: Function | ast.ClassDef, depth: int) -> str:

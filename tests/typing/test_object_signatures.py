@@ -20,6 +20,7 @@ def declared() -> dict[tuple[str, str], list[str]]:
         if isinstance(method, ast.AsyncFunctionDef):
             self, *positional = method.args.args
             names = [each.arg for each in (*positional, method.args.vararg, *method.args.kwonlyargs) if each]
+            names += ["context"] if "_CausalOptions" in ast.unparse(method.args.kwarg) else []
             owners = ast.unparse(self.annotation.slice).replace("_Set", sets) if self.annotation else "Replica"
             for kind in MUTATING_METHODS:
                 if {base.__name__ for base in KINDS[kind].__mro__} & {*owners.split(" | ")}:

@@ -47,8 +47,6 @@ def run_in_executor(executor: Executor | None, work: Callable[..., T], *argument
 class LifecycleLock:
     """Serializes the starts and stops of an object that may be used by one event loop after another."""
 
-    __slots__ = ("_lock", "_loop")
-
     def __init__(self) -> None:
         self._lock = asyncio.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None

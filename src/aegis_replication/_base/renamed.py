@@ -7,8 +7,6 @@ from typing import Any
 class Renamed:
     """A read-only alias in a class body, such as `peers = Renamed("peer_addresses")`. The target may be dotted."""
 
-    __slots__ = ("_get", "_target")
-
     def __init__(self, target: str) -> None:
         self._target, self._get = target, attrgetter(target)
 

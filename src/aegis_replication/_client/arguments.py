@@ -18,6 +18,7 @@ TIMEOUT_SECONDS: Final = 10.0
 LEADER: Final = "leader"
 ANY: Final = "any"
 STALENESS_SECONDS_MAX: Final = 86_400.0
+NOTHING_TO_COMPARE: Final = "nothing to compare with: give expect=, or expect_version= (0: the key is absent)"
 
 Text: TypeAlias = bytes | str
 """A key or value: bytes, or text that is stored as UTF-8."""
@@ -69,6 +70,19 @@ def whole(name: str, value: int) -> int:
     if number is None:
         raise InvalidArgument(f"{name} = {value!r}: give a whole number")
     return number
+
+
+def comparison(expect: Text | None, expect_version: int | None) -> tuple[bytes | None, int | None]:
+    """Return the value and the version that a compare-and-set expects. Raises InvalidArgument if it has neither."""
+    if expect is None and expect_version is None:
+        raise InvalidArgument(NOTHING_TO_COMPARE)
+    value = None if expect is None else value_bytes(expect)
+    return value, None if expect_version is None else whole("expect_version", expect_version)
+
+
+def async_form(twin: object) -> Any:
+    """Return the async object behind one of the blocking API. Anything else is returned as it is."""
+    return getattr(twin, "_inner", twin)
 
 
 def seconds_of(timeout: float) -> float:

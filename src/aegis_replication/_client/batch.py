@@ -1,10 +1,10 @@
 """Atomic write batches."""
 
 from collections.abc import Awaitable, Callable
-from typing import Protocol, Self, TypeAlias
+from typing import Self, TypeAlias
 
 from aegis_replication._base.options import WriteLevel
-from aegis_replication._client.arguments import TIMEOUT_SECONDS, value_bytes, whole
+from aegis_replication._client.arguments import TIMEOUT_SECONDS, comparison, value_bytes, whole
 from aegis_replication._client.guards import Fence, Guards, LeaseLike, Ttl, ttl_ms_of
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.state_machine.commands import (
@@ -22,20 +22,6 @@ from aegis_replication.state_machine.commands import (
 _ApplyCounters: TypeAlias = Callable[[Batch, dict[int, int], WriteLevel | None, float | None], Awaitable[BatchResult]]
 
 
-class _ApplyBatch(Protocol):
-    """The signature of `Client.write_batch`."""
-
-    async def __call__(
-        self,
-        operations: list[Operation],
-        conditions: list[Condition],
-        *,
-        consistency: WriteLevel | None,
-        timeout: float | None,
-    ) -> BatchResult:
-        """Apply `operations` atomically if all `conditions` hold."""
-
-
 class WriteBatch:
     """A sequence of writes that is applied atomically and in order. Create one with `db.batch()`.
 
@@ -50,7 +36,7 @@ class WriteBatch:
 
     def __init__(
         self,
-        write: _ApplyBatch,
+        write: Callable[..., Awaitable[BatchResult]],
         write_counters: _ApplyCounters | None = None,
         timeout: float = TIMEOUT_SECONDS,
     ) -> None:
@@ -71,15 +57,7 @@ class WriteBatch:
         `expect_version=0` means that the key must be absent. If both are given, both must hold; if neither is, it
         raises InvalidArgument.
         """
-        if expect is None and expect_version is None:
-            raise InvalidArgument("nothing to compare with: give expect=, or expect_version= (0: the key is absent)")
-        self._conditions.append(
-            Condition(
-                text_key(key),
-                None if expect is None else value_bytes(expect),
-                None if expect_version is None else whole("expect_version", expect_version),
-            )
-        )
+        self._conditions.append(Condition(text_key(key), *comparison(expect, expect_version)))
         return self
 
     def fence(self, held: Fence) -> Self:

@@ -7,7 +7,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mappin
 from contextlib import suppress
 from functools import cached_property, partial
 from random import Random
-from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, TypeAlias, overload  # noqa: TID251  # objects are imported at first use
 
 import msgspec
@@ -25,6 +24,7 @@ from aegis_replication._client.arguments import (
     Result,
     Text,
     awaitable_result,
+    comparison,
     key_range,
     range_to_delete,
     seconds_of,
@@ -345,14 +345,8 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         `version` is the key's current version. `ttl` and `lease` are those of `put`: with neither, the key
         becomes permanent.
         """
-        if expect is None and expect_version is None:
-            raise InvalidArgument("nothing to compare with: give expect=, or expect_version= (0: the key is absent)")
-        command: CompareAndSet | CompareAndStore = CompareAndSet(
-            text_key(key),
-            None if new is None else value_bytes(new),
-            None if expect is None else value_bytes(expect),
-            None if expect_version is None else whole("expect_version", expect_version),
-        )
+        name, value = text_key(key), None if new is None else value_bytes(new)
+        command: CompareAndSet | CompareAndStore = CompareAndSet(name, value, *comparison(expect, expect_version))
         if ttl is not None or lease is not None:
             if command.value is None:
                 raise InvalidArgument("new=None removes the key: omit ttl= and lease=")
@@ -497,9 +491,8 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
 
         The deletion is not atomic across shards. If only some shards succeed, OutcomeUnknown is raised.
         """
-        total: int = await self._write(
-            DeleteRange(*range_to_delete(prefix, start, end), limit=whole("limit", limit)), consistency, timeout
-        )
+        command = DeleteRange(*range_to_delete(prefix, start, end), limit=whole("limit", limit))
+        total: int = await self._write(command, consistency, timeout)
         return total
 
     def snapshot(
@@ -922,7 +915,5 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         await self.close()

@@ -75,13 +75,10 @@ class InstancesClient(ClientBase):
         name, keys = class_name_of(cls), Range(*key_range(prefix, start, end), page_limit(limit))
         options = read_options(consistency, replica, max_staleness)
         router, _ = await self._route(ListInstances(name), timeout)
-        async for item in scan_range(
-            router,
-            keys,
-            options,
-            self._seconds(timeout),
-            lambda page: ListInstances(name, page.start, page.end, page.limit),
-        ):
+        items = scan_range(
+            router, keys, options, self._seconds(timeout), lambda at: ListInstances(name, at.start, at.end, at.limit)
+        )
+        async for item in items:
             yield item.key
 
     async def delete_instance(

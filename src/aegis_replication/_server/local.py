@@ -9,7 +9,6 @@ from functools import partial
 from itertools import combinations, product
 from pathlib import Path
 from random import Random, SystemRandom
-from types import TracebackType
 from typing import Final, Self, Unpack
 
 from msgspec.structs import replace
@@ -368,9 +367,7 @@ class Database(Client):
     async def __aenter__(self) -> Self:
         return await self.start()
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         failure = self._member.failure
         await self.close()
         raise_failure(failure, error)
@@ -489,9 +486,7 @@ class LocalCluster:
             raise
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         await self.close()
 
     async def close(self) -> None:

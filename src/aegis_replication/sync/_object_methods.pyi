@@ -35,6 +35,10 @@ Kind = TypeVar("Kind", bound=Replica)
 K_co = TypeVar("K_co", covariant=True, default=Any)
 
 _Set: TypeAlias = GSet | TwoPSet | ORSet | RWSet
+_Timestamp: TypeAlias = int | HybridTimestamp
+
+class _CausalOptions(ObjectOptions, total=False):
+    context: VersionVector | None
 
 class ObjectMethods(Generic[K_co]):
     # --- counters ---
@@ -45,12 +49,7 @@ class ObjectMethods(Generic[K_co]):
     def decrement(
         self: ObjectMethods[PNCounter | ResettableCounter], by: int = 1, **options: Unpack[ObjectOptions]
     ) -> None: ...
-    def reset(
-        self: ObjectMethods[ResettableCounter],
-        *,
-        context: VersionVector | None = None,
-        **options: Unpack[ObjectOptions],
-    ) -> None: ...
+    def reset(self: ObjectMethods[ResettableCounter], **options: Unpack[_CausalOptions]) -> None: ...
 
     # --- registers and flags ---
 
@@ -58,17 +57,11 @@ class ObjectMethods(Generic[K_co]):
     def set(
         self: ObjectMethods[LWWRegister],
         value: Any,
-        timestamp: int | HybridTimestamp | None = None,
+        timestamp: _Timestamp | None = None,
         **options: Unpack[ObjectOptions],
     ) -> None: ...
     @overload
-    def set(
-        self: ObjectMethods[MVRegister],
-        value: Any,
-        *,
-        context: VersionVector | None = None,
-        **options: Unpack[ObjectOptions],
-    ) -> None: ...
+    def set(self: ObjectMethods[MVRegister], value: Any, **options: Unpack[_CausalOptions]) -> None: ...
     @overload
     def set(self: ObjectMethods[MaxRegister], value: float, **options: Unpack[ObjectOptions]) -> None: ...
     @overload
@@ -76,44 +69,30 @@ class ObjectMethods(Generic[K_co]):
         self: ObjectMethods[LWWMap],
         key: Any,
         value: Any,
-        timestamp: int | HybridTimestamp | None = None,
+        timestamp: _Timestamp | None = None,
         **options: Unpack[ObjectOptions],
     ) -> None: ...
     @overload
     def set_if_newer(
-        self: ObjectMethods[LWWRegister], value: Any, timestamp: int | HybridTimestamp, **options: Unpack[ObjectOptions]
+        self: ObjectMethods[LWWRegister], value: Any, timestamp: _Timestamp, **options: Unpack[ObjectOptions]
     ) -> None: ...
     @overload
     def set_if_newer(
-        self: ObjectMethods[LWWMap],
-        key: Any,
-        value: Any,
-        timestamp: int | HybridTimestamp,
-        **options: Unpack[ObjectOptions],
+        self: ObjectMethods[LWWMap], key: Any, value: Any, timestamp: _Timestamp, **options: Unpack[ObjectOptions]
     ) -> None: ...
     def is_set(self: ObjectMethods[LWWRegister], **options: Unpack[ObjectOptions]) -> bool: ...
     def timestamp(self: ObjectMethods[LWWRegister], **options: Unpack[ObjectOptions]) -> int | None: ...
     def has_conflict(self: ObjectMethods[MVRegister], **options: Unpack[ObjectOptions]) -> bool: ...
     def value_count(self: ObjectMethods[MVRegister], **options: Unpack[ObjectOptions]) -> int: ...
-    def enable(
-        self: ObjectMethods[EWFlag], *, context: VersionVector | None = None, **options: Unpack[ObjectOptions]
-    ) -> None: ...
-    def disable(
-        self: ObjectMethods[EWFlag], *, context: VersionVector | None = None, **options: Unpack[ObjectOptions]
-    ) -> None: ...
+    def enable(self: ObjectMethods[EWFlag], **options: Unpack[_CausalOptions]) -> None: ...
+    def disable(self: ObjectMethods[EWFlag], **options: Unpack[_CausalOptions]) -> None: ...
 
     # --- sets and maps ---
 
     @overload
     def add(self: ObjectMethods[GSet | TwoPSet], element: Any, **options: Unpack[ObjectOptions]) -> None: ...
     @overload
-    def add(
-        self: ObjectMethods[ORSet | RWSet],
-        element: Any,
-        *,
-        context: VersionVector | None = None,
-        **options: Unpack[ObjectOptions],
-    ) -> None: ...
+    def add(self: ObjectMethods[ORSet | RWSet], element: Any, **options: Unpack[_CausalOptions]) -> None: ...
     @overload
     def add(self: ObjectMethods[Bag], element: Any, times: int = 1, **options: Unpack[ObjectOptions]) -> None: ...
     @overload
@@ -122,53 +101,31 @@ class ObjectMethods(Generic[K_co]):
     def update(
         self: ObjectMethods[LWWMap],
         values: Mapping[Any, Any],
-        timestamp: int | HybridTimestamp | None = None,
+        timestamp: _Timestamp | None = None,
         **options: Unpack[ObjectOptions],
     ) -> None: ...
     @overload
     def remove(self: ObjectMethods[TwoPSet], element: Any, **options: Unpack[ObjectOptions]) -> None: ...
     @overload
-    def remove(
-        self: ObjectMethods[ORSet | RWSet],
-        element: Any,
-        *,
-        context: VersionVector | None = None,
-        **options: Unpack[ObjectOptions],
-    ) -> None: ...
+    def remove(self: ObjectMethods[ORSet | RWSet], element: Any, **options: Unpack[_CausalOptions]) -> None: ...
     @overload
     def remove(self: ObjectMethods[Bag], element: Any, times: int = 1, **options: Unpack[ObjectOptions]) -> None: ...
     @overload
     def remove(
-        self: ObjectMethods[LWWMap],
-        key: Any,
-        timestamp: int | HybridTimestamp | None = None,
-        **options: Unpack[ObjectOptions],
+        self: ObjectMethods[LWWMap], key: Any, timestamp: _Timestamp | None = None, **options: Unpack[ObjectOptions]
     ) -> None: ...
     @overload
     def remove(
-        self: ObjectMethods[ORMap],
-        key: Any,
-        kind: type[Replica] | None = None,
-        *,
-        context: VersionVector | None = None,
-        **options: Unpack[ObjectOptions],
+        self: ObjectMethods[ORMap], key: Any, kind: type[Replica] | None = None, **options: Unpack[_CausalOptions]
     ) -> None: ...
     def remove_if_newer(
-        self: ObjectMethods[LWWMap], key: Any, timestamp: int | HybridTimestamp, **options: Unpack[ObjectOptions]
+        self: ObjectMethods[LWWMap], key: Any, timestamp: _Timestamp, **options: Unpack[ObjectOptions]
     ) -> None: ...
-    def discard(
-        self: ObjectMethods[Bag],
-        element: Any,
-        *,
-        context: VersionVector | None = None,
-        **options: Unpack[ObjectOptions],
-    ) -> None: ...
+    def discard(self: ObjectMethods[Bag], element: Any, **options: Unpack[_CausalOptions]) -> None: ...
     @overload
     def clear(self: ObjectMethods[ORSet], **options: Unpack[ObjectOptions]) -> None: ...
     @overload
-    def clear(
-        self: ObjectMethods[MVRegister], *, context: VersionVector | None = None, **options: Unpack[ObjectOptions]
-    ) -> None: ...
+    def clear(self: ObjectMethods[MVRegister], **options: Unpack[_CausalOptions]) -> None: ...
     @overload
     def contains(self: ObjectMethods[_Set | Bag], element: object, **options: Unpack[ObjectOptions]) -> bool: ...
     @overload
@@ -194,33 +151,15 @@ class ObjectMethods(Generic[K_co]):
     # --- lists and texts ---
 
     @overload
-    def insert(
-        self: ObjectMethods[List],
-        index: int,
-        *values: Any,
-        context: VersionVector | None = None,
-        **options: Unpack[ObjectOptions],
-    ) -> None: ...
+    def insert(self: ObjectMethods[List], index: int, *values: Any, **options: Unpack[_CausalOptions]) -> None: ...
     @overload
-    def insert(
-        self: ObjectMethods[Text],
-        index: int,
-        text: str,
-        *,
-        context: VersionVector | None = None,
-        **options: Unpack[ObjectOptions],
-    ) -> None: ...
+    def insert(self: ObjectMethods[Text], index: int, text: str, **options: Unpack[_CausalOptions]) -> None: ...
     @overload
     def append(self: ObjectMethods[List], *values: Any, **options: Unpack[ObjectOptions]) -> None: ...
     @overload
     def append(self: ObjectMethods[Text], text: str, **options: Unpack[ObjectOptions]) -> None: ...
     def delete(
-        self: ObjectMethods[List | Text],
-        index: int,
-        length: int = 1,
-        *,
-        context: VersionVector | None = None,
-        **options: Unpack[ObjectOptions],
+        self: ObjectMethods[List | Text], index: int, length: int = 1, **options: Unpack[_CausalOptions]
     ) -> None: ...
 
     # --- all types ---

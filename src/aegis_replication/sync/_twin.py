@@ -1,12 +1,38 @@
-"""The base of the blocking watches, leases and locks."""
+"""The bases of the blocking classes, and the decorator of their forwarding functions."""
 
 import os
-from collections.abc import Coroutine
-from typing import Any, Generic, Self, TypeVar
+from collections.abc import Callable, Coroutine
+from functools import wraps
+from typing import Any, Generic, Self, TypeVar, cast
 
 from aegis_replication._base.loop_thread import LoopThread
 
 Inner = TypeVar("Inner")
+Declared = TypeVar("Declared", bound=Callable[..., Any])
+
+
+def implemented_by(function: Callable[..., Any]) -> Callable[[Declared], Declared]:
+    """Return a decorator that replaces a declaration with `function`, which takes its name, signature and docstring."""
+
+    def decorate(declared: Declared) -> Declared:
+        function.__code__ = function.__code__.replace(co_name=declared.__name__)  # for tracebacks
+        return cast(Declared, wraps(declared)(function))
+
+    return decorate
+
+
+class GeneratedTwin:
+    """The base of the classes that `make sync` writes."""
+
+    _inner: Any
+    _thread: LoopThread
+
+    @classmethod
+    def around(cls, inner: Any, thread: LoopThread) -> Self:
+        """Return the blocking form of `inner`, which lives on the event loop of `thread`."""
+        self = cls.__new__(cls)
+        self._inner, self._thread = inner, thread
+        return self
 
 
 class Twin(Generic[Inner]):

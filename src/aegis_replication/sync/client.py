@@ -3,12 +3,12 @@
 Written by `make sync` (tools/make_sync.py) from the async twins: change those.
 """
 
+# mypy: disable-error-code="empty-body"
 from collections.abc import Callable, Iterable, Iterator
-from types import TracebackType
 from typing import Any, Self, cast, overload
 
 from aegis_replication._base.ids import GroupId
-from aegis_replication._base.loop_thread import BackgroundThreadProxy, LoopThread
+from aegis_replication._base.loop_thread import BackgroundThreadProxy
 from aegis_replication._base.options import ObjectLevel, ReadLevel, ReadReplica, WriteLevel
 from aegis_replication._client import client, instances
 from aegis_replication._client.arguments import LEADER, TIMEOUT_SECONDS, Result, Text, blocking_result
@@ -32,6 +32,7 @@ from aegis_replication.shard.map import ShardMap
 from aegis_replication.state_machine._user.api import StateMachine
 from aegis_replication.state_machine._user.signatures import BlockingProxy, MethodCall, R
 from aegis_replication.state_machine.commands import BatchResult, Condition, KeyValue, Operation, Page, Swap
+from aegis_replication.sync._twin import GeneratedTwin, implemented_by
 from aegis_replication.sync.collections.collection import Collection
 from aegis_replication.sync.coordination import CoordinationClient
 from aegis_replication.sync.machines import InstanceProxy, MachineProxy
@@ -42,19 +43,14 @@ from aegis_replication.sync.transactions import Snapshot, Transaction, WriteBatc
 from aegis_replication.transport.tls import Tls
 
 
-class InstancesClient:
+class InstancesClient(GeneratedTwin):
     """The methods of Client for replicated StateMachine classes."""
 
     _inner: instances.InstancesClient
-    _thread: LoopThread
 
-    @classmethod
-    def around(cls, inner: Any, thread: LoopThread) -> Self:
-        """Return the blocking form of `inner`, which lives on the event loop of `thread`."""
-        self = cls.__new__(cls)
-        self._inner, self._thread = inner, thread
-        return self
-
+    @implemented_by(
+        lambda self, *args, **kwargs: InstanceProxy.around(self._inner.instance(*args, **kwargs), self._thread)
+    )
     def instance(
         self,
         cls: type[M],
@@ -75,16 +71,8 @@ class InstancesClient:
         A call raises CommandFailed if the method raises, InvalidCommand if a node lacks the class, and UnreadableResult
         if the method has run but `cls` can't decode its result.
         """
-        return cast(
-            "BlockingProxy[M]",
-            InstanceProxy.around(
-                self._inner.instance(
-                    cls, key, consistency=consistency, replica=replica, max_staleness=max_staleness, timeout=timeout
-                ),
-                self._thread,
-            ),
-        )
 
+    @implemented_by(lambda self, *args, **kwargs: self._thread.iterate(self._inner.instances(*args, **kwargs)))
     def instances(
         self,
         cls: type[StateMachine],
@@ -99,19 +87,6 @@ class InstancesClient:
         timeout: float | None = None,
     ) -> Iterator[bytes]:
         """Iterate over the keys of the instances of `cls`, in bytewise order. The options are those of `scan`."""
-        return self._thread.iterate(
-            self._inner.instances(
-                cls,
-                prefix=prefix,
-                start=start,
-                end=end,
-                limit=limit,
-                consistency=consistency,
-                replica=replica,
-                max_staleness=max_staleness,
-                timeout=timeout,
-            )
-        )
 
     def delete_instance(
         self, cls: type[StateMachine], key: Text, *, consistency: WriteLevel | None = None, timeout: float | None = None
@@ -139,6 +114,7 @@ class InstancesClient:
         """
         return self._thread.call(self._inner.call(method, *args, timeout=timeout, **kwargs))
 
+    @implemented_by(lambda self, *args, **kwargs: self._thread.call(self._inner.query(*args, **kwargs)))
     def query(
         self,
         method: MethodCall[Any, ..., R, Any],
@@ -155,17 +131,6 @@ class InstancesClient:
 
         The options are those of `get`. Raises CommandFailed if the query raised.
         """
-        return self._thread.call(
-            self._inner.query(
-                method,
-                *args,
-                consistency=consistency,
-                replica=replica,
-                max_staleness=max_staleness,
-                timeout=timeout,
-                **kwargs,
-            )
-        )
 
 
 class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
@@ -200,15 +165,8 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
     """
 
     _inner: client.Client
-    _thread: LoopThread
 
-    @classmethod
-    def around(cls, inner: Any, thread: LoopThread) -> Self:
-        """Return the blocking form of `inner`, which lives on the event loop of `thread`."""
-        self = cls.__new__(cls)
-        self._inner, self._thread = inner, thread
-        return self
-
+    @implemented_by(lambda self, *args, **kwargs: self._thread.call(self._inner.put(*args, **kwargs)))
     def put(
         self,
         key: Text,
@@ -226,10 +184,8 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
 
         The key is deleted after `ttl` seconds, or when `lease` ends. A put with neither makes the key permanent.
         """
-        return self._thread.call(
-            self._inner.put(key, value, ttl=ttl, lease=lease, consistency=consistency, timeout=timeout)
-        )
 
+    @implemented_by(lambda self, *args, **kwargs: self._thread.call(self._inner.get(*args, **kwargs)))
     def get(
         self,
         key: Text,
@@ -255,10 +211,8 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         * `max_staleness`: any replica may reply immediately if it is known to have every write acknowledged more than
           this many seconds ago.
         """
-        return self._thread.call(
-            self._inner.get(key, consistency=consistency, replica=replica, max_staleness=max_staleness, timeout=timeout)
-        )
 
+    @implemented_by(lambda self, *args, **kwargs: self._thread.call(self._inner.get_many(*args, **kwargs)))
     def get_many(
         self,
         keys: Iterable[Text],
@@ -273,11 +227,6 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         If the keys are in one shard and fit one reply (about 1 MiB, 10,000 keys), the result is a consistent snapshot.
         Otherwise the consistency level applies to each key separately. The options are those of `get`.
         """
-        return self._thread.call(
-            self._inner.get_many(
-                keys, consistency=consistency, replica=replica, max_staleness=max_staleness, timeout=timeout
-            )
-        )
 
     def delete(self, key: Text, *, consistency: WriteLevel | None = None, timeout: float | None = None) -> int:
         """Remove `key`, and return the version that it had; 0 if it was absent."""
@@ -289,6 +238,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         """Remove `key`, and return the value and version that it had; None if it was absent."""
         return self._thread.call(self._inner.take(key, consistency=consistency, timeout=timeout))
 
+    @implemented_by(lambda self, *args, **kwargs: self._thread.call(self._inner.cas(*args, **kwargs)))
     def cas(
         self,
         key: Text,
@@ -312,18 +262,6 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         `version` is the key's current version. `ttl` and `lease` are those of `put`: with neither, the key
         becomes permanent.
         """
-        return self._thread.call(
-            self._inner.cas(
-                key,
-                new,
-                expect=expect,
-                expect_version=expect_version,
-                ttl=ttl,
-                lease=lease,
-                consistency=consistency,
-                timeout=timeout,
-            )
-        )
 
     def increment(
         self,
@@ -345,6 +283,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         """
         return self._thread.call(self._inner.increment(key, by, ttl=ttl, consistency=consistency, timeout=timeout))
 
+    @implemented_by(lambda self, *args, **kwargs: self._thread.call(self._inner.list(*args, **kwargs)))
     def list(
         self,
         *,
@@ -370,21 +309,8 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
 
         No `cursor` can widen the range: one before it gives the first page, and one after it gives an empty page.
         """
-        return self._thread.call(
-            self._inner.list(
-                prefix=prefix,
-                start=start,
-                end=end,
-                limit=limit,
-                cursor=cursor,
-                reverse=reverse,
-                consistency=consistency,
-                replica=replica,
-                max_staleness=max_staleness,
-                timeout=timeout,
-            )
-        )
 
+    @implemented_by(lambda self, *args, **kwargs: self._thread.iterate(self._inner.scan(*args, **kwargs)))
     def scan(
         self,
         *,
@@ -409,22 +335,8 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         are fetched in pages of `page_size` (1,000 by default), and `timeout` is for each page. A key that is written
         meanwhile appears if its page was not fetched yet. `limit` is another name for `page_size`.
         """
-        return self._thread.iterate(
-            self._inner.scan(
-                prefix=prefix,
-                start=start,
-                end=end,
-                page_size=page_size,
-                max_items=max_items,
-                reverse=reverse,
-                limit=limit,
-                consistency=consistency,
-                replica=replica,
-                max_staleness=max_staleness,
-                timeout=timeout,
-            )
-        )
 
+    @implemented_by(lambda self, *args, **kwargs: self._thread.call(self._inner.count(*args, **kwargs)))
     def count(
         self,
         *,
@@ -437,18 +349,8 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         timeout: float | None = None,
     ) -> int:
         """Return the number of keys in a range, given as in `list`. The other options are those of `get`."""
-        return self._thread.call(
-            self._inner.count(
-                prefix=prefix,
-                start=start,
-                end=end,
-                consistency=consistency,
-                replica=replica,
-                max_staleness=max_staleness,
-                timeout=timeout,
-            )
-        )
 
+    @implemented_by(lambda self, *args, **kwargs: self._thread.call(self._inner.delete_range(*args, **kwargs)))
     def delete_range(
         self,
         *,
@@ -466,11 +368,6 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
 
         The deletion is not atomic across shards. If only some shards succeed, OutcomeUnknown is raised.
         """
-        return self._thread.call(
-            self._inner.delete_range(
-                prefix=prefix, start=start, end=end, limit=limit, consistency=consistency, timeout=timeout
-            )
-        )
 
     def snapshot(
         self,
@@ -562,6 +459,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         root: Text = ROOT,
     ) -> Queue[Any]: ...
 
+    @implemented_by(lambda self, *args, **kwargs: Queue.around(self._inner.queue(*args, **kwargs), self._thread))
     def queue(
         self,
         name: Text,
@@ -578,12 +476,6 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         A job is delivered again if its worker neither ends nor extends the claim for `visibility` seconds. A failed job
         waits `backoff` seconds, doubled each time up to an hour, and becomes a dead letter after `attempts` deliveries.
         """
-        return Queue.around(
-            self._inner.queue(
-                name, kind, visibility=visibility, attempts=attempts, backoff=backoff, codec=codec, root=root
-            ),
-            self._thread,
-        )
 
     def queues(self, *, root: Text = ROOT, timeout: float | None = None) -> Names:
         """Return the sorted names of the queues in `root` that have jobs or dead letters."""
@@ -599,6 +491,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         """
         return WriteBatch.around(self._inner.batch(), self._thread)
 
+    @implemented_by(lambda self, *args, **kwargs: self._thread.call(self._inner.write_batch(*args, **kwargs)))
     def write_batch(
         self,
         operations: Iterable[Operation],
@@ -618,9 +511,6 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         first failure, counting conditions before operations. If an Increment fails, nothing is written and NotAnInteger
         is raised. Across shards, the reported failure need not be the first.
         """
-        return self._thread.call(
-            self._inner.write_batch(operations, conditions, consistency=consistency, timeout=timeout)
-        )
 
     def transaction(self, *, timeout: float | None = None) -> Transaction:
         """Return a transaction, which is committed at the end of its block. If the block raises, nothing is written.
@@ -792,12 +682,11 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         self._thread.call(self._inner.__aenter__())
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         self._thread.call_close(self._inner.__aexit__(kind, error, traceback))
 
 
+@implemented_by(lambda *args, **kwargs: Client.around(client.connect(*args, **kwargs), BackgroundThreadProxy()))
 def connect(
     addresses: str | Iterable[str] | None = None,
     *,
@@ -824,7 +713,3 @@ def connect(
 
     Raises InvalidArgument if `addresses` is malformed, and ConfigError if the files of `tls` are unusable.
     """
-    return Client.around(
-        client.connect(addresses, cluster=cluster, timeout=timeout, tls=tls, token=token, insecure=insecure),
-        BackgroundThreadProxy(),
-    )

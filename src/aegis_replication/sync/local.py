@@ -3,13 +3,13 @@
 Written by `make sync` (tools/make_sync.py) from the async twins: change those.
 """
 
+# mypy: disable-error-code="empty-body"
 import os
 from collections.abc import Iterable, Mapping
-from types import TracebackType
-from typing import Any, Self, Unpack
+from typing import Self, Unpack
 
 from aegis_replication._base.ids import NodeId
-from aegis_replication._base.loop_thread import LoopThread, background_thread
+from aegis_replication._base.loop_thread import background_thread
 from aegis_replication._client.arguments import TIMEOUT_SECONDS
 from aegis_replication._core.consensus.cluster_settings import DefaultLevel
 from aegis_replication._server import local
@@ -25,6 +25,7 @@ from aegis_replication.shard.catalog import Sharding
 from aegis_replication.shard.map import Strategy
 from aegis_replication.state_machine._user.api import StateMachine
 from aegis_replication.storage.base import StoreKind
+from aegis_replication.sync._twin import GeneratedTwin, implemented_by
 from aegis_replication.sync.client import Client
 from aegis_replication.transport.kinds import TransportKind
 from aegis_replication.transport.tls import Tls
@@ -38,14 +39,6 @@ class Database(Client):
     """
 
     _inner: local.Database
-    _thread: LoopThread
-
-    @classmethod
-    def around(cls, inner: Any, thread: LoopThread) -> Self:
-        """Return the blocking form of `inner`, which lives on the event loop of `thread`."""
-        self = cls.__new__(cls)
-        self._inner, self._thread = inner, thread
-        return self
 
     @property
     def node(self) -> Node:
@@ -92,17 +85,8 @@ class Database(Client):
         """
         self._thread.call_close(self._inner.close())
 
-    def __enter__(self) -> Self:
-        self._thread.call(self._inner.__aenter__())
-        return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        self._thread.call_close(self._inner.__aexit__(kind, error, traceback))
-
-
-class LocalCluster:
+class LocalCluster(GeneratedTwin):
     """A cluster of real nodes in this process, for tests and notebooks.
 
         with sync.LocalCluster(3) as cluster:
@@ -129,14 +113,6 @@ class LocalCluster:
     """
 
     _inner: local.LocalCluster
-    _thread: LoopThread
-
-    @classmethod
-    def around(cls, inner: Any, thread: LoopThread) -> Self:
-        """Return the blocking form of `inner`, which lives on the event loop of `thread`."""
-        self = cls.__new__(cls)
-        self._inner, self._thread = inner, thread
-        return self
 
     def __init__(
         self,
@@ -172,9 +148,7 @@ class LocalCluster:
         self._thread.call(self._inner.__aenter__())
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         self._thread.call_close(self._inner.__aexit__(kind, error, traceback))
 
     def close(self) -> None:
@@ -240,6 +214,7 @@ class LocalCluster:
         self._thread.call_function(self._inner.heal)
 
 
+@implemented_by(lambda *args, **kwargs: Database.around(local.open(*args, **kwargs), background_thread()))
 def open(
     path: str | os.PathLike[str] | None = None,
     *,
@@ -327,40 +302,9 @@ def open(
 
     Raises ConfigError for invalid settings; starting the database raises StorageError if the directory can't be used.
     """
-    return Database.around(
-        local.open(
-            path,
-            config=config,
-            node_id=node_id,
-            peers=peers,
-            listen=listen,
-            advertise=advertise,
-            peer_listen=peer_listen,
-            peer_advertise=peer_advertise,
-            http=http,
-            cluster=cluster,
-            state_machine=state_machine,
-            store=store,
-            machines=machines,
-            own_thread=own_thread,
-            transport=transport,
-            tls=tls,
-            token=token,
-            insecure=insecure,
-            join=join,
-            joins=joins,
-            shards=shards,
-            host=host,
-            zone=zone,
-            timeout=timeout,
-            consistency_level=consistency_level,
-            value_bytes=value_bytes,
-            **raft,
-        ),
-        background_thread(),
-    )
 
 
+@implemented_by(lambda *args, **kwargs: background_thread().call(local.restore(*args, **kwargs)))
 def restore(
     backup: str | os.PathLike[str],
     path: str | os.PathLike[str],
@@ -388,15 +332,3 @@ def restore(
     Returns what was restored. Raises StorageError, and changes nothing, if `path` isn't empty, and CorruptRecord if the
     backup is damaged.
     """
-    return background_thread().call(
-        local.restore(
-            backup,
-            path,
-            cluster=cluster,
-            node_id=node_id,
-            nodes=nodes,
-            shards=shards,
-            strategy=strategy,
-            same_cluster=same_cluster,
-        )
-    )

@@ -1,25 +1,17 @@
 """Call the methods of a replicated StateMachine class from a blocking program, as if it were a local object."""
 
 from collections.abc import Callable
-from typing import Any, Generic, Self
+from typing import Any, Generic
 
-from aegis_replication._base.loop_thread import LoopThread
 from aegis_replication._client.machines import M
+from aegis_replication.sync._twin import Twin
 
 
-class MachineProxy(Generic[M]):
+class MachineProxy(Twin[Any], Generic[M]):
     """The commands and queries of a replicated class as blocking methods. `Client.machine` makes one.
 
     Each takes the arguments of the original and `timeout=`; queries take the options of `Client.get`, too.
     """
-
-    def __init__(self, inner: Any, thread: LoopThread) -> None:
-        self._inner, self._thread = inner, thread
-
-    @classmethod
-    def around(cls, inner: Any, thread: LoopThread) -> Self:
-        """Return the blocking form of `inner`, which lives on the event loop of `thread`."""
-        return cls(inner, thread)
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
         method = getattr(self._inner, name)

@@ -1,11 +1,12 @@
 """The objects of a cluster for blocking programs."""
 
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any, Self, TypeVar, cast, overload  # noqa: TID251  # objects are imported at first use
+from typing import TYPE_CHECKING, Any, TypeVar, cast, overload  # noqa: TID251  # objects are imported at first use
 
 from aegis_replication._base.loop_thread import LoopThread
 from aegis_replication._base.options import ObjectLevel
 from aegis_replication.sync._object_methods import K_co, Kind, ObjectMethods
+from aegis_replication.sync._twin import Twin
 
 if TYPE_CHECKING:
     from aegis_replication._client.objects import handle
@@ -13,20 +14,15 @@ if TYPE_CHECKING:
 V = TypeVar("V")
 
 
-class ObjectHandle(ObjectMethods[K_co]):
+class ObjectHandle(ObjectMethods[K_co], Twin["handle.ObjectHandle[Any]"]):
     """One object of a cluster. `Client.crdt` makes the handle, which has the methods of the object's type.
 
     All methods take `consistency=` and `timeout=`. Changes return None. `in` and `len` are `contains` and `length`.
     """
 
     def __init__(self, inner: "handle.ObjectHandle[Any]", thread: LoopThread) -> None:
-        self._inner, self._thread = inner, thread
+        super().__init__(inner, thread)
         self.name = inner.name
-
-    @classmethod
-    def around(cls, inner: "handle.ObjectHandle[Any]", thread: LoopThread) -> Self:
-        """Return the blocking form of `inner`, which lives on the event loop of `thread`."""
-        return cls(inner, thread)
 
     @overload
     def at(self, key: Any, kind: type[Kind]) -> "ObjectHandle[Kind]": ...

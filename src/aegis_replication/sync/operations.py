@@ -3,11 +3,10 @@
 Written by `make sync` (tools/make_sync.py) from the async twins: change those.
 """
 
+# mypy: disable-error-code="empty-body"
 import os
-from typing import Any, Self
 
 from aegis_replication._base.ids import NodeId
-from aegis_replication._base.loop_thread import LoopThread
 from aegis_replication._client.admin import backup, members, users
 from aegis_replication._client.admin.backup import BACKUP_SECONDS, OnBackup
 from aegis_replication._client.admin.members import OnProgress
@@ -16,9 +15,10 @@ from aegis_replication._core.auth.rules import Level, User
 from aegis_replication._core.consensus.cluster_settings import ClusterSettings, DefaultLevel
 from aegis_replication._core.protocol.admin import MemberList
 from aegis_replication.storage.backup_file import BackupHead
+from aegis_replication.sync._twin import GeneratedTwin, implemented_by
 
 
-class MembersClient:
+class MembersClient(GeneratedTwin):
     """The membership methods of Client: list, add, remove and replace nodes.
 
     In a sharded cluster the members, their roles and the leader are those of the catalog's group.
@@ -33,14 +33,6 @@ class MembersClient:
     """
 
     _inner: members.MembersClient
-    _thread: LoopThread
-
-    @classmethod
-    def around(cls, inner: Any, thread: LoopThread) -> Self:
-        """Return the blocking form of `inner`, which lives on the event loop of `thread`."""
-        self = cls.__new__(cls)
-        self._inner, self._thread = inner, thread
-        return self
 
     def members(self, *, timeout: float | None = None) -> MemberList:
         """Return the members as the leader sees them: their roles, addresses and replication progress.
@@ -52,6 +44,7 @@ class MembersClient:
         """
         return self._thread.call(self._inner.members(timeout=timeout))
 
+    @implemented_by(lambda self, *args, **kwargs: self._thread.call(self._inner.add_node(*args, **kwargs)))
     def add_node(
         self,
         node: NodeId,
@@ -77,11 +70,6 @@ class MembersClient:
 
         Raises DeadlineExceeded if the node hasn't caught up in time; it continues in the background.
         """
-        return self._thread.call(
-            self._inner.add_node(
-                node, address, voter=voter, incarnation=incarnation, wait=wait, on_progress=on_progress, timeout=timeout
-            )
-        )
 
     def promote(self, node: NodeId, *, joint: bool = False, timeout: float | None = None) -> MemberList:
         """Make a learner a voter, and return the members. Raises LearnerLags while it is too far behind.
@@ -110,6 +98,7 @@ class MembersClient:
         """
         return self._thread.call(self._inner.set_address(node, address, timeout=timeout))
 
+    @implemented_by(lambda self, *args, **kwargs: self._thread.call(self._inner.replace_node(*args, **kwargs)))
     def replace_node(
         self,
         old: NodeId,
@@ -127,9 +116,6 @@ class MembersClient:
         `new` first copies the log; then one joint change swaps the two nodes, so that there are never fewer voters than
         before. `old` may be down. `address`, `wait` and `on_progress` are as in `add_node`.
         """
-        return self._thread.call(
-            self._inner.replace_node(old, new, address, wait=wait, on_progress=on_progress, timeout=timeout)
-        )
 
     def transfer_leader(self, target: NodeId | None = None, *, timeout: float | None = None) -> NodeId:
         """Transfer leadership to the node `target`, and return the name of the new leader.
@@ -147,6 +133,7 @@ class MembersClient:
         """
         return self._thread.call(self._inner.set_lease(on, timeout=timeout))
 
+    @implemented_by(lambda self, *args, **kwargs: self._thread.call(self._inner.cluster_settings(*args, **kwargs)))
     def cluster_settings(
         self,
         *,
@@ -162,9 +149,6 @@ class MembersClient:
         A node that was started with an explicit setting keeps it. Raises ConfigError for an invalid value, and
         ChangeRefused until all members support cluster settings.
         """
-        return self._thread.call(
-            self._inner.cluster_settings(consistency_level=consistency_level, value_bytes=value_bytes, timeout=timeout)
-        )
 
 
 class UsersClient(MembersClient):
@@ -179,14 +163,6 @@ class UsersClient(MembersClient):
     """
 
     _inner: users.UsersClient
-    _thread: LoopThread
-
-    @classmethod
-    def around(cls, inner: Any, thread: LoopThread) -> Self:
-        """Return the blocking form of `inner`, which lives on the event loop of `thread`."""
-        self = cls.__new__(cls)
-        self._inner, self._thread = inner, thread
-        return self
 
     def users(self, *, timeout: float | None = None) -> tuple[User, ...]:
         """Return all users with their roles and the ids of their tokens, ordered by name."""
@@ -236,19 +212,12 @@ class UsersClient(MembersClient):
         self._thread.call(self._inner.remove_all_users(timeout=timeout))
 
 
-class BackupClient:
+class BackupClient(GeneratedTwin):
     """The backup method of Client."""
 
     _inner: backup.BackupClient
-    _thread: LoopThread
 
-    @classmethod
-    def around(cls, inner: Any, thread: LoopThread) -> Self:
-        """Return the blocking form of `inner`, which lives on the event loop of `thread`."""
-        self = cls.__new__(cls)
-        self._inner, self._thread = inner, thread
-        return self
-
+    @implemented_by(lambda self, *args, **kwargs: self._thread.call(self._inner.backup(*args, **kwargs)))
     def backup(
         self,
         path: str | os.PathLike[str],
@@ -280,6 +249,3 @@ class BackupClient:
         Raises StorageError if the file exists or can't be written. Raises Unavailable or DeadlineExceeded if no leader
         replies at the start within the client's default timeout, or if `timeout` expires.
         """
-        return self._thread.call(
-            self._inner.backup(path, overwrite=overwrite, on_progress=on_progress, timeout=timeout)
-        )

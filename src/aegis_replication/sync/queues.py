@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import Any, Generic, Self
 
 from aegis_replication._base.loop_thread import LoopThread
+from aegis_replication._client.arguments import async_form
 from aegis_replication._client.collections.codecs import T
 from aegis_replication._client.coordination.statements import tracked
 from aegis_replication._client.guards import Ttl
@@ -76,7 +77,7 @@ class Queue(Twin[queue.Queue[T]], Generic[T]):
 
     def within(self, transaction: Transaction) -> "QueueTransaction[T]":
         """Return this queue as part of `transaction`, so that its writes commit with the transaction or not at all."""
-        return QueueTransaction(self._inner.within(_inner_of(transaction)), self._thread)
+        return QueueTransaction(self._inner.within(async_form(transaction)), self._thread)
 
     def stats(self, *, timeout: float | None = None) -> QueueStats:
         """Count the jobs. This reads all that are due, page by page; `timeout` applies to each request."""
@@ -104,13 +105,8 @@ class QueueTransaction(Twin[queue.QueueTransaction[T]], Generic[T]):
 
     def ack(self, job: Job[Any]) -> None:
         """Remove `job` from the queue."""
-        self._thread.call(self._inner.ack(_inner_of(job)))
+        self._thread.call(self._inner.ack(async_form(job)))
 
     def retry(self, job: Job[Any], *, delay: Ttl | None = None) -> None:
         """Queue `job` again as `Job.retry` does."""
-        self._thread.call(self._inner.retry(_inner_of(job), delay=delay))
-
-
-def _inner_of(twin: object) -> Any:
-    """Return the async form of an argument. Anything else is passed on, for the async method to refuse."""
-    return getattr(twin, "_inner", twin)
+        self._thread.call(self._inner.retry(async_form(job), delay=delay))

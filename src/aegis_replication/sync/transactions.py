@@ -3,11 +3,10 @@
 Written by `make sync` (tools/make_sync.py) from the async twins: change those.
 """
 
+# mypy: disable-error-code="empty-body"
 from collections.abc import Iterable, Iterator
-from types import TracebackType
 from typing import Any, Self
 
-from aegis_replication._base.loop_thread import LoopThread
 from aegis_replication._base.options import WriteLevel
 from aegis_replication._client import batch
 from aegis_replication._client.arguments import Text
@@ -18,9 +17,10 @@ from aegis_replication._client.transactions.resources import Resource
 from aegis_replication._client.transactions.transaction import Found
 from aegis_replication._core.transactions.atomic_commit import TransactionState
 from aegis_replication.state_machine.commands import BatchResult, KeyValue, Page
+from aegis_replication.sync._twin import GeneratedTwin, implemented_by
 
 
-class WriteBatch:
+class WriteBatch(GeneratedTwin):
     """A sequence of writes that is applied atomically and in order. Create one with `db.batch()`.
 
         batch = db.batch().require("a", expect_version=3).put("a", "1").delete("b")
@@ -31,14 +31,6 @@ class WriteBatch:
     """
 
     _inner: batch.WriteBatch
-    _thread: LoopThread
-
-    @classmethod
-    def around(cls, inner: Any, thread: LoopThread) -> Self:
-        """Return the blocking form of `inner`, which lives on the event loop of `thread`."""
-        self = cls.__new__(cls)
-        self._inner, self._thread = inner, thread
-        return self
 
     def __len__(self) -> int:
         return len(self._inner)
@@ -95,7 +87,7 @@ class WriteBatch:
         return self._thread.call(self._inner.commit(consistency=consistency, timeout=timeout))
 
 
-class Transaction:
+class Transaction(GeneratedTwin):
     """An optimistic, serializable transaction over keys. Create one with `db.transaction()`.
 
         with db.transaction() as tx:
@@ -114,14 +106,6 @@ class Transaction:
     """
 
     _inner: transaction.Transaction
-    _thread: LoopThread
-
-    @classmethod
-    def around(cls, inner: Any, thread: LoopThread) -> Self:
-        """Return the blocking form of `inner`, which lives on the event loop of `thread`."""
-        self = cls.__new__(cls)
-        self._inner, self._thread = inner, thread
-        return self
 
     @property
     def state(self) -> TransactionState:
@@ -142,6 +126,7 @@ class Transaction:
         """
         return self._thread.call(self._inner.get_many(keys))
 
+    @implemented_by(lambda self, *args, **kwargs: self._thread.call(self._inner.list(*args, **kwargs)))
     def list(
         self,
         *,
@@ -157,10 +142,8 @@ class Transaction:
         If another writer adds, changes or removes a key in the part of the range that the page covers, the commit
         raises Conflict.
         """
-        return self._thread.call(
-            self._inner.list(prefix=prefix, start=start, end=end, limit=limit, cursor=cursor, reverse=reverse)
-        )
 
+    @implemented_by(lambda self, *args, **kwargs: self._thread.iterate(self._inner.scan(*args, **kwargs)))
     def scan(
         self,
         *,
@@ -176,17 +159,6 @@ class Transaction:
 
         A write made during the iteration appears only if its page has not been fetched yet.
         """
-        return self._thread.iterate(
-            self._inner.scan(
-                prefix=prefix,
-                start=start,
-                end=end,
-                page_size=page_size,
-                max_items=max_items,
-                reverse=reverse,
-                limit=limit,
-            )
-        )
 
     def count(self, *, prefix: Text | None = None, start: Text | None = None, end: Text | None = None) -> int:
         """Return the number of keys in a range, including this transaction's writes.
@@ -215,6 +187,7 @@ class Transaction:
         """Remove `key` when the transaction commits."""
         self._thread.call(self._inner.delete(key))
 
+    @implemented_by(lambda self, *args, **kwargs: self._thread.call(self._inner.cas(*args, **kwargs)))
     def cas(
         self,
         key: Text,
@@ -231,9 +204,6 @@ class Transaction:
         must hold; if neither is, it raises InvalidArgument. Returns whether the key will be set; the transaction
         continues in either case. As with `put`, the key becomes permanent unless `ttl` or `lease` is given.
         """
-        return self._thread.call(
-            self._inner.cas(key, new, expect=expect, expect_version=expect_version, ttl=ttl, lease=lease)
-        )
 
     def increment(self, key: Text, by: int = 1, *, ttl: Ttl | None = None) -> int:
         """Add `by` to the decimal integer that `key` holds, and return the sum. An absent key counts as 0.
@@ -286,14 +256,12 @@ class Transaction:
         self._thread.call(self._inner.__aenter__())
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         call = self._thread.call if error is None else self._thread.call_close
         call(self._inner.__aexit__(kind, error, traceback))
 
 
-class Snapshot:
+class Snapshot(GeneratedTwin):
     """A consistent, read-only view of the keys. Create one with `db.snapshot()`.
 
         with db.snapshot(prefix="account/") as view:
@@ -305,14 +273,6 @@ class Snapshot:
     """
 
     _inner: snapshot.Snapshot
-    _thread: LoopThread
-
-    @classmethod
-    def around(cls, inner: Any, thread: LoopThread) -> Self:
-        """Return the blocking form of `inner`, which lives on the event loop of `thread`."""
-        self = cls.__new__(cls)
-        self._inner, self._thread = inner, thread
-        return self
 
     def get(self, key: Text) -> KeyValue | None:
         """Return the value of `key` with its version, or None if the key was absent."""
@@ -322,6 +282,7 @@ class Snapshot:
         """Return a list with the value and version of each of `keys`, in their order; None for absent ones."""
         return self._thread.call(self._inner.get_many(keys))
 
+    @implemented_by(lambda self, *args, **kwargs: self._thread.call(self._inner.list(*args, **kwargs)))
     def list(
         self,
         *,
@@ -333,10 +294,8 @@ class Snapshot:
         reverse: bool = False,
     ) -> Page:
         """Return one page of a range. The arguments are those of `Client.list`."""
-        return self._thread.call(
-            self._inner.list(prefix=prefix, start=start, end=end, limit=limit, cursor=cursor, reverse=reverse)
-        )
 
+    @implemented_by(lambda self, *args, **kwargs: self._thread.iterate(self._inner.scan(*args, **kwargs)))
     def scan(
         self,
         *,
@@ -349,17 +308,6 @@ class Snapshot:
         limit: int | None = None,
     ) -> Iterator[KeyValue]:
         """Iterate over a range. The arguments are those of `Client.scan`."""
-        return self._thread.iterate(
-            self._inner.scan(
-                prefix=prefix,
-                start=start,
-                end=end,
-                page_size=page_size,
-                max_items=max_items,
-                reverse=reverse,
-                limit=limit,
-            )
-        )
 
     def count(self, *, prefix: Text | None = None, start: Text | None = None, end: Text | None = None) -> int:
         """Return the number of keys in a range."""
@@ -369,7 +317,5 @@ class Snapshot:
         self._thread.call(self._inner.__aenter__())
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         self._thread.call_close(self._inner.__aexit__(kind, error, traceback))

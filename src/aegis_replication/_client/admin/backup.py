@@ -3,7 +3,8 @@
 import asyncio
 import os
 import time
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from typing import Final, TypeAlias
 
 import msgspec
@@ -12,7 +13,7 @@ from aegis_replication import __version__
 from aegis_replication._base.ids import DATA_GROUP
 from aegis_replication._client.admin.file_work import in_thread
 from aegis_replication._client.admin.object_backup import ObjectBackup, fetch_objects
-from aegis_replication._client.arguments import seconds_of
+from aegis_replication._client.arguments import Result, seconds_of
 from aegis_replication._client.base import ClientBase
 from aegis_replication._core.protocol import wire
 from aegis_replication.errors import UNDECODABLE, DeadlineExceeded, InvalidCommand, ProtocolError, StorageError
@@ -26,9 +27,6 @@ OnBackup: TypeAlias = Callable[[int, int], None]
 """A callback that receives the bytes copied and the total. The count resets if the backup restarts."""
 
 _TIMED_OUT: Final = "the backup timed out: give a longer timeout"
-_SNAPSHOT_ID: "msgspec.msgpack.Decoder[tuple[int, int]]" = msgspec.msgpack.Decoder(tuple[int, int])
-# Bytes in all, the bytes of this chunk, and the cluster and node that they come from.
-_CHUNK: "msgspec.msgpack.Decoder[tuple[int, bytes, str, str]]" = msgspec.msgpack.Decoder(tuple[int, bytes, str, str])
 
 
 class BackupClient(ClientBase):
@@ -82,19 +80,13 @@ class BackupClient(ClientBase):
             file.drop()
             raise
 
-    async def _fetch_objects(self, deadline: float) -> ObjectBackup:
-        """Return a snapshot of the CRDT objects."""
-        try:
-            async with asyncio.timeout_at(deadline):
-                return await fetch_objects(self._exchange, self.timeout)
-        except TimeoutError:
-            raise DeadlineExceeded(_TIMED_OUT) from None
-
     async def _back_up_group(self, file: BackupWriter, deadline: float, on_progress: OnBackup | None) -> BackupHead:
         """Write the only group of a cluster without shards to `file`."""
-        objects, was_damaged = await self._fetch_objects(deadline), False
+        async with _until(deadline):
+            objects, was_damaged = await fetch_objects(self._exchange, self.timeout), False
         while True:
-            snapshot = _decode_snapshot_id(await self._ask_leader("make a backup", b"", deadline))
+            reply = await self._ask_leader("make a backup", b"", deadline)
+            snapshot = EntryId(*_decode(reply, tuple[int, int], "reply to a backup request"))
             head = await self._copy(snapshot, objects, file, deadline, on_progress)
             if head is None:
                 continue
@@ -112,12 +104,9 @@ class BackupClient(ClientBase):
         """Write the catalog and all shards to `file`."""
         from aegis_replication._client.admin.shard_backup import ShardBackup
 
-        objects = await self._fetch_objects(deadline)
-        try:
-            async with asyncio.timeout_at(deadline):
-                return await ShardBackup(self._exchange, self._routes, file, self.timeout, on_progress).take(objects)
-        except TimeoutError:
-            raise DeadlineExceeded(_TIMED_OUT) from None
+        async with _until(deadline):
+            objects = await fetch_objects(self._exchange, self.timeout)
+            return await ShardBackup(self._exchange, self._routes, file, self.timeout, on_progress).take(objects)
 
     async def _copy(
         self,
@@ -131,8 +120,8 @@ class BackupClient(ClientBase):
         head: BackupHead | None = None
         offset = 0
         while head is None or offset < head.snapshot_bytes:
-            body = wire.encode_backup_read(snapshot, offset)
-            total, data, cluster, node = _decode_chunk(await self._ask_leader("read a backup", body, deadline))
+            reply = await self._ask_leader("read a backup", wire.encode_backup_read(snapshot, offset), deadline)
+            total, data, cluster, node = _decode(reply, tuple[int, bytes, str, str], "chunk of a backup")
             if not data or (head is not None and (total, node) != (head.snapshot_bytes, head.node)):
                 return None
             if head is None:
@@ -155,17 +144,19 @@ class BackupClient(ClientBase):
         return await call.future
 
 
-def _decode_snapshot_id(body: bytes) -> EntryId:
-    """Decode the id of the last entry included in the leader's snapshot."""
+@asynccontextmanager
+async def _until(deadline: float) -> AsyncIterator[None]:
+    """Cancel the block at `deadline`, and raise DeadlineExceeded."""
     try:
-        return EntryId(*_SNAPSHOT_ID.decode(body))
-    except UNDECODABLE as error:
-        raise ProtocolError(f"malformed reply to a backup request: {error}") from None
+        async with asyncio.timeout_at(deadline):
+            yield
+    except TimeoutError:
+        raise DeadlineExceeded(_TIMED_OUT) from None
 
 
-def _decode_chunk(body: bytes) -> tuple[int, bytes, str, str]:
-    """Return the snapshot's size, a part of it, and the cluster and node that it comes from."""
+def _decode(body: bytes, kind: type[Result], what: str) -> Result:
+    """Decode a reply of the leader. `what` names it in errors."""
     try:
-        return _CHUNK.decode(body)
+        return msgspec.msgpack.decode(body, type=kind)
     except UNDECODABLE as error:
-        raise ProtocolError(f"malformed chunk of a backup: {error}") from None
+        raise ProtocolError(f"malformed {what}: {error}") from None

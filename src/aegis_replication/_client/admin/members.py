@@ -111,7 +111,7 @@ class MembersClient(ClientBase):
         members = decode_members(await self._administer(change, deadline))
         if not voter or not wait:
             return members
-        return await self._wait_for_role(node, "voter", deadline, on_progress, f"{node} was added")
+        return await self._wait_for_voter(node, deadline, on_progress, f"{node} was added")
 
     async def promote(self, node: NodeId, *, joint: bool = False, timeout: float | None = None) -> MemberList:
         """Make a learner a voter, and return the members. Raises LearnerLags while it is too far behind.
@@ -166,7 +166,7 @@ class MembersClient(ClientBase):
         members = decode_members(await self._administer(Replace(old, parse_node_id(new), address), deadline))
         if not wait:
             return members
-        return await self._wait_for_role(new, "voter", deadline, on_progress, f"{new} was added to replace {old}")
+        return await self._wait_for_voter(new, deadline, on_progress, f"{new} was added to replace {old}")
 
     async def transfer_leader(self, target: NodeId | None = None, *, timeout: float | None = None) -> NodeId:
         """Transfer leadership to the node `target`, and return the name of the new leader.
@@ -245,10 +245,10 @@ class MembersClient(ClientBase):
         except (Retryable, DeadlineExceeded) as error:
             raise DeadlineExceeded(f"{done}, but no leader has answered since ({error}): see `aegis status`") from None
 
-    async def _wait_for_role(
-        self, node: NodeId, role: str, deadline: float, on_progress: OnProgress | None, begun: str
+    async def _wait_for_voter(
+        self, node: NodeId, deadline: float, on_progress: OnProgress | None, begun: str
     ) -> MemberList:
-        """Wait until `node` has `role` and the change is over; return the members. `begun` is for errors."""
+        """Wait until `node` is a voter and the change is over; return the members. `begun` is for errors."""
         loop = asyncio.get_running_loop()
         members = await self._members_after(begun, deadline)
         while True:
@@ -257,9 +257,9 @@ class MembersClient(ClientBase):
                 raise UnknownMember(f"{node} was removed in the meantime")
             if on_progress is not None:
                 on_progress(members)
-            is_over = row.role == role and not members.is_joint
+            is_over = row.role == "voter" and not members.is_joint
             if row.refused:
-                what = f"{node} is a {role}" if is_over else begun
+                what = f"{node} is a voter" if is_over else begun
                 raise Refused(f"{what}, but {members.leader} refuses its connections: {row.refused}")
             if is_over:
                 return members

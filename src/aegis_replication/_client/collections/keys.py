@@ -23,8 +23,6 @@ Bound: TypeAlias = K | tuple[str | int | UUID | datetime, ...] | None
 class KeyCodec(Generic[K]):
     """The prefix and key type of a collection. Text is stored as UTF-8, other types in the encoding of `partition`."""
 
-    __slots__ = ("_is_text", "_is_tuple", "_parts", "_prefix", "_type_name")
-
     def __init__(self, prefix: bytes, kind: Any) -> None:
         self._prefix, self._type_name, kind = prefix, name_of(kind), unaliased(kind)
         self._is_text, self._is_tuple = kind is str, get_origin(kind) is tuple

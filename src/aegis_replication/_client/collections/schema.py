@@ -47,8 +47,6 @@ class Bounds(TypedDict):
 class Schema(Keyed[T, K]):
     """The prefix, key type, value type and codec of a collection."""
 
-    __slots__ = ("prefix", "keys", "whole_key", "short_key", "_codec", "_holds_counters", "_type_name")
-
     def __init__(self, prefix: Text, kind: Any, codec: Codec[T] | None, key: Any = str) -> None:
         if codec is not None and not _is_codec(codec):
             raise InvalidArgument(f"codec = {codec!r:.60}: give an object with encode(value) and decode(data)")

@@ -40,18 +40,12 @@ RECONNECT_TRIES: Final = 8  # attempts to reconnect to a node that hasn't answer
 _REPLY_SECONDS: Final = 0.1  # reserved for the reply that names the missing members
 
 _ERRORS: Final = {wire.BEHIND: NodeBehind, wire.DISK_FULL: DiskFull, wire.OVERLOADED: Overloaded}
-_DEDUPLICATED_REFUSALS: Final = (
-    wire.BEHIND,
-    wire.DISK_FULL,
-    wire.DROPPED,
-)  # refusals that hold for all copies of an update
+_DEDUPLICATED_REFUSALS: Final = (wire.BEHIND, wire.DISK_FULL, wire.DROPPED)  # they hold for all copies of an update
 _ANSWER: Final = msgspec.msgpack.Decoder(Answer)
 
 
 class _NodeSession:
     """The session state for a client's updates at one node."""
-
-    __slots__ = ("answered", "admission", "session")
 
     def __init__(self) -> None:
         self.session = Session(b"")

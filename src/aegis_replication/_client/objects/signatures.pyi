@@ -32,6 +32,10 @@ Kind = TypeVar("Kind", bound=Replica)
 K_co = TypeVar("K_co", covariant=True, default=Any)
 
 _Set: TypeAlias = GSet | TwoPSet | ORSet | RWSet
+_Timestamp: TypeAlias = int | HybridTimestamp
+
+class _CausalOptions(ObjectOptions, total=False):
+    context: VersionVector | None
 
 class ObjectMethods(Generic[K_co]):
     # --- counters ---
@@ -42,12 +46,7 @@ class ObjectMethods(Generic[K_co]):
     async def decrement(
         self: ObjectMethods[PNCounter | ResettableCounter], by: int = 1, **options: Unpack[ObjectOptions]
     ) -> None: ...
-    async def reset(
-        self: ObjectMethods[ResettableCounter],
-        *,
-        context: VersionVector | None = None,
-        **options: Unpack[ObjectOptions],
-    ) -> None: ...
+    async def reset(self: ObjectMethods[ResettableCounter], **options: Unpack[_CausalOptions]) -> None: ...
 
     # --- registers and flags ---
 
@@ -55,17 +54,11 @@ class ObjectMethods(Generic[K_co]):
     async def set(
         self: ObjectMethods[LWWRegister],
         value: Any,
-        timestamp: int | HybridTimestamp | None = None,
+        timestamp: _Timestamp | None = None,
         **options: Unpack[ObjectOptions],
     ) -> None: ...
     @overload
-    async def set(
-        self: ObjectMethods[MVRegister],
-        value: Any,
-        *,
-        context: VersionVector | None = None,
-        **options: Unpack[ObjectOptions],
-    ) -> None: ...
+    async def set(self: ObjectMethods[MVRegister], value: Any, **options: Unpack[_CausalOptions]) -> None: ...
     @overload
     async def set(self: ObjectMethods[MaxRegister], value: float, **options: Unpack[ObjectOptions]) -> None: ...
     @overload
@@ -73,44 +66,30 @@ class ObjectMethods(Generic[K_co]):
         self: ObjectMethods[LWWMap],
         key: Any,
         value: Any,
-        timestamp: int | HybridTimestamp | None = None,
+        timestamp: _Timestamp | None = None,
         **options: Unpack[ObjectOptions],
     ) -> None: ...
     @overload
     async def set_if_newer(
-        self: ObjectMethods[LWWRegister], value: Any, timestamp: int | HybridTimestamp, **options: Unpack[ObjectOptions]
+        self: ObjectMethods[LWWRegister], value: Any, timestamp: _Timestamp, **options: Unpack[ObjectOptions]
     ) -> None: ...
     @overload
     async def set_if_newer(
-        self: ObjectMethods[LWWMap],
-        key: Any,
-        value: Any,
-        timestamp: int | HybridTimestamp,
-        **options: Unpack[ObjectOptions],
+        self: ObjectMethods[LWWMap], key: Any, value: Any, timestamp: _Timestamp, **options: Unpack[ObjectOptions]
     ) -> None: ...
     async def is_set(self: ObjectMethods[LWWRegister], **options: Unpack[ObjectOptions]) -> bool: ...
     async def timestamp(self: ObjectMethods[LWWRegister], **options: Unpack[ObjectOptions]) -> int | None: ...
     async def has_conflict(self: ObjectMethods[MVRegister], **options: Unpack[ObjectOptions]) -> bool: ...
     async def value_count(self: ObjectMethods[MVRegister], **options: Unpack[ObjectOptions]) -> int: ...
-    async def enable(
-        self: ObjectMethods[EWFlag], *, context: VersionVector | None = None, **options: Unpack[ObjectOptions]
-    ) -> None: ...
-    async def disable(
-        self: ObjectMethods[EWFlag], *, context: VersionVector | None = None, **options: Unpack[ObjectOptions]
-    ) -> None: ...
+    async def enable(self: ObjectMethods[EWFlag], **options: Unpack[_CausalOptions]) -> None: ...
+    async def disable(self: ObjectMethods[EWFlag], **options: Unpack[_CausalOptions]) -> None: ...
 
     # --- sets and maps ---
 
     @overload
     async def add(self: ObjectMethods[GSet | TwoPSet], element: Any, **options: Unpack[ObjectOptions]) -> None: ...
     @overload
-    async def add(
-        self: ObjectMethods[ORSet | RWSet],
-        element: Any,
-        *,
-        context: VersionVector | None = None,
-        **options: Unpack[ObjectOptions],
-    ) -> None: ...
+    async def add(self: ObjectMethods[ORSet | RWSet], element: Any, **options: Unpack[_CausalOptions]) -> None: ...
     @overload
     async def add(self: ObjectMethods[Bag], element: Any, times: int = 1, **options: Unpack[ObjectOptions]) -> None: ...
     @overload
@@ -119,55 +98,33 @@ class ObjectMethods(Generic[K_co]):
     async def update(
         self: ObjectMethods[LWWMap],
         values: Mapping[Any, Any],
-        timestamp: int | HybridTimestamp | None = None,
+        timestamp: _Timestamp | None = None,
         **options: Unpack[ObjectOptions],
     ) -> None: ...
     @overload
     async def remove(self: ObjectMethods[TwoPSet], element: Any, **options: Unpack[ObjectOptions]) -> None: ...
     @overload
-    async def remove(
-        self: ObjectMethods[ORSet | RWSet],
-        element: Any,
-        *,
-        context: VersionVector | None = None,
-        **options: Unpack[ObjectOptions],
-    ) -> None: ...
+    async def remove(self: ObjectMethods[ORSet | RWSet], element: Any, **options: Unpack[_CausalOptions]) -> None: ...
     @overload
     async def remove(
         self: ObjectMethods[Bag], element: Any, times: int = 1, **options: Unpack[ObjectOptions]
     ) -> None: ...
     @overload
     async def remove(
-        self: ObjectMethods[LWWMap],
-        key: Any,
-        timestamp: int | HybridTimestamp | None = None,
-        **options: Unpack[ObjectOptions],
+        self: ObjectMethods[LWWMap], key: Any, timestamp: _Timestamp | None = None, **options: Unpack[ObjectOptions]
     ) -> None: ...
     @overload
     async def remove(
-        self: ObjectMethods[ORMap],
-        key: Any,
-        kind: type[Replica] | None = None,
-        *,
-        context: VersionVector | None = None,
-        **options: Unpack[ObjectOptions],
+        self: ObjectMethods[ORMap], key: Any, kind: type[Replica] | None = None, **options: Unpack[_CausalOptions]
     ) -> None: ...
     async def remove_if_newer(
-        self: ObjectMethods[LWWMap], key: Any, timestamp: int | HybridTimestamp, **options: Unpack[ObjectOptions]
+        self: ObjectMethods[LWWMap], key: Any, timestamp: _Timestamp, **options: Unpack[ObjectOptions]
     ) -> None: ...
-    async def discard(
-        self: ObjectMethods[Bag],
-        element: Any,
-        *,
-        context: VersionVector | None = None,
-        **options: Unpack[ObjectOptions],
-    ) -> None: ...
+    async def discard(self: ObjectMethods[Bag], element: Any, **options: Unpack[_CausalOptions]) -> None: ...
     @overload
     async def clear(self: ObjectMethods[ORSet], **options: Unpack[ObjectOptions]) -> None: ...
     @overload
-    async def clear(
-        self: ObjectMethods[MVRegister], *, context: VersionVector | None = None, **options: Unpack[ObjectOptions]
-    ) -> None: ...
+    async def clear(self: ObjectMethods[MVRegister], **options: Unpack[_CausalOptions]) -> None: ...
     @overload
     async def contains(self: ObjectMethods[_Set | Bag], element: object, **options: Unpack[ObjectOptions]) -> bool: ...
     @overload
@@ -196,32 +153,16 @@ class ObjectMethods(Generic[K_co]):
 
     @overload
     async def insert(
-        self: ObjectMethods[List],
-        index: int,
-        *values: Any,
-        context: VersionVector | None = None,
-        **options: Unpack[ObjectOptions],
+        self: ObjectMethods[List], index: int, *values: Any, **options: Unpack[_CausalOptions]
     ) -> None: ...
     @overload
-    async def insert(
-        self: ObjectMethods[Text],
-        index: int,
-        text: str,
-        *,
-        context: VersionVector | None = None,
-        **options: Unpack[ObjectOptions],
-    ) -> None: ...
+    async def insert(self: ObjectMethods[Text], index: int, text: str, **options: Unpack[_CausalOptions]) -> None: ...
     @overload
     async def append(self: ObjectMethods[List], *values: Any, **options: Unpack[ObjectOptions]) -> None: ...
     @overload
     async def append(self: ObjectMethods[Text], text: str, **options: Unpack[ObjectOptions]) -> None: ...
     async def delete(
-        self: ObjectMethods[List | Text],
-        index: int,
-        length: int = 1,
-        *,
-        context: VersionVector | None = None,
-        **options: Unpack[ObjectOptions],
+        self: ObjectMethods[List | Text], index: int, length: int = 1, **options: Unpack[_CausalOptions]
     ) -> None: ...
 
     # --- all types ---

@@ -18,12 +18,7 @@ from aegis_replication._client.rpc.tokens import Login
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.management import Describe, ShardOverview, encode_management
 from aegis_replication.errors import AegisError, LimitExceeded, ProtocolError, Refused, Unavailable
-from aegis_replication.transport.kinds import (
-    check_not_http2,
-    kind_of,
-    proxy_hint,
-    without_scheme,
-)
+from aegis_replication.transport.kinds import check_not_http2, kind_of, proxy_hint, without_scheme
 from aegis_replication.transport.names import NAMES
 from aegis_replication.transport.tls import Credentials, Tls, load_credentials, node_mismatch
 from aegis_replication.transport.tls_layer import certified_of, explain_failure, wrap_blocking

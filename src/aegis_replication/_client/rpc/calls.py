@@ -2,7 +2,8 @@
 
 import asyncio
 from collections.abc import Callable, Mapping
-from typing import Any, Final, Protocol, TypeAlias, get_args
+from dataclasses import dataclass
+from typing import Any, Final, TypeAlias, get_args
 
 import msgspec
 
@@ -51,14 +52,15 @@ numbers could be used twice.
 """
 
 
-class Sender(Protocol):
-    """Routes calls to nodes and retries them. The router of each group implements this protocol."""
+class Sender:
+    """Routes calls to nodes and retries them. A subclass overrides the notifications that it needs."""
 
     leader_timeout: LeaderTimeout  # measures how long its calls wait for answers
 
     @property
     def last_error(self) -> str:
         """The most recent failure, for the message of a call that times out."""
+        raise NotImplementedError
 
     def on_answered(self, now: float) -> None:
         """Record that the leader is replying to calls."""
@@ -79,57 +81,26 @@ class Sender(Protocol):
         """Cancel all timers."""
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class Call:
     """A pending request. It has one future, and no task or timer of its own."""
 
-    __slots__ = (
-        "request",
-        "backpressure",
-        "started_at",
-        "body",
-        "deadline",
-        "future",
-        "may_have_applied",
-        "kind",
-        "link",
-        "name",
-        "number",
-        "on_unknown",
-        "sender",
-        "sequence",
-        "session",
-    )
-
-    def __init__(
-        self,
-        number: int,
-        sender: Sender | None,
-        kind: int,
-        request: Any,
-        body: bytes,
-        started_at: float,
-        deadline: float,
-        future: "asyncio.Future[bytes]",
-    ) -> None:
-        self.number = number  # matches the reply to this request
-        self.sender = sender  # None: a request to one node, which is never retried
-        self.kind = kind
-        self.request = request  # the command, query or description; used for encoding and in errors
-        self.name = ""  # overrides the description of `request` in messages
-        self.body = body
-        self.started_at = started_at
-        self.deadline = deadline
-        self.future = future
-        self.session: Session | None = None  # None: not a write, or no sequence number assigned yet
-        self.sequence = 0  # the write's number in its session
-        # The connection on which the call is in flight, if any.
-        self.link: Link | None = None
-        # Whether an earlier attempt may have been applied, or may still be.
-        self.may_have_applied = False
-        # The error of the last refusal, if that was DISK_FULL or OVERLOADED.
-        self.backpressure: AegisError | None = None
-        # Called just before a write fails with OutcomeUnknown, while it still holds its sequence number.
-        self.on_unknown: Callable[[Call, OutcomeUnknown], None] | None = None
+    number: int  # matches the reply to this request
+    sender: Sender | None  # None: a request to one node, which is never retried
+    kind: int
+    request: Any  # the command, query or description; used for encoding and in errors
+    body: bytes
+    started_at: float
+    deadline: float
+    future: asyncio.Future[bytes]
+    name: str = ""  # overrides the description of `request` in messages
+    session: Session | None = None  # None: not a write, or no sequence number assigned yet
+    sequence: int = 0  # the write's number in its session
+    link: Link | None = None  # the connection on which the call is in flight, if any
+    may_have_applied: bool = False  # whether an earlier attempt may have been applied, or may still be
+    backpressure: AegisError | None = None  # the error of the last refusal, if that was DISK_FULL or OVERLOADED
+    # Called just before a write fails with OutcomeUnknown, while it still holds its sequence number.
+    on_unknown: "Callable[[Call, OutcomeUnknown], None] | None" = None
 
     def encode_again(self) -> None:
         """Re-encode a write with the session's current floor before it is resent."""
@@ -197,28 +168,20 @@ def describe(request: Any) -> str:
 
 
 # Refusals after which a call is sent again: it had no effect, or its session makes it safe to repeat.
-_RETRIED_STATUSES = frozenset(
-    (
-        wire.NOT_LEADER,
-        wire.OVERLOADED,
-        wire.SESSION_EXPIRED,
-        wire.DROPPED,
-        wire.UNKNOWN,
-        wire.REFUSED,
-        wire.DISK_FULL,
-        wire.MOVED,
-        wire.OUTDATED,
-        wire.BEHIND,
-    )
-)
-
+_RETRIED_STATUSES: Final = {
+    wire.NOT_LEADER,
+    wire.OVERLOADED,
+    wire.SESSION_EXPIRED,
+    wire.DROPPED,
+    wire.UNKNOWN,
+    wire.REFUSED,
+    wire.DISK_FULL,
+    wire.MOVED,
+    wire.OUTDATED,
+    wire.BEHIND,
+}
 
 _BACKPRESSURE_ERRORS: Final[Mapping[int, type[AegisError]]] = {wire.DISK_FULL: DiskFull, wire.OVERLOADED: Overloaded}
-
-
-def _failed(detail: Any) -> AegisError:
-    """Return the error for a FAILED reply: the type and text of what a user's method raised."""
-    return CommandFailed(str(detail[0]), str(detail[1]))
 
 
 def _too_large(detail: Any) -> AegisError:
@@ -235,7 +198,7 @@ def _denied(detail: Any) -> AegisError:
 
 _ERRORS: dict[int, Callable[[Any], AegisError]] = {
     wire.INVALID: lambda detail: InvalidCommand(str(detail)),
-    wire.FAILED: _failed,
+    wire.FAILED: lambda detail: CommandFailed(str(detail[0]), str(detail[1])),  # the type and text of an exception
     wire.COMPACTED: lambda detail: Compacted(str(detail[0]), int(detail[1])),
     wire.LEASE_NOT_FOUND: lambda detail: LeaseLost(str(detail)),
     wire.UNAUTHENTICATED: lambda detail: Unauthenticated(str(detail)),

@@ -32,11 +32,8 @@ class ClusterIdentity:
         elif cluster_id and self.cluster_id not in (0, cluster_id):
             other = f"another cluster named {hello.cluster!r} (a new, restored or recovered one)"
         else:
-            self._name, self.is_sharded, self.cluster_id = (
-                hello.cluster,
-                hello.is_sharded,
-                self.cluster_id or cluster_id,
-            )
+            self._name, self.is_sharded = hello.cluster, hello.is_sharded
+            self.cluster_id = self.cluster_id or cluster_id
             self.has_instances |= hello.is_sharded or bool(hello.features & RUNS_INSTANCES)
             return
         raise Refused(

@@ -67,9 +67,8 @@ class Leadership:
     def on_not_leader(self, link: Link, body: bytes) -> None:
         """Record the leader hint in `body`, a NOT_LEADER reply."""
         leader, address = decode_leader_hint(body)
-        self.last_error = f"{link.address} is not the leader" + (
-            f", {leader} does" if leader else ", and knows no leader"
-        )
+        hint = f"{leader} does" if leader else "and knows no leader"
+        self.last_error = f"{link.address} is not the leader, {hint}"
         if address and address != link.address and self.leader in (None, link):
             self._hint = address
 
@@ -173,9 +172,7 @@ class Leadership:
         now = exchange.loop.time()
         if exchange.calls and leader is not None and now < leader.received_at + leader_timeout.seconds:
             self._refresh_addresses_if_due(leader, now)
-            self._check_at(
-                leader.received_at + leader_timeout.seconds
-            )  # spares each busy shard a walk through all calls
+            self._check_at(leader.received_at + leader_timeout.seconds)  # spares a walk through all calls
             return
         if not exchange.has_calls(self._sender):
             self.is_monitoring = False

@@ -75,8 +75,6 @@ def check_write_level(consistency: str) -> None:
 class Voters:
     """Waits until every voter has applied the committed entries: the last step of the level "all"."""
 
-    __slots__ = ("_members", "_read_at")
-
     def __init__(
         self,
         members: Callable[[float], Awaitable[MemberList]],

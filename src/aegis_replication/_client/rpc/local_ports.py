@@ -1,8 +1,10 @@
 """Connections to nodes of the same program, also to those that run on another thread's event loop."""
 
 import asyncio
-from collections.abc import Coroutine, Mapping, Sequence
-from typing import Any, Final
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Final
 
 from aegis_replication._client.rpc.links import Dialer
 from aegis_replication._core.protocol import wire
@@ -15,8 +17,6 @@ CLIENT_HELLO: Final = wire.Hello("client", wire.PROTOCOL_LOWEST, wire.PROTOCOL_H
 
 class LocalPort:
     """A node's port in memory, and the event loop on which it must be used."""
-
-    __slots__ = ("__weakref__", "port", "loop")
 
     def __init__(self, port: MemoryClientPort, loop: asyncio.AbstractEventLoop) -> None:
         self.port, self.loop = port, loop
@@ -57,8 +57,10 @@ class _CrossLoopConnection:
 
     async def open(self, timeout: float) -> "_CrossLoopConnection":
         """Connect on the node's loop. Raises Unavailable or Refused."""
-        connecting: Coroutine[Any, Any, ClientConnection] = self._found.port.connect(
-            CLIENT_HELLO, on_replies=self._forward_replies, on_lost=self._forward_loss
+        connecting = self._found.port.connect(
+            CLIENT_HELLO,
+            on_replies=partial(self._call_on_client_loop, self._deliver_replies),
+            on_lost=partial(self._call_on_client_loop, self._lose),
         )
         try:
             crossing = asyncio.run_coroutine_threadsafe(connecting, self._far_loop)
@@ -91,10 +93,10 @@ class _CrossLoopConnection:
         if packets and not self._is_closed:
             self._call_on_node_loop(self._send_on_node_loop, packets)
 
-    def _call_on_node_loop(self, what: object, *arguments: object) -> None:
+    def _call_on_node_loop(self, what: Callable[..., None], *arguments: object) -> None:
         """Call a function on the node's loop; if that loop has ended, the connection is lost."""
         try:
-            self._far_loop.call_soon_threadsafe(what, *arguments)  # type: ignore[arg-type]
+            self._far_loop.call_soon_threadsafe(what, *arguments)
         except RuntimeError:  # the node's loop has ended, and could not say so
             self._near_loop.call_soon(self._lose, f"{self.hello.node} isn't running any more")
 
@@ -103,7 +105,7 @@ class _CrossLoopConnection:
         if not self._is_closed:
             self._flush()
             self._is_closed = True
-            self._call_on_node_loop(self._close_on_node_loop)
+            self._call_on_node_loop(self._far.close)
 
     def _deliver_replies(self, packets: list[bytes]) -> None:
         """Deliver replies to the client, on its own loop."""
@@ -123,21 +125,7 @@ class _CrossLoopConnection:
         for packet in packets:
             self._far.send(packet)
 
-    def _close_on_node_loop(self) -> None:
-        """Close the connection on the node's loop."""
-        self._far.close()
-
-    def _forward_replies(self, packets: list[bytes]) -> None:
-        """Pass replies to the client's loop."""
-        self._call_on_client_loop(self._deliver_replies, packets)
-
-    def _forward_loss(self, reason: str) -> None:
-        """Tell the client's loop that the node has ended the connection."""
-        self._call_on_client_loop(self._lose, reason)
-
-    def _call_on_client_loop(self, what: object, *arguments: object) -> None:
+    def _call_on_client_loop(self, what: Callable[..., None], *arguments: object) -> None:
         """Call a function on the client's loop."""
-        try:
-            self._near_loop.call_soon_threadsafe(what, *arguments)  # type: ignore[arg-type]
-        except RuntimeError:  # the client's loop has ended: nobody waits
-            pass
+        with suppress(RuntimeError):  # the client's loop has ended: nobody waits
+            self._near_loop.call_soon_threadsafe(what, *arguments)

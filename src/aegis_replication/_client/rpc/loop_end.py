@@ -11,8 +11,6 @@ class AtLoopEnd:
     isn't listed by `all_tasks` and doesn't keep its owner alive.
     """
 
-    __slots__ = ("_callback", "_generator")
-
     def __init__(self, callback: Callable[[], None]) -> None:
         self._callback: Callable[[], None] | None = callback
         self._generator = self._wait()

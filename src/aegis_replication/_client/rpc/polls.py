@@ -30,8 +30,6 @@ _PAUSE_SECONDS: Final = 0.02  # between two rounds of a monitor; doubles with ea
 class _GroupPolls:
     """The pending polls of one group, and the task that monitors its leader."""
 
-    __slots__ = ("_group", "attempts", "leader", "linger", "monitor")
-
     def __init__(self, group: Group) -> None:
         self._group = group
         self.leader = group.router.leader_address  # None: unknown, or it has failed a poll

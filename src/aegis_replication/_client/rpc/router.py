@@ -6,7 +6,7 @@ from random import Random
 from typing import Any, Final
 
 from aegis_replication._base.ids import GroupId
-from aegis_replication._client.rpc.calls import Call, ShardSplit, backpressure_error, refusal_error, reply_text
+from aegis_replication._client.rpc.calls import Call, Sender, ShardSplit, backpressure_error, refusal_error, reply_text
 from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.rpc.leadership import Leadership
 from aegis_replication._client.rpc.links import Link
@@ -26,24 +26,16 @@ PAUSE_LARGE_MAX_SECONDS: Final = 2.0
 _OF_MERGED_SHARD: Final = wire.GENERATION.pack(0)  # the heir returns a write's earlier result, or else OUTDATED
 
 
-class Router:
+class Router(Sender):
     """The calls of one client to one group.
 
     Retries are idempotent: sessions deduplicate writes by sequence number, and queries change nothing.
     """
 
-    def __init__(
-        self,
-        exchange: Exchange,
-        locator: Locator,
-        random: Random,
-        *,
-        on_session_expired: Callable[[Call], None],
-    ) -> None:
+    def __init__(self, exchange: Exchange, locator: Locator, random: Random) -> None:
         self._exchange = exchange
         self._locator = locator
         self._random = random
-        self._on_session_expired = on_session_expired  # called with a write whose session has expired
         self._leadership = Leadership(exchange, self, locator, random, self._on_successor)
         self.leader_timeout = self._leadership.leader_timeout
         self._waiting: list[Call] = []  # calls that wait for a leader or for the end of a backoff
@@ -103,7 +95,8 @@ class Router:
     def on_refused(self, call: Call, link: Link, status: int, body: bytes) -> None:
         """Retry a refused call, on another node or after a backoff."""
         if status == wire.SESSION_EXPIRED:
-            self._on_session_expired(call)
+            assert call.session is not None, f"call {call.number} has no session that could expire"
+            call.session.on_expired(call)
         elif status == wire.NOT_LEADER:
             self._waiting.append(call)
             self._leadership.on_not_leader(link, body)
@@ -218,7 +211,8 @@ class Router:
     def _start_pause(self) -> None:
         """Start the backoff timer, unless it is running."""
         if self._pause is None and not self._exchange.is_closed:
-            seconds = self._next_backoff_seconds()
+            self._failures += 1
+            seconds = backoff_seconds(self._failures, self._random)
             if self._is_probing and self._waiting:
                 size_bytes = len(self._waiting[0].body)
                 seconds = max(seconds, min(size_bytes / PROBE_BYTES_PER_SECOND, PAUSE_LARGE_MAX_SECONDS))
@@ -229,11 +223,6 @@ class Router:
         self._pause = None
         if self._waiting:
             self._send_waiting()
-
-    def _next_backoff_seconds(self) -> float:
-        """Count a failure, and return the next backoff delay."""
-        self._failures += 1
-        return backoff_seconds(self._failures, self._random)
 
     # --- shutdown ---
 

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from aegis_replication._base.ids import CATALOG_GROUP, GroupId, NodeId
 from aegis_replication._client.arguments import seconds_until
-from aegis_replication._client.rpc.calls import Call, Declined, why_leaderless
+from aegis_replication._client.rpc.calls import Call, Declined, Sender, why_leaderless
 from aegis_replication._client.rpc.exchange import ASK_SECONDS, Exchange
 from aegis_replication._client.rpc.links import Link
 from aegis_replication._client.rpc.timeouts import LeaderTimeout, backoff_seconds
@@ -21,11 +21,13 @@ from aegis_replication.transport.addresses import is_unreachable
 NEXT_NODE_SECONDS: Final = 0.1  # delay before the request for routes also goes to the next node
 
 
-class RouteTable:
+class RouteTable(Sender):
     """Fetches the shard map from any node, for all calls of a client at once.
 
     It is the `Sender` of the calls that wait for the map. They are never sent, and time out like any other.
     """
+
+    last_error: str = "no node has answered yet"
 
     def __init__(self, exchange: Exchange, random: Random) -> None:
         self._exchange, self._random = exchange, random
@@ -37,7 +39,6 @@ class RouteTable:
         self._fetching: asyncio.Task[None] | None = None
         self._fetched_at = -inf
         self._is_status_due = True  # a node's status has the cluster's default level, which a restart may change
-        self.last_error = "no node has answered yet"
         self.leader_timeout = LeaderTimeout()
         exchange.senders[self] = None
 
@@ -147,15 +148,6 @@ class RouteTable:
 
     # --- as a Sender ---
 
-    def on_answered(self, now: float) -> None:
-        """Do nothing: no call of this sender goes to a node."""
-
-    def on_capacity(self) -> None:
-        """Do nothing: no call of this sender goes to a node."""
-
-    def on_refused(self, call: Call, link: Link, status: int, body: bytes) -> None:
-        """Do nothing: no call of this sender goes to a node."""
-
     def on_lost(self, link: Link, reason: str) -> None:
         """Fetch a status with the next routes, because the node may restart with other settings."""
         self._is_status_due = True
@@ -163,9 +155,6 @@ class RouteTable:
     def stop(self) -> None:
         """Forget the waiting calls, which are about to fail."""
         self._waiting.clear()
-
-    def close(self) -> None:
-        """Do nothing: this sender has no timers."""
 
 
 def _follows(later: ShardMap, earlier: ShardMap) -> bool:

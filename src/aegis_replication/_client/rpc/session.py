@@ -13,8 +13,6 @@ class Session:
     all in-flight writes lie within that window.
     """
 
-    __slots__ = ("_answered", "_window", "floor", "id", "is_open", "next_sequence", "on_expired")
-
     def __init__(self, session: SessionId) -> None:
         self.id = session
         self.is_open = False  # whether the cluster knows the session, as far as this client was told

@@ -29,8 +29,6 @@ class LeaderTimeout:
     slow leader doesn't trigger constant leader discovery.
     """
 
-    __slots__ = ("_deviation", "_mean", "_timed_from", "timed_call")
-
     def __init__(self) -> None:
         self.timed_call = 0  # number of the call that is being timed; 0: none is
         self._timed_from = 0.0

@@ -45,8 +45,6 @@ def read_token(path: str, setting: str) -> str:
 class Login:
     """The token of a client; "": none. It leaves this machine only if `tls` is required, or with `insecure`."""
 
-    __slots__ = ("allows_remote_hosts", "token")
-
     def __init__(self, token: str = "", tls: Tls | None = None, *, insecure: bool = False) -> None:
         self.token = "" if token == "" else token_bytes(token).decode()
         self.allows_remote_hosts = insecure or (tls is not None and tls.mode == "require")

@@ -38,8 +38,6 @@ _EMPTY_RANGE: Final = DeleteRange(b"", b""), msgspec.msgpack.encode(0)
 class UnknownWrite:
     """A write that got no answer, and the call that closes its sequence."""
 
-    __slots__ = ("_command", "_closed", "_unapplied", "_what")
-
     def __init__(self, write: Call, router: Router) -> None:
         """Take over the sequence of `write`, and begin to close it. Raises what `Router.new_call` raises."""
         self._command, self._what = write.request, write.what

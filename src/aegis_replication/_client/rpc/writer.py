@@ -32,7 +32,7 @@ class Writer:
     """
 
     def __init__(self, exchange: Exchange, locator: Locator, random: Random, router: Router | None = None) -> None:
-        self.router = router or Router(exchange, locator, random, on_session_expired=_notify_session_expired)
+        self.router = router or Router(exchange, locator, random)
         self._exchange = exchange
         self._on_unknown = self._close_sequence  # bound once, since every write carries it
         self._session = Session(b"")
@@ -156,12 +156,6 @@ class Writer:
         call.session = None
         self._queue.appendleft(call)
         self._exchange.call_after_ended(self._send_queued)
-
-
-def _notify_session_expired(call: Call) -> None:
-    """Pass a write whose session has expired to the writer that owns the session."""
-    assert call.session is not None, f"call {call.number} has no session that could expire"
-    call.session.on_expired(call)
 
 
 class SequenceLost(Unavailable):

@@ -1,32 +1,19 @@
 """The loops that follow splits and merges."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import Protocol
 
 from aegis_replication._base.loop_thread import page_items
 from aegis_replication._client.arguments import Result, deadline_in, seconds_until
 from aegis_replication._client.rpc.calls import ShardSplit
 from aegis_replication._client.rpc.levels import ReadOptions
-from aegis_replication._client.sharding.layouts import Layout
+from aegis_replication._client.sharding.layouts import Layout, Layouts
 from aegis_replication._client.spans import cursor_after, resumed
-from aegis_replication.shard.map import Shard
 from aegis_replication.state_machine.commands import KeyValue, Range
 from aegis_replication.state_machine.message import Message
 
 
-class KeyRouter(Protocol):
-    """The source of a client's layouts."""
-
-    @property
-    def layout(self) -> Layout:
-        """The newest known layout."""
-
-    async def after_split(self, shard: Shard, name: str, deadline: float) -> Layout:
-        """Return a layout in which `shard` has split or merged. Raises Unavailable at `deadline`."""
-
-
 async def retry_on_split(
-    router: KeyRouter, attempt: Callable[[Layout, float], Awaitable[Result]], seconds: float
+    router: Layouts, attempt: Callable[[Layout, float], Awaitable[Result]], seconds: float
 ) -> Result:
     """Return `attempt(layout, seconds_left)`. After ShardSplit, which means no effect, retry with a newer layout."""
     layout, deadline = router.layout, deadline_in(seconds)
@@ -39,7 +26,7 @@ async def retry_on_split(
 
 
 async def scan_range(
-    router: KeyRouter,
+    router: Layouts,
     query: Range,
     options: ReadOptions | None,
     seconds: float,

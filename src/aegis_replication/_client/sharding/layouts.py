@@ -42,8 +42,6 @@ _UNSHARDED_MAP: Final = ShardMap("range", [UNSHARDED])
 class Layout:
     """An immutable shard map, with a Group for the current generation of each shard."""
 
-    __slots__ = ("groups", "map")
-
     def __init__(self, shards: ShardMap, groups: Mapping[GroupId, Group]) -> None:
         self.map, self.groups = shards, groups
 
@@ -163,8 +161,9 @@ class Layouts:
         self._layout: Layout | None = None
         self.groups: dict[GroupId, Group] = {}  # of the newest layout; changed in place
 
-    def newest(self) -> Layout:
-        """Return the layout of the newest routes. A cluster without shards has only the shard UNSHARDED."""
+    @property
+    def layout(self) -> Layout:
+        """The layout of the newest routes. A cluster without shards has only the shard UNSHARDED."""
         layout, shards = self._layout, self._routes.map
         if shards is None:
             shards = _UNSHARDED_MAP
@@ -182,7 +181,7 @@ class Layouts:
     async def after_split(self, shard: Shard, name: str, deadline: float) -> Layout:
         """Return a layout in which `shard` has split or merged. Raises Unavailable, naming `name`, at `deadline`."""
         pause = 0.0
-        while (layout := self.newest()).has(shard):
+        while (layout := self.layout).has(shard):
             if seconds_until(deadline) <= max(pause, _PAUSE_SECONDS):
                 raise Unavailable(
                     f"{name}: timed out; shard {shard.id} has split or merged, and the catalog hasn't recorded that yet"

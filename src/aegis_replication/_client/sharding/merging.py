@@ -27,8 +27,6 @@ class Merge:
     one and a half pages per shard are buffered.
     """
 
-    __slots__ = ("_held", "_is_ordered", "_query", "_refill_at", "_remaining", "_reverse")
-
     def __init__(
         self,
         shards: Iterable[GroupId],

@@ -55,21 +55,12 @@ _ALL_TOKENS: Final = Shard(0)
 _DELETES_PER_BATCH: Final = 250
 
 
-class ShardedRouter:
-    """A client's KeyRouter. `name` is used in errors. A result from several shards is not a consistent snapshot."""
+class ShardedRouter(Layouts):
+    """Routes calls by the newest layout. `name` is used in errors. Reads across shards are no consistent snapshot."""
 
     def __init__(self, routes: RouteTable, make_group: Callable[[Shard], Group]) -> None:
-        self._routes, self._layouts = routes, Layouts(routes, make_group)
-        self._commits = Commits(self._layouts.groups)
-
-    @property
-    def layout(self) -> Layout:
-        """The newest known layout."""
-        return self._layouts.newest()
-
-    async def after_split(self, shard: Shard, name: str, deadline: float) -> Layout:
-        """Return a layout in which `shard` has split or merged. Raises Unavailable at `deadline`."""
-        return await self._layouts.after_split(shard, name, deadline)
+        super().__init__(routes, make_group)
+        self._commits = Commits(self.groups)
 
     # --- reads ---
 
@@ -88,7 +79,7 @@ class ShardedRouter:
     async def write(self, command: Message, consistency: str | None, seconds: float, name: str = "") -> Any:
         """Execute a command in the shards of its keys, and return its result."""
         if type(command) is Put:  # the most common write makes its first attempt without the general path
-            layout = self._layouts.newest()
+            layout = self.layout
             try:
                 return await layout.group_of(command.key).write(command, consistency, seconds, name)
             except ShardSplit as split:

@@ -6,7 +6,6 @@ from contextlib import suppress
 from functools import partial
 from itertools import pairwise
 from operator import itemgetter
-from types import TracebackType
 from typing import Any, Final, Self, TypeAlias
 
 import msgspec
@@ -54,8 +53,6 @@ class Snapshot:
     history no longer reaches back to that moment, reads raise Compacted. Reads outside the snapshot's range raise
     InvalidArgument, and omitted bounds default to those of that range.
     """
-
-    __slots__ = ("_deadline", "_marks", "_on_layout", "_parts", "_pasts", "_span", "_timeout", "_write")
 
     def __init__(
         self,
@@ -130,9 +127,7 @@ class Snapshot:
                 self._marks = await self._on_layout(self._mark, seconds_until(deadline), _OPEN)
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         self._marks, self._pasts = {}, {}
 
     async def _mark(self, layout: Layout, seconds: float) -> _Marks:

@@ -10,8 +10,7 @@ from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.rpc.groups import Group
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS
 from aegis_replication._client.rpc.polls import Polls
-from aegis_replication._client.sharding.key_router import KeyRouter
-from aegis_replication._client.sharding.layouts import Layout
+from aegis_replication._client.sharding.layouts import Layout, Layouts
 from aegis_replication._core.coordination.client.cursors import Span
 from aegis_replication.shard.map import Shard
 from aegis_replication.state_machine.coordination import ANY_OWNER
@@ -23,7 +22,7 @@ ALL_KEYS: Final[Span] = (b"", None)
 class Topology:
     """A client's groups, for one operation. `name` is used in errors, and each request may take `seconds`."""
 
-    def __init__(self, exchange: Exchange, polls: Polls, router: KeyRouter, name: str, seconds: float) -> None:
+    def __init__(self, exchange: Exchange, polls: Polls, router: Layouts, name: str, seconds: float) -> None:
         self.exchange, self.polls, self._router = exchange, polls, router
         self.name, self.seconds = name, seconds
         self.deadline: float | None = None  # if set, all requests share it instead of taking `seconds` each

@@ -62,8 +62,6 @@ class DecisionLog:
     epoch, and a lost commit record is not mistaken for an undecided transaction.
     """
 
-    __slots__ = ("_cluster", "_epoch", "_fence", "_keys", "_records", "_same_epoch")
-
     def __init__(self, keys: LogKeys, cluster: str, epoch: Item, fence: Item | None) -> None:
         self._keys, self._cluster = keys, cluster
         self._epoch = xxhash.xxh3_64_hexdigest(b"%d %b" % (epoch.version, epoch.value))[:12]

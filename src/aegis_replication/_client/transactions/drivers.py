@@ -26,8 +26,6 @@ class Session:
     `name` is the name of the resource. `driver` is the driver's own connection, which `connection` may wrap.
     """
 
-    __slots__ = ("_driver", "_is_busy", "_is_spoiled", "_worker", "connection", "name", "receipt")
-
     def __init__(self, name: str, connection: Any, driver: Any, worker: Worker) -> None:
         self.name, self.connection, self._driver, self._worker = name, connection, driver, worker
         self.receipt: Receipt | None = None
@@ -142,8 +140,6 @@ class Session:
 class _Postgres(Session):
     """A connection to PostgreSQL, whose PREPARE TRANSACTION reports success even if the transaction has failed."""
 
-    __slots__ = ("_role",)
-
     # The setting lasts as long as the transaction, and takes no snapshot: the caller can still set an isolation level.
     _MARK = "SET LOCAL aegis.enlisted = 'yes'"
     _ROLE_IF_MARKED = "SELECT current_setting('role') WHERE current_setting('aegis.enlisted', true) = 'yes'"
@@ -218,8 +214,6 @@ class _Postgres(Session):
 class _Psycopg(_Postgres):
     """A connection of psycopg 3, whose rows may be of any type."""
 
-    __slots__ = ()
-
     def _invalidation_calls(self) -> list[Callable[[], object]]:
         if pool := getattr(self._driver, "_pool", None):  # close() doesn't return a broken connection to psycopg_pool
             return [self._driver.pgconn.finish, partial(pool.putconn, self._driver), *super()._invalidation_calls()]
@@ -231,8 +225,6 @@ class _Psycopg(_Postgres):
 
 class _Pg8000(_Postgres):
     """A connection of pg8000, which keeps only the global id of an xid, and lists it with the format id 0."""
-
-    __slots__ = ()
 
     async def finish_own(self, action: str, xid: str) -> None:
         """End `xid` by name. The driver's own methods ignore an unknown xid, and raise after a failed statement."""
@@ -249,8 +241,6 @@ class _Pg8000(_Postgres):
 class _Pg8000DbApi(_Pg8000):
     """A connection of `pg8000.dbapi`, whose `tpc_commit` and `tpc_rollback` send invalid SQL in version 1.31.8."""
 
-    __slots__ = ()
-
     async def _finish(self, action: str, xid: str, entry: Any) -> None:
         autocommit, self._driver.autocommit = self._driver.autocommit, True
         try:
@@ -261,8 +251,6 @@ class _Pg8000DbApi(_Pg8000):
 
 class _MariaDb(Session):
     """A connection of MariaDB Connector/Python, which limits an xid to 64 characters and lists rows of XA RECOVER."""
-
-    __slots__ = ()
 
     async def prepare(self, xid: str, recover: Listing) -> None:
         """Prepare `xid`, and check the listing on the same connection, which this driver allows."""

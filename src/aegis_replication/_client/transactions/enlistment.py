@@ -41,8 +41,6 @@ class Branch(NamedTuple):
 class Enlistment:
     """The resources of one attempt. `time_left` returns the rest of the transaction's timeout, if it has one."""
 
-    __slots__ = ("_branches", "_id", "_is_open", "_keys", "_lock", "_log", "_time_left")
-
     def __init__(self, keys: LogKeys, time_left: Callable[[], float | None]) -> None:
         self._keys, self._time_left = keys, time_left
         self._id = os.urandom(12).hex()  # a seeded client would repeat its ids after a restart

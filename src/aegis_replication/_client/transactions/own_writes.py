@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from typing import Any, Final
 
-from aegis_replication._client.arguments import name_of
+from aegis_replication._client.arguments import async_form, name_of
 from aegis_replication._client.transactions.transaction import OWN_WRITE_ADVICE, Transaction
 from aegis_replication.state_machine.commands import Command
 
@@ -20,7 +20,7 @@ RUNNING: Final[ContextVar[list[Transaction] | None]] = ContextVar("aegis_attempt
 @contextmanager
 def running(work: Callable[..., Any], tx: Any) -> Iterator[None]:
     """Mark the block as the run of `work` in the async or blocking `tx`. Warn afterwards if it bypassed `tx`."""
-    attempt: Transaction = getattr(tx, "_inner", tx)
+    attempt: Transaction = async_form(tx)
     token = RUNNING.set(attempts := [*(RUNNING.get() or ()), attempt])
     try:
         yield

@@ -37,8 +37,6 @@ class RecoveryReport(msgspec.Struct, frozen=True):
 class Recovery:
     """One run of recovery. It is safe beside other runs and running transactions, and may stop at any point."""
 
-    __slots__ = ("_doubtful", "_grace", "_keys", "_reachable", "_report")
-
     def __init__(self, keys: LogKeys, resources: Iterable[Resource], grace: float) -> None:
         seconds = as_real_number(grace)
         if seconds is None or not 0 <= seconds < inf:

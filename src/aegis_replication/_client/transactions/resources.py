@@ -92,8 +92,6 @@ class Worker:
     The thread starts with the first blocking call, and ends when the worker is dropped.
     """
 
-    __slots__ = ("_executor",)
-
     def __init__(self) -> None:
         self._executor = ThreadPoolExecutor(1, "aegis-resource")
 
@@ -111,8 +109,6 @@ class Worker:
 
 class ResourceCalls:
     """Calls the methods of one resource, with timeouts."""
-
-    __slots__ = ("_worker", "name", "resource")
 
     def __init__(self, resource: Resource) -> None:
         self.name = checked_name(resource)

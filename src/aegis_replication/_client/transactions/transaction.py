@@ -2,19 +2,18 @@
 
 import asyncio
 import re
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 from copy import copy
 from itertools import chain
 from random import Random
-from types import TracebackType
-from typing import Any, Final, Protocol, Self, TypeAlias
+from typing import Any, Final, Self, TypeAlias
 
 from msgspec.structs import astuple, replace
 
 from aegis_replication._base.arguments import several
-from aegis_replication._client.arguments import Text, Write, key_range, range_to_delete, value_bytes, whole
+from aegis_replication._client.arguments import Text, Write, comparison, key_range, range_to_delete, value_bytes, whole
 from aegis_replication._client.guards import Fence, Guards, LeaseLike, Ttl, ttl_ms_of
-from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS, ReadOptions
+from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS
 from aegis_replication._client.spans import at_most, range_query, scan_pages, scan_query
 from aegis_replication._client.transactions.decisions import LogKeys
 from aegis_replication._client.transactions.enlistment import Enlistment
@@ -71,15 +70,6 @@ COMMIT: Final = "the transaction's commit"
 Found: TypeAlias = list[KeyValue | None]
 
 
-class GetMany(Protocol):
-    """The request by which a transaction reads."""
-
-    async def __call__(
-        self, names: list[bytes], options: ReadOptions | None, timeout: float | None, *, name: str
-    ) -> list[KeyValue | None]:
-        """Return the item of each key, in their order; None for absent ones. `name` is used in errors."""
-
-
 class Transaction:
     """An optimistic, serializable transaction over keys. Create one with `db.transaction()`.
 
@@ -128,7 +118,7 @@ class Transaction:
 
     def __init__(
         self,
-        get_many: GetMany,
+        get_many: Callable[..., Awaitable[Found]],
         write: Write,
         *,
         timeout: float | None,
@@ -329,16 +319,14 @@ class Transaction:
         must hold; if neither is, it raises InvalidArgument. Returns whether the key will be set; the transaction
         continues in either case. As with `put`, the key becomes permanent unless `ttl` or `lease` is given.
         """
-        if expect is None and expect_version is None:
-            raise InvalidArgument("nothing to compare with: give expect=, or expect_version= (0: the key is absent)")
+        wanted, wanted_version = comparison(expect, expect_version)
         name, value = text_key(key), None if new is None else value_bytes(new)
-        wanted = None if expect is None else value_bytes(expect)
         found = await self.get(name)
         # A value that this transaction wrote has no version yet, so it is none that could be expected.
         version = 0 if found is None else found.version or None
         if wanted is not None and (found is None or found.value != wanted):
             return False
-        if expect_version is not None and whole("expect_version", expect_version) != version:
+        if wanted_version not in (None, version):
             return False
         self._write(name, value, ttl, lease)
         return True
@@ -585,18 +573,14 @@ class Transaction:
         self._write_commit = None
         try:
             await self._submit()
-        except Conflict:
-            return True
-        except AegisError:
-            return False
+        except AegisError as error:
+            return isinstance(error, Conflict)
         return False
 
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         if error is not None:
             await self.rollback()
         elif self._state is TransactionState.PREPARING:

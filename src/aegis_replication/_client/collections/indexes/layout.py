@@ -6,9 +6,9 @@ replaced or removed.
 
 from collections.abc import Iterable
 from dataclasses import dataclass
-from types import TracebackType
 from typing import Any, Final
 
+from aegis_replication._client.arguments import async_form
 from aegis_replication._client.collections.indexes.values import NONE, Field, encode_value
 from aegis_replication._client.collections.schema import Schema
 from aegis_replication.errors import InvalidArgument, InvalidValue, PermissionDenied, UniqueViolation
@@ -98,7 +98,7 @@ class IndexSet:
     """The declared indexes of a collection. As a context manager, it adds the role to grant to a PermissionDenied."""
 
     def __init__(self, client: Any, schema: Schema[Any, Any], kind: Any = None, declared: object = ()) -> None:
-        self.client: Any = getattr(client, "_inner", client)  # the async Client, also in the blocking API
+        self.client = async_form(client)
         self.schema, self.root = schema, ROOT + schema.prefix.replace(b"\0", b"\0\xff") + b"\0"
         given = [*declared] if isinstance(declared, Iterable) else None
         if given is None or not all(isinstance(each, Index) for each in given):
@@ -117,7 +117,7 @@ class IndexSet:
     def __enter__(self) -> None:
         pass
 
-    def __exit__(self, kind: object, error: BaseException | None, traceback: TracebackType | None) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         if isinstance(error, PermissionDenied) and ROOT.decode() in str(error):
             prefix = self.root[:-1].decode(errors="backslashreplace")
             error.args = (f"{error}. The indexes of {self.schema!r} need that role on the prefix {prefix!r}",)

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from aegis_replication._client.arguments import page_limit, seconds_until
+from aegis_replication._client.arguments import async_form, page_limit, seconds_until
 from aegis_replication._client.collections.indexes.cleanup import STEP_ENTRIES, clean_in_background, confirm_stale
 from aegis_replication._client.collections.indexes.layout import Index, IndexSet, StoredIndex
 from aegis_replication._client.collections.indexes.values import NONE
@@ -59,7 +59,7 @@ class Lookups:
     """Finds records through the indexes, in a transaction or snapshot `scope`, or else through the client."""
 
     def __init__(self, indexes: IndexSet, scope: Any = None) -> None:
-        self._indexes, self._client, self._scope = indexes, indexes.client, getattr(scope, "_inner", scope)
+        self._indexes, self._client, self._scope = indexes, indexes.client, async_form(scope)
 
     async def find(
         self, where: Any, values: dict[str, Any], limit: int, cursor: str | None, reverse: bool, timeout: Any = None

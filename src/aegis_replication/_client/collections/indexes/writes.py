@@ -5,7 +5,7 @@ from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Any, Final
 
-from aegis_replication._client.arguments import seconds_until, whole
+from aegis_replication._client.arguments import NOTHING_TO_COMPARE, async_form, seconds_until, whole
 from aegis_replication._client.collections.indexes.cleanup import WRITES_PER_SWEEP, clean_in_background, sweep
 from aegis_replication._client.collections.indexes.layout import EXPIRING, PERMANENT, IndexSet, StoredIndex
 from aegis_replication._client.guards import Guards, LeaseLike, Ttl, ttl_ms_of
@@ -46,7 +46,7 @@ class TransactionWrites:
 
     def __init__(self, indexes: IndexSet, tx: Any) -> None:
         self._indexes = indexes
-        self._tx: Transaction = getattr(tx, "_inner", tx)
+        self._tx: Transaction = async_form(tx)
 
     async def put(
         self, key: bytes, data: bytes | None, *, ttl: Ttl | None = None, lease: LeaseLike | None = None
@@ -147,7 +147,7 @@ class ClientWrites:
 
     async def put(self, key: bytes, value: bytes, **options: Any) -> Any:
         """Set a record, and return its version."""
-        return await self._set(key, value, None, lambda _, version: version, **options)
+        return await self._set(key, value, lambda found: True, lambda _, version: version, **options)
 
     async def cas(
         self, key: bytes, new: bytes | None, *, expect: bytes | None, expect_version: int | None, **options: Any
@@ -160,11 +160,9 @@ class ClientWrites:
 
         def swap(found: KeyValue | None, version: int) -> Swap:
             """Return the result for the record that was compared."""
-            return (
-                Swap(True, 0 if new is None else version)
-                if is_expected(found)
-                else Swap(False, found.version if found else 0)
-            )
+            if is_expected(found):
+                return Swap(True, 0 if new is None else version)
+            return Swap(False, found.version if found else 0)
 
         return await self._set(key, new, is_expected, swap, **options)
 
@@ -209,7 +207,7 @@ class ClientWrites:
         self,
         key: bytes,
         data: bytes | None,
-        is_expected: Callable[[KeyValue | None], bool] | None,
+        is_expected: Callable[[KeyValue | None], bool],
         result: Callable[[Any, int], Any],
         *,
         ttl: Ttl | None,
@@ -219,7 +217,7 @@ class ClientWrites:
     ) -> Any:
         """Try an insert, which needs no read, and otherwise write in a transaction."""
         client, entries = self._client, _entries_of(self._indexes, key, data)
-        deadline, is_expected = client._deadline(timeout), is_expected or (lambda found: True)
+        deadline = client._deadline(timeout)
         if data is not None and is_expected(None):
             guards = Guards()
             record = guards.put(key, data, ttl, lease)
@@ -326,7 +324,7 @@ def _checks_for(indexes: IndexSet, lifetime: bytes) -> list[CheckRange]:
 def _check_comparison(expect: bytes | None, expect_version: int | None) -> None:
     """Raise InvalidArgument unless a compare-and-set expects a value or a valid version."""
     if expect is None if expect_version is None else whole("expect_version", expect_version) < 0:
-        raise InvalidArgument("nothing to compare with: give expect=, or expect_version= (0: the key is absent)")
+        raise InvalidArgument(NOTHING_TO_COMPARE)
 
 
 def _is_expected(expect: bytes | None, expect_version: int | None, found: KeyValue | None) -> bool:
