@@ -1,8 +1,9 @@
-"""While a cluster on the disk store gains shards, its nodes do no needless work that would delay the splits."""
+"""While a cluster gains shards, its nodes and clients add no needless delay to the splits."""
 
 import asyncio
 
 import aegis_replication as aegis
+from aegis_replication._client.rpc.leadership import Leadership
 from aegis_replication._server.runtime.snapshot_work import SnapshotWork
 from aegis_replication.cluster import Cluster
 from aegis_replication.storage._disk_store.disk_store import DiskStore
@@ -66,3 +67,26 @@ def test_rows_are_copied_only_after_the_last_split(tmp_path, monkeypatch):
     run(main())
 
     assert shard_counts == {4}
+
+
+def test_client_asks_often_for_the_leader_of_a_shard_that_is_starting(tmp_path, monkeypatch):
+    find, searches = Leadership.find, []
+
+    def count_and_find(leadership, failures):
+        searches.append(leadership._locator.group)
+        return find(leadership, failures)
+
+    async def main():
+        async with aegis.LocalCluster(3, directory=tmp_path, seed=1) as cluster:
+            db = cluster.client()
+            await enable_shards(cluster, 1)
+            delay_first_snapshots(monkeypatch, {"n1", "n2", "n3"})
+            monkeypatch.setattr(Leadership, "find", count_and_find)
+            split = asyncio.ensure_future(Cluster(cluster.client()).split(2))
+            while not split.done():
+                await asyncio.gather(*(db.put(key, b"") for key in KEYS), asyncio.sleep(0.01))
+            await split
+
+    run(main())
+
+    assert 18 <= searches.count(3) < 60

@@ -16,6 +16,8 @@ from aegis_replication._core.protocol import wire
 from aegis_replication.errors import OutcomeUnknown, ProtocolError, Refused
 
 BACKPRESSURE_SECONDS: Final = 1.0  # for this long after backpressure, a reply doesn't reset the backoff
+_SEARCHES_PER_DOUBLING: Final = 2  # of the backoff between searches for a leader, because an election ends soon
+_SHARD_SEARCHES_PER_DOUBLING: Final = 6  # a new shard has a leader soon, and is cheaper to ask than a node's status
 
 # Under backpressure, only PROBE_BYTES of calls are resent until one is accepted, and large calls are rate-limited.
 # Resending everything at once would waste the leader's time.
@@ -201,8 +203,9 @@ class Router(Sender):
                 return
             if not self._leadership.has_hint:
                 self._leadership.hints_followed = 0
-                self._failures += 1  # this backoff grows at half the rate, because an election or a split ends soon
-                await asyncio.sleep(backoff_seconds(self._failures // 2, self._random))
+                self._failures += 1
+                searches = _SHARD_SEARCHES_PER_DOUBLING if self._locator.generation else _SEARCHES_PER_DOUBLING
+                await asyncio.sleep(backoff_seconds(self._failures // searches, self._random))
             self._waiting = [call for call in self._waiting if call.number in self._exchange.calls]
             self._follow_merge()
 
