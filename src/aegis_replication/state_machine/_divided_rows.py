@@ -1,8 +1,8 @@
 """The rows of a memory store, divided for a split while writes continue, so that the split itself reads few of them."""
 
-from bisect import bisect_right, insort
+from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterable, Iterator
-from itertools import chain, islice
+from itertools import accumulate, chain, islice
 from typing import Final, TypeAlias
 
 import msgspec
@@ -112,26 +112,29 @@ class _Pieces:
 def _join(runs: list[_Run], piece_bytes: int) -> Iterator[bytes]:
     """Yield the moving rows of `runs` in pieces. Each piece ends with the row that brings its size to `piece_bytes`."""
     parts: list[bytes] = []
-    size_bytes = count = 0
+    left, count = piece_bytes, 0
     for run in runs:
-        for size, moving, encoded, _ in (run,) if size_bytes + run[0] < piece_bytes else _single_rows(run):
-            parts.append(encoded)
-            size_bytes, count = size_bytes + size, count + moving
-            if size_bytes >= piece_bytes:
-                if count:
-                    yield b"".join([_array_header(count), *parts])
-                parts, size_bytes, count = [], 0, 0
+        while run[0] >= left:
+            moving, encoded, run = _take_rows(run, left)
+            if count + moving:
+                yield b"".join([_array_header(count + moving), *parts, encoded])
+            parts, left, count = [], piece_bytes, 0
+        parts.append(run[2])
+        left, count = left - run[0], count + run[1]
     if count:
         yield b"".join([_array_header(count), *parts])
 
 
-def _single_rows(run: _Run) -> list[_Run]:
-    """Return each row of a run as a run of its own."""
-    _, count, encoded, sizes = run
-    rows = iter(_decode_rows(_array_header(count) + encoded))
-    return [(size, 1, bytes(next(rows)), ()) if size > 0 else (-size, 0, b"", ()) for size in sizes]
+def _take_rows(run: _Run, size_bytes: int) -> tuple[int, bytes, _Run]:
+    """Return the number and encoding of the moving rows that begin in a run's first `size_bytes`, and the rest."""
+    total, count, encoded, sizes = run
+    ends = list(accumulate(map(abs, sizes)))
+    taken = bisect_left(ends, size_bytes) + 1
+    moving = sum([size > 0 for size in sizes[:taken]])
+    offset = sum(map(len, _decode_rows(_array_header(count) + encoded)[:moving]))
+    return moving, encoded[:offset], (total - ends[taken - 1], count - moving, encoded[offset:], sizes[taken:])
 
 
 def _array_header(length: int) -> bytes:
-    """Return the bytes with which MessagePack begins an array."""
-    return _encode([None] * length)[: -length or None]
+    """Return the bytes with which MessagePack begins an array of fewer than 65,536 elements, which any piece has."""
+    return bytes([0x90 + length]) if length < 16 else b"\xdc" + length.to_bytes(2)

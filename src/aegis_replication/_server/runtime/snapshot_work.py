@@ -39,7 +39,9 @@ log = logging.getLogger("aegis.node")
 Result = TypeVar("Result")
 
 _UNFLUSHED_BYTES_MAX: Final = 1024 * 1024  # of a snapshot: flushing more at once would delay the flushes of the log
-_URGENT_FACTOR: Final = 7  # times more if writes wait for it; at 8 MiB the file would flush itself, in the event loop
+# While writes wait for a snapshot, so many times more is written between two turns, and between two flushes. At 8 MiB
+# the file would flush itself, in the event loop.
+_URGENT_FACTOR: Final = 7
 _WAITING_CHUNKS_MAX: Final = 16  # of one group: more than a leader's window, so that a correct leader never exceeds it
 _DISK_THREADS: Final = 6  # for a shard that is saved, two that are split off, two that arrive, and the catalog
 _DELETE_RETRY_SECONDS: Final = 10.0  # until files that couldn't be deleted are tried again
@@ -133,21 +135,21 @@ class SnapshotWork:
     async def save(self, request: SaveSnapshot) -> SnapshotSaved | SnapshotFailed:
         """Write the pieces of a state between turns, flush them a few at a time, and return the outcome."""
         writer: SnapshotWriter | None = None
-        unflushed, began_at = 0, self._now()
+        unflushed, began_at, factor = 0, self._now(), _URGENT_FACTOR if request.is_urgent else 1
         store_work, is_export = self._store_work if request.kind != "full" else None, request.kind == "export"
         try:
             if store_work is None:
                 writer = self._storage.snapshots.create(request.group, request.meta)
             else:
                 writer = await store_work.create(request)
-            for piece in request.pieces:
+            for count, piece in enumerate(request.pieces, 1):
                 writer.write(piece)
                 unflushed += len(piece)
-                if unflushed < self._unflushed_bytes_max * (_URGENT_FACTOR if request.is_urgent else 1):
-                    await asyncio.sleep(0)
-                else:
+                if unflushed >= self._unflushed_bytes_max * factor:
                     unflushed = 0
                     await self._in_thread(writer.flush)
+                elif count % factor == 0:
+                    await asyncio.sleep(0)
             size_bytes = await self._in_thread(writer.publish)
             await self._in_thread(self._storage.snapshots.remove, writer.set_as_newest())
         except asyncio.CancelledError:

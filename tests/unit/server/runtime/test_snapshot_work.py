@@ -178,7 +178,7 @@ async def test_snapshots_are_saved_one_at_a_time_unless_urgent(urgent: int) -> N
     await work.stop()
 
     assert saved == {SnapshotSaved}
-    assert pulled == [2, urgent, 2, urgent, 3, 3, 4, 4]
+    assert pulled == [2, *([5, 5, 2] if urgent == 5 else [urgent, 2, urgent]), 3, 3, 4, 4]
 
 
 async def test_dropping_a_group_cancels_only_its_own_snapshot_work(monkeypatch: pytest.MonkeyPatch) -> None:
