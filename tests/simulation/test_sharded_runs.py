@@ -43,6 +43,20 @@ def test_smoke_seeds_move_and_split_shards_without_violations(played: dict[int, 
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("scenario", ["shards", "transactions", "coordination-shards"])
+def test_shards_split_and_move_for_load_without_violations(scenario: str) -> None:
+    missing = {"split_for_load", "leader_balanced", "replica_balanced"}
+
+    for seed in range(60):
+        report = run(seed, scenario=scenario)
+        assert report.is_good, "\n\n".join(map(str, report.failures))
+        if not (missing := {kind for kind in missing if not report.faults[kind]}):
+            break
+
+    assert not missing
+
+
+@pytest.mark.long
 def test_simulate_command_reproduces_run_in_another_process(played: dict[int, Report]) -> None:
     arguments = ["simulate", "--shards", "3", "--seed", "1", "-o", "json"]
     command = [sys.executable, "-m", "aegis_replication.cli.main", *arguments]

@@ -133,9 +133,9 @@ class Placement(msgspec.Struct, frozen=True, array_like=True):
         """Return the placement with other wanted voters. Another order alone only names another leader."""
         shard = replace(self.shard, voters=voters)
         if set(voters) == set(self.shard.voters):
-            return replace(self, shard=shard, why=why if why and self.is_settled else self.why)
+            return replace(self, shard=shard, why=f"moves its leader: {why}" if why and self.is_settled else self.why)
         holders = tuple(sorted({*self.holders, *voters}))
-        return replace(self, shard=shard, holders=holders, version=self.version + 1, why=why)
+        return replace(self, shard=shard, holders=holders, version=self.version + 1, why=f"moves: {why}")
 
     def settled_at(self, committed: EntryId) -> "Placement":
         """Return the placement when the wanted voters are the only members at entry `committed`."""

@@ -38,11 +38,8 @@ def balance_usage(
     Shards that are moving, splitting or merging stay where they are. Nodes in `avoid` receive nothing.
     """
     receivers = {each.merge.into for each in catalog.placements.values() if each.merge}
-    movable = [
-        each.shard
-        for shard, each in catalog.placements.items()
-        if each.is_settled and not (each.split or each.merge or shard in receivers)
-    ]
+    idle = [each.shard for each in catalog.placements.values() if each.is_settled and not (each.split or each.merge)]
+    movable = [shard for shard in idle if shard.id not in receivers]
     balance = _Balance(catalog, usage, states, avoid)
     movable.sort(key=lambda shard: balance.shares[shard.id], reverse=True)
     leaders = {shard.id: move for shard in movable if (move := balance.move_leader(shard))}

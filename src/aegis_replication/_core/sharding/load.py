@@ -1,7 +1,7 @@
 """A shard leader's measurement of its load: requests per second, and the token that divides them evenly."""
 
 from random import Random
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 
@@ -9,7 +9,7 @@ from aegis_replication._core.protocol import wire
 from aegis_replication._core.transactions.message_sets import AnyQuery
 from aegis_replication.errors import UNDECODABLE, InvalidCommand, ProtocolError
 from aegis_replication.shard.catalog import Sharding
-from aegis_replication.shard.map import Strategy, split_token
+from aegis_replication.shard.map import split_token
 from aegis_replication.state_machine.base import Machine
 from aegis_replication.state_machine.commands import keys_of
 
@@ -21,12 +21,9 @@ _SAMPLES: Final = 128
 
 _QUERY_DECODER: Final = msgspec.msgpack.Decoder(AnyQuery)
 
-_Span: TypeAlias = tuple[bytes, bytes] | None
-"""The lowest and the highest token of a request; None if it names no key."""
-
 
 class LoadMeter:
-    """Counts the requests of one term and generation in windows, and samples them while the shard is busy.
+    """Counts the requests of one term and generation in windows, and samples them once the shard has been busy.
 
     The caller increments `count` for each request, and calls `sample` when it reaches `next_sample`.
     """
@@ -36,9 +33,9 @@ class LoadMeter:
         self.count = self.next_sample = self._stride = 0
         self._random = Random(0)  # a fixed stride could miss all requests of one kind
         self._keys: list[list[bytes]] = []  # of each request that was sampled in this window
-        self._median: bytes | None = None  # of the last window
+        self._median: bytes | None = None  # of the last busy window
         self.load: int | None = None  # requests per second in the last window
-        self.split_token: bytes | None = None  # set while the shard is busy, and a split would divide its requests
+        self.split_token: bytes | None = None  # set if it would have divided the requests of the last busy window
 
     def sample(self, kind: int, body: bytes) -> None:
         """Record the keys of a request, and choose the next one to sample."""
@@ -57,32 +54,26 @@ class LoadMeter:
     def end_window(self, now_ms: float, period_ms: float, sharding: Sharding) -> None:
         """Update `load` and `split_token` if the window is long enough, and begin the next one.
 
-        The median of one window must divide the requests of the next. This fails for a hot key, for ascending keys, and
-        for requests with keys on both sides, which a split would turn into transactions across shards.
+        The median of one busy window must divide the requests of the next busy one, so load may come in bursts. This
+        fails for a hot key, for ascending keys, and for requests with keys on both sides, which a split would turn into
+        transactions across shards.
         """
         if now_ms - self._began_ms < WINDOW_PERIODS * period_ms:
             return
         self.load = round(1000 * self.count / (now_ms - self._began_ms))
-        is_busy = sharding.is_adaptive and self.load > sharding.busy_requests
-        spans = [_span_of(keys, sharding.strategy) for keys in self._keys] if is_busy else []
-        is_even = self._median is not None and 4 * _smaller_side(spans, self._median) >= len(spans) > 0
-        lows = sorted(span[0] for span in spans if span)
-        # Equal tokens stay together, so the best boundary is before or after the run that contains the middle one.
-        middle = lows[len(lows) // 2 :]
-        candidates = middle[:1] + [token for token in middle if token > middle[0]][:1]
-        self._median = max(candidates, key=lambda token: _smaller_side(spans, token), default=None)
-        self.split_token = self._median if is_even else None
-        self._stride = max(self.count // _SAMPLES, 1)
-        self._began_ms, self._keys, self.count, self.next_sample = now_ms, [], 0, int(is_busy)
+        if sharding.is_adaptive and self.load > sharding.busy_requests:
+            tokens = [[split_token(sharding.strategy, key) for key in keys] for keys in self._keys]
+            spans = [(min(each), max(each)) for each in tokens if each]
+            is_even = self._median is not None and 4 * _smaller_side(spans, self._median) >= len(tokens) > 0
+            # Equal tokens stay together, so the best boundary is before or after the run that contains the middle one.
+            middle = sorted(low for low, _ in spans)[len(spans) // 2 :]
+            candidates = middle[:1] + [token for token in middle if token > middle[0]][:1]
+            self._median = max(candidates, key=lambda token: _smaller_side(spans, token), default=None)
+            self.split_token = self._median if is_even else None
+            self._stride = max(self.count // _SAMPLES, 1)
+        self._began_ms, self._keys, self.count, self.next_sample = now_ms, [], 0, int(self._stride > 0)
 
 
-def _span_of(keys: list[bytes], strategy: Strategy) -> _Span:
-    """Return the span of a request's keys."""
-    tokens = [split_token(strategy, key) for key in keys]
-    return (min(tokens), max(tokens)) if tokens else None
-
-
-def _smaller_side(spans: list[_Span], at: bytes) -> int:
-    """Return how many requests only the less busy shard would serve after a split at the token `at`."""
-    known = [span for span in spans if span]
-    return min(sum(high < at for _, high in known), sum(low >= at for low, _ in known))
+def _smaller_side(spans: list[tuple[bytes, bytes]], at: bytes) -> int:
+    """Return how many requests the less busy side of a split at `at` serves alone, given their ranges of tokens."""
+    return min(sum(high < at for _, high in spans), sum(low >= at for low, _ in spans))

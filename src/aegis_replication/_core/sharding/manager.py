@@ -226,7 +226,7 @@ def _log_lines(old: Catalog, new: Catalog) -> Iterator[tuple[str, bool]]:
         elif before.merge and not placement.merge and placement.why:
             yield f"shard {shard} {placement.why}", False
         elif placement.version != before.version:
-            yield f"shard {shard} moves to {voters}: {placement.why}", False
+            yield f"shard {shard} moves to {voters}: {placement.why.removeprefix('moves: ')}", False
         elif before.settled_version not in (0, placement.settled_version):
             yield f"shard {shard} has moved to {voters}", False
     was_bootstrapped, is_bootstrapped = (

@@ -2,10 +2,12 @@
 
 from collections.abc import Iterator
 from itertools import islice
+from typing import Final
 
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding import reconciliation
 from aegis_replication._core.sharding.merge_machine import Decline, Freeze, Stage, TakeOver, merging_state_of, to_blocks
+from aegis_replication._core.sharding.merges import TOO_LARGE
 from aegis_replication._core.sharding.sizing import Sizing
 from aegis_replication._core.sharding.splitter import Splitter
 from aegis_replication._core.transactions.lock_waits import STUCK_MS
@@ -15,43 +17,50 @@ from aegis_replication.shard.catalog import MERGE_BYTES_MAX, Catalog
 from aegis_replication.shard.map import Shard
 from aegis_replication.state_machine.commands import NO_SESSION, encode_command
 
+_WAIT_MINUTES_MAX: Final = 5
+"""For how long a donor's leader waits to freeze before it declines the order."""
+
 
 class Merger(Splitter):
     """The split and merge work of one term and generation. A successor copies the donor again from the start."""
 
+    _order = 0  # the number of the last order to merge into another shard
+    _decline_ms = 0.0  # when to give it up
     _donor_size: Sizing | None = None
     # This node's replica of the donor, and the blocks of its snapshot that are still to be logged.
     _copy: tuple[Replica, Iterator[tuple[int, bytes]]] | None = None
     _staged_at = 0  # the entry of the last block
 
-    def advance_merge(self, catalog: Catalog, partner: Replica) -> bool:
-        """Take the next step after `advance` has taken none, and return whether one was taken.
-
-        `partner` is this node's replica of the other shard.
-        """
+    def advance_merge(self, catalog: Catalog, partner: Replica | None) -> bool:
+        """Take the next step after `advance` has taken none. `partner` is this node's replica of the other shard."""
         replica, state = self._replica, self._state
-        own, other = catalog.placements[replica.group], catalog.placements.get(partner.group)
-        if other is None or not self._may_change(own) or state.split_off or replica.full:
+        own = catalog.placements[replica.group]
+        if not self._may_change(own) or state.split_off or replica.full or not _is_ready(replica):
             return False
-        if not (_is_ready(replica) and _is_ready(partner)):
+        if own.merge and own.merge.number <= merging_state_of(replica.machine).merges.declined[0]:
+            return False
+        if own.merge and own.merge.number != self._order:
+            self._order, self._decline_ms = own.merge.number, replica.now_ms + _WAIT_MINUTES_MAX * 60_000
+        elif own.merge and replica.now_ms > self._decline_ms:
+            why = f"it has waited for {_WAIT_MINUTES_MAX} minutes; look for a full disk or an unreachable node"
+            return self._propose(Decline(self._order, why))
+        if partner is None or not _is_ready(partner) or (other := catalog.placements.get(partner.group)) is None:
             return False
         if other.merge and other.merge.into == replica.group:
             is_frozen = merging_state_of(partner.machine).merges.is_frozen and not partner.commands.unfinished_entry
             return is_frozen and self._receive(own.shard, other.shard, partner)
-        if own.merge is None or own.merge.number <= merging_state_of(replica.machine).merges.declined[0]:
-            return False
         # Calls wait from the freeze on, so the receiver must be able to take over at once.
         is_aligned = own.is_settled and other.is_settled and own.settled_voters == other.settled_voters
         is_receiver_free = partner.raft.leader and not (partner.store is not None and partner.store.has_layers)
-        if not (is_aligned and is_receiver_free and reconciliation.has_converged(replica.raft, own)):
+        if not (own.merge and is_aligned and is_receiver_free and reconciliation.has_converged(replica.raft, own)):
             return False
-        if self._donor_size is None or self._donor_size.order != own.merge.number:
-            self._donor_size = Sizing(state, catalog.sharding.strategy, own.merge.number)
+        if self._donor_size is None or self._donor_size.order != self._order:
+            self._donor_size = Sizing(state, catalog.sharding.strategy, self._order)
         if not self._donor_size.is_done:
             self._donor_size.advance()
             return True
         if why := self._reason_to_decline(self._donor_size.size_bytes, partner):
-            return self._propose(Decline(own.merge.number, why))
+            return self._propose(Decline(self._order, why))
         self.is_draining = True
         return self._is_drained and self._propose(Freeze())
 
@@ -64,7 +73,7 @@ class Merger(Splitter):
         """Return why this shard must not freeze; "" if it may."""
         raft = self._replica.raft
         if size_bytes > MERGE_BYTES_MAX:
-            return f"it holds more than {MERGE_BYTES_MAX // 2**20} MiB; merge the smaller shard into the larger one"
+            return TOO_LARGE
         if _is_stuck(self._replica, with_records=True) or _is_stuck(receiver):
             return "a transaction is unsettled (aegis tx list)"
         programs = {info.commands for node, info in raft.peer_infos.items() if node in raft.configuration.voters}

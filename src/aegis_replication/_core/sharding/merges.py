@@ -12,8 +12,10 @@ from aegis_replication._core.sharding.decisions import move_refusal
 from aegis_replication._core.sharding.node_reports import NodeReports
 from aegis_replication.errors import ChangePending, ChangeRefused, InvalidArgument
 from aegis_replication.log import FORMAT_SHARDING
-from aegis_replication.shard.catalog import Catalog, MergeOrder
+from aegis_replication.shard.catalog import MERGE_BYTES_MAX, Catalog, MergeOrder
 from aegis_replication.shard.planning import HOLDING, Move
+
+TOO_LARGE = f"it holds more than {MERGE_BYTES_MAX // 2**20} MiB; merge the smaller shard into the larger one"
 
 
 def order_merge(catalog: Catalog, donor: GroupId, receiver: GroupId, why: str = "an operator asked for it") -> Catalog:
@@ -59,6 +61,8 @@ def request_merge(request: MergeShard, catalog: Catalog, node_reports: NodeRepor
     if minimum := _minimum_refusal(catalog):
         advice = "; to allow fewer, run `aegis shard policy --auto on`" if catalog.sharding.shards_min > 1 else ""
         raise ChangeRefused(f"shard {donor.id} can't merge: {minimum}{advice}")
+    if (told := node_reports.current(placement)) and (told.data_bytes or 0) > MERGE_BYTES_MAX:
+        raise ChangeRefused(f"shard {donor.id} can't merge: {TOO_LARGE}")
     sizes = {
         shard: node_reports.size_bytes(node_reports.leader(each), shard)
         for shard, each in catalog.placements.items()

@@ -70,7 +70,7 @@ def _move_row(placement: Placement, row: ShardRow, node_reports: NodeReports) ->
     sources = tuple(node for node in placement.settled_voters if node not in row.voters)
     targets = tuple(node for node in row.voters if node not in placement.settled_voters)
     copied_bytes = min([row.size_bytes, *(node_reports.size_bytes(node, row.id) for node in targets)])
-    return MoveRow(row.id, sources, targets, placement.why, copied_bytes, row.size_bytes)
+    return MoveRow(row.id, sources, targets, placement.why.removeprefix("moves: "), copied_bytes, row.size_bytes)
 
 
 def _node_row(node: NodeId, catalog: Catalog, shards: Sequence[ShardRow], node_reports: NodeReports) -> NodeRow:

@@ -169,7 +169,8 @@ class ShardReplica(Replica):
             return has_more
         if self._splitter.advance(catalog := self._saved.catalog):
             return True
-        return (self.partner is not None and self._splitter.advance_merge(catalog, self.partner)) or has_more
+        is_merging = self.partner is not None or catalog.placements[self.group].merge is not None
+        return (is_merging and self._splitter.advance_merge(catalog, self.partner)) or has_more
 
     def _note_leadership(self) -> None:
         """Keep a new leader from proposing commands until it has applied its log, which may contain a split."""

@@ -68,7 +68,7 @@ def frozen_with_transaction(state: MergingState, command: Freeze) -> None:
 @bugs.around(Merger, "advance_merge")
 def copied_before_freeze(advance: Any, merger: Merger, catalog: Catalog, partner: Any) -> Any:
     """A receiver copies a donor that still takes writes."""
-    own, other = (catalog.placements.get(each.group) for each in (merger._replica, partner))
+    own, other = (each and catalog.placements.get(each.group) for each in (merger._replica, partner))
     if own and other and other.merge and own.shard.generation == merger._state.generation:
         return merger._receive(own.shard, other.shard, partner)
     return advance(merger, catalog, partner)

@@ -1,4 +1,4 @@
-"""Mutants of opening, reconciling and freeing shard replicas according to the catalog."""
+"""Mutants of placing shard replicas, and of opening, reconciling and freeing them according to the catalog."""
 
 from typing import Any
 
@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from aegis_replication._base.ids import GroupId, NodeId
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.replica.effects import Effects
-from aegis_replication._core.sharding import orders, reconciliation
+from aegis_replication._core.sharding import balancing, orders, reconciliation
 from aegis_replication._core.sharding.catalog_machine import catalog_of
 from aegis_replication._core.sharding.engine import ShardedEngine
 from aegis_replication._core.sharding.freeing import ReplicaDeletion
@@ -32,11 +32,17 @@ bugs.add(
     scenario="replication-factor",
 )
 
+bugs.add(
+    "balancing_ignores_zones",
+    "a move for load puts two replicas of a shard into one zone",
+    instead(balancing, "crowding", lambda voters, sites: (0, 0)),
+)
+bugs.add("leaders_never_rest", "a leader moves although that evens no load", instead(balancing, "_LEADER_MARGIN", -1.0))
+
 
 @bugs.instead(SavedCatalog, "advance")
 def catalog_not_saved(saved: SavedCatalog, effects: Effects) -> bool:
     """A node acts on a catalog that its disk doesn't hold as a snapshot, and so on older ones after a restart."""
-    # Act on whatever the catalog's machine shows, also while it replays old entries.
     before, saved.catalog = saved.catalog, catalog_of(saved._home.machine)
     return saved.catalog.revision != before.revision
 
@@ -51,14 +57,12 @@ bugs.add(
 @bugs.instead(NodeReports, "placement_refusal")
 def placed_before_freed(survey: NodeReports, node: NodeId, placement: Placement, catalog: Catalog) -> str:
     """A shard is placed on a node again that has yet to free its earlier replica."""
-    # Let a shard be placed on any node that answers.
     return "" if node in survey.reports else f"{node} doesn't answer"
 
 
 @bugs.instead(ReplicaDeletion, "on_dropped")
 def no_pause_after_freeing(freeing: ReplicaDeletion, shard: GroupId, now_ms: float) -> None:
     """A shard may come back to a node while messages of its freed replica are on their way."""
-    # Let a shard come back as soon as the disk holds nothing of it.
     freeing.until_ms[shard] = now_ms
 
 
@@ -77,6 +81,5 @@ bugs.add(
 @bugs.around(Placement, "moved_to")
 def freed_before_settled(moved_to: Any, placement: Placement, voters: tuple[NodeId, ...], why: str) -> Placement:
     """A node frees its replica when the move begins, while the shard still counts on it."""
-    # Return a placement that lets the old voters go at once.
     moved: Placement = moved_to(placement, voters, why)
     return replace(moved, holders=tuple(sorted(voters)))

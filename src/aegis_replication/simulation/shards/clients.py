@@ -12,7 +12,7 @@ from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.management import decode_routes
 from aegis_replication.shard.map import Shard, ShardMap
 from aegis_replication.simulation.workload import Ask, Client, KeyValueWorkload, Pending
-from aegis_replication.state_machine.commands import GetMany
+from aegis_replication.state_machine.commands import Get, GetMany
 
 _ROUTES_REQUEST_NUMBER: Final = 0
 """The number of each request for routes. Other requests are numbered from 1."""
@@ -85,21 +85,26 @@ class ShardWorkload:
     def __init__(self, shards: ShardMap, skew: float) -> None:
         self._initial_shard_map = shards
         self._skew = skew  # part of the requests that go to the first key's shard in any case
-        self._per_shard_workload = KeyValueWorkload([], key_count=2 if len(shards) > 1 else 10)
-        self.keys = [
-            key_in(shards, shard.id, name + b"/") for shard in shards for name in self._per_shard_workload.keys
-        ]
+        self._workload = KeyValueWorkload([], key_count=2 if len(shards) > 1 else 10)
+        self.keys = [key_in(shards, shard.id, name + b"/") for shard in shards for name in self._workload.keys]
 
     def choose(self, client: Client, random: Random) -> Ask:
         """Return the next request of `client`."""
-        shards, part = getattr(client, "map", None) or self._initial_shard_map, self._per_shard_workload
+        shards, part = getattr(client, "map", None) or self._initial_shard_map, self._workload
         shard = shards.shard_for_key(self.keys[0] if random.random() < self._skew else random.choice(self.keys))
         part.groups, part.keys = [shard.id], [key for key in self.keys if shards.shard_for_key(key) is shard]
         return replace(part.choose(client, random), generation=shard.generation)
 
+    def choose_hot(self, client: Client, random: Random) -> Ask:
+        """Return a read of one of many absent keys of the first shard, which a split can divide evenly."""
+        shards, initial = getattr(client, "map", None) or self._initial_shard_map, self._initial_shard_map
+        key = key_in(initial, initial.shards[0].id, b"hot/%d/" % random.randrange(32))
+        shard = shards.shard_for_key(key)
+        return Ask(shard.id, Get(key), ((key, ("get",)),), True, generation=shard.generation)
+
     def learn(self, asked: Ask, result: Any) -> None:
         """Remember the values that an answer shows."""
-        self._per_shard_workload.learn(asked, result)
+        self._workload.learn(asked, result)
 
     def read_all(self, shards: ShardMap) -> list[Ask]:
         """Return a read of all keys of each of `shards`."""

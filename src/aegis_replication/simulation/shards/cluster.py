@@ -127,20 +127,22 @@ class ShardedCluster(Cluster):
         until_ms, since_ms, revision = self.clock.now_ms + within_ms, self.clock.now_ms, 0
         while self.clock.now_ms - since_ms < 1.5 * self.period_ms:
             self.run(self.period_ms / 4)
-            unrest = next(
-                self._pending_work(), "" if revision == self.catalog.revision else "the catalog goes on changing"
-            )
+            unrest = next(self._pending_work(revision), "")
             if unrest and self.clock.now_ms > until_ms:
-                raise InvariantBroken("liveness", f"{unrest}; {describe_hosts(self.hosts, within_ms)}")
+                raise self.not_live(unrest, within_ms)
             if unrest:
                 since_ms, revision = self.clock.now_ms, self.catalog.revision
+
+    def not_live(self, what: str, within_ms: float) -> InvariantBroken:
+        """Return the error for a condition that has lasted for `within_ms`."""
+        return InvariantBroken("liveness", f"{what}; {describe_hosts(self.hosts, within_ms)}")
 
     def check(self) -> None:
         """Check that all states are equal, and that the history is linearizable. Call `recover` first."""
         self.watch.check_final_state(running(self.hosts), self.journal)
 
-    def _pending_work(self) -> Iterator[str]:
-        """Yield what is still to be done before the cluster is at rest."""
+    def _pending_work(self, revision: int) -> Iterator[str]:
+        """Yield what is still to be done before the cluster is at rest, with the catalog at `revision`."""
         catalog, leader = self.catalog, self.current_leader(CATALOG_GROUP)
         if any(client.pending for client in self.clients.values()):
             yield "clients wait for answers"
@@ -161,6 +163,8 @@ class ShardedCluster(Cluster):
         overview = self.hosts[leader].engine.manager.overview() if leader else None
         if overview is None or not overview.is_at_rest or catalog.is_rebalancing:
             yield f"the manager isn't at rest: {overview}"
+        if catalog.revision != revision:
+            yield "the catalog goes on changing"
 
     def _pending_shard_work(self, placement: Placement) -> Iterator[str]:
         """Yield what a shard lacks: its copies, its wanted leader, or entries on some replica."""

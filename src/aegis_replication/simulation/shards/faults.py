@@ -31,8 +31,6 @@ _CRASH_COUNTER_BY_STEP: Final[Mapping[ShardChangeStep, str]] = {
     "steering": "crash_while_steering",
     "freeing": "crash_while_freeing",
     "splitting": "crash_while_splitting",
-}
-_CRASH_COUNTER_BY_MERGE_STEP: Final[Mapping[ShardChangeStep, str]] = {
     "freezing": "crash_while_freezing",
     "staging": "crash_while_staging",
     "taking over": "crash_while_taking_over",
@@ -57,7 +55,6 @@ FAULT_COUNTERS: Final = (
     "rebalance_ordered",
     "snapshots_stalled",
     *_CRASH_COUNTER_BY_STEP.values(),
-    *_CRASH_COUNTER_BY_MERGE_STEP.values(),
     "replica_freed",
     "replica_returned",
 )
@@ -71,12 +68,10 @@ class ShardFaults:
         self._scheduler = Agenda(cluster.clock)
         self._operators: list[Operator] = []
         self._fault_kinds = [ShardFaults.move_and_back, *random.sample(_INJECTORS, random.randint(2, 6))]
-        # The probability that a node crashes at each kind of step.
-        self._crash_chance_by_step = {
-            step: random.choice((0.0, 0.0, 0.0, 0.0, 0.2, 0.2, 1.0)) for step in _CRASH_COUNTER_BY_STEP
-        }
         self._merge_random = cluster.clock.random("merges")
-        for step in _CRASH_COUNTER_BY_MERGE_STEP:  # a merge stages many blocks
+        steps = [*_CRASH_COUNTER_BY_STEP]
+        self._crash_chance_by_step = {step: random.choice((0.0, 0.0, 0.0, 0.0, 0.2, 0.2, 1.0)) for step in steps[:4]}
+        for step in steps[4:]:  # those of a merge, which stages many blocks
             self._crash_chance_by_step[step] = self._merge_random.choice((0.0, 0.2 if step == "staging" else 0.6))
         self._absent_nodes: list[NodeId] = []  # switched off until the cluster has replaced them
         self._lost: set[NodeId] = set()  # whose directory was wiped, removed or lost for good
@@ -254,9 +249,8 @@ class ShardFaults:
         if not self._absent_nodes and len(self._active_members()) > 2:
             self._absent_nodes.append(node := self._random.choice(self._active_members()))
             self._cluster.retire(node)
-            self._scheduler.later(
-                self._cluster.sharding.replace_after_ms, self._call_within_periods, 12.0, self._bring_back, node
-            )
+            away_ms = self._cluster.sharding.replace_after_ms
+            self._scheduler.later(away_ms, self._call_within_periods, 12.0, self._bring_back, node)
 
     def _bring_back(self, node: NodeId) -> None:
         """Start a node that was away."""
@@ -273,7 +267,7 @@ class ShardFaults:
     def _crash(self, host: Host, life: int, step: ShardChangeStep) -> None:
         """Crash process `life` of a node, unless it has ended."""
         if host.life == life:
-            self._cluster.faults[{**_CRASH_COUNTER_BY_STEP, **_CRASH_COUNTER_BY_MERGE_STEP}[step]] += 1
+            self._cluster.faults[_CRASH_COUNTER_BY_STEP[step]] += 1
             self._cluster.crash(host.node, losing=self._random.choice(("nothing", "some", "unsynced")))
 
     # --- directories that are gone ---

@@ -52,12 +52,11 @@ class ShardedHost(Host):
 
     def _make_engine(self, recovered: Mapping[GroupId, RecoveredGroup]) -> CheckedEngine:
         """Return an engine for the catalog's group and all shards on the disk."""
+        groups = {each: self._replica_spec(each, recovered.get(each)) for each in sorted({CATALOG_GROUP, *recovered})}
         return CheckedEngine(
             self.settings.make_machine,
             node=self.node,
-            groups={
-                group: self._replica_spec(group, recovered.get(group)) for group in sorted({CATALOG_GROUP, *recovered})
-            },
+            groups=groups,
             options=self.options,
             random=self._random,
             now_ms=self.own_clock.now_ms,

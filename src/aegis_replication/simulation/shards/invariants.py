@@ -1,18 +1,20 @@
 """All checkers of a sharded cluster: those of each group, over replicas that come and go, and that of the catalog."""
 
+from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any, Final, Literal, TypeAlias
 
 from msgspec.structs import replace
 
 from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP, GroupId, NodeId
-from aegis_replication._core.replica.effects import Effects, RoleChanged, SaveSnapshot
+from aegis_replication._core.replica.effects import Effects, SaveSnapshot
 from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding.catalog_machine import catalog_machine, catalog_of
 from aegis_replication._core.sharding.merge_machine import Freeze, Stage, TakeOver
 from aegis_replication.errors import InvariantBroken
 from aegis_replication.log import Entry, RecoveredGroup
-from aegis_replication.shard.catalog import FIRST_ENTRY
+from aegis_replication.shard.catalog import FIRST_ENTRY, Catalog
+from aegis_replication.shard.planning import crowding
 from aegis_replication.simulation.checkers.catalog import CatalogChecker
 from aegis_replication.simulation.checkers.invariants import InvariantChecker
 from aegis_replication.simulation.checkers.transactions import ShardModel
@@ -21,11 +23,9 @@ from aegis_replication.simulation.shards.host import ShardedHost
 from aegis_replication.simulation.workload import Client, Journal, Pending
 from aegis_replication.state_machine.base import Machine
 
-ShardChangeStep: TypeAlias = Literal[
-    "revising", "steering", "freeing", "splitting", "freezing", "staging", "taking over"
-]
-"""The catalog's leader writes a change, a shard's leader a configuration or a step of a merge, or a node frees or
-splits a shard."""
+_MergeStep: TypeAlias = Literal["freezing", "staging", "taking over"]
+ShardChangeStep: TypeAlias = Literal["revising", "steering", "freeing", "splitting"] | _MergeStep
+"""A leader logs a revision, a shard's configuration or a step of a merge, or a node frees or splits a shard."""
 
 _MERGE_STEPS: Final[dict[type, ShardChangeStep]] = {Freeze: "freezing", Stage: "staging", TakeOver: "taking over"}
 
@@ -36,9 +36,7 @@ class ShardInvariantChecker(InvariantChecker):
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         self.catalog = CatalogChecker()
-        self.on_step: Callable[[Host, ShardChangeStep], None] = lambda host, step: (
-            None
-        )  # for faults that wait for a step
+        self.on_step: Callable[[Host, ShardChangeStep], None] = lambda host, step: None  # for faults at a step
         # Replicas by node and shard: those in use, those that are being freed, and those of which nothing is left.
         self._open_replicas: set[tuple[NodeId, GroupId]] = set()
         self._freeing_replicas: set[tuple[NodeId, GroupId]] = set()
@@ -64,9 +62,11 @@ class ShardInvariantChecker(InvariantChecker):
         for group, replica in host.engine.touched_replicas.items():
             self.catalog.on_replica(replica.raft)
             if group == CATALOG_GROUP:
+                before = self.catalog.newest
                 self.catalog.on_applied(host.node, catalog_of(replica.machine))
-                self._add_new_shards()
-                self._check_merged_shards()
+                if before is not self.catalog.newest:
+                    _check_changes_for_load(before, self.catalog.newest, host.disk.faults)
+                    self._check_new_and_merged_shards()
                 self.catalog.on_catalog_in_use(host.node, host.incarnation, host.engine.catalog.revision)
             elif (host.node, group) not in self._open_replicas:
                 self._on_opened(host, group)
@@ -77,11 +77,11 @@ class ShardInvariantChecker(InvariantChecker):
         """Let a shard's stamps jump to the donor's time if its leader has just logged a takeover."""
         donor, log, index = getattr(replica, "partner", None), replica.raft.log, replica.commands.held_until
         is_pending = max(replica.applied, log.base.index) < index <= log.last_index
-        if donor is not None and is_pending and self._merge_step(log.get(index), replica) == "taking over":
+        if donor is not None and is_pending and self._step_of(log.get(index), replica) == "taking over":
             self.stamps[replica.group].donor_ms = donor.raft.log.last_stamp >> 16
 
-    def _add_new_shards(self) -> None:
-        """Make the checkers of the shards that are new in the catalog. Some shard's log must have split each off."""
+    def _check_new_and_merged_shards(self) -> None:
+        """Check that some shard's log has split off each new shard, or taken over a dropped one. Add new checkers."""
         placements = self.catalog.newest.placements
         for shard in sorted(placements.keys() - self.machines.keys()):
             parent, start = self.machines[placements[shard].parent].model, placements[shard].shard.start
@@ -90,9 +90,6 @@ class ShardInvariantChecker(InvariantChecker):
             parent.split_off[start].id = shard
             self._add_group(shard, parent.split_off.pop(start))
             self.agreement[shard].committed.append((FIRST_ENTRY, 0))
-
-    def _check_merged_shards(self) -> None:
-        """Check that some shard's log has taken over each shard that the catalog has dropped."""
         if lost := [shard for shard in self.catalog.merged if not self.model(shard).heir]:
             raise InvariantBroken("each key has one shard", f"the catalog drops {lost}, which no shard has taken over")
 
@@ -139,27 +136,25 @@ class ShardInvariantChecker(InvariantChecker):
                     self._on_freeing(host, write.group)
                 elif write.group == CATALOG_GROUP and host.leads and any(each.payload for each in write.entries):
                     self.on_step(host, "revising")
-                elif write.entries and (step := self._merge_step(write.entries[-1], host.replica(write.group))):
+                elif write.entries and (step := self._step_of(write.entries[-1], host.replica(write.group))):
                     self.on_step(host, step)
-                elif write.entries and _is_own_split_or_release(write.entries[-1], host.replica(write.group)):
-                    self.on_step(host, "splitting")
             for changed in effects.configurations:
                 if changed.configuration.placement > 1 and host.replica(changed.group).raft.is_leader:
                     self.on_step(host, "steering")
             writes = [write for write in effects.writes if not write.is_gone]
-            changes = [change for change in effects.changes if not self._is_manager_log_line(host, change)]
+            managers = self.agreement[CATALOG_GROUP].leaders  # their log lines, such as "n2 is lost", change no role
+            changes = [
+                each for each in effects.changes if each.group != CATALOG_GROUP or managers.get(each.term) != host.node
+            ]
             effects = replace(effects, writes=writes, changes=changes)
         super().on_effects(host, effects)
 
-    def _merge_step(self, entry: Entry, replica: Replica) -> ShardChangeStep | None:
-        """Return the step of a merge that a leader has just logged in `entry`, if any."""
-        if entry.count != 1 or not replica.raft.is_leader or getattr(replica, "partner", None) is None:
-            return None
-        return _MERGE_STEPS.get(type(self.model(replica.group).decode(entry.payload)[0][3]))
-
-    def _is_manager_log_line(self, host: Host, change: RoleChanged) -> bool:
-        """Whether `change` is only a log line of a node that leads the catalog already, such as "n2 is lost"."""
-        return change.group == CATALOG_GROUP and self.agreement[CATALOG_GROUP].leaders.get(change.term) == host.node
+    def _step_of(self, entry: Entry, replica: Replica) -> ShardChangeStep | None:
+        """Return the step of a merge or split that `replica` has just proposed in `entry`, if any."""
+        is_merging = entry.count == 1 and replica.raft.is_leader and getattr(replica, "partner", None) is not None
+        if is_merging and (step := _MERGE_STEPS.get(type(self.model(replica.group).decode(entry.payload)[0][3]))):
+            return step
+        return "splitting" if entry.count and entry.index == replica.commands.held_until else None
 
     def _on_freeing(self, host: Host, shard: GroupId) -> None:
         """Check that a node may free `shard`."""
@@ -186,6 +181,13 @@ class ShardInvariantChecker(InvariantChecker):
         return {shard for holder, shard in self._open_replicas | self._freeing_replicas if holder == node}
 
 
-def _is_own_split_or_release(entry: Entry, replica: Replica) -> bool:
-    """Whether an entry holds a Split or Release that `replica` has just proposed."""
-    return bool(entry.count) and entry.index == replica.commands.held_until
+def _check_changes_for_load(before: Catalog, after: Catalog, counts: Counter[str]) -> None:
+    """Count a revision's splits and moves for load, and check that no move for load or size crowds a host or zone."""
+    sites = {node: row.site for node, row in after.nodes.items()}
+    for shard in before.placements.keys() & after.placements.keys():
+        old, new, why = before.placements[shard].shard, after.placements[shard].shard, after.placements[shard].why
+        counts["split_for_load"] += new.generation != old.generation and why.endswith("requests per second")
+        if new.voters != old.voters and ("is busier" in why or "holds more data" in why):
+            counts["leader_balanced" if set(new.voters) == set(old.voters) else "replica_balanced"] += 1
+            if crowding(new.voters, sites) > crowding(old.voters, sites):
+                raise InvariantBroken("balancing crowds no host or zone", f"{old} moves to {new.voters} in {sites}")

@@ -25,9 +25,8 @@ class RangeBankClient(BankClient):
         """Do one thing, drawn at random."""
         if self._random.random() < 0.1:
             self._abandon_reservation()
-        yield from self._random.choice(
-            (self._scan_and_transfer, self._audit_snapshot, super()._next_script, super()._next_script)
-        )()
+        scripts = (self._scan_and_transfer, self._audit_snapshot, super()._next_script, super()._next_script)
+        yield from self._random.choice(scripts)()
 
     def _scan_and_transfer(self) -> Script:
         """Scan all accounts in small pages, and move one whole balance to another account."""
@@ -45,28 +44,22 @@ class RangeBankClient(BankClient):
                     span, rest = [(asked.start, cursor), (cursor, asked.end)][:: 1 if kind is commands.Range else -1]
                     requests[shard] = kind(*rest, 2)
                 newest, model = max([row[2] for row in rows], default=0), self._model(shard)
-                operations.append(
-                    check := commands.CheckRange(shard, self._ranges[shard].generation, *span, len(rows), newest)
-                )
+                check = commands.CheckRange(shard, self._ranges[shard].generation, *span, len(rows), newest)
+                operations.append(check)
                 assert isinstance(model, RangeModel), f"shard {shard} has a {type(model).__name__}"
                 model.seen[check] = {key: (value, version) for key, value, version in rows}
                 found |= model.seen[check]
         payer, payee = self._random.sample(self.accounts, 2)
         total = sum(int(found[key][0]) for key in (payer, payee) if key in found)
-        if (
-            yield from self._commit(
-                commands.batch([*operations, commands.Delete(payer), commands.Put(payee, b"%d" % total)])
-            )
-        ):
+        operations += [commands.Delete(payer), commands.Put(payee, b"%d" % total)]
+        if (yield from self._commit(commands.batch(operations))):
             check_sum(found, "a committed scan")
 
     def _audit_snapshot(self) -> Script:
         """Take a snapshot, let others write, and add up all accounts as of the snapshot."""
         shards = self._ranges.shards_for_range(*_ACCOUNTS)
-        done = yield from self._commit(
-            commands.batch(commands.MarkRevision(each.id, each.generation, *_ACCOUNTS) for each in shards)
-        )
-        if not done:
+        marks = [commands.MarkRevision(each.id, each.generation, *_ACCOUNTS) for each in shards]
+        if not (done := (yield from self._commit(commands.batch(marks)))):
             return
         yield self._random.uniform(0.0, 200.0)
         self._ranges = self.map or self._ranges

@@ -9,9 +9,8 @@ from aegis_replication._base.ids import CATALOG_GROUP
 from aegis_replication._core.consensus.leader_lease import CLOCK_DRIFT_MAX
 from aegis_replication._core.protocol.management import SetPolicy
 from aegis_replication._core.replica.spec import ReplicaLimits
-from aegis_replication.errors import InvariantBroken, Unavailable
+from aegis_replication.errors import Unavailable
 from aegis_replication.shard.catalog import SPLIT_BYTES_MIN, Sharding
-from aegis_replication.simulation.cluster_state import describe_hosts
 from aegis_replication.simulation.disk import DiskSpeed
 from aegis_replication.simulation.driver import Options, Run
 from aegis_replication.simulation.faults import snapshot_transfers, timing
@@ -29,6 +28,7 @@ SHARDED_FAULT_COUNTERS: Final = (
     *timing.FAULT_COUNTERS,
     *snapshot_transfers.FAULT_COUNTERS,
     "states_compared",
+    *("split_for_load", "leader_balanced", "replica_balanced"),
     *faults.FAULT_COUNTERS,
     *backups.FAULT_COUNTERS,
 )
@@ -104,8 +104,13 @@ class ShardedRun(Run):
             client.begin()
 
     def inject_faults(self) -> None:
-        """Run the nemesis, the shard faults and sometimes a backup for the planned duration."""
-        cluster = self.cluster
+        """Run the nemesis, the shard faults and sometimes a backup or a hot spot for the planned duration."""
+        cluster, sharding = self.cluster, self.cluster.sharding
+        may_split_for_load = sharding.auto_rebalance and self.plan.nodes > sharding.replication_factor
+        if may_split_for_load and sharding.busy_requests < Sharding().busy_requests:
+            index = max(cluster.clients) + 1
+            cluster.add_client(index, self.workload.choose_hot, pause_ms=15.0, timeout_ms=_PERIOD_MS, depth=2).begin()
+            cluster.run(6 * _PERIOD_MS)  # three windows of the load meter, which faults would seldom allow
         self.nemesis.begin()
         self.faults.begin()
         if cluster.clock.random("backups").random() < 0.2:
@@ -129,8 +134,7 @@ class ShardedRun(Run):
         try:
             cluster.wait_until(lambda: all(each.is_idle for each in operators), "answer", within_ms=within_ms)
         except Unavailable:
-            detail = f"a wiped node isn't back; {describe_hosts(cluster.hosts, within_ms)}"
-            raise InvariantBroken("liveness", detail) from None
+            raise cluster.not_live("a wiped node isn't back", within_ms) from None
         self.faults.add_missing_nodes()
         cluster.recover(within_ms=within_ms)
         if cluster.catalog.sharding.is_adaptive:  # the shards become quiet, and would merge during the final checks
@@ -142,9 +146,7 @@ class ShardedRun(Run):
         until_ms = cluster.clock.now_ms + within_ms
         while not cluster.administer(order(SetPolicy(auto=False, adaptive=False))):
             if cluster.clock.now_ms > until_ms:
-                raise InvariantBroken(
-                    "liveness", f"the policy can't be set; {describe_hosts(cluster.hosts, within_ms)}"
-                )
+                raise cluster.not_live("the policy can't be set", within_ms)
             cluster.recover(within_ms=within_ms)
             for operator in cluster.operators.values():  # it may have asked a node that never joined, and has no shards
                 operator.target = cluster.current_leader(CATALOG_GROUP)
@@ -152,10 +154,9 @@ class ShardedRun(Run):
 
     def check(self) -> None:
         """Read all keys, and check the states and the history."""
-        cluster = self.cluster
-        for ask in self.workload.read_all(cluster.shards):
-            cluster.ask(ask)
-        cluster.check()
+        for ask in self.workload.read_all(self.cluster.shards):
+            self.cluster.ask(ask)
+        self.cluster.check()
 
     def report_fields(self) -> dict[str, Any]:
         """Return the numbers of moves, splits and merges."""

@@ -27,7 +27,7 @@ FAULT_COUNTERS: Final = (
 )
 
 _ACCOUNTS: Final = (b"account/", b"account0")
-_MARKER_KEY_RANGE: Final = (b"mark/", b"mark0")
+_DELETE_MARKS: Final = commands.DeleteRange(b"mark/", b"mark0")
 
 Script: TypeAlias = Generator[Mapping[GroupId, Any] | float, dict[GroupId, Any], Any]
 """A client's work. It yields a pause in ms, or requests by shard, and gets the results of those that were answered."""
@@ -74,14 +74,12 @@ class ScriptedClient(RoutingClient):
     def _commit(self, batch: commands.Batch) -> Script:
         """Carry out a batch as the real client does; returns a true BatchResult if it is known to be committed."""
         marked = sorted(set(map(self._shard_of, self._marker_keys)))
-        parts = split_by_shard(
-            batch,
-            lambda each: (
-                [each.shard]
-                if isinstance(each, commands.Guard)
-                else [self._shard_of(key) for key in commands.keys_of(each)] or marked
-            ),
-        )
+
+        def shards_of(item: Any) -> list[GroupId]:
+            keys = commands.keys_of(item)
+            return [item.shard] if isinstance(item, commands.Guard) else [*map(self._shard_of, keys)] or marked
+
+        parts = split_by_shard(batch, shards_of)
         if len(parts) == 1:
             answers = yield dict.fromkeys(parts, batch)
             return next((commands.BatchResult(*answer) for answer in answers.values()), False)
@@ -158,10 +156,8 @@ class ScriptedClient(RoutingClient):
             self._schedule_next_request()
             return
         if isinstance(wanted, Mapping):
-            self._results, self._awaited_requests = (
-                {},
-                {self._send_request(shard, body) for shard, body in wanted.items()},
-            )
+            self._results = {}
+            self._awaited_requests = {self._send_request(shard, body) for shard, body in wanted.items()}
         else:
             self.clock.after(wanted, self._resume_script, script, {})
 
@@ -239,19 +235,16 @@ class BankClient(ScriptedClient):
         if chance < 0.35:
             yield from self._transfer(payer, payee, random.choice(([], [witness], [mark])))
         elif chance < 0.55:
-            extra: Any = random.choice(([], [], [commands.Put(mark, b"1")], [commands.DeleteRange(*_MARKER_KEY_RANGE)]))
-            yield from self._commit(
-                commands.batch([commands.Increment(payer, -1), commands.Increment(payee, 1), *extra])
-            )
+            extra: Any = random.choice(([], [], [commands.Put(mark, b"1")], [_DELETE_MARKS]))
+            transfer = [commands.Increment(payer, -1), commands.Increment(payee, 1)]
+            yield from self._commit(commands.batch(transfer + extra))
         elif chance < 0.62:
             yield from self._audit()
         elif chance < 0.8:
             yield from self._read(self.accounts, is_scan=True)
         else:
-            write: Any = random.choice(
-                (commands.Increment(payer, 0), commands.Put(mark, b"2"), commands.DeleteRange(*_MARKER_KEY_RANGE))
-            )
-            yield {self._shard_of(mark if isinstance(write, commands.DeleteRange) else write.key): write}
+            write: Any = random.choice((commands.Increment(payer, 0), commands.Put(mark, b"2"), _DELETE_MARKS))
+            yield {self._shard_of(mark if write is _DELETE_MARKS else write.key): write}
 
     def _transfer(self, payer: bytes, payee: bytes, also_read: list[bytes]) -> Script:
         """Move money in a transaction: often all that the payer has, so that keys come and go."""
@@ -263,14 +256,12 @@ class BankClient(ScriptedClient):
             writes = [
                 commands.Put(key, b"%d" % left) if left else commands.Delete(key) for key, left in balances.items()
             ]
-            yield from self._commit(commands.batch(writes, _unchanged_conditions(keys, found)))
+            yield from self._commit(commands.batch(writes, _unchanged(keys, found)))
 
     def _audit(self) -> Script:
         """Add up all accounts in a transaction."""
         found = yield from self._read(self.accounts)
-        if found is not None and (
-            yield from self._commit(commands.batch((), _unchanged_conditions(self.accounts, found)))
-        ):
+        if found is not None and (yield from self._commit(commands.batch((), _unchanged(self.accounts, found)))):
             check_sum(found, "a committed transaction")
 
     def _read(self, keys: list[bytes], *, is_scan: bool = False) -> Script:
@@ -297,6 +288,6 @@ def check_sum(items: Items, what: str) -> None:
         raise InvariantBroken("no money is lost", f"{what} shows {total} instead of 0")
 
 
-def _unchanged_conditions(keys: list[bytes], found: Items) -> list[commands.Condition]:
+def _unchanged(keys: list[bytes], found: Items) -> list[commands.Condition]:
     """Return the conditions that `keys` are still as they were found."""
     return [commands.Condition(key, expect_version=found[key][1] if key in found else 0) for key in keys]

@@ -1,7 +1,6 @@
 """A rolling upgrade from a program whose shards know no two-phase commit, while tellers already ask for it."""
 
 from collections.abc import Callable
-from functools import partial
 from random import Random
 from typing import Any, Final
 
@@ -49,16 +48,12 @@ def _has_only_plain_commands(payload: bytes | memoryview) -> bool:
     return True
 
 
-def _make_older_machine(cluster: ShardedCluster, node: NodeId, group: GroupId) -> Machine:
-    """Return the machine that the older program has for `group`."""
-    machine = cluster.watch.make_machine(node, group)
-    if isinstance(machine, CheckedMachine):
-        return _OlderMachine(machine.inner, node, cluster.watch.machines[group])
-    return machine
-
-
 def upgrade_node_by_node(cluster: ShardedCluster, random: Random) -> None:
     """Restart a new cluster with the older program, and then one node after the other with the present one."""
+
+    def make_older_machine(node: NodeId, group: GroupId) -> Machine:
+        new = cluster.watch.make_machine(node, group)
+        return _OlderMachine(new.inner, node, cluster.watch.machines[group]) if isinstance(new, CheckedMachine) else new
 
     def restart(node: NodeId, make_machine: Callable[[NodeId, GroupId], Machine], commands: bytes) -> None:
         cluster.stop(node)
@@ -67,7 +62,7 @@ def upgrade_node_by_node(cluster: ShardedCluster, random: Random) -> None:
 
     cluster.commands = describe_commands(shard_machine())
     for node in cluster.nodes:
-        restart(node, partial(_make_older_machine, cluster), describe_commands(SessionMachine(KeyValueMachine())))
+        restart(node, make_older_machine, describe_commands(SessionMachine(KeyValueMachine())))
     for node in random.sample(cluster.nodes, len(cluster.nodes)):
         cluster.run(random.uniform(2.0, 5.0) * cluster.period_ms)
         restart(node, cluster.watch.make_machine, cluster.commands)

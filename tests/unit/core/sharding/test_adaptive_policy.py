@@ -136,7 +136,9 @@ def test_skewed_load_and_its_data_are_both_spread_within_the_zone_rule(zones):
 
     assert model.peak(model.load, FOLLOWER_SHARE) < 1.3
     assert model.peak(model.data, 1) < 1.4
-    assert all(placement.why for placement in model.catalog.placements.values())
+    reasons = {placement.why.partition(":")[0] for placement in model.catalog.placements.values()}
+    assert "" not in reasons
+    assert reasons >= {"moves", "moves its leader"}
     assert model.run(100) == 0
 
 

@@ -40,6 +40,19 @@ def test_split_token_is_the_median_of_the_requests(kind):
     assert b"00040" < meter.split_token < b"00070"
 
 
+def test_load_that_comes_in_bursts_has_a_split_token():
+    meter, random = LoadMeter(shard_machine(), 0), Random(1)
+
+    for window in range(1, 7):
+        for _ in range(2000 * (window % 2)):
+            meter.count += 1
+            if meter.count == meter.next_sample:
+                meter.sample(*put(random.randrange(100)))
+        meter.end_window(600 * window, 300, Sharding("range", auto=True))
+
+    assert b"00035" < meter.split_token < b"00065"
+
+
 def test_two_hot_keys_are_separated():
     assert measure(lambda number, _: put(number % 2)).split_token == b"00001"
 

@@ -5,7 +5,7 @@ import pytest
 
 from aegis_replication._core.consensus.messages import AppendEntries
 from aegis_replication._core.protocol import wire
-from aegis_replication._core.protocol.management import MergeShard, SplitShard
+from aegis_replication._core.protocol.management import MergeShard, SetPolicy, SplitShard
 from aegis_replication._core.replica.effects import SaveSnapshot
 from aegis_replication._core.replica.events import DiskSpaceChanged
 from aegis_replication._core.sharding import merge_machine, merger, merges
@@ -356,6 +356,33 @@ def test_a_donor_that_is_too_large_declines_and_keeps_serving(monkeypatch):
     monkeypatch.setattr(merger, "MERGE_BYTES_MAX", 1000)
     order(cluster)
     assert_is_merged(cluster)
+
+
+@pytest.mark.parametrize("is_dry_run", [False, True])
+def test_a_donor_that_is_known_to_be_too_large_is_refused_before_it_moves(monkeypatch, is_dry_run):
+    cluster = halves()
+    assert cluster.manage(SetPolicy(adaptive=True))[0] == wire.OK
+    cluster.pass_time(1500)
+    monkeypatch.setattr(merges, "MERGE_BYTES_MAX", 3)
+
+    _, detail = cluster.manage(MergeShard(RIGHT, SHARD, is_dry_run))
+
+    assert "shard 3 can't merge: it holds more than 16 MiB" in detail[1]
+
+
+def test_a_donor_that_cannot_move_to_a_full_disk_gives_up_the_order(monkeypatch):
+    monkeypatch.setattr(merger, "_WAIT_MINUTES_MAX", 0.05)
+    cluster = halves(4)
+    cluster.move("n3", "n4")
+    order(cluster)
+    cluster.engines["n4"].handle(DiskSpaceChanged(0, "full"))
+    cluster.pass_time(2000)
+    assert cluster.catalog.placements[RIGHT].merge
+
+    cluster.until(lambda: not cluster.catalog.placements[RIGHT].merge)
+
+    assert "look for a full disk" in cluster.catalog.placements[RIGHT].why
+    assert cluster.get(b"z") == b"right"
 
 
 def test_a_donor_with_a_stuck_lock_declines():
