@@ -40,19 +40,6 @@ def test_split_token_is_the_median_of_the_requests(kind):
     assert b"00040" < meter.split_token < b"00070"
 
 
-def test_load_that_comes_in_bursts_has_a_split_token():
-    meter, random = LoadMeter(shard_machine(), 0), Random(1)
-
-    for window in range(1, 7):
-        for _ in range(2000 * (window % 2)):
-            meter.count += 1
-            if meter.count == meter.next_sample:
-                meter.sample(*put(random.randrange(100)))
-        meter.end_window(600 * window, 300, Sharding("range", auto=True))
-
-    assert b"00035" < meter.split_token < b"00065"
-
-
 def test_two_hot_keys_are_separated():
     assert measure(lambda number, _: put(number % 2)).split_token == b"00001"
 
@@ -86,6 +73,18 @@ def test_busy_shard_splits_and_the_overview_has_its_load_and_the_reason():
     assert row.why.endswith("requests per second")
     cluster.rest()
     assert 0x50 < cluster.overview.shards[1].start[0] < 0xB0
+
+
+def test_shard_splits_if_its_load_comes_in_one_burst_a_second():
+    cluster, random = ShardedEngines(4, format_highest=6, auto=True, busy_requests=50), Random(1)
+    cluster.pass_time(1000)
+
+    for _ in range(8):
+        for _ in range(0 if cluster.catalog.splits else 150):
+            cluster.send(cluster.leader(2), wire.COMMAND, 2, put_body(random.randbytes(4), b""))
+        cluster.pass_time(1000)
+
+    assert cluster.catalog.splits == 1
 
 
 def test_emptied_shards_merge_under_a_retention_window():
