@@ -179,7 +179,7 @@ async def test_failed_node_closes_without_waiting(when):
         if when == "during":
             await until(lambda: leader.replica().raft.leadership_transfer)
 
-        leader._fail(DiskFailed("the disk is gone"))
+        leader.abort(DiskFailed("the disk is gone"))
         await stopping
 
         assert led_groups(leader) == [1]
