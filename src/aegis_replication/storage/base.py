@@ -82,8 +82,11 @@ class SnapshotWriter(Protocol):
     def write(self, piece: bytes) -> None:
         """Append one piece of the machine's state. A restore gets the same pieces back. Raises DiskFailed."""
 
-    def flush(self) -> None:
-        """Flush what was written so far, so that `publish` takes less time. May be called in another thread."""
+    def flush(self, evicts: bool = False) -> None:
+        """Flush what was written so far, so that `publish` takes less time. May be called in another thread.
+
+        `evicts` frees its page cache for the next writes. In a virtual machine, new pages can cost ten times as much.
+        """
 
     def publish(self) -> int:
         """Make the complete snapshot durable under its name, and return its size in bytes.

@@ -80,7 +80,7 @@ class MemoryStorage:
         """Always None: memory never counts as full."""
         return None
 
-    def flush(self) -> None:
+    def flush(self, evicts: bool = False) -> None:
         """Do nothing but refuse after `fail`."""
         self._check_not_failed()
 

@@ -44,10 +44,12 @@ class AppendedFile:
         """How many written bytes wait for a flush."""
         return self.size - self._synced
 
-    def sync(self) -> None:
-        """Flush what was written so far."""
+    def sync(self, evicts: bool = False) -> None:
+        """Flush what was written so far. With `evicts`, also remove it from the page cache."""
         size = self.size
         self._files.sync(self.handle)
+        if evicts:
+            self._files.forget_cached(self.handle)
         self._synced = size
 
     def close(self) -> None:
@@ -92,10 +94,10 @@ class FileSnapshotWriter:
         with writing_snapshot(self._file.path):
             self._file.append([self._framing.piece_head(piece), piece])
 
-    def flush(self) -> None:
-        """Flush what was written so far. May be called in another thread while nothing is written."""
+    def flush(self, evicts: bool = False) -> None:
+        """Flush what was written so far, as `SnapshotWriter.flush` does."""
         with writing_snapshot(self._file.path):
-            self._file.sync()
+            self._file.sync(evicts)
 
     def finish(self) -> int:
         """Publish the snapshot, enter it and delete older ones. Returns its size in bytes."""

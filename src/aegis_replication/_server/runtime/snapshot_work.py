@@ -39,9 +39,8 @@ log = logging.getLogger("aegis.node")
 Result = TypeVar("Result")
 
 _UNFLUSHED_BYTES_MAX: Final = 1024 * 1024  # of a snapshot: flushing more at once would delay the flushes of the log
-# While writes wait for a snapshot, so many times more is written between two turns, and between two flushes. At 8 MiB
-# the file would flush itself, in the event loop.
-_URGENT_FACTOR: Final = 7
+# While writes wait for a snapshot, so many times more is written between two turns, and between two flushes.
+_URGENT_FACTOR: Final = 3
 _WAITING_CHUNKS_MAX: Final = 16  # of one group: more than a leader's window, so that a correct leader never exceeds it
 _DISK_THREADS: Final = 6  # for a shard that is saved, two that are split off, two that arrive, and the catalog
 _DELETE_RETRY_SECONDS: Final = 10.0  # until files that couldn't be deleted are tried again
@@ -147,7 +146,7 @@ class SnapshotWork:
                 unflushed += len(piece)
                 if unflushed >= self._unflushed_bytes_max * factor:
                     unflushed = 0
-                    await self._in_thread(writer.flush)
+                    await self._in_thread(writer.flush, request.is_urgent)
                 elif count % factor == 0:
                     await asyncio.sleep(0)
             size_bytes = await self._in_thread(writer.publish)

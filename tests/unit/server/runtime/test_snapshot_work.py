@@ -5,6 +5,8 @@ import errno
 import logging
 import threading
 from collections.abc import Iterator, Mapping
+from contextlib import closing
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -17,6 +19,8 @@ from aegis_replication._server.runtime.snapshot_work import SnapshotWork
 from aegis_replication.errors import DiskFailed
 from aegis_replication.log import SnapshotMeta
 from aegis_replication.storage.base import Identity
+from aegis_replication.storage.directory import DirectoryStorage
+from aegis_replication.storage.files import RealFiles
 from aegis_replication.storage.memory import MemoryStorage
 
 META = SnapshotMeta(3, 40, 0, b"", 0)
@@ -210,3 +214,20 @@ async def test_dropping_a_group_cancels_only_its_own_snapshot_work(monkeypatch: 
     assert (first, later) == (SnapshotsDropped(3), {(SnapshotsDropped, 2), (SnapshotSaved, 4)})
     assert type(anew) is ChunkStored
     assert files.list(storage.snapshots.path) == ["4-3-40.snap"]
+
+
+@pytest.mark.parametrize("is_urgent", [True, False])
+async def test_only_an_urgent_snapshot_is_evicted_from_the_page_cache(
+    is_urgent: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    loop, evicted = asyncio.get_running_loop(), []
+    with closing(DirectoryStorage.open(tmp_path, Identity("tests", "n1", 1))) as storage:
+        storage.recover()
+        monkeypatch.setattr(RealFiles, "forget_cached", lambda files, handle: evicted.append(files.size(handle)))
+        work = SnapshotWork("n1", storage, loop, answer=print, observer=Notifications("n1"), unflushed_bytes_max=100)
+
+        answer = await work.save(SaveSnapshot(DATA_GROUP, META, iter([bytes(1000)] * 2), is_urgent=is_urgent))
+        await work.stop()
+
+    assert type(answer) is SnapshotSaved
+    assert len(evicted) == (2 if is_urgent else 0)
