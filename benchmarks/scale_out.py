@@ -9,6 +9,7 @@ import os
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from operator import truediv
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -44,7 +45,7 @@ def main() -> int:
     parser.add_argument("--shards-per-node", type=int, default=1, help="with uniform keys")
     parser.add_argument("--seconds", type=float, default=0.1, help="of virtual time, at 100 nodes; longer with fewer")
     parser.add_argument("--warm-up", type=int, default=120, help="the most virtual seconds for balancing")
-    parser.add_argument("--rounds", type=int, default=3, help="of the check, which needs an idle machine; 0: none")
+    parser.add_argument("--rounds", type=int, default=5, help="of the check, which needs an idle machine; 0: none")
     parser.add_argument("--charts", type=Path, help="draw the charts into this directory")
     asked = parser.parse_args()
     if not all(3 <= nodes <= NODES_MAX for nodes in (*asked.nodes, *asked.skewed_nodes)):
@@ -60,6 +61,8 @@ def main() -> int:
         print("Three real processes and one client beside the model, on the same cores:")
         print_rows(checks, "table", columns=list(checks[0]))
     rows = list(simulate_all(asked))
+    baselines = sorted((row for row in rows if row["load"] == BASELINE), key=lambda row: row["writes_per_second"])
+    rows = [baselines[len(baselines) // 2], *(row for row in rows if row["load"] != BASELINE)]
     for row in rows:
         row["of_baseline"] = round(row["writes_per_second"] / rows[0]["writes_per_second"], 2)
     print("Simulated:")
@@ -88,7 +91,7 @@ def check(shards: int, rounds: int) -> Row:
         with ThreadPoolExecutor(copies) as pool:
             modeled.append(median(each[0].writes_per_second for each in pool.map(simulate, [scenario] * copies)))
         say(f"{shards} shards: {real[-1]:,.0f} real and {modeled[-1]:,.0f} modeled writes per second")
-    error = median(modeled) / median(real) - 1
+    error = median(map(truediv, modeled, real)) - 1  # within each round, because the machine's speed drifts
     return {
         "shards": shards,
         "real_writes_per_second": round(median(real)),
@@ -99,7 +102,7 @@ def check(shards: int, rounds: int) -> Row:
 
 
 def simulate_all(asked: argparse.Namespace) -> Iterator[Row]:
-    """Yield the row of three nodes without shards, and then one for each load and number of nodes."""
+    """Yield a row for each load and number of nodes, in turns with the row of three nodes without shards."""
     base = Scenario(costs=measure_io(writers=1), network_seconds=NETWORK_SECONDS)
 
     def rows(loads: list[str], nodes: int, **changes: Any) -> Iterator[Row]:
@@ -113,9 +116,11 @@ def simulate_all(asked: argparse.Namespace) -> Iterator[Row]:
     for nodes in sorted(asked.nodes):
         sharding = Sharding(shard_count=asked.shards_per_node * nodes)
         yield from rows(["uniform", "uniform, a node lost"], nodes, sharding=sharding, loses_node=True)
+        yield from rows([BASELINE], 3)
     auto = Sharding(strategy="range", auto=True, busy_requests=WARM_UP_BUSY_REQUESTS)
     for nodes in sorted(asked.skewed_nodes):
         yield from rows(["skewed, auto"], nodes, sharding=auto, is_skewed=True, warm_up_seconds_max=asked.warm_up)
+        yield from rows([BASELINE], 3)
 
 
 def draw_charts(rows: list[Row], directory: Path) -> None:
