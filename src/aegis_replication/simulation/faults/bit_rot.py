@@ -23,6 +23,7 @@ class BitRot:
         self._cluster, self._random = cluster, random
         # Nodes whose disks may still be corrupt. No other disk is corrupted until they are repaired.
         self.corrupted_nodes: set[NodeId] = set()
+        self.removed_nodes: set[NodeId] = set()  # may still run, and be voters of shards, but no peer accepts them
 
     def damage(self) -> None:
         """Crash a node and corrupt one bit, or every third byte, of data that it flushed earlier.
@@ -134,7 +135,7 @@ class BitRot:
         """Return whether the other nodes could elect a leader and repair `hosts` in every group."""
         if not hosts or not self.is_all_repaired:
             return False
-        names = {host.node for host in hosts}
+        names = {host.node for host in hosts} | self.removed_nodes
         others = [host for host in self._cluster.hosts.values() if host.is_up and host.node not in names]
         return all(self._can_elect_without(group, hosts, others, keeps_running) for group in self._cluster.watch.groups)
 

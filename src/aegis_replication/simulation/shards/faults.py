@@ -281,6 +281,7 @@ class ShardFaults:
     def remove(self) -> None:
         """Remove a running node without moving its replicas first."""
         if node := self._draw_node_to_lose():
+            self._bit_rot.removed_nodes.add(node)
             self._ask("node_removed", Remove(node))
 
     def wipe(self) -> None:
