@@ -93,6 +93,14 @@ COPIED = {
     "from aegis_replication._client.collections.schema import Schema",
 }
 
+# Methods that begin on the caller's thread, by class. They must keep the rules of _base/short_paths.py.
+SHORT = {
+    "Client": {"get", "get_many", "put", "delete", "take", "cas", "increment", "write_batch"},
+    "InstancesClient": {"call", "query"},
+    "Transaction": {"get", "get_many"},
+    "WriteBatch": {"commit"},
+}
+
 WORDS = (
     (r"Any number of tasks of one event loop may", "Any number of threads may"),
     (r"\baegis\.(connect|open|restore|LocalCluster)\b", r"sync.\1"),
@@ -278,9 +286,9 @@ class Writer:
             return head + docstring(method, 2) + copied(method)
         if "property" in decorators:
             return f"{head}{docstring(method, 2)}        return self._thread.call_function(lambda: self._inner.{name})"
-        return forwarding(method, head, partial(self.body, method, returns), 2)
+        return forwarding(method, head, partial(self.body, owner, method, returns), 2)
 
-    def body(self, method: Function, returns: str, arguments: str) -> str:
+    def body(self, owner: str, method: Function, returns: str, arguments: str) -> str:
         """Return the statements that pass `arguments` to the async method."""
         there = f"self._inner.{method.name}"
         if returns == "Self" and isinstance(method, ast.FunctionDef):
@@ -300,7 +308,8 @@ class Writer:
             return f"return {twin}.around({inner}, self._thread)"
         if returns.startswith("Iterator["):
             return f"return self._thread.iterate({there}({arguments}))"
-        work = f"{'call_close' if method.name == 'close' else 'call'}({there}({arguments}))"
+        call = "call_short" if method.name in SHORT.get(owner, ()) else "call"
+        work = f"{'call_close' if method.name == 'close' else call}({there}({arguments}))"
         if isinstance(method, ast.FunctionDef):
             work = f"call_function({there}{', ' * bool(arguments)}{arguments})"
         return f"self._thread.{work}" if returns == "None" else f"return self._thread.{work}"

@@ -15,6 +15,7 @@ from typing import Any, Final, Generic, TypeVar
 
 from aegis_replication._base.forks import process_lock, used_after_fork_error
 from aegis_replication._base.greenlets import greenlet_runner, threads_are_greenlets
+from aegis_replication._base.short_paths import running_loop
 from aegis_replication.errors import OutcomeUnknown, Unavailable
 
 T = TypeVar("T")
@@ -40,6 +41,7 @@ class LoopThread:
         self._jobs: deque[_Job[Any]] = deque()  # not started yet; at most one for each thread
         self._is_notified = False  # whether the loop is about to call `_start_jobs`
         self._wake_chain = _WakeChain()
+        self._has_system_clock = False  # whether the loop's time is `time.monotonic`, as `loop_time` assumes
 
     @property
     def is_alive(self) -> bool:
@@ -72,6 +74,7 @@ class LoopThread:
     async def _run_until_stopped(self) -> None:
         """Keep the event loop running until `stop`."""
         self.loop = asyncio.get_running_loop()
+        self._has_system_clock = type(self.loop).time is asyncio.BaseEventLoop.time
         self._stop = asyncio.Event()
         self._ready.set()
         await self._stop.wait()
@@ -107,6 +110,16 @@ class LoopThread:
             if (settler := error.settler) is not None:  # a caller that blocks settles without `await`, too
                 error.settler = lambda timeout: self.call(settler(timeout))
             raise
+
+    def call_short(self, work: Coroutine[Any, Any, T]) -> T:
+        """Run `work` on the calling thread until it awaits `move_to_loop`, and the rest of it as `call` does."""
+        if running_loop() is None and self._has_system_clock and self.is_alive:
+            try:
+                work.send(None)
+            except StopIteration as end:
+                result: T = end.value
+                return result
+        return self.call(work)
 
     def _wake_loop(self) -> None:
         """Wake the loop for the queued jobs. During a relay its last thread does that, so the jobs form one batch."""
@@ -298,6 +311,10 @@ class BackgroundThreadProxy(LoopThread):
     def call(self, work: Coroutine[Any, Any, T], cancels: bool = True) -> T:
         """Run `work` on this process's thread, and block until it is done."""
         return background_thread().call(work, cancels)
+
+    def call_short(self, work: Coroutine[Any, Any, T]) -> T:
+        """Begin `work` on the calling thread, and run the rest of it on this process's thread."""
+        return background_thread().call_short(work)
 
     def call_close(self, work: Coroutine[Any, Any, None]) -> None:
         """Run `work`, which closes something, on this process's thread."""

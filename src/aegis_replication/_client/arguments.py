@@ -1,6 +1,5 @@
 """Check the arguments of the client's calls: keys, values, ranges and timeouts."""
 
-import asyncio
 import warnings
 from collections.abc import Awaitable, Callable
 from inspect import isawaitable, iscoroutine
@@ -8,6 +7,7 @@ from reprlib import repr as shortened
 from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
 from aegis_replication._base.arguments import as_real_number, as_whole_number
+from aegis_replication._base.short_paths import loop_time
 from aegis_replication._client.lazy_results import lazy_parts
 from aegis_replication._core.transactions.atomic_commit import TransactionState
 from aegis_replication.errors import InvalidArgument
@@ -95,12 +95,12 @@ def seconds_of(timeout: float) -> float:
 
 def deadline_in(seconds: float) -> float:
     """Return the event loop's time in `seconds` from now. Each request of a call gets `seconds_until` that deadline."""
-    return asyncio.get_running_loop().time() + seconds
+    return loop_time() + seconds
 
 
 def seconds_until(deadline: float) -> float:
     """Return the seconds until `deadline`, at least 1 ms so that a late request fails with its usual error."""
-    return max(deadline - asyncio.get_running_loop().time(), 0.001)
+    return max(deadline - loop_time(), 0.001)
 
 
 class Write(Protocol):

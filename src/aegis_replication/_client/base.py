@@ -4,6 +4,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from random import Random
 from typing import Any
 
+from aegis_replication._base.short_paths import move_to_loop, running_loop
 from aegis_replication._client.arguments import Result, deadline_in, seconds_of, seconds_until
 from aegis_replication._client.rpc.address_book import AddressBook
 from aegis_replication._client.rpc.calls import ShardSplit
@@ -63,6 +64,7 @@ class ClientBase:
         """Return the router, and the seconds left for the call `request`. The first call fetches the shard map."""
         seconds = self._seconds(timeout)
         if self._key_router is None or (self._routes.map is None and self._exchange.links.is_sharded):
+            await move_to_loop()
             seconds = await self._routes.fetch(request, seconds)
         if self._key_router is None:  # a concurrent call may have created it meanwhile
             self._key_router = ShardedRouter(self._routes, self._new_group)
@@ -83,6 +85,8 @@ class ClientBase:
         router, seconds = self._key_router, self._seconds(timeout)
         if router is None:
             router, seconds = await self._route(name or command, seconds)
+        if running_loop() is None:
+            await move_to_loop()
         if attempts := RUNNING.get():
             seconds = note_write(attempts, self._write, command, seconds)
         if self._routes.map is None:
@@ -97,6 +101,8 @@ class ClientBase:
         router, seconds = self._key_router, self._seconds(timeout)
         if router is None:
             router, seconds = await self._route(query, seconds)
+        if running_loop() is None:
+            await move_to_loop()
         if self._routes.map is None:
             try:
                 return await self._unsharded.read(query, options, seconds)
@@ -109,6 +115,7 @@ class ClientBase:
     ) -> list[KeyValue | None]:
         """Return the items of the keys `names`, in their order. `name` is used in errors."""
         router, seconds = await self._route(name, timeout)
+        await move_to_loop()
         if self._routes.map is None:
             try:
                 return await self._unsharded.get_many(names, options, seconds, name)

@@ -15,6 +15,7 @@ from aegis_replication._base.arguments import several
 from aegis_replication._base.forks import call_after_fork, keep_inherited
 from aegis_replication._base.ids import DATA_GROUP, GroupId, NodeId
 from aegis_replication._base.options import ObjectLevel, ReadLevel, ReadReplica, WriteLevel
+from aegis_replication._base.short_paths import move_to_loop
 from aegis_replication._client.admin.backup import BackupClient
 from aegis_replication._client.admin.enabling_shards import enable_shards
 from aegis_replication._client.admin.users import UsersClient
@@ -388,6 +389,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
     ) -> Any:
         """Execute a command whose increments at the positions in `ttls_ms` give a new key that ttl."""
         name = describe(command)
+        await move_to_loop()
         return await write_counters(
             lambda batch, seconds: self._write(batch, consistency, seconds, name=name),
             lambda keys, seconds: self._get_many(keys, READ_OPTIONS[QUORUM], seconds, name=name),

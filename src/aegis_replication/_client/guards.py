@@ -6,6 +6,7 @@ from math import ceil
 from typing import Protocol, TypeAlias
 
 from aegis_replication._base.arguments import as_real_number, as_whole_number
+from aegis_replication._base.short_paths import move_to_loop
 from aegis_replication._client.arguments import deadline_in, seconds_of, seconds_until
 from aegis_replication.errors import InvalidArgument, LeaseLost, Unavailable
 from aegis_replication.state_machine.commands import Condition, Put, Store
@@ -86,6 +87,7 @@ class Guards:
         """Grant the leases in the shards of their keys, and return what remains of `timeout`, or else of `default`."""
         if not self._leased:
             return timeout
+        await move_to_loop()
         seconds = default if timeout is None else seconds_of(timeout)
         deadline = None if seconds is None else deadline_in(seconds)
         try:

@@ -5,6 +5,7 @@ from functools import partial
 from typing import Any, Final, cast
 
 from aegis_replication._base.options import ReadLevel, ReadReplica, WriteLevel
+from aegis_replication._base.short_paths import move_to_loop
 from aegis_replication._client.arguments import LEADER, Text, key_range, page_limit, seconds_until
 from aegis_replication._client.base import ClientBase
 from aegis_replication._client.machines import InstanceProxy, M, MachineProxy, class_name_of, class_of, marked_method
@@ -140,6 +141,7 @@ class InstancesClient(ClientBase):
         await self._route(asked, timeout)
         links, home = self._exchange.links, self._unsharded
         if not links.has_instances:
+            await move_to_loop()
             try:
                 if kind == QUERY_KIND:
                     return await _send(

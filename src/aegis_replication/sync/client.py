@@ -112,9 +112,9 @@ class InstancesClient(GeneratedTwin):
 
         If the command raises, the state is unchanged and CommandFailed is raised.
         """
-        return self._thread.call(self._inner.call(method, *args, timeout=timeout, **kwargs))
+        return self._thread.call_short(self._inner.call(method, *args, timeout=timeout, **kwargs))
 
-    @implemented_by(lambda self, *args, **kwargs: self._thread.call(self._inner.query(*args, **kwargs)))
+    @implemented_by(lambda self, *args, **kwargs: self._thread.call_short(self._inner.query(*args, **kwargs)))
     def query(
         self,
         method: MethodCall[Any, ..., R, Any],
@@ -166,7 +166,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
 
     _inner: client.Client
 
-    @implemented_by(lambda self, *args, **kwargs: self._thread.call(self._inner.put(*args, **kwargs)))
+    @implemented_by(lambda self, *args, **kwargs: self._thread.call_short(self._inner.put(*args, **kwargs)))
     def put(
         self,
         key: Text,
@@ -185,7 +185,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         The key is deleted after `ttl` seconds, or when `lease` ends. A put with neither makes the key permanent.
         """
 
-    @implemented_by(lambda self, *args, **kwargs: self._thread.call(self._inner.get(*args, **kwargs)))
+    @implemented_by(lambda self, *args, **kwargs: self._thread.call_short(self._inner.get(*args, **kwargs)))
     def get(
         self,
         key: Text,
@@ -212,7 +212,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
           this many seconds ago.
         """
 
-    @implemented_by(lambda self, *args, **kwargs: self._thread.call(self._inner.get_many(*args, **kwargs)))
+    @implemented_by(lambda self, *args, **kwargs: self._thread.call_short(self._inner.get_many(*args, **kwargs)))
     def get_many(
         self,
         keys: Iterable[Text],
@@ -230,15 +230,15 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
 
     def delete(self, key: Text, *, consistency: WriteLevel | None = None, timeout: float | None = None) -> int:
         """Remove `key`, and return the version that it had; 0 if it was absent."""
-        return self._thread.call(self._inner.delete(key, consistency=consistency, timeout=timeout))
+        return self._thread.call_short(self._inner.delete(key, consistency=consistency, timeout=timeout))
 
     def take(
         self, key: Text, *, consistency: WriteLevel | None = None, timeout: float | None = None
     ) -> KeyValue | None:
         """Remove `key`, and return the value and version that it had; None if it was absent."""
-        return self._thread.call(self._inner.take(key, consistency=consistency, timeout=timeout))
+        return self._thread.call_short(self._inner.take(key, consistency=consistency, timeout=timeout))
 
-    @implemented_by(lambda self, *args, **kwargs: self._thread.call(self._inner.cas(*args, **kwargs)))
+    @implemented_by(lambda self, *args, **kwargs: self._thread.call_short(self._inner.cas(*args, **kwargs)))
     def cas(
         self,
         key: Text,
@@ -263,6 +263,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         becomes permanent.
         """
 
+    @implemented_by(lambda self, *args, **kwargs: self._thread.call_short(self._inner.increment(*args, **kwargs)))
     def increment(
         self,
         key: Text,
@@ -281,7 +282,6 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
 
         Raises NotAnInteger, and changes nothing, if the key holds anything else or the sum doesn't fit 64 bits.
         """
-        return self._thread.call(self._inner.increment(key, by, ttl=ttl, consistency=consistency, timeout=timeout))
 
     @implemented_by(lambda self, *args, **kwargs: self._thread.call(self._inner.list(*args, **kwargs)))
     def list(
@@ -491,7 +491,7 @@ class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):
         """
         return WriteBatch.around(self._inner.batch(), self._thread)
 
-    @implemented_by(lambda self, *args, **kwargs: self._thread.call(self._inner.write_batch(*args, **kwargs)))
+    @implemented_by(lambda self, *args, **kwargs: self._thread.call_short(self._inner.write_batch(*args, **kwargs)))
     def write_batch(
         self,
         operations: Iterable[Operation],

@@ -17,7 +17,7 @@ class MachineProxy(Twin[Any], Generic[M]):
         method = getattr(self._inner, name)
 
         def asked(*args: Any, **kwargs: Any) -> Any:
-            return self._thread.call(method(*args, **kwargs))
+            return self._thread.call_short(method(*args, **kwargs))
 
         asked.__name__, asked.__doc__ = name, method.__doc__
         return asked

@@ -84,7 +84,7 @@ class WriteBatch(GeneratedTwin):
         version for a delete, the sum for an increment, and the number of removed keys for a prefix. If a condition
         fails, nothing is written, the result is falsy, and `failed` is the condition's zero-based index.
         """
-        return self._thread.call(self._inner.commit(consistency=consistency, timeout=timeout))
+        return self._thread.call_short(self._inner.commit(consistency=consistency, timeout=timeout))
 
 
 class Transaction(GeneratedTwin):
@@ -117,14 +117,14 @@ class Transaction(GeneratedTwin):
 
         A value that this transaction has written has the version 0, since it gets one only at the commit.
         """
-        return self._thread.call(self._inner.get(key))
+        return self._thread.call_short(self._inner.get(key))
 
     def get_many(self, keys: Iterable[Text]) -> Found:
         """Return a list with the value and version of each of `keys`, in their order; None for absent ones.
 
         Keys read for the first time form a consistent snapshot if they fit one shard's reply (1 MiB).
         """
-        return self._thread.call(self._inner.get_many(keys))
+        return self._thread.call_short(self._inner.get_many(keys))
 
     @implemented_by(lambda self, *args, **kwargs: self._thread.call(self._inner.list(*args, **kwargs)))
     def list(

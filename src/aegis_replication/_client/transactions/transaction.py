@@ -11,6 +11,7 @@ from typing import Any, Final, Self, TypeAlias
 from msgspec.structs import astuple, replace
 
 from aegis_replication._base.arguments import several
+from aegis_replication._base.short_paths import loop_time
 from aegis_replication._client.arguments import Text, Write, comparison, key_range, range_to_delete, value_bytes, whole
 from aegis_replication._client.guards import Fence, Guards, LeaseLike, Ttl, ttl_ms_of
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS
@@ -614,7 +615,7 @@ class Transaction:
 
     def _time_left(self) -> float | None:
         """Return the timeout of the next request; None for the client's default."""
-        now = asyncio.get_running_loop().time()
+        now = loop_time()
         self._begun_at = self._begun_at or now
         if self._seconds is None:
             return None

@@ -1,0 +1,25 @@
+"""What a coroutine needs in order to begin on the thread of a blocking caller; see `LoopThread.call_short`.
+
+Until it awaits `move_to_loop`, such a coroutine has no event loop, runs beside other threads, and can be interrupted
+at any bytecode. So it must await nothing else that suspends, and change no state that the loop owns.
+"""
+
+import time
+import types
+from asyncio import _get_running_loop as running_loop
+from collections.abc import Generator
+
+__all__ = ["loop_time", "move_to_loop", "running_loop"]  # `running_loop()` is None on the caller's thread
+
+
+@types.coroutine
+def move_to_loop() -> Generator[None, None, None]:
+    """Continue the calling coroutine as a task of the event loop, unless it is one already."""
+    if running_loop() is None:
+        yield
+
+
+def loop_time() -> float:
+    """Return the event loop's time, also on the thread of a blocking caller."""
+    loop = running_loop()
+    return time.monotonic() if loop is None else loop.time()
