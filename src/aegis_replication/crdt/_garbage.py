@@ -51,9 +51,8 @@ class Garbage:
         elif issubclass(kind, Sequence):
             yield from self._search_sequence(store)
         elif kind is ResettableCounter:
-            yield from self._fold_stable_totals(
-                store, path, keeps_zero=True
-            )  # a counter at zero is still a key of its map
+            # A counter at zero is still a key of its map.
+            yield from self._fold_stable_totals(store, path, keeps_zero=True)
         elif kind is Bag:
             for element, leaf in store.items():
                 yield from self._fold_stable_totals(leaf, (*path, element), keeps_zero=False)

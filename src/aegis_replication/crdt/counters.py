@@ -36,8 +36,7 @@ class GCounter(Replica):
 
     def node_value(self, actor: str | int) -> int:
         """Return the sum of one actor's increments."""
-        total = latest(self._store).get(actor_id(actor), 0)
-        return int(total)
+        return int(latest(self._store).get(actor_id(actor), 0))
 
     @staticmethod
     def read_payload(plain: Any) -> int:
@@ -103,7 +102,7 @@ class PNCounter(_SignedCounter):
     @classmethod
     def collect_store(cls, store: Store, cut: CausalContext) -> int:
         """Compact the totals of retired actors and return the number of entries removed."""
-        return fold_retired(store, cut, lambda one, other: (one[0] + other[0], one[1] + other[1]))
+        return fold_retired(store, cut, _sum_pairs)
 
     def _change(self, plus: int, minus: int) -> Delta:
         old = own_dot(self)
@@ -294,10 +293,7 @@ def own_dot(counter: Replica) -> Dot | None:
 
 def fold_retired(store: Store, cut: CausalContext, add: Callable[[Any, Any], Any]) -> int:
     """Compact retired actors' totals under the highest dot, as `fold` does. Return the number of entries removed."""
-    below = sorted(dot for dot in store if dot[0] == RETIRED and dot in cut)
-    for one, other in pairwise(below):
-        store[other] = add(store.pop(one), store[other])
-    return max(0, len(below) - 1)
+    return fold(store, CausalContext.of_runs((RETIRED, *run) for run in cut.runs(RETIRED)), add)
 
 
 def replace_own(counter: Replica, old: Dot | None, total: Any) -> Delta:
@@ -310,7 +306,7 @@ def replace_own(counter: Replica, old: Dot | None, total: Any) -> Delta:
 
 def larger(dot: Dot, mine: Any, theirs: Any) -> Any:
     """Return the pair of totals that dominates the other. Raises ActorReused if neither does."""
-    if mine == theirs or (mine[0] >= theirs[0] and mine[1] >= theirs[1]):
+    if mine[0] >= theirs[0] and mine[1] >= theirs[1]:
         return mine
     if theirs[0] >= mine[0] and theirs[1] >= mine[1]:
         return theirs
@@ -322,16 +318,16 @@ def net(leaf: Store) -> int:
     return int(sum(plus - minus for plus, minus in leaf.values()))
 
 
-def fold(store: Store, cut: CausalContext) -> int:
+def _sum_pairs(one: tuple[int, int], other: tuple[int, int]) -> tuple[int, int]:
+    return one[0] + other[0], one[1] + other[1]
+
+
+def fold(store: Store, cut: CausalContext, add: Callable[[Any, Any], Any] = _sum_pairs) -> int:
     """Compact the dots in the cut into one and return the number of entries removed.
 
     Every replica keeps the highest dot, so compacted and uncompacted states join correctly.
     """
     below = sorted(dot for dot in store if dot in cut)
-    if len(below) < 2:
-        return 0
-    plus, minus = (sum(store[dot][part] for dot in below) for part in (0, 1))
-    for dot in below[:-1]:
-        del store[dot]
-    store[below[-1]] = (plus, minus)
-    return len(below) - 1
+    for one, other in pairwise(below):
+        store[other] = add(store.pop(one), store[other])
+    return max(0, len(below) - 1)

@@ -18,20 +18,15 @@ NOTHING: CausalContext = VersionVector()
 """The empty causal context. Must not be mutated."""
 
 
-class Round:
+class Round(msgspec.Struct, eq=False, gc=False):
     """A series of counter updates that share one dot.
 
     Exporting any of them closes the round: another replica may then reset the dot, and later updates must survive that.
     """
 
-    __slots__ = ("dot", "fragment", "is_open")
-
-    def __init__(self, dot: Dot, fragment: Store) -> None:
-        self.dot = dot
-        # The store shared by all deltas of the round, so that each contains the whole round when exported.
-        self.fragment = fragment
-        # A closed round never reopens.
-        self.is_open = True
+    dot: Dot
+    fragment: Store  # shared by all deltas of the round, so that each contains the whole round when exported
+    is_open: bool = True  # a closed round never reopens
 
 
 class Delta(msgspec.Struct, eq=False, gc=False):

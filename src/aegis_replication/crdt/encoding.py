@@ -1,5 +1,6 @@
 """The canonical, platform-independent encoding of states and deltas. Newer format versions are rejected."""
 
+from itertools import chain
 from typing import Any, NamedTuple
 
 from aegis_replication.crdt.kernel import ANCHOR, CausalContext, Kind, Shape, Store, entries, is_empty, kind_named
@@ -52,13 +53,7 @@ def decode_any(encoded: bytes) -> tuple[type[Kind], Parts]:
 
 
 def _encode_context(context: CausalContext, places: dict[str, int]) -> list[list[int]]:
-    body = []
-    for actor in context.actors:
-        line = [places[actor]]
-        for run in context.runs(actor):
-            line += run
-        body.append(line)
-    return body
+    return [[places[actor], *chain.from_iterable(context.runs(actor))] for actor in context.actors]
 
 
 def _encode_store(kind: type[Kind], store: Store, places: dict[str, int]) -> list[Any]:
@@ -69,12 +64,8 @@ def _encode_store(kind: type[Kind], store: Store, places: dict[str, int]) -> lis
         if len(keys) > 1:
             keys.sort(key=canonical)
         return [[key, _encode_leaf(kind, store[key], places)] for key in keys]
-    fields = []
-    for field, child in store.items():
-        below = kind_named(field[0])
-        if not is_empty(below, child):
-            fields.append((canonical(field), [*field, _encode_store(below, child, places)]))
-    return [body for _, body in sorted(fields, key=lambda pair: pair[0])]
+    fields = sorted((field for field in store if not is_empty(kind_named(field[0]), store[field])), key=canonical)
+    return [[*field, _encode_store(kind_named(field[0]), store[field], places)] for field in fields]
 
 
 def _encode_leaf(kind: type[Kind], leaf: Store, places: dict[str, int]) -> list[Any]:
@@ -124,13 +115,11 @@ def _read_context(body: Any, actors: list[str]) -> CausalContext:
 def _read_store(kind: type[Kind], body: Any, actors: list[str], seen: CausalContext, depth: int) -> Store:
     if kind.SHAPE is Shape.FUN:
         return _read_leaf(kind, body, actors, seen)
-    store: Store = {}
     if kind.SHAPE is Shape.MAP:
-        for plain_key, leaf in body:
-            store[read_key(plain_key)] = _read_leaf(kind, leaf, actors, seen)
-        return store
+        return {read_key(plain_key): _read_leaf(kind, leaf, actors, seen) for plain_key, leaf in body}
     if not depth:
         raise InvalidArgument(f"maps nested more than {DEPTH_MAX} deep")
+    store: Store = {}
     for name, plain_key, child in body:
         below = kind_named(name)
         if not below.IS_RESETTABLE:

@@ -115,8 +115,10 @@ class Tree:
     def visible(self, first: Dot, start: int, after: int) -> Iterator[tuple[int, int]]:
         """Yield the offset ranges within [start, after) of a run that are not deleted."""
         actor, number = first
-        stretch = [(number + start, number + after - 1)]
-        for low, high in run_sets.difference(stretch, self._erased_runs_near(actor, number + start, number + after)):
+        erased = self._erased_runs.get(actor, [])
+        at = max(0, bisect_right(erased, (number + start, 2**64)) - 1)
+        near = erased[at : bisect_left(erased, (number + after, 0))]
+        for low, high in run_sets.difference([(number + start, number + after - 1)], near):
             yield low - number, high - number + 1
 
     def walk(self) -> Iterator[tuple[Dot, int, int]]:
@@ -190,8 +192,3 @@ class Tree:
         """Return whether the element has a successor in its run."""
         first = self.run_of(element)
         return first is not None and element[1] + 1 < first[1] + len(self._store[first].content)
-
-    def _erased_runs_near(self, actor: str, first: int, after: int) -> Runs:
-        erased = self._erased_runs.get(actor, [])
-        low = max(0, bisect_right(erased, (first, 2**64)) - 1)
-        return erased[low : bisect_left(erased, (after, 0))]

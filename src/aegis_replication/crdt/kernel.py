@@ -128,20 +128,15 @@ def changes(
     """
     if kind.SHAPE is Shape.FUN:
         return _dot_fun_changes(kind, mine, my_context, theirs, their_context)
-    if kind.SHAPE is Shape.MAP:
-        result = _map_changes(kind, mine, my_context, theirs, their_context, find)
-    else:
-        result = {}
-        for field, child in theirs.items():
-            found = changes(kind_named(field[0]), mine.get(field, {}), my_context, child, their_context)
-            if found:
-                result[field] = found
     left = _keys_to_check(mine, theirs, their_context, find)
     if kind.SHAPE is Shape.MAP:
+        result = _map_changes(kind, mine, my_context, theirs, their_context, find)
         return result | _removals_of_missing_keys(mine, left, their_context) if left else result
-    for field in left:
-        if lost := changes(kind_named(field[0]), mine[field], my_context, {}, their_context):
-            result[field] = lost
+    result = {}
+    for field in (*theirs, *left):
+        own, other = mine.get(field, {}), theirs.get(field, {})
+        if found := changes(kind_named(field[0]), own, my_context, other, their_context):
+            result[field] = found
     return result
 
 
@@ -151,13 +146,10 @@ def apply(kind: type[Kind], store: Store, found: Changes) -> None:
         for field, below in found.items():
             apply(kind_named(field[0]), store.setdefault(field, {}), below)
     else:
-        gone = [key for key, value in found.items() if value is GONE]
-        for key in gone:
-            del store[key]
-        if gone:
-            store.update((key, value) for key, value in found.items() if value is not GONE)
-        else:
-            store.update(found)
+        store.update(found)
+        for key, value in found.items():
+            if value is GONE:
+                del store[key]
 
 
 def _dot_fun_changes(

@@ -43,8 +43,7 @@ class LWWMap(TimestampedReplica):
         stamp = (timestamp, 0) if type(timestamp) is int and 0 <= timestamp < 2**63 else self._stamp_for(timestamp)
         old = self._store.get(key)
         if old is None:
-            dot = self._mint_dots()
-            leaf = self._store[key] = {dot: (*stamp, value)}
+            leaf = self._store[key] = {self._mint_dots(): (*stamp, value)}
             return self._emit({key: leaf})
         return self._write(key, old, stamp, (value,))
 
@@ -146,17 +145,13 @@ class LWWMap(TimestampedReplica):
             yield key, latest_write(leaf)[1]
 
     def _write_if_newer(self, key: Key, stamp: tuple[int, int], value: tuple[Any, ...]) -> Delta:
-        old = self._store.get(key)
-        if old is None:
-            dot = self._mint_dots()
-            leaf = self._store[key] = {dot: (*stamp, *value)}
-            return self._emit({key: leaf})
-        return self._emit({}) if stamp <= latest_write(old)[1][:2] else self._write(key, old, stamp, value)
+        old = self._store.get(key, {})
+        return self._emit({}) if old and stamp <= latest_write(old)[1][:2] else self._write(key, old, stamp, value)
 
-    def _write(self, key: Key, old: Store, wanted: tuple[int, int], value: tuple[Any, ...]) -> Delta:
-        stored = next(iter(old.values()))[:2] if len(old) == 1 else latest_write(old)[1][:2]
-        dot = self._mint_dots()
-        leaf = self._store[key] = {dot: (*next_stamp(wanted, stored), *value)}
+    def _write(self, key: Key, old: Store, stamp: tuple[int, int], value: tuple[Any, ...]) -> Delta:
+        if old:
+            stamp = next_stamp(stamp, next(iter(old.values()))[:2] if len(old) == 1 else latest_write(old)[1][:2])
+        leaf = self._store[key] = {self._mint_dots(): (*stamp, *value)}
         return self._emit({key: leaf}, old)
 
 
@@ -221,9 +216,9 @@ class ORMap(TimestampedReplica):
     def value(self) -> dict[Any, Any]:
         """Return a dict of plain values. A key with objects of several types maps to a dict of values by type name."""
         found: dict[Any, dict[str, Any]] = {}
-        for field in [*self._store]:
-            if self._has_field(field):
-                found.setdefault(field[1], {})[field[0]] = self._field_value(field)
+        for name, key in [*self._store]:
+            if self._has_field((name, key)) and issubclass(kind := kind_named(name), Replica):
+                found.setdefault(key, {})[name] = self.at(key, kind).value()
         return {
             key: dict(sorted(found[key].items())) if len(found[key]) > 1 else next(iter(found[key].values()))
             for key in sorted(found, key=canonical)
@@ -317,11 +312,6 @@ class ORMap(TimestampedReplica):
 
     def _has_field(self, field: Any) -> bool:
         return field in self._store and kind_named(field[0]).has_content(self._store[field])
-
-    def _field_value(self, field: Any) -> Any:
-        kind = kind_named(field[0])
-        assert issubclass(kind, Replica), f"{kind.NAME} has no value"
-        return self.at(field[1], kind).value()
 
     def _keys(self, found: Changes) -> tuple[Any, ...]:
         return tuple(dict.fromkeys(field[1] for field in found))

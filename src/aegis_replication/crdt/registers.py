@@ -151,11 +151,8 @@ class MaxRegister(Replica):
         In an ORMap the write is always recorded, so that it survives a concurrent removal.
         """
         kept = _checked_number(value)
-        if (
-            self._parent is None
-            and self._store
-            and self._pick_winner(kept, self._stored_value()) == self._stored_value()
-        ):
+        best = self.value() if self._parent is None else None
+        if best is not None and self._pick_winner(kept, best) == best:
             return self._emit({})
         superseded = [
             dot for dot, number in self._store.items() if _sort_key(self._pick_winner(number, kept)) == _sort_key(kept)
@@ -164,7 +161,7 @@ class MaxRegister(Replica):
 
     def value(self) -> int | float | None:
         """Return the winning number, or None before the first write."""
-        return self._stored_value() if self._store else None
+        return self._pick_winner(*self._store.values()) if self._store else None
 
     @staticmethod
     def read_payload(plain: Any) -> int | float:
@@ -187,9 +184,6 @@ class MaxRegister(Replica):
     @staticmethod
     def _pick_winner(*kept: int | float) -> int | float:
         return max(kept, key=_sort_key)
-
-    def _stored_value(self) -> int | float:
-        return self._pick_winner(*self._store.values())
 
 
 class MinRegister(MaxRegister):

@@ -58,7 +58,7 @@ class Renaming:
 
     def context(self, context: VersionVector) -> VersionVector:
         """Return the renamed context, or `context` itself if no dot is affected."""
-        if not any(actor in context.prefixes or context.highest(actor) for actor in self._retired_by_actor):
+        if not any(context.highest(actor) for actor in self._retired_by_actor):
             return context
         return VersionVector.of_runs(
             self.run((actor, first, last)) for actor in context.actors for first, last in context.runs(actor)

@@ -1,6 +1,5 @@
 """The base class of all CRDTs: merging, deltas, serialization, subscriptions and garbage collection."""
 
-import base64
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Any, Self
 
@@ -147,14 +146,8 @@ class Replica(Kind):
             _require_covers_cut(self._stable, theirs.context, f"the state of {other.actor!r}")
         if not self._stable.covers(theirs.stable):
             self._adopt_stable_cut(theirs)
-        found = kernel.changes(
-            type(self),
-            self._store,
-            self._context,
-            theirs.store,
-            theirs.context,
-            self._dot_to_key_lookup(theirs.context),
-        )
+        find = self._dot_to_key_lookup(theirs.context)
+        found = kernel.changes(type(self), self._store, self._context, theirs.store, theirs.context, find)
         if not found and self._context.covers(theirs.context):
             return False
         self._reindex(found)
@@ -173,8 +166,7 @@ class Replica(Kind):
         """Return the delta that a peer with causal context `context` lacks; by default, the full state."""
         if self._parent is not None:
             raise InvalidArgument("this object is nested in a map: call delta() on the whole map")
-        whole = Delta.of_parts(type(self), self._copy_state())
-        return whole.delta(context or NOTHING)
+        return Delta.of_parts(type(self), self._copy_state()).delta(context or NOTHING)
 
     def decompose(self) -> list[Delta]:
         """Return the minimal deltas whose join is this state."""
@@ -212,9 +204,7 @@ class Replica(Kind):
 
     def to_json(self) -> str:
         """Return the value as JSON, with sorted keys and bytes as base64."""
-        return msgspec.json.encode(
-            json_view(self.value()), enc_hook=lambda value: base64.b64encode(value).decode()
-        ).decode()
+        return msgspec.json.encode(json_view(self.value())).decode()
 
     def size(self) -> Size:
         """Return size metrics. For an object nested in a map, `encoded_bytes` is 0."""
@@ -281,9 +271,7 @@ class Replica(Kind):
 
     def _copy_state(self) -> Parts:
         """Return the state for export, with copies of the store and the context."""
-        return self._state_parts()._replace(
-            store=kernel.copied(type(self), self._open_store()), context=self._context.copy()
-        )
+        return self._state_parts()._replace(store=kernel.copied(type(self), self._store), context=self.context())
 
     def _from_parts(self, parts: Parts, actor: str | int | None) -> Self:
         result = type(self).__new__(type(self))
@@ -351,14 +339,15 @@ class Replica(Kind):
 
     def _rename(self, renaming: Renaming) -> None:
         if renaming:
-            self._open_store()
+            self.end_rounds()
             kernel.rename(type(self), self._store, renaming)
             renaming.in_place(self._context)
             self._stable = renaming.context(self._stable)
             self._invalidate_caches()
 
     def _collect_garbage(self, cut: CausalContext, retired: tuple[Retired, ...]) -> int:
-        gone = self.collect_store(self._open_store(), cut)
+        self.end_rounds()
+        gone = self.collect_store(self._store, cut)
         self._invalidate_caches()
         self._stable, self._retired, self._index = cut.copy(), retired, None
         return gone
@@ -378,10 +367,6 @@ class Replica(Kind):
 
     def _root(self) -> "Replica":
         return self if self._parent is None else self._parent._root()
-
-    def _open_store(self) -> Store:
-        self.end_rounds()
-        return self._store
 
     def _keys(self, found: Changes) -> tuple[Any, ...]:
         """Return the changed keys to report to watchers."""

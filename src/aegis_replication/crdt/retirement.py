@@ -70,11 +70,7 @@ def retirements(
     for actor in sorted(set(map(actor_id, several("retired", actors)))):
         if actor in (own, RETIRED):
             raise InvalidArgument(f"{actor!r} can't be retired here: it is reserved, or is this replica's own actor id")
-        if (
-            context.runs(actor) != cut.runs(actor)
-            or len(cut.runs(actor)) > 1
-            or cut.highest(actor) != cut.prefix(actor)
-        ):
+        if context.runs(actor) != cut.runs(actor) or cut.highest(actor) != cut.prefix(actor):
             raise InvalidArgument(
                 f"actor {actor!r} can't be retired at this cut, which has {cut.runs(actor)} of its dots, while this "
                 f"replica has seen {context.runs(actor)}: use a cut that includes all of them"

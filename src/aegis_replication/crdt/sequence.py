@@ -88,7 +88,7 @@ class Sequence(Replica):
         """Join two payloads of one dot. If `collect` has extended one of the runs, the longer wins."""
         if mine == theirs:
             return mine
-        if type(mine) is Run and type(theirs) is Run and _run_position(mine) == _run_position(theirs):
+        if type(mine) is Run and type(theirs) is Run and mine._replace(content=theirs.content) == theirs:
             shorter, longer = sorted((mine, theirs), key=lambda run: len(run.content))
             if longer.content[: len(shorter.content)] == shorter.content:
                 return longer
@@ -316,10 +316,6 @@ def _join_runs(store: Store, cut: CausalContext) -> None:
                 break
             store[dot] = run._replace(content=run.content + next_run.content)
             del store[follower]
-
-
-def _run_position(run: Run) -> tuple[Any, ...]:
-    return run.parent, run.side, run.first
 
 
 def _erased_dots(store: Store, cut: CausalContext | None) -> VersionVector:

@@ -22,6 +22,7 @@ class ElementSet(Replica):
 
     __slots__ = ()
     SHAPE: ClassVar[Shape] = Shape.MAP
+    read_payload: ClassVar[Any] = staticmethod(read_bool)
 
     def value(self) -> set[Any]:
         """Return the elements as a new set."""
@@ -46,11 +47,6 @@ class ElementSet(Replica):
         return any(map(cls._is_present, store.values()))
 
     @staticmethod
-    def read_payload(plain: Any) -> bool:
-        """Validate a decoded payload and return its stored form."""
-        return read_bool(plain)
-
-    @staticmethod
     def _is_present(leaf: Store) -> bool:
         return bool(leaf)
 
@@ -64,8 +60,7 @@ class ElementSet(Replica):
 
     def _remove_element_dots(self, element: Key, gone: list[Dot]) -> Delta:
         if gone:
-            left = _without_dots(self._store[element], gone)
-            if left:
+            if left := _without_dots(self._store[element], gone):
                 self._store[element] = left
             else:
                 del self._store[element]
@@ -161,9 +156,9 @@ class ORSet(ElementSet):
 
     def clear(self) -> Delta:
         """Remove all observed adds and return the delta."""
-        gone = {element: [*leaf] for element, leaf in self._store.items()}
+        gone = dict(self._store)
         self._store.clear()
-        return self._emit({element: {} for element in gone}, [dot for dots in gone.values() for dot in dots])
+        return self._emit({element: {} for element in gone}, [dot for leaf in gone.values() for dot in leaf])
 
 
 class RWSet(ElementSet):
@@ -215,6 +210,7 @@ class Bag(ElementSet):
 
     __slots__ = ("_open",)
     NAME: ClassVar[str] = "Bag"
+    read_payload = staticmethod(read_pair)
 
     def add(self, element: Any, times: int = 1) -> Delta:
         """Add `times` occurrences of an element and return the delta."""
@@ -256,11 +252,6 @@ class Bag(ElementSet):
     def resolve(cls, dot: Dot, mine: Any, theirs: Any) -> Any:
         """Return the later of two totals of one dot."""
         return larger(dot, mine, theirs)
-
-    @staticmethod
-    def read_payload(plain: Any) -> Any:
-        """Validate a decoded payload and return its stored form."""
-        return read_pair(plain)
 
     @classmethod
     def collect_store(cls, store: Store, cut: CausalContext) -> int:

@@ -36,9 +36,7 @@ def checked_key(key: Any) -> Key:
         if not key.isascii() and not is_unicode(key):
             raise InvalidArgument(f"{key!r} is not Unicode text: give it as bytes")
         return key  # type: ignore[no-any-return]
-    if kind is int and -(2**63) <= key < 2**64:
-        return key  # type: ignore[no-any-return]
-    if kind is bytes:
+    if kind is bytes or (kind is int and -(2**63) <= key < 2**64):
         return key  # type: ignore[no-any-return]
     if kind is tuple:
         return tuple(checked_key(part) for part in key)
@@ -51,7 +49,7 @@ def checked_key(key: Any) -> Key:
 
 def read_key(plain: Any) -> Key:
     """Validate a decoded key, converting lists back to tuples."""
-    return checked_key(_lists_to_tuples(plain))
+    return tuple(map(read_key, plain)) if type(plain) is list else checked_key(plain)
 
 
 def freeze(value: Any) -> Any:
@@ -96,7 +94,3 @@ def json_view(value: Any) -> Any:
     if isinstance(value, list | tuple):
         return [json_view(each) for each in value]
     return value
-
-
-def _lists_to_tuples(plain: Any) -> Any:
-    return tuple(map(_lists_to_tuples, plain)) if type(plain) is list else plain

@@ -86,7 +86,7 @@ class AnchorHash(PlacementBase[Anchor]):
         hash_function: str | HashFunction = DEFAULT_HASH_FUNCTION,
     ) -> None:
         self._capacity = checked_count("capacity", capacity, 1, CAPACITY_MAX)
-        super().__init__(nodes, hash_function)
+        super().__init__(nodes, hash_function, AnchorHistory(self._capacity, {}, 0, ()))
 
     @property
     def capacity(self) -> int:
@@ -116,9 +116,6 @@ class AnchorHash(PlacementBase[Anchor]):
         return sum(map(getsizeof, (view.size_when_removed, view.working, view.place, view.successor, view.names)))
 
     # --- history: which node has which bucket ---------------------------------------------------------------------
-
-    def _empty_history(self) -> AnchorHistory:
-        return AnchorHistory(self._capacity, {}, 0, ())
 
     def _next_history(self, before: Snapshot[Anchor], nodes: dict[str, Node]) -> AnchorHistory:
         if len(nodes) > self._capacity:

@@ -1,18 +1,15 @@
 """The base class of placements: membership, replica selection, movement plans, statistics and serialization."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from copy import copy
 from itertools import chain
 from typing import Any, ClassVar, Generic, Self, TypeVar
 
-from aegis_replication.errors import (
-    CorruptPlacement,
-    DuplicateNode,
-    EmptyPlacement,
-    NotSupported,
-    UnknownNode,
-)
+import msgspec
+
+from aegis_replication.errors import CorruptPlacement, DuplicateNode, EmptyPlacement, NotSupported, UnknownNode
 from aegis_replication.hash.checks import checked_count
-from aegis_replication.hash.codec import ENVELOPE, Payload
+from aegis_replication.hash.envelope import Envelope
 from aegis_replication.hash.functions import (
     POSITION_BITS,
     HashFunction,
@@ -38,6 +35,19 @@ from aegis_replication.hash.spread import choose
 
 View = TypeVar("View")
 NODES_SHOWN = 8
+
+
+class Payload(msgspec.Struct, frozen=True, array_like=True):
+    """The body of an encoded placement. Lists are in canonical order, so equal placements have equal bytes."""
+
+    algorithm: str
+    hash_function: str
+    parameters: list[tuple[str, int | float]]
+    nodes: list[tuple[str, float, list[tuple[str, str]]]]
+    history: list[Any]
+
+
+ENVELOPE = Envelope(magic=b"AEGP", version=1, noun="placement", body=Payload, corrupt=CorruptPlacement)
 
 
 class Snapshot(Generic[View]):
@@ -66,10 +76,10 @@ class PlacementBase(Generic[View]):
     accepts_weights: ClassVar[bool] = False
     position_bits: int = POSITION_BITS  # not a ClassVar, which pyright wouldn't match with the protocol Placement
 
-    def __init__(self, nodes: Nodes, function: str | HashFunction) -> None:
+    def __init__(self, nodes: Nodes, function: str | HashFunction, empty_history: Any = None) -> None:
         self._hash_function = hash_function(function)
         self._digest = self._hash_function.digest
-        self._snapshot: Snapshot[View] = Snapshot({}, self._empty_history())
+        self._snapshot: Snapshot[View] = Snapshot({}, empty_history)
         self.add_nodes(nodes)
 
     # --- hooks for subclasses ----------------------------------------------------------------------------------------
@@ -104,9 +114,6 @@ class PlacementBase(Generic[View]):
     def _canonical_nodes(self, nodes: Mapping[str, Node]) -> Iterable[Node]:
         """Return the nodes in encoding order: by id, unless the order of addition matters."""
         return (nodes[id] for id in sorted(nodes))
-
-    def _empty_history(self) -> Any:
-        return None
 
     def _next_history(self, before: Snapshot[View], nodes: dict[str, Node]) -> Any:
         """Return the history after the membership has changed to `nodes`, or raise to reject the change."""
@@ -203,12 +210,7 @@ class PlacementBase(Generic[View]):
 
     def copy(self) -> Self:
         """Return an independent copy in constant time."""
-        clone = type(self).__new__(type(self))
-        for kind in type(self).__mro__:
-            for name in getattr(kind, "__slots__", ()):
-                if name != "__weakref__":
-                    setattr(clone, name, getattr(self, name))
-        return clone
+        return copy(self)
 
     # --- lookups ------------------------------------------------------------------------------------------------
 
@@ -293,15 +295,9 @@ class PlacementBase(Generic[View]):
     def to_bytes(self) -> bytes:
         """Return a versioned encoding that is identical for equal placements on every host."""
         snapshot = self._snapshot
-        return ENVELOPE.seal(
-            Payload(
-                self.algorithm,
-                self._hash_function.name,
-                sorted(self._parameters().items()),
-                [(n.id, n.weight, sorted(n.labels.items())) for n in self._canonical_nodes(snapshot.nodes)],
-                self._history_to_list(snapshot.history),
-            )
-        )
+        nodes = [(node.id, node.weight, sorted(node.labels.items())) for node in self._canonical_nodes(snapshot.nodes)]
+        parameters, history = sorted(self._parameters().items()), self._history_to_list(snapshot.history)
+        return ENVELOPE.seal(Payload(self.algorithm, self._hash_function.name, parameters, nodes, history))
 
     @classmethod
     def from_bytes(cls, encoded: bytes, *, hash_functions: Iterable[HashFunction] = ()) -> Self:

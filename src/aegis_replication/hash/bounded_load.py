@@ -67,7 +67,7 @@ class BoundedLoad(PlacementBase[BoundedView]):
         self._load_factor = factor
         # Each node's sorted ring positions as of the last change. Shared by copies, so replaced and never mutated.
         self._points: dict[str, list[int]] = {}
-        super().__init__(nodes, hash_function)
+        super().__init__(nodes, hash_function, empty_history=())
 
     @property
     def partition_count(self) -> int:
@@ -134,9 +134,6 @@ class BoundedLoad(PlacementBase[BoundedView]):
             point_count(node, self._vnodes)
 
     # --- history: the assignment ----------------------------------------------------------------------------------
-
-    def _empty_history(self) -> tuple[str, ...]:
-        return ()
 
     def _next_history(self, before: Snapshot[BoundedView], nodes: dict[str, Node]) -> tuple[str, ...]:
         return self._reassign_partitions(nodes, before.history, nodes.keys() - before.nodes.keys())

@@ -13,18 +13,14 @@ _encoder = msgspec.msgpack.Encoder(order="deterministic")
 Body = TypeVar("Body", bound=msgspec.Struct)
 
 
-class Envelope(Generic[Body]):
+class Envelope(msgspec.Struct, Generic[Body], frozen=True):
     """A codec for one body type that reports all corruption with the exception class `corrupt`."""
 
-    __slots__ = ("magic", "version", "noun", "corrupt", "_decoder")
-
-    def __init__(self, magic: bytes, version: int, noun: str, body: type[Body], corrupt: type[AegisError]) -> None:
-        self.magic = magic
-        self.version = version
-        # The name used in error messages: "an encoded <noun>".
-        self.noun = noun
-        self.corrupt = corrupt
-        self._decoder = msgspec.msgpack.Decoder(body)
+    magic: bytes
+    version: int
+    noun: str  # the name used in error messages: "an encoded <noun>"
+    body: type[Body]
+    corrupt: type[AegisError]
 
     def seal(self, body: Body) -> bytes:
         """Encode a body with its header and checksum."""
@@ -54,6 +50,6 @@ class Envelope(Generic[Body]):
         if xxhash.xxh3_64_digest(sealed) != check:
             raise self.corrupt(f"these {len(encoded)} bytes of a {self.noun} are damaged: checksum mismatch")
         try:
-            return self._decoder.decode(sealed[header_bytes:])
+            return msgspec.msgpack.decode(sealed[header_bytes:], type=self.body)
         except UNDECODABLE as error:
             raise self.corrupt(f"these bytes don't hold a {self.noun}: {error}") from error

@@ -3,7 +3,7 @@
 import binascii
 import hashlib
 from collections.abc import Callable, Iterable
-from typing import TypeAlias, TypeVar
+from typing import Any, TypeAlias, TypeVar
 
 import msgspec
 import xxhash
@@ -55,7 +55,7 @@ def _checked_hash_function(function: HashFunction) -> HashFunction:
 
 def mix(position: int, seed: int) -> int:
     """Rehash a position. Each seed in [0, 2**64) gives an independent result."""
-    return _xxh3(position.to_bytes(8, "little"), seed)
+    return xxhash.xxh3_64_intdigest(position.to_bytes(8, "little"), seed)
 
 
 def key_bytes(key: Key) -> bytes:
@@ -81,16 +81,8 @@ def map_keys(keys: list[Key], function: Callable[[bytes], Value]) -> list[Value]
     try:
         return list(map(function, map(str.encode, keys)))  # type: ignore[arg-type]  # bytes raise TypeError
     except (TypeError, UnicodeEncodeError):
-        return list(map(function, _keys_as_bytes(keys)))
-
-
-def _keys_as_bytes(keys: list[Key]) -> Iterable[bytes]:
-    if set(map(type, keys)) == {bytes}:
-        return keys  # type: ignore[return-value]  # all are bytes
-    return map(key_bytes, keys)
-
-
-_xxh3 = xxhash.xxh3_64_intdigest
+        encoded: Iterable[Any] = keys if set(map(type, keys)) == {bytes} else map(key_bytes, keys)
+        return list(map(function, encoded))
 
 
 def _blake2b_64(key: bytes) -> int:
@@ -109,7 +101,7 @@ def _crc32_mixed(key: bytes) -> int:
 HASH_FUNCTIONS: dict[str, HashFunction] = {
     function.name: function
     for function in (
-        HashFunction("xxh3_64", _xxh3, xxhash.xxh3_64_digest),
+        HashFunction("xxh3_64", xxhash.xxh3_64_intdigest, xxhash.xxh3_64_digest),
         HashFunction("xxh64", xxhash.xxh64_intdigest, xxhash.xxh64_digest),
         HashFunction("blake2b_64", _blake2b_64, _blake2b_64_bytes),
         HashFunction("crc32_mixed", _crc32_mixed),

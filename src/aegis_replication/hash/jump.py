@@ -1,6 +1,6 @@
 """Jump consistent hash (Lamping and Veach 2014): no table, perfect balance, but only the newest node can leave."""
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 from aegis_replication._base.arguments import as_whole_number
 from aegis_replication.errors import NotSupported
@@ -93,8 +93,10 @@ class JumpHash(PlacementBase[list[str]]):
             yield view[bucket]
 
     def _explain_steps(self, view: list[str], position: int) -> Iterator[str]:
-        trail = [str(bucket) for bucket in _visited_buckets(position, len(view))]
-        yield f"with {len(view)} buckets it has jumped {' -> '.join(trail)}"
+        trail = [jump(position, len(view))]
+        while trail[0]:  # the bucket before each is the result for fewer buckets
+            trail.insert(0, jump(position, trail[0]))
+        yield f"with {len(view)} buckets it has jumped {' -> '.join(map(str, trail))}"
 
     def _canonical_nodes(self, nodes: Mapping[str, Node]) -> Iterable[Node]:
         return nodes.values()  # the placement depends on their order
@@ -118,21 +120,11 @@ def jump(position: int, bucket_count: int) -> int:
     return bucket
 
 
-def _visited_buckets(position: int, bucket_count: int) -> Iterator[int]:
-    """Yield every bucket that `jump` visits, ending with its result."""
-    candidate = 0
-    while candidate < bucket_count:
-        yield candidate
-        position = (position * _MULTIPLIER + 1) & _POSITION_MASK
-        candidate = int((candidate + 1) * (2147483648.0 / ((position >> 33) + 1)))
-
-
-def distinct_buckets(lookup: Callable[[int], int], position: int, fallback: Iterable[int]) -> Iterator[int]:
+def distinct_buckets(lookup: Callable[[int], int], position: int, every: Sequence[int]) -> Iterator[int]:
     """Yield every bucket once in failover order: the position's own, then those of rehashed positions.
 
     Each of these lookups is consistent, so a membership change moves replicas as little as primaries.
     """
-    every = list(fallback)
     bucket = lookup(position)
     seen = {bucket}
     yield bucket
@@ -144,6 +136,4 @@ def distinct_buckets(lookup: Callable[[int], int], position: int, fallback: Iter
         if bucket not in seen:
             seen.add(bucket)
             yield bucket
-    for bucket in every:
-        if bucket not in seen:
-            yield bucket
+    yield from (bucket for bucket in every if bucket not in seen)

@@ -2,6 +2,7 @@
 
 import hashlib
 import struct
+from array import array
 from collections.abc import Iterable, Iterator
 from math import floor
 from typing import Any, Self
@@ -14,7 +15,6 @@ from aegis_replication.hash.ring import PointRing
 # Each MD5 gives four points.
 _HASHES_PER_NODE = 40.0
 _DIGEST_POINTS_STRUCT = struct.Struct("<4I")
-_FLOAT32 = struct.Struct("<f")
 
 
 class KetamaRing(PointRing):
@@ -57,8 +57,7 @@ class KetamaRing(PointRing):
 
 
 def _float32(value: float) -> float:
-    (rounded,) = _FLOAT32.unpack(_FLOAT32.pack(value))
-    return float(rounded)
+    return array("f", [value])[0]
 
 
 def _ketama_md5(key: bytes) -> int:

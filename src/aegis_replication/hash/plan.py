@@ -3,6 +3,8 @@
 import math
 from collections.abc import Iterator, Sequence
 
+import msgspec
+
 from aegis_replication.hash.checks import checked_count
 from aegis_replication.hash.functions import mix
 from aegis_replication.hash.model import (
@@ -22,17 +24,14 @@ SAMPLE_COUNT_MAX = 1 << 24
 _SAMPLE_SEED = 0x5A4D504C
 
 
-class Region:
+class Region(msgspec.Struct, frozen=True, gc=False):
     """A range of the key space on which each of two placements is constant, or a single sample."""
 
-    __slots__ = ("before", "after", "start", "end", "fraction")
-
-    def __init__(self, before: int, after: int, start: int, end: int, fraction: float) -> None:
-        # The position to look up in each placement. They differ only if the hash functions do.
-        self.before, self.after = before, after
-        # Positions [start, end), empty for a sample.
-        self.start, self.end = start, end
-        self.fraction = fraction
+    before: int  # the position to look up in each placement; they differ only if the hash functions do
+    after: int
+    start: int  # positions [start, end), empty for a sample
+    end: int
+    fraction: float
 
 
 def movement_plan(

@@ -5,9 +5,8 @@ from typing import Any
 
 from aegis_replication.errors import CorruptPlacement
 from aegis_replication.hash.anchor import AnchorHash
-from aegis_replication.hash.base import PlacementBase
+from aegis_replication.hash.base import ENVELOPE, PlacementBase
 from aegis_replication.hash.bounded_load import BoundedLoad
-from aegis_replication.hash.codec import ENVELOPE
 from aegis_replication.hash.functions import HashFunction
 from aegis_replication.hash.jump import JumpHash
 from aegis_replication.hash.ketama import KetamaRing

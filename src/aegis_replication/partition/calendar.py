@@ -1,7 +1,7 @@
 """Partitioning by time: calendar hours, days, weeks, months or years, or fixed intervals."""
 
 from collections.abc import Callable, Iterable, Sequence
-from datetime import UTC, date, datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any, ClassVar, Self
 
@@ -17,7 +17,6 @@ from aegis_replication.partition.strategy import AnyKey, Strategy, with_prefix
 _SECOND_US = 1_000_000
 _HOUR_US = 3_600 * _SECOND_US
 _DAY_US = 24 * _HOUR_US
-_EPOCH_ORDINAL = date(1970, 1, 1).toordinal()
 # ISO weeks begin on Monday; 1970-01-01 was a Thursday.
 _FIRST_MONDAY_DAY = -3
 _MONTHS_PER_YEAR = 12
@@ -158,7 +157,9 @@ def _month_number(time_us: int) -> int:
 
 def _month_start(number: int) -> int:
     years, months = divmod(number, _MONTHS_PER_YEAR)
-    return _month_start_day(1970 + years, months + 1) * _DAY_US
+    if (1970 + years, months) == (10_000, 0):  # the end of the last bucket, which no date can represent
+        return _TIME_US_MAX + 1
+    return microseconds(datetime(1970 + years, months + 1, 1, tzinfo=UTC))
 
 
 def _year_number(time_us: int) -> int:
@@ -166,14 +167,7 @@ def _year_number(time_us: int) -> int:
 
 
 def _year_start(number: int) -> int:
-    return _month_start_day(1970 + number, 1) * _DAY_US
-
-
-def _month_start_day(year: int, month: int) -> int:
-    """Return the days from 1970-01-01 to the first of a month. Also accepts January 10000."""
-    if (year, month) == (10_000, 1):
-        return date.max.toordinal() + 1 - _EPOCH_ORDINAL
-    return date(year, month, 1).toordinal() - _EPOCH_ORDINAL
+    return _month_start(number * _MONTHS_PER_YEAR)
 
 
 _UNITS: dict[str, tuple[Callable[[int], int], Callable[[int], int]]] = {

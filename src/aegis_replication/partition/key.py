@@ -92,7 +92,10 @@ class KeyExtractor:
         for column in self.columns:
             if (value := row.get(column)) is None:
                 return None
-            values.append(self._checked_column_value(column, value))
+            wanted = self._types.get(column) or object
+            if as_whole_number(value) is None if wanted is int else not isinstance(value, wanted):
+                raise MissingColumn(f"column {column} holds {value!r}, a {type(value).__name__}, not {wanted.__name__}")
+            values.append(value)
         return PartitionKey(values[0] if len(values) == 1 else tuple(values))
 
     def require(self, row: Mapping[str, Any]) -> PartitionKey:
@@ -101,10 +104,3 @@ class KeyExtractor:
             missing = [column for column in self.columns if row.get(column) is None]
             raise MissingColumn(f"the row has no value for {', '.join(missing)}, which its partition key requires")
         return key
-
-    def _checked_column_value(self, column: str, value: Any) -> Any:
-        wanted = self._types.get(column)
-        fits = as_whole_number(value) is not None if wanted is int else wanted is None or isinstance(value, wanted)
-        if wanted is not None and not fits:
-            raise MissingColumn(f"column {column} holds {value!r}, a {type(value).__name__}, not {wanted.__name__}")
-        return value

@@ -8,12 +8,11 @@ from aegis_replication._base.arguments import several
 from aegis_replication.errors import CorruptPartitioning, InvalidBoundary
 from aegis_replication.hash.checks import checked_count
 from aegis_replication.hash.functions import HashFunction
-from aegis_replication.partition.codec import ENVELOPE
 from aegis_replication.partition.encoding import KeyValue
 from aegis_replication.partition.key import PartitionKey
 from aegis_replication.partition.ranges import PIECES_MAX, PartitionRange, checked_ranges, ranges_cut_at
 from aegis_replication.partition.registry import strategy_of
-from aegis_replication.partition.strategy import AnyKey, Strategy
+from aegis_replication.partition.strategy import ENVELOPE, AnyKey, Strategy
 
 
 class PartitionMap:

@@ -5,7 +5,6 @@ from collections.abc import Iterable
 from aegis_replication.errors import CorruptPartitioning, UnknownHashFunction
 from aegis_replication.hash.functions import HashFunction
 from aegis_replication.partition.calendar import TimeStrategy
-from aegis_replication.partition.codec import ENVELOPE, Payload
 from aegis_replication.partition.slots import SlotStrategy
 from aegis_replication.partition.strategies import (
     CompositeStrategy,
@@ -14,7 +13,7 @@ from aegis_replication.partition.strategies import (
     RangeStrategy,
     RoundRobinStrategy,
 )
-from aegis_replication.partition.strategy import Strategy
+from aegis_replication.partition.strategy import ENVELOPE, Payload, Strategy
 
 STRATEGIES: dict[str, type[Strategy]] = {
     kind.NAME: kind

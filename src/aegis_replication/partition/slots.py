@@ -72,17 +72,17 @@ class SlotStrategy(Strategy):
         return {"partitions": self.partition_count}
 
     def _prefix(self, key: PartitionKey) -> bytes:
-        return _slot_token(slot_of(_checked_text_key(key.first)))
+        return _slot_token_of(key.first)
 
     def _ranges_for_prefix_scan(self, values: tuple[KeyValue, ...], cut: PartitionRange) -> list[PartitionRange]:
-        return [with_prefix(_slot_token(slot_of(_checked_text_key(values[0]))), cut)]
+        return [with_prefix(_slot_token_of(values[0]), cut)]
 
 
 def _slot_token(slot: int) -> bytes:
     return slot.to_bytes(_SLOT_BYTES, "big")
 
 
-def _checked_text_key(value: KeyValue) -> str | bytes:
+def _slot_token_of(value: KeyValue) -> bytes:
     if not isinstance(value, str | bytes):
         raise UnorderableKey(f"{value!r} of type {type(value).__name__} has no slot: use str or bytes")
-    return value
+    return _slot_token(slot_of(value))

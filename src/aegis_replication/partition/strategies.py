@@ -222,11 +222,9 @@ class CompositeStrategy(Strategy):
     def _scan(self, low: PartitionKey | None, high: PartitionKey | None, cut: PartitionRange) -> list[PartitionRange]:
         if low is None or high is None or not isinstance(low.value, tuple) or not isinstance(high.value, tuple):
             return [PartitionRange.full()]
-        if min(len(low.value), len(high.value)) < self._hashed_column_count:
-            return [PartitionRange.full()]
         if encode(low.value[: self._hashed_column_count]) != encode(high.value[: self._hashed_column_count]):
             return [PartitionRange.full()]
-        return [with_prefix(self._hash_prefix(low.value), cut)]
+        return self._ranges_for_prefix_scan(low.value, cut)
 
     def _ranges_for_prefix_scan(self, values: tuple[KeyValue, ...], cut: PartitionRange) -> list[PartitionRange]:
         if len(values) < self._hashed_column_count:

@@ -4,14 +4,28 @@ from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, ClassVar, Self
 
-from aegis_replication.errors import NoPartition, NotSupported, UnorderableKey
+import msgspec
+
+from aegis_replication.errors import CorruptPartitioning, NoPartition, NotSupported, UnorderableKey
+from aegis_replication.hash.envelope import Envelope
 from aegis_replication.hash.functions import HashFunction
-from aegis_replication.partition.codec import ENVELOPE, Payload
 from aegis_replication.partition.encoding import KeyValue, after_composite_prefix, after_prefix, encode_all
 from aegis_replication.partition.key import KeyExtractor, PartitionKey, as_key
 from aegis_replication.partition.ranges import PartitionRange
 
 AnyKey = PartitionKey | KeyValue
+
+
+class Payload(msgspec.Struct, frozen=True, array_like=True):
+    """The body of an encoded partitioning. Keys use the platform-independent key encoding."""
+
+    strategy: str
+    columns: list[str]
+    settings: list[tuple[str, Any]]  # the strategy's arguments other than its columns, sorted by name
+    cuts: list[bytes] | None  # the start of each range except the first; None for a strategy without a map
+
+
+ENVELOPE = Envelope(magic=b"AEGS", version=1, noun="partitioning", body=Payload, corrupt=CorruptPartitioning)
 
 
 class Strategy:
@@ -122,13 +136,9 @@ class Strategy:
         if low_key is None and high_key is None:
             return (PartitionRange.full(),)
         start = b"" if low_key is None else low_key.encoded if low_inclusive else _exclusive_upper_bound(low_key, count)
-        end = (
-            None
-            if high_key is None
-            else _exclusive_upper_bound(high_key, count)
-            if high_inclusive
-            else high_key.encoded
-        )
+        end = None
+        if high_key is not None:
+            end = _exclusive_upper_bound(high_key, count) if high_inclusive else high_key.encoded
         return tuple(self._scan(low_key, high_key, PartitionRange(start, end)))
 
     def scan_prefix(self, *values: KeyValue) -> tuple[PartitionRange, ...]:

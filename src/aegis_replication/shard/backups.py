@@ -10,7 +10,8 @@ from typing import Annotated, Final, TypeAlias
 import msgspec
 
 from aegis_replication._base.ids import CATALOG_GROUP, GroupId, Term
-from aegis_replication.errors import UNDECODABLE, InvalidArgument, Unavailable
+from aegis_replication._base.typed_decoders import Decoder, decoder_of
+from aegis_replication.errors import InvalidArgument, Unavailable
 from aegis_replication.log import SnapshotMeta
 
 PAUSE_MS: Final = 500
@@ -79,13 +80,10 @@ class Chunk(msgspec.Struct, frozen=True, array_like=True):
     checksum: int | None  # CRC-32 of the whole piece if it ends here
 
 
-def decode_backup_request(body: bytes) -> BackupRequest:
-    """Return the request in the body of a SHARD_BACKUP. Raises InvalidArgument."""
-    try:
-        request: BackupRequest = msgspec.msgpack.decode(body, type=BackupRequest)
-    except UNDECODABLE as error:
-        raise InvalidArgument(f"malformed request for a backup: {error}") from None
-    return request
+decode_backup_request: Decoder[BackupRequest] = decoder_of(
+    BackupRequest, "malformed request for a backup", InvalidArgument
+)
+"""Returns the request in the body of a SHARD_BACKUP."""
 
 
 def choose_leaders(answers: Mapping[str, Leading]) -> dict[str, tuple[GroupId, ...]]:

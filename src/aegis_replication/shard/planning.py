@@ -66,15 +66,10 @@ def place(
         raise InvalidArgument(f"nodes lists {twice[0]!r} twice: a node can hold only one replica of a shard")
     _check_replication_factor(factor, len(names))
     ranges = even_ranges(1 if strategy == "range" else shard_count)
-    shards = [
-        Shard(
-            first_id + index,
-            part.start,
-            part.end,
-            voters=tuple(names[(index + replica) % len(names)] for replica in range(factor)),
-        )
-        for index, part in enumerate(ranges)
-    ]
+    shards = []
+    for index, part in enumerate(ranges):
+        voters = tuple(names[(index + replica) % len(names)] for replica in range(factor))
+        shards.append(Shard(first_id + index, part.start, part.end, voters=voters))
     return ShardMap(strategy, shards)
 
 
@@ -153,10 +148,7 @@ class _Plan:
         self.moves: list[Move] = []
         # How many replicas each node holds that may take more.
         self.holds = Counter({node: 0 for node in sorted(nodes) if nodes[node] in HOLDING})
-        for voters in self.voters.values():
-            for node in voters:
-                if node in self.holds:
-                    self.holds[node] += 1
+        self.holds.update(node for voters in self.voters.values() for node in voters if node in self.holds)
 
     def drop_surplus_replicas(self, factor: int) -> None:
         """Remove replicas from shards that have more than `factor`."""
@@ -219,8 +211,7 @@ class _Plan:
             if copied_to == full and empty not in self.initial_voters[shard]:
                 # Send the planned copy there at once, instead of copying twice.
                 self._exchange(shard, full, empty, self.moves[position].why)
-                self.moves[position] = self.moves[-1]
-                del self.moves[-1]
+                self.moves[position] = self.moves.pop()
                 self.last_copy_by_shard[shard] = position, empty
             else:
                 self._exchange(shard, full, empty, f"{empty} holds fewer replicas than {full}")

@@ -28,20 +28,61 @@ def counts_of(counts: Mapping[str, int] | Iterable[tuple[str, int]]) -> dict[str
         raise InvalidArgument(f"counts {counts!r}: give a dict, such as {{'n1': 3}}") from None
 
 
-class VectorClock(Encodable):
+class CausalHistory(Encodable):
+    """The base class of mutable sets of events, which are partially ordered by inclusion."""
+
+    __slots__ = ("_is_frozen",)
+    _is_frozen: bool  # set by __hash__ and never cleared, because the hash of a key must not change
+
+    def copy(self) -> Any:
+        """Return an independent, mutable copy."""
+        raise NotImplementedError
+
+    def compare(self, other: Self) -> Ordering:
+        """Return the causal relation of this clock to `other`."""
+        after, before = self >= other, other >= self
+        if before and after:
+            return Ordering.EQUAL
+        return Ordering.AFTER if after else Ordering.BEFORE if before else Ordering.CONCURRENT
+
+    def __ge__(self, other: Any) -> bool:
+        raise NotImplementedError
+
+    def __le__(self, other: Self) -> bool:
+        return other >= self
+
+    def __lt__(self, other: Self) -> bool:
+        return self != other and other >= self
+
+    def __gt__(self, other: Self) -> bool:
+        return self != other and self >= other
+
+    def __copy__(self) -> Any:
+        return self.copy()
+
+    def __deepcopy__(self, memo: Any) -> Any:
+        return self.copy()
+
+    def _require_mutable(self) -> None:
+        if self._is_frozen:
+            raise InvalidArgument(
+                f"{self!r} is immutable because it was hashed, as a set or dict key is: change a copy()"
+            )
+
+
+class VectorClock(CausalHistory):
     """A count of events per node. An absent node has count 0, and zero counts are not stored.
 
     Comparison operators implement the happened-before partial order, so `<`, `<=`, `>` and `>=` are all false for
     concurrent clocks. Hashing a clock makes it immutable; its copies are mutable.
     """
 
-    __slots__ = ("_counts", "_is_frozen")
+    __slots__ = ("_counts",)
     _KIND: ClassVar[str] = "VectorClock"
 
     def __init__(self, counts: Mapping[str, int] | Iterable[tuple[str, int]] = ()) -> None:
         # Invariant: no count is 0, so that equal clocks are equal dicts.
         self._counts: dict[str, int] = {}
-        # Set by __hash__ and never cleared.
         self._is_frozen = False
         for node, events in counts_of(counts).items():
             self.set(node, events)
@@ -67,13 +108,6 @@ class VectorClock(Encodable):
     def merged(self, other: "VectorClock") -> "VectorClock":
         """Return the pointwise maximum of both clocks as a new clock."""
         return self.copy().merge(other)
-
-    def compare(self, other: "VectorClock") -> Ordering:
-        """Return the causal relation of this clock to `other`."""
-        before, after = self.descends_from(other), other.descends_from(self)
-        if before and after:
-            return Ordering.EQUAL
-        return Ordering.AFTER if before else Ordering.BEFORE if after else Ordering.CONCURRENT
 
     def descends_from(self, other: "VectorClock") -> bool:
         """Return whether this clock includes all events of `other`. True for equal clocks."""
@@ -166,11 +200,6 @@ class VectorClock(Encodable):
         clone._counts.update(self._counts)
         return clone
 
-    __copy__ = copy
-
-    def __deepcopy__(self, memo: Any) -> "VectorClock":
-        return self.copy()
-
     def to_dict(self) -> dict[str, int]:
         """Return the counts as a new dict, sorted by node."""
         return dict(sorted(self._counts.items()))
@@ -196,27 +225,11 @@ class VectorClock(Encodable):
     def __eq__(self, other: object) -> bool:
         return isinstance(other, VectorClock) and self._counts == other._counts
 
-    def __le__(self, other: "VectorClock") -> bool:
-        return other.descends_from(self)
-
-    def __lt__(self, other: "VectorClock") -> bool:
-        return self != other and other.descends_from(self)
-
-    def __ge__(self, other: "VectorClock") -> bool:
-        return self.descends_from(other)
-
-    def __gt__(self, other: "VectorClock") -> bool:
-        return self != other and self.descends_from(other)
+    __ge__ = descends_from
 
     def __hash__(self) -> int:
-        self._is_frozen = True  # freeze, because the hash of a key must not change
+        self._is_frozen = True
         return hash(frozenset(self._counts.items()))
 
     def __repr__(self) -> str:
         return f"VectorClock({self.to_dict()!r})"
-
-    def _require_mutable(self) -> None:
-        if self._is_frozen:
-            raise InvalidArgument(
-                f"{self!r} is immutable because it was hashed, as a set or dict key is: change a copy()"
-            )

@@ -1,4 +1,4 @@
-"""The versioned, platform-independent envelope of clocks and CRDTs, with JSON and validation helpers."""
+"""The versioned, platform-independent envelope of clocks and CRDTs, with validation helpers."""
 
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
@@ -38,10 +38,6 @@ def open_envelope(encoded: bytes) -> tuple[str, Any]:
         raise UndecodableBytes(
             f"not the bytes of a clock or a replicated type ({error}): truncated or damaged"
         ) from None
-    return _split_envelope(envelope)
-
-
-def _split_envelope(envelope: Any) -> tuple[str, Any]:
     if type(envelope) is list and envelope and type(envelope[0]) is int:
         version = envelope[0]
         if version > FORMAT_VERSION:
@@ -62,20 +58,6 @@ def checked(kind: str, body: Any, read: Callable[[Any], T]) -> T:
         raise
     except (TypeError, ValueError, KeyError, IndexError, AttributeError, RecursionError) as error:
         raise UndecodableBytes(f"not the body of a {kind}: {error}") from None
-
-
-def to_json(body: Any) -> str:
-    """Return `body` as JSON text."""
-    return msgspec.json.encode(body).decode()
-
-
-def from_json(kind: str, text: str, read: Callable[[Any], T]) -> T:
-    """Parse JSON text and return `read(body)`. Raises UndecodableBytes."""
-    try:
-        body = msgspec.json.decode(text)
-    except (msgspec.DecodeError, TypeError, RecursionError) as error:
-        raise UndecodableBytes(f"not the JSON of a {kind}: {error}") from None
-    return checked(kind, body, read)
 
 
 def actor_id(value: object) -> str:

@@ -39,14 +39,14 @@ class DottedVersionVectorSet(Encodable):
 
     def update(self, value: Any, *, context: VectorClock, server: str) -> "DottedVersionVectorSet":
         """Return the set after a write at `server` by a client that had read `context`."""
-        entries, server = self._entries_after_discard(context), actor_id(server)
+        entries, server = dict(self.discard(context)._entries), actor_id(server)
         highest, values = entries.get(server, (0, ()))
         entries[server] = (highest + 1, (value, *values))
         return DottedVersionVectorSet(entries)
 
     def discard(self, context: VectorClock) -> "DottedVersionVectorSet":
         """Return the set without the values that `context` covers. Concurrent values remain."""
-        return DottedVersionVectorSet(self._entries_after_discard(context))
+        return self.sync(DottedVersionVectorSet({server: (context.get(server), ()) for server in context}))
 
     def sync(self, *others: "DottedVersionVectorSet") -> "DottedVersionVectorSet":
         """Return the merge of this set and `others`. Merging is commutative, associative and idempotent."""
@@ -119,17 +119,10 @@ class DottedVersionVectorSet(Encodable):
             entries[server] = highest, [carried(value, carrier, f"a value of {server!r}") for value in values]
         return cls(entries)
 
-    def _entries_after_discard(self, context: VectorClock) -> dict[str, tuple[int, tuple[Any, ...]]]:
-        """Return the entries without the values that `context` covers, and with its events added to the history."""
-        entries = dict(self._entries)
-        for server in context:
-            entries[server] = _merge_entries(entries.get(server, (0, ())), (context.get(server), ()))
-        return entries
-
 
 def _merge_entries(one: tuple[int, tuple[Any, ...]], other: tuple[int, tuple[Any, ...]]) -> tuple[int, tuple[Any, ...]]:
     """Merge one server's entries, each a contiguous range of counts. Keep the values that neither has superseded."""
     (highest, values), (lower, lower_values) = (one, other) if one[0] >= other[0] else (other, one)
     # The lower side has dropped everything up to here, so of the higher side's values only those above survive.
     dropped = lower - len(lower_values)
-    return highest, values[: max(0, min(len(values), highest - dropped))]
+    return highest, values[: highest - dropped]

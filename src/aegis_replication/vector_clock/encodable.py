@@ -2,7 +2,10 @@
 
 from typing import Any, ClassVar, Self
 
-from aegis_replication.vector_clock.codec import from_json, pack, to_json, unpack
+import msgspec
+
+from aegis_replication.errors import UndecodableBytes
+from aegis_replication.vector_clock.codec import checked, pack, unpack
 from aegis_replication.vector_clock.values import BYTES, JSON, Carrier
 
 
@@ -23,12 +26,16 @@ class Encodable:
 
     def to_json(self) -> str:
         """Return the JSON encoding. Raises UnencodableValue if JSON can't represent a value."""
-        return to_json(self._to_body(JSON))
+        return msgspec.json.encode(self._to_body(JSON)).decode()
 
     @classmethod
     def from_json(cls, text: str) -> Self:
         """Decode the result of `to_json`. Raises UndecodableBytes."""
-        return from_json(cls._KIND, text, lambda body: cls._from_body(body, JSON))
+        try:
+            body = msgspec.json.decode(text)
+        except (msgspec.DecodeError, TypeError, RecursionError) as error:
+            raise UndecodableBytes(f"not the JSON of a {cls._KIND}: {error}") from None
+        return checked(cls._KIND, body, lambda body: cls._from_body(body, JSON))
 
     def _to_body(self, carrier: Carrier) -> Any:
         """Return the serializable form for the format `carrier`."""

@@ -135,12 +135,7 @@ class HybridLogicalClock:
 
     def _advance(self, now_ms: int, remote_ms: int, remote_logical: int, source: str) -> HybridTimestamp:
         now_ms = count(now_ms, "now_ms")
-        physical_ms = max(now_ms, self._physical_ms, remote_ms)
-        logical = -1
-        if physical_ms == self._physical_ms:
-            logical = self._logical
-        if physical_ms == remote_ms:
-            logical = max(logical, remote_logical)
+        physical_ms, logical = max((now_ms, -1), (self._physical_ms, self._logical), (remote_ms, remote_logical))
         logical += 1
         if logical > LOGICAL_MAX:
             physical_ms, logical = physical_ms + 1, 0

@@ -224,14 +224,11 @@ def _grow(identity: Identity, events: Events) -> tuple[Events, int]:
     base, left, right = events
     if identity == 1:
         identity = (1, 1)
-    if identity[0] == 0:
+    choices = []  # the right half comes first, and so wins a tie
+    if identity[1] != 0:
         grown, cost = _grow(identity[1], right)
-        return (base, left, grown), cost + 1
-    if identity[1] == 0:
+        choices.append(((base, left, grown), cost + 1))
+    if identity[0] != 0:
         grown, cost = _grow(identity[0], left)
-        return (base, grown, right), cost + 1
-    left_grown, left_cost = _grow(identity[0], left)
-    right_grown, right_cost = _grow(identity[1], right)
-    if left_cost < right_cost:
-        return (base, left_grown, right), left_cost + 1
-    return (base, left, right_grown), right_cost + 1
+        choices.append(((base, grown, right), cost + 1))
+    return min(choices, key=lambda choice: choice[1])

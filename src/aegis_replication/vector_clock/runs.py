@@ -56,8 +56,3 @@ def difference(one: Runs, other: Runs) -> Runs:
         if at <= last:
             result.append((at, last))
     return result
-
-
-def covers(one: Runs, other: Runs) -> bool:
-    """Return whether `one` is a superset of `other`."""
-    return not difference(other, one)

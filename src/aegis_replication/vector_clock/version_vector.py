@@ -1,14 +1,13 @@
 """Version vectors with exceptions (Malkhi and Terry 2005): exact sets of observed events, which may have gaps."""
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, ClassVar, Self, TypeAlias
 
 from aegis_replication._base.arguments import as_whole_number, several
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.vector_clock import runs as run_sets
-from aegis_replication.vector_clock.clock import Ordering, VectorClock, counts_of
+from aegis_replication.vector_clock.clock import CausalHistory, VectorClock, counts_of
 from aegis_replication.vector_clock.codec import actor_id, count
-from aegis_replication.vector_clock.encodable import Encodable
 from aegis_replication.vector_clock.runs import Runs
 from aegis_replication.vector_clock.values import Carrier
 
@@ -18,14 +17,14 @@ Dot: TypeAlias = tuple[str, int]
 _EMPTY: tuple[()] = ()
 
 
-class VersionVector(Encodable):
+class VersionVector(CausalHistory):
     """A set of dots, stored per actor as a contiguous prefix 1..n and runs of dots received out of order.
 
     Merging takes the union instead of the maximum, so it never includes an unobserved dot. Hashing a vector makes it
     immutable; its copies are mutable.
     """
 
-    __slots__ = ("_prefix", "_beyond", "_is_frozen")
+    __slots__ = ("_prefix", "_beyond")
     _KIND: ClassVar[str] = "VersionVector"
 
     def __init__(
@@ -35,7 +34,6 @@ class VersionVector(Encodable):
         self._prefix: dict[str, int] = {}
         # Actor -> the runs after its prefix. Invariant: no list is empty, and its first run starts above prefix + 1.
         self._beyond: dict[str, Runs] = {}
-        # Set by __hash__ and never cleared.
         self._is_frozen = False
         if prefix is _EMPTY and dots is _EMPTY:  # fast path for copy(): validation costs more than copying
             return
@@ -110,11 +108,11 @@ class VersionVector(Encodable):
 
     def minus(self, other: "VersionVector") -> "VersionVector":
         """Return the dots that this vector has and `other` lacks."""
-        return self._map_runs(lambda actor, seen: run_sets.difference(seen, other.runs(actor)))
+        return self._combined(other, run_sets.difference)
 
     def meet(self, other: "VersionVector") -> "VersionVector":
         """Return the intersection of both vectors."""
-        return self._map_runs(lambda actor, seen: run_sets.intersection(seen, other.runs(actor)))
+        return self._combined(other, run_sets.intersection)
 
     def without(self, dots: Iterable[Dot]) -> "VersionVector":
         """Return a copy without the given dots."""
@@ -125,23 +123,12 @@ class VersionVector(Encodable):
         prefix, beyond = self._prefix, self._beyond
         if not other._beyond and not beyond:
             return all(prefix.get(actor, 0) >= last for actor, last in other._prefix.items())
-        return all(run_sets.covers(self.runs(actor), other.runs(actor)) for actor in other.actors)
-
-    def compare(self, other: "VersionVector") -> Ordering:
-        """Return the causal relation of this vector to `other`, by set inclusion."""
-        after, before = self.covers(other), other.covers(self)
-        if before and after:
-            return Ordering.EQUAL
-        return Ordering.AFTER if after else Ordering.BEFORE if before else Ordering.CONCURRENT
+        return not any(run_sets.difference(other.runs(actor), self.runs(actor)) for actor in other.actors)
 
     def exceptions(self) -> list[Dot]:
         """Return the missing dots below each actor's highest, sorted."""
-        return [
-            (actor, number)
-            for actor in sorted(self._beyond)
-            for first, last in run_sets.difference([(1, self.highest(actor))], self.runs(actor))
-            for number in range(first, last + 1)
-        ]
+        gaps = self.missing_ranges()
+        return [(actor, number) for actor in gaps for first, last in gaps[actor] for number in range(first, last + 1)]
 
     def missing_ranges(self) -> dict[str, Runs]:
         """Return the result of `exceptions` as runs per actor."""
@@ -204,11 +191,6 @@ class VersionVector(Encodable):
         clone._beyond.update({actor: [*beyond] for actor, beyond in self._beyond.items()})
         return clone
 
-    __copy__ = copy
-
-    def __deepcopy__(self, memo: Any) -> "VersionVector":
-        return self.copy()
-
     @staticmethod
     def of_runs(runs: Iterable[tuple[str, int, int]]) -> "VersionVector":
         """Create a vector from inclusive runs (actor, first, last)."""
@@ -269,20 +251,10 @@ class VersionVector(Encodable):
     def __eq__(self, other: object) -> bool:
         return isinstance(other, VersionVector) and self._prefix == other._prefix and self._beyond == other._beyond
 
-    def __le__(self, other: "VersionVector") -> bool:
-        return other.covers(self)
-
-    def __lt__(self, other: "VersionVector") -> bool:
-        return self != other and other.covers(self)
-
-    def __ge__(self, other: "VersionVector") -> bool:
-        return self.covers(other)
-
-    def __gt__(self, other: "VersionVector") -> bool:
-        return self != other and self.covers(other)
+    __ge__ = covers
 
     def __hash__(self) -> int:
-        self._is_frozen = True  # freeze, because the hash of a key must not change
+        self._is_frozen = True
         return hash(self.to_bytes())
 
     def __repr__(self) -> str:
@@ -293,10 +265,10 @@ class VersionVector(Encodable):
         )
         return f"VersionVector({seen})"
 
-    def _map_runs(self, operation: Any) -> "VersionVector":
+    def _combined(self, other: "VersionVector", operation: Callable[[Runs, Runs], Runs]) -> "VersionVector":
         result = VersionVector()
         for actor in self._prefix.keys() | self._beyond.keys():
-            result._replace(actor, operation(actor, self.runs(actor)))
+            result._replace(actor, operation(self.runs(actor), other.runs(actor)))
         return result
 
     def _replace(self, actor: str, found: Runs) -> None:
@@ -308,12 +280,6 @@ class VersionVector(Encodable):
             self._prefix[actor] = merged.pop(0)[1]
         if merged:
             self._beyond[actor] = merged
-
-    def _require_mutable(self) -> None:
-        if self._is_frozen:
-            raise InvalidArgument(
-                f"{self!r} is immutable because it was hashed, as a set or dict key is: change a copy()"
-            )
 
 
 def _actor_as_str(actor: str | int) -> str:

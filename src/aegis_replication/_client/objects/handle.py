@@ -95,13 +95,9 @@ class ObjectHandle(ObjectMethods[K_co]):
         didn't reach the nodes that `consistency` requires in time.
         """
         methods.check_change(self._kind, method)
-        if (
-            method == "update"
-            and args
-            and isinstance(args[0], Iterable)
-            and not isinstance(args[0], Mapping | str | bytes)
-        ):
-            args = ([*args[0]], *args[1:])
+        first = args[0] if args else None
+        if method == "update" and isinstance(first, Iterable) and not isinstance(first, Mapping | str | bytes):
+            args = ([*first], *args[1:])
         await self._update(method, args, kwargs, consistency, timeout)
 
     async def delete_object(self, *, consistency: ObjectLevel | None = None, timeout: float | None = None) -> None:

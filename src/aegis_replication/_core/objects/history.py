@@ -3,17 +3,16 @@
 from collections import deque
 from itertools import islice
 
+import msgspec
+
 from aegis_replication._core.objects.records import Run
 
 
-class _ActorChanges:
+class _ActorChanges(msgspec.Struct):
     """Consecutive changes of one actor, numbered from `first` on."""
 
-    __slots__ = ("changes", "first")
-
-    def __init__(self, first: int) -> None:
-        self.first = first
-        self.changes: deque[bytes] = deque()
+    first: int
+    changes: deque[bytes]
 
 
 class History:
@@ -29,7 +28,7 @@ class History:
         """Add a change. If it leaves a gap in its actor's sequence, as after a copy, drop the earlier ones."""
         tail = self._tails.get(actor)
         if tail is None or tail.first + len(tail.changes) != number:
-            tail = self._tails[actor] = _ActorChanges(number)
+            tail = self._tails[actor] = _ActorChanges(number, deque())
         tail.changes.append(change)
         self._order.append(tail)
         self.size_bytes += len(change)

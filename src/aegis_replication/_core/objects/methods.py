@@ -180,23 +180,18 @@ def bulk_removal(root: Replica, call: Call) -> Steps[Delta | None]:
 
 def change(root: Replica, call: Call, wall_ms: int) -> Delta:
     """Apply a mutating call and return its delta. `wall_ms` is the default timestamp. An error changes nothing."""
-    if not call.path:
-        return _change_target(root, call, wall_ms)
-    (key, kind), outer = call.path[0], _as_map(root)
-    delta = change(outer.at(key, type_of(kind)), call._replace(path=call.path[1:]), wall_ms)
-    outer.release(key)
-    return delta
-
-
-def _change_target(target: Replica, call: Call, wall_ms: int) -> Delta:
-    """Apply a mutating call to the object at the end of its path."""
-    check_change(target.NAME, call.method)
-    place = _TIMESTAMP_ARGUMENT_INDEX.get((target.NAME, call.method))
+    if call.path:
+        (key, kind), outer = call.path[0], _as_map(root)
+        delta = change(outer.at(key, type_of(kind)), call._replace(path=call.path[1:]), wall_ms)
+        outer.release(key)
+        return delta
+    check_change(root.NAME, call.method)
+    place = _TIMESTAMP_ARGUMENT_INDEX.get((root.NAME, call.method))
     if place is not None and call.args[place:] in ((), (None,)) and call.kwargs.get("timestamp") is None:
         call = call._replace(args=call.args[:place], kwargs=call.kwargs | {"timestamp": wall_ms})
-    delta: Delta = _invoke(target, call.method, call)
-    target.end_rounds()
-    return delta
+    applied: Delta = _invoke(root, call.method, call)
+    root.end_rounds()
+    return applied
 
 
 def query(root: Replica, call: Call) -> Any:

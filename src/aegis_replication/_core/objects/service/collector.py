@@ -25,7 +25,7 @@ from aegis_replication.crdt._incremental import Steps, state_of
 
 _PROBES_PER_INTERVAL: Final = 4
 _PAUSE_MS_PER_COST: Final = 0.25  # after a sweep, so that large objects are searched less often
-_NEAR_LIMIT_FRACTION: Final = 0.25  # of the size limit; a larger object gets no grace period
+_NEAR_LIMIT_FRACTION: Final = 0.25  # of the size limit; a larger object could soon refuse updates, so it gets no grace
 
 
 class _Round(msgspec.Struct):
@@ -168,13 +168,10 @@ class Collector:
             plan = None
         if plan := plan or (yield from self._plan(round, id, stored)):
             self._plans[id] = plan
-            if not plan.fenced and (self.home.now_ms >= plan.due_ms or self._is_near_size_limit(stored)):
+            is_near_limit = stored.likely_bytes > _NEAR_LIMIT_FRACTION * store.limits.object_bytes
+            if not plan.fenced and (self.home.now_ms >= plan.due_ms or is_near_limit):
                 yield from self._emit(id, lifecycle=Lifecycle(fence=plan.generation))
                 plan.fenced = dict(stored.marks)
-
-    def _is_near_size_limit(self, stored: Stored) -> bool:
-        """Return whether an object is so large that its garbage could soon make it refuse updates."""
-        return stored.likely_bytes > _NEAR_LIMIT_FRACTION * self._store.limits.object_bytes
 
     def _plan(self, round: _Round, id: ObjectId, stored: Stored) -> Steps[_Plan | None]:
         """If an object has enough garbage, begin a new generation of it and return the plan."""
