@@ -22,6 +22,7 @@ from pathlib import Path
 from statistics import median
 
 from embedded_loads import ROWS, VALUE
+from report import parse_checkout
 
 WORKER_COMMAND = [sys.executable, str(Path(__file__).resolve().with_name("embedded_loads.py"))]
 SQLITE, OURS = "SQLite", "aegis"
@@ -66,15 +67,6 @@ def markdown(samples: Samples, options: argparse.Namespace) -> Iterator[str]:
         f"SQLite {sqlite3.sqlite_version} with WAL and synchronous=FULL. SQLite's figure for every read is a SELECT by "
         "primary key."
     )
-
-
-def parse_checkout(word: str) -> tuple[str, Path]:
-    """Return the name of a checkout, and its directory that holds the package."""
-    checkout = Path(word).resolve()
-    for source in (checkout / "src", checkout):
-        if (source / "aegis_replication").is_dir():
-            return checkout.name, source
-    raise argparse.ArgumentTypeError(f"{word}: expected a directory with src/aegis_replication or aegis_replication")
 
 
 def main() -> None:

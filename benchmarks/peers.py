@@ -1,4 +1,4 @@
-"""The servers that the benchmarks compare with: three etcd nodes or one Redis, durable, on free loopback ports.
+"""The servers that the benchmarks compare with: etcd, NATS and Redis, durable, on free loopback ports.
 
 The programs are taken from PATH. A context manager starts the servers, waits until they accept writes, and kills them:
 
@@ -138,13 +138,39 @@ class Etcd(Servers):
     @staticmethod
     def _status(port: int) -> dict[str, Any]:
         """Return the status of one node, or an empty dict if the node doesn't answer."""
-        with (
-            closing(HTTPConnection(HOST, port, timeout=10)) as connection,
-            suppress(OSError, HTTPException, ValueError),
-        ):
-            connection.request("POST", "/v3/maintenance/status", b"{}")
-            return json.load(connection.getresponse())
-        return {}
+        return ask_json(port, "POST", "/v3/maintenance/status", b"{}")
+
+
+class Nats(Servers):
+    """Three JetStream servers that flush each write (`sync_interval: always`), named by their client ports."""
+
+    program = "nats-server"
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory)
+        self.ports, self._peer_ports, self._monitor_ports = free_ports(3), free_ports(3), free_ports(3)
+
+    def arguments(self) -> list[list[str]]:
+        routes = [f"nats://{HOST}:{port}" for port in self._peer_ports]
+        arguments = []
+        for port, peer_port, monitor_port in zip(self.ports, self._peer_ports, self._monitor_ports):
+            settings = {
+                "server_name": str(port),
+                "listen": f"{HOST}:{port}",
+                "http": f"{HOST}:{monitor_port}",
+                "jetstream": {"store_dir": str(self.directory / str(port)), "sync_interval": "always"},
+                "cluster": {"name": "bench", "listen": f"{HOST}:{peer_port}", "routes": routes},
+            }
+            path = self.directory / f"{port}.conf"  # `sync_interval` has no flag
+            path.write_text(json.dumps(settings, indent=1))
+            arguments.append(["--config", str(path)])
+        return arguments
+
+    def host_and_port(self) -> tuple[str, int]:
+        leaders = {ask_json(port, "GET", "/jsz").get("meta_cluster", {}).get("leader") for port in self._monitor_ports}
+        if len(leaders) > 1 or not (leader := leaders.pop()):
+            raise ConnectionError("JetStream has no leader")
+        return HOST, int(leader)
 
 
 class Redis(Servers):
@@ -168,3 +194,11 @@ class Redis(Servers):
             if not connection.recv(100).startswith(b"+PONG"):
                 raise ConnectionError("Redis is loading its data")
         return HOST, self.port
+
+
+def ask_json(port: int, method: str, path: str, body: bytes | None = None) -> dict[str, Any]:
+    """Return a local server's answer to an HTTP request, or an empty dict if it doesn't answer."""
+    with closing(HTTPConnection(HOST, port, timeout=10)) as connection, suppress(OSError, HTTPException, ValueError):
+        connection.request(method, path, body)
+        return json.load(connection.getresponse())
+    return {}

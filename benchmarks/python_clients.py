@@ -99,6 +99,48 @@ def redis_blocking(address: str) -> Iterator[Calls]:
         yield Calls(client.set, client.get)
 
 
+@asynccontextmanager
+async def valkey_glide(address: str) -> AsyncIterator[Calls]:
+    """Connect valkey-glide, whose core in Rust sends all concurrent calls over one connection."""
+    from glide import GlideClient, GlideClientConfiguration, NodeAddress
+
+    host, port = address.split(":")
+    settings = GlideClientConfiguration(
+        [NodeAddress(host, int(port))], request_timeout=int(1000 * TIMEOUT_SECONDS), inflight_requests_limit=CALLS_MAX
+    )
+    client = await GlideClient.create(settings)
+    try:
+        yield Calls(client.set, client.get)
+    finally:
+        await client.close()
+
+
+@asynccontextmanager
+async def nats_py(address: str) -> AsyncIterator[Calls]:
+    """Create a bucket with three replicas, and connect nats-py to its leader. Reads are direct, the fastest kind."""
+    from nats import connect
+    from nats.js.errors import APIError
+
+    async with await connect(f"nats://{address}") as client:
+        streams, deadline = client.jetstream(timeout=TIMEOUT_SECONDS), time.monotonic() + TIMEOUT_SECONDS
+        while True:
+            try:
+                await streams.create_key_value(bucket="bench", replicas=3, direct=True)
+                break
+            except APIError:  # JetStream's leader doesn't know all servers yet
+                if time.monotonic() > deadline:
+                    raise
+                await asyncio.sleep(0.1)
+        leader_port = (await streams.stream_info("KV_bench")).cluster.leader
+    async with await connect(f"nats://{address.partition(':')[0]}:{leader_port}") as client:
+        bucket = await client.jetstream(timeout=TIMEOUT_SECONDS).key_value("bench")
+        yield Calls(
+            lambda key, value: bucket.put(key.decode(), value),
+            lambda key: bucket.get(key.decode()),
+            attrgetter("value"),
+        )
+
+
 @contextmanager
 def pysyncobj(addresses: str, *, leads: bool = True) -> Iterator[Calls]:
     """Run a PySyncObj node at the first of `addresses`, with its journal in the working directory.
@@ -127,7 +169,10 @@ def pysyncobj(addresses: str, *, leads: bool = True) -> Iterator[Calls]:
 
 CLIENTS = {
     client.__name__: client
-    for client in (aegis_asyncio, aegis_blocking, aetcd, etcd_client, redis_asyncio, redis_blocking, pysyncobj)
+    for client in (
+        *(aegis_asyncio, aegis_blocking, aetcd, etcd_client),
+        *(redis_asyncio, redis_blocking, valkey_glide, nats_py, pysyncobj),
+    )
 } | {"pysyncobj_follower": partial(pysyncobj, leads=False)}
 
 

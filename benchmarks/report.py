@@ -21,6 +21,15 @@ def options(description: str, *, keys: int, rounds: int) -> argparse.Namespace:
     return parser.parse_args()
 
 
+def parse_checkout(word: str) -> tuple[str, Path]:
+    """Return the name of a checkout, and its directory that holds the package."""
+    checkout = Path(word).resolve()
+    for source in (checkout / "src", checkout):
+        if (source / "aegis_replication").is_dir():
+            return checkout.name, source
+    raise argparse.ArgumentTypeError(f"{word}: expected a directory with src/aegis_replication or aegis_replication")
+
+
 def report(
     asked: argparse.Namespace,
     figures: dict[str, Any],

@@ -1,8 +1,8 @@
-"""Compare writes and reads from one Python program: aegis-replication, etcd, Redis and PySyncObj.
+"""Compare writes and reads from one Python program: aegis-replication, etcd, NATS, Redis and PySyncObj.
 
 The contenders take turns on this machine, each with new servers and a new client process in every round. Values have
 256 bytes. A contender whose server is not on PATH, or whose client is not installed (`make bench-peers`), is skipped.
-Prints the medians of the rounds as Markdown tables.
+Prints the medians of the rounds and their ratios as Markdown tables. The chart shows each peer with its fastest client.
 
     python benchmarks/versus_python.py --json results.json --chart docs/versus-python.svg
     python benchmarks/versus_python.py --contenders asyncio asyncio@../older-checkout etcd-aetcd --rounds 5
@@ -28,8 +28,9 @@ from statistics import median
 from typing import Any, NamedTuple
 
 from bar_chart import Bars, draw_bars
-from peers import HOST, Etcd, Redis, Servers
+from peers import HOST, Etcd, Nats, Redis, Servers
 from python_clients import CALLS_MAX, VALUE
+from report import parse_checkout
 
 from aegis_replication._tools.harness.processes import LocalProcesses, free_ports, local_sharding
 from aegis_replication.transport.kinds import TransportKind
@@ -38,6 +39,7 @@ CLIENT_COMMAND = [sys.executable, str(Path(__file__).resolve().with_name("python
 START_SECONDS_MAX = 120.0
 NOTES = [
     "aegis and etcd: three nodes; a majority flushes each write, and reads are linearizable.",
+    "NATS: a key-value bucket with three replicas, sync_interval always; direct reads, which may be stale.",
     "Redis: one node without replication, appendfsync always.",
     "PySyncObj: three nodes without a flush for each write; the caller is the leader, and reads only its local copy.",
 ]
@@ -62,7 +64,7 @@ def aegis_nodes(
 
 @contextmanager
 def peer_servers(kind: type[Servers], directory: Path, _: Mapping[str, str]) -> Started:
-    """Run etcd or Redis."""
+    """Run etcd, NATS or Redis."""
     with kind(directory) as servers:
         yield "{}:{}".format(*servers.host_and_port()), servers.pids
 
@@ -82,13 +84,13 @@ def pysyncobj_followers(directory: Path, environment: Mapping[str, str]) -> Star
 class Contender(NamedTuple):
     """A kind of servers, and the client in python_clients.py that calls them."""
 
-    label: str
+    label: str  # "SERVERS, CLIENT"
     servers: Callable[[Path, Mapping[str, str]], AbstractContextManager[tuple[str, list[int]]]]
     client: str
     packages: tuple[str, ...] = ()
     program: type[Servers] | None = None
     operations: tuple[str, ...] = ("write", "read")
-    checkout: Path | None = None
+    source: Path | None = None  # the directory with another checkout's package
 
     def missing(self) -> list[str]:
         """Return the names of the packages and programs that the contender needs and that are not installed."""
@@ -110,8 +112,10 @@ CONTENDERS = {
     "grpc-blocking": Contender("aegis, gRPC, threads", grpc_nodes, "aegis_blocking", ("grpcio",)),
     "etcd-aetcd": peer("etcd, aetcd", Etcd, "aetcd", "aetcd"),
     "etcd-rust": peer("etcd, etcd-client-py", Etcd, "etcd_client", "etcd-client-py"),
-    "redis": peer("Redis (one node), asyncio", Redis, "redis_asyncio", "redis", "hiredis"),
-    "redis-blocking": peer("Redis (one node), threads", Redis, "redis_blocking", "redis", "hiredis"),
+    "nats": peer("NATS, nats-py", Nats, "nats_py", "nats-py"),
+    "redis-glide": peer("Redis (one node), valkey-glide", Redis, "valkey_glide", "valkey-glide"),
+    "redis": peer("Redis (one node), redis-py, asyncio", Redis, "redis_asyncio", "redis", "hiredis"),
+    "redis-blocking": peer("Redis (one node), redis-py, threads", Redis, "redis_blocking", "redis", "hiredis"),
     "pysyncobj": Contender(
         "PySyncObj (not durable), threads", pysyncobj_followers, "pysyncobj", ("pysyncobj",), operations=("write",)
     ),
@@ -139,7 +143,7 @@ def client_process(
 
 def run_round(contender: Contender, options: argparse.Namespace) -> Iterator[tuple[str, int, Sample]]:
     """Start a contender, and yield a sample for each operation and number of concurrent calls."""
-    environment = {"PYTHONPATH": str(contender.checkout / "src")} if contender.checkout else {}
+    environment = {"PYTHONPATH": str(contender.source)} if contender.source else {}
     with (
         tempfile.TemporaryDirectory(prefix="versus-python-", dir=options.data) as directory,
         contender.servers(Path(directory), environment) as (address, pids),
@@ -160,7 +164,7 @@ def compare(options: argparse.Namespace) -> dict[str, Any]:
         print(f"skipping {label}: not installed: {', '.join(missing)}", file=sys.stderr)
     contenders = [each for each in options.contenders if each.label not in skipped]
     if not contenders:
-        sys.exit("no contender is installed: run `make bench-peers`, and put etcd and redis-server on PATH")
+        sys.exit("no contender is installed: run `make bench-peers`, and put etcd, nats-server or redis-server on PATH")
     samples: Any = defaultdict(lambda: defaultdict(lambda: defaultdict(list)))
     for number in range(1, options.rounds + 1):
         for contender in contenders:
@@ -195,6 +199,43 @@ def medians(by_calls: Mapping[str, list[Sample]], metric: str) -> list[float]:
     return [median(sample[metric] for sample in samples) for samples in by_calls.values()]
 
 
+def best_rates(rows: Mapping[str, Mapping[str, list[Sample]]]) -> dict[str, list[float]]:
+    """Return the rates of each of our contenders, and of each peer with its fastest client for each number of calls."""
+    by_servers: defaultdict[str, dict[str, list[float]]] = defaultdict(dict)
+    for label, by_calls in rows.items():
+        by_servers[label if is_ours(label) else label.partition(", ")[0]][label] = medians(by_calls, "per_second")
+    best = {}
+    for servers, clients in by_servers.items():
+        label = f"{servers}, best of {len(clients)} clients" if len(clients) > 1 else next(iter(clients))
+        best[label] = [max(rates) for rates in zip(*clients.values())]
+    return best
+
+
+def is_ours(label: str) -> bool:
+    """Return whether a label names a contender of this project."""
+    return label.startswith("aegis")
+
+
+def ratio_lines(samples: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a table of ratios: threads to asyncio, asyncio to each peer, and this checkout to each other one."""
+    rates = {operation: best_rates(rows) for operation, rows in samples.items()}
+    labels, pairs = rates["write"], []
+    for label in labels:
+        if not is_ours(label):
+            pairs.append((CONTENDERS["asyncio"].label, label))
+            continue
+        pairs += [(label, label.replace(", threads", ", asyncio")), (label.partition(" (")[0], label)]
+    if pairs := [(one, other) for one, other in pairs if one != other and one in labels and other in labels]:
+        yield "\n| Rate of | Divided by that of |" + "".join(f" {operation.title()}s |" for operation in rates)
+        yield "| --- | --- |" + " ---: |" * len(rates)
+    for one, other in pairs:
+        cells = [
+            " / ".join(f"{above / below:.2f}" for above, below in zip(each[one], each.get(other, ())))
+            for each in rates.values()
+        ]
+        yield f"| {one} | {other} | {' | '.join(cells)} |"
+
+
 def conditions(results: Mapping[str, Any]) -> str:
     """Return a sentence that says how the results were measured."""
     return (
@@ -215,6 +256,7 @@ def markdown(results: Mapping[str, Any]) -> Iterator[str]:
                 " / ".join(format(value, spec) for value in medians(by_calls, name)) for name, spec in formats.items()
             ]
             yield f"| {label} | {' | '.join(cells)} |"
+    yield from ratio_lines(results["samples"])
     yield "\nCPU time is per call, and for all servers together."
     yield from NOTES
     yield f"\nVersions: {', '.join(map(' '.join, results['versions'].items()))}."
@@ -223,15 +265,15 @@ def markdown(results: Mapping[str, Any]) -> Iterator[str]:
 
 
 def chart(results: Mapping[str, Any]) -> str:
-    """Return the rates of all contenders as an SVG document."""
+    """Return the rates as an SVG document. A peer's bar is that of its fastest client under that load."""
     columns = ["1 call at a time" if calls == 1 else f"{calls} concurrent calls" for calls in results["calls"]]
     sections = {
         f"{operation.title()}s per second": [
-            Bars(label, medians(by_calls, "per_second"), label.startswith("aegis")) for label, by_calls in rows.items()
+            Bars(label, rates, is_ours(label)) for label, rates in best_rates(rows).items()
         ]
         for operation, rows in results["samples"].items()
     }
-    shown = ("Python", "etcd", "redis-server", "pysyncobj")
+    shown = ("Python", "etcd", "nats-server", "redis-server", "pysyncobj")
     versions = ", ".join(f"{name} {version}" for name, version in results["versions"].items() if name in shown)
     return draw_bars(columns, sections, [conditions(results), *NOTES, f"{versions}. Each column has its own scale."])
 
@@ -241,14 +283,13 @@ def parse_contender(word: str) -> Contender:
     name, _, directory = word.partition("@")
     if name not in CONTENDERS:
         raise argparse.ArgumentTypeError(f"unknown contender {name!r}: choose from {', '.join(CONTENDERS)}")
-    contender, checkout = CONTENDERS[name], Path(directory).resolve()
+    contender = CONTENDERS[name]
     if not directory:
         return contender
-    if not contender.client.startswith("aegis") or not (checkout / "src/aegis_replication").is_dir():
-        raise argparse.ArgumentTypeError(
-            f"{word}: expected an aegis contender and a directory with src/aegis_replication"
-        )
-    return contender._replace(label=f"{contender.label} ({checkout.name})", checkout=checkout)
+    if not is_ours(contender.label):
+        raise argparse.ArgumentTypeError(f"{word}: only an aegis contender can run from another directory")
+    checkout, source = parse_checkout(directory)
+    return contender._replace(label=f"{contender.label} ({checkout})", source=source)
 
 
 def main() -> None:
