@@ -342,7 +342,8 @@ def test_recovery_asks_for_a_start_that_finishes_or_undoes_an_interrupted_conver
     [
         ({"format_highest": 5}, ONE_SHARD, ChangeRefused, "entry format 6 on all members: upgrade n1"),
         ({"state_machine": Tally}, ONE_SHARD, ChangeRefused, "n1 .* single state_machine="),
-        ({}, Sharding(shard_count=0), InvalidArgument, "out of range"),
+        ({}, Sharding(shard_count=0), InvalidArgument, "shard_count = 0: give 1 to "),
+        ({}, Sharding(replication_factor=26), InvalidArgument, "replication_factor = 26: give 1 to 25"),
     ],
 )
 def test_impossible_change_is_refused_with_the_reason(options, sharding, error, text):

@@ -67,7 +67,7 @@ class Leadership:
     def on_not_leader(self, link: Link, body: bytes) -> None:
         """Record the leader hint in `body`, a NOT_LEADER reply."""
         leader, address = decode_leader_hint(body)
-        hint = f"{leader} does" if leader else "and knows no leader"
+        hint = f"and reports {leader} as the leader" if leader else "and knows no leader"
         self.last_error = f"{link.address} is not the leader, {hint}"
         if address and address != link.address and self.leader in (None, link):
             self._hint = address

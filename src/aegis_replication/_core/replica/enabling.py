@@ -32,12 +32,16 @@ def plan_sharding(leader: Leader, sharding: Sharding) -> ShardingPlan:
 
 
 def _check_settings(sharding: Sharding) -> None:
-    """Raise InvalidArgument for settings that no catalog may have. The client explains each limit."""
-    is_split_valid = not sharding.split_bytes or SPLIT_BYTES_MIN <= sharding.split_bytes <= SPLIT_BYTES_MAX
-    is_count_valid = 1 <= sharding.shard_count <= SHARDS_MAX and 1 <= sharding.replication_factor <= VOTERS_MAX
-    is_policy_valid = sharding.replace_after_ms >= REPLACE_AFTER_MS_MIN and sharding.busy_requests >= 1
-    if not (is_split_valid and is_count_valid and is_policy_valid):
-        raise InvalidArgument(f"{sharding}: a setting is out of range; see `aegis shard enable --help`")
+    """Raise InvalidArgument for the first setting that no catalog may have."""
+    for name, least, most in (
+        ("shard_count", 1, SHARDS_MAX),
+        ("replication_factor", 1, VOTERS_MAX),
+        ("split_bytes", SPLIT_BYTES_MIN if sharding.split_bytes else 0, SPLIT_BYTES_MAX),
+        ("replace_after_ms", REPLACE_AFTER_MS_MIN, None),
+        ("busy_requests", 1, None),
+    ):
+        if (value := getattr(sharding, name)) < least or (most and value > most):
+            raise InvalidArgument(f"{name} = {value}: give {least:,} " + (f"to {most:,}" if most else "or more"))
 
 
 def _check_members(leader: Leader) -> None:

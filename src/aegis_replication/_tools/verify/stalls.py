@@ -94,7 +94,7 @@ def has_majority(
 
 
 class StallMonitor:
-    """Records the cluster's condition over time. The nemesis updates `faults`, `paused_pids`, `silent` and `wiped`."""
+    """Records the cluster's conditions. The nemesis updates `faults`, `paused_pids`, `silent` and `wiped_nodes`."""
 
     def __init__(self, cluster: LocalProcesses) -> None:
         self._cluster = cluster
