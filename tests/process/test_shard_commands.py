@@ -9,7 +9,7 @@ import pytest
 
 from aegis_replication import connect
 from aegis_replication._tools.demo import check
-from aegis_replication._tools.demo.progress import PlainProgress
+from aegis_replication._tools.demo.progress import Progress
 from aegis_replication._tools.demo.records import unicode_records
 from aegis_replication._tools.demo.shard_check import NodeChanges
 from aegis_replication.cli import exit_codes
@@ -58,7 +58,7 @@ def test_sharded_demo_check_passes_while_a_node_joins_and_another_is_lost(cluste
     monkeypatch.setattr(check, "unicode_records", lambda: islice(unicode_records(), 2000))
     cluster = cluster_of(sharding=Sharding(shard_count=2))
 
-    proof = asyncio.run(check.run_check(cluster, PlainProgress(), NodeChanges(add=1, lose="n2")))
+    proof = asyncio.run(check.run_check(cluster, Progress(), NodeChanges(add=1, lose="n2")))
 
     report = proof.report()
     assert proof.holds, report

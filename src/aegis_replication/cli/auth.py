@@ -3,14 +3,14 @@
 import os
 from typing import Annotated, Any
 
-from cyclopts import App, Parameter
+from cyclopts import Parameter
 
 from aegis_replication._client.client import Client
 from aegis_replication._client.rpc.tokens import new_token
 from aegis_replication._core.auth.rules import Level, Role, digest_of, token_id
-from aegis_replication.cli.confirming import confirm
-from aegis_replication.cli.options import FORMAT, Flag, Format, Yes, examples
+from aegis_replication.cli.options import Flag, Format, Yes, make_command, subcommand
 from aegis_replication.cli.output import (
+    confirm,
     print_bytes,
     print_done,
     print_rows,
@@ -19,7 +19,7 @@ from aegis_replication.cli.output import (
     shown,
     text_or_base64,
 )
-from aegis_replication.cli.target import TARGET, Target
+from aegis_replication.cli.target import CLIENT_OPTIONS, TARGET, ClientOptions, Target
 from aegis_replication.errors import OutcomeUnknown
 
 UserName = Annotated[str, Parameter(help="The name of the user.")]
@@ -30,15 +30,15 @@ _NEXT_USER = "aegis auth user add shop --role write --prefix orders/ --token-fil
 _ADD_TOKEN_EXAMPLE = "aegis auth token add shop > shop.token"
 _GRANT_EXAMPLE = "aegis auth role grant shop read --prefix prices/"
 
-app = App(name="auth", help="Manage users, tokens and roles.", help_epilogue=examples(_FIRST_USER, _NEXT_USER))
-users = App(name="user", help="Add, list and remove users.", help_epilogue=examples(_FIRST_USER))
-tokens = App(name="token", help="Add, list and revoke tokens.", help_epilogue=examples(_ADD_TOKEN_EXAMPLE))
-roles = App(name="role", help="Grant, list and revoke roles.", help_epilogue=examples(_GRANT_EXAMPLE))
+app = make_command("auth", _FIRST_USER, _NEXT_USER)
+users = make_command("user", _FIRST_USER, help="Add, list and remove users.")
+tokens = make_command("token", _ADD_TOKEN_EXAMPLE, help="Add, list and revoke tokens.")
+roles = make_command("role", _GRANT_EXAMPLE, help="Grant, list and revoke roles.")
 for _group in (users, tokens, roles):
     app.command(_group)
 
 
-@users.command(name="add", help_epilogue=examples(_FIRST_USER, _NEXT_USER))
+@subcommand(users, _FIRST_USER, _NEXT_USER, name="add")
 def add_user(
     user: str,
     /,
@@ -46,8 +46,7 @@ def add_user(
     role: Level | None = None,
     prefix: RolePrefix = "",
     no_token: Flag = False,
-    target: Target = TARGET,
-    format: Format = FORMAT,
+    options: ClientOptions = CLIENT_OPTIONS,
 ) -> None:
     """Add a user and print the user's token.
 
@@ -64,49 +63,49 @@ def add_user(
     """
     token = "" if no_token else new_token()
     try:
-        target.call(lambda db: db.add_user(user, role, prefix=os.fsencode(prefix), token=token or False))
+        options.call(lambda db: db.add_user(user, role, prefix=os.fsencode(prefix), token=token or False))
     except OutcomeUnknown:
         if token:  # it may be the only admin's
-            _print_token(f"user {user} may have been added", user, token, format)
+            _print_token(f"user {user} may have been added", user, token, options)
         raise
     if token:
-        _print_token(f"user {user} was added", user, token, format)
+        _print_token(f"user {user} was added", user, token, options)
     else:
-        print_done(f"user {user} was added", {"user": user}, format.output)
+        print_done(f"user {user} was added", {"user": user}, options.output)
 
 
-@users.command(name="list", help_epilogue=examples("aegis auth user list"))
-def list_users(*, target: Target = TARGET, format: Format = FORMAT) -> None:
+@subcommand(users, "aegis auth user list", name="list")
+def list_users(*, options: ClientOptions = CLIENT_OPTIONS) -> None:
     """List the users with their roles and the ids of their tokens."""
-    found = target.call(Client.users)
+    found = options.call(Client.users)
     rows = [{"user": each.name, "roles": [*map(str, each.roles)], "token_ids": [*each.token_ids]} for each in found]
-    print_rows(rows, format.output, columns=("user", "roles", "token_ids"))
+    print_rows(rows, options.output, columns=("user", "roles", "token_ids"))
     if not found:
         say("aegis: there are no users, so every client has full access")
 
 
-@users.command(name="remove", help_epilogue=examples("aegis auth user remove shop"))
-def remove_user(user: UserName, /, *, target: Target = TARGET, format: Format = FORMAT) -> None:
+@subcommand(users, "aegis auth user remove shop", name="remove")
+def remove_user(user: UserName, /, *, options: ClientOptions = CLIENT_OPTIONS) -> None:
     """Remove a user. The user's tokens and certificates are rejected from then on, even on open connections."""
-    target.call(lambda db: db.remove_user(user))
-    print_done(f"user {user} was removed", {"user": user}, format.output)
+    options.call(lambda db: db.remove_user(user))
+    print_done(f"user {user} was removed", {"user": user}, options.output)
 
 
-@tokens.command(name="add", help_epilogue=examples(_ADD_TOKEN_EXAMPLE))
-def add_token(user: UserName, /, *, target: Target = TARGET, format: Format = FORMAT) -> None:
+@subcommand(tokens, _ADD_TOKEN_EXAMPLE, name="add")
+def add_token(user: UserName, /, *, options: ClientOptions = CLIENT_OPTIONS) -> None:
     """Create an additional token for a user and print it."""
-    _print_token(f"a token was added for user {user}", user, target.call(lambda db: db.add_token(user)), format)
+    _print_token(f"a token was added for user {user}", user, options.call(lambda db: db.add_token(user)), options)
 
 
-@tokens.command(name="list", help_epilogue=examples("aegis auth token list"))
-def list_tokens(*, target: Target = TARGET, format: Format = FORMAT) -> None:
+@subcommand(tokens, "aegis auth token list", name="list")
+def list_tokens(*, options: ClientOptions = CLIENT_OPTIONS) -> None:
     """List the ids of each user's tokens, the oldest first."""
-    rows = [{"user": each.name, "token_id": id} for each in target.call(Client.users) for id in each.token_ids]
-    print_rows(rows, format.output, columns=("user", "token_id"))
+    rows = [{"user": each.name, "token_id": id} for each in options.call(Client.users) for id in each.token_ids]
+    print_rows(rows, options.output, columns=("user", "token_id"))
 
 
-@tokens.command(name="revoke", help_epilogue=examples("aegis auth token revoke shop 3f9a1c0b77e2"))
-def revoke_token(user: UserName, id: str, /, *, target: Target = TARGET, format: Format = FORMAT) -> None:
+@subcommand(tokens, "aegis auth token revoke shop 3f9a1c0b77e2", name="revoke")
+def revoke_token(user: UserName, id: str, /, *, options: ClientOptions = CLIENT_OPTIONS) -> None:
     """Revoke a token. It is rejected from then on, even on open connections.
 
     Parameters
@@ -114,13 +113,13 @@ def revoke_token(user: UserName, id: str, /, *, target: Target = TARGET, format:
     id
         The token id, as shown by `aegis auth token list`. This is not the token itself.
     """
-    target.call(lambda db: db.revoke_token(user, id))
-    print_done(f"token {id} of {user} was revoked", {"user": user, "token_id": id}, format.output)
+    options.call(lambda db: db.revoke_token(user, id))
+    print_done(f"token {id} of {user} was revoked", {"user": user, "token_id": id}, options.output)
 
 
-@roles.command(name="grant", help_epilogue=examples(_GRANT_EXAMPLE))
+@subcommand(roles, _GRANT_EXAMPLE, name="grant")
 def grant_role(
-    user: UserName, role: Level, /, *, prefix: RolePrefix = "", target: Target = TARGET, format: Format = FORMAT
+    user: UserName, role: Level, /, *, prefix: RolePrefix = "", options: ClientOptions = CLIENT_OPTIONS
 ) -> None:
     """Grant a role to a user.
 
@@ -131,21 +130,19 @@ def grant_role(
         that prefix; an admin without a prefix has full access.
     """
     granted = Role(role, os.fsencode(prefix))
-    target.call(lambda db: db.grant_role(user, role, prefix=granted.prefix))
-    print_done(f"{user} has the role {granted}", _role_row(user, granted, format), format.output)
+    options.call(lambda db: db.grant_role(user, role, prefix=granted.prefix))
+    print_done(f"{user} has the role {granted}", _role_row(user, granted, options), options.output)
 
 
-@roles.command(name="list", help_epilogue=examples("aegis auth role list"))
-def list_roles(*, target: Target = TARGET, format: Format = FORMAT) -> None:
+@subcommand(roles, "aegis auth role list", name="list")
+def list_roles(*, options: ClientOptions = CLIENT_OPTIONS) -> None:
     """List each user's roles with their prefixes."""
-    rows = [_role_row(each.name, role, format) for each in target.call(Client.users) for role in each.roles]
-    print_rows(rows, format.output, columns=("user", "role", "prefix"))
+    rows = [_role_row(each.name, role, options) for each in options.call(Client.users) for role in each.roles]
+    print_rows(rows, options.output, columns=("user", "role", "prefix"))
 
 
-@roles.command(name="revoke", help_epilogue=examples("aegis auth role revoke shop read --prefix prices/"))
-def revoke_role(
-    user: UserName, role: Level, /, *, prefix: str = "", target: Target = TARGET, format: Format = FORMAT
-) -> None:
+@subcommand(roles, "aegis auth role revoke shop read --prefix prices/", name="revoke")
+def revoke_role(user: UserName, role: Level, /, *, prefix: str = "", options: ClientOptions = CLIENT_OPTIONS) -> None:
     """Revoke a user's role. The change also applies to open connections.
 
     Parameters
@@ -156,11 +153,11 @@ def revoke_role(
         The prefix with which the role was granted. Default: all keys.
     """
     revoked = Role(role, os.fsencode(prefix))
-    target.call(lambda db: db.revoke_role(user, role, prefix=revoked.prefix))
-    print_done(f"{user} no longer has the role {revoked}", _role_row(user, revoked, format), format.output)
+    options.call(lambda db: db.revoke_role(user, role, prefix=revoked.prefix))
+    print_done(f"{user} no longer has the role {revoked}", _role_row(user, revoked, options), options.output)
 
 
-@app.command(help_epilogue=examples("aegis auth disable --yes"))
+@subcommand(app, "aegis auth disable --yes")
 def disable(*, yes: Yes = False, target: Target = TARGET) -> None:
     """Remove all users. This disables authentication and gives every client full access."""
     confirm("disable", yes=yes)

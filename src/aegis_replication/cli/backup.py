@@ -6,46 +6,34 @@ from random import SystemRandom
 from typing import Literal
 
 import msgspec
-from cyclopts import App
 
 from aegis_replication._client.admin.backup import BACKUP_SECONDS
 from aegis_replication._server.offline.restoring import restore as restore_backup
 from aegis_replication.cli.new_file import refuse_stdout_path, warn_of_misleading_name
-from aegis_replication.cli.options import FORMAT, Flag, Format, examples
+from aegis_replication.cli.options import FORMAT, Flag, Format, make_command
 from aegis_replication.cli.output import print_done, say
 from aegis_replication.cli.progress import progress, progress_callback
-from aegis_replication.cli.target import TARGET, Target
+from aegis_replication.cli.target import CLIENT_OPTIONS, ClientOptions
 from aegis_replication.config.sharding import ShardCount
 from aegis_replication.errors import InvalidArgument
 
-backup_app = App(
-    name="backup",
-    help_epilogue=examples("aegis backup orders.backup", "aegis backup orders.backup --force -o json"),
-)
-save_app = App(name="save", help_epilogue=examples("aegis snapshot save orders.backup"))
-restore_app = App(
-    name="restore",
-    help_epilogue=examples(
-        "aegis restore orders.backup --data ./r1 --name r1 --cluster orders-restored",
-        "aegis node start --name r1 --data ./r1 --cluster orders-restored --peer-listen 127.0.0.1:7481",
-        "aegis node start --name r2 --data ./r2 --cluster orders-restored --listen 127.0.0.1:7490 \\",
-        "    --peer-listen 127.0.0.1:7491 --join 127.0.0.1:7480",
-        "aegis restore shards.backup --data ./r1 --name r1 --cluster orders-restored --nodes r1,r2,r3,r4",
-        "aegis restore orders.backup --data ./r1 --name r1 --cluster orders-sharded --shards auto",
-    ),
+backup_app = make_command("backup", "aegis backup orders.backup", "aegis backup orders.backup --force -o json")
+save_app = make_command("save", "aegis snapshot save orders.backup")
+restore_app = make_command(
+    "restore",
+    "aegis restore orders.backup --data ./r1 --name r1 --cluster orders-restored",
+    "aegis node start --name r1 --data ./r1 --cluster orders-restored --peer-listen 127.0.0.1:7481",
+    "aegis node start --name r2 --data ./r2 --cluster orders-restored --listen 127.0.0.1:7490 \\",
+    "    --peer-listen 127.0.0.1:7491 --join 127.0.0.1:7480",
+    "aegis restore shards.backup --data ./r1 --name r1 --cluster orders-restored --nodes r1,r2,r3,r4",
+    "aegis restore orders.backup --data ./r1 --name r1 --cluster orders-sharded --shards auto",
 )
 
 
 @save_app.default
 @backup_app.default
 def backup(
-    file: Path,
-    /,
-    *,
-    force: Flag = False,
-    within: float = BACKUP_SECONDS,
-    target: Target = TARGET,
-    format: Format = FORMAT,
+    file: Path, /, *, force: Flag = False, within: float = BACKUP_SECONDS, options: ClientOptions = CLIENT_OPTIONS
 ) -> None:
     """Write a consistent, checksummed backup of a running cluster to FILE, with all writes acknowledged so far.
 
@@ -65,7 +53,7 @@ def backup(
     refuse_stdout_path(file)
     with progress() as shown:
         told = progress_callback(shown, "backing up, bytes")
-        head = target.call(lambda db: db.backup(file, overwrite=force, on_progress=told, timeout=within))
+        head = options.call(lambda db: db.backup(file, overwrite=force, on_progress=told, timeout=within))
         shown.update(size_bytes := file.stat().st_size)
         shown.end()
     warn_of_misleading_name(file, "aegis restore")
@@ -73,10 +61,10 @@ def backup(
     if head.shards:
         held = f", the catalog and all shards ({head.shards}) at one point in time"
     record = {"path": str(file), "size_bytes": size_bytes, **msgspec.structs.asdict(head)}
-    print_done(f"{file} was written", record, format.output, message=f"{file}: cluster {head.cluster}{held}")
+    print_done(f"{file} was written", record, options.output, message=f"{file}: cluster {head.cluster}{held}")
     if missing := ", ".join(head.objects_missing):
         say(f"aegis: {missing} didn't respond: the backup lacks any CRDT updates that no other node has received")
-    elif format.output == "table":
+    elif options.output == "table":
         say("  The backup contains every write that was acknowledged before it started.")
 
 

@@ -4,7 +4,7 @@ import tempfile
 from pathlib import Path
 from typing import Annotated, Literal
 
-from cyclopts import App, Parameter
+from cyclopts import Parameter
 
 from aegis_replication._client.rpc.tokens import Login, find_token
 from aegis_replication._tools.bench.failover import FailoverBench, run_failover
@@ -12,20 +12,26 @@ from aegis_replication._tools.bench.kv import KvBench, run_kv
 from aegis_replication._tools.bench.shards import run_shards
 from aegis_replication.cli import exit_codes
 from aegis_replication.cli.loops import run
-from aegis_replication.cli.options import FORMAT, Flag, Format, LocalLoop, LocalTls, LocalTransport, examples
+from aegis_replication.cli.options import (
+    FORMAT,
+    Flag,
+    Format,
+    LocalLoop,
+    LocalTls,
+    LocalTransport,
+    make_command,
+    subcommand,
+)
 from aegis_replication.cli.output import print_record, say
 from aegis_replication.config.sharding import ShardCount
 from aegis_replication.transport.kinds import kind_of, without_scheme
 from aegis_replication.transport.tls import Tls
 
-app = App(
-    name="bench",
-    help="Measure durable writes, linearizable reads, failover, and the cost of shards.",
-    help_epilogue=examples(
-        "aegis bench kv --local 3 --clients 64",
-        "aegis bench failover --how kill",
-        "aegis bench shards --groups 64 --idle",
-    ),
+app = make_command(
+    "bench",
+    "aegis bench kv --local 3 --clients 64",
+    "aegis bench failover --how kill",
+    "aegis bench shards --groups 64 --idle",
 )
 
 _COLUMNS = (
@@ -70,18 +76,17 @@ ParentDirectory = Annotated[
 ]
 
 
-@app.command(
-    help_epilogue=examples(
-        "aegis bench kv --local 3 --clients 64 --value-bytes 256 --seconds 10",
-        "aegis bench kv --local 3 --clients 64 --pipeline 16 -o json",
-        "aegis bench kv --local 3 --shards 16",
-        "aegis bench kv --local 3 --reads",
-        "aegis bench kv --local 3 --reads --lease",
-        "aegis bench kv --local 3 --api",
-        "aegis bench kv --local 3 --transport grpc",
-        "aegis bench kv --local 3 --tls --idle-connections 500 --slow-connections 100",
-        "aegis bench kv --endpoints 10.0.0.1:7480,10.0.0.2:7480,10.0.0.3:7480",
-    )
+@subcommand(
+    app,
+    "aegis bench kv --local 3 --clients 64 --value-bytes 256 --seconds 10",
+    "aegis bench kv --local 3 --clients 64 --pipeline 16 -o json",
+    "aegis bench kv --local 3 --shards 16",
+    "aegis bench kv --local 3 --reads",
+    "aegis bench kv --local 3 --reads --lease",
+    "aegis bench kv --local 3 --api",
+    "aegis bench kv --local 3 --transport grpc",
+    "aegis bench kv --local 3 --tls --idle-connections 500 --slow-connections 100",
+    "aegis bench kv --endpoints 10.0.0.1:7480,10.0.0.2:7480,10.0.0.3:7480",
 )
 def kv(
     *,
@@ -196,12 +201,11 @@ def kv(
     return exit_codes.OK
 
 
-@app.command(
-    help_epilogue=examples(
-        "aegis bench failover --local 3 --rounds 30 --how kill",
-        "aegis bench failover --how blackhole -o json",
-        "aegis bench failover --shards 16",
-    )
+@subcommand(
+    app,
+    "aegis bench failover --local 3 --rounds 30 --how kill",
+    "aegis bench failover --how blackhole -o json",
+    "aegis bench failover --shards 16",
 )
 def failover(
     *,
@@ -257,9 +261,7 @@ def failover(
     return exit_codes.OK
 
 
-@app.command(
-    help_epilogue=examples("aegis bench shards --groups 64 --idle -o json", "aegis bench shards --groups 16 --local 5")
-)
+@subcommand(app, "aegis bench shards --groups 64 --idle -o json", "aegis bench shards --groups 16 --local 5")
 def shards(
     *,
     groups: int = 64,

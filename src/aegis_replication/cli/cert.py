@@ -7,17 +7,13 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
-from cyclopts import App, Parameter
+from cyclopts import Parameter
 
-from aegis_replication.cli.options import FORMAT, Format, examples
+from aegis_replication.cli.options import FORMAT, Format, make_command, subcommand
 from aegis_replication.cli.output import print_rows, say
 from aegis_replication.errors import InvalidArgument
 
-app = App(
-    name="cert",
-    help="Create TLS certificates.",
-    help_epilogue=examples("aegis cert init", "aegis cert node n1 n2 n3", "aegis cert client alice"),
-)
+app = make_command("cert", "aegis cert init", "aegis cert node n1 n2 n3", "aegis cert client alice")
 
 _DEFAULT_DIRECTORY = Path("certs")
 Directory = Annotated[
@@ -27,7 +23,7 @@ Days = Annotated[int, Parameter(help="The validity period in days.")]
 Renew = Annotated[bool, Parameter(negative=(), help="Replace an existing certificate and key.")]
 
 
-@app.command(help_epilogue=examples("aegis cert init", "aegis cert init --dir orders-certs"))
+@subcommand(app, "aegis cert init", "aegis cert init --dir orders-certs")
 def init(*, directory: Directory = _DEFAULT_DIRECTORY, days: Days = 3650, format: Format = FORMAT) -> None:
     """Create the certificate authority (CA) of a cluster.
 
@@ -36,11 +32,11 @@ def init(*, directory: Directory = _DEFAULT_DIRECTORY, days: Days = 3650, format
     from aegis_replication.transport.certificates import Authority
 
     made = Authority.create(directory, days=days).own
-    _print_certificates([made.row()], format)
+    print_rows([made.row()], format.output)
     say(f"aegis: keep {made.key} away from nodes and clients: anyone who has it can impersonate them")
 
 
-@app.command(help_epilogue=examples("aegis cert node n1 n2 n3", "aegis cert node n1 --hosts db1.lan,10.0.0.1 --renew"))
+@subcommand(app, "aegis cert node n1 n2 n3", "aegis cert node n1 --hosts db1.lan,10.0.0.1 --renew")
 def node(
     *names: str,
     hosts: str = "",
@@ -60,10 +56,10 @@ def node(
         Prometheus, verify them. If this option is omitted, --renew keeps the existing names.
     """
     listed = [host.strip() for host in hosts.split(",") if host.strip()]
-    _print_certificates(_issue("node", names, directory, days, renew=renew, hosts=listed), format)
+    print_rows(_issue("node", names, directory, days, renew=renew, hosts=listed), format.output)
 
 
-@app.command(help_epilogue=examples("aegis cert client alice", "aegis status --tls-cert certs/alice.crt"))
+@subcommand(app, "aegis cert client alice", "aegis status --tls-cert certs/alice.crt")
 def client(
     *names: str,
     directory: Directory = _DEFAULT_DIRECTORY,
@@ -78,7 +74,7 @@ def client(
     names
         The user names.
     """
-    _print_certificates(_issue("client", names, directory, days, renew=renew), format)
+    print_rows(_issue("client", names, directory, days, renew=renew), format.output)
 
 
 def _issue(
@@ -99,8 +95,3 @@ def _issue(
     for name in names:
         authority.check_name(role, name, renew=renew)
     return [authority.issue(role, name, hosts=hosts, days=days, renew=renew).row() for name in dict.fromkeys(names)]
-
-
-def _print_certificates(rows: list[dict[str, Any]], format: Format) -> None:
-    """Print one row for each certificate."""
-    print_rows(rows, format.output, columns=list(rows[0]))

@@ -3,31 +3,22 @@
 from contextlib import nullcontext
 from typing import Literal
 
-from cyclopts import App
-
 from aegis_replication._client.client import Client
 from aegis_replication._core.consensus.cluster_settings import SETTING_NAMES, DefaultLevel, checked_settings
 from aegis_replication._core.protocol.status import parse_status
-from aegis_replication.cli.options import FORMAT, Format, examples
+from aegis_replication.cli.options import make_command, parse_size, subcommand
 from aegis_replication.cli.output import print_done, print_record, reporting_result, say
-from aegis_replication.cli.sizes import parse_size
-from aegis_replication.cli.target import TARGET, Target
+from aegis_replication.cli.target import CLIENT_OPTIONS, ClientOptions
 from aegis_replication.errors import InvalidArgument
 
-app = App(
-    name="cluster",
-    help="Change cluster settings, transfer leadership, configure lease reads, or recover from a lost majority.",
-    help_epilogue=examples(
-        "aegis cluster transfer-leader n2",
-        "aegis cluster lease on",
-        "aegis cluster recover ./n1 ./n2",
-    ),
+app = make_command(
+    "cluster", "aegis cluster transfer-leader n2", "aegis cluster lease on", "aegis cluster recover ./n1 ./n2"
 )
 app.command("aegis_replication.cli.recover:app", name="recover", help="Recover from a lost majority (--unsafe).")
 
 
-@app.command(help_epilogue=examples("aegis cluster transfer-leader", "aegis cluster transfer-leader n2"))
-def transfer_leader(node: str | None = None, /, *, target: Target = TARGET, format: Format = FORMAT) -> None:
+@subcommand(app, "aegis cluster transfer-leader", "aegis cluster transfer-leader n2")
+def transfer_leader(node: str | None = None, /, *, options: ClientOptions = CLIENT_OPTIONS) -> None:
     """Transfer leadership to NODE, or to the best candidate. Writes pause briefly, and none is lost.
 
     If NODE is already the leader, nothing changes. NODE must be a reachable voter.
@@ -37,12 +28,12 @@ def transfer_leader(node: str | None = None, /, *, target: Target = TARGET, form
     node
         The name of the new leader. Default: the best candidate.
     """
-    leader = target.call(lambda db: db.transfer_leader(node))
-    print_done(f"{leader} leads", {"leader": leader}, format.output, message=f"{leader} is the leader")
+    leader = options.call(lambda db: db.transfer_leader(node))
+    print_done(f"{leader} leads", {"leader": leader}, options.output, message=f"{leader} is the leader")
 
 
-@app.command(help_epilogue=examples("aegis cluster lease", "aegis cluster lease on", "aegis cluster lease off -o json"))
-def lease(switch: Literal["on", "off"] | None = None, /, *, target: Target = TARGET, format: Format = FORMAT) -> None:
+@subcommand(app, "aegis cluster lease", "aegis cluster lease on", "aegis cluster lease off -o json")
+def lease(switch: Literal["on", "off"] | None = None, /, *, options: ClientOptions = CLIENT_OPTIONS) -> None:
     """Show whether lease reads are enabled, or turn them on or off.
 
     While a leader holds a lease, it serves reads without contacting a majority. Lease reads are faster but depend on
@@ -53,23 +44,18 @@ def lease(switch: Literal["on", "off"] | None = None, /, *, target: Target = TAR
     switch
         The new setting. Default: show the current setting.
     """
-    lease_ms = target.call(lambda db: db.members() if switch is None else db.set_lease(switch == "on")).lease_ms
+    lease_ms = options.call(lambda db: db.members() if switch is None else db.set_lease(switch == "on")).lease_ms
     state = "on" if lease_ms else "off"
     message = f"leases are on: {lease_ms} ms" if lease_ms else "leases are off"
-    print_done(f"leases are {state}", {"lease": state, "lease_ms": lease_ms}, format.output, message=message)
+    print_done(f"leases are {state}", {"lease": state, "lease_ms": lease_ms}, options.output, message=message)
 
 
-@app.command(
-    help_epilogue=examples(
-        "aegis cluster settings", "aegis cluster settings --consistency-level all --value-bytes 4MiB"
-    )
-)
+@subcommand(app, "aegis cluster settings", "aegis cluster settings --consistency-level all --value-bytes 4MiB")
 def settings(
     *,
     consistency_level: DefaultLevel | None = None,
     value_bytes: str | None = None,
-    target: Target = TARGET,
-    format: Format = FORMAT,
+    options: ClientOptions = CLIENT_OPTIONS,
 ) -> None:
     """Show or change the cluster-wide settings. Nodes and connected clients apply changes without a restart.
 
@@ -90,7 +76,7 @@ def settings(
     async def main(database: Client) -> None:
         current = await database.cluster_settings(consistency_level=consistency_level, value_bytes=size)
         with reporting_result("the settings were changed") if changes else nullcontext():
-            print_record({name: getattr(current, name) for name in SETTING_NAMES}, format.output)
+            print_record({name: getattr(current, name) for name in SETTING_NAMES}, options.output)
         for status in await database.status():
             for name, value in parse_status(status.report).explicit_settings.items():
                 if value != getattr(current, name, value):
@@ -98,4 +84,4 @@ def settings(
                         f"aegis: {status.node} overrides the setting with {name} = {value}: restart the node without it"
                     )
 
-    target.call(main)
+    options.call(main)

@@ -2,17 +2,12 @@
 
 from typing import Literal
 
-from cyclopts import App
-
 from aegis_replication.cli.main import make_app
-from aegis_replication.cli.options import examples
+from aegis_replication.cli.options import make_command
 from aegis_replication.cli.output import print_bytes
 
-app = App(
-    name="completion",
-    help_epilogue=examples(
-        "source <(aegis completion bash)", "aegis completion fish > ~/.config/fish/completions/aegis.fish"
-    ),
+app = make_command(
+    "completion", "source <(aegis completion bash)", "aegis completion fish > ~/.config/fish/completions/aegis.fish"
 )
 
 

@@ -7,11 +7,11 @@ from itertools import groupby
 from pathlib import Path
 from typing import Annotated, Any
 
-from cyclopts import App, Parameter
+from cyclopts import Parameter
 
 from aegis_replication._server.assembly import bootstrap_refusal_reason, preflight
 from aegis_replication.cli.loops import loop_factory
-from aegis_replication.cli.options import FORMAT, Flag, Format, examples
+from aegis_replication.cli.options import FORMAT, Flag, Format, make_command, subcommand
 from aegis_replication.cli.output import print_bytes, print_json, print_rows, say, shell_quote
 from aegis_replication.config.loading import load_config
 from aegis_replication.config.paths import path_warnings
@@ -20,20 +20,14 @@ from aegis_replication.config.settings import NodeConfig, Peer, Row
 from aegis_replication.errors import ConfigError, IncompatibleVersion, StorageError
 from aegis_replication.storage.directory import holds_data
 
-app = App(
-    name="config",
-    help="Show, check or create a configuration file.",
-    help_epilogue=examples(
-        "aegis config init aegis.toml",
-        "aegis config check aegis.toml",
-        "aegis config show aegis.toml --origin",
-    ),
+app = make_command(
+    "config", "aegis config init aegis.toml", "aegis config check aegis.toml", "aegis config show aegis.toml --origin"
 )
 
 File = Annotated[Path | None, Parameter(env_var="AEGIS_CONFIG", help="The path of a TOML configuration file.")]
 
 
-@app.command(help_epilogue=examples("aegis config show aegis.toml --origin", "aegis config show -o json"))
+@subcommand(app, "aegis config show aegis.toml --origin", "aegis config show -o json")
 def show(file: File = None, /, *, origin: Flag = False, format: Format = FORMAT) -> None:
     """Print the effective value of every setting, from FILE, the environment and the defaults.
 
@@ -54,10 +48,10 @@ def show(file: File = None, /, *, origin: Flag = False, format: Format = FORMAT)
         {**row._asdict(), "value": _format_toml_value(row.value) if format.output == "table" else row.value}
         for row in rows
     ]
-    print_rows([{name: row[name] for name in columns} for row in plain], format.output, columns=columns)
+    print_rows([{name: row[name] for name in columns} for row in plain], format.output)
 
 
-@app.command(help_epilogue=examples("aegis config check aegis.toml"))
+@subcommand(app, "aegis config check aegis.toml")
 def check(file: File = None, /) -> None:
     """Check whether a node can start with FILE. If it cannot, print the reason and exit with code 2.
 
@@ -83,7 +77,7 @@ def check(file: File = None, /) -> None:
     say(f"aegis: {file} is valid: node {settings.node_id} of {cluster}")
 
 
-@app.command(help_epilogue=examples("aegis config init > aegis.toml", "aegis config init aegis.toml"))
+@subcommand(app, "aegis config init > aegis.toml", "aegis config init aegis.toml")
 def init(file: Path | None = None, /) -> None:
     """Write a configuration template that lists every setting with its default and description, commented out.
 

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import msgspec
-from cyclopts import App, Parameter
+from cyclopts import Parameter
 
 from aegis_replication._client.client import Client
 from aegis_replication._core.objects.export import MAGIC, count_objects, decode_export
@@ -16,19 +16,13 @@ from aegis_replication._core.objects.requests import Level, check_name
 from aegis_replication.cli import exit_codes
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.new_file import new_file, warn_of_misleading_name
-from aegis_replication.cli.options import Flag, Format, examples
+from aegis_replication.cli.options import Flag, Format, make_command, subcommand
 from aegis_replication.cli.output import print_bytes, print_done, print_record, print_rows, reporting_result, say
 from aegis_replication.cli.target import CLIENT_OPTIONS, ClientOptions, Target
 from aegis_replication.crdt.values import json_view
 from aegis_replication.errors import UNDECODABLE, AegisError, InvalidArgument, WrongObjectType
 
-app = App(
-    name="crdt",
-    help="Use counters, sets and other CRDTs, which any node can update without a quorum.",
-    help_epilogue=examples(
-        "aegis crdt inc visits", "aegis crdt add cart tea", "aegis crdt get cart", "aegis crdt show"
-    ),
-)
+app = make_command("crdt", "aegis crdt inc visits", "aegis crdt add cart tea", "aegis crdt get cart", "aegis crdt show")
 
 
 @Parameter(name="*")
@@ -51,7 +45,7 @@ ObjectName = Annotated[str, Parameter(help="The name of the object.")]
 AsJson = Annotated[bool, Parameter(negative=(), help="Parse elements and values as JSON instead of text.")]
 
 
-@app.command(help_epilogue=examples("aegis crdt get visits", "aegis crdt get cart --consistency quorum -o json"))
+@subcommand(app, "aegis crdt get visits", "aegis crdt get cart --consistency quorum -o json")
 def get(
     name: ObjectName, /, *, choice: ObjectOptions = OBJECT_OPTIONS, options: ClientOptions = CLIENT_OPTIONS
 ) -> None:
@@ -65,7 +59,7 @@ def get(
     _print_value(options.call(read), options.output)
 
 
-@app.command(help_epilogue=examples("aegis crdt inc visits", "aegis crdt inc stock -3"))
+@subcommand(app, "aegis crdt inc visits", "aegis crdt inc stock -3")
 def inc(
     name: str, by: int = 1, *, choice: ObjectOptions = OBJECT_OPTIONS, options: ClientOptions = CLIENT_OPTIONS
 ) -> None:
@@ -81,7 +75,7 @@ def inc(
     _update_object(name, "PNCounter", lambda _: ("decrement" if by < 0 else "increment", abs(by)), choice, options)
 
 
-@app.command(help_epilogue=examples("aegis crdt add cart tea", "aegis crdt add primes 7 --json --type GSet"))
+@subcommand(app, "aegis crdt add cart tea", "aegis crdt add primes 7 --json --type GSet")
 def add(
     name: ObjectName,
     element: str,
@@ -104,7 +98,7 @@ def add(
     )
 
 
-@app.command(help_epilogue=examples("aegis crdt remove cart tea"))
+@subcommand(app, "aegis crdt remove cart tea")
 def remove(
     name: ObjectName,
     element: str,
@@ -124,9 +118,7 @@ def remove(
     _update_object(name, "", lambda _: ("remove", _parse_value(element, json)), choice, options)
 
 
-@app.command(
-    name="set", help_epilogue=examples("aegis crdt set motto hello", "aegis crdt set prices 4 --key tea --json")
-)
+@subcommand(app, "aegis crdt set motto hello", "aegis crdt set prices 4 --key tea --json", name="set")
 def set_(
     name: ObjectName,
     value: str,
@@ -162,7 +154,7 @@ def set_(
     _update_object(name, "LWWRegister" if key is None else "LWWMap", call, choice, options)
 
 
-@app.command(help_epilogue=examples("aegis crdt delete cart", "aegis crdt delete visits --consistency all"))
+@subcommand(app, "aegis crdt delete cart", "aegis crdt delete visits --consistency all")
 def delete(
     name: ObjectName, /, *, choice: ObjectOptions = OBJECT_OPTIONS, options: ClientOptions = CLIENT_OPTIONS
 ) -> None:
@@ -181,7 +173,7 @@ def delete(
         _print_value(record, options.output)
 
 
-@app.command(help_epilogue=examples("aegis crdt show", "aegis crdt show visits"))
+@subcommand(app, "aegis crdt show", "aegis crdt show visits")
 def show(name: str | None = None, /, *, prefix: str = "", options: ClientOptions = CLIENT_OPTIONS) -> None:
     """List the objects on a node, or print the value and digest of the object NAME on each node.
 
@@ -204,7 +196,7 @@ def show(name: str | None = None, /, *, prefix: str = "", options: ClientOptions
         say("there are no objects")
 
 
-@app.command(help_epilogue=examples("aegis crdt export orders.objects"))
+@subcommand(app, "aegis crdt export orders.objects")
 def export(
     file: Path,
     /,
@@ -234,7 +226,7 @@ def export(
     _print_transfer(file, "exported", count_objects(decode_export(exported)), options)
 
 
-@app.command(name="import", help_epilogue=examples("aegis crdt import orders.objects"))
+@subcommand(app, "aegis crdt import orders.objects", name="import")
 def import_(
     file: Path, /, *, consistency: Level = "quorum", node: str | None = None, options: ClientOptions = CLIENT_OPTIONS
 ) -> None:

@@ -9,19 +9,28 @@ from pathlib import Path
 from typing import Annotated, Any, Literal
 
 import msgspec
-from cyclopts import App, Parameter
+from cyclopts import Parameter
 
 from aegis_replication import __version__
 from aegis_replication._tools.demo.check import CheckResult, run_check
 from aegis_replication._tools.demo.cluster import can_serve_http, demo_cluster, is_empty
 from aegis_replication._tools.demo.control import send_control_request
 from aegis_replication._tools.demo.playground import Playground
-from aegis_replication._tools.demo.shard_check import NodeChanges, ShardMetrics
+from aegis_replication._tools.demo.shard_check import NodeChanges
 from aegis_replication._tools.harness.processes import LocalProcesses
 from aegis_replication.cli import exit_codes
 from aegis_replication.cli.gateway import demo_gateway, require_etcd_extra
 from aegis_replication.cli.loops import run
-from aegis_replication.cli.options import FORMAT, Flag, Format, LocalLoop, LocalTls, LocalTransport, examples
+from aegis_replication.cli.options import (
+    FORMAT,
+    Flag,
+    Format,
+    LocalLoop,
+    LocalTls,
+    LocalTransport,
+    make_command,
+    subcommand,
+)
 from aegis_replication.cli.output import print_record, print_rows, say
 from aegis_replication.cli.progress import progress
 from aegis_replication.cli.target import DEFAULT_ENDPOINTS
@@ -30,23 +39,21 @@ from aegis_replication.errors import ConfigError
 from aegis_replication.storage.files import RealFiles
 from aegis_replication.transport.kinds import with_scheme
 
-app = App(
-    name="demo",
-    help_epilogue=examples(
-        "aegis demo                 # Ctrl-C stops and removes everything",
-        "aegis demo kill n1         # from a second terminal",
-        "aegis demo start n1",
-        "aegis demo --check         # exit code 0 only if nothing was lost",
-        "aegis demo --check -o json",
-        "aegis demo --check --tls",
-        "aegis demo --check --transport grpc",
-        "aegis demo --port 9000",
-        "aegis demo --etcd          # then: etcdctl put hello world",
-        "aegis demo --shards 16",
-        "aegis demo --shards 1 --strategy range --check",
-        "aegis demo --shards 16 --add 1 --check",
-        "aegis demo --nodes 5 --shards 16 --lose n2 --check",
-    ),
+app = make_command(
+    "demo",
+    "aegis demo                 # Ctrl-C stops and removes everything",
+    "aegis demo kill n1         # from a second terminal",
+    "aegis demo start n1",
+    "aegis demo --check         # exit code 0 only if nothing was lost",
+    "aegis demo --check -o json",
+    "aegis demo --check --tls",
+    "aegis demo --check --transport grpc",
+    "aegis demo --port 9000",
+    "aegis demo --etcd          # then: etcdctl put hello world",
+    "aegis demo --shards 16",
+    "aegis demo --shards 1 --strategy range --check",
+    "aegis demo --shards 16 --add 1 --check",
+    "aegis demo --nodes 5 --shards 16 --lose n2 --check",
 )
 
 _TEMP_DIRECTORY_PREFIX = "aegis-demo-"
@@ -154,13 +161,13 @@ def demo(
     return exit_codes.OK
 
 
-@app.command(help_epilogue=examples("aegis demo kill n1"))
+@subcommand(app, "aegis demo kill n1")
 def kill(node: DemoNode, /) -> None:
     """Kill a node of the running demo (SIGKILL)."""
     say(send_control_request({"do": "kill", "node": node})["said"])
 
 
-@app.command(help_epilogue=examples("aegis demo start n1"))
+@subcommand(app, "aegis demo start n1")
 def start(node: DemoNode, /) -> None:
     """Restart a killed node of the running demo from its disk, and wait until it responds."""
     say(send_control_request({"do": "start", "node": node})["said"])
@@ -193,7 +200,7 @@ def _print_ready(cluster: LocalProcesses, output: str, leader: str, term: int, s
         for name, node in cluster.nodes.items()
     ]
     if output != "table":
-        print_rows(rows, output, columns=[])
+        print_rows(rows, output)
         return
     http_addresses = [node.http_address for node in cluster.nodes.values() if node.http_address]
     filesystem = RealFiles().filesystem(str(cluster.directory))
@@ -204,11 +211,8 @@ def _print_ready(cluster: LocalProcesses, output: str, leader: str, term: int, s
     print_rows(rows, output, columns=["node", "role", "clients", "peers", *(["http"] if http_addresses else []), "log"])
     say(f"ready in {seconds:.1f} s (elected {leader}, term {term})")
     first = cluster.url_of(next(iter(cluster.nodes.values())))
-    where = (
-        ""
-        if first == DEFAULT_ENDPOINTS
-        else f"export AEGIS_ENDPOINTS={with_scheme(cluster.transport, cluster.endpoints)}; "
-    )
+    endpoints = with_scheme(cluster.transport, cluster.endpoints)
+    where = "" if first == DEFAULT_ENDPOINTS else f"export AEGIS_ENDPOINTS={endpoints}; "
     curl, tls = "curl -s http", ""
     if cluster.tls:
         cert = Path(cluster.tls.cert).absolute()
@@ -228,17 +232,15 @@ def _print_ready(cluster: LocalProcesses, output: str, leader: str, term: int, s
     else:
         say("  browser  for a status page, install the http extra: pip install 'aegis-replication[http]'")
     say(f'  python   async with aegis.connect("{cluster.url}"{tls}) as db: await db.get("hello")')
-    say(f"try:  aegis demo kill {leader}   (writes continue)          Ctrl-C stops{_cleanup_text(cluster)}")
-
-
-def _cleanup_text(cluster: LocalProcesses) -> str:
-    return " and removes everything" if cluster.directory.name.startswith(_TEMP_DIRECTORY_PREFIX) else " it"
+    cleanup = "and removes everything" if cluster.directory.name.startswith(_TEMP_DIRECTORY_PREFIX) else "it"
+    say(f"try:  aegis demo kill {leader}   (writes continue)          Ctrl-C stops {cleanup}")
 
 
 def _print_check_result(proof: CheckResult, output: str) -> None:
     if output != "table":
         print_record(proof.report(), output)
         return
+    sharded = msgspec.structs.asdict(proof.sharded) if proof.sharded else {}
     print_record(
         {
             "records": proof.records,
@@ -246,7 +248,7 @@ def _print_check_result(proof: CheckResult, output: str) -> None:
             "lost": proof.lost,
             "lost after restart": proof.lost_after_restart,
             "replicas equal": proof.replicas_equal,
-            **(_shard_lines(proof.sharded) if proof.sharded else {}),
+            **{name: value for name, value in sharded.items() if value is not None},
             "writes stalled for": f"{proof.write_stall_ms:,.0f} ms",
             "who led when": ", ".join(
                 f"{each.node} from {each.at_s:.1f} s (term {each.term})" for each in proof.leaders
@@ -264,20 +266,4 @@ def _print_check_result(proof: CheckResult, output: str) -> None:
     if proof.holds:
         say("passed: nothing acknowledged is missing, and the copies are equal")
     else:
-        say("FAILED: " + "; ".join(_describe_failures(proof)))
-
-
-def _shard_lines(metrics: ShardMetrics) -> dict[str, Any]:
-    """Return the shard metrics that were measured."""
-    return {name: value for name, value in msgspec.structs.asdict(metrics).items() if value is not None}
-
-
-def _describe_failures(proof: CheckResult) -> Iterator[str]:
-    if proof.acknowledged != proof.records:
-        yield f"{proof.records - proof.acknowledged:,} records were never acknowledged"
-    if proof.lost or proof.lost_after_restart:
-        yield f"{proof.lost:,} acknowledged records were lost, {proof.lost_after_restart:,} after the restart"
-    if not proof.replicas_equal:
-        yield "the copies differ"
-    if proof.sharded and proof.sharded.under_replicated:
-        yield f"{proof.sharded.under_replicated} shards are under-replicated"
+        say("FAILED: " + "; ".join(proof.failures()))

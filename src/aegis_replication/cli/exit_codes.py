@@ -2,23 +2,7 @@
 
 from typing import Final
 
-from aegis_replication.errors import (
-    AegisError,
-    ChangeRefused,
-    Compacted,
-    ConfigError,
-    DeadlineExceeded,
-    InvalidArgument,
-    LeaseLost,
-    NotAcquired,
-    NotEverywhere,
-    OutcomeUnknown,
-    PermissionDenied,
-    Retryable,
-    SessionExpired,
-    Unauthenticated,
-    UnknownMember,
-)
+from aegis_replication import errors
 
 OK: Final = 0
 ERROR: Final = 1
@@ -36,48 +20,29 @@ BROKEN_PIPE: Final = 141
 """The code that a shell reports for a process killed by SIGPIPE."""
 
 
-class NotFound(AegisError):
+class NotFound(errors.AegisError):
     """The key or member that a command names doesn't exist."""
 
 
-class Conflict(AegisError):
+class Conflict(errors.AegisError):
     """The state isn't what the caller expected; nothing was changed."""
 
 
-class StillInProgress(AegisError):
+class StillInProgress(errors.AegisError):
     """Waiting for a change timed out; the change continues in the background."""
 
 
-class Unhealthy(AegisError):
-    """The cluster is reachable but unhealthy."""
-
-
 # The first match wins.
-_EXIT_CODE_BY_ERROR: Final = (
-    (NotFound, NOT_FOUND),
-    (Conflict, CONFLICT),
-    (Compacted, CONFLICT),
-    (LeaseLost, CONFLICT),
-    (NotAcquired, CONFLICT),
-    (UnknownMember, NOT_FOUND),
-    (ChangeRefused, CONFLICT),
-    (Unauthenticated, NOT_ALLOWED),
-    (PermissionDenied, NOT_ALLOWED),
-    (Unhealthy, UNHEALTHY),
-    (StillInProgress, OUTCOME_UNKNOWN),
-    (OutcomeUnknown, OUTCOME_UNKNOWN),
-    (SessionExpired, OUTCOME_UNKNOWN),
-    (NotEverywhere, OUTCOME_UNKNOWN),
-    (Retryable, UNAVAILABLE),
-    (DeadlineExceeded, UNAVAILABLE),
-    (ConfigError, USAGE),
-    (InvalidArgument, USAGE),
-)
+_ERRORS_BY_CODE: Final[dict[int, tuple[type[Exception], ...]]] = {
+    NOT_FOUND: (NotFound, errors.UnknownMember),
+    CONFLICT: (Conflict, errors.Compacted, errors.LeaseLost, errors.NotAcquired, errors.ChangeRefused),
+    NOT_ALLOWED: (errors.Unauthenticated, errors.PermissionDenied),
+    OUTCOME_UNKNOWN: (StillInProgress, errors.OutcomeUnknown, errors.SessionExpired, errors.NotEverywhere),
+    UNAVAILABLE: (errors.Retryable, errors.DeadlineExceeded),
+    USAGE: (errors.ConfigError, errors.InvalidArgument),
+}
 
 
 def exit_code_of(error: BaseException) -> int:
     """Return the exit code for `error`."""
-    for kind, code in _EXIT_CODE_BY_ERROR:
-        if isinstance(error, kind):
-            return code
-    return ERROR
+    return next((code for code, kinds in _ERRORS_BY_CODE.items() if isinstance(error, kinds)), ERROR)

@@ -8,12 +8,10 @@ from importlib import import_module
 from pathlib import Path
 from typing import Literal
 
-from cyclopts import App
-
 from aegis_replication._server.observability.logs import configure_logging
 from aegis_replication._tools.harness.processes import LocalProcesses
 from aegis_replication.cli.loops import run
-from aegis_replication.cli.options import examples
+from aegis_replication.cli.options import make_command, subcommand
 from aegis_replication.cli.output import say
 from aegis_replication.cli.target import TARGET, Target
 from aegis_replication.errors import ConfigError
@@ -22,14 +20,13 @@ from aegis_replication.transport.tls import Tls
 
 _DEFAULT_LISTEN = "127.0.0.1:2379"
 
-app = App(name="gateway", help_epilogue=examples("aegis gateway etcd --endpoints 127.0.0.1:7480"))
+app = make_command("gateway", "aegis gateway etcd --endpoints 127.0.0.1:7480")
 
 
-@app.command(
-    help_epilogue=examples(
-        "aegis gateway etcd         # then: etcdctl put hello world",
-        "aegis gateway etcd --listen g1:2379 --listen-cert etcd/g1.crt",
-    )
+@subcommand(
+    app,
+    "aegis gateway etcd         # then: etcdctl put hello world",
+    "aegis gateway etcd --listen g1:2379 --listen-cert etcd/g1.crt",
 )
 def etcd(
     *,

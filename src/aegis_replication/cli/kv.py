@@ -3,15 +3,15 @@
 import os
 from contextlib import suppress
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Annotated, Literal
 
-from cyclopts import App, Parameter
+from cyclopts import Parameter
 
 from aegis_replication._client.arguments import key_range
 from aegis_replication._client.client import Client
 from aegis_replication.cli import exit_codes
 from aegis_replication.cli.leases import parse_lease_id
-from aegis_replication.cli.options import Flag, Format, KeyPrefix, examples
+from aegis_replication.cli.options import Flag, KeyPrefix, make_command, subcommand
 from aegis_replication.cli.output import (
     print_bytes,
     print_done,
@@ -25,22 +25,14 @@ from aegis_replication.cli.output import (
 )
 from aegis_replication.cli.streams import open_input, read_up_to
 from aegis_replication.cli.target import CLIENT_OPTIONS, ClientOptions
-from aegis_replication.cli.typed_keys import parse_key, shown_key
+from aegis_replication.cli.typed_keys import key_value_row, parse_key, shown_key
 from aegis_replication.config.settings import VALUE_BYTES_MAX
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.partition.encoding import after_composite_prefix
 from aegis_replication.state_machine.commands import KEYS_PER_REPLY_MAX, KeyValue
 from aegis_replication.state_machine.message import Span
 
-app = App(
-    name="kv",
-    help="Read and write keys.",
-    help_epilogue=examples(
-        "aegis kv put hello world",
-        "aegis kv get hello",
-        "aegis kv list user/ --limit 20",
-    ),
-)
+app = make_command("kv", "aegis kv put hello world", "aegis kv get hello", "aegis kv list user/ --limit 20")
 
 ReadLevel = Literal["one", "quorum", "all"] | None
 WriteLevel = Literal["quorum", "all"] | None
@@ -52,6 +44,7 @@ WriteConsistency = Annotated[
     ),
 ]
 File = Annotated[Path | None, Parameter(allow_leading_hyphen=True)]  # "-" is standard input
+Lease = Annotated[str | None, Parameter(help="Delete the key when the lease with this id expires or is revoked.")]
 Typed = Annotated[
     bool,
     Parameter(
@@ -62,13 +55,12 @@ Typed = Annotated[
 ]
 
 
-@app.command(
-    help_epilogue=examples(
-        "aegis kv put hello world",
-        "aegis kv put photo --file photo.jpg",
-        "date | aegis kv put now --file -",
-        "aegis kv put flags -- --verbose         # a value that begins with a dash",
-    )
+@subcommand(
+    app,
+    "aegis kv put hello world",
+    "aegis kv put photo --file photo.jpg",
+    "date | aegis kv put now --file -",
+    "aegis kv put flags -- --verbose         # a value that begins with a dash",
 )
 def put(
     key: str,
@@ -77,7 +69,7 @@ def put(
     *,
     file: File = None,
     ttl: float | None = None,
-    lease: str | None = None,
+    lease: Lease = None,
     consistency: WriteConsistency = None,
     options: ClientOptions = CLIENT_OPTIONS,
 ) -> None:
@@ -93,23 +85,20 @@ def put(
         Read the value from this file instead of VALUE, byte for byte. Use - for standard input.
     ttl
         Delete the key after this many seconds. Default: the key doesn't expire.
-    lease
-        Delete the key when the lease with this id expires or is revoked.
     """
     id = None if lease is None else parse_lease_id(lease)
     new = _read_value(value, file)
     version = options.call(lambda db: db.put(os.fsencode(key), new, ttl=ttl, lease=id, consistency=consistency))
-    _print_written_version({"key": key, "version": version}, options)
+    _print_written(key, options.output, version=version)
 
 
-@app.command(
-    help_epilogue=examples(
-        "aegis kv get hello",
-        "aegis kv get hello -o json",
-        "aegis kv get hello --replica any",
-        "aegis kv get hello --max-staleness 5",
-        "aegis kv get hello --consistency one",
-    )
+@subcommand(
+    app,
+    "aegis kv get hello",
+    "aegis kv get hello -o json",
+    "aegis kv get hello --replica any",
+    "aegis kv get hello --max-staleness 5",
+    "aegis kv get hello --consistency one",
 )
 def get(
     key: str,
@@ -120,7 +109,7 @@ def get(
     replica: Literal["leader", "any"] = "leader",
     max_staleness: float | None = None,
     options: ClientOptions = CLIENT_OPTIONS,
-) -> int:
+) -> None:
     """Print the value of KEY, linearizably by default. If the key doesn't exist, the exit code is 4.
 
     Parameters
@@ -139,15 +128,14 @@ def get(
     name = parse_key(key, typed)
     item = options.call(lambda db: db.get(name, consistency=consistency, replica=replica, max_staleness=max_staleness))
     if item is None:
-        return _report_not_found(key)
+        raise _not_found_error(key)
     if options.output == "table":
         print_bytes(item.value)
     else:
-        print_record(_key_value_record(name, item.value, item.version), options.output)
-    return exit_codes.OK
+        print_record(key_value_row(name, item.value, item.version, options.output), options.output)
 
 
-@app.command(name="del", help_epilogue=examples("aegis kv del hello", "aegis kv del --prefix session/"))
+@subcommand(app, "aegis kv del hello", "aegis kv del --prefix session/", name="del")
 def delete(
     key: str | None = None,
     /,
@@ -156,7 +144,7 @@ def delete(
     typed: Typed = False,
     consistency: WriteConsistency = None,
     options: ClientOptions = CLIENT_OPTIONS,
-) -> int:
+) -> None:
     """Delete KEY, or all keys with a prefix. If no key matches, the exit code is 4.
 
     Parameters
@@ -167,23 +155,22 @@ def delete(
         Delete all keys with this prefix. In a sharded cluster, each shard deletes its keys separately.
     """
     if key is None and prefix is not None:
-        return _delete_prefix(prefix, typed, consistency, options)
+        _delete_prefix(prefix, typed, consistency, options)
+        return
     if key is None or prefix is not None:
         raise InvalidArgument("give either KEY or --prefix PREFIX")
     name = parse_key(key, typed)
     version = options.call(lambda db: db.delete(name, consistency=consistency))
     if not version:
-        return _report_not_found(key)
-    _print_written_version({"key": name, "removed_version": version}, options)
-    return exit_codes.OK
+        raise _not_found_error(key)
+    _print_written(name, options.output, removed_version=version)
 
 
-@app.command(
-    help_epilogue=examples(
-        "aegis kv cas counter 2 --expect 1",
-        "aegis kv cas config new --expect-version 17",
-        "aegis kv cas owner me --absent          # only if the key doesn't exist",
-    )
+@subcommand(
+    app,
+    "aegis kv cas counter 2 --expect 1",
+    "aegis kv cas config new --expect-version 17",
+    "aegis kv cas owner me --absent          # only if the key doesn't exist",
 )
 def cas(
     key: str,
@@ -195,10 +182,10 @@ def cas(
     absent: Flag = False,
     file: File = None,
     ttl: float | None = None,
-    lease: str | None = None,
+    lease: Lease = None,
     consistency: WriteConsistency = None,
     options: ClientOptions = CLIENT_OPTIONS,
-) -> int:
+) -> None:
     """Compare and set: if KEY is as expected, set it to VALUE. Otherwise change nothing and exit with code 5.
 
     Parameters
@@ -217,8 +204,6 @@ def cas(
         Read the new value from this file instead of VALUE. Use - for standard input.
     ttl
         Delete the key after this many seconds. Default: the key no longer expires.
-    lease
-        Delete the key when the lease with this id expires or is revoked.
     """
     if absent:
         if expect is not None or expect_version:
@@ -242,15 +227,11 @@ def cas(
     )
     if not swap.succeeded:
         state = f"its version is {swap.version}" if swap.version else "it doesn't exist"
-        say(f"aegis: key {key!r} is not as expected ({state}); nothing was changed")
-        return exit_codes.CONFLICT
-    _print_written_version({"key": key, "version": swap.version}, options)
-    return exit_codes.OK
+        raise exit_codes.Conflict(f"key {key!r} is not as expected ({state}); nothing was changed")
+    _print_written(key, options.output, version=swap.version)
 
 
-@app.command(
-    help_epilogue=examples("aegis kv incr visits", "aegis kv incr stock --by -3", "aegis kv incr rate/ada --ttl 60")
-)
+@subcommand(app, "aegis kv incr visits", "aegis kv incr stock --by -3", "aegis kv incr rate/ada --ttl 60")
 def incr(
     key: str,
     /,
@@ -279,14 +260,13 @@ def incr(
             print_record({"key": key, "value": total}, options.output)
 
 
-@app.command(
+@subcommand(
+    app,
+    "aegis kv list",
+    "aegis kv list user/ --limit 20",
+    "aegis kv list user/ --limit 20 --after user/0019",
+    "aegis kv list --start a --end b --keys-only -o jsonl",
     name="list",
-    help_epilogue=examples(
-        "aegis kv list",
-        "aegis kv list user/ --limit 20",
-        "aegis kv list user/ --limit 20 --after user/0019",
-        "aegis kv list --start a --end b --keys-only -o jsonl",
-    ),
 )
 def list_(
     prefix: KeyPrefix = "",
@@ -323,17 +303,13 @@ def list_(
         raise InvalidArgument(f"--limit {limit}: give 1 or more")
     span, cursor = _parse_range(prefix, start, end, typed), None if after is None else parse_key(after, typed) + b"\0"
     items, more = options.call(lambda db: _read_range(db, span, cursor, limit, consistency))
-    if options.output == "table":
-        rows = [{"key": shown_key(item.key), "version": item.version, "value": shown(item.value)} for item in items]
-        print_rows(rows, "table", columns=["key"] if keys_only else ["key", "version", "value"])
-    else:
-        lines = [_key_value_record(item.key, None if keys_only else item.value, item.version) for item in items]
-        print_rows(lines, options.output, columns=[])
+    rows = [key_value_row(item.key, None if keys_only else item.value, item.version, options.output) for item in items]
+    print_rows(rows, options.output, columns=["key"] if keys_only else ["key", "version", "value"])
     if more:
         say(f"aegis: there are more keys: {_continuation(items[-1].key)}raise --limit")
 
 
-@app.command(help_epilogue=examples("aegis kv watch cfg/ --initial -o jsonl"))
+@subcommand(app, "aegis kv watch cfg/ --initial -o jsonl")
 def watch(
     prefix: KeyPrefix = "",
     /,
@@ -366,14 +342,14 @@ def watch(
                     parts = [] if change.value is None else [shown(change.value, VALUE_BYTES_MAX)]
                     print_bytes("\t".join([change.kind, shown_key(change.key, VALUE_BYTES_MAX), *parts]).encode())
                 else:
-                    line = {"kind": change.kind, **_key_value_record(change.key, change.value, change.version)}
+                    line = {"kind": change.kind, **key_value_row(change.key, change.value, change.version, "jsonl")}
                     print_record({**line, "revision": change.revision, "cursor": change.cursor}, "jsonl")
 
     options.call(follow)
 
 
-def _delete_prefix(prefix: str, typed: bool, consistency: WriteLevel, options: ClientOptions) -> int:
-    """Remove the keys that begin with `prefix`, report their number, and return the exit code."""
+def _delete_prefix(prefix: str, typed: bool, consistency: WriteLevel, options: ClientOptions) -> None:
+    """Remove the keys that begin with `prefix`, and report their number."""
     if not prefix:  # often an unset shell variable
         raise InvalidArgument("--prefix is empty, which would remove every key: give at least one character")
     start, end = _parse_range(prefix, None, None, typed)
@@ -382,7 +358,6 @@ def _delete_prefix(prefix: str, typed: bool, consistency: WriteLevel, options: C
         raise exit_codes.NotFound(f"no key begins with {prefix!r}")
     done = f"removed {count:,} key{'' if count == 1 else 's'}"
     print_done(done, {**text_or_base64("prefix", os.fsencode(prefix)), "removed_keys": count}, options.output)
-    return exit_codes.OK
 
 
 def _parse_range(prefix: str, start: str | None, end: str | None, typed: bool) -> Span:
@@ -435,23 +410,13 @@ def _read_value(value: str | None, file: Path | None) -> bytes:
     return content
 
 
-def _report_not_found(key: str) -> int:
+def _not_found_error(key: str) -> exit_codes.NotFound:
     hint = "; for the key of a typed collection, use --typed" if key.endswith(")") else ""
-    say(f"aegis: key {key!r} doesn't exist{hint}")
-    return exit_codes.NOT_FOUND
+    return exit_codes.NotFound(f"key {key!r} doesn't exist{hint}")
 
 
-def _key_value_record(key: bytes, value: bytes | None, version: int) -> dict[str, Any]:
-    return {
-        **text_or_base64("key", key),
-        **({} if value is None else text_or_base64("value", value)),
-        "version": version,
-    }
-
-
-def _print_written_version(record: dict[str, Any], format: Format) -> None:
+def _print_written(key: str | bytes, output: str, **versions: int) -> None:
     """Print the version of a written key for scripts; for people, print nothing."""
-    if format.output != "table":
-        line = text_or_base64("key", os.fsencode(record["key"]))
+    if output != "table":
         with reporting_result("the write succeeded"):
-            print_record({**line, **{name: value for name, value in record.items() if name != "key"}}, format.output)
+            print_record({**text_or_base64("key", os.fsencode(key)), **versions}, output)

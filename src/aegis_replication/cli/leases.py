@@ -5,7 +5,7 @@ import re
 from collections.abc import Awaitable, Callable
 from typing import Annotated, Any
 
-from cyclopts import App, Parameter
+from cyclopts import Parameter
 
 from aegis_replication._base.ids import DATA_GROUP
 from aegis_replication._client.arguments import Result
@@ -16,22 +16,20 @@ from aegis_replication._client.rpc.locators import UNSHARDED
 from aegis_replication._client.sharding.topology import Topology
 from aegis_replication._core.coordination.client.validity import RENEWALS_PER_TTL
 from aegis_replication.cli.exit_codes import NotFound
-from aegis_replication.cli.options import examples
+from aegis_replication.cli.options import make_command, subcommand
 from aegis_replication.cli.output import print_bytes, print_record, print_rows
 from aegis_replication.cli.target import CLIENT_OPTIONS, TARGET, ClientOptions, Target
 from aegis_replication.errors import InvalidArgument, LeaseLost
 from aegis_replication.shard.map import Shard
 from aegis_replication.state_machine.coordination import LEASE_TTL_MS_MIN, Compact, LimitHistory, TrackingStats
 
-app = App(name="lease", help="Grant, renew, revoke and list leases.", help_epilogue=examples("aegis lease list"))
-history_app = App(
-    name="history", help="Inspect, limit and compact the change history.", help_epilogue=examples("aegis history show")
-)
+app = make_command("lease", "aegis lease list")
+history_app = make_command("history", "aegis history show")
 
 LeaseId = Annotated[str, Parameter(help="The lease id, as printed by `aegis lease grant`.")]
 
 
-@app.command(help_epilogue=examples("aegis lease grant --ttl 60"))
+@subcommand(app, "aegis lease grant --ttl 60")
 def grant(ttl: float = 10.0, *, options: ClientOptions = CLIENT_OPTIONS) -> None:
     """Create a lease in every shard, and print its id.
 
@@ -48,7 +46,7 @@ def grant(ttl: float = 10.0, *, options: ClientOptions = CLIENT_OPTIONS) -> None
         print_record({"id": f"{id:016x}", "ttl": ttl}, options.output)
 
 
-@app.command(help_epilogue=examples("aegis lease keep 1f0c5e7a9b3d2468"))
+@subcommand(app, "aegis lease keep 1f0c5e7a9b3d2468")
 def keep(id: LeaseId, /, *, target: Target = TARGET) -> None:
     """Renew a lease until interrupted. If the lease has expired or was revoked, the exit code is 5."""
     number = parse_lease_id(id)
@@ -64,7 +62,7 @@ def keep(id: LeaseId, /, *, target: Target = TARGET) -> None:
     target.call(renew)
 
 
-@app.command(help_epilogue=examples("aegis lease revoke 1f0c5e7a9b3d2468"))
+@subcommand(app, "aegis lease revoke 1f0c5e7a9b3d2468")
 def revoke(id: LeaseId, /, *, target: Target = TARGET) -> None:
     """Revoke a lease and delete its keys. If the lease doesn't exist, the exit code is 4."""
     number = parse_lease_id(id)
@@ -72,7 +70,7 @@ def revoke(id: LeaseId, /, *, target: Target = TARGET) -> None:
         raise NotFound(f"there is no lease {id}: see `aegis lease list`")
 
 
-@app.command(name="list", help_epilogue=examples("aegis lease list"))
+@subcommand(app, "aegis lease list", name="list")
 def list_(*, options: ClientOptions = CLIENT_OPTIONS) -> None:
     """List your leases with their remaining time in seconds. Admins see all leases."""
     rows: dict[int, dict[str, Any]] = {}
@@ -91,7 +89,7 @@ def list_(*, options: ClientOptions = CLIENT_OPTIONS) -> None:
     print_rows([rows[id] for id in sorted(rows)], options.output, columns=["id", "ttl", "remaining"])
 
 
-@history_app.command(help_epilogue=examples("aegis history show"))
+@subcommand(history_app, "aegis history show")
 def show(*, options: ClientOptions = CLIENT_OPTIONS) -> None:
     """Show the size and limits of each shard's change history.
 
@@ -103,10 +101,10 @@ def show(*, options: ClientOptions = CLIENT_OPTIONS) -> None:
         | {name: getattr(report, name) for name in ("rows", "rows_max", "size_bytes", "bytes_max")}
         for shard, report in _in_shards(options, lambda topology, at: topology.ask(at, TrackingStats())).items()
     ]
-    print_rows(rows, options.output, columns=[*rows[0]])
+    print_rows(rows, options.output)
 
 
-@history_app.command(help_epilogue=examples("aegis history limit --rows 500000"))
+@subcommand(history_app, "aegis history limit --rows 500000")
 def limit(*, rows: int = 0, bytes: int = 0, target: Target = TARGET) -> None:
     """Set the limits of each shard's change history.
 
@@ -122,7 +120,7 @@ def limit(*, rows: int = 0, bytes: int = 0, target: Target = TARGET) -> None:
     _in_shards(target, lambda topology, shard: topology.write(shard, LimitHistory(rows, bytes)))
 
 
-@history_app.command(help_epilogue=examples("aegis history compact"))
+@subcommand(history_app, "aegis history compact")
 def compact(revision: int | None = None, /, *, target: Target = TARGET) -> None:
     """Discard past changes, including deleted values. Watches that still need them fail.
 

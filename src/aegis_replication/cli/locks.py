@@ -5,21 +5,19 @@ import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from cyclopts import App
-
 from aegis_replication._client.client import Client
 from aegis_replication._client.coordination.election import Leader
 from aegis_replication._client.coordination.lock import Held
 from aegis_replication.cli.job_processes import run_job
 from aegis_replication.cli.job_supervisor import Supervisor
 from aegis_replication.cli.loops import run
-from aegis_replication.cli.options import Flag, examples
+from aegis_replication.cli.options import Flag, make_command
 from aegis_replication.cli.output import print_bytes, print_json, text_or_base64
 from aegis_replication.cli.target import CLIENT_OPTIONS, TARGET, ClientOptions, Target
 from aegis_replication.errors import InvalidArgument
 
-app = App(name="lock", help_epilogue=examples("aegis lock nightly --wait 0 -- ./report.sh"))
-elect_app = App(name="elect", help_epilogue=examples("aegis elect scheduler", "aegis elect scheduler --observe"))
+app = make_command("lock", "aegis lock nightly --wait 0 -- ./report.sh")
+elect_app = make_command("elect", "aegis elect scheduler", "aegis elect scheduler --observe")
 
 
 @app.default

@@ -3,16 +3,16 @@
 from collections.abc import Awaitable, Callable
 from typing import Annotated
 
-from cyclopts import App, Parameter
+from cyclopts import Parameter
 
 from aegis_replication._base.ids import NodeId
 from aegis_replication._client.client import Client
 from aegis_replication._core.protocol.admin import MemberList
 from aegis_replication.cli.exit_codes import StillInProgress
-from aegis_replication.cli.options import FORMAT, Flag, Format, NodeName, examples
+from aegis_replication.cli.options import Flag, Format, NodeName, make_command
 from aegis_replication.cli.output import print_json, print_rows, reporting_result, say
 from aegis_replication.cli.progress import progress
-from aegis_replication.cli.target import TARGET, Target
+from aegis_replication.cli.target import CLIENT_OPTIONS, ClientOptions, Target
 from aegis_replication.errors import ChangeRefused, DeadlineExceeded, InvalidArgument, UnknownMember
 
 _COLUMNS = ("node", "role", "is_leader", "lag_entries", "is_level", "silent_ms", "priority", "address")
@@ -29,41 +29,28 @@ WaitFlag = Annotated[bool, Parameter(negative="--no-wait")]
 OnProgress = Callable[[MemberList], None]
 
 
-def _make_app(name: str, *lines: str) -> App:
-    return App(name=name, help_epilogue=examples(*lines))
-
-
-list_app = _make_app("list", "aegis node list", "aegis node list -o json")
-add_app = _make_app("add", "aegis node add n4=10.0.0.4:7481", "aegis node add n4=10.0.0.4:7481 --learner")
-remove_app = _make_app("remove", "aegis node remove n3")
-promote_app = _make_app("promote", "aegis node promote n4")
-demote_app = _make_app("demote", "aegis node demote n4")
-replace_app = _make_app("replace", "aegis node replace n3 n4=10.0.0.4:7481")
+list_app = make_command("list", "aegis node list", "aegis node list -o json")
+add_app = make_command("add", "aegis node add n4=10.0.0.4:7481", "aegis node add n4=10.0.0.4:7481 --learner")
+remove_app = make_command("remove", "aegis node remove n3")
+promote_app = make_command("promote", "aegis node promote n4")
+demote_app = make_command("demote", "aegis node demote n4")
+replace_app = make_command("replace", "aegis node replace n3 n4=10.0.0.4:7481")
 
 
 @list_app.default
-def list_members(*, target: Target = TARGET, format: Format = FORMAT) -> None:
+def list_members(*, options: ClientOptions = CLIENT_OPTIONS) -> None:
     """List the members with their roles and replication lag, as reported by the leader."""
-    members = target.call(Client.members)
-    print_members(members, format)
+    members = options.call(Client.members)
+    print_members(members, options)
     if members.pending:
         say(f"aegis: a membership change is in progress: {members.pending}")
     _print_refused_members(members)
-    behind = _describe_format_blockers(members)
-    if behind:
+    if behind := _describe_format_blockers(members):
         say(f"aegis: the cluster uses format {members.format} until all members support a newer one: {behind}")
 
 
 @add_app.default
-def add(
-    node: str,
-    /,
-    *,
-    learner: Flag = False,
-    wait: WaitFlag = True,
-    target: Target = TARGET,
-    format: Format = FORMAT,
-) -> None:
+def add(node: str, /, *, learner: Flag = False, wait: WaitFlag = True, options: ClientOptions = CLIENT_OPTIONS) -> None:
     """Add a node. It joins as a learner and becomes a voter once it has caught up.
 
     First start the node with an empty data directory: `aegis node start --name n4 --data ./n4 --join HOST:PORT`. The
@@ -81,11 +68,11 @@ def add(
     """
     name, address = _parse_name_and_address(node)
     members = _run_membership_change(
-        target,
+        options,
         lambda db, told: db.add_node(name, address, voter=not learner, wait=wait, on_progress=told),
         watched=name,
     )
-    _print_change_result(members, name, format)
+    _print_change_result(members, name, options)
     if learner and (row := members.find(name)) is not None and row.role == "joining":
         raise ChangeRefused(
             f"{name} is already scheduled for promotion to voter: to keep it a learner, run `aegis node demote {name}`"
@@ -93,36 +80,36 @@ def add(
 
 
 @remove_app.default
-def remove(node: NodeName, /, *, target: Target = TARGET, format: Format = FORMAT) -> None:
+def remove(node: NodeName, /, *, options: ClientOptions = CLIENT_OPTIONS) -> None:
     """Remove a member from the cluster. Stop its process afterwards.
 
     A leader transfers leadership first. The removal is refused if no majority would remain.
     """
-    before = target.call(Client.members)
+    before = options.call(Client.members)
     if before.find(node) is None:
         say(f"aegis: {node} is not a member; nothing was changed")
-        print_members(before, format)
+        print_members(before, options)
         return
-    members = _run_membership_change(target, lambda db, _: db.remove_node(node))
+    members = _run_membership_change(options, lambda db, _: db.remove_node(node))
     say(f"aegis: {node} is no longer a member: stop it")
     with reporting_result("the change was made"):
-        print_members(members, format)
+        print_members(members, options)
 
 
 @promote_app.default
-def promote(node: NodeName, /, *, target: Target = TARGET, format: Format = FORMAT) -> None:
+def promote(node: NodeName, /, *, options: ClientOptions = CLIENT_OPTIONS) -> None:
     """Promote a learner to a voter. If the learner has not caught up, the exit code is 5."""
-    _print_change_result(_run_membership_change(target, lambda db, _: db.promote(node)), node, format)
+    _print_change_result(_run_membership_change(options, lambda db, _: db.promote(node)), node, options)
 
 
 @demote_app.default
-def demote(node: NodeName, /, *, target: Target = TARGET, format: Format = FORMAT) -> None:
+def demote(node: NodeName, /, *, options: ClientOptions = CLIENT_OPTIONS) -> None:
     """Demote a voter to a learner."""
-    _print_change_result(_run_membership_change(target, lambda db, _: db.demote(node)), node, format)
+    _print_change_result(_run_membership_change(options, lambda db, _: db.demote(node)), node, options)
 
 
 @replace_app.default
-def replace(old: str, new: str, /, *, wait: WaitFlag = True, target: Target = TARGET, format: Format = FORMAT) -> None:
+def replace(old: str, new: str, /, *, wait: WaitFlag = True, options: ClientOptions = CLIENT_OPTIONS) -> None:
     """Replace a voter with a new node in one membership change, once the new node has caught up.
 
     First start the new node with an empty data directory and --join. The old node may be down. This command is
@@ -140,9 +127,9 @@ def replace(old: str, new: str, /, *, wait: WaitFlag = True, target: Target = TA
     """
     name, address = _parse_name_and_address(new)
     members = _run_membership_change(
-        target, lambda db, told: db.replace_node(old, name, address, wait=wait, on_progress=told), watched=name
+        options, lambda db, told: db.replace_node(old, name, address, wait=wait, on_progress=told), watched=name
     )
-    _print_change_result(members, name, format)
+    _print_change_result(members, name, options)
 
 
 # --- how ------------------------------------------------------------------------------------------------------------

@@ -4,11 +4,11 @@ import asyncio
 import gc
 import logging
 import sys
-from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
-from cyclopts import App, Parameter
+from cyclopts import Parameter
 
 from aegis_replication._server.assembly import NodeParts, listening_addresses, preflight
 from aegis_replication._server.embedded import EmbeddedNode
@@ -20,7 +20,7 @@ from aegis_replication._server.observability.writing import LineWriter, printabl
 from aegis_replication.cli import exit_codes
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.node_signals import NodeSignals
-from aegis_replication.cli.options import examples
+from aegis_replication.cli.options import make_command, subcommand
 from aegis_replication.config import NodeConfig
 from aegis_replication.config.paths import path_warnings
 from aegis_replication.config.remembered import directory_of, load_node_config
@@ -29,14 +29,11 @@ from aegis_replication.errors import ConfigError
 from aegis_replication.storage.base import StoreKind
 from aegis_replication.transport.kinds import TransportKind
 
-app = App(
-    name="node",
-    help="Run a node; list and change the cluster's members.",
-    help_epilogue=examples(
-        "aegis node start --name n1 --data ./n1 --peers n1=127.0.0.1:7481",
-        "aegis node list",
-        "aegis node add n4=10.0.0.4:7481",
-    ),
+app = make_command(
+    "node",
+    "aegis node start --name n1 --data ./n1 --peers n1=127.0.0.1:7481",
+    "aegis node list",
+    "aegis node add n4=10.0.0.4:7481",
 )
 for _name, _text in (
     ("list", "List the members with their roles and replication lag."),
@@ -54,6 +51,20 @@ for _name, _text in (
 ):
     app.command(f"aegis_replication.cli.maintenance:{_name}_app", name=_name, help=_text)
 
+# The settings that the flags of `start` stand for. Any other flag has the name of its setting in [node].
+_SETTING_KEYS = {
+    "name": "cluster.node_id",
+    "cluster": "cluster.name",
+    "peers": "cluster.peers",
+    "join": "cluster.join",
+    "priority": "raft.priority",
+    "shards": "sharding.shard_count",
+    "strategy": "sharding.strategy",
+    "machine": "node.machines",
+    "transport": "transport.kind",
+    "store": "storage.store",
+}
+
 # The replicated state is millions of small objects that live for long: collecting them often costs a third of the
 # throughput and frees nothing.
 _GC_THRESHOLDS = (50_000, 50, 100)
@@ -61,15 +72,14 @@ _FAILED_STOP_TIMEOUT_SECONDS = 5.0  # for a node that has failed to close its po
 _GIL_SWITCH_INTERVAL_SECONDS = 0.0005  # a snapshot's last flush runs in a thread: it must not hold up the loop for 5 ms
 
 
-@app.command(
-    help_epilogue=examples(
-        "aegis node start --name n1 --data ./n1 --peers n1=127.0.0.1:7481",
-        "aegis node start --name n1 --data ./n1 --listen 127.0.0.1:7480 \\",
-        "    --peers n1=127.0.0.1:7481,n2=127.0.0.1:7491,n3=127.0.0.1:7501",
-        "aegis node start --name n4 --data ./n4 --listen 127.0.0.1:7510 --peer-listen 127.0.0.1:7511 \\",
-        "    --join 127.0.0.1:7480",
-        "aegis node start --config aegis.toml",
-    )
+@subcommand(
+    app,
+    "aegis node start --name n1 --data ./n1 --peers n1=127.0.0.1:7481",
+    "aegis node start --name n1 --data ./n1 --listen 127.0.0.1:7480 \\",
+    "    --peers n1=127.0.0.1:7481,n2=127.0.0.1:7491,n3=127.0.0.1:7501",
+    "aegis node start --name n4 --data ./n4 --listen 127.0.0.1:7510 --peer-listen 127.0.0.1:7511 \\",
+    "    --join 127.0.0.1:7480",
+    "aegis node start --config aegis.toml",
 )
 def start(
     *,
@@ -190,46 +200,14 @@ def start(
     log_format
         The log format: plain text, or one JSON object per line. Default: text.
     """
+    flags = {**locals(), "machine": ",".join(machine) if machine else None}
     if not __debug__:
         raise ConfigError(
             "assertions are disabled (-O or PYTHONOPTIMIZE), but the node relies on them to protect data: run Python "
             "without that option"
         )
-    settings = load_node_config(
-        config,
-        {
-            "cluster.node_id": name,
-            "cluster.name": cluster,
-            "cluster.peers": peers,
-            "cluster.join": join,
-            "raft.priority": priority,
-            "node.data": data,
-            "node.listen": listen,
-            "node.peer_listen": peer_listen,
-            "node.advertise": advertise,
-            "node.peer_advertise": peer_advertise,
-            "sharding.shard_count": shards,
-            "sharding.strategy": strategy,
-            "node.machines": ",".join(machine) if machine else None,
-            "node.host": host,
-            "node.zone": zone,
-            "node.http": http,
-            "transport.kind": transport,
-            "storage.store": store,
-            "node.learner": learner,
-            "node.loop": loop,
-            "node.log_level": log_level,
-            "node.log_format": log_format,
-            "node.tls": tls,
-            "node.tls_cert": tls_cert,
-            "node.tls_key": tls_key,
-            "node.tls_ca": tls_ca,
-            "node.tls_client_cert": tls_client_cert,
-            "node.join_token_file": join_token_file,
-            "node.rescue_token_file": rescue_token_file,
-            "node.insecure": insecure,
-        },
-    )
+    given = {_SETTING_KEYS.get(flag, f"node.{flag}"): value for flag, value in flags.items() if flag != "config"}
+    settings = load_node_config(config, given)
     lines = configure_logging(sys.stderr, settings.node.log_level, settings.node.log_format)
     sys.setswitchinterval(_GIL_SWITCH_INTERVAL_SECONDS)
     gc.set_threshold(*_GC_THRESHOLDS)
@@ -242,7 +220,7 @@ def start(
 async def _serve(settings: NodeConfig, lines: LineWriter) -> int:
     """Run the node until a signal stops it or it fails, and return the exit code."""
     signals = NodeSignals()
-    tell = _make_reporter(settings, lines)
+    tell = partial(_report, settings, lines)
     for note in settings.notes() + path_warnings(settings):
         tell("", note, level=logging.WARNING)
     is_durable = bool(directory_of(settings.node.data))
@@ -313,13 +291,9 @@ async def _join(node: Node, settings: NodeConfig) -> None:
     await asyncio.Event().wait()
 
 
-def _make_reporter(settings: NodeConfig, lines: LineWriter) -> Callable[..., None]:
-    """Return the function that reports `text` about `node`: as a plain line, or as a log record where logs are JSON."""
-
-    def as_line(node: str, text: str, *, level: int = logging.INFO) -> None:
-        lines.put(printable(f"aegis: {node} {text}" if node else f"aegis: {text}"))
-
-    def as_record(node: str, text: str, *, level: int = logging.INFO) -> None:
+def _report(settings: NodeConfig, lines: LineWriter, node: str, text: str, *, level: int = logging.INFO) -> None:
+    """Report `text` about `node`: as a plain line, or as a log record where logs are JSON."""
+    if settings.node.log_format == "json":
         logging.getLogger("aegis.node").log(level, "node=%s: %s", node or settings.node_id, text)
-
-    return as_record if settings.node.log_format == "json" else as_line
+    else:
+        lines.put(printable(f"aegis: {node} {text}" if node else f"aegis: {text}"))

@@ -1,15 +1,19 @@
-"""Shared command options, and the validation of integer arguments."""
+"""The declaration of commands, their shared options, and the parsing of numbers."""
 
-from collections.abc import Iterable
+import re
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from decimal import Decimal, InvalidOperation
+from math import ceil
 from pathlib import Path
-from typing import Annotated, Any, Literal, get_args
+from typing import Annotated, Any, Literal, TypeVar, get_args
 
-from cyclopts import CoercionError, Group, Parameter
+from cyclopts import App, CoercionError, Group, Parameter
 
 COMMON_OPTIONS_GROUP = Group("Common options", sort_key=90)
+_UNIT_BYTES = {"": 1, "b": 1, "kb": 10**3, "mb": 10**6, "gb": 10**9, "kib": 2**10, "mib": 2**20, "gib": 2**30}
+_Function = TypeVar("_Function", bound=Callable[..., Any])
 
 Flag = Annotated[bool, Parameter(negative=())]
 Yes = Annotated[Flag, Parameter(help="Skip the confirmation prompt.")]
@@ -40,6 +44,12 @@ class Format:
 FORMAT = Format()
 
 
+def parse_size(text: str) -> int | None:
+    """Return the bytes of a size such as "4096" or "64MiB"; None if `text` is not a size."""
+    match = re.fullmatch(r"(\d{1,13}(?:\.\d+)?) *([a-z]*)", text.strip().lower())
+    return ceil(float(match[1]) * _UNIT_BYTES[match[2]]) if match and match[2] in _UNIT_BYTES else None
+
+
 def refuse_fractions(_app: Any, _commands: tuple[str, ...], arguments: Iterable[Any]) -> None:
     """Refuse 1.5 where an option or argument is a whole number: cyclopts would round it. Called for every command."""
     for argument in arguments:
@@ -55,6 +65,18 @@ def _is_whole_number(text: str) -> bool:
     return False
 
 
-def examples(*lines: str) -> str:
-    """Return the examples at the end of a command's --help."""
-    return "\n".join(["Examples:", "", *(f"  {line}" for line in lines)])
+def make_command(name: str, *examples: str, help: str | None = None) -> App:
+    """Return a command, or a group of commands, whose --help ends with `examples`.
+
+    A command that is registered by its import path needs no `help`: the text of the registration replaces it.
+    """
+    return App(name=name, help=help, help_epilogue=_epilogue(examples))
+
+
+def subcommand(app: App, *examples: str, name: str | None = None) -> Callable[[_Function], _Function]:
+    """Return a decorator that adds a function to `app`, as a command whose --help ends with `examples`."""
+    return app.command(name=name, help_epilogue=_epilogue(examples))
+
+
+def _epilogue(examples: Iterable[str]) -> str:
+    return "\n".join(["Examples:", "", *(f"  {line}" for line in examples)])

@@ -1,4 +1,4 @@
-"""Print data to standard output, as a table or JSON, and messages to standard error."""
+"""Print data to standard output, as a table or JSON, and messages and prompts to standard error."""
 
 import base64
 import contextlib
@@ -15,6 +15,7 @@ from typing import Any
 import msgspec
 
 from aegis_replication._server.observability.writing import print_stderr, printable
+from aegis_replication.errors import InvalidArgument
 
 WIDTH_WITHOUT_TERMINAL = 200
 _NON_ASCII_PATTERN = re.compile(r"[^\x00-\x7e]")  # and DEL; the encoder escapes the other controls of ASCII
@@ -27,6 +28,17 @@ def say(*lines: str) -> None:
     """Print a message to standard error. What could break a line in two is escaped, such as in a path."""
     for line in lines:
         print_stderr(line)
+
+
+def confirm(name: str, *, yes: bool) -> None:
+    """Ask the user to type `name`, unless `yes` is given. Raises InvalidArgument if that isn't typed."""
+    if yes:
+        return
+    if sys.stdin is None or not sys.stdin.isatty():
+        raise InvalidArgument("nothing was changed: there is no terminal for confirmation, so add --yes")
+    say(f"Type {name} to continue:")
+    if sys.stdin.readline().strip() != name:
+        raise InvalidArgument("nothing was changed")
 
 
 def shell_quote(path: object) -> str:
@@ -83,26 +95,29 @@ def escape_json(encoded: bytes) -> bytes:
     ).encode()
 
 
-def print_rows(rows: Iterable[Row], output: str, *, columns: Sequence[str], titles: Mapping[str, str] = {}) -> None:
-    """Print rows as a table of `columns` (with `titles` where the key isn't one), as a JSON array, or as JSON lines."""
+def print_rows(
+    rows: Iterable[Row], output: str, *, columns: Sequence[str] = (), titles: Mapping[str, str] = {}
+) -> None:
+    """Print rows as a table of `columns` (default: all; with `titles` for some), a JSON array, or JSON lines."""
     if output == "jsonl":
         for row in rows:
             print_json(row, indent=0)
     elif output == "json":
         print_json(list(rows))
     else:
+        rows = list(rows)
+        names = columns or list(rows[0] if rows else ())
         _print_table(
-            [[_format_cell(row.get(name)) for name in columns] for row in rows], [titles.get(n, n) for n in columns]
+            [[_format_cell(row.get(name)) for name in names] for row in rows], [titles.get(n, n) for n in names]
         )
 
 
-def print_record(record: Row, output: str, *, columns: Sequence[str] = (), titles: Mapping[str, str] = {}) -> None:
+def print_record(record: Row, output: str, *, columns: Sequence[str] = ()) -> None:
     """Print one object as a table of two columns, or as JSON."""
     if output != "table":
         print_json(record, indent=2 if output == "json" else 0)
         return
-    names = columns or list(record)
-    _print_table([_format_field(name, record.get(name), titles) for name in names], None)
+    _print_table([_format_field(name, record.get(name)) for name in columns or record], None)
 
 
 def print_done(done: str, record: Row, output: str, *, message: str = "") -> None:
@@ -153,9 +168,9 @@ def _format_cell(value: Any) -> str:
     return printable(str(value))
 
 
-def _format_field(name: str, value: Any, titles: Mapping[str, str]) -> list[str]:
+def _format_field(name: str, value: Any) -> list[str]:
     """Return the value of a field for people; a point in time as a date."""
-    title = titles.get(name, name.removesuffix("_unix_ms").replace("_", " "))
+    title = name.removesuffix("_unix_ms").replace("_", " ")
     if name.endswith("_unix_ms") and value:
         return [title, datetime.fromtimestamp(value / 1000, UTC).isoformat(" ", "seconds")]
     return [title, _format_cell(value)]
@@ -171,12 +186,10 @@ def _print_table(rows: list[list[str]], titles: Sequence[str] | None) -> None:
             raise BrokenPipeError(errno.EPIPE, os.strerror(errno.EPIPE))  # the command's own ending, not rich's
 
     table = Table(box=None, show_header=titles is not None, header_style="bold", pad_edge=True)
-    numeric = [all(_is_number(row[at]) for row in rows) for at in range(len(rows[0]))] if rows else []
     for at in range(len(titles or (rows[0] if rows else ()))):
-        right = titles is not None and bool(numeric) and numeric[at]
-        table.add_column(
-            Text(printable(titles[at])) if titles else "", justify="right" if right else "left", overflow="fold"
-        )
+        is_numeric = titles and rows and all(_is_number(row[at]) for row in rows)
+        title = Text(printable(titles[at])) if titles else ""
+        table.add_column(title, justify="right" if is_numeric else "left", overflow="fold")
     for row in rows:
         table.add_row(*map(Text, row))
     sys.stdout.flush()

@@ -2,20 +2,20 @@
 
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 
 from aegis_replication._server.observability.writing import print_stderr, printable
-from aegis_replication._tools.demo.progress import PlainProgress, Progress, format_rate
+from aegis_replication._tools.demo.progress import Progress, format_rate
 
 
 @contextmanager
 def progress() -> Iterator[Progress]:
     """Return the object to which the block reports its progress."""
-    shown: Progress = BarProgress() if sys.stderr.isatty() else PlainProgress(print_stderr)
-    try:
-        yield shown
-    finally:
-        shown.close()
+    if sys.stderr.isatty():
+        with closing(BarProgress()) as shown:
+            yield shown
+    else:
+        yield Progress(print_stderr)
 
 
 def progress_callback(shown: Progress, what: str) -> Callable[[int, int], None]:
@@ -32,7 +32,7 @@ def progress_callback(shown: Progress, what: str) -> Callable[[int, int], None]:
     return told
 
 
-class BarProgress:
+class BarProgress(Progress):
     """A rich bar with count, rate and the time that is left."""
 
     def __init__(self) -> None:
@@ -40,6 +40,7 @@ class BarProgress:
         from rich.progress import BarColumn, MofNCompleteColumn, TextColumn, TimeElapsedColumn, TimeRemainingColumn
         from rich.progress import Progress as RichProgress
 
+        super().__init__()
         self._rich = RichProgress(
             TextColumn("{task.description}"),
             BarColumn(),

@@ -3,21 +3,16 @@
 from types import SimpleNamespace
 from typing import Annotated
 
-from cyclopts import App, Parameter
+from cyclopts import Parameter
 
 from aegis_replication._client.client import Client
 from aegis_replication._client.queues.queue import DeadLetter, Queue
-from aegis_replication.cli.confirming import confirm
 from aegis_replication.cli.exit_codes import NotFound
-from aegis_replication.cli.options import Yes, examples
-from aegis_replication.cli.output import Row, print_done, print_rows, shown, text_or_base64
+from aegis_replication.cli.options import Yes, make_command, subcommand
+from aegis_replication.cli.output import Row, confirm, print_done, print_rows, shown, text_or_base64
 from aegis_replication.cli.target import CLIENT_OPTIONS, ClientOptions
 
-app = App(
-    name="queue",
-    help="List work queues; show, retry and purge their dead letters.",
-    help_epilogue=examples("aegis queue list", "aegis queue dead mail"),
-)
+app = make_command("queue", "aegis queue list", "aegis queue dead mail")
 
 Name = Annotated[str, Parameter(help="The name of the queue.")]
 Id = Annotated[str | None, Parameter(help="The id of one dead letter. If there is none, the exit code is 4.")]
@@ -25,7 +20,7 @@ Root = Annotated[str, Parameter(help="The `root` that the program passes to `db.
 
 
 @app.default
-@app.command(name="list", help_epilogue=examples("aegis queue list", "aegis queue list --root shop/queues -o json"))
+@subcommand(app, "aegis queue list", "aegis queue list --root shop/queues -o json", name="list")
 def list_(*, root: Root = "queues", options: ClientOptions = CLIENT_OPTIONS) -> None:
     """List the queues with their waiting, claimed and dead jobs, and how long the oldest waiting job has been due."""
     columns = ("queue", "waiting", "claimed", "dead", "oldest_age_s")
@@ -38,7 +33,7 @@ def list_(*, root: Root = "queues", options: ClientOptions = CLIENT_OPTIONS) -> 
     print_rows(options.call(read), options.output, columns=columns, titles={"oldest_age_s": "oldest (s)"})
 
 
-@app.command(help_epilogue=examples("aegis queue dead mail", "aegis queue dead mail -o jsonl"))
+@subcommand(app, "aegis queue dead mail", "aegis queue dead mail -o jsonl")
 def dead(name: Name, /, *, root: Root = "queues", options: ClientOptions = CLIENT_OPTIONS) -> None:
     """Show a queue's dead letters with their last errors. The table shortens values and errors; JSON doesn't."""
 
@@ -56,7 +51,7 @@ def dead(name: Name, /, *, root: Root = "queues", options: ClientOptions = CLIEN
     print_rows(options.call(read), options.output, columns=("id", "attempts", "error", "value"))
 
 
-@app.command(help_epilogue=examples("aegis queue retry mail", "aegis queue retry mail --id welcome-ada"))
+@subcommand(app, "aegis queue retry mail", "aegis queue retry mail --id welcome-ada")
 def retry(name: Name, /, *, id: Id = None, root: Root = "queues", options: ClientOptions = CLIENT_OPTIONS) -> None:
     """Put a queue's dead letters, or one of them, back into the queue with new attempts.
 
@@ -66,7 +61,7 @@ def retry(name: Name, /, *, id: Id = None, root: Root = "queues", options: Clien
     _report("retried", count, name, id, options)
 
 
-@app.command(help_epilogue=examples("aegis queue purge mail", "aegis queue purge mail --id welcome-ada --yes"))
+@subcommand(app, "aegis queue purge mail", "aegis queue purge mail --id welcome-ada --yes")
 def purge(
     name: Name,
     /,

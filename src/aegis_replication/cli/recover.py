@@ -1,30 +1,27 @@
 """The command `aegis cluster recover`: compare the survivors of a lost majority, and recover from them."""
 
 import time
+from collections.abc import Sequence
 from pathlib import Path
 from random import SystemRandom
 
 import msgspec
-from cyclopts import App
 
 from aegis_replication._server.offline.recovering import Survivor, best_survivor, read_survivor, recover_as_sole_voter
-from aegis_replication.cli import shard_recovery
-from aegis_replication.cli.confirming import confirm
-from aegis_replication.cli.options import FORMAT, Flag, Format, Yes, examples
-from aegis_replication.cli.output import print_done, print_rows, say, shell_quote
+from aegis_replication._server.offline.recovering_shards import ShardRecovery, plan_recovery, recover_shards
+from aegis_replication._server.offline.survivors import GroupSurvival
+from aegis_replication.cli.options import FORMAT, Flag, Format, Yes, make_command
+from aegis_replication.cli.output import confirm, print_done, print_rows, say, shell_quote
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.storage.inspection import Inspection
 
-app = App(
-    name="recover",
-    help_epilogue=examples(
-        "aegis cluster recover ./n1 ./n2               # compare the logs of the survivors",
-        "aegis cluster recover ./n2 --unsafe",
-        "aegis cluster recover ./n1 ./n2 --unsafe      # with shards: all survivors together",
-        "aegis node start --name n2 --data ./n2 --listen 127.0.0.1:7490 --peer-listen 127.0.0.1:7491",
-        "aegis node start --name n4 --data ./n4 --listen 127.0.0.1:7500 --peer-listen 127.0.0.1:7501 "
-        "--join 127.0.0.1:7490",
-    ),
+app = make_command(
+    "recover",
+    "aegis cluster recover ./n1 ./n2               # compare the logs of the survivors",
+    "aegis cluster recover ./n2 --unsafe",
+    "aegis cluster recover ./n1 ./n2 --unsafe      # with shards: all survivors together",
+    "aegis node start --name n2 --data ./n2 --listen 127.0.0.1:7490 --peer-listen 127.0.0.1:7491",
+    "aegis node start --name n4 --data ./n4 --listen 127.0.0.1:7500 --peer-listen 127.0.0.1:7501 --join 127.0.0.1:7490",
 )
 
 
@@ -59,9 +56,9 @@ def recover(
                 "without shards only if that reports shard 2 as missing, or no record of any shard"
             )
         if unsafe:
-            shard_recovery.recover(directories, abandon, yes=yes, output=format.output)
+            _recover_shards(directories, abandon, yes=yes, output=format.output)
         else:
-            shard_recovery.print_recovery_plan(directories, format.output)
+            _print_shard_plan(directories, format.output)
         return
     if abandon:
         raise InvalidArgument("--abandon applies only to a sharded cluster: omit it")
@@ -112,3 +109,58 @@ def _warn_of_data_loss(survivor: Survivor) -> None:
         "export`."
     )
     say("  Never start the directories of the lost nodes again: move them away.")
+
+
+def _print_shard_plan(directories: Sequence[Path], output: str) -> None:
+    """Print what the survivors hold of each group, and the next step."""
+    plan = plan_recovery(directories)
+    print_rows(msgspec.to_builtins(list(plan.groups)), output, columns=GroupSurvival.__struct_fields__)
+    if not plan.is_needed:
+        say("aegis: nothing was changed, and no recovery is needed: every group has a majority. Start these nodes")
+        return
+    _warn_of_shard_loss(plan)
+    abandon = f" --abandon {','.join(map(str, missing))}" if (missing := plan.shards("missing")) else ""
+    again = f"aegis cluster recover {' '.join(map(shell_quote, directories))} --unsafe{abandon}"
+    say(f"aegis: nothing was changed; to recover: {again}")
+
+
+def _recover_shards(directories: Sequence[Path], abandon: str, *, yes: bool, output: str) -> None:
+    """Say what is lost, ask, and make the survivors the only nodes."""
+    try:
+        shards = [int(each) for each in abandon.split(",") if each.strip()]
+    except ValueError:
+        raise InvalidArgument(f"--abandon {abandon}: give the numbers of shards, such as 5,7") from None
+
+    def ask(plan: ShardRecovery) -> None:
+        """Raise InvalidArgument unless the operator agrees."""
+        _warn_of_shard_loss(plan)
+        confirm(plan.cluster, yes=yes)
+
+    now_ms = time.time_ns() // 1_000_000
+    done = recover_shards(directories, now_ms=now_ms, random=SystemRandom(), abandon=shards, confirm=ask)
+    result = f"the cluster consists of {', '.join(done.nodes)}"
+    message = f"{result} now. Start these nodes, then add nodes with empty directories (--join)"
+    print_done(result, msgspec.to_builtins(done), output, message=message)
+
+
+def _warn_of_shard_loss(plan: ShardRecovery) -> None:
+    """Say what the recovery keeps, and what it can't."""
+    without = f", without {', '.join(plan.removed)}" if plan.removed else ""
+    say(f"aegis: cluster {plan.cluster} would continue with {', '.join(plan.nodes)}{without}.")
+    for state, text in (
+        ("complete", "Shards that keep all acknowledged writes"),
+        ("unsure", "Shards that lose any writes that only the lost nodes had, even acknowledged ones"),
+        ("missing", "Shards that have no surviving replica and lose all keys"),
+    ):
+        if shards := plan.shards(state):
+            say(f"  {text}: {', '.join(map(str, shards))}.")
+    if plan.shards("unsure") or plan.shards("missing"):
+        say(
+            "  A cross-shard transaction may be left partly applied if one of its shards loses writes. All locks are "
+            "released."
+        )
+    if plan.groups[0].state != "complete":
+        say("  Recent changes to users, tokens and the sharding policy may be lost.")
+    say("  The survivors keep their CRDT objects; changes that only lost nodes had are gone.")
+    say("  Entries that were never acknowledged may become part of the state.")
+    say("  Stop all other nodes, and never start their directories again: move them away.")

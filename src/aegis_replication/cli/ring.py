@@ -1,27 +1,20 @@
 """The commands of `aegis ring`: how evenly nodes would share keys, and what a change would move."""
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Annotated, Any, Literal, TypeAlias
 
-from cyclopts import App, Parameter
+from cyclopts import Parameter
 
 from aegis_replication._server.observability.writing import printable
-from aegis_replication.cli.options import FORMAT, Flag, Format, examples
+from aegis_replication.cli.options import FORMAT, Flag, Format, make_command, subcommand
 from aegis_replication.cli.output import print_record, print_rows, say
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.hash import ALGORITHMS, BoundedLoad, HashRing, MovementPlan, Node, PlacementStats
 from aegis_replication.hash.base import PlacementBase
 from aegis_replication.hash.model import checked_node
 
-app = App(
-    name="ring",
-    help="Plan key placement, without a cluster.",
-    help_epilogue=examples(
-        "aegis ring plan n1 n2 n3 --add n4",
-        "aegis ring lookup user:123 --nodes n1,n2,n3",
-    ),
-)
+app = make_command("ring", "aegis ring plan n1 n2 n3 --add n4", "aegis ring lookup user:123 --nodes n1,n2,n3")
 
 Algorithm: TypeAlias = Literal[
     "ring", "ketama", "jump", "rendezvous", "maglev", "anchor", "multi_probe", "bounded_load"
@@ -47,13 +40,12 @@ _NUMBER_PATTERN = re.compile(r"[+-]?[0-9]+([.][0-9]*)?")
 _BAR_BLOCK_CHARACTERS = " ▏▎▍▌▋▊▉█"
 
 
-@app.command(
-    help_epilogue=examples(
-        "aegis ring plan n1 n2 n3",
-        "aegis ring plan n1@zone=a n2@zone=b n3@zone=c@weight=2",
-        "aegis ring plan --nodes 5 --add n6 --remove n2 --replicas 3",
-        "aegis ring plan --nodes 10 --algorithm rendezvous -o json",
-    )
+@subcommand(
+    app,
+    "aegis ring plan n1 n2 n3",
+    "aegis ring plan n1@zone=a n2@zone=b n3@zone=c@weight=2",
+    "aegis ring plan --nodes 5 --add n6 --remove n2 --replicas 3",
+    "aegis ring plan --nodes 10 --algorithm rendezvous -o json",
 )
 def plan(
     *specs: str,
@@ -81,7 +73,7 @@ def plan(
     replicas
         The number of replicas of each key, used to calculate the data that moves.
     """
-    before = _make_placement(algorithm, [*_parse_nodes(specs), *_parse_node_list(nodes)], vnodes)
+    before = _make_placement(algorithm, [*map(_parse_node, specs), *_parse_node_list(nodes)], vnodes)
     if not before.nodes:
         raise InvalidArgument(
             "no nodes were given: list them, as in  aegis ring plan n1 n2 n3,  or give a number: --nodes 3"
@@ -89,17 +81,16 @@ def plan(
     after = before.copy()
     for id in remove:
         after.remove_node(id)
-    after.add_nodes(_parse_nodes(add))
+    after.add_nodes([*map(_parse_node, add)])
     moved = before.diff(after, replicas=replicas, spread=_parse_labels(spread)) if add or remove else None
     _print_plan(after.stats(), moved, format.output)
 
 
-@app.command(
-    help_epilogue=examples(
-        "aegis ring diff --before n1,n2,n3 --after n1,n2,n3,n4",
-        "aegis ring diff --before 10 --after 11 --replicas 3 -o json",
-        "aegis ring diff --before n1,n2 --after n1,n2@weight=2 --algorithm rendezvous",
-    )
+@subcommand(
+    app,
+    "aegis ring diff --before n1,n2,n3 --after n1,n2,n3,n4",
+    "aegis ring diff --before 10 --after 11 --replicas 3 -o json",
+    "aegis ring diff --before n1,n2 --after n1,n2@weight=2 --algorithm rendezvous",
 )
 def diff(
     *,
@@ -133,12 +124,11 @@ def diff(
     _print_plan(new.stats(), old.diff(new, replicas=replicas, spread=_parse_labels(spread)), format.output)
 
 
-@app.command(
-    help_epilogue=examples(
-        "aegis ring lookup user:123 --nodes n1,n2,n3",
-        "aegis ring lookup user:1 user:2 --nodes 12 --replicas 3 -o jsonl",
-        "aegis ring lookup user:123 --nodes n1@zone=a,n2@zone=b,n3@zone=b --replicas 2 --spread zone --why",
-    )
+@subcommand(
+    app,
+    "aegis ring lookup user:123 --nodes n1,n2,n3",
+    "aegis ring lookup user:1 user:2 --nodes 12 --replicas 3 -o jsonl",
+    "aegis ring lookup user:123 --nodes n1@zone=a,n2@zone=b,n3@zone=b --replicas 2 --spread zone --why",
 )
 def lookup(
     *keys: str,
@@ -314,11 +304,7 @@ def _parse_node_list(text: str) -> list[Node]:
         if not count.is_integer() or not 1 <= count <= NODES_MAX:
             raise InvalidArgument(f"{text} nodes: give 1 to {NODES_MAX:,}, or their names separated by commas")
         return [Node(f"n{index}") for index in range(1, int(count) + 1)]
-    return _parse_nodes(part.strip() for part in re.split("[,;]", text) if part.strip())
-
-
-def _parse_nodes(specs: Iterable[str]) -> list[Node]:
-    return [_parse_node(spec) for spec in specs]
+    return [_parse_node(part.strip()) for part in re.split("[,;]", text) if part.strip()]
 
 
 def _parse_node(spec: str) -> Node:

@@ -8,7 +8,7 @@ from functools import partial
 from typing import Annotated, Literal
 
 import msgspec
-from cyclopts import App, Parameter
+from cyclopts import Parameter
 
 from aegis_replication._base.ids import parse_node_id
 from aegis_replication._client.admin.enabling_shards import describe_layout
@@ -25,14 +25,12 @@ from aegis_replication._core.protocol.management import (
     ShardOverview,
     SplitShard,
 )
-from aegis_replication.cli.confirming import confirm
 from aegis_replication.cli.loops import Result
-from aegis_replication.cli.options import FORMAT, Format, Yes, examples
-from aegis_replication.cli.output import print_record, print_rows, reporting_result, say, shown, text_or_base64
+from aegis_replication.cli.options import Yes, make_command, parse_size, subcommand
+from aegis_replication.cli.output import confirm, print_record, print_rows, reporting_result, say, shown, text_or_base64
 from aegis_replication.cli.shard_orders import WAIT_OPTIONS, ShardOperation, WaitOptions, execute
 from aegis_replication.cli.shard_output import print_manager_notes, print_map
-from aegis_replication.cli.sizes import parse_size
-from aegis_replication.cli.target import TARGET, Target
+from aegis_replication.cli.target import CLIENT_OPTIONS, ClientOptions, Target
 from aegis_replication.cluster import Cluster
 from aegis_replication.cluster.shards import checked_policy, generation_of, steps_to_factor
 from aegis_replication.config.sharding import ShardCount, requested_sharding
@@ -42,11 +40,7 @@ from aegis_replication.shard.map import ShardMap
 
 ShardNumber = Annotated[int, Parameter(help="The shard number, as shown by `aegis shard map`.")]
 
-app = App(
-    name="shard",
-    help="Enable, inspect, move, split, merge and rebalance shards.",
-    help_epilogue=examples("aegis shard map", "aegis shard lookup user/7", "aegis shard rebalance --dry-run"),
-)
+app = make_command("shard", "aegis shard map", "aegis shard lookup user/7", "aegis shard rebalance --dry-run")
 
 Switch = Literal["on", "off", "true", "false"]
 
@@ -54,16 +48,15 @@ _SWITCHES: dict[str | None, bool] = {"on": True, "true": True, "off": False, "fa
 _UNIT_MS = {"ms": 1, "s": 1000, "m": 60_000, "min": 60_000, "h": 3_600_000}
 
 
-@app.command(help_epilogue=examples("aegis shard enable --dry-run", "aegis shard enable --strategy range"))
+@subcommand(app, "aegis shard enable --dry-run", "aegis shard enable --strategy range")
 def enable(
     shards: ShardCount = "auto",
     *,
     strategy: Literal["hash", "range"] | None = None,
     replication_factor: int | None = None,
     yes: Yes = False,
-    options: WaitOptions = WAIT_OPTIONS,
-    target: Target = TARGET,
-    format: Format = FORMAT,
+    waiting: WaitOptions = WAIT_OPTIONS,
+    options: ClientOptions = CLIENT_OPTIONS,
 ) -> None:
     """Shard a running cluster in place. This can't be undone; --dry-run lists what changes for applications.
 
@@ -97,19 +90,19 @@ def enable(
             forecast="the cluster is already sharded" if is_sharded else f"the cluster would get {layout}",
             confirm=confirm_first_run,
         )
-        await execute(db, order, options, format.output)
+        await execute(db, order, waiting, options.output)
 
-    target.call(enable_shards)
+    options.call(enable_shards)
 
 
-@app.command(name="map", help_epilogue=examples("aegis shard map", "aegis shard map -o json"))
-def map_(*, target: Target = TARGET, format: Format = FORMAT) -> None:
+@subcommand(app, "aegis shard map", "aegis shard map -o json", name="map")
+def map_(*, options: ClientOptions = CLIENT_OPTIONS) -> None:
     """Show each shard's replicas, leader, size, load and last change, and the moves in progress."""
-    print_map(_with_sharded_client(target, lambda db: db.manage(Describe())), format.output)
+    print_map(_with_sharded_client(options, lambda db: db.manage(Describe())), options.output)
 
 
-@app.command(help_epilogue=examples("aegis shard lookup user/7", "aegis shard lookup '{user7}/name' '{user7}/mail'"))
-def lookup(*keys: str, target: Target = TARGET, format: Format = FORMAT) -> None:
+@subcommand(app, "aegis shard lookup user/7", "aegis shard lookup '{user7}/name' '{user7}/mail'")
+def lookup(*keys: str, options: ClientOptions = CLIENT_OPTIONS) -> None:
     """Print the shard of each key and the nodes assigned to that shard, with the preferred leader first.
 
     Parameters
@@ -119,24 +112,23 @@ def lookup(*keys: str, target: Target = TARGET, format: Format = FORMAT) -> None
     """
     if not keys:
         raise InvalidArgument("no key was given: give one or more, as in  aegis shard lookup user/7")
-    shards, rows = _with_sharded_client(target, _shard_map), []
+    shards, rows = _with_sharded_client(options, _shard_map), []
     for key in map(os.fsencode, keys):
         route = shards.route_write(key)
-        name = {"key": shown(key)} if format.output == "table" else text_or_base64("key", key)
+        name = {"key": shown(key)} if options.output == "table" else text_or_base64("key", key)
         rows.append({**name, "shard": route.shard, "nodes": route.nodes})
-    print_rows(rows, format.output, columns=("key", "shard", "nodes"))
+    print_rows(rows, options.output, columns=("key", "shard", "nodes"))
 
 
-@app.command(help_epilogue=examples("aegis shard move 7 n1 n4", "aegis shard move 7 n1 n4 --dry-run"))
+@subcommand(app, "aegis shard move 7 n1 n4", "aegis shard move 7 n1 n4 --dry-run")
 def move(
     shard: ShardNumber,
     old: str,
     new: str,
     /,
     *,
-    options: WaitOptions = WAIT_OPTIONS,
-    target: Target = TARGET,
-    format: Format = FORMAT,
+    waiting: WaitOptions = WAIT_OPTIONS,
+    options: ClientOptions = CLIENT_OPTIONS,
 ) -> None:
     """Move the replica of SHARD from node OLD to node NEW. Reads and writes continue during the move.
 
@@ -154,22 +146,21 @@ def move(
         doing=f"moving shard {shard}",
         done=f"shard {shard} has moved from {old} to {new}",
     )
-    if _with_sharded_client(target, lambda db: execute(db, order, options, format.output)).sharding.auto_rebalance:
+    if _with_sharded_client(options, lambda db: execute(db, order, waiting, options.output)).sharding.auto_rebalance:
         say(
             "aegis: auto_rebalance is on, so a later move may undo this one. To place replicas by hand:  aegis shard "
             "policy --auto-rebalance off"
         )
 
 
-@app.command(help_epilogue=examples("aegis shard split 7", "aegis shard split 7 --at user/500"))
+@subcommand(app, "aegis shard split 7", "aegis shard split 7 --at user/500")
 def split(
     shard: ShardNumber,
     /,
     *,
     at: str | None = None,
-    options: WaitOptions = WAIT_OPTIONS,
-    target: Target = TARGET,
-    format: Format = FORMAT,
+    waiting: WaitOptions = WAIT_OPTIONS,
+    options: ClientOptions = CLIENT_OPTIONS,
 ) -> None:
     """Split SHARD in two. Its reads and writes pause briefly.
 
@@ -191,20 +182,19 @@ def split(
             done=f"shard {shard} was split {where}: see aegis shard map",
             forecast=f"shard {shard} would split {where}",
         )
-        await execute(db, order, options, format.output)
+        await execute(db, order, waiting, options.output)
 
-    _with_sharded_client(target, split_shard)
+    _with_sharded_client(options, split_shard)
 
 
-@app.command(help_epilogue=examples("aegis shard merge 7", "aegis shard merge 7 --into 4 --dry-run"))
+@subcommand(app, "aegis shard merge 7", "aegis shard merge 7 --into 4 --dry-run")
 def merge(
     shard: ShardNumber,
     /,
     *,
     into: int | None = None,
-    options: WaitOptions = WAIT_OPTIONS,
-    target: Target = TARGET,
-    format: Format = FORMAT,
+    waiting: WaitOptions = WAIT_OPTIONS,
+    options: ClientOptions = CLIENT_OPTIONS,
 ) -> None:
     """Merge SHARD, which may hold up to 16 MiB, into a neighbour. Its reads and writes pause while it is copied.
 
@@ -226,13 +216,13 @@ def merge(
             done=f"{merged}: see aegis shard map",
             forecast=f"shard {shard} would merge into shard {receiver}" if receiver else merged,
         )
-        await execute(db, order, options, format.output)
+        await execute(db, order, waiting, options.output)
 
-    _with_sharded_client(target, merge_shard)
+    _with_sharded_client(options, merge_shard)
 
 
-@app.command(help_epilogue=examples("aegis shard rebalance --dry-run", "aegis shard rebalance"))
-def rebalance(*, options: WaitOptions = WAIT_OPTIONS, target: Target = TARGET, format: Format = FORMAT) -> None:
+@subcommand(app, "aegis shard rebalance --dry-run", "aegis shard rebalance")
+def rebalance(*, waiting: WaitOptions = WAIT_OPTIONS, options: ClientOptions = CLIENT_OPTIONS) -> None:
     """Balance replicas and leaders across the nodes, even if auto_rebalance is off.
 
     If a node is unreachable, rebalancing waits until it returns or is declared lost.
@@ -244,14 +234,10 @@ def rebalance(*, options: WaitOptions = WAIT_OPTIONS, target: Target = TARGET, f
         doing="rebalancing",
         done="replicas and leaders are balanced",
     )
-    _with_sharded_client(target, lambda db: execute(db, order, options, format.output))
+    _with_sharded_client(options, lambda db: execute(db, order, waiting, options.output))
 
 
-@app.command(
-    help_epilogue=examples(
-        "aegis shard policy", "aegis shard policy --auto on", "aegis shard policy --replication-factor 5"
-    )
-)
+@subcommand(app, "aegis shard policy", "aegis shard policy --auto on", "aegis shard policy --replication-factor 5")
 def policy(
     *,
     auto_rebalance: Switch | None = None,
@@ -261,9 +247,8 @@ def policy(
     adaptive: Switch | None = None,
     busy_requests: int | None = None,
     replication_factor: int | None = None,
-    options: WaitOptions = WAIT_OPTIONS,
-    target: Target = TARGET,
-    format: Format = FORMAT,
+    waiting: WaitOptions = WAIT_OPTIONS,
+    options: ClientOptions = CLIENT_OPTIONS,
 ) -> None:
     """Show or change the sharding policy of the cluster.
 
@@ -298,14 +283,14 @@ def policy(
         if request != SetPolicy():
             raise InvalidArgument("--replication-factor moves data: change the other settings in a separate command")
         order = _replication_factor_request(replication_factor)
-        _with_sharded_client(target, lambda db: execute(db, order, options, format.output))
+        _with_sharded_client(options, lambda db: execute(db, order, waiting, options.output))
         return
-    if options != WAIT_OPTIONS:
+    if waiting != WAIT_OPTIONS:
         raise InvalidArgument("--dry-run, --no-wait and --within apply only to --replication-factor: omit them")
-    overview = checked_policy(request, _with_sharded_client(target, lambda db: db.manage(request)))
+    overview = checked_policy(request, _with_sharded_client(options, lambda db: db.manage(request)))
     current = {"shard_count": len(overview.shards), "adaptive": overview.sharding.is_adaptive}
     with nullcontext() if request == SetPolicy() else reporting_result("the policy was changed"):
-        print_record(msgspec.structs.asdict(overview.sharding) | current, format.output)
+        print_record(msgspec.structs.asdict(overview.sharding) | current, options.output)
 
 
 def _replication_factor_request(factor: int) -> ShardOperation:

@@ -10,16 +10,7 @@ from cyclopts import Parameter
 from msgspec.structs import replace
 
 from aegis_replication._client.client import Client
-from aegis_replication._core.protocol.management import (
-    EnableShards,
-    MergeShard,
-    MoveReplica,
-    Rebalance,
-    SetNodeState,
-    SetReplicationFactor,
-    ShardOverview,
-    SplitShard,
-)
+from aegis_replication._core.protocol.management import EnableShards, ManagementRequest, ShardOverview
 from aegis_replication._server.observability.shard_map import move_steps
 from aegis_replication.cli.exit_codes import StillInProgress
 from aegis_replication.cli.options import Flag
@@ -54,7 +45,7 @@ WAIT_OPTIONS = WaitOptions()
 class ShardOperation:
     """A request, the call that waits for its end, and what to say about it."""
 
-    request: SetNodeState | MoveReplica | SplitShard | MergeShard | Rebalance | SetReplicationFactor | EnableShards
+    request: ManagementRequest | EnableShards
     call: Callable[..., Awaitable[object]]  # a method of Cluster; is given the cluster, `on_progress` and `timeout`
     steps_left: Callable[[ShardOverview], int]
     doing: str  # such as "draining n2"
@@ -67,7 +58,7 @@ class ShardOperation:
 async def execute(db: Client, order: ShardOperation, options: WaitOptions, output: str) -> ShardOverview:
     """Send the request, wait as `options` says, print the outcome, and return the last overview.
 
-    Raises UnderWay if the request was accepted and its end wasn't seen.
+    Raises StillInProgress if the request was accepted and its end wasn't seen.
     """
     if not 0 < options.within < 1e6:
         raise InvalidArgument(f"--within {options.within:g} is not a time in seconds: give 1 to 999999")

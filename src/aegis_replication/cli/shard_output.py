@@ -1,6 +1,5 @@
 """Print the shards of a cluster and their moves, as tables and sentences for people or as JSON."""
 
-from collections.abc import Sequence
 from typing import Any
 
 import msgspec
@@ -35,14 +34,14 @@ def print_map(overview: ShardOverview, output: str) -> None:
     if output == "json":
         print_json(overview_record(overview))
     elif output == "jsonl":
-        print_rows(map(_shard_record, overview.shards), output, columns=())
+        print_rows(map(_shard_record, overview.shards), output)
     else:
         _print_shards(overview)
         print_bytes(b"")
-        _print_table([_node_cells(row) for row in overview.nodes])
+        print_rows([_node_cells(row) for row in overview.nodes], "table")
         if steps := move_steps(overview):
             print_bytes(b"")
-            _print_table([_step_cells(step) | {"copied": _copied_percent(step)} for step in steps])
+            print_rows([_step_cells(step) | {"copied": _copied_percent(step)} for step in steps], "table")
         print_bytes(f"\n {summary_line(overview)}".encode())
         print_manager_notes(overview)
 
@@ -52,14 +51,9 @@ def print_steps(overview: ShardOverview, output: str) -> None:
     if output == "json":
         print_json(overview_record(overview))
     elif output == "jsonl":
-        print_rows(map(msgspec.structs.asdict, move_steps(overview)), output, columns=())
+        print_rows(map(msgspec.structs.asdict, move_steps(overview)), output)
     elif steps := move_steps(overview):
-        _print_table([_step_cells(step) for step in steps])
-
-
-def _print_table(rows: Sequence[dict[str, Any]]) -> None:
-    """Print rows whose keys are the titles."""
-    print_rows(rows, "table", columns=list(rows[0]))
+        print_rows([_step_cells(step) for step in steps], "table")
 
 
 def _print_shards(overview: ShardOverview) -> None:
@@ -74,7 +68,7 @@ def _print_shards(overview: ShardOverview) -> None:
         start = {"from key": shown_key(row.start) or None} if is_range else {}
         facts = {"keys": row.keys, "size": format_size(row.size_bytes), **start}
         rows.append({"shard": row.id, **marks, **facts, "requests/s": row.load, "last change": row.why or None})
-    print_rows(rows, "table", columns=list(rows[0]), titles=titles)
+    print_rows(rows, "table", titles=titles)
     print_bytes(f" {_LEGEND}".encode())
 
 

@@ -4,11 +4,10 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-from cyclopts import App
 
 from aegis_replication.cli import exit_codes
 from aegis_replication.cli.new_file import refuse_stdout_path
-from aegis_replication.cli.options import FORMAT, Flag, Format, examples
+from aegis_replication.cli.options import FORMAT, Flag, Format, make_command
 from aegis_replication.cli.output import print_bytes, print_record, print_rows, say, shell_quote
 from aegis_replication.cli.progress import progress
 from aegis_replication.errors import InvalidArgument
@@ -19,24 +18,22 @@ from aegis_replication.simulation.report import Report, Violation
 from aegis_replication.simulation.run import run_many
 from aegis_replication.simulation.scenarios import SCENARIOS
 
-app = App(
-    name="simulate",
-    help_epilogue=examples(
-        "aegis simulate --seeds 500",
-        "aegis simulate --seed 7 -o json",
-        "aegis simulate --scenario list",
-        "aegis simulate --shards 8 --seeds 200",
-        "aegis simulate --transactions --seeds 300",
-        "aegis simulate --crdt --seeds 300",
-        "aegis simulate --mutant list",
-        "aegis simulate --mutant NAME --seeds 200       # expected to fail with exit code 1",
-        "aegis simulate --machine package.module:Class --seeds 100",
-        "aegis simulate --seeds 100 --record run.json && echo good || aegis replay run.json",
-    ),
+app = make_command(
+    "simulate",
+    "aegis simulate --seeds 500",
+    "aegis simulate --seed 7 -o json",
+    "aegis simulate --scenario list",
+    "aegis simulate --shards 8 --seeds 200",
+    "aegis simulate --transactions --seeds 300",
+    "aegis simulate --crdt --seeds 300",
+    "aegis simulate --mutant list",
+    "aegis simulate --mutant NAME --seeds 200       # expected to fail with exit code 1",
+    "aegis simulate --machine package.module:Class --seeds 100",
+    "aegis simulate --seeds 100 --record run.json && echo good || aegis replay run.json",
 )
 _FAILURES_SHOWN_MAX = 5
 
-replay_app = App(name="replay", help_epilogue=examples("aegis replay run.json", "aegis replay run.json --last 2000"))
+replay_app = make_command("replay", "aegis replay run.json", "aegis replay run.json --last 2000")
 
 
 @app.default

@@ -2,27 +2,22 @@
 
 from concurrent.futures import ThreadPoolExecutor
 
-from cyclopts import App
-
 from aegis_replication._client.rpc.blocking import ask_overview, ask_status
-from aegis_replication._client.rpc.tokens import Login
 from aegis_replication._core.protocol.management import ShardOverview
 from aegis_replication._core.protocol.status import StatusReport, parse_status
 from aegis_replication._server.observability.diagnosis import catalog_address, diagnose
 from aegis_replication._server.observability.rows import cluster_summary
 from aegis_replication._server.observability.survey import StatusSurvey, SurveyedNode
 from aegis_replication.cli import exit_codes
-from aegis_replication.cli.options import FORMAT, Format, examples
+from aegis_replication.cli.options import FORMAT, Format, make_command
 from aegis_replication.cli.output import print_bytes, print_json, print_rows, say
 from aegis_replication.cli.shard_output import overview_record, summary_line
 from aegis_replication.cli.target import TARGET, Target
 from aegis_replication.errors import AegisError, Unauthenticated
-from aegis_replication.transport.kinds import TransportKind, kind_of, with_scheme
-from aegis_replication.transport.tls import Tls, load_credentials
+from aegis_replication.transport.tls import load_credentials
 
-app = App(
-    name="status",
-    help_epilogue=examples("aegis status", "aegis status --endpoints 10.0.0.1:7480 -o json", "aegis status || page-me"),
+app = make_command(
+    "status", "aegis status", "aegis status --endpoints 10.0.0.1:7480 -o json", "aegis status || page-me"
 )
 
 _COLUMNS = (
@@ -59,14 +54,7 @@ def status(*, target: Target = TARGET, format: Format = FORMAT) -> int:
     shards. Nodes whose settings differ are reported, but don't make the cluster unhealthy.
     """
     load_credentials(target.tls())  # bad files are the caller's mistake, not a problem of each node
-    nodes = fetch_all_statuses(
-        target.addresses(),
-        timeout=min(target.timeout, 5.0),
-        cluster=target.cluster,
-        tls=target.tls(),
-        login=target.login(),
-        kind=kind_of(target.endpoints),
-    )
+    nodes = fetch_all_statuses(target)
     refusals = [node.error for node in nodes if isinstance(node.error, Unauthenticated)]
     if refusals and all(node.error for node in nodes):
         raise refusals[0]
@@ -80,10 +68,8 @@ def status(*, target: Target = TARGET, format: Format = FORMAT) -> int:
         print_rows(found.rows, format.output, columns=columns, titles=_COLUMN_TITLES)
         if overview and format.output == "table":
             print_bytes(f" {summary_line(overview)}".encode())
-        for note in found.notes:
-            say(f"aegis: {note}")
-    for problem in problems:
-        say(f"aegis: {problem}")
+        say(*(f"aegis: {note}" for note in found.notes))
+    say(*(f"aegis: {problem}" for problem in problems))
     return exit_codes.UNHEALTHY if problems else exit_codes.OK
 
 
@@ -99,20 +85,13 @@ def _fetch_shard_overview(nodes: list[SurveyedNode], target: Target) -> ShardOve
         return error
 
 
-def fetch_all_statuses(
-    addresses: list[str],
-    *,
-    timeout: float,
-    cluster: str = "",
-    tls: Tls | None = None,
-    kind: TransportKind = "tcp",
-    login: Login | None = None,
-) -> list[SurveyedNode]:
-    """Return the status of the nodes at `addresses` and of all nodes discovered through them."""
-    survey = StatusSurvey(addresses, cluster)
+def fetch_all_statuses(target: Target) -> list[SurveyedNode]:
+    """Return the status of the nodes of `target` and of all nodes discovered through them."""
+    survey = StatusSurvey(target.addresses(), target.cluster)
+    timeout, tls, login = min(target.timeout, 5.0), target.tls(), target.login()
 
     def ask(address: str) -> StatusReport | Exception:
-        url = with_scheme(kind, address)
+        url = target.url(address)
         try:
             return parse_status(ask_status(url, timeout=timeout, cluster=survey.cluster, tls=tls, login=login))
         except (AegisError, OSError, ValueError) as error:

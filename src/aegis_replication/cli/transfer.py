@@ -9,14 +9,14 @@ from pathlib import Path
 from typing import Annotated, BinaryIO, Literal
 
 import msgspec
-from cyclopts import App, Parameter
+from cyclopts import Parameter
 
 from aegis_replication._client.client import Client
 from aegis_replication._client.coordination.lease_requests import scan_unleased
 from aegis_replication._tools.demo.progress import Progress
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.new_file import check_export_name, new_file
-from aegis_replication.cli.options import Flag, KeyPrefix, examples
+from aegis_replication.cli.options import Flag, KeyPrefix, make_command
 from aegis_replication.cli.output import escape_json, say, text_or_base64
 from aegis_replication.cli.progress import progress
 from aegis_replication.cli.reading import FORMAT_BY_EXTENSION, BadLine, Line, read_lines
@@ -24,23 +24,17 @@ from aegis_replication.cli.streams import ReadAhead, open_input, write_all
 from aegis_replication.cli.target import TARGET, Target
 from aegis_replication.errors import InvalidArgument
 
-import_app = App(
-    name="import",
-    help_epilogue=examples(
-        "aegis import people.jsonl",
-        "aegis import people.csv",
-        "aegis import people.jsonl --from-line 120001   # resume an interrupted import",
-        "zcat dump.gz | aegis import - --as jsonl",
-    ),
+import_app = make_command(
+    "import",
+    "aegis import people.jsonl",
+    "aegis import people.csv",
+    "aegis import people.jsonl --from-line 120001   # resume an interrupted import",
+    "zcat dump.gz | aegis import - --as jsonl",
 )
-export_app = App(
-    name="export",
-    help_epilogue=examples(
-        "aegis export all.jsonl", "aegis export users.jsonl --prefix user/", "aegis export | gzip > dump.gz"
-    ),
+export_app = make_command(
+    "export", "aegis export all.jsonl", "aegis export users.jsonl --prefix user/", "aegis export | gzip > dump.gz"
 )
 
-_PROGRESS_INTERVAL_SECONDS = 0.1
 _WRITE_BUFFER_BYTES = 256 * 1024
 
 
@@ -114,7 +108,7 @@ class _Import:
         """Put all lines. Return how many, and the seconds it took. After an error, say from which line to go on."""
         began = time.monotonic()
         self._progress.begin("importing (bytes)", self._total_bytes)
-        showing = asyncio.create_task(self._refresh_progress())
+        showing = asyncio.create_task(self._progress.follow(lambda: self._read_bytes))
         self._lines.start()
         try:
             async with target.connect() as database, asyncio.TaskGroup() as putting:
@@ -173,11 +167,6 @@ class _Import:
         if self._imported_count:
             line = next(iter(self._unacknowledged_lines), self._last_line_number + 1)
             say(f"aegis: {self._imported_count:,} keys were imported {when} resume with --from-line {line}")
-
-    async def _refresh_progress(self) -> None:
-        while True:
-            self._progress.update(self._read_bytes)
-            await asyncio.sleep(_PROGRESS_INTERVAL_SECONDS)
 
 
 # --- writing files --------------------------------------------------------------------------------------------------

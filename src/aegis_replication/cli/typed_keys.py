@@ -9,7 +9,7 @@ from itertools import takewhile
 from typing import Any
 from uuid import UUID
 
-from aegis_replication.cli.output import shown
+from aegis_replication.cli.output import shown, text_or_base64
 from aegis_replication.errors import CorruptKey, InvalidArgument
 from aegis_replication.partition.encoding import decode, encode, encode_all
 
@@ -29,6 +29,14 @@ def shown_key(key: bytes, characters_max: int = 80) -> str:
             comma = "," if isinstance(value, tuple) and len(value) == 1 else ""
             return shown(f"{text[:length]}({parts}{comma})".encode(), max(characters_max, 160))
     return shown(key, characters_max)
+
+
+def key_value_row(key: bytes, value: bytes | None, version: int, output: str) -> dict[str, Any]:
+    """Return a key, its value unless that is None, and its version, as they are printed in the format `output`."""
+    if output == "table":
+        return {"key": shown_key(key), "version": version, "value": shown(value or b"")}
+    values = {} if value is None else text_or_base64("value", value)
+    return {**text_or_base64("key", key), **values, "version": version}
 
 
 def parse_key(text: str, is_typed: bool, *, is_bound: bool = False) -> bytes:

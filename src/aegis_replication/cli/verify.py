@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any, Literal
 
 import msgspec
-from cyclopts import App
 
 from aegis_replication._tools.verify.history import load_history
 from aegis_replication._tools.verify.judgement import check_linearizability
@@ -17,24 +16,22 @@ from aegis_replication._tools.verify.run import verify as run_verify
 from aegis_replication.cli import exit_codes
 from aegis_replication.cli.loops import run
 from aegis_replication.cli.new_file import refuse_stdout_path
-from aegis_replication.cli.options import FORMAT, Flag, Format, LocalLoop, LocalTransport, examples
+from aegis_replication.cli.options import FORMAT, Flag, Format, LocalLoop, LocalTransport, make_command
 from aegis_replication.cli.output import print_record, say
 from aegis_replication.config.sharding import ShardCount
 from aegis_replication.errors import InvalidArgument
 from aegis_replication.storage.output_file import resolve_output
 
-app = App(
-    name="verify",
-    help_epilogue=examples(
-        "aegis verify --local 3 --seconds 60 --faults kill,pause,partition",
-        "aegis verify --faults all --seed 7 --history run.jsonl -o json",
-        "aegis verify --workload bank --faults kill",
-        "aegis verify --shards 8 --workload bank --faults kill",
-        "aegis verify --local 5 --workload crdt --faults partition,kill",
-        "aegis verify --shards 8 --workload lock",
-        "aegis verify --shards 4 --workload watch --faults kill,enable-shards",
-        "aegis verify --check run.jsonl",
-    ),
+app = make_command(
+    "verify",
+    "aegis verify --local 3 --seconds 60 --faults kill,pause,partition",
+    "aegis verify --faults all --seed 7 --history run.jsonl -o json",
+    "aegis verify --workload bank --faults kill",
+    "aegis verify --shards 8 --workload bank --faults kill",
+    "aegis verify --local 5 --workload crdt --faults partition,kill",
+    "aegis verify --shards 8 --workload lock",
+    "aegis verify --shards 4 --workload watch --faults kill,enable-shards",
+    "aegis verify --check run.jsonl",
 )
 
 
@@ -126,7 +123,7 @@ def verify(
             raise InvalidArgument(f"--history {history}: only the register workload records a history")
         _check_writable(history)
     with _data_directory(data) as directory:
-        report, recorded = run(run_verify(plan, directory, _ignore_message if quiet else say), "auto")
+        report, recorded = run(run_verify(plan, directory, (lambda _: None) if quiet else say), "auto")
     metrics = msgspec.to_builtins(report)
     if report.is_good:
         del metrics["why"]
@@ -181,10 +178,6 @@ def _table_record(metrics: dict[str, Any]) -> dict[str, Any]:
     if "longest_stall_faults" in told:
         told["longest_stall_faults"] = ", ".join(told["longest_stall_faults"]) or "none"
     return told
-
-
-def _ignore_message(_: str) -> None:
-    """Say nothing."""
 
 
 @contextmanager

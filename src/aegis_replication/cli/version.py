@@ -1,11 +1,9 @@
 """The command `aegis version`."""
 
-from cyclopts import App
-
-from aegis_replication.cli.options import FORMAT, Format, examples
+from aegis_replication.cli.options import FORMAT, Format, make_command
 from aegis_replication.cli.output import print_bytes, print_record
 
-app = App(name="version", help_epilogue=examples("aegis version", "aegis version -o json"))
+app = make_command("version", "aegis version", "aegis version -o json")
 
 
 @app.default

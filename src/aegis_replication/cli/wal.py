@@ -5,21 +5,15 @@ import time
 from itertools import islice
 
 import msgspec
-from cyclopts import App
 
 from aegis_replication._server.offline.quarantine import quarantine as move_aside
 from aegis_replication.cli import exit_codes
-from aegis_replication.cli.confirming import confirm
-from aegis_replication.cli.options import FORMAT, Format, StoppedDirectory, Yes, examples
-from aegis_replication.cli.output import print_done, print_json, print_rows, say
+from aegis_replication.cli.options import FORMAT, Format, StoppedDirectory, Yes, make_command, subcommand
+from aegis_replication.cli.output import confirm, print_done, print_json, print_rows, say
 from aegis_replication.errors import CorruptRecord, InvalidArgument
 from aegis_replication.storage.inspection import DAMAGE, Inspection
 
-app = App(
-    name="wal",
-    help="Inspect the write-ahead log of a stopped node.",
-    help_epilogue=examples("aegis wal verify ./n1", "aegis wal dump ./n1 --limit 20"),
-)
+app = make_command("wal", "aegis wal verify ./n1", "aegis wal dump ./n1 --limit 20")
 
 _COLUMNS = (
     "position",
@@ -36,7 +30,7 @@ _COLUMNS = (
 )
 
 
-@app.command(help_epilogue=examples("aegis wal dump ./n1", "aegis wal dump ./n1 --first 1000 --limit 20 -o jsonl"))
+@subcommand(app, "aegis wal dump ./n1", "aegis wal dump ./n1 --first 1000 --limit 20 -o jsonl")
 def dump(directory: StoppedDirectory, /, *, first: int = 0, limit: int | None = None, format: Format = FORMAT) -> None:
     """Print the records of the write-ahead log in order.
 
@@ -56,7 +50,7 @@ def dump(directory: StoppedDirectory, /, *, first: int = 0, limit: int | None = 
         print_rows(map(msgspec.to_builtins, records), format.output, columns=_COLUMNS)
 
 
-@app.command(help_epilogue=examples("aegis wal verify ./n1", "aegis wal verify ./n1 -o json"))
+@subcommand(app, "aegis wal verify ./n1", "aegis wal verify ./n1 -o json")
 def verify(directory: StoppedDirectory, /, *, format: Format = FORMAT) -> int:
     """Verify every log record and every snapshot. If any is damaged, the exit code is 1.
 
@@ -81,7 +75,7 @@ def verify(directory: StoppedDirectory, /, *, format: Format = FORMAT) -> int:
     return exit_codes.ERROR if damaged else exit_codes.OK
 
 
-@app.command(name="set-aside", help_epilogue=examples("aegis wal set-aside ./n1", "aegis wal set-aside ./n1 --yes"))
+@subcommand(app, "aegis wal set-aside ./n1", "aegis wal set-aside ./n1 --yes", name="set-aside")
 def quarantine(directory: StoppedDirectory, /, *, yes: Yes = False, format: Format = FORMAT) -> None:
     """Quarantine a damaged data directory, so that its node can rejoin the cluster empty.
 

@@ -3,6 +3,7 @@
 import pytest
 
 from aegis_replication.cli import status
+from aegis_replication.cli.target import Target
 from aegis_replication.errors import Unavailable
 
 VOTERS = ["n1", "n2", "n3"]
@@ -283,6 +284,6 @@ def test_discovered_addresses_must_belong_to_the_first_nodes_cluster(monkeypatch
 
     monkeypatch.setattr(status, "ask_status", ask)
 
-    status.fetch_all_statuses(["h:1"], timeout=1)
+    status.fetch_all_statuses(Target("h:1"))
 
     assert asked == {"h:1": "", "h:2": "orders"}

@@ -3,14 +3,14 @@
 import asyncio
 import platform
 import time
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 import msgspec
 
-from aegis_replication._base.ids import DATA_GROUP, GroupId, LogIndex, NodeId
+from aegis_replication._base.ids import DATA_GROUP, GroupId, NodeId
 from aegis_replication._client.client import Client, connect
-from aegis_replication._tools.demo.copies import ReplicaComparison, compare_groups
+from aegis_replication._tools.demo.copies import compare_groups
 from aegis_replication._tools.demo.leader_monitor import LeaderMonitor, Leadership
 from aegis_replication._tools.demo.progress import Progress
 from aegis_replication._tools.demo.records import Record, unicode_records
@@ -25,7 +25,6 @@ _READS_IN_FLIGHT = 4
 _JOIN_AT, _KILL_AT, _START_AT = 0.2, 0.4, 0.6
 _PUT_TIMEOUT_S = 30.0
 _CATCH_UP_TIMEOUT_S = 60.0
-_PROGRESS_INTERVAL_SECONDS = 0.1
 
 
 class CheckResult(msgspec.Struct):
@@ -62,14 +61,18 @@ class CheckResult(msgspec.Struct):
     @property
     def holds(self) -> bool:
         """Whether all records were acknowledged and read back, and all replicas are present and equal."""
-        return (
-            self.records > 0
-            and self.acknowledged == self.records
-            and not self.lost
-            and not self.lost_after_restart
-            and self.replicas_equal
-            and not (self.sharded and self.sharded.under_replicated)
-        )
+        return self.records > 0 and not any(self.failures())
+
+    def failures(self) -> Iterator[str]:
+        """Yield a description of each condition that has failed."""
+        if self.acknowledged != self.records:
+            yield f"{self.records - self.acknowledged:,} records were never acknowledged"
+        if self.lost or self.lost_after_restart:
+            yield f"{self.lost:,} acknowledged records were lost, {self.lost_after_restart:,} after the restart"
+        if not self.replicas_equal:
+            yield "the copies differ"
+        if self.sharded and self.sharded.under_replicated:
+            yield f"{self.sharded.under_replicated} shards are under-replicated"
 
 
 async def run_check(cluster: LocalProcesses, progress: Progress, changes: NodeChanges | None = None) -> CheckResult:
@@ -128,7 +131,8 @@ async def _stop_and_compare(
     proof.compared_index = sum(copies.index for copies in groups.values())
     for group, copies in groups.items():
         if not copies.equal:
-            progress.say(f"  the copies of group {group} differ: {_describe_difference(copies)}")
+            found = ", ".join(f"{node} {digest} at {copies.reached[node]}" for node, digest in copies.digests.items())
+            progress.say(f"  the copies of group {group} differ: up to entry {copies.index}: {found}")
 
 
 class _WriteLoad:
@@ -171,7 +175,7 @@ class _WriteLoad:
         pending = iter(self._records)
         began = self._last_ack_time = time.monotonic()
         async with asyncio.TaskGroup() as helpers:
-            showing = helpers.create_task(self._show_progress())
+            showing = helpers.create_task(self._progress.follow(lambda: len(self.acknowledged)))
             helpers.create_task(self._kill_and_restart_leader())
             async with asyncio.TaskGroup() as putting:
                 for _ in range(min(_PUTS_IN_FLIGHT, len(self._records))):
@@ -212,17 +216,14 @@ class _WriteLoad:
         await self._restart_due.wait()
         await asyncio.to_thread(self._cluster.nodes[leader].start)
         self._progress.say(f"  started {leader} again at {len(self.acknowledged):,}")
-        await self._wait_applied(leader, await self._commit_indexes())
+        await self._wait_caught_up(leader)
         self._progress.say(f"  {leader} has caught up, at {len(self.acknowledged):,}")
 
-    async def _commit_indexes(self) -> dict[str, LogIndex]:
-        """Return what each group has committed by now, as far as the nodes that answer know."""
+    async def _wait_caught_up(self, node: NodeId) -> None:
+        """Wait until the replicas of `node` have applied what is committed by now; the load goes on meanwhile."""
         answers = (await asyncio.to_thread(self._cluster.reports)).values()
         known = [(group, each.committed_index) for answer in answers for group, each in answer.groups.items()]
-        return dict(sorted(known))
-
-    async def _wait_applied(self, node: NodeId, indexes: Mapping[str, LogIndex]) -> None:
-        """Wait until each replica of `node` has applied its entry in `indexes`; the load goes on meanwhile."""
+        indexes = dict(sorted(known))
 
         async def has_caught_up() -> bool:
             answer = (await asyncio.to_thread(self._cluster.reports)).get(node)
@@ -233,11 +234,6 @@ class _WriteLoad:
         if not await wait_until(has_caught_up, seconds=_CATCH_UP_TIMEOUT_S):
             late = Unavailable(f"{node} did not catch up within {_CATCH_UP_TIMEOUT_S:.0f} s")
             raise self._cluster.with_log_tails(late, node)
-
-    async def _show_progress(self) -> None:
-        while True:
-            self._progress.update(len(self.acknowledged))
-            await asyncio.sleep(_PROGRESS_INTERVAL_SECONDS)
 
 
 async def _count_lost(
@@ -273,11 +269,5 @@ def _collect_metrics(proof: CheckResult, watch: LeaderMonitor, nodes: Collection
     newest = {node: status for (node, _), status in watch.statuses.items() if node in nodes}
     proof.live_bytes = sum(status.disk.live_bytes for status in newest.values())
     proof.allocated_bytes = sum(status.disk.allocated_bytes for status in newest.values())
-    some = next(iter(newest.values()), None)
-    if some is not None:
+    if some := next(iter(newest.values()), None):
         proof.filesystem, proof.loop = some.disk.filesystem, some.loop or ""
-
-
-def _describe_difference(copies: ReplicaComparison) -> str:
-    copies_by_node = ", ".join(f"{node} {digest} at {copies.reached[node]}" for node, digest in copies.digests.items())
-    return f"up to entry {copies.index}: {copies_by_node}"

@@ -6,11 +6,11 @@ from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
 
-from msgspec.structs import replace
+import msgspec
 
 from aegis_replication._tools.harness.processes import LocalProcesses, local_sharding
 from aegis_replication.config.sharding import ShardCount
-from aegis_replication.errors import ConfigError, InvalidArgument
+from aegis_replication.errors import UNDECODABLE, ConfigError, InvalidArgument
 from aegis_replication.shard.map import Strategy
 from aegis_replication.storage.base import StoreKind
 from aegis_replication.transport.kinds import TransportKind, check_kind
@@ -47,7 +47,7 @@ def demo_cluster(
     check_kind(transport, "--transport")
     sharding = local_sharding(shards, nodes)
     if sharding and strategy == "range":
-        sharding = replace(sharding, strategy=strategy, split_bytes=_RANGE_SPLIT_BYTES)
+        sharding = msgspec.structs.replace(sharding, strategy=strategy, split_bytes=_RANGE_SPLIT_BYTES)
     if sharding and not 1 <= nodes <= _SHARDED_NODES_MAX:
         raise InvalidArgument(f"--nodes {nodes}: give 1 to {_SHARDED_NODES_MAX}")
     if not sharding and nodes not in (1, 3, 5, 7):
@@ -96,10 +96,8 @@ def _load_saved_ports(directory: Path, nodes: int) -> list[int]:
     if is_empty(directory):
         return []
     try:
-        ports = json.loads((directory / _PORTS_FILE).read_text())
-        if not isinstance(ports, list) or not all(isinstance(port, int) for port in ports):
-            raise ValueError("not a list of ports")
-    except (OSError, ValueError):
+        ports = msgspec.json.decode((directory / _PORTS_FILE).read_bytes(), type=list[int])
+    except (OSError, *UNDECODABLE):
         raise ConfigError(f"--data {directory}: not empty, and not created by a demo: give a new directory") from None
     if len(ports) != 2 * nodes:
         raise ConfigError(f"--data {directory} holds a demo of {len(ports) // 2} nodes: give --nodes {len(ports) // 2}")
@@ -126,12 +124,11 @@ def _ports_at(first: int, nodes: int) -> list[int]:
 
 def _choose_ports(nodes: int) -> list[int]:
     """Return the ports of the first free block."""
-    for first in range(FIRST_PORT, FIRST_PORT + 20 * _PORT_BLOCK_SIZE, _PORT_BLOCK_SIZE):
+    end = FIRST_PORT + 20 * _PORT_BLOCK_SIZE
+    for first in range(FIRST_PORT, end, _PORT_BLOCK_SIZE):
         with suppress(ConfigError):
             return _ports_at(first, nodes)
-    raise ConfigError(
-        f"no free ports between {FIRST_PORT} and {FIRST_PORT + 20 * _PORT_BLOCK_SIZE}: stop what runs there"
-    )
+    raise ConfigError(f"no free ports between {FIRST_PORT} and {end}: stop what runs there")
 
 
 def _is_free(port: int) -> bool:

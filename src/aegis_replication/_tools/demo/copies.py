@@ -1,7 +1,7 @@
 """Compare the replicas of stopped nodes by rebuilding their states with the production code."""
 
 from collections.abc import Collection, Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import msgspec
@@ -37,10 +37,7 @@ def compare_groups(
     Raises StorageError for a directory that can't be read or is in use.
     """
     with ExitStack() as stack:
-        stores: dict[NodeId, DirectoryStorage] = {}
-        for node, path in sorted(directories.items()):
-            stores[node] = DirectoryStorage.open(path)
-            stack.callback(stores[node].close)
+        stores = {node: stack.enter_context(closing(DirectoryStorage.open(at))) for node, at in directories.items()}
         found = {node: store.recover() for node, store in stores.items()}
         return {
             group: _compare_group(stores, {node: found[node].get(group, _EMPTY_GROUP) for node in sorted(nodes)}, group)

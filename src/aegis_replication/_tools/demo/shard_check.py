@@ -123,7 +123,10 @@ class RebalanceCheck:
             f"  killed {node} permanently, with {len(sizes)} replicas; it will be declared lost in "
             f"{_REPLACE_AFTER_MS / 1000:g} s"
         )
-        await self._wait_for_overview(database, lambda now: not now.under_replicated and not _holds_any(node, now))
+        await self._wait_for_overview(
+            database,
+            lambda now: not (now.under_replicated or any(row.replicas for row in now.nodes if row.node == node)),
+        )
         self.metrics.repaired_s = round(time.monotonic() - began, 1)
         await self._wait_for_overview(database, self._is_settled)
         after = await database.manage(SetPolicy(replace_after_ms=before.sharding.replace_after_ms))
@@ -165,8 +168,3 @@ class RebalanceCheck:
                 raise self._cluster.with_log_tails(stuck, *self._cluster.nodes)
             await asyncio.sleep(_POLL_SECONDS)
         return overview
-
-
-def _holds_any(node: NodeId, overview: ShardOverview) -> bool:
-    """Return whether any replica is still assigned to `node`."""
-    return any(row.node == node and row.replicas for row in overview.nodes)

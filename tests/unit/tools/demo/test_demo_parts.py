@@ -26,11 +26,10 @@ from aegis_replication._tools.demo.control import (
     send_control_request,
 )
 from aegis_replication._tools.demo.leader_monitor import LeaderMonitor
-from aegis_replication._tools.demo.progress import PlainProgress
+from aegis_replication._tools.demo.progress import Progress
 from aegis_replication._tools.demo.records import unicode_records
 from aegis_replication._tools.harness import processes
 from aegis_replication._tools.harness.processes import LocalProcesses, free_ports
-from aegis_replication.cli.demo import _describe_failures
 from aegis_replication.errors import AegisError, ConfigError, InvalidArgument, Unavailable
 
 GOOD = CheckResult(records=2, acknowledged=2, replicas_equal=True)
@@ -78,12 +77,12 @@ def test_durability_check_fails_on_any_violation(change):
 
     assert GOOD.holds
     assert not bad.holds
-    assert list(_describe_failures(bad)) or not bad.records
+    assert list(bad.failures()) or not bad.records
 
 
 async def test_lost_count_includes_only_acknowledged_missing_or_changed_records():
     records = [(b"a", b"1"), (b"b", b"2"), (b"c", b"3"), (b"d", b"4")]
-    progress = PlainProgress(write=lambda line: None)
+    progress = Progress(write=lambda line: None)
     async with LocalCluster(1) as cluster:
         database = cluster.client()
         await database.put(b"a", b"1")
@@ -171,7 +170,7 @@ def test_flushes_of_killed_processes_are_counted_too():
 
 def test_plain_progress_prints_rate_limited_ten_percent_steps():
     said, now = [], [0.0]
-    progress = PlainProgress(write=said.append, clock=lambda: now[0])
+    progress = Progress(write=said.append, clock=lambda: now[0])
 
     progress.begin("loading", 1000)
     for at, done in [(0.1, 100), (0.6, 200), (0.7, 300), (1.3, 400), (1.4, 1000)]:
