@@ -7,16 +7,15 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Final, TypeAlias
 
-import msgspec
-
 from aegis_replication import __version__
 from aegis_replication._base.ids import DATA_GROUP
+from aegis_replication._base.typed_decoders import decoder_of
 from aegis_replication._client.admin.file_work import in_thread
 from aegis_replication._client.admin.object_backup import ObjectBackup, fetch_objects
-from aegis_replication._client.arguments import Result, seconds_of
+from aegis_replication._client.arguments import seconds_of
 from aegis_replication._client.base import ClientBase
 from aegis_replication._core.protocol import wire
-from aegis_replication.errors import UNDECODABLE, DeadlineExceeded, InvalidCommand, ProtocolError, StorageError
+from aegis_replication.errors import DeadlineExceeded, InvalidCommand, StorageError
 from aegis_replication.log import EntryId
 from aegis_replication.storage.backup_file import BackupHead, BackupWriter, CorruptBackup
 
@@ -27,6 +26,8 @@ OnBackup: TypeAlias = Callable[[int, int], None]
 """A callback that receives the bytes copied and the total. The count resets if the backup restarts."""
 
 _TIMED_OUT: Final = "the backup timed out: give a longer timeout"
+_decode_snapshot_id = decoder_of(tuple[int, int], "malformed reply to a backup request")
+_decode_chunk = decoder_of(tuple[int, bytes, str, str], "malformed chunk of a backup")
 
 
 class BackupClient(ClientBase):
@@ -86,7 +87,7 @@ class BackupClient(ClientBase):
             objects, was_damaged = await fetch_objects(self._exchange, self.timeout), False
         while True:
             reply = await self._ask_leader("make a backup", b"", deadline)
-            snapshot = EntryId(*_decode(reply, tuple[int, int], "reply to a backup request"))
+            snapshot = EntryId(*_decode_snapshot_id(reply))
             head = await self._copy(snapshot, objects, file, deadline, on_progress)
             if head is None:
                 continue
@@ -121,7 +122,7 @@ class BackupClient(ClientBase):
         offset = 0
         while head is None or offset < head.snapshot_bytes:
             reply = await self._ask_leader("read a backup", wire.encode_backup_read(snapshot, offset), deadline)
-            total, data, cluster, node = _decode(reply, tuple[int, bytes, str, str], "chunk of a backup")
+            total, data, cluster, node = _decode_chunk(reply)
             if not data or (head is not None and (total, node) != (head.snapshot_bytes, head.node)):
                 return None
             if head is None:
@@ -152,11 +153,3 @@ async def _until(deadline: float) -> AsyncIterator[None]:
             yield
     except TimeoutError:
         raise DeadlineExceeded(_TIMED_OUT) from None
-
-
-def _decode(body: bytes, kind: type[Result], what: str) -> Result:
-    """Decode a reply of the leader. `what` names it in errors."""
-    try:
-        return msgspec.msgpack.decode(body, type=kind)
-    except UNDECODABLE as error:
-        raise ProtocolError(f"malformed {what}: {error}") from None

@@ -106,7 +106,7 @@ class MembersClient(ClientBase):
         Raises DeadlineExceeded if the node hasn't caught up in time; it continues in the background.
         """
         deadline = self._deadline(timeout)
-        _check_address(address, node)
+        parse_address(address, what=f"address of {node}")
         change = AddLearner(parse_node_id(node), address, incarnation, promote=voter)
         members = decode_members(await self._administer(change, deadline))
         if not voter or not wait:
@@ -140,7 +140,7 @@ class MembersClient(ClientBase):
 
         A node announces its new address when it connects, so this call is needed only if it can reach no peer.
         """
-        _check_address(address, node)
+        parse_address(address, what=f"address of {node}")
         return await self._change(SetAddress(node, address), False, timeout)
 
     async def replace_node(
@@ -161,7 +161,7 @@ class MembersClient(ClientBase):
         before. `old` may be down. `address`, `wait` and `on_progress` are as in `add_node`.
         """
         deadline = self._deadline(timeout)
-        _check_address(address, new)
+        parse_address(address, what=f"address of {new}")
         await self._hand_over_objects(old, deadline)
         members = decode_members(await self._administer(Replace(old, parse_node_id(new), address), deadline))
         if not wait:
@@ -280,8 +280,3 @@ class MembersClient(ClientBase):
             except AegisError:
                 if loop.time() + RETRY_SECONDS < deadline:  # else the last answer says how far the node is
                     raise
-
-
-def _check_address(address: str, node: NodeId) -> None:
-    """Raise InvalidArgument unless `address` is a "host:port"."""
-    parse_address(address, what=f"address of {node}")

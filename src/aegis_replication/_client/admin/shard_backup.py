@@ -11,12 +11,13 @@ import msgspec
 
 from aegis_replication import __version__
 from aegis_replication._base.ids import CATALOG_GROUP, GroupId
+from aegis_replication._base.typed_decoders import decoder_of
 from aegis_replication._client.admin.file_work import in_thread
 from aegis_replication._client.admin.object_backup import ObjectBackup
 from aegis_replication._client.rpc.exchange import ASK_SECONDS, Exchange
 from aegis_replication._client.rpc.routes import RouteTable
 from aegis_replication._core.protocol import wire
-from aegis_replication.errors import UNDECODABLE, AegisError, DeadlineExceeded, ProtocolError, Unavailable
+from aegis_replication.errors import AegisError, DeadlineExceeded, Unavailable
 from aegis_replication.shard.backups import (
     KEPT_MS,
     PAUSE_MS,
@@ -151,10 +152,7 @@ class ShardBackup:
         seconds = {Find: None, Release: None, Read: self._seconds}.get(type(request), PAUSE_MS_MAX / 1000)
         body = msgspec.msgpack.encode(request)
         _, answer = await self._exchange.ask_node(address, wire.SHARD_BACKUP, CATALOG_GROUP, body, "backup", seconds)
-        try:
-            return msgspec.msgpack.decode(answer, type=result)
-        except UNDECODABLE as error:
-            raise ProtocolError(f"malformed reply from {address} to a backup request: {error}") from None
+        return decoder_of(result, f"malformed reply from {address} to a backup request")(answer)
 
     async def _ask_all(self, addresses: Iterable[str], request: Find | Release, result: Any) -> dict[str, Any]:
         """Send a request to all `addresses`, and return the replies. Raises the first refusal if no node replies."""

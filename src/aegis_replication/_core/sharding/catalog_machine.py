@@ -13,7 +13,6 @@ from aegis_replication._core.sharding.merge_machine import MergingState
 from aegis_replication.errors import InvalidCommand
 from aegis_replication.log import Entry
 from aegis_replication.shard.catalog import Catalog
-from aegis_replication.state_machine.limits import KeyValueLimits
 from aegis_replication.state_machine.sessions import IDLE_MS, SESSIONS_MAX, SessionMachine
 from aegis_replication.state_machine.store import OrderedStore
 
@@ -87,17 +86,11 @@ def catalog_of(machine: Any) -> Catalog:
 
 
 def shard_machine(
-    limits: KeyValueLimits | None = None,
-    *,
-    sessions_max: int = SESSIONS_MAX,
-    idle_ms: int = IDLE_MS,
-    store: OrderedStore | None = None,
+    *, sessions_max: int = SESSIONS_MAX, idle_ms: int = IDLE_MS, store: OrderedStore | None = None
 ) -> SessionMachine:
     """Return a new machine for a shard. It caches fewer results than an unsharded one, because a node has many."""
     machine: SessionMachine = SessionMachine(
-        MergingState(
-            limits, lambda *closed: machine.close_sequence(*closed), store, lambda other: machine.adopt(other)
-        ),
+        MergingState(lambda *closed: machine.close_sequence(*closed), store, lambda other: machine.adopt(other)),
         sessions_max=sessions_max,
         idle_ms=idle_ms,
         result_bytes_max=_SESSION_RESULT_BYTES,

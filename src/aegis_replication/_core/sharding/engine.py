@@ -59,18 +59,11 @@ class ShardedEngine(ReplicationEngine):
     is_sharded = True
 
     def __init__(
-        self,
-        *,
-        node: NodeId,
-        groups: Mapping[GroupId, GroupSpec],
-        options: ShardOptions,
-        random: Random,
-        now_ms: float,
-        remember: int = 0,
+        self, *, node: NodeId, groups: Mapping[GroupId, GroupSpec], options: ShardOptions, random: Random, now_ms: float
     ) -> None:
         """`groups` are the catalog's group and all shards on the disk, each with the settings of the whole node."""
         spec = groups[CATALOG_GROUP]
-        super().__init__(node=node, groups={CATALOG_GROUP: spec}, random=random, now_ms=now_ms, remember=remember)
+        super().__init__(node=node, groups={CATALOG_GROUP: spec}, random=random, now_ms=now_ms)
         self._options = options
         self._empty_spec = replace(
             spec, recovered=RecoveredGroup(HardState(), NOTHING, []), snapshot_pieces=None, snapshot_bytes=0

@@ -104,9 +104,7 @@ class Manager:
             return False
         self._node_reports.tick(home.now_ms, raft.configuration.members)
         self._node_reports.entry_format = raft.configuration.format
-        if not self._may_decide():
-            return False
-        if not (self._requests or self._unanswered or home.now_ms >= self._due_ms):
+        if not self._may_decide() or not (self._requests or self._unanswered or home.now_ms >= self._due_ms):
             return False
         catalog = self._catalog
         if not catalog.revision:

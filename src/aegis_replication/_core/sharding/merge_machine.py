@@ -23,7 +23,7 @@ from aegis_replication.state_machine.base import STEP_KEYS, Machine, Steps
 from aegis_replication.state_machine.coordination import Track
 from aegis_replication.state_machine.key_value import make_history_id
 from aegis_replication.state_machine.limits import KeyValueLimits
-from aegis_replication.state_machine.message import NO_KEYS, Footprint, Message
+from aegis_replication.state_machine.message import Message, no_keys
 from aegis_replication.state_machine.sessions import SessionMachine
 from aegis_replication.state_machine.store import OrderedStore, copy_items
 
@@ -39,10 +39,7 @@ class _MergeCommand(Message, frozen=True):
 
     result = None
     format_lowest = FORMAT_SHARDING
-
-    def footprint(self) -> Footprint:
-        """Return no keys: the handlers check for locks themselves."""
-        return NO_KEYS
+    footprint = no_keys  # the handlers check for locks themselves
 
     def validate(self, limits: KeyValueLimits) -> None:
         """Refuse the command from any client."""
@@ -59,7 +56,7 @@ class Decline(_MergeCommand, frozen=True, tag=66):
     order: int
     why: str
 
-    result, footprint, validate = None, _MergeCommand.footprint, _MergeCommand.validate
+    result, footprint, validate = None, no_keys, _MergeCommand.validate
 
 
 class Stage(_MergeCommand, frozen=True, tag=67):
@@ -68,7 +65,7 @@ class Stage(_MergeCommand, frozen=True, tag=67):
     number: int
     block: bytes
 
-    result, footprint, validate = None, _MergeCommand.footprint, _MergeCommand.validate
+    result, footprint, validate = None, no_keys, _MergeCommand.validate
 
 
 class TakeOver(_MergeCommand, frozen=True, tag=68):
@@ -80,7 +77,7 @@ class TakeOver(_MergeCommand, frozen=True, tag=68):
     is_left: bool  # whether the donor has the tokens below it
     lease_clock_ms: int = 0  # the leader's reading, which the replicated clock may lag
 
-    result, footprint, validate = None, _MergeCommand.footprint, _MergeCommand.validate
+    result, footprint, validate = None, no_keys, _MergeCommand.validate
 
 
 class MergeProgress(msgspec.Struct, frozen=True, array_like=True):
@@ -99,12 +96,11 @@ class MergingState(ShardState):
 
     def __init__(
         self,
-        limits: KeyValueLimits | None,
         close: Callable[[SessionId, int, Vote], None],
         store: OrderedStore | None,
         adopt_sessions: Callable[[SessionMachine], None],
     ) -> None:
-        super().__init__(limits, close, store)
+        super().__init__(close, store)
         self._adopt_sessions = adopt_sessions
         self.merges = MergeProgress()
         self.staged: list[bytes] = []
@@ -144,7 +140,7 @@ class MergingState(ShardState):
         """Load the staged snapshot into a machine in memory, and absorb that."""
         if self.intents.prepared:  # a locked range would come to include the donor's keys
             return
-        state = MergingState(None, self._close, None, self._adopt_sessions)
+        state = MergingState(self._close, None, self._adopt_sessions)
         state.instances.classes = self.instances.classes
         donor = SessionMachine(state)
         for _ in donor.restore_in_steps(from_blocks(self.staged)):

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from aegis_replication._base.ids import GroupId, NodeId
 from aegis_replication._core.consensus.changes import VOTERS_MAX, AddLearner, Remove, Replace
@@ -127,25 +127,19 @@ def _move_replica(request: MoveReplica, catalog: Catalog, node_reports: NodeRepo
 
 def _set_policy(request: SetPolicy, catalog: Catalog, node_reports: NodeReports) -> Catalog:
     """Change the settings that a running cluster can change."""
-    sharding = catalog.sharding
-    if request.auto_rebalance is not None:
-        sharding = replace(sharding, auto_rebalance=request.auto_rebalance)
-    if request.replace_after_ms is not None:
-        if request.replace_after_ms < REPLACE_AFTER_MS_MIN:
-            raise InvalidArgument(f"replace_after = {request.replace_after_ms} ms: give at least one second")
-        sharding = replace(sharding, replace_after_ms=request.replace_after_ms)
-    if request.split_bytes is not None:
-        if request.split_bytes and not SPLIT_BYTES_MIN <= request.split_bytes <= SPLIT_BYTES_MAX:
-            raise InvalidArgument(f"split_bytes = {request.split_bytes}: give 1 KiB to 1 TiB, or 0 for no splits")
-        sharding = replace(sharding, split_bytes=request.split_bytes)
+    if request.replace_after_ms is not None and request.replace_after_ms < REPLACE_AFTER_MS_MIN:
+        raise InvalidArgument(f"replace_after = {request.replace_after_ms} ms: give at least one second")
+    if request.split_bytes and not SPLIT_BYTES_MIN <= request.split_bytes <= SPLIT_BYTES_MAX:
+        raise InvalidArgument(f"split_bytes = {request.split_bytes}: give 1 KiB to 1 TiB, or 0 for no splits")
     if request.busy_requests is not None and not 1 <= request.busy_requests <= BUSY_REQUESTS_MAX:
         raise InvalidArgument(f"busy_requests = {request.busy_requests}: give 1 to {BUSY_REQUESTS_MAX:,} per second")
-    given = {name: value for name in _ADAPTIVE_SETTINGS if (value := getattr(request, name)) is not None}
-    if any(given.values()) and node_reports.entry_format < FORMAT_SHARDING:
+    given = {name: value for name, value in asdict(request).items() if value is not None}
+    adaptive = given.keys() & _ADAPTIVE_SETTINGS
+    if any(map(given.get, adaptive)) and node_reports.entry_format < FORMAT_SHARDING:
         raise ChangeRefused(
-            f"{min(given)} needs entry format {FORMAT_SHARDING} on all nodes: upgrade them, or raise format_highest"
+            f"{min(adaptive)} needs entry format {FORMAT_SHARDING} on all nodes: upgrade them, or raise format_highest"
         )
-    sharding = replace(sharding, **given)
+    sharding = replace(catalog.sharding, **given)
     if sharding.auto and request.adaptive is False:
         raise InvalidArgument("a cluster with an automatic number of shards is always adaptive: turn off auto too")
     return replace(catalog, sharding=sharding)

@@ -23,7 +23,7 @@ from aegis_replication.state_machine._snapshot_formats import SnapshotFormat
 from aegis_replication.state_machine.base import OUTDATED, STEP_KEYS, Failure, Machine, Steps
 from aegis_replication.state_machine.key_value import KeyValueMachine, key_value_of
 from aegis_replication.state_machine.limits import KeyValueLimits
-from aegis_replication.state_machine.message import NO_KEYS, Footprint, Message
+from aegis_replication.state_machine.message import Footprint, Message, no_keys
 from aegis_replication.state_machine.misdirected import KEYS_AND_VALUES
 from aegis_replication.state_machine.sessions import head_without_sessions, insert_after_sessions
 from aegis_replication.state_machine.store import Cut, OrderedStore, Stored
@@ -64,7 +64,7 @@ class Split(Message, frozen=True, tag=13):
 
     def validate(self, limits: KeyValueLimits) -> None:
         """Refuse the command from any client."""
-        raise _leader_only(self)
+        raise InvalidCommand(f"only a shard's leader makes a {type(self).__name__}: use `aegis shard split`")
 
 
 class CountedSplit(Split, frozen=True, tag=27):
@@ -85,33 +85,16 @@ class Release(Message, frozen=True, tag=14):
     """Forget the keys that were split off. Result: None."""
 
     result = None
-
-    def footprint(self) -> Footprint:
-        """Return no keys: the released ones have already left the shard."""
-        return NO_KEYS
-
-    def validate(self, limits: KeyValueLimits) -> None:
-        """Refuse the command from any client."""
-        raise _leader_only(self)
+    footprint = no_keys  # the released ones have already left the shard
+    validate = Split.validate
 
 
 class Outdated(Message, frozen=True, tag=15):
     """Replaces a command of an earlier generation in the log, so that its session can return an earlier result."""
 
     result = None
-
-    def footprint(self) -> Footprint:
-        """Return no keys: the command has no effect."""
-        return NO_KEYS
-
-    def validate(self, limits: KeyValueLimits) -> None:
-        """Refuse the command from any client."""
-        raise _leader_only(self)
-
-
-def _leader_only(command: Message) -> InvalidCommand:
-    """Return the error for a client that sends one of the commands of a split."""
-    return InvalidCommand(f"only a shard's leader makes a {type(command).__name__}: use `aegis shard split`")
+    footprint = no_keys  # the command has no effect
+    validate = Split.validate
 
 
 class SplitOff(msgspec.Struct, frozen=True):
@@ -145,13 +128,8 @@ class SplitOff(msgspec.Struct, frozen=True):
 class ShardState(Participant):
     """A Participant that counts its splits, and keeps the keys of the last split until they are released."""
 
-    def __init__(
-        self,
-        limits: KeyValueLimits | None,
-        close: Callable[[SessionId, int, Vote], None],
-        store: OrderedStore | None = None,
-    ) -> None:
-        super().__init__(limits, close, store)
+    def __init__(self, close: Callable[[SessionId, int, Vote], None], store: OrderedStore | None = None) -> None:
+        super().__init__(None, close, store)
         self._entry_format = FORMAT_LOWEST  # of the entry that is being applied
         self.generation = 1
         self.split_off: SplitOff | None = None
@@ -296,9 +274,8 @@ def _read_split_off(format_version: int, generation: int, pieces: list[bytes]) -
     if format_version == SnapshotFormat.GENERATION:
         return SplitOff(pieces[0], generation, tuple(pieces[1:]))
     at, entry_format, needs_lift = _INHERITANCE_DECODER.decode(pieces[0])
-    return SplitOff(
-        at, generation, tuple(pieces[1:]), entry_format, needs_lift, format_version == SnapshotFormat.DELIMITED
-    )
+    is_delimited = format_version == SnapshotFormat.DELIMITED
+    return SplitOff(at, generation, tuple(pieces[1:]), entry_format, needs_lift, is_delimited)
 
 
 def _head(generation: int, pieces: int, format_version: int = SnapshotFormat.GENERATION) -> bytes:

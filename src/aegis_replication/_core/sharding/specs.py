@@ -27,9 +27,7 @@ _BUDGETS: Final = ("max_uncommitted_bytes", "max_unapplied_bytes", "snapshot_log
 class ShardOptions(msgspec.Struct, frozen=True):
     """The options of a sharded cluster's engine, in addition to its groups."""
 
-    initial_sharding: Sharding | None = (
-        None  # the settings of a new cluster; None: this node leaves the bootstrap to others
-    )
+    initial_sharding: Sharding | None = None  # of a new cluster; None: this node leaves the bootstrap to others
     site: Site = Site()
     make_machine: Callable[[], Machine] = shard_machine  # for a shard that the disk holds nothing of
 

@@ -4,8 +4,8 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from aegis_replication._core.replica.replica import Replica
-from aegis_replication._core.sharding import reconciliation
 from aegis_replication._core.sharding.preparation import SplitPreparation
+from aegis_replication._core.sharding.reconciliation import has_converged
 from aegis_replication._core.sharding.shard_machine import CountedSplit, Release, ShardState, Split
 from aegis_replication._core.sharding.sizing import Sizing
 from aegis_replication._core.transactions.lock_waits import STUCK_MS
@@ -79,11 +79,7 @@ class Splitter:
         order = placement.split
         if self._measure(order, catalog):
             return True
-        if (
-            order is None
-            or replica.full
-            or not (placement.is_settled and reconciliation.has_converged(replica.raft, placement))
-        ):
+        if order is None or replica.full or not (placement.is_settled and has_converged(replica.raft, placement)):
             self._count = None
             return False
         at = order.at or (self._sizing.split_token if self._sizing else None)

@@ -13,7 +13,7 @@ from aegis_replication.errors import InvalidArgument, InvalidCommand
 from aegis_replication.log import FORMAT_COORDINATION
 from aegis_replication.state_machine.commands import SESSION_BYTES, Batch, _Result
 from aegis_replication.state_machine.limits import KeyValueLimits
-from aegis_replication.state_machine.message import NO_KEYS, Footprint, Message
+from aegis_replication.state_machine.message import Footprint, Message, accept_any, no_keys
 
 ABORT_AFTER_MS: Final = 1_000
 ABORT_AFTER_MS_MAX: Final = 16_000
@@ -118,10 +118,7 @@ class Defer(Message, frozen=True, tag=53):
 
     result = Vote
     format_lowest = FORMAT_COORDINATION
-
-    def footprint(self) -> Footprint:
-        """Return no keys: the command has no effect."""
-        return NO_KEYS
+    footprint = no_keys  # the command has no effect
 
     def validate(self, limits: KeyValueLimits) -> None:
         """Refuse the command from any client."""
@@ -134,13 +131,8 @@ class Resolve(Message, frozen=True, tag=10):
     items: Annotated[tuple[tuple[TransactionId, bool], ...], _ITEM_LIMIT]
 
     result = int
-
-    def footprint(self) -> Footprint:
-        """Return no keys: each Prepare has already authorized and locked those that are written."""
-        return NO_KEYS
-
-    def validate(self, limits: KeyValueLimits) -> None:
-        """Accept the command: decoding has checked the number of items."""
+    footprint = no_keys  # each Prepare has already authorized and locked those that are written
+    validate = accept_any  # decoding has checked the number of items
 
 
 class Forget(Message, frozen=True, tag=11):
@@ -149,13 +141,8 @@ class Forget(Message, frozen=True, tag=11):
     items: Annotated[tuple[tuple[TransactionId, GroupId], ...], _ITEM_LIMIT]
 
     result = None
-
-    def footprint(self) -> Footprint:
-        """Return no keys: only commit records change."""
-        return NO_KEYS
-
-    def validate(self, limits: KeyValueLimits) -> None:
-        """Accept the command: decoding has checked the number of items."""
+    footprint = no_keys  # only commit records change
+    validate = accept_any  # decoding has checked the number of items
 
 
 class Decide(Message, frozen=True, tag=12):
@@ -167,13 +154,8 @@ class Decide(Message, frozen=True, tag=12):
     items: Annotated[tuple[tuple[TransactionId, GroupId], ...], _ITEM_LIMIT]
 
     result = list[bool]
-
-    def footprint(self) -> Footprint:
-        """Return no keys: only sessions change."""
-        return NO_KEYS
-
-    def validate(self, limits: KeyValueLimits) -> None:
-        """Accept the command: decoding has checked the number of items."""
+    footprint = no_keys  # only sessions change
+    validate = accept_any  # decoding has checked the number of items
 
 
 Resolution: TypeAlias = Resolve | Forget | Decide
@@ -186,13 +168,8 @@ class Unsettled(Message, frozen=True, tag=39):
     only: TransactionId | None = None
 
     result = list[UnsettledPart]
-
-    def footprint(self) -> Footprint:
-        """Return no keys, so that the query never waits for the locks that it lists."""
-        return NO_KEYS
-
-    def validate(self, limits: KeyValueLimits) -> None:
-        """Accept the query: decoding has checked the id."""
+    footprint = no_keys  # so that the query never waits for the locks that it lists
+    validate = accept_any  # decoding has checked the id
 
 
 IGNORING_LOCKS: Final = b"\x92\x28"

@@ -338,8 +338,6 @@ class Node:
             return
         is_bug = not isinstance(error, EXPECTED_FAILURES)
         log.critical("node=%s: stopped after a failure: %s", self.id, error, exc_info=is_bug)
-        for line in self.engine.recorder.format_lines():
-            log.error("story %s", line)
         self._failure_future.set_result(error)
         self._loop.create_task(self.stop())
 

@@ -28,7 +28,6 @@ from aegis_replication.shard.catalog import Sharding
 from aegis_replication.state_machine._user.instance_classes import classes_of, with_classes
 from aegis_replication.state_machine._user.member_programs import describe_commands
 from aegis_replication.state_machine.base import DurableMachine, Machine
-from aegis_replication.state_machine.limits import KeyValueLimits
 from aegis_replication.storage._disk_store.node_state import DiskState
 from aegis_replication.storage._disk_store.opening import require_engine
 from aegis_replication.storage.base import Identity, Storage, StoreKind
@@ -43,7 +42,6 @@ class NodeOptions(msgspec.Struct, frozen=True, kw_only=True):
     peer_info: PeerInfo = PeerInfo()  # the peer info for the first handshakes
     listening_seconds: float = 0.0  # how long a sole initial voter waits for calls from an earlier cluster
     transport_iterations: int = 0  # of the event loop, which are left to the transports after a long turn
-    remember_events: int = 0  # how many of its last events the node logs when an invariant is broken
     consistency_level: DefaultLevel | None = None  # unlike `peer_info.settings`, never adopted by the cluster
     bootstrap_error: str = ""  # the error for an initial voter without data; "" if it may bootstrap
     joins: bool = False  # whether the node asks to join a cluster, even if its directory was created to bootstrap one
@@ -51,7 +49,6 @@ class NodeOptions(msgspec.Struct, frozen=True, kw_only=True):
     is_alone: bool = False  # whether the node has neither a peer port nor peers in its process
     rescue_digest: bytes = b""  # of a token that this node takes for an admin's, whatever the access rules say
     shards: ShardSettings = ShardSettings()
-    shard_limits: KeyValueLimits | None = None  # of the machine of each shard; None: the defaults
     store: StoreKind = "auto"
 
 
@@ -85,22 +82,22 @@ def make_engine(
 
     It has a replica for each of `machines`. On a sharded directory it has the catalog and shards instead.
     """
-    node, remember = options.config.node_id, options.remember_events
+    node = options.config.node_id
     if not storage.identity.is_sharded:
         groups = {group: group_spec(options, storage, group, machines[group], found.get(group)) for group in machines}
-        return ReplicationEngine(node=node, groups=groups, random=random, now_ms=now_ms(), remember=remember)
+        return ReplicationEngine(node=node, groups=groups, random=random, now_ms=now_ms())
     options.shards.check_values()
     classes = [cls for machine in machines.values() for cls in classes_of(machine)]
 
     def make_machine() -> Machine:
         """Return the machine for a shard, with the classes of `machines`."""
-        return with_classes(shard_machine(options.shard_limits), classes)
+        return with_classes(shard_machine(), classes)
 
     groups = {CATALOG_GROUP: group_spec(options, storage, CATALOG_GROUP, catalog_machine(), found.get(CATALOG_GROUP))}
     for shard in found.keys() - {CATALOG_GROUP, OWN_GROUP}:
         groups[shard] = _stored_spec(options, storage, shard, make_machine(), found[shard])
     shards = ShardOptions(bootstrap_settings(options.shards, storage.identity), options.shards.site, make_machine)
-    engine = ShardedEngine(node=node, groups=groups, options=shards, random=random, now_ms=now_ms(), remember=remember)
+    engine = ShardedEngine(node=node, groups=groups, options=shards, random=random, now_ms=now_ms())
     if storage.identity.is_half_recovered(engine.home.raft.configuration.incarnations):
         raise ConfigError(
             f"the recovery of node {node} was interrupted: stop all nodes, and repeat `aegis cluster recover --unsafe` "

@@ -31,7 +31,7 @@ class ShardBootstrap(msgspec.Struct):
     def add_shard(self, shard: Shard, meta: SnapshotMeta) -> SnapshotMeta:
         """Place a shard on its voters, and return the meta with which each of them saves the state of `meta`."""
         self.placements[shard.id] = Placement(shard, ()).settled_at(meta.id)
-        return _with_configuration(meta, replace(self._configuration(meta, shard.voters), placement=1))
+        return with_configuration(meta, replace(self._configuration(meta, shard.voters), placement=1))
 
     def catalog(
         self, machine: Any, meta: SnapshotMeta, note: Intervention, addresses: Mapping[NodeId, str]
@@ -52,7 +52,7 @@ class ShardBootstrap(msgspec.Struct):
             interventions=(*members.interventions, note)[-INTERVENTIONS_KEPT:],
             needs_lift=False,  # the catalog issues no versions
         )
-        return _with_configuration(meta, configuration), list(machine.freeze())
+        return with_configuration(meta, configuration), list(machine.freeze())
 
     def _configuration(self, meta: SnapshotMeta, voters: Iterable[NodeId]) -> Configuration:
         """Return the configuration of `meta` with `voters` as its only members, no lease, and a lift due."""
@@ -96,10 +96,10 @@ def first_shard_meta(meta: SnapshotMeta) -> SnapshotMeta:
         placement=1,
         needs_lift=old.needs_lift,
     )
-    return _with_configuration(meta, configuration)
+    return with_configuration(meta, configuration)
 
 
-def _with_configuration(meta: SnapshotMeta, configuration: Configuration) -> SnapshotMeta:
+def with_configuration(meta: SnapshotMeta, configuration: Configuration) -> SnapshotMeta:
     """Return `meta` as if its last entry were `configuration`."""
     return replace(meta, configuration=configuration.encode(), configuration_index=meta.index)
 

@@ -73,33 +73,22 @@ def read_survivor(directory: str | os.PathLike[str], *, files: Files | None = No
     Raises DirectoryInUse while a node runs on it, StorageError for a damaged directory or none, and ChangeRefused if
     the node was never a member or its cluster is sharded.
     """
-    with Inspection(directory, files=files) as inspection:
-        if inspection.identity.is_sharded:
+    path = os.fspath(directory)
+    with Inspection(path, files=files) as inspection:
+        whose = inspection.identity
+        if whose.is_sharded:
             raise ChangeRefused(
-                f"{os.fspath(directory)} belongs to a sharded cluster: don't mix directories of sharded and unsharded "
-                "clusters"
+                f"{path} belongs to a sharded cluster: don't mix directories of sharded and unsharded clusters"
             )
         if any(each.group in (CATALOG_GROUP, FIRST_SHARD) for each in inspection.snapshots()):
-            raise ChangeRefused(
-                f"{os.fspath(directory)} was being converted to shards: start its node once, stop it, and repeat this"
-            )
+            raise ChangeRefused(f"{path} was being converted to shards: start its node once, stop it, and repeat this")
         found = inspection.groups().get(DATA_GROUP)
-        whose = inspection.identity
-    configuration = configuration_of(found) if found is not None else Configuration()
-    if found is None or not configuration.members:
-        raise ChangeRefused(f"{os.fspath(directory)}: node {whose.node} was never a member: it holds no cluster data")
-    check_format(configuration.format, f"{os.fspath(directory)}: its group")
-    last = last_entry(found)
-    return Survivor(
-        os.fspath(directory),
-        whose.cluster,
-        whose.node,
-        last.term,
-        last.index,
-        found.snapshot.index if found.snapshot is not None else 0,
-        found.hard_state.term,
-        tuple(sorted({*configuration.voters, *configuration.outgoing})),
-    )
+    if found is None or not (configuration := configuration_of(found)).members:
+        raise ChangeRefused(f"{path}: node {whose.node} was never a member: it holds no cluster data")
+    check_format(configuration.format, f"{path}: its group")
+    voters = tuple(sorted({*configuration.voters, *configuration.outgoing}))
+    snapshot_index = found.snapshot.index if found.snapshot is not None else 0
+    return Survivor(path, whose.cluster, whose.node, *last_entry(found), snapshot_index, found.hard_state.term, voters)
 
 
 def best_survivor(survivors: Iterable[Survivor]) -> Survivor:
@@ -153,17 +142,8 @@ def recover_as_sole_voter(
         entry = make_entry(DATA_GROUP, term, last.index + 1, Kind.CONFIGURATION, payload, stamp=stamp, format=format)
         state = HardState(term, survivor.node, identity.incarnation)
         storage.write([LogWrite(DATA_GROUP, 0, hard_state=state, entries=(entry,))], durable=True)
-    return Recovered(
-        survivor.directory,
-        survivor.cluster,
-        survivor.node,
-        term,
-        entry.index,
-        last.term,
-        last.index,
-        removed,
-        f"{identity.incarnation:016x}",
-    )
+    incarnation = f"{identity.incarnation:016x}"
+    return Recovered(survivor.directory, survivor.cluster, survivor.node, *entry.id, *last, removed, incarnation)
 
 
 def configuration_of(found: RecoveredGroup) -> Configuration:

@@ -14,8 +14,8 @@ from aegis_replication._base.ids import CATALOG_GROUP, OWN_GROUP, GroupId, NodeI
 from aegis_replication._core.consensus.changes import MEMBERS_MAX
 from aegis_replication._core.consensus.configuration import Intervention, decode_configuration, make_configuration
 from aegis_replication._core.sharding.catalog_machine import catalog_machine, catalog_of
+from aegis_replication._server.offline import bootstrap
 from aegis_replication._server.offline.backup_contents import BackupContents, read_contents
-from aegis_replication._server.offline.bootstrap import ShardBootstrap, first_catalog, first_shard_meta, save_snapshot
 from aegis_replication.config.sharding import ShardCount, requested_sharding
 from aegis_replication.errors import AegisError, InvalidArgument, StorageError, WrongIdentity
 from aegis_replication.log import FORMAT_COORDINATION, SnapshotMeta, check_format
@@ -120,7 +120,7 @@ def restore(
         def fill(snapshots: FileSnapshots) -> None:
             """Save the backup's states as the first snapshots."""
             for group, (meta, pieces, _) in first.items():
-                save_snapshot(snapshots, group, meta, counted(pieces))
+                bootstrap.save_snapshot(snapshots, group, meta, counted(pieces))
 
         create_from_snapshots(root, identity, fill, files=files, segment_bytes=segment_bytes)
         return Restored(root, cluster, name, identity.incarnation, head, held, contents)
@@ -162,19 +162,19 @@ def _snapshots_for_voter(
     """
     head = backup.head
     if len(founders) == 1:
-        new = ShardBootstrap({identity.node: identity.incarnation}, identity.incarnation)
+        new = bootstrap.ShardBootstrap({identity.node: identity.incarnation}, identity.incarnation)
     else:
         # Each initial voter must compute the same bytes. Another file, list or format gives a cluster id that is
         # refused.
         inputs = (head, identity.cluster, founders, FORMAT_COORDINATION, *([sharding] if sharding else []))
         origin = xxhash.xxh3_64_intdigest(msgspec.json.encode(inputs))
-        new, now_ms = ShardBootstrap(dict.fromkeys(founders, 0), origin), head.taken_unix_ms
+        new, now_ms = bootstrap.ShardBootstrap(dict.fromkeys(founders, 0), origin), head.taken_unix_ms
     if sharding is None:
         machine, parts = catalog_machine(), {shard: (backup.parts[shard].meta, shard) for shard in backup.shards}
         machine.restore(backup.pieces())
     else:
-        machine = first_catalog(sharding, backup.meta)
-        parts = {FIRST_SHARD: (first_shard_meta(backup.meta), head.group)}
+        machine = bootstrap.first_catalog(sharding, backup.meta)
+        parts = {FIRST_SHARD: (bootstrap.first_shard_meta(backup.meta), head.group)}
     catalog = catalog_of(machine)
     if differing := catalog.placements.keys() ^ parts.keys():
         raise StorageError(
@@ -206,9 +206,7 @@ def _first_snapshot_meta(backup: BackupReader, identity: Identity, now_ms: int) 
         settings=old.settings,
         origin=identity.incarnation,  # set here, or another cluster could accept this node before it has led
     ).requiring_lift()
-    return msgspec.structs.replace(
-        backup.meta, configuration=configuration.encode(), configuration_index=backup.meta.index
-    )
+    return bootstrap.with_configuration(backup.meta, configuration)
 
 
 def _backup_note(head: BackupHead, where: str, now_ms: int) -> Intervention:

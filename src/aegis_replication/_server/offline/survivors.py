@@ -45,11 +45,6 @@ class Directory(msgspec.Struct, frozen=True):
         """Return the last entry that it holds of `group`; NOTHING if it holds none."""
         return last_entry(self.groups[group]) if group in self.groups else NOTHING
 
-    def matches_configuration(self, configuration: Configuration) -> bool:
-        """Return whether the node's entry in `configuration` refers to this directory."""
-        identity = self.identity
-        return configuration.incarnations.get(identity.node, identity.incarnation) == identity.incarnation
-
     @property
     def is_half_recovered(self) -> bool:
         """Whether a recovery has given it a new incarnation, and not yet the new catalog."""
@@ -127,8 +122,11 @@ class Survivors:
         if not holders:
             return GroupSurvival(group, "missing", lost=placement.holders if placement else ())
         members, last = self.configuration(source), holders[0].last(source)
-        names = tuple(each.identity.node for each in holders)
-        known = {each.identity.node for each in holders if each.matches_configuration(members)} & self.members.members
+        held = {each.identity.node: each.identity.incarnation for each in holders}
+        known = {
+            node for node, own in held.items() if members.incarnations.get(node, own) == own
+        } & self.members.members
+        names = tuple(held)
         halves = [half for half in (members.voters, members.outgoing) if half]
         is_complete = (
             all(2 * len(known.intersection(half)) > len(half) for half in halves)

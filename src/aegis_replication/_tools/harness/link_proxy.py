@@ -161,7 +161,7 @@ class _Pipe:
     """One connection's bytes in one direction, from a socket that reads to a socket that writes."""
 
     def __init__(self, link: _Link) -> None:
-        self._link = link
+        self._link, self._loop = link, asyncio.get_running_loop()
         self.source: asyncio.Transport | None = None
         self.sink: asyncio.Transport | None = None  # None while the connection to the target isn't there yet
         self.reverse_pipe: _Pipe  # the way back
@@ -186,7 +186,7 @@ class _Pipe:
             if not self.sink.is_closing():
                 self.sink.write(data)
             return
-        self._delayed_chunks.append((link.schedule_arrival(_now(), len(data)), data))
+        self._delayed_chunks.append((link.schedule_arrival(self._loop.time(), len(data)), data))
         self.delayed_bytes += len(data)
         self.send_due()
 
@@ -207,14 +207,14 @@ class _Pipe:
             self._timer = None
         sink = self.sink
         if sink is not None and self._link.traffic_allowed.is_set():
-            now = _now()
+            now = self._loop.time()
             while self._delayed_chunks and self._delayed_chunks[0][0] <= now:
                 _, data = self._delayed_chunks.popleft()
                 self.delayed_bytes -= len(data)
                 if not sink.is_closing():
                     sink.write(data)
             if self._delayed_chunks:
-                self._timer = asyncio.get_running_loop().call_at(self._delayed_chunks[0][0], self.send_due)
+                self._timer = self._loop.call_at(self._delayed_chunks[0][0], self.send_due)
             elif self._is_source_closed:
                 self._link.pipes.discard(self)
                 sink.close()
@@ -325,13 +325,10 @@ class _InboundSocket(_ProxySocket):
 
     def _find_links(self) -> None:
         """Move the pipes to the caller's links once it has said who it is. Raises ProtocolError if it gets none."""
-        first = (
-            self._handshake_buffer.find(MAGIC) - LENGTH.size - 1
-            if self._handshake_buffer.startswith(HTTP2_START)
-            else 0
-        )
-        if first < 0 or (hello := take_hello(self._handshake_buffer[first:])) is None:
-            if len(self._handshake_buffer) > HELD_BYTES_MAX:
+        buffer = self._handshake_buffer
+        first = buffer.find(MAGIC) - LENGTH.size - 1 if buffer.startswith(HTTP2_START) else 0
+        if first < 0 or (hello := take_hello(buffer[first:])) is None:
+            if len(buffer) > HELD_BYTES_MAX:
                 raise ProtocolError("no handshake")
             return
         links = self._proxy.links_between(hello.node, self._target)
@@ -363,8 +360,3 @@ class _InboundSocket(_ProxySocket):
             if self._connect_task is not None:
                 self._connect_task.cancel()
             self.writes.reset()
-
-
-def _now() -> float:
-    """Return the event loop's time in seconds."""
-    return asyncio.get_running_loop().time()

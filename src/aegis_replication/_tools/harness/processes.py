@@ -12,6 +12,7 @@ import sys
 import time
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Literal
 
@@ -27,11 +28,7 @@ from aegis_replication.config.sharding import ShardCount, settings_of, sharding_
 from aegis_replication.errors import AegisError, InvalidArgument, Unavailable
 from aegis_replication.shard.catalog import SHARDS_MAX, Sharding
 from aegis_replication.storage.base import StoreKind
-from aegis_replication.transport.kinds import (
-    TransportKind,
-    check_kind,
-    with_scheme,
-)
+from aegis_replication.transport.kinds import TransportKind, check_kind, with_scheme
 from aegis_replication.transport.tls import Tls
 
 _LOOPBACK = "127.0.0.1"
@@ -152,8 +149,7 @@ class NodeProcess:
         """Send a signal, wait for the end, and return the exit code; 0 if the process was never started."""
         if self.process is None:
             return 0
-        if self.process.poll() is None:
-            self.process.send_signal(number)
+        self.process.send_signal(number)  # does nothing if the process has ended
         try:
             return self.process.wait(timeout)
         except subprocess.TimeoutExpired:
@@ -209,9 +205,8 @@ class LocalProcesses:
         launcher: Sequence[str] = (),
     ) -> None:
         names = [f"n{number}" for number in range(1, count + 1)]
-        chosen = list(ports) or free_ports(2 * count)
-        clients = {name: f"{_LOOPBACK}:{chosen[2 * i]}" for i, name in enumerate(names)}
-        peers = {name: f"{_LOOPBACK}:{chosen[2 * i + 1]}" for i, name in enumerate(names)}
+        addresses = [f"{_LOOPBACK}:{port}" for port in ports or free_ports(2 * count)]
+        clients, peers = dict(zip(names, addresses[::2])), dict(zip(names, addresses[1::2]))
         http_addresses = {name: f"{_LOOPBACK}:{port}" for name, port in zip(names, http_ports)}
         self.directory, self.sharding = directory, sharding
         check_kind(transport, "--transport")
@@ -314,16 +309,12 @@ class LocalProcesses:
         self, asked: Iterable[NodeId] | None = None, *, timeout: float = 2.0
     ) -> dict[NodeId, dict[str, Any] | None]:
         """Return the status of each node, or of those `asked`; None for one that gives no answer within `timeout`."""
-        answers: dict[NodeId, dict[str, Any] | None] = {}
         nodes = self.nodes
-        for name in nodes if asked is None else asked:
-            node = nodes[name]
-            try:
-                answers[name] = (
-                    ask_status(self.url_of(node), timeout=timeout, tls=self.tls) if node.is_running else None
-                )
-            except AegisError:
-                answers[name] = None
+        answers: dict[NodeId, dict[str, Any] | None] = dict.fromkeys(nodes if asked is None else asked)
+        for name in answers:
+            if nodes[name].is_running:
+                with suppress(AegisError):
+                    answers[name] = ask_status(self.url_of(nodes[name]), timeout=timeout, tls=self.tls)
         return answers
 
     def reports(self, asked: Iterable[NodeId] | None = None, *, timeout: float = 2.0) -> dict[NodeId, StatusReport]:
@@ -343,8 +334,7 @@ class LocalProcesses:
     def wait_leader(self, *, timeout: float = 30.0) -> NodeId:
         """Wait until a node leads, and return its name. Raises Unavailable, with the end of all logs, if none does."""
         for _ in _poll_until_timeout(timeout):
-            leader = self.leader()
-            if leader is not None:
+            if leader := self.leader():
                 return leader
             ended = [node for node in self.nodes.values() if node.process is not None and not node.is_running]
             if len(ended) == len(self.nodes):
@@ -418,7 +408,7 @@ class LocalProcesses:
     def kill_all(self) -> None:
         """End all nodes as `kill -9` does, all at the same time."""
         for node in self.nodes.values():
-            if node.process is not None and node.is_running:
+            if node.process is not None:
                 node.process.send_signal(signal.SIGKILL)
         for node in self.nodes.values():
             node.kill()
@@ -426,7 +416,7 @@ class LocalProcesses:
     def stop(self) -> dict[NodeId, int]:
         """Stop all nodes by SIGTERM, and return their exit codes."""
         for node in self.nodes.values():
-            if node.process is not None and node.is_running:
+            if node.process is not None:
                 node.process.send_signal(signal.SIGTERM)
         return {name: node.terminate() for name, node in self.nodes.items()}
 

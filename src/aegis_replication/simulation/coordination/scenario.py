@@ -18,7 +18,6 @@ from aegis_replication.simulation.coordination.client import CoordinatingClient
 from aegis_replication.simulation.coordination.model import OVERDUE_MS, CoordinationModel
 from aegis_replication.simulation.driver import Options
 from aegis_replication.simulation.replication import ReplicationRun
-from aegis_replication.simulation.shards.scenario import ShardedRun
 from aegis_replication.simulation.shards.transactions import TransactionRun
 from aegis_replication.simulation.subject import KeyValueSubject
 from aegis_replication.state_machine.base import Failure, Machine
@@ -181,6 +180,7 @@ class ShardedCoordinationRun(TransactionRun):
 
     counted = (*TransactionRun.counted, *_COUNTED)
     model, more_sessions = CoordinationModel, TransactionRun.more_sessions + _HOLDER_COUNT
+    upgrade_chance = 0.0
 
     def __init__(self, seed: int, options: Options) -> None:
         super().__init__(seed, options)
@@ -188,10 +188,6 @@ class ShardedCoordinationRun(TransactionRun):
             teller.pause_ms *= 8
         self._coordination = _CoordinationClients(self.cluster, self.ledger, self.cluster.period_ms)
         self.faults.split_keys += [*holder.KEYS, *[each.holder_key(1) for each in holder.LOCK_RECIPES] * 4]
-
-    def start(self) -> None:
-        """Start the clients, without the upgrade from a program that knows no two-phase commit."""
-        ShardedRun.start(self)
 
     def heal(self) -> None:
         """Heal the cluster, check that the clients make progress, and wait for their last transactions."""

@@ -9,7 +9,6 @@ from aegis_replication.simulation.disk_store import DiskStoreRun
 from aegis_replication.simulation.driver import Options, Run
 from aegis_replication.simulation.queues import clients
 from aegis_replication.simulation.queues.model import QueueModel
-from aegis_replication.simulation.shards.scenario import ShardedRun
 from aegis_replication.simulation.shards.transactions import TransactionRun
 from aegis_replication.state_machine.queues import Claim
 
@@ -32,6 +31,7 @@ class QueueRun(TransactionRun):
 
     counted = (*TransactionRun.counted, *clients.FAULT_COUNTERS)
     model, more_sessions = QueueModel, TransactionRun.more_sessions + _WORKER_COUNT + 1
+    upgrade_chance = 0.0
 
     def __init__(self, seed: int, options: Options) -> None:
         super().__init__(seed, options)
@@ -44,10 +44,6 @@ class QueueRun(TransactionRun):
         self._clients = [self._producer, *self._workers]
         cluster.clients.update({client.index: client for client in self._clients})
         self._first_seen_ms: dict[tuple[GroupId, int], float] = {}  # of each shard's entries, by index
-
-    def start(self) -> None:
-        """Start the clients, without the upgrade from a program that knows no two-phase commit."""
-        ShardedRun.start(self)
 
     def heal(self) -> None:
         """Heal the cluster, and let the workers finish all jobs."""

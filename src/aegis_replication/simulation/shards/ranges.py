@@ -8,7 +8,6 @@ from aegis_replication._core.protocol import wire
 from aegis_replication._core.transactions.reservations import ReservationStatus, Reserve
 from aegis_replication.simulation.checkers.ranges import RangeModel
 from aegis_replication.simulation.checkers.transactions import Items
-from aegis_replication.simulation.shards.scenario import ShardedRun
 from aegis_replication.simulation.shards.transaction_clients import _ACCOUNTS, BankClient, Script, check_sum
 from aegis_replication.simulation.shards.transactions import TransactionRun
 from aegis_replication.state_machine import commands
@@ -19,7 +18,7 @@ _RESERVE_NUMBER: Final = 2**60  # the number of a Reserve is this, plus 256 time
 
 
 class RangeBankClient(BankClient):
-    """A Teller that also reads the accounts as a range."""
+    """A BankClient that also reads the accounts as a range."""
 
     def _next_script(self) -> Script:
         """Do one thing, drawn at random."""
@@ -94,11 +93,8 @@ class RangeBankClient(BankClient):
 
 
 class RangeRun(TransactionRun):
-    """A TransactionRun with RangeTellers."""
+    """A TransactionRun with RangeBankClients."""
 
     counted = (*TransactionRun.counted, "snapshot_summed", "reservation_abandoned", "value_granted")
     teller, model = RangeBankClient, RangeModel
-
-    def start(self) -> None:
-        """Start the clients, without the upgrade from a program that knows no two-phase commit."""
-        ShardedRun.start(self)
+    upgrade_chance = 0.0

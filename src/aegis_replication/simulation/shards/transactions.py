@@ -21,6 +21,7 @@ class TransactionRun(ShardedRun):
     counted = (*ShardedRun.counted, *transaction_clients.FAULT_COUNTERS, *upgrades.FAULT_COUNTERS)
     teller, model = BankClient, ShardModel
     more_sessions = _BANK_CLIENT_COUNT
+    upgrade_chance = 0.15  # of beginning with a program that knows no two-phase commit
 
     def __init__(self, seed: int, options: Options) -> None:
         self.ledger = TransactionLedger(self.model)
@@ -37,7 +38,7 @@ class TransactionRun(ShardedRun):
     def start(self) -> None:
         """Start the clients. Some runs begin with a rolling upgrade."""
         random = self.cluster.clock.random("upgrade")
-        if random.random() < 0.15:
+        if random.random() < self.upgrade_chance:
             for teller in self._bank_clients:
                 teller.begin()
             upgrades.upgrade_node_by_node(self.cluster, random)
