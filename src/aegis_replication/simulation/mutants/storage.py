@@ -154,7 +154,7 @@ bugs.add(
 bugs.add(
     "snapshot_not_flushed",
     "the log is cut although the snapshot's bytes are not flushed",
-    instead(AppendedFile, "sync", lambda file: None),
+    instead(AppendedFile, "sync", lambda file, evicts=False: None),
 )
 
 
