@@ -390,3 +390,15 @@ def test_weaker_freshness_proof_is_ignored() -> None:
 
     assert freshness.until_ms(0, 6) == float("-inf"), "entry 7 is what was asked for at 1000"
     assert freshness.until_ms(0, 7) == 1100.0
+
+
+def test_restarted_only_member_waits_for_its_lease_promise() -> None:
+    raft = replica(voters="a", entries=leased_log("a"))
+
+    raft.tick(LEASE_MS - 1.0)
+    settle(raft)
+    assert raft.term == 1
+    time_out(raft)
+    settle(raft)
+
+    assert raft.is_leader

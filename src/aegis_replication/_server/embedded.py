@@ -9,8 +9,9 @@ from collections.abc import Callable, Sequence
 
 from msgspec.structs import replace
 
-from aegis_replication._base.ids import NodeId
+from aegis_replication._base.ids import CATALOG_GROUP, NodeId
 from aegis_replication._base.lifecycle import LifecycleLock, run_shielded
+from aegis_replication._core.replica.effects import RoleChanged
 from aegis_replication._server.assembly import (
     AdminPort,
     LocalPorts,
@@ -153,6 +154,8 @@ class EmbeddedNode:
             await join(node, config, parts.join_token)
             if node.failure is not None:
                 raise _node_failed_error(self.id, node.failure)
+        elif node.engine.is_sharded and len(groups) == 1 and groups[0].members == {self.id}:
+            await _wait_for_first_shards(node)
 
     async def _join_running_peers(self, node: Node) -> None:
         """If the peers of a new node already form a cluster without it, restart the node and join that cluster.
@@ -267,6 +270,21 @@ def raise_failure(failure: NodeFailed | None, error: BaseException | None) -> No
     task = asyncio.current_task()
     if error is None or (isinstance(error, asyncio.CancelledError) and task is not None and not task.cancelling()):
         raise failure
+
+
+async def _wait_for_first_shards(node: Node) -> None:
+    """Wait, for an election timeout at most, until a new single node leads its shards. Earlier calls would back off."""
+    is_leading = asyncio.Event()
+
+    def on_role_changed(change: RoleChanged) -> None:
+        if change.group != CATALOG_GROUP and change.leader == node.id:
+            is_leading.set()
+
+    node.observe(on_role_changed)
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(node.options.config.election_timeout_max_ms / 1000.0):
+            await is_leading.wait()
+    node.notifications.observers.remove(on_role_changed)
 
 
 def _node_failed_error(node: NodeId, reason: BaseException) -> NodeFailed:

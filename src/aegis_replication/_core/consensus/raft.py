@@ -83,6 +83,15 @@ class Raft(ReplicaView):
         configuration, self._first_configuration = self._first_configuration, None
         if configuration is not None and not self._state.log.last_index:
             make_first_entry(self._state, configuration)
+        self._campaign_if_alone()
+
+    def _campaign_if_alone(self) -> None:
+        """Skip the election timeout if the group has no other member, and so no leader to wait for.
+
+        The election still waits for the bootstrap guard, and for a lease that was promised before a restart.
+        """
+        if self._state.configurations.members == {self._state.node}:
+            self.campaign_soon(0.0)
 
     # --- input: time and peers ---
 
@@ -290,6 +299,7 @@ class Raft(ReplicaView):
     def resume_candidacy(self) -> None:
         """Accept leadership again, because the state machine can apply committed entries."""
         self._state.is_halted = False
+        self._campaign_if_alone()
 
     def halt(self, why: str, *, since: str = "can't apply committed entries") -> None:
         """Decline leadership until `resume_candidacy`, usually because the machine cannot apply entries.

@@ -272,6 +272,8 @@ class ShardedEngine(ReplicationEngine):
         )
         self._reported_term = self.home.raft.term
         if leader == self.node:
+            if len(self.home.raft.configurations.members) == 1:  # this report is all that the manager waits for
+                self.manager.follow_term(effects)
             self.manager.on_report(self.node, report)
         else:
             effects.messages.append((leader, CATALOG_GROUP, report))

@@ -98,9 +98,8 @@ class Manager:
     def advance(self, effects: Effects) -> bool:
         """Answer requests, and take the next step if one is due. Returns whether the catalog's Raft has work."""
         home, raft = self._home, self._home.raft
-        if (term := raft.term if raft.is_leader else 0) != self._term or (self._requests and not term):
-            self._reset_for_new_term(term, effects)
-        if not term:
+        self.follow_term(effects)
+        if not self._term:
             return False
         self._node_reports.tick(home.now_ms, raft.configuration.members)
         self._node_reports.entry_format = raft.configuration.format
@@ -130,8 +129,11 @@ class Manager:
         is_applied = self._home.applied == raft.log.last_index
         return raft.may_propose and self._term == raft.term and is_applied and self._node_reports.is_complete
 
-    def _reset_for_new_term(self, term: int, effects: Effects) -> None:
-        """Drop the reports of an earlier term, and redirect the waiting callers to the next leader."""
+    def follow_term(self, effects: Effects) -> None:
+        """If leadership has changed, drop the earlier reports, and redirect the waiting callers to the next leader."""
+        term = self._home.raft.term if self._home.raft.is_leader else 0
+        if term == self._term and (term or not self._requests):
+            return
         callers = [*self._unanswered, *(caller for _, caller in self._requests)]
         effects.replies.extend(map(self._home.not_leader, callers))
         self._requests.clear()
