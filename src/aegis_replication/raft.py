@@ -1,6 +1,7 @@
 """RaftNode, for programs that use Raft directly. `Raft` is the algorithm, without I/O."""
 
 import asyncio
+import itertools
 import os
 from collections.abc import Callable, Sequence
 from reprlib import repr as shortened
@@ -126,7 +127,7 @@ class RaftNode:
             self.config = config
         self._connection: ClientConnection | None = None
         self._pending_calls: dict[int, asyncio.Future[tuple[int, bytes]]] = {}
-        self._next_request_number = 1
+        self._request_numbers = itertools.count(1)
         self._state_changed = asyncio.Event()
         self._parent_pid = 0  # the process that this one was forked from, if it has this node
         call_after_fork(self, RaftNode._on_forked)
@@ -266,8 +267,7 @@ class RaftNode:
             raise self._not_running_error()
         if len(self._pending_calls) >= CALLS_MAX:
             raise Overloaded(f"{CALLS_MAX:,} calls are already pending on node {self.id}: try again later")
-        number = self._next_request_number
-        self._next_request_number += 1
+        number = next(self._request_numbers)
         future: asyncio.Future[tuple[int, bytes]] = asyncio.get_running_loop().create_future()
         self._pending_calls[number] = future
         try:

@@ -54,9 +54,7 @@ if find_spec("pytest_asyncio") is not None:
     @async_fixture(name="aegis_cluster")
     async def started_cluster(request: pytest.FixtureRequest) -> AsyncIterator[Any]:
         """A LocalCluster of three nodes with a leader. Use `@pytest.mark.aegis(5, seed=1)` to pass other arguments."""
-        from aegis_replication._server.local import (
-            LocalCluster,  # imported late, since every run of pytest loads this module
-        )
+        from aegis_replication._server.local import LocalCluster  # late, since every run of pytest loads this module
 
         args, options = _marker_options(request)
         async with LocalCluster(*args, **options) as cluster:

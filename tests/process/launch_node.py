@@ -23,7 +23,7 @@ from aegis_replication._server.node import Node
 from aegis_replication.cli.main import main
 from aegis_replication.storage import directory, flush, flush_policy
 from aegis_replication.storage.files import Mode, RealFiles
-from aegis_replication.transport import accepted_peer, dialed_peer
+from aegis_replication.transport import accepted_peer, tcp_links
 
 CALM_MS = 5000  # the election timeout of calm nodes
 
@@ -107,7 +107,7 @@ class PowerCutFiles(RealFiles):
 def stay_calm() -> None:
     least = os.environ.setdefault("AEGIS_RAFT__ELECTION_TIMEOUT_MIN", str(CALM_MS))
     os.environ["AEGIS_RAFT__ELECTION_TIMEOUT_MAX"] = str(int(least) + 150)
-    accepted_peer.PEER_SILENCE_MAX = dialed_peer.PEER_SILENCE_MAX = 120
+    accepted_peer.PEER_SILENCE_MAX = tcp_links.PEER_SILENCE_MAX = 120
     draw, drain = ReplicaState.draw_election_deadline, Node.drain
 
     def draw_early_without_leader(state: ReplicaState) -> float:

@@ -6,25 +6,25 @@ from aegis_replication._core.replica.effects import ReadChunk, StoreChunk
 from aegis_replication._core.replica.events import ChunkRead, ChunkStored
 from aegis_replication.errors import CorruptRecord, DiskFull
 from aegis_replication.log import SnapshotMeta
-from aegis_replication.storage.base import SnapshotStore
+from aegis_replication.storage.snapshots import FileSnapshots
 
 UNFLUSHED_BYTES_MAX: Final = 600
 """The limit on the unflushed bytes of a received snapshot. It is low, because the tests' states are small."""
 
 
-def resume_receiving(snapshots: SnapshotStore, group: int, meta: SnapshotMeta, total_bytes: int) -> int:
+def resume_receiving(snapshots: FileSnapshots, group: int, meta: SnapshotMeta, total_bytes: int) -> int:
     """Continue with the part that `can_resume` has found, and return how many of its bytes are good."""
     snapshots.receiver.reopen(group, meta, total_bytes)
     return snapshots.receiver.verify_reopened(group)
 
 
-def keep_received(snapshots: SnapshotStore, group: int) -> None:
+def keep_received(snapshots: FileSnapshots, group: int) -> None:
     """Make the whole received snapshot the group's newest, durably, and delete older ones."""
     snapshots.receiver.publish(group)
     snapshots.remove(snapshots.receiver.set_as_newest(group))
 
 
-def read_chunk(snapshots: SnapshotStore, request: ReadChunk) -> ChunkRead:
+def read_chunk(snapshots: FileSnapshots, request: ReadChunk) -> ChunkRead:
     """Return a chunk of this node's snapshot for a follower."""
     try:
         data, total = snapshots.read(request.group, request.meta.id, request.offset, request.size_bytes)
@@ -33,7 +33,7 @@ def read_chunk(snapshots: SnapshotStore, request: ReadChunk) -> ChunkRead:
     return ChunkRead(request.group, request.target, request.meta, request.offset, total, data)
 
 
-def store_chunk(snapshots: SnapshotStore, request: StoreChunk) -> ChunkStored | None:
+def store_chunk(snapshots: FileSnapshots, request: StoreChunk) -> ChunkStored | None:
     """Store a chunk of a leader's snapshot and return the answer; None if the disk is full.
 
     After the last chunk the snapshot is durable and has its name.

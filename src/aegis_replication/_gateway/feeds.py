@@ -259,9 +259,8 @@ class _Feed:
         by_prefix: defaultdict[bytes, list[KeyChange]] = defaultdict(list)
         for change in page.changes:
             if self.next_revision <= change.revision < page.next_revision:
-                for prefix in self._subscriptions_by_prefix.keys() & {
-                    change.key[:length] for length in self._prefix_lengths
-                }:
+                prefixes = {change.key[:length] for length in self._prefix_lengths}
+                for prefix in self._subscriptions_by_prefix.keys() & prefixes:
                     by_prefix[prefix].append(change)
         self.next_revision = max(self.next_revision, page.next_revision)
         for prefix, changes in by_prefix.items():

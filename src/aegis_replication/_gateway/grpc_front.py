@@ -108,9 +108,8 @@ class GrpcFront(grpc.GenericRpcHandler):
     async def _serve_unary(self, method: Method, message: bytes, context: Any) -> Any:
         """Serve a unary call."""
         try:
-            return (
-                await self._api.call(method, self._caller_token(context), _parse(method, message))
-            ).SerializeToString()
+            response = await self._api.call(method, self._caller_token(context), _parse(method, message))
+            return response.SerializeToString()
         except AegisError as error:
             await context.abort(*status_of(error))
 

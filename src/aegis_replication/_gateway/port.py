@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from aegis_replication._base.descriptors import descriptors_max
+from aegis_replication.transport.kinds import HTTP2_START
 from aegis_replication.transport.sockets import as_transport, first_of_busiest, remote_address, tune_socket
 from aegis_replication.transport.tls_layer import is_encrypted
 
@@ -13,7 +14,6 @@ CONNECTIONS_MAX: Final = 4096
 _FDS_PER_CONNECTION: Final = 4  # three for a relayed connection, and a share for the connections to nodes
 _FIRST_BYTES_TIMEOUT_SECONDS: Final = 10.0
 _DEAD_PEER_TIMEOUT_SECONDS: Final = 60.0
-_HTTP2_START: Final = b"PRI "
 _TLS_REQUIRED: Final = b"HTTP/1.0 400 Bad Request\r\n\r\naegis: this port requires TLS: use https://\n"
 
 
@@ -62,7 +62,7 @@ class _Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self.inner is None:
             data, self._first_bytes = self._first_bytes + data, b""
-            if len(data) < len(_HTTP2_START):
+            if len(data) < len(HTTP2_START):
                 self._first_bytes = data
                 return
             if self._connections.requires_tls and not is_encrypted(self.transport):
@@ -70,7 +70,7 @@ class _Connection(asyncio.Protocol):
                 self.transport.close()
                 return
             self._deadline.cancel()
-            self.inner = self._connections.grpc() if data.startswith(_HTTP2_START) else self._connections.json()
+            self.inner = self._connections.grpc() if data.startswith(HTTP2_START) else self._connections.json()
             self.inner.connection_made(self.transport)
         self.inner.data_received(data)
 

@@ -50,7 +50,7 @@ def load_config(
     sources = (
         _from_file(path) if path is not None else (),
         _from_environment(os.environ if environment is None else environment),
-        _from_flags(flags or {}),
+        ((key, _RawSetting(value, "flag")) for key, value in (flags or {}).items() if value is not None),
     )
     return resolve_paths(_merge_sources(sources))
 
@@ -61,7 +61,6 @@ def load_config(
 class _RawSetting(NamedTuple):
     value: Any
     origin: str
-    is_text: bool = False  # numbers and lists are read out of it
 
 
 def _merge_sources(sources: Iterable[Iterable[tuple[str, _RawSetting]]]) -> NodeConfig:
@@ -139,16 +138,10 @@ def _from_environment(environment: Mapping[str, str]) -> Iterator[tuple[str, _Ra
         rest = variable.removeprefix(ENVIRONMENT_PREFIX)
         section, separator, name = rest.partition("__")
         if separator:
-            yield f"{section}.{name}".lower(), _RawSetting(text, f"environment {variable}", is_text=True)
+            yield f"{section}.{name}".lower(), _RawSetting(text, f"environment {variable}")
         elif rest.lower().replace("_", ".", 1) in _fields_by_key():
             meant = rest.replace("_", "__", 1)
             raise ConfigError(f"environment {variable}: has no effect: write {ENVIRONMENT_PREFIX}{meant}")
-
-
-def _from_flags(flags: Mapping[str, Any]) -> Iterator[tuple[str, _RawSetting]]:
-    for key, value in flags.items():
-        if value is not None:
-            yield key, _RawSetting(value, "flag", is_text=isinstance(value, str))
 
 
 @cache

@@ -64,11 +64,7 @@ class Backlog:
         return True
 
     def poll_space_change(self) -> tuple[int | None, str] | None:
-        """Return the space for entries if it has changed since the last call; None otherwise.
-
-        The space is in bytes, and None if the disk isn't full. With it comes the reason for which the disk counts as
-        full, or "".
-        """
+        """Return the storage's `room_bytes` and why the disk is full, if the former has changed since the last call."""
         free_bytes = self._storage.room_bytes
         if free_bytes == self.reported_free_bytes:
             return None

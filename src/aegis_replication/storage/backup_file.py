@@ -7,7 +7,7 @@ Format 3 is like format 2, with or without shards, and ends with a snapshot of t
 import os
 from collections import deque
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from struct import Struct as Layout
 from typing import Final
 from zlib import crc32
@@ -17,10 +17,11 @@ import msgspec
 from aegis_replication._base.ids import OWN_GROUP, GroupId, NodeId
 from aegis_replication.errors import UNDECODABLE, CorruptRecord, DiskFailed, IncompatibleVersion, StorageError
 from aegis_replication.log import SnapshotMeta
-from aegis_replication.storage.files import Files, RealFiles, is_full
+from aegis_replication.storage.files import Files, RealFiles
 from aegis_replication.storage.output_file import resolve_output
 from aegis_replication.storage.snapshot_format import CHECKSUM, Framing, is_sealed, pack_head, seal
 from aegis_replication.storage.snapshot_reader import SnapshotReader
+from aegis_replication.storage.snapshot_writing import AppendedFile, writing_snapshot
 
 BACKUP_FORMAT_VERSION: Final = 3
 _MAGIC: Final = b"AEGISBAK"
@@ -28,7 +29,6 @@ _HEAD_LAYOUT = Layout("<8sHHI")  # magic, format version, 0, bytes of the descri
 _LENGTH_LAYOUT = Layout("<Q")  # bytes of the snapshot that follows
 _SIZE_DIGITS: Final = 20
 _DESCRIPTION_BYTES_MAX: Final = 64 * 1024
-_SYNC_EVERY_BYTES: Final = 8 * 1024 * 1024
 
 
 class BackupHead(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
@@ -57,8 +57,7 @@ class BackupWriter:
             raise StorageError(f"{path} already exists: give another name, or overwrite it (--force, overwrite=True)")
         self.path, self._temporary_path = target, f"{target}.part"
         self._files = files or RealFiles()
-        self._handle = -1
-        self._offset = self._synced = 0
+        self._file: AppendedFile
         self._head: BackupHead
         # Of the group that is being written piece by piece: where its length is stored, and its checksums.
         self._part_offset = 0
@@ -72,16 +71,15 @@ class BackupWriter:
             head, snapshot_bytes=head.snapshot_bytes + is_prefixed * _LENGTH_LAYOUT.size
         )
         try:
-            self._handle = self._files.open(self._temporary_path, "create")
+            self._file = AppendedFile(self._files, self._temporary_path)
         except OSError as error:
             raise StorageError(f"{self._temporary_path}: {error.strerror}: give a writable path") from None
-        self._offset = self._synced = 0
         self.append(_pack_description(self._head) + (_LENGTH_LAYOUT.pack(head.snapshot_bytes) if is_prefixed else b""))
 
     def begin_part(self, group: GroupId, meta: SnapshotMeta) -> None:
         """Begin the snapshot of the next group of a sharded cluster, or of the objects. Raises DiskFailed."""
         head = pack_head(group, meta, self._head.cluster)
-        self._part_offset, self._framing = self._offset, Framing(head)
+        self._part_offset, self._framing = self._file.size, Framing(head)
         self.append(_LENGTH_LAYOUT.pack(0) + head)
 
     def append_piece(self, piece: bytes) -> None:
@@ -91,33 +89,23 @@ class BackupWriter:
     def end_part(self) -> None:
         """End the group's snapshot, and enter its length before it and in the description. Raises DiskFailed."""
         self.append(self._framing.trailer())
-        size = self._offset - self._part_offset
+        size = self._file.size - self._part_offset
         self._head = msgspec.structs.replace(self._head, snapshot_bytes=self._head.snapshot_bytes + size)
-        self._write(_LENGTH_LAYOUT.pack(size - _LENGTH_LAYOUT.size), self._part_offset)
-        self._write(_pack_description(self._head), 0)
+        length = _LENGTH_LAYOUT.pack(size - _LENGTH_LAYOUT.size)
+        with writing_snapshot(self._temporary_path, "backup"):
+            self._files.pwritev(self._file.handle, (length,), self._part_offset)
+            self._files.pwritev(self._file.handle, (_pack_description(self._head),), 0)
 
     def append(self, data: bytes) -> None:
         """Append bytes of the snapshot's file. Raises DiskFailed."""
-        self._write(data, self._offset)
-
-    def _write(self, data: bytes, offset: int) -> None:
-        """Write at `offset`, and flush if many bytes wait for that. Raises DiskFailed."""
-        try:
-            self._files.pwritev(self._handle, (data,), offset)
-            self._offset = max(self._offset, offset + len(data))
-            if self._offset - self._synced >= _SYNC_EVERY_BYTES:
-                self._files.sync(self._handle)
-                self._synced = self._offset
-        except OSError as error:
-            full = " The disk is full: free some space." if is_full(error) else ""
-            raise DiskFailed(f"{self._temporary_path}: the backup can't be written: {error}.{full}") from error
+        with writing_snapshot(self._temporary_path, "backup"):
+            self._file.append([data])
 
     def finish(self) -> BackupHead:
         """Flush the file, verify it, name it durably, and return its head. Raises CorruptRecord or DiskFailed."""
         try:
-            self._files.sync(self._handle)
-            self._files.close(self._handle)
-            self._handle = -1
+            self._file.sync()
+            self._file.close()
             with BackupReader(self._temporary_path, files=self._files) as backup:
                 backup.verify()
             self._files.rename(self._temporary_path, self.path)
@@ -128,9 +116,8 @@ class BackupWriter:
 
     def drop(self) -> None:
         """Remove the unfinished file, if there is one."""
-        if self._handle >= 0:
-            self._files.close(self._handle)
-            self._handle = -1
+        if hasattr(self, "_file"):
+            self._file.close()
         try:
             self._files.unlink(self._temporary_path)
         except FileNotFoundError:
@@ -167,27 +154,21 @@ class BackupReader:
         if isinstance(files, RealFiles):  # links are followed here, since people keep one to their latest backup
             refuse_stream(path)
             path = os.path.realpath(path)
-        try:
-            handle = files.open(path, "read")
+        with ExitStack() as on_error:
             try:
-                fixed = files.pread(handle, _HEAD_LAYOUT.size, 0)
-            except OSError:  # such as for a directory, which can be opened
-                files.close(handle)
-                raise
-        except OSError as error:
-            raise StorageError(f"{path}: {error.strerror}: give a backup file written by `aegis backup`") from None
-        self._files, self._handle = files, handle
-        try:
-            self.head, self._snapshot_offset = self._read_head(
-                fixed, files.pread(handle, _DESCRIPTION_BYTES_MAX, _HEAD_LAYOUT.size)
-            )
+                handle = files.open(path, "read")
+                on_error.callback(files.close, handle)
+                fixed = files.pread(handle, _HEAD_LAYOUT.size, 0)  # fails for a directory, which can be opened
+            except OSError as error:
+                raise StorageError(f"{path}: {error.strerror}: give a backup file written by `aegis backup`") from None
+            self._files, self._handle = files, handle
+            rest = files.pread(handle, _DESCRIPTION_BYTES_MAX, _HEAD_LAYOUT.size)
+            self.head, self._snapshot_offset = self._read_head(fixed, rest)
             if (size := files.size(handle)) != self.size:
                 what = "the end of the file" if size < self.size else "it has trailing data"
                 raise CorruptBackup(path, min(size, self.size), f"{self.size:,} bytes in all", f"{size:,}: {what}")
             self.parts = self._find_parts()
-        except BaseException:
-            self.close()
-            raise
+            on_error.pop_all()
 
     def _find_parts(self) -> dict[GroupId, BackupPart]:
         """Return the snapshot of each group, with its head and trailer verified. Raises CorruptRecord."""

@@ -1,6 +1,6 @@
-"""The storage protocols, implemented by data directories and by in-memory storage."""
+"""The identity of a node's data, and the protocol that data directories and in-memory storage implement."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Literal, Protocol, TypeAlias
 
 import msgspec
@@ -8,8 +8,9 @@ import msgspec
 from aegis_replication._base.ids import GroupId, NodeId
 from aegis_replication._core.protocol.status import StorageStats as StorageStats
 from aegis_replication.errors import DiskFailed
-from aegis_replication.log import EntryId, LogWrite, RecoveredGroup, SnapshotMeta
+from aegis_replication.log import LogWrite, RecoveredGroup
 from aegis_replication.storage.flush_policy import FlushPolicy
+from aegis_replication.storage.snapshots import FileSnapshots
 
 FORMAT_VERSION = 4
 """The newest format of data directories that this program knows. It opens all earlier ones, and refuses later ones.
@@ -76,127 +77,6 @@ class Identity(msgspec.Struct, frozen=True, array_like=True):
         )
 
 
-class SnapshotWriter(Protocol):
-    """A snapshot that is being written under a temporary name."""
-
-    def write(self, piece: bytes) -> None:
-        """Append one piece of the machine's state. A restore gets the same pieces back. Raises DiskFailed."""
-
-    def flush(self, evicts: bool = False) -> None:
-        """Flush what was written so far, so that `publish` takes less time. May be called in another thread.
-
-        `evicts` frees its page cache for the next writes. In a virtual machine, new pages can cost ten times as much.
-        """
-
-    def publish(self) -> int:
-        """Make the complete snapshot durable under its name, and return its size in bytes.
-
-        May be called in another thread; `enter` comes next.
-        """
-
-    def set_as_newest(self) -> Sequence[str]:
-        """Make the published snapshot the group's newest. Returns files for `SnapshotStore.remove`."""
-
-    def finish(self) -> int:
-        """Call `publish`, `enter` and `SnapshotStore.remove`, and return the size in bytes."""
-
-    def abort(self) -> None:
-        """Remove what was written."""
-
-
-class SnapshotHold(Protocol):
-    """A snapshot's file that stays readable until it is closed, even after a newer snapshot has replaced it."""
-
-    @property
-    def size(self) -> int:
-        """The file's length in bytes."""
-
-    def read(self, offset: int, size: int) -> bytes:
-        """Return up to `size` bytes of the file at `offset`. Raises DiskFailed."""
-
-    def close(self) -> None:
-        """Release the file."""
-
-
-class SnapshotReceiver(Protocol):
-    """Receives snapshots that a leader sends, chunk by chunk, at most one of each group at a time."""
-
-    def receive(self, group: GroupId, meta: SnapshotMeta, offset: int, total_bytes: int, data: bytes) -> int:
-        """Write a chunk of the file that a leader sends, and return the offset of the next chunk to request.
-
-        The bytes are verified as they arrive. A gap, a duplicate or a damaged chunk doesn't affect the data received
-        earlier: the offset says where to continue. The offset is 0 if the snapshot isn't the one in progress, and
-        `total_bytes` once the file is complete and verified; call `publish` next. Raises WrongIdentity for a snapshot
-        of another cluster or group, and DiskFull if there is no space. After an error, here or in a flush, the partial
-        file is removed.
-        """
-
-    def can_resume(self, group: GroupId, meta: SnapshotMeta) -> bool:
-        """Return whether an earlier process left a partial file of this snapshot that is not yet in use."""
-
-    def reopen(self, group: GroupId, meta: SnapshotMeta, total_bytes: int) -> None:
-        """Open the part that `can_resume` has found. `verify_reopened` comes next."""
-
-    def verify_reopened(self, group: GroupId) -> int:
-        """Verify the reopened part, keep the bytes before the first damage, and return their size.
-
-        May be called in another thread, while nothing is received for the group.
-        """
-
-    def unflushed_bytes(self, group: GroupId) -> int:
-        """Return how many received bytes of the group's snapshot wait for a flush."""
-
-    def flush(self, group: GroupId) -> None:
-        """Flush what has been received so far.
-
-        May be called in another thread, while nothing more is received for the group.
-        """
-
-    def publish(self, group: GroupId) -> None:
-        """Flush the complete snapshot and durably rename it. May be called in another thread; call `enter` next."""
-
-    def set_as_newest(self, group: GroupId) -> Sequence[str]:
-        """Make the snapshot that `publish` has named the group's newest. Returns files for `SnapshotStore.remove`."""
-
-
-class SnapshotStore(Protocol):
-    """The snapshots of all groups of a node. Each group keeps its newest."""
-
-    def create(self, group: GroupId, meta: SnapshotMeta) -> SnapshotWriter:
-        """Begin a snapshot of this node's state. Raises DiskFailed."""
-
-    def newest(self, group: GroupId) -> SnapshotMeta | None:
-        """Return the metadata of the group's newest complete snapshot, or None. Its pieces have not been verified."""
-
-    def pieces(self, group: GroupId, snapshot: EntryId) -> Iterable[bytes]:
-        """Return the machine's pieces of a snapshot, in order. Reading a damaged one raises CorruptRecord."""
-
-    def read(self, group: GroupId, snapshot: EntryId, offset: int, size: int) -> tuple[bytes, int]:
-        """Return up to `size` bytes of a snapshot's file at `offset`, and the file's size; (b"", 0) if it is gone.
-
-        Raises CorruptRecord if the bytes are damaged. From then on the snapshot counts as gone.
-        """
-
-    def hold(self, group: GroupId, snapshot: EntryId) -> SnapshotHold | None:
-        """Keep a snapshot's file readable until the hold is closed. Returns None if it is gone already."""
-
-    @property
-    def receiver(self) -> SnapshotReceiver:
-        """The receiver of the snapshots that leaders send."""
-
-    def remove(self, paths: Iterable[str]) -> None:
-        """Delete files that a newer snapshot has replaced. May be called in another thread."""
-
-    def drop(self, group: GroupId) -> None:
-        """Call `forget` and `delete_all`."""
-
-    def forget(self, group: GroupId) -> None:
-        """Stop using the snapshots of a group that has left this node. None of them may be being written."""
-
-    def delete_all(self, group: GroupId) -> None:
-        """Delete all files of a forgotten group durably. May be called in another thread. Raises DiskFailed."""
-
-
 class Storage(Protocol):
     """A node's log, with its snapshots. All calls must come from one thread, unless they say otherwise."""
 
@@ -205,7 +85,7 @@ class Storage(Protocol):
         """The identity of the data's owner."""
 
     @property
-    def snapshots(self) -> SnapshotStore:
+    def snapshots(self) -> FileSnapshots:
         """The snapshot store of this node."""
 
     @property

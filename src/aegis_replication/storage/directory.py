@@ -1,7 +1,6 @@
 """A node's data directory: its identity, a lock, the log and the snapshots. docs/data-files.md shows its files."""
 
 import contextlib
-import errno
 import logging
 import os
 import secrets
@@ -29,7 +28,7 @@ from aegis_replication.log import NOTHING, HardState, LogWrite, RecoveredGroup
 from aegis_replication.storage._disk_store.node_state import DiskState
 from aegis_replication.storage._disk_store.opening import open_state
 from aegis_replication.storage.base import FORMAT_OBJECTS, FORMAT_VERSION, Identity, StorageStats, StoreKind
-from aegis_replication.storage.files import Files, RealFiles
+from aegis_replication.storage.files import Files, RealFiles, is_full, opened
 from aegis_replication.storage.flush_policy import FlushPolicy
 from aegis_replication.storage.recycling import Recycler
 from aegis_replication.storage.segments import SEGMENT_BYTES, SegmentFiles
@@ -165,7 +164,7 @@ class DirectoryStorage:
             try:
                 write_identity(self._files, self.path, identity)
             except OSError as error:
-                if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+                if not is_full(error):
                     raise
                 raise DiskFull(f"{self.path}: no space to upgrade its format: {cure_of(error)}") from error
         self.identity = identity
@@ -194,12 +193,7 @@ class DirectoryStorage:
         return self._wal.fail(f"{self.path}: {why}")
 
     def mark(self, *, durable: bool = True) -> None:
-        """Write a mark record. Raises DiskFailed if the directory was removed or emptied."""
-        self._check_directory()
-        self._wal.write_mark(durable=durable)
-
-    def _check_directory(self) -> None:
-        """Raise DiskFailed if the directory was removed or emptied.
+        """Write a mark record. Raises DiskFailed if the directory was removed or emptied.
 
         Open files that were deleted take writes as before, and a restart finds nothing of them.
         """
@@ -214,6 +208,7 @@ class DirectoryStorage:
                 "the directory was removed or emptied while its node ran: mount its volume or put its files back, then "
                 "start the node again"
             )
+        self._wal.write_mark(durable=durable)
 
     def maintain(self) -> bool:
         """Do one short step of recycling segments, and return whether there is more to do."""
@@ -306,15 +301,10 @@ def take_lock(files: Files, root: str, *, shared: bool = False) -> int:
     """
     path = f"{root}/{LOCK_NAME}"
     own = f"{os.getpid()} {_PROCESS_TOKEN}"
-    try:
+    with contextlib.suppress(BlockingIOError):
         return files.lock(path, None if shared else own.encode())
-    except BlockingIOError:
-        pass
-    handle = files.open(path, "read")
-    try:
+    with opened(files, path, "read") as handle:
         holder = files.pread(handle, 20, 0).decode("ascii", "replace").strip()
-    finally:
-        files.close(handle)
     process = holder.partition(" ")[0] or "unknown"
     if holder == own:
         raise DirectoryInUse(
@@ -405,12 +395,9 @@ def write_identity(files: Files, root: str, identity: Identity) -> None:
             **({"first_incarnation": f"{first:016x}"} if first else {}),
         }
     )
-    handle = files.open(aside, "create")
-    try:
+    with opened(files, aside, "create") as handle:
         files.pwritev(handle, (line + b"\n" + f"crc32 {crc32(line):08x}\n".encode(),), 0)
         files.sync(handle)
-    finally:
-        files.close(handle)
     files.rename(aside, path)
     files.sync_directory(root)
 
@@ -422,13 +409,10 @@ def read_identity(files: Files, root: str) -> Identity | None:
     """
     path = f"{root}/{IDENTITY_NAME}"
     try:
-        handle = files.open(path, "read")
+        with opened(files, path, "read") as handle:
+            text = files.pread(handle, _IDENTITY_BYTES_MAX, 0)
     except FileNotFoundError:
         return None
-    try:
-        text = files.pread(handle, _IDENTITY_BYTES_MAX, 0)
-    finally:
-        files.close(handle)
     line, _, rest = text.partition(b"\n")
     if rest != f"crc32 {crc32(line):08x}\n".encode():
         found = f"checksum {crc32(line):08x}, the file says {rest[:40]!r}"

@@ -178,14 +178,9 @@ class RealFiles:
     def pread(self, handle: int, size: int, offset: int) -> bytes:
         """Return `size` bytes at `offset`, and fewer only where the file ends."""
         data = _pread(handle, size, offset)
-        if len(data) == size or not data:
-            return data
-        parts = [data]
-        missing = size - len(data)
-        while missing and (data := _pread(handle, missing, offset + size - missing)):
-            parts.append(data)
-            missing -= len(data)
-        return b"".join(parts)
+        while 0 < len(data) < size and (more := _pread(handle, size - len(data), offset + len(data))):
+            data += more
+        return data
 
     def forget_cached(self, handle: int) -> None:
         """Drop the file's flushed pages from the cache of Linux; do nothing on other systems."""
@@ -198,11 +193,8 @@ class RealFiles:
             buffers = (b"".join(buffers),)
         total = sum(map(len, buffers))
         written = _pwritev(handle, buffers, offset)
-        if written < total:  # POSIX allows it, and it happens when a disk is nearly full
-            rest = memoryview(b"".join(buffers))[written:]
-            while rest:
-                written = _pwritev(handle, (rest,), offset + total - len(rest))
-                rest = rest[written:]
+        while written < total:  # POSIX allows a short write, and it happens when a disk is nearly full
+            written += _pwritev(handle, (memoryview(b"".join(buffers))[written:],), offset + written)
         if handle in self._sync_after_write:
             self.sync(handle)
 
@@ -301,11 +293,17 @@ _COMMON_OPEN_FLAGS: int = _CLOEXEC | getattr(os, "O_BINARY", 0) | getattr(os, "O
 _DSYNC: int = 0 if sys.platform in ("darwin", "win32") else getattr(os, "O_DSYNC", 0)
 
 
-if sys.platform == "win32":
-
-    def sync_descriptor(descriptor: int) -> None:
-        """Make durable all that was written to the file behind a descriptor."""
+def sync_descriptor(descriptor: int) -> None:
+    """Make durable all that was written to the file behind a descriptor."""
+    if sys.platform == "win32":
         os.fsync(descriptor)
+    elif sys.platform == "darwin":
+        fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
+    else:
+        os.fdatasync(descriptor)
+
+
+if sys.platform == "win32":
 
     def _pread(handle: int, size: int, offset: int) -> bytes:
         """Read as `os.pread`, which doesn't exist here."""
@@ -327,14 +325,6 @@ if sys.platform == "win32":
             raise BlockingIOError(error.errno, "locked") from None
 
 else:
-
-    def sync_descriptor(descriptor: int) -> None:
-        """Make durable all that was written to the file behind a descriptor."""
-        if sys.platform == "darwin":
-            fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
-        else:
-            os.fdatasync(descriptor)
-
     _pread, _pwritev = os.pread, os.pwritev
 
     def _take_lock(handle: int, *, shared: bool) -> None:

@@ -28,9 +28,7 @@ log = logging.getLogger("aegis.storage")
 Done: TypeAlias = Callable[[DiskFailed | None], None]
 """Called when a flush has ended: with None, or with the error if it failed."""
 
-_STARTUP_REQUEST_NUMBER: Final = (
-    0  # number of the first request, which has no files: its answer shows that the helper works
-)
+_STARTUP_REQUEST_NUMBER: Final = 0  # the first request has no files: its answer shows that the helper works
 _ANSWER_SECONDS: Final = 30.0  # for a new helper's first answer: Python itself may lie on the slow disk
 _PAUSE_SECONDS: Final = 60.0  # backoff before a failed helper is restarted; doubles each time
 _PAUSE_SECONDS_MAX: Final = 3600.0
@@ -216,14 +214,14 @@ class Flusher:
 
     def count_inline_flush(self, elapsed_ms: float) -> None:
         """Record the duration of an inline flush. Start a helper if the policy switches to background flushes."""
-        if (change := self._policy.record(elapsed_ms)) is not None:
-            self._log_mode_change(change)
+        self._record_flush(elapsed_ms)
         if self._policy.mode == "aside" and self._helper is None and self._now() >= self._helper_retry_at:
             self._start_helper()
 
-    def _log_mode_change(self, change: str) -> None:
-        """Log that the policy has changed how flushes are done."""
-        log.warning("node=%s: %s", self._storage.identity.node, change)
+    def _record_flush(self, elapsed_ms: float) -> None:
+        """Tell the policy how long a flush took, and log it if that changes the mode."""
+        if (change := self._policy.record(elapsed_ms)) is not None:
+            log.warning("node=%s: %s", self._storage.identity.node, change)
 
     def start(self, done: Done) -> None:
         """Start a background flush of all writes so far; only one may run. The loop calls `done` at its end."""
@@ -262,8 +260,7 @@ class Flusher:
         if done is None:
             return
         if error is None:
-            if (change := self._policy.record((self._now() - self._flush_started_at) * 1000.0)) is not None:
-                self._log_mode_change(change)
+            self._record_flush((self._now() - self._flush_started_at) * 1000.0)
             self._storage.end_flush(self._flush_position)
         done(error)
 

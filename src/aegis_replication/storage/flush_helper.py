@@ -51,17 +51,13 @@ def _flush(descriptors: list[int]) -> int:
     return error_number
 
 
-if sys.platform == "darwin":
-    import fcntl
+def flush_one(descriptor: int) -> None:
+    """Make durable all that was written to the file."""
+    if sys.platform == "darwin":
+        import fcntl
 
-    def flush_one(descriptor: int) -> None:
-        """Make durable all that was written to the file."""
         fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
-
-else:
-
-    def flush_one(descriptor: int) -> None:
-        """Make durable all that was written to the file."""
+    else:
         os.fdatasync(descriptor)
 
 

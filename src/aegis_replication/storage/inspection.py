@@ -3,7 +3,7 @@
 import os
 from collections import deque
 from collections.abc import Iterator, Mapping
-from contextlib import closing
+from contextlib import ExitStack, closing, suppress
 from typing import Final
 
 import msgspec
@@ -12,13 +12,7 @@ from aegis_replication._base.ids import GroupId, LogIndex, Term
 from aegis_replication.errors import AegisError, CorruptRecord, WrongIdentity
 from aegis_replication.log import NOTHING, Entry, HardState, Kind, RecoveredGroup, SnapshotMeta, read_frame_header
 from aegis_replication.storage._disk_store.opening import full_pieces
-from aegis_replication.storage.directory import (
-    LOG_NAME,
-    SNAPSHOTS_NAME,
-    known_identity,
-    storage_errors,
-    take_lock,
-)
+from aegis_replication.storage.directory import LOG_NAME, SNAPSHOTS_NAME, known_identity, storage_errors, take_lock
 from aegis_replication.storage.files import Files, RealFiles
 from aegis_replication.storage.records import (
     CARRIED,
@@ -84,19 +78,11 @@ class Inspection:
     def __init__(self, path: str | os.PathLike[str], *, files: Files | None = None) -> None:
         """Raises DirectoryInUse while a node runs on it, and StorageError if it isn't a data directory."""
         self.path, self._files = os.fspath(path), files or RealFiles()
-        self._lock = -1
-        with storage_errors(self.path):
-            try:
-                self._lock = take_lock(self._files, self.path, shared=True)
-            except FileNotFoundError:
-                pass  # a copy that was made without the lock file: no node uses it
-        try:
-            with storage_errors(self.path):
-                self.identity = known_identity(self._files, self.path)
-        except BaseException:
-            self.close()
-            raise
-        identity = self.identity
+        with ExitStack() as stack, storage_errors(self.path):
+            with suppress(FileNotFoundError):  # a copy that was made without the lock file: no node uses it
+                stack.callback(self._files.close, take_lock(self._files, self.path, shared=True))
+            self.identity = identity = known_identity(self._files, self.path)
+            self._lock = stack.pop_all()
         self._segments = SegmentFiles(self._files, f"{self.path}/{LOG_NAME}", identity, SEGMENT_BYTES)
         self._snapshots = FileSnapshots(self._files, f"{self.path}/{SNAPSHOTS_NAME}")
 
@@ -108,9 +94,7 @@ class Inspection:
 
     def close(self) -> None:
         """Unlock the directory."""
-        if self._lock >= 0:
-            self._files.close(self._lock)
-            self._lock = -1
+        self._lock.close()
 
     # --- the log ---
 
@@ -148,10 +132,8 @@ class Inspection:
         for each in (*self._segments.damage.values(), *chain.damage):
             severity, what = DAMAGE, "the original bytes are known, and are restored at the next start"
             if not each.is_whole:
-                severity, what = (
-                    HEALED,
-                    "an intact copy of the entry follows later in the log, or the entry is no longer needed",
-                )
+                severity = HEALED
+                what = "an intact copy of the entry follows later in the log, or the entry is no longer needed"
             if (entry := lost.get((each.path, each.offset))) is not None:
                 group, index = entry
                 snapshot = whole.get(group)

@@ -99,13 +99,9 @@ class LiveRecords:
 
     def forget(self, group: GroupId) -> None:
         """Count all records of a group as no longer needed."""
-        records = self.groups.pop(group, None)
-        if records is not None:
-            for place in (
-                records.hard_place,
-                records.base_place,
-                *zip(records.places, records.entry_sizes, strict=True),
-            ):
+        if (records := self.groups.pop(group, None)) is not None:
+            entry_places = zip(records.places, records.entry_sizes, strict=True)
+            for place in (records.hard_place, records.base_place, *entry_places):
                 self._subtract_bytes(*place)
 
     def _add_bytes(self, position: Position, size: int) -> None:

@@ -3,6 +3,7 @@
 import errno
 import os
 from collections.abc import Sequence
+from itertools import count
 from typing import Final
 
 from aegis_replication._base.ids import GroupId
@@ -33,6 +34,7 @@ class MemoryStorage:
         self._failure_reason: str | None = None
 
     notes: tuple[str, ...] = ()
+    room_bytes: int | None = None  # memory never counts as full
 
     def recover(self) -> dict[GroupId, RecoveredGroup]:
         """Return what was written so far."""
@@ -75,12 +77,7 @@ class MemoryStorage:
             del held[len(records.places) - 1 :]
             held.append(entry)
 
-    @property
-    def room_bytes(self) -> int | None:
-        """Always None: memory never counts as full."""
-        return None
-
-    def flush(self, evicts: bool = False) -> None:
+    def flush(self) -> None:
         """Do nothing but refuse after `fail`."""
         self._check_not_failed()
 
@@ -133,7 +130,7 @@ class MemoryFiles:
         self._directories = {""}
         self._files: dict[str, bytearray] = {}
         self._handles: dict[int, bytearray] = {}
-        self._next_handle = 1
+        self._handle_numbers = count(1)
 
     def make_directory(self, path: str) -> None:
         """Note that the directory exists."""
@@ -154,8 +151,7 @@ class MemoryFiles:
             self._files[path] = bytearray()
         if path not in self._files:
             raise _file_not_found_error(path)
-        handle = self._next_handle
-        self._next_handle += 1
+        handle = next(self._handle_numbers)
         self._handles[handle] = self._files[path]
         return handle
 

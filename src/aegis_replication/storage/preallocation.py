@@ -38,14 +38,12 @@ class Preallocation:
         self.is_disk_slow = False
         self.jobs = SegmentJobs()
 
-    def bytes_left_when_full(self, rest_bytes: int) -> int | None:
-        """Return how many bytes may be written on a full disk without using the reserve; None if it isn't full.
+    def bytes_left_when_full(self, rest_bytes: int) -> int:
+        """Return how many bytes may be written on a full disk without using the reserve.
 
         `rest_bytes` is what the current segment has left. While the reserve is in use the result is 0: the rest is
         for votes, and for writes that free space.
         """
-        if not self.full:
-            return None
         if not self._segments.has_reserve:
             return 0
         return max(rest_bytes, self.segment_bytes if self.ready else 0)

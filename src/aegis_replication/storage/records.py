@@ -22,10 +22,7 @@ from aegis_replication.errors import UNDECODABLE, IncompatibleVersion
 from aegis_replication.log import FRAME_HEADER_BYTES, Entry, HardState, SnapshotMeta, decode_entry, read_frame_header
 
 Position: TypeAlias = int
-"""Where a record is stored in the log: segment id << 32 | offset in the segment.
-
-Never decreases; none is used twice.
-"""
+"""Where a record is stored in the log: segment id << 32 | offset in the segment. Positions only rise."""
 
 Place: TypeAlias = tuple[Position, int]
 """The position of a record, and how many bytes it takes there."""
@@ -47,7 +44,6 @@ HEADER_BYTES: Final = FIELDS_BYTES + _CHECKSUM_LAYOUT.size
 COVERED_BYTES: Final = FRAME_HEADER_BYTES
 
 _SEARCH_PATTERN_LAYOUT = Layout("<II")
-_PADDING = tuple(bytes(count) for count in range(ALIGNMENT))
 
 
 class RecordType(IntEnum):
@@ -145,14 +141,9 @@ def pack_header(
     return fields + _CHECKSUM_LAYOUT.pack(checksum), checksum
 
 
-def padding(body_bytes: int) -> bytes:
-    """Return the zero bytes between a body and the next record."""
-    return _PADDING[-(HEADER_BYTES + body_bytes) % ALIGNMENT]
-
-
 def join_record(header: bytes, body: bytes) -> bytes:
     """Return a whole record: header, body and padding."""
-    return header + body + padding(len(body))
+    return (header + body).ljust(record_bytes(len(body)), b"\0")
 
 
 def read_header(seed: int, segment: int, data: bytes, offset: int) -> Header | None:

@@ -45,7 +45,7 @@ from aegis_replication.storage.records import (
     segment_of,
     show_position,
 )
-from aegis_replication.storage.repair import Damage, RepairedRecord, repair_header, repair_padding
+from aegis_replication.storage.repair import Damage, repair_header, repair_padding
 from aegis_replication.storage.segments import RECORDS_START
 
 Load: TypeAlias = Callable[[int], bytes]
@@ -99,21 +99,16 @@ class Chain:
         """Yield the records in order. Raises CorruptRecord if the log continues in a segment that doesn't exist."""
         for count, segment in enumerate(self._segments, start=1):
             data = self._load_segment(segment)
-            offset = RECORDS_START
+            offset, later = RECORDS_START, self._segments[count:]
             while offset == RECORDS_START or self.last_type != RecordType.END:
-                header = self._read_intact_record(segment, data, offset)
-                if header is not None:
-                    start = offset + HEADER_BYTES
-                    record = ChainRecord(header, data[start : start + header.body_bytes])
-                else:
-                    later = self._segments[count:]
-                    rescued = self._reconstruct_record(segment, data, offset, later)
-                    if rescued is None:
-                        self.end = position_of(segment, offset)
-                        self.leftover_headers = self._headers_after(segment, data, offset, later)
-                        return
-                    record = rescued
-                    header = record.header
+                record = self._read_intact_record(segment, data, offset) or self._reconstruct_record(
+                    segment, data, offset, later
+                )
+                if record is None:
+                    self.end = position_of(segment, offset)
+                    self.leftover_headers = self._headers_after(segment, data, offset, later)
+                    return
+                header = record.header
                 yield record
                 self.previous, self.last_type, offset = header.checksum, header.type, header.end
                 self._flushed_position = header.flushed_before
@@ -139,20 +134,18 @@ class Chain:
         """
         if not self._was_flushed(segment, data, offset, later):
             return None
-        header, fault = read_header(self._seed, segment, data, offset), self.fault
+        header, fault, record = read_header(self._seed, segment, data, offset), self.fault, None
         if header is not None and follows(header, self.previous):
             record = repair_padding(header, data[offset : header.end])
         else:
             following, end = self._next_header(segment, data, offset, later)
             raw, position = data[offset:end], position_of(segment, offset)
-            if following is None:
-                return None
-            repaired = repair_header(self._seed, position, raw, self.previous, self._flushed_position, following)
-            if repaired is None:
-                return None
-            record = repaired
+            if following is not None:
+                record = repair_header(self._seed, position, raw, self.previous, self._flushed_position, following)
+        if record is None:
+            return None
         body = record.data[HEADER_BYTES : HEADER_BYTES + record.header.body_bytes]
-        kind = _entry_kind_of(record)
+        kind = read_frame_header(record.data, HEADER_BYTES).kind if record.header.type == RecordType.FRAME else None
         if not record.is_whole and kind in (None, Kind.CONFIGURATION):
             if kind is not None:  # see docs/internals/why-it-is-safe.md, "A damaged configuration"
                 head = decode_head(body)
@@ -181,30 +174,20 @@ class Chain:
         first = read_header(self._seed, later[0], self._load_segment(later[0]), RECORDS_START) if later else None
         return first, offset + END_BYTES
 
-    def _read_intact_record(self, segment: int, data: bytes, offset: int) -> Header | None:
-        """Return the header of the whole record at `offset`. If there is none, None, and `fault` says what is wrong."""
+    def _read_intact_record(self, segment: int, data: bytes, offset: int) -> ChainRecord | None:
+        """Return the whole record at `offset`. If there is none, None, and `fault` says what is wrong."""
         header = read_header(self._seed, segment, data, offset)
         if header is None:
             found = data[offset : offset + HEADER_BYTES]
             self.fault = ("the next record's header", found.hex() if any(found) else "zero bytes")
             return None
         if not follows(header, self.previous):
-            self.fault = (
-                f"a record that follows checksum {self.previous or 0:08x}",
-                f"one after {header.previous:08x}",
-            )
+            self.fault = f"a record that follows checksum {self.previous or 0:08x}", f"one after {header.previous:08x}"
             return None
-        fault = body_fault(header, data)
-        if fault is not None:
+        if (fault := body_fault(header, data)) is not None:
             self.fault = fault
             return None
-        return header
-
-
-def _entry_kind_of(record: RepairedRecord) -> int | None:
-    """Return the kind of an entry whose head is right; None for other records."""
-    is_frame = record.header.type == RecordType.FRAME
-    return read_frame_header(record.data, HEADER_BYTES).kind if is_frame else None
+        return ChainRecord(header, data[offset + HEADER_BYTES : offset + HEADER_BYTES + header.body_bytes])
 
 
 def decode_record(record: ChainRecord) -> Entry | Body | None:

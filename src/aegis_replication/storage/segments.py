@@ -12,6 +12,7 @@ import contextlib
 import re
 from collections import deque
 from collections.abc import Iterator
+from dataclasses import dataclass
 from itertools import pairwise
 from struct import Struct as Layout
 from typing import Final
@@ -24,6 +25,7 @@ from aegis_replication.storage.base import FORMAT_VERSION, Identity
 from aegis_replication.storage.files import Files, opened
 from aegis_replication.storage.records import checksum_seed, read_header
 from aegis_replication.storage.repair import Damage
+from aegis_replication.storage.snapshot_format import CHECKSUM, seal
 
 SEGMENT_BYTES: Final = 16 * 1024 * 1024
 SEGMENT_BYTES_MIN: Final = 16 * 1024
@@ -35,7 +37,6 @@ FILL_STEP_BYTES: Final = 256 * 1024
 _PRELOAD_STEP_BYTES: Final = 2 * 1024 * 1024
 _MAGIC: Final = b"AEGISWAL"
 _HEADER_LAYOUT = Layout("<8sHHIIQ")  # magic, format version, bytes of the name, segment id, segment bytes, incarnation
-_CHECKSUM_LAYOUT = Layout("<I")
 _PAGE_BYTES: Final = 4096  # an unreadable place is looked for page by page
 _HEADER_BYTES: Final = 512  # one sector, so that it is written whole or not at all
 _ZEROS = bytes(FILL_STEP_BYTES)
@@ -44,24 +45,21 @@ _FILL_NAME: Final = "fill.tmp"
 _RESERVE_FILE_NAME: Final = "reserve"
 
 
+@dataclass(eq=False, slots=True)
 class Segment:
-    """A segment that is open for writing."""
+    """A segment that is open for writing. Its handles are -1 when it is closed."""
 
-    __slots__ = ("durable", "id", "buffered_handle", "size")
-
-    def __init__(self, id_: int, size: int, plain: int, durable: int) -> None:
-        self.id, self.size = id_, size
-        # A handle whose writes need a flush, and one whose writes are durable on return; -1 when closed.
-        self.buffered_handle, self.durable = plain, durable
+    id: int
+    size: int
+    buffered_handle: int  # writes need a flush
+    durable: int  # writes are durable on return
 
 
 def pack_segment_header(identity: Identity, segment: int, size: int) -> bytes:
     """Return the first sector of a segment. It holds its id, its size, and whose it is."""
     name = msgspec.msgpack.encode((identity.cluster, identity.node))
-    fields = (
-        _HEADER_LAYOUT.pack(_MAGIC, identity.format_version, len(name), segment, size, identity.log_incarnation) + name
-    )
-    header = fields + _CHECKSUM_LAYOUT.pack(crc32(fields))
+    fields = _HEADER_LAYOUT.pack(_MAGIC, identity.format_version, len(name), segment, size, identity.log_incarnation)
+    header = seal(fields + name)
     if len(header) > _HEADER_BYTES:
         raise InvalidArgument(
             f"cluster name {identity.cluster!r} is too long for a segment's header: use 64 characters"
@@ -81,10 +79,10 @@ def read_segment_header(path: str, data: bytes) -> tuple[Identity, int, int]:
         raise CorruptRecord(path, 0, f"a segment header beginning with {_MAGIC!r}", f"{data[:8]!r}")
     after = _HEADER_LAYOUT.size + name_bytes
     checksum = crc32(data[:after])
-    if after + _CHECKSUM_LAYOUT.size > _HEADER_BYTES or checksum != _CHECKSUM_LAYOUT.unpack_from(data, after)[0]:
+    if after + CHECKSUM.size > _HEADER_BYTES or checksum != CHECKSUM.unpack_from(data, after)[0]:
         raise CorruptRecord(path, 0, "a segment header with a valid checksum", f"checksum {checksum:08x}")
-    if any(data[after + _CHECKSUM_LAYOUT.size :]):
-        raise CorruptRecord(path, after + _CHECKSUM_LAYOUT.size, "zero bytes after the segment's header", "others")
+    if any(data[after + CHECKSUM.size :]):
+        raise CorruptRecord(path, after + CHECKSUM.size, "zero bytes after the segment's header", "others")
     if version > FORMAT_VERSION:
         raise IncompatibleVersion(
             f"{path} has format {version}, but this release supports 1 to {FORMAT_VERSION}: open it with a newer "
@@ -179,28 +177,23 @@ class SegmentFiles:
                 self._files.forget_cached(handle)
             size = self._files.size(handle)
             data = self._read_all(path, handle, size)
-            try:
-                head = data[:_HEADER_BYTES]
-                owner, id_, header_size = read_segment_header(path, head)
-            except CorruptRecord as error:
-                self._repair_header(segment, data, error, any_size=read_only)
-                return data
-            if (owner.cluster, owner.node, owner.incarnation) != (
-                self.identity.cluster,
-                self.identity.node,
-                self.identity.log_incarnation,
-            ):
-                raise WrongIdentity(
-                    f"{path} belongs to node {owner.node} of cluster {owner.cluster} (incarnation "
-                    f"{owner.incarnation:016x}), its directory to node {self.identity.node} of "
-                    f"{self.identity.cluster} ({self.identity.log_incarnation:016x}): restore the directory's own "
-                    "files"
-                )
-            if id_ != segment:
-                raise CorruptRecord(path, 0, f"the header of segment {segment}", f"that of segment {id_}")
-            if size != header_size:
-                raise CorruptRecord(path, min(size, header_size), f"a file of {header_size} bytes", f"{size} bytes")
+        try:
+            owner, id_, header_size = read_segment_header(path, data[:_HEADER_BYTES])
+        except CorruptRecord as error:
+            self._repair_header(segment, data, error, any_size=read_only)
             return data
+        own = self.identity
+        if (owner.cluster, owner.node, owner.incarnation) != (own.cluster, own.node, own.log_incarnation):
+            raise WrongIdentity(
+                f"{path} belongs to node {owner.node} of cluster {owner.cluster} (incarnation "
+                f"{owner.incarnation:016x}), its directory to node {own.node} of {own.cluster} "
+                f"({own.log_incarnation:016x}): restore the directory's own files"
+            )
+        if id_ != segment:
+            raise CorruptRecord(path, 0, f"the header of segment {segment}", f"that of segment {id_}")
+        if size != header_size:
+            raise CorruptRecord(path, min(size, header_size), f"a file of {header_size} bytes", f"{size} bytes")
+        return data
 
     def _read_all(self, path: str, handle: int, size: int) -> bytes:
         """Return the file's bytes. Raises CorruptRecord, with its place, for the first page that can't be read."""

@@ -26,22 +26,11 @@ PIECE: Final = Layout("<II")  # bytes and checksum of the piece that follows; 0 
 TRAILER: Final = Layout("<IIQQI")
 TRAILER_BYTES: Final = TRAILER.size + CHECKSUM.size
 
-_ENCODE = msgspec.msgpack.Encoder().encode
-_META_DECODER = msgspec.msgpack.Decoder(SnapshotMeta)
 
-
-class _Owner(msgspec.Struct, frozen=True, gc=False, array_like=True):
+class _Owner(SnapshotMeta, frozen=True):
     """The array in a snapshot's head: the meta, then the cluster. Programs that know only the meta skip the rest."""
 
-    term: int
-    index: int
-    stamp: int
-    configuration: bytes
-    configuration_index: int
     cluster: str = ""  # "" in files of programs that didn't name the cluster
-
-
-_OWNER_DECODER = msgspec.msgpack.Decoder(_Owner)
 
 
 def snapshot_name(group: GroupId, snapshot: EntryId, kind: str = "snap") -> str:
@@ -61,7 +50,7 @@ def is_sealed(data: bytes) -> bool:
 
 def pack_head(group: GroupId, meta: SnapshotMeta, cluster: str, version: int = FORMAT_VERSION) -> bytes:
     """Return the head of a snapshot file."""
-    packed = _ENCODE((*msgspec.structs.astuple(meta), cluster))
+    packed = msgspec.msgpack.encode((*msgspec.structs.astuple(meta), cluster))
     return seal(HEAD.pack(MAGIC, version, 0, group, len(packed)) + packed)
 
 
@@ -86,7 +75,7 @@ class Framing:
 
 def unpack_meta(packed: bytes) -> tuple[SnapshotMeta, str]:
     """Return the meta and the cluster's name from the array in a head. Raises msgspec's errors."""
-    return _META_DECODER.decode(packed), _OWNER_DECODER.decode(packed).cluster
+    return msgspec.msgpack.decode(packed, type=SnapshotMeta), msgspec.msgpack.decode(packed, type=_Owner).cluster
 
 
 def check_owner(where: str, *, group: GroupId, cluster: str, found_group: GroupId, found_cluster: str) -> None:

@@ -38,18 +38,13 @@ class FileSnapshotReceiver:
         self,
         files: Files,
         path: str,
-        *,
         cluster: str,
         publish: Callable[[GroupId, SnapshotMeta, AppendedFile], None],
-        enter: Callable[[GroupId, SnapshotMeta, int], list[str]],
+        set_as_newest: Callable[[GroupId, SnapshotMeta, int], list[str]],
     ) -> None:
-        """Snapshots of another cluster than `cluster` are refused; "" allows any.
-
-        `publish` makes a complete file durable under its name. `enter` makes it the group's newest snapshot, and
-        returns the files that are no longer needed.
-        """
+        """`cluster` and the functions are those of the `FileSnapshots` in the directory `path`."""
         self._files, self._path, self._cluster = files, path, cluster
-        self._publish, self._set_as_newest = publish, enter
+        self._publish, self._set_as_newest = publish, set_as_newest
         self._transfers: dict[GroupId, _IncomingSnapshot] = {}
         # The snapshot of each group of which an earlier process left a part. Nothing in the file is trusted unread.
         self._partial_snapshots: dict[GroupId, EntryId] = {}
@@ -63,41 +58,37 @@ class FileSnapshotReceiver:
         is no space, and DiskFailed; after any of them nothing of the file is left.
         """
         with self._abort_on_error(group):
-            return self._receive(group, meta, offset, total_bytes, data)
-
-    def _receive(self, group: GroupId, meta: SnapshotMeta, offset: int, total_bytes: int, data: bytes) -> int:
-        """Implement `receive`, without translating disk errors."""
-        coming = self._transfers.get(group)
-        if coming is None or coming.meta != meta or coming.total_bytes != total_bytes:
-            if offset != 0 or total_bytes < HEAD.size + TRAILER_BYTES:
+            coming = self._transfers.get(group)
+            if coming is None or coming.meta != meta or coming.total_bytes != total_bytes:
+                if offset != 0 or total_bytes < HEAD.size + TRAILER_BYTES:
+                    return 0
+                coming = self._open_part(group, meta, total_bytes)
+            file, arrival = coming.file, coming.verifier
+            if offset != file.size or offset + len(data) > total_bytes:
+                return file.size
+            is_good = arrival.take(data)
+            coming.damaged_chunks = 0 if is_good else coming.damaged_chunks + 1
+            if not arrival.received_bytes or coming.damaged_chunks > _DAMAGED_CHUNKS_MAX:
+                self._abort_transfer(group)
                 return 0
-            coming = self._open_part(group, meta, total_bytes)
-        file, arrival = coming.file, coming.verifier
-        if offset != file.size or offset + len(data) > total_bytes:
+            if arrival.received_bytes > file.size:  # the whole chunk, or the good part of it
+                file.append_unflushed([data[: arrival.received_bytes - file.size]])
+            else:
+                file.continue_at(arrival.received_bytes)
             return file.size
-        is_good = arrival.take(data)
-        coming.damaged_chunks = 0 if is_good else coming.damaged_chunks + 1
-        if not arrival.received_bytes or coming.damaged_chunks > _DAMAGED_CHUNKS_MAX:
-            self._abort_transfer(group)
-            return 0
-        if arrival.received_bytes > file.size:  # the whole chunk, or the good part of it
-            file.append_unflushed([data[: arrival.received_bytes - file.size]])
-        else:
-            file.continue_at(arrival.received_bytes)
-        return file.size
 
     def _open_part(
         self, group: GroupId, meta: SnapshotMeta, total_bytes: int, *, is_there: bool = False
     ) -> _IncomingSnapshot:
         """Open the file of a snapshot that is to come, a new one unless `is_there`. Gives up the group's other one."""
         self._abort_transfer(group)
-        if not is_there:
-            self._remove_partial_file(group)
-        where = f"the snapshot {meta.id.term}:{meta.id.index} that the leader of group {group} sends"
+        if not is_there and (earlier := self._partial_snapshots.pop(group, None)) is not None:
+            with contextlib.suppress(OSError):  # the next start removes it then
+                self._files.unlink(self._partial_file_path(group, earlier))
+        where = f"the snapshot {meta.id} that the leader of group {group} sends"
         arrival = Arrival(where, group, meta, total_bytes, cluster=self._cluster)
         file = AppendedFile(self._files, self._partial_file_path(group, meta.id), is_there=is_there)
-        coming = _IncomingSnapshot(file, meta, total_bytes, arrival)
-        self._transfers[group] = coming
+        coming = self._transfers[group] = _IncomingSnapshot(file, meta, total_bytes, arrival)
         return coming
 
     def _partial_file_path(self, group: GroupId, snapshot: EntryId) -> str:
@@ -117,13 +108,6 @@ class FileSnapshotReceiver:
             return []
         del self._partial_snapshots[group]
         return [self._partial_file_path(group, part)]
-
-    def _remove_partial_file(self, group: GroupId) -> None:
-        """Remove the part that an earlier process left of any snapshot of the group."""
-        part = self._partial_snapshots.pop(group, None)
-        if part is not None:
-            with contextlib.suppress(OSError):  # the next start removes it then
-                self._files.unlink(self._partial_file_path(group, part))
 
     def can_resume(self, group: GroupId, meta: SnapshotMeta) -> bool:
         """Return whether an earlier process left a partial file of this snapshot and the group has no transfer."""
@@ -164,12 +148,8 @@ class FileSnapshotReceiver:
         return coming.file.unflushed_bytes if coming is not None else 0
 
     def flush(self, group: GroupId) -> None:
-        """Flush what has been received so far.
-
-        May be called in another thread, while nothing more is received for the group.
-        """
-        coming = self._transfers.get(group)
-        if coming is not None:
+        """Flush what has been received. May be called in another thread, while nothing is received for the group."""
+        if coming := self._transfers.get(group):
             with self._abort_on_error(group):
                 coming.file.sync()
                 if not coming.has_durable_name:
@@ -211,8 +191,7 @@ class FileSnapshotReceiver:
 
     def _abort_transfer(self, group: GroupId) -> None:
         """End the transfer in progress, if there is one, and remove its file."""
-        coming = self._transfers.pop(group, None)
-        if coming is not None:
+        if coming := self._transfers.pop(group, None):
             coming.file.drop()
 
     def forget(self, group: GroupId) -> None:

@@ -73,15 +73,11 @@ class FileSnapshotWriter:
         file: AppendedFile,
         head: bytes,
         publish: Callable[[AppendedFile], None],
-        enter: Callable[[int], Sequence[str]],
+        set_as_newest: Callable[[int], Sequence[str]],
         remove: Callable[[Sequence[str]], None],
     ) -> None:
-        """Write `head` to `file`.
-
-        `publish` makes the complete file durable under its name. `enter` makes a file of the given size the group's
-        newest snapshot, and returns the files that `remove` is to delete.
-        """
-        self._file, self._publish, self._set_as_newest, self._remove = file, publish, enter, remove
+        """Write `head` to `file`. The functions are the methods of `FileSnapshots`, bound to this snapshot."""
+        self._file, self._publish, self._set_as_newest, self._remove = file, publish, set_as_newest, remove
         self._file.append([head])
         self._framing = Framing(head)
 
@@ -95,12 +91,15 @@ class FileSnapshotWriter:
             self._file.append([self._framing.piece_head(piece), piece])
 
     def flush(self, evicts: bool = False) -> None:
-        """Flush what was written so far, as `SnapshotWriter.flush` does."""
+        """Flush what was written so far, so that `publish` takes less time.
+
+        `evicts` frees its page cache for the next writes. In a virtual machine, new pages can cost ten times as much.
+        """
         with writing_snapshot(self._file.path):
             self._file.sync(evicts)
 
     def finish(self) -> int:
-        """Publish the snapshot, enter it and delete older ones. Returns its size in bytes."""
+        """Publish the snapshot, make it the newest and delete older ones. Returns its size in bytes."""
         size_bytes = self.publish()
         self._remove(self.set_as_newest())
         return size_bytes
@@ -122,10 +121,10 @@ class FileSnapshotWriter:
 
 
 @contextlib.contextmanager
-def writing_snapshot(path: str) -> Iterator[None]:
+def writing_snapshot(path: str, what: str = "snapshot") -> Iterator[None]:
     """Raise errors of the disk in the block as DiskFailed. The log isn't affected: the snapshot had no name yet."""
     try:
         yield
     except OSError as error:
         full = " The disk is full: free some space." if is_full(error) else ""
-        raise DiskFailed(f"{path}: the snapshot can't be written: {error}.{full}") from error
+        raise DiskFailed(f"{path}: the {what} can't be written: {error}.{full}") from error

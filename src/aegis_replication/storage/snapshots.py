@@ -18,7 +18,7 @@ from functools import partial
 from aegis_replication._base.ids import CATALOG_GROUP, GroupId, LogIndex, Term
 from aegis_replication.errors import CorruptRecord, DiskFailed, StorageError
 from aegis_replication.log import EntryId, SnapshotMeta
-from aegis_replication.storage.files import Files
+from aegis_replication.storage.files import Files, opened
 from aegis_replication.storage.snapshot_arrival import Arrival
 from aegis_replication.storage.snapshot_format import (
     FORMAT_CHECKPOINT,
@@ -76,9 +76,7 @@ class FileSnapshots:
         self._outgoing_snapshots: dict[GroupId, tuple[EntryId, Arrival]] = {}
         # Messages about damaged snapshots that are not needed.
         self.notes: list[str] = []
-        self.receiver = FileSnapshotReceiver(
-            files, path, cluster=cluster, publish=self.publish, enter=self.set_as_newest
-        )
+        self.receiver = FileSnapshotReceiver(files, path, cluster, self.publish, self.set_as_newest)
 
     # --- at the start ---
 
@@ -151,20 +149,22 @@ class FileSnapshots:
         """Return the last entry of the group's newest snapshot that was found damaged; 0 if none was."""
         return max((snapshot.index for snapshot in self._damaged_snapshots.get(group, ())), default=0)
 
+    def _list_files(self) -> Iterator[tuple[GroupId, EntryId, str, str]]:
+        """Yield the group, the snapshot, the kind and the path of each file, complete or not."""
+        for match in filter(None, map(_FILE_NAME_PATTERN.fullmatch, self._files.list(self.path))):
+            yield int(match[1]), EntryId(int(match[2]), int(match[3])), match[4], f"{self.path}/{match[0]}"
+
     def _list_snapshots(self) -> dict[GroupId, list[EntryId]]:
         """Return the complete snapshots of each group, by their names."""
         found: dict[GroupId, list[EntryId]] = {}
-        for name in self._files.list(self.path):
-            match = _FILE_NAME_PATTERN.fullmatch(name)
-            if match is not None and match[4] == "snap":
-                found.setdefault(int(match[1]), []).append(EntryId(int(match[2]), int(match[3])))
+        for group, snapshot, kind, _ in self._list_files():
+            if kind == "snap":
+                found.setdefault(group, []).append(snapshot)
         return found
 
     def groups(self) -> list[GroupId]:
         """Return the groups that have a file here, complete or not."""
-        return sorted(
-            {int(match[1]) for match in map(_FILE_NAME_PATTERN.fullmatch, self._files.list(self.path)) if match}
-        )
+        return sorted({group for group, *_ in self._list_files()})
 
     def has_durable(self, group: GroupId) -> bool:
         """Return whether `group` has a complete snapshot. If so, its name is made durable first."""
@@ -179,30 +179,23 @@ class FileSnapshots:
         snapshot.
         """
         self._files.sync_directory(self.path)
-        for name in self._files.list(self.path):
-            match = _FILE_NAME_PATTERN.fullmatch(name)
-            if match is None or match[4] == "snap":
-                continue
-            group, part = int(match[1]), EntryId(int(match[2]), int(match[3]))
+        for group, snapshot, kind, path in self._list_files():
             newest = self._newest.get(group)
-            is_wanted = match[4] == "part" and (newest is None or newest.index < part.index)
-            if not is_wanted or not self.receiver.adopt_partial_file(group, part):
-                self._files.unlink(f"{self.path}/{name}")
+            is_wanted = kind == "part" and (newest is None or newest.index < snapshot.index)
+            if kind != "snap" and not (is_wanted and self.receiver.adopt_partial_file(group, snapshot)):
+                self._files.unlink(path)
         for group, ids in sorted(self._list_snapshots().items()):
-            if group in self._newest:
-                self._remove_older(group, ids)
+            if (newest := self._newest.get(group)) is not None:
+                # A damaged catalog stays, for `damaged_index`.
+                kept = {newest.id, *(self._damaged_snapshots.get(group, ()) if group == CATALOG_GROUP else ())}
+                for snapshot in ids:
+                    if snapshot not in kept:
+                        with contextlib.suppress(FileNotFoundError):
+                            self._files.unlink(self.path_of(group, snapshot))
 
     def path_of(self, group: GroupId, snapshot: EntryId, kind: str = "snap") -> str:
         """Return the path of a snapshot's file. `kind` is "tmp" or "part" for an incomplete one."""
         return f"{self.path}/{snapshot_name(group, snapshot, kind)}"
-
-    def _remove_older(self, group: GroupId, snapshots: Iterable[EntryId]) -> None:
-        """Remove the files of all `snapshots` but the newest. A damaged catalog stays, for `damaged_index`."""
-        kept = self._damaged_snapshots.get(group, ()) if group == CATALOG_GROUP else ()
-        for snapshot in snapshots:
-            if snapshot != self._newest[group].id and snapshot not in kept:
-                with contextlib.suppress(FileNotFoundError):
-                    self._files.unlink(self.path_of(group, snapshot))
 
     @property
     def total_bytes(self) -> int:
@@ -225,7 +218,7 @@ class FileSnapshots:
                 raise
 
     def publish(self, group: GroupId, meta: SnapshotMeta, file: AppendedFile) -> None:
-        """Flush a complete file, name it and flush the name. May be called in another thread; `enter` comes next."""
+        """Flush a complete file, and name it durably. May be called in another thread, before `set_as_newest`."""
         file.sync()
         file.close()
         self._files.rename(file.path, self.path_of(group, meta.id))
@@ -245,7 +238,7 @@ class FileSnapshots:
         return paths + self.receiver.forget_partial_file(group, meta.index)
 
     def remove(self, paths: Iterable[str]) -> None:
-        """Delete the files that `enter` has returned. May be called in another thread."""
+        """Delete the files that `set_as_newest` has returned. May be called in another thread."""
         for path in paths:
             with contextlib.suppress(OSError):  # the next start removes it then
                 self._files.unlink(path)
@@ -271,11 +264,8 @@ class FileSnapshots:
         """
         path = self.path_of(group, snapshot)
         try:
-            reader = SnapshotReader(self._files, path)
-            try:
+            with contextlib.closing(SnapshotReader(self._files, path)) as reader:
                 yield from reader.pieces()
-            finally:
-                reader.close()
         except FileNotFoundError:
             if group in self._newest:
                 raise StorageError(f"{path}: no such snapshot: a newer one has replaced it") from None
@@ -292,7 +282,7 @@ class FileSnapshots:
         self.delete_all(group)
 
     def forget(self, group: GroupId) -> None:
-        """Stop using a group's snapshots, and end the transfer of one. `delete_all` comes next."""
+        """Stop using a group's snapshots, none of which may be being written, and end the transfer of one."""
         for table in (self._newest, self._sizes, self._damaged_snapshots, self._outgoing_snapshots):
             table.pop(group, None)
         self.receiver.forget(group)
@@ -300,9 +290,9 @@ class FileSnapshots:
     def delete_all(self, group: GroupId) -> None:
         """Delete all files of a forgotten group durably. May be called in another thread. Raises DiskFailed."""
         try:
-            for match in map(_FILE_NAME_PATTERN.fullmatch, self._files.list(self.path)):
-                if match and int(match[1]) == group:
-                    self._files.unlink(f"{self.path}/{match[0]}")
+            for owner, _, _, path in self._list_files():
+                if owner == group:
+                    self._files.unlink(path)
             self._files.sync_directory(self.path)
         except OSError as error:
             raise DiskFailed(f"{self.path}: the snapshots of group {group} can't be deleted: {error}") from error
@@ -319,10 +309,10 @@ class FileSnapshots:
         newest = self._newest.get(group)
         if newest is None or newest.id != snapshot:
             return b"", 0
-        path, handle = self.path_of(group, snapshot), -1
+        path = self.path_of(group, snapshot)
         try:
-            handle = self._files.open(path, "read")
-            data, total = self._files.pread(handle, size, offset), self._files.size(handle)
+            with opened(self._files, path, "read") as handle:
+                data, total = self._files.pread(handle, size, offset), self._files.size(handle)
         except FileNotFoundError:
             return b"", 0
         except OSError as error:
@@ -330,18 +320,14 @@ class FileSnapshots:
                 raise StorageError(f"{path}: can't be opened now: {error}") from error
             self._mark_damaged(group, snapshot)
             raise CorruptRecord(path, offset, "bytes that can be read", str(error)) from error
-        finally:
-            if handle >= 0:
-                self._files.close(handle)
         if offset == 0:
             self._outgoing_snapshots[group] = snapshot, Arrival(path, group, newest, total, cluster=self.cluster)
         # After a restart the first read may be from the middle. Then nothing is verified: the follower does that.
         sent, arrival = self._outgoing_snapshots.get(group, (None, None))
         if arrival is None or sent != snapshot:
             return data, total
-        if offset <= arrival.received_bytes < offset + len(data) and not arrival.take(
-            data[arrival.received_bytes - offset :]
-        ):
+        checked = arrival.received_bytes - offset
+        if 0 <= checked < len(data) and not arrival.take(data[checked:]):
             self._mark_damaged(group, snapshot)
             raise CorruptRecord(path, arrival.verified, "what was written there", "something else")
         return data, total

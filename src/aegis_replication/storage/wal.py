@@ -4,15 +4,15 @@ Records are gathered as buffers and handed to the system in one call for each se
 of all groups durable. Before the first append, `storage.wal_opening` reads what the log holds.
 """
 
+import errno
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from zlib import crc32
 
-from aegis_replication.errors import DiskFailed, DiskFull
+from aegis_replication.errors import AegisError, DiskFailed, DiskFull
 from aegis_replication.log import LogWrite, frame_checksum
 from aegis_replication.storage.base import Identity
-from aegis_replication.storage.disk_use import DiskUse
 from aegis_replication.storage.files import Files
 from aegis_replication.storage.live import LiveRecords
 from aegis_replication.storage.preallocation import Preallocation
@@ -36,6 +36,34 @@ from aegis_replication.storage.records import (
 )
 from aegis_replication.storage.recovery import Chain
 from aegis_replication.storage.segments import RECORDS_START, Segment, SegmentFiles
+
+
+class DiskUse:
+    """A context manager for a block that uses the disk. An OSError in it becomes the DiskFailed that `fail` returns.
+
+    `fail` must refuse all later calls: after a failed flush a second one may report success for bytes that are gone. It
+    is called for any other error, too, but for an AegisError such as DiskFull or CorruptRecord.
+    """
+
+    __slots__ = ("_fail", "_path", "_operation")
+
+    def __init__(self, fail: Callable[[str], DiskFailed], path: str, what: str) -> None:
+        """`what` completes "the disk refused to ..."."""
+        self._fail, self._path, self._operation = fail, path, what
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if error is None:
+            return
+        if isinstance(error, OSError) and error.errno in (errno.EMFILE, errno.ENFILE):
+            cure = "raise the limit of open files (ulimit -n; systemd: LimitNOFILE)"
+            raise self._fail(f"{self._path}: could not {self._operation}: {error.strerror}: {cure}") from error
+        if isinstance(error, OSError):
+            raise self._fail(f"{self._path}: the disk refused to {self._operation}: {error}") from error
+        if not isinstance(error, AegisError):
+            self._fail(f"{self._path}: could not {self._operation}: {error!r}")
 
 
 class Wal:
@@ -72,11 +100,11 @@ class Wal:
         # Whether the records of the last `write` were gathered and found no space. The same call is expected again.
         self._is_last_write_buffered = False
         # Everything before this position is durable. Never decreases. Invariant: flushed <= end.
-        self._flushed_position: Position = 0
+        self.flushed_position: Position = 0
         # Segments with writes that wait for a flush, and the position up to which each was written.
         self._unflushed_segments: dict[Segment, Position] = {}
         # Whether the helper process flushes handles of this log. They stay open until `end_flush`.
-        self._is_flushing_in_background = False
+        self.is_flushing_in_background = False
         # Segments that are full and flushed, and can be closed once no background flush is running.
         self._segments_to_close: list[Segment] = []
         self._write_error_guard = self.disk_error_guard("write the log")
@@ -87,11 +115,6 @@ class Wal:
     def has_failed(self) -> bool:
         """Whether the disk has failed, so that every call is refused."""
         return self._failure is not None
-
-    @property
-    def is_flushing_in_background(self) -> bool:
-        """Whether a flush started by `begin_flush` is in progress."""
-        return self._is_flushing_in_background
 
     @property
     def end(self) -> Position:
@@ -109,11 +132,6 @@ class Wal:
     def used_bytes(self) -> int:
         """The offset in the current segment up to which there are records."""
         return self._offset
-
-    @property
-    def flushed_position(self) -> Position:
-        """The position up to which the log is durable."""
-        return self._flushed_position
 
     @property
     def segment_count(self) -> int:
@@ -139,7 +157,7 @@ class Wal:
         self.preallocation.ready = deque(segment for segment in segments if segment > current)
         self._enter_segment(self.segments.open(current), offset_of(chain.end))
         self._last_checksum, self._last_type = chain.previous or 0, chain.last_type
-        self._flushed_position = chain.end
+        self.flushed_position = chain.end
 
     # --- writing ---
 
@@ -197,7 +215,7 @@ class Wal:
             self._enter_next_segment()
         position = self.current.id << 32 | self._offset
         header, self._last_checksum = pack_header(
-            self._seed, position, type_, flags, self._flushed_position, self._last_checksum, body, body_checksum
+            self._seed, position, type_, flags, self.flushed_position, self._last_checksum, body, body_checksum
         )
         self._last_type = type_
         self._buffers += (header, body, bytes(size - HEADER_BYTES - body_bytes))
@@ -249,7 +267,7 @@ class Wal:
         if durable and (self._unflushed_segments or self._segments_to_close):
             self._sync()
         elif durable:  # all was written through durable handles
-            self._flushed_position = self.current.id << 32 | self._offset
+            self.flushed_position = self.current.id << 32 | self._offset
 
     def _sync(self) -> None:
         """Flush every segment with writes that wait for it."""
@@ -270,22 +288,22 @@ class Wal:
     def begin_flush(self) -> tuple[list[int], Position]:
         """Return the handles that somebody else is to flush, and the position to pass to `end_flush` afterwards."""
         self.check_alive()
-        self._is_flushing_in_background = bool(self._unflushed_segments)
+        self.is_flushing_in_background = bool(self._unflushed_segments)
         return [segment.buffered_handle for segment in self._unflushed_segments], self.written_position
 
     def end_flush(self, position: Position) -> None:
         """Note that the flush begun with `position` has succeeded."""
-        self._is_flushing_in_background = False
+        self.is_flushing_in_background = False
         self._mark_flushed(position)
 
     def _mark_flushed(self, position: Position) -> None:
         """Note that everything before `position` is durable, and close segments that are no longer used."""
-        self._flushed_position = max(self._flushed_position, position)
+        self.flushed_position = max(self.flushed_position, position)
         for segment in [segment for segment, written in self._unflushed_segments.items() if written <= position]:
             del self._unflushed_segments[segment]
             if segment is not self.current:
                 self._segments_to_close.append(segment)
-        while self._segments_to_close and not self._is_flushing_in_background:
+        while self._segments_to_close and not self.is_flushing_in_background:
             self.segments.close(self._segments_to_close.pop())
 
     def regain_space(self) -> None:

@@ -10,14 +10,13 @@ from typing import NamedTuple
 from aegis_replication._base.ids import GroupId
 from aegis_replication.errors import CorruptRecord, DiskFailed
 from aegis_replication.log import NOTHING, HardState, LogWrite, RecoveredGroup, SnapshotMeta
-from aegis_replication.storage.disk_use import DiskUse
 from aegis_replication.storage.files import Files, opened
 from aegis_replication.storage.live import LiveRecords
 from aegis_replication.storage.records import NO_PLACE, BaseBody, checksum_seed, offset_of, segment_of
 from aegis_replication.storage.recovery import Chain, RecoveredRecords, replay
 from aegis_replication.storage.repair import write_repaired
 from aegis_replication.storage.segments import RECORDS_START, SegmentFiles
-from aegis_replication.storage.wal import Wal
+from aegis_replication.storage.wal import DiskUse, Wal
 
 
 class FoundLog(NamedTuple):
@@ -27,13 +26,6 @@ class FoundLog(NamedTuple):
     chain: Chain  # read to its end
     groups: dict[GroupId, RecoveredRecords]
     gone: set[GroupId]  # groups whose last record says that they have left this node
-
-
-class ResumedLog(NamedTuple):
-    """The recovered state from which a node resumes."""
-
-    groups: dict[GroupId, RecoveredGroup]
-    notes: list[str]  # messages about damaged records that were rewritten in place
 
 
 def create_log(segments: SegmentFiles) -> None:
@@ -63,11 +55,13 @@ def find_log(segments: SegmentFiles) -> FoundLog:
     return FoundLog(ids, chain, replayed.groups, replayed.gone - replayed.groups.keys())
 
 
-def resume_log(files: Files, wal: Wal, found: FoundLog, snapshots: Mapping[GroupId, SnapshotMeta]) -> ResumedLog:
+def resume_log(
+    files: Files, wal: Wal, found: FoundLog, snapshots: Mapping[GroupId, SnapshotMeta]
+) -> tuple[dict[GroupId, RecoveredGroup], list[str]]:
     """Cut off an unfinished last write, durably, and make `wal` ready to append. `snapshots` are the newest on disk.
 
     A snapshot can be newer than the log says, if the node stopped between naming its file and writing that to the log.
-    It is written to the log now.
+    It is written to the log now. Returns the groups, and a message for each record that was repaired.
     """
     with wal.disk_error_guard("cut off the unfinished last write"):
         notes = write_repaired(files, [*wal.segments.damage.values(), *found.chain.damage])
@@ -79,14 +73,8 @@ def resume_log(files: Files, wal: Wal, found: FoundLog, snapshots: Mapping[Group
         if named is not None and records.base.index <= (on_disk.index if on_disk else 0) < named.index:
             # The snapshot that the log names is gone, and isn't needed: the log reaches back before it.
             records.snapshot = groups[group].snapshot = on_disk
-    newer = []
-    for group, meta in sorted(snapshots.items()):
-        held = wal.live.of(group).snapshot
-        if held is None or held.index < meta.index:
-            newer.append(LogWrite(group, 0, snapshot=meta))
-    if newer:
-        _write_newer_snapshots(wal, newer, groups)
-    return ResumedLog(groups, notes)
+    _write_newer_snapshots(wal, snapshots, groups)
+    return groups, notes
 
 
 def cut_unfinished_write(files: Files, segments: SegmentFiles, chain: Chain) -> None:
@@ -120,20 +108,22 @@ def _enter_group(live: LiveRecords, group: GroupId, found: RecoveredRecords) -> 
     return group_found
 
 
-def _write_newer_snapshots(wal: Wal, newer: list[LogWrite], groups: dict[GroupId, RecoveredGroup]) -> None:
-    """Write snapshots to the log that are newer than it says, and correct `groups` by them."""
+def _write_newer_snapshots(
+    wal: Wal, snapshots: Mapping[GroupId, SnapshotMeta], groups: dict[GroupId, RecoveredGroup]
+) -> None:
+    """Write those of `snapshots` to the log that are newer than it says, and correct `groups` by them."""
     writes = []
-    for write in newer:
-        meta = write.snapshot
-        assert meta is not None, f"group {write.group}: no snapshot to take up"
-        group = groups.setdefault(write.group, RecoveredGroup(HardState(), NOTHING, []))
-        if group.hard_state.term < meta.term:
-            # A leader's snapshot brings its term with it, in one write. That write is missing, and no vote can have
-            # been given in this term before it was durable (Figure 2).
-            group.hard_state = HardState(meta.term, None, group.hard_state.origin)
-            write = LogWrite(write.group, 0, hard_state=group.hard_state, snapshot=meta)
-        writes.append(write)
-    wal.write(writes, durable=True)
+    for group_id, meta in sorted(snapshots.items()):
+        held = wal.live.of(group_id).snapshot
+        if held is None or held.index < meta.index:
+            group, state = groups.setdefault(group_id, RecoveredGroup(HardState(), NOTHING, [])), None
+            if group.hard_state.term < meta.term:
+                # A leader's snapshot brings its term with it, in one write. That write is missing, and no vote can have
+                # been given in this term before it was durable (Figure 2).
+                group.hard_state = state = HardState(meta.term, None, group.hard_state.origin)
+            writes.append(LogWrite(group_id, 0, state, snapshot=meta))
+    if writes:
+        wal.write(writes, durable=True)
     for write in writes:
         group, records = groups[write.group], wal.live.of(write.group)
         kept = len(records.places)

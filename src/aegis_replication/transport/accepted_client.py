@@ -1,6 +1,7 @@
 """The connections that clients have made to this node: after the handshake requests come in and replies go out."""
 
 import asyncio
+import itertools
 import logging
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -34,15 +35,14 @@ from aegis_replication.transport.handshake import (
     anonymous,
     client_mismatch,
     encode_refusal,
-    fit_hello,
     take_hello,
 )
 from aegis_replication.transport.keepalive import WatchedProtocol
-from aegis_replication.transport.kinds import ONLY_GRPC, SpeaksHttp2, TransportKind, http2_refusal, is_grpc
+from aegis_replication.transport.kinds import ONLY_GRPC, SpeaksHttp2, http2_refusal, is_grpc
 from aegis_replication.transport.large_requests import LARGE_BYTES, ClientShare, LargeRequests
-from aegis_replication.transport.listening import Port
+from aegis_replication.transport.listening import NodePort, Port
 from aegis_replication.transport.packets import MALFORMED
-from aegis_replication.transport.reporting import Reporter, quoted
+from aegis_replication.transport.reporting import quoted
 from aegis_replication.transport.sockets import as_transport, remote_address, tune_socket
 from aegis_replication.transport.tls import Certified, Credentials
 from aegis_replication.transport.tls_layer import certified_of, is_encrypted, subject_error_of
@@ -78,35 +78,34 @@ class PortLimits(msgspec.Struct, frozen=True):
     idle: int = 600  # nothing asked, nothing to answer; our own clients ping long before
 
 
-class AcceptingPort:
+PORT_LIMITS: Final = PortLimits()
+
+
+class AcceptingPort(NodePort):
     """The base class of the port for clients: it counts connections and keeps their number within limits."""
 
-    kind: TransportKind = "tcp"  # of the clients that are served
     descriptors_each = 1  # that a connection takes
 
-    def __init__(self, own: Hello, peer_address: str, limits: PortLimits, credentials: Credentials | None) -> None:
-        self.own = fit_hello(msgspec.structs.replace(own, role="client", commands=b""))
+    def __init__(
+        self,
+        own: Hello,
+        *,
+        listen: str | Port,
+        peer_address: str = "",
+        limits: PortLimits = PORT_LIMITS,
+        credentials: Credentials | None = None,
+    ) -> None:
+        super().__init__(msgspec.structs.replace(own, role="client", commands=b""), listen, credentials)
         self.limits = limits
         self.peer_address = peer_address  # for a peer that comes here by mistake
-        self.counts: Counter[str] = Counter()
         self.handler: ClientHandler
         self.on_read: Callable[[int, Sequence[Request]], None]
-        self.report: Reporter
         self.connections: dict[int, AcceptedClient] = {}  # by number, after their handshake
         self.open_connections: set[AcceptedClient] = set()  # also those that shake hands still, or are turned away
         self.surplus_now = 0  # how many of these are above a limit, and wait to be told so
         self.large = LargeRequests(limits.large_request_bytes)
         self._connections_per_address: Counter[str] = Counter()
-        self._all_closed = asyncio.Event()
-        self._all_closed.set()
-        self.credentials = credentials
-        self._port: Port | None = None  # while it accepts connections
-        self._next_connection_number = 1
-
-    @property
-    def is_open(self) -> bool:
-        """Whether the port accepts connections."""
-        return self._port is not None
+        self._connection_numbers = itertools.count(1)
 
     def on_connected(self, connection: "AcceptedClient") -> str:
         """Count a connection. Returns why it is one too many; "" when it isn't."""
@@ -140,19 +139,9 @@ class AcceptingPort:
             )
         return ""
 
-    def take_http2(self, transport: asyncio.Transport, first: bytes) -> bool:
-        """Return False: this port serves no gRPC."""
-        return False
-
-    def on_stranger(self, text: str) -> None:
-        """Count and log a caller that is refused for its transport, its TLS or its certificate."""
-        self.counts["refused"] += 1
-        self.report.log_if_changed("stranger", text)
-
     def on_accepted(self, connection: "AcceptedClient") -> int:
         """Return the number of a connection whose handshake is complete."""
-        number = self._next_connection_number
-        self._next_connection_number += 1
+        number = next(self._connection_numbers)
         self.connections[number] = connection
         self.counts["accepted"] += 1
         return number
@@ -346,10 +335,9 @@ class AcceptedClient(WatchedProtocol):
             self._partial_packet_seconds = 0
         if position < end and not error:
             error = self._buffer_partial_packet(data, position)
-        if position > LARGE_BYTES or (self._partial_packet and self._needed_bytes > LARGE_BYTES):
-            self._large_requests.on_requests(
-                requests, self._needed_bytes if self._partial_packet and self._needed_bytes > LARGE_BYTES else 0
-            )
+        following = self._needed_bytes if self._partial_packet and self._needed_bytes > LARGE_BYTES else 0
+        if position > LARGE_BYTES or following:
+            self._large_requests.on_requests(requests, following)
         if requests:
             self._requests_in_flight += len(requests)
             self._port.on_read(self._connection_number, requests)

@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-from collections import Counter
 from typing import Final
 
 from aegis_replication._base.ids import NodeId
@@ -24,20 +23,24 @@ from aegis_replication._core.protocol.wire import (
 )
 from aegis_replication.errors import ProtocolError
 from aegis_replication.transport.base import PeerHandler, PeerReadHandler
-from aegis_replication.transport.dialed_peer import CONNECT_SECONDS
 from aegis_replication.transport.handshake import (
     HANDSHAKE_SECONDS,
     Refusal,
     anonymous,
     encode_refusal,
-    fit_hello,
     peer_mismatch,
 )
-from aegis_replication.transport.keepalive import ALIVE_PACKET, PEER_CHECK_SECONDS, PEER_SILENCE_MAX, WatchedProtocol
+from aegis_replication.transport.keepalive import (
+    ALIVE_PACKET,
+    CONNECT_SECONDS,
+    PEER_CHECK_SECONDS,
+    PEER_SILENCE_MAX,
+    WatchedProtocol,
+)
 from aegis_replication.transport.kinds import SpeaksHttp2, http2_refusal, is_grpc
-from aegis_replication.transport.listening import Port
+from aegis_replication.transport.listening import NodePort, Port
 from aegis_replication.transport.packets import MALFORMED, PacketBuffer
-from aegis_replication.transport.reporting import Reporter, quoted
+from aegis_replication.transport.reporting import quoted
 from aegis_replication.transport.sockets import as_transport, first_of_busiest, remote_address, tune_socket
 from aegis_replication.transport.tls import Certified, Credentials
 from aegis_replication.transport.tls_layer import certified_of, is_encrypted
@@ -49,27 +52,17 @@ ANSWER_BYTES_MAX: Final = 64 * 1024  # answers to keepalives that wait for a pee
 _LARGE_KINDS: Final = frozenset((APPEND, INSTALL_SNAPSHOT, ENTRY_FOUND, NODE_MESSAGE, GOSSIP))  # may come in pieces
 
 
-class AcceptingPort:
+class AcceptingPort(NodePort):
     """The accepting half of a node's peer transport: it judges the callers, and keeps one connection of each peer."""
 
-    def __init__(self, own: Hello, credentials: Credentials | None) -> None:
-        self.own = fit_hello(own)
-        self.counts: Counter[str] = Counter()
+    def __init__(self, own: Hello, listen: str | Port, credentials: Credentials | None) -> None:
+        super().__init__(own, listen, credentials)
         self.handler: PeerHandler
         self.reader: PeerReadHandler | None = None  # the handler, if it takes whole reads
-        self.report: Reporter
         self.accepted: dict[NodeId, AcceptedPeer] = {}  # the newest connection that each peer has dialed
         self.unidentified: dict[AcceptedPeer, None] = {}  # connections without a handshake yet, the oldest first
         self.closing: set[AcceptedPeer] = set()  # connections that were refused or replaced, and send their last bytes
-        self._all_closed = asyncio.Event()
-        self.credentials = credentials
-        self._port: Port | None = None  # while it accepts connections
         self._peers: dict[NodeId, str] = {}
-
-    @property
-    def is_open(self) -> bool:
-        """Whether the port accepts connections."""
-        return self._port is not None
 
     def on_connected(self, connection: "AcceptedPeer") -> None:
         """Wait for the handshake of a new connection. If too many handshakes are pending, close one connection.
@@ -98,15 +91,6 @@ class AcceptingPort:
         self.counts["refused"] += 1
         subject = f"refused {hello.node}" if hello.node in self._peers else "refused"
         self.report.log_if_changed(subject, f"refused {quoted(hello.node)} from {connection.remote}: {reason}")
-
-    def take_http2(self, transport: asyncio.Transport, first: bytes) -> bool:
-        """Return False: this port serves no gRPC."""
-        return False
-
-    def on_stranger(self, text: str) -> None:
-        """Count and log a caller that is refused for its TLS or its certificate."""
-        self.counts["refused"] += 1
-        self.report.log_if_changed("stranger", text)
 
     def on_accepted(self, connection: "AcceptedPeer", hello: Hello) -> None:
         """Make this the peer's only incoming connection."""
@@ -264,13 +248,9 @@ class AcceptedPeer(WatchedProtocol):
             if self._port.reader is not None:
                 self._port.reader.on_peer_read(self.peer, messages)
             else:
-                self._deliver_one_by_one(messages)
-
-    def _deliver_one_by_one(self, messages: list[bytes]) -> None:
-        """Hand messages to a handler that takes one at a time, until this connection is closed."""
-        for packet in messages:
-            if not self._is_closing:
-                self._port.handler.on_peer_packet(self.peer, packet[0], packet[1:])
+                for packet in messages:
+                    if not self._is_closing:  # the handler may close this connection
+                        self._port.handler.on_peer_packet(self.peer, packet[0], packet[1:])
 
     def _shake_hands(self, data: bytes) -> bool:
         """Answer the handshake once it is complete. Returns whether packets may follow."""

@@ -85,7 +85,7 @@ async def connect_tcp(
         except (Refused, OnlyTcp) as error:
             raise Refused(f"{address}: {error}") from None
         try:
-            await protocol.wait_until_up()
+            await protocol.handshake
         except BaseException:
             protocol.close()
             raise
@@ -120,16 +120,13 @@ class TcpClientConnection(WatchedProtocol):
         self._on_lost = on_lost
         self._packets = PacketBuffer()
         self._reply_bytes_max = 0  # follows from the node's limits
-        self._up: asyncio.Future[None] = asyncio.get_running_loop().create_future()  # the end of the handshake
+        # Done at the end of the handshake. Raises Refused, ProtocolError or Unavailable when that fails.
+        self.handshake: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._queued_requests: list[bytes] = []  # of this turn of the event loop
         self._unanswered_count = 0  # requests that were written and have no reply yet
         self._part_size = _FLUSH_BATCH_MIN  # so many requests are written without waiting for the end of the turn
         self._is_closed = False
         self._timer: asyncio.TimerHandle | None = None
-
-    async def wait_until_up(self) -> None:
-        """Wait for the end of the handshake. Raises Refused, ProtocolError or Unavailable when it fails."""
-        await self._up
 
     def send(self, packet: bytes) -> None:
         """Send a request packet, or drop it if the connection is lost. Raises LimitExceeded above the node's limit."""
@@ -148,7 +145,9 @@ class TcpClientConnection(WatchedProtocol):
         """Send buffered data, and end the connection. Neither `on_replies` nor `on_lost` is called any more."""
         if self._is_closed:
             return
-        if self._up.get_loop().is_closed():  # its transports can't be closed; the descriptor is freed when collected
+        if (
+            self.handshake.get_loop().is_closed()
+        ):  # its transports can't be closed; the descriptor is freed when collected
             self._end()
             if (connection := self.transport.get_extra_info("socket")) is not None:
                 with suppress(OSError):
@@ -232,8 +231,8 @@ class TcpClientConnection(WatchedProtocol):
         self._reply_bytes_max = max(limits.request_bytes, limits.value_bytes, limits.packet_bytes) + _REPLY_EXTRA_BYTES
         self.hello = hello
         self.is_up = True
-        if not self._up.done():
-            self._up.set_result(None)
+        if not self.handshake.done():
+            self.handshake.set_result(None)
         return True
 
     def connection_lost(self, error: Exception | None) -> None:
@@ -250,13 +249,13 @@ class TcpClientConnection(WatchedProtocol):
         was_up = self.is_up
         self._end()
         self.transport.abort()
-        if not self._up.done():
+        if not self.handshake.done():
             if type(error) in (LimitExceeded, ProtocolError):  # `reason` names the address
                 error = ProtocolError(reason)
-            self._up.set_exception(
+            self.handshake.set_exception(
                 error or Unavailable(f"{reason} before the handshake: try again, or use another node")
             )
-            self._up.exception()  # so asyncio doesn't warn when the caller was cancelled and never fetches it
+            self.handshake.exception()  # so asyncio doesn't warn when the caller was cancelled and never fetches it
         elif was_up:
             self._on_lost(reason)
 

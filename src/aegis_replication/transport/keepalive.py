@@ -5,6 +5,7 @@ from typing import Final
 
 from aegis_replication._core.protocol.wire import ALIVE, LENGTH
 
+CONNECT_SECONDS: Final = 2.0  # for one attempt to connect to a peer
 PEER_CHECK_SECONDS: Final = 0.5  # between two checks of the connections with peers
 PEER_SILENCE_MAX: Final = 4  # checks in a row without a byte of a peer, after which a connection to it is dead
 ALIVE_PACKET: Final = LENGTH.pack(1) + bytes([ALIVE])  # a peer's keepalive, and the answer to it

@@ -4,14 +4,22 @@ import asyncio
 import errno
 import os
 import socket
+from collections import Counter
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from typing import Final
 
 from aegis_replication._base.forks import close_socket_on_fork
+from aegis_replication._core.protocol.wire import Hello
 from aegis_replication.errors import ConfigError
 from aegis_replication.transport.addresses import Address, parse_address
+from aegis_replication.transport.handshake import fit_hello
+from aegis_replication.transport.kinds import TransportKind
 from aegis_replication.transport.names import NAMES
+from aegis_replication.transport.reporting import Reporter
 from aegis_replication.transport.sockets import socket_error
+from aegis_replication.transport.tls import Credentials, PortKind
+from aegis_replication.transport.tls_layer import with_tls
 
 LOOKUP_SECONDS: Final = 10.0  # for the name of an address to listen at
 _BIND_ATTEMPTS: Final = 10  # to find a port that is free on all addresses, where the system chooses it
@@ -67,6 +75,63 @@ class Port:
             each.close()
 
 
+class NodePort:
+    """The base class of a node's ports for peers and for clients. `listen` is "host:port", or a bound port."""
+
+    kind: TransportKind = "tcp"  # by which peers are dialed, or clients are served
+
+    def __init__(self, own: Hello, listen: str | Port, credentials: Credentials | None) -> None:
+        self.own, self.credentials = fit_hello(own), credentials
+        self.address = listen if isinstance(listen, str) else listen.address  # the bound address, once started
+        self.counts: Counter[str] = Counter()
+        self.report: Reporter
+        self._listen_address = listen
+        self._port: Port | None = None  # while it accepts connections
+        self._timer: asyncio.TimerHandle | None = None
+        self._all_closed = asyncio.Event()
+        self._all_closed.set()
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the port accepts connections."""
+        return self._port is not None
+
+    def take_http2(self, transport: asyncio.Transport, first: bytes) -> bool:
+        """Return False: this port serves no gRPC."""
+        return False
+
+    def on_stranger(self, text: str) -> None:
+        """Count and log a caller that is refused for its transport, its TLS or its certificate."""
+        self.counts["refused"] += 1
+        self.report.log_if_changed("stranger", text)
+
+    async def _listen(self, factory: Callable[[], asyncio.Protocol], side: PortKind, *, backlog: int) -> None:
+        """Accept connections from now on. Raises ConfigError when this node can't listen at its address."""
+        self.report = Reporter(f"node={self.own.node} port={side}", asyncio.get_running_loop().time)
+        accept = with_tls(factory, self.credentials, self.on_stranger, port=side)
+        self._port = await listen(accept, self._listen_address, what=f"{self.own.role} address", backlog=backlog)
+        self.address = self._port.address
+
+    def _call_every(self, seconds: float, check: Callable[[], None]) -> None:
+        """Call `check` at an interval until `_stop_listening`."""
+
+        def run() -> None:
+            """Check, and come back."""
+            check()
+            self._call_every(seconds, check)
+
+        self._timer = asyncio.get_running_loop().call_later(seconds, run)
+
+    def _stop_listening(self) -> bool:
+        """Accept no more connections, and return whether the port was open."""
+        if self._timer is not None:
+            self._timer.cancel()
+        port, self._port = self._port, None
+        if port is not None:
+            port.close()
+        return port is not None
+
+
 async def take_port(text: str, *, what: str) -> Port:
     """Bind and return the port at `text` ("host:port"). With port 0 the system chooses one.
 
@@ -120,20 +185,17 @@ def _bind_all(addresses: Sequence[str], port: int) -> list[socket.socket]:
     """Return a socket for each of the `addresses` that this machine has, all on one port. Raises OSError for none."""
     sockets: list[socket.socket] = []
     missing: OSError | None = None
-    try:
+    with ExitStack() as on_error:
         for address in addresses:
             try:
-                sockets.append(_bind(address, sockets[0].getsockname()[1] if sockets else port))
+                sockets.append(on_error.enter_context(_bind(address, sockets[0].getsockname()[1] if sockets else port)))
             except OSError as error:
                 if error.errno not in _ADDRESS_UNAVAILABLE_ERRNOS:
                     raise
                 missing = error
         if missing is not None and not sockets:
             raise missing
-    except OSError:
-        for each in sockets:
-            each.close()
-        raise
+        on_error.pop_all()
     return sockets
 
 

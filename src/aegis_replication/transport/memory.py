@@ -124,10 +124,7 @@ _networks_lock = threading.Lock()
 def default_network(cluster: str) -> MemoryNetwork:
     """Return the network that all nodes of `cluster` in this program share. It lives as long as one of them uses it."""
     with _networks_lock:
-        network = _networks.get(cluster)
-        if network is None:
-            network = _networks[cluster] = MemoryNetwork()
-        return network
+        return _networks.setdefault(cluster, MemoryNetwork())
 
 
 class MemoryPeerTransport:

@@ -1,6 +1,7 @@
 """A node's port for clients of the same program, without sockets."""
 
 import asyncio
+import itertools
 
 import msgspec
 
@@ -32,7 +33,7 @@ class MemoryClientPort:
         self.own = msgspec.structs.replace(own, role="client")
         self._handler: ClientHandler | None = None
         self._connections: dict[int, MemoryClientConnection] = {}
-        self._next_connection = 1
+        self._connection_numbers = itertools.count(1)
 
     async def start(self, handler: ClientHandler) -> None:
         """Accept connections from now on."""
@@ -44,11 +45,9 @@ class MemoryClientPort:
             raise Unavailable(f"{self.own.node} isn't running: start it first")
         if reason := client_mismatch(self.own, hello, ""):
             raise Refused(reason)
-        number = self._next_connection
-        self._next_connection += 1
-        connection = MemoryClientConnection(self, number, on_replies, on_lost)
+        number = next(self._connection_numbers)
+        connection = self._connections[number] = MemoryClientConnection(self, number, on_replies, on_lost)
         connection.features = hello.features
-        self._connections[number] = connection
         return connection
 
     def set_cluster_origin(self, origin: int) -> None:

@@ -20,9 +20,7 @@ class Reporter:
         self._log = log
         self._prefix = prefix  # the fields that every line begins with, such as "node=n1"
         self._clock = clock  # seconds, monotonic
-        self._last_line_by_subject: dict[
-            str, tuple[str, float]
-        ] = {}  # by subject, the last line and when it was logged
+        self._last_line_by_subject: dict[str, tuple[str, float]] = {}  # the text, and when it was logged
         self._suppressed_counts: dict[str, int] = {}  # by subject, how many lines were left out since
 
     def log(self, text: str, level: int = logging.INFO) -> None:

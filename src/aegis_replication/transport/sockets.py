@@ -5,6 +5,7 @@ import os
 import socket
 from collections import Counter
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from typing import TypeVar, cast
 
 from aegis_replication._base.forks import call_after_fork, redirect_to_devnull
@@ -71,8 +72,6 @@ def first_of_busiest(connections: Collection[T], address_of: Callable[[T], str])
 
 async def wait_for_event(event: asyncio.Event, seconds: float) -> None:
     """Wait until `event` is set, but no longer than `seconds`."""
-    try:
+    with suppress(TimeoutError):
         async with asyncio.timeout(seconds):
             await event.wait()
-    except TimeoutError:
-        pass

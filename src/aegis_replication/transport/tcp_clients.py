@@ -2,28 +2,21 @@
 
 import asyncio
 from functools import partial
-from typing import Final
 
 import msgspec
 
 from aegis_replication._core.consensus.cluster_settings import ClusterSettings
 from aegis_replication._core.protocol.wire import (
     REPORTS_ORIGIN,
-    Hello,
     encode_origin_notice,
     encode_settings_notice,
     with_settings,
     with_shards,
 )
-from aegis_replication.transport.accepted_client import AcceptedClient, AcceptingPort, PortLimits
+from aegis_replication.transport.accepted_client import PORT_LIMITS, AcceptedClient, AcceptingPort, PortLimits
 from aegis_replication.transport.base import ClientHandler, ClientReadHandler, Origin
-from aegis_replication.transport.listening import Port, listen
-from aegis_replication.transport.reporting import Reporter
 from aegis_replication.transport.sockets import wait_for_event
-from aegis_replication.transport.tls import Credentials
-from aegis_replication.transport.tls_layer import subject_error_of, with_tls
-
-_PORT_LIMITS: Final = PortLimits()
+from aegis_replication.transport.tls_layer import subject_error_of
 
 
 def port_limits(uncommitted_bytes_max: int, **others: int) -> PortLimits:
@@ -31,8 +24,8 @@ def port_limits(uncommitted_bytes_max: int, **others: int) -> PortLimits:
 
     They keep it from reading large requests that it would refuse. `others` set further fields of PortLimits.
     """
-    fitting = min(_PORT_LIMITS.large_request_bytes, uncommitted_bytes_max // 2)
-    return msgspec.structs.replace(_PORT_LIMITS, large_request_bytes=fitting, **others)
+    fitting = min(PORT_LIMITS.large_request_bytes, uncommitted_bytes_max // 2)
+    return msgspec.structs.replace(PORT_LIMITS, large_request_bytes=fitting, **others)
 
 
 class PortStatistics(msgspec.Struct, frozen=True):
@@ -54,30 +47,12 @@ class TcpClientPort(AcceptingPort):
     "host:port", or a port that is already bound.
     """
 
-    def __init__(
-        self,
-        own: Hello,
-        *,
-        listen: str | Port,
-        peer_address: str = "",
-        limits: PortLimits = _PORT_LIMITS,
-        credentials: Credentials | None = None,
-    ) -> None:
-        super().__init__(own, peer_address, limits, credentials)
-        self.address = listen if isinstance(listen, str) else listen.address  # the bound address, once started
-        self._listen_address = listen
-        self._timer: asyncio.TimerHandle | None = None
-
     async def start(self, handler: ClientHandler) -> None:
         """Listen. Raises ConfigError when this node can't listen at its address."""
-        loop = asyncio.get_running_loop()
         self.handler = handler
         self.on_read = handler.on_client_read if isinstance(handler, ClientReadHandler) else handler.on_requests
-        self.report = Reporter(f"node={self.own.node} port=clients", loop.time)
-        accept = with_tls(partial(AcceptedClient, self), self.credentials, self.on_stranger)
-        self._port = await listen(accept, self._listen_address, what="client address", backlog=1024)
-        self.address = self._port.address
-        self._timer = loop.call_later(1.0, self._check_deadlines, loop)
+        await self._listen(partial(AcceptedClient, self), "clients", backlog=1024)
+        self._call_every(1.0, self.check_deadlines)
 
     def set_cluster_origin(self, origin: int) -> None:
         """Report the cluster id to clients, including connected ones; 0: not known yet."""
@@ -106,9 +81,7 @@ class TcpClientPort(AcceptingPort):
     def origin(self, connection: int) -> Origin:
         """Return where an open connection comes from."""
         found = self.connections.get(connection)
-        return (
-            Origin("?") if found is None else Origin(found.remote, found.certified, subject_error_of(found.transport))
-        )
+        return Origin(found.remote, found.certified, subject_error_of(found.transport)) if found else Origin("?")
 
     def reply(self, connection: int, packets: bytes, count: int = 1) -> None:
         """Send `count` reply packets to a client in one write. They are dropped if the client has disconnected."""
@@ -123,13 +96,9 @@ class TcpClientPort(AcceptingPort):
 
     async def stop(self) -> None:
         """Stop listening, and close all connections."""
-        if self._timer is not None:
-            self._timer.cancel()
         self.large.stop()
-        if self._port is None:
+        if not self._stop_listening():
             return
-        self._port.close()
-        self._port = None
         for connection in list(self.open_connections):
             connection.close()
         await wait_for_event(self._all_closed, 1.0)
@@ -144,8 +113,3 @@ class TcpClientPort(AcceptingPort):
         """
         for connection in list(self.open_connections):
             connection.check_deadlines()
-
-    def _check_deadlines(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Check the deadlines, and come back in a second."""
-        self.check_deadlines()
-        self._timer = loop.call_later(1.0, self._check_deadlines, loop)

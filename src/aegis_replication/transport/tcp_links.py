@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import time
 from collections import deque
 from collections.abc import Sequence
 from functools import partial
@@ -12,18 +13,18 @@ import msgspec
 
 from aegis_replication._base.histogram import Histogram
 from aegis_replication._base.ids import NodeId
-from aegis_replication._core.protocol.wire import LENGTH, PIECE, PIECE_BYTES, Hello, choose_version
+from aegis_replication._core.protocol.wire import ALIVE, LENGTH, PIECE, PIECE_BYTES, Hello, choose_version, encode_hello
 from aegis_replication.errors import ProtocolError, Refused
+from aegis_replication.transport.accepted_peer import AcceptingPort
 from aegis_replication.transport.addresses import is_loopback, parse_address
-from aegis_replication.transport.base import PeerHandler
-from aegis_replication.transport.dialed_peer import CONNECT_SECONDS, DialedPeer
 from aegis_replication.transport.dialing import connect_by, dial, no_answer
 from aegis_replication.transport.handshake import HANDSHAKE_SECONDS
-from aegis_replication.transport.kinds import TransportKind, is_grpc
+from aegis_replication.transport.keepalive import ALIVE_PACKET, CONNECT_SECONDS, PEER_SILENCE_MAX, WatchedProtocol
+from aegis_replication.transport.kinds import is_grpc
+from aegis_replication.transport.packets import MALFORMED, PacketBuffer
 from aegis_replication.transport.peer_addresses import PeerAddresses
-from aegis_replication.transport.reporting import Reporter, quoted
-from aegis_replication.transport.sockets import socket_error, wait_for_event
-from aegis_replication.transport.tls import Credentials
+from aegis_replication.transport.reporting import quoted
+from aegis_replication.transport.sockets import as_transport, socket_error, tune_socket, wait_for_event
 
 BACKOFF_FIRST_SECONDS: Final = 0.02
 BACKOFF_MAX_SECONDS: Final = 1.0
@@ -68,6 +69,99 @@ def called_within(address: str) -> float:
     return 2 * BACKOFF_MAX_SECONDS + (0.0 if is_loopback(at) else CONNECT_SECONDS)  # their last attempt may hang
 
 
+class DialedPeer(WatchedProtocol):
+    """The dialing side of one peer connection."""
+
+    def __init__(self, link: "PeerLink") -> None:
+        super().__init__()
+        self.is_decided = asyncio.Event()  # the handshake is complete, or the connection is
+        self.ended = asyncio.Event()
+        self.was_up = False  # whether the handshake succeeded
+        self.host = ""  # the IP address that was dialed
+        self.refusal = ""  # why the peer refuses this node's certificate, or a proxy the call; "" if neither does
+        self._link = link
+        self._packets = PacketBuffer()
+        # When those keepalives were sent that have no answer yet.
+        self._keepalive_send_times: deque[float] = deque(maxlen=2 * PEER_SILENCE_MAX)
+        self._close_reason = ""  # why this node has ended the connection; "" while it hasn't
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Set the socket's options. The link begins the handshake."""
+        self.transport = transport = as_transport(transport)
+        tune_socket(transport, dead_seconds=CONNECT_SECONDS)
+        # Nothing waits inside the loop's transport: there, urgent packets could not overtake it.
+        transport.set_write_buffer_limits(high=0)
+
+    def close(self) -> None:
+        """End a connection that came too late to be used."""
+        self.transport.abort()
+
+    def data_received(self, data: bytes) -> None:
+        """Take the peer's handshake, and then its answers to keepalives."""
+        if self._close_reason:
+            return
+        self.had_activity = True
+        link = self._link
+        try:
+            if not self.was_up:
+                hello = self._packets.parse_hello(data)
+                if hello is None:
+                    return
+                if reason := link.on_hello(self, hello):
+                    self.lose(reason)
+                    return
+                self.was_up = True
+                self.is_decided.set()
+                data = b""  # what came after the handshake is in the buffer
+            for packet in self._packets.take(data, 1):
+                if packet[0] != ALIVE:
+                    raise ProtocolError(f"packet kind {packet[0]} arrived where only keepalives are expected")
+                if self._keepalive_send_times:
+                    # Not the loop's clock: uvloop's counts whole milliseconds.
+                    link.counts.round_trips.observe(time.monotonic() - self._keepalive_send_times.popleft())
+        except MALFORMED as error:
+            link.report.log_rate_limited(link.peer, f"peer={link.peer}: {error}")
+            self.lose(str(error))
+
+    def check_alive(self, *, can_write: bool) -> None:
+        """Send a keepalive, or close the connection after several consecutive checks without an answer."""
+        if self.count_silent_checks() >= PEER_SILENCE_MAX:
+            self.lose(f"no keepalive for {PEER_SILENCE_MAX} checks")
+        elif can_write:
+            self._keepalive_send_times.append(time.monotonic())
+            self.transport.write(ALIVE_PACKET)
+
+    def lose(self, reason: str) -> None:
+        """End the connection at once. What it still holds is thrown away."""
+        self._close_reason = self._close_reason or reason
+        self.transport.abort()
+        self._link.on_lost(self, self._close_reason)
+
+    async def end(self) -> None:
+        """Send what the socket still takes, then close."""
+        self.transport.close()
+        await wait_for_event(self.ended, 1.0)
+        if not self.ended.is_set():
+            self.transport.abort()
+
+    def connection_lost(self, error: Exception | None) -> None:
+        """Tell the link that the connection has ended, and whoever waits for that."""
+        if isinstance(error, Refused) or (error and is_grpc(self.transport)):
+            self.refusal = str(error)
+        self._link.on_lost(self, self._close_reason or (str(error) if error else "closed by the peer"))
+        self.is_decided.set()
+        self.ended.set()
+
+    def pause_writing(self) -> None:
+        """Tell the link that the socket is full."""
+        self._link.on_socket_full(self)
+
+    def resume_writing(self) -> None:
+        """Tell the link that the socket takes more."""
+        self.had_activity = True  # no keepalive is sent on a full socket, so its progress shows that the peer is alive
+        self._link.on_socket_writable(self)
+
+
 class PeerLink:
     """The connection that this node dials to one peer, for its own packets. The peer's come by one that the peer dials.
 
@@ -76,31 +170,15 @@ class PeerLink:
     """
 
     def __init__(
-        self,
-        own: Hello,
-        peer: NodeId,
-        address: str,
-        *,
-        handler: PeerHandler,
-        report: Reporter,
-        random: Random,
-        queue_bytes_max: int,
-        credentials: Credentials | None = None,
-        kind: TransportKind = "tcp",
-        given: str = "",
+        self, port: AcceptingPort, peer: NodeId, where: PeerAddresses, random: Random, queue_bytes_max: int
     ) -> None:
-        """`address` is where the cluster says that `peer` is, `given` where the settings of this start say so."""
-        self.own = msgspec.structs.replace(own, target=peer)
-        self.peer = peer
-        self.where = PeerAddresses(address, given)
-        self.report = report
+        self.own = msgspec.structs.replace(port.own, target=peer)
+        self.peer, self.where, self.report = peer, where, port.report
         self.counts = LinkCounts()
         self.queue_bytes_max = queue_bytes_max  # bulk that may wait for the peer
         self.hello: Hello | None = None  # the peer's handshake, while the link is up
         self._backoff = Backoff(random)
-        self._credentials = credentials
-        self._transport_kind = kind
-        self._handler = handler
+        self._credentials, self._transport_kind, self._handler = port.credentials, port.kind, port.handler
         self._connection: DialedPeer | None = None  # perhaps still shaking hands
         self._transport: asyncio.Transport | None = None  # the connection's, only while the link is up
         self._is_paused = False  # the socket is full: packets wait in the two queues
@@ -185,9 +263,7 @@ class PeerLink:
         """Remove and return the next bulk bytes: several packets, or one piece of a large packet."""
         packet = self._bulk_queue[0]
         if len(packet) > PIECE_BYTES:
-            first = max(
-                self._bulk_sent_offset, LENGTH.size
-            )  # the packet's own length isn't needed: the last piece ends it
+            first = max(self._bulk_sent_offset, LENGTH.size)  # its length isn't sent: the last piece ends it
             after = min(first + PIECE_BYTES - _PIECE_HEAD_BYTES, len(packet))
             is_last = after == len(packet)
             self._bulk_sent_offset = 0 if is_last else after
@@ -284,7 +360,9 @@ class PeerLink:
         except Refused as error:
             self._log(f"no connection to {address}: {error}")
             return 0.0
-        connection.shake_hands()
+        self._connection = connection  # of those made to the peer's addresses, only the first one shakes hands
+        if not connection.transport.is_closing():  # uvloop raises RuntimeError for a write to a closed one
+            connection.transport.write(encode_hello(self.own))
         await wait_for_event(connection.is_decided, HANDSHAKE_SECONDS)
         if not connection.is_decided.is_set():
             connection.lose(f"no handshake within {HANDSHAKE_SECONDS:.0f} s")
@@ -311,10 +389,6 @@ class PeerLink:
         return f"{self.peer} at {address}"
 
     # --- connection callbacks ---
-
-    def on_connected(self, connection: DialedPeer) -> None:
-        """Adopt this connection as the link's own; the handshake follows."""
-        self._connection = connection
 
     def on_hello(self, connection: DialedPeer, hello: Hello) -> str:
         """Judge the peer's handshake. Returns why the connection is unusable; "" when packets may be sent."""
@@ -350,10 +424,6 @@ class PeerLink:
         except ProtocolError as error:
             return str(error)
         return self._handler.judge_peer(hello)
-
-    def on_keepalive_answer(self, seconds: float) -> None:
-        """Count an answer to a keepalive, which took `seconds`."""
-        self.counts.round_trips.observe(seconds)
 
     def on_lost(self, connection: DialedPeer, reason: str) -> None:
         """Drop queued data for this connection, which has ended. Its senders send it again."""

@@ -17,13 +17,11 @@ from aegis_replication.transport.addresses import parse_address
 from aegis_replication.transport.base import PeerHandler, PeerReadHandler
 from aegis_replication.transport.handshake import fit_hello
 from aegis_replication.transport.keepalive import PEER_CHECK_SECONDS
-from aegis_replication.transport.kinds import TransportKind
-from aegis_replication.transport.listening import Port, listen
-from aegis_replication.transport.reporting import Reporter
+from aegis_replication.transport.listening import Port
+from aegis_replication.transport.peer_addresses import PeerAddresses
 from aegis_replication.transport.sockets import wait_for_event
 from aegis_replication.transport.tcp_links import PeerLink
 from aegis_replication.transport.tls import Credentials
-from aegis_replication.transport.tls_layer import with_tls
 
 
 class PeerStatistics(msgspec.Struct, frozen=True):
@@ -51,8 +49,6 @@ class TcpPeerTransport(AcceptingPort):
     full, `send` writes the packet immediately, without waiting for the next iteration of the event loop.
     """
 
-    kind: TransportKind = "tcp"  # by which peers are dialed
-
     def __init__(
         self,
         own: Hello,
@@ -63,17 +59,11 @@ class TcpPeerTransport(AcceptingPort):
         queue_bytes: int = 0,
         credentials: Credentials | None = None,
     ) -> None:
-        """Create the transport. Bulk packets are dropped once `queue_bytes` are queued for a peer.
-
-        `queue_bytes` defaults to twice the maximum packet size.
-        """
-        super().__init__(msgspec.structs.replace(own, role="peer", process=random.getrandbits(63)), credentials)
-        self.address = listen if isinstance(listen, str) else listen.address  # the bound address, once started
+        """Bulk packets are dropped once `queue_bytes`, by default twice the packet limit, are queued for a peer."""
+        super().__init__(msgspec.structs.replace(own, role="peer", process=random.getrandbits(63)), listen, credentials)
         self._random = random
         self._queue_bytes = queue_bytes or 2 * own.limits.packet_bytes
         self._links: dict[NodeId, PeerLink] = {}
-        self._listen_address = listen
-        self._timer: asyncio.TimerHandle | None = None
         self._stopping_tasks: set[asyncio.Task[None]] = set()
         for peer, address in peers.items():
             parse_address(address, what=f"address of peer {peer}")
@@ -82,14 +72,10 @@ class TcpPeerTransport(AcceptingPort):
 
     async def start(self, handler: PeerHandler) -> None:
         """Listen, and dial every peer until `stop`. Raises ConfigError when this node can't listen at its address."""
-        loop = asyncio.get_running_loop()
         self.handler, self.reader = handler, handler if isinstance(handler, PeerReadHandler) else None
-        self.report = Reporter(f"node={self.own.node} port=peers", loop.time)
-        accept = with_tls(partial(AcceptedPeer, self), self.credentials, self.on_stranger, port="peers")
-        self._port = await listen(accept, self._listen_address, what="peer address", backlog=128)
-        self.address = self._port.address
+        await self._listen(partial(AcceptedPeer, self), "peers", backlog=128)
         self._sync_links_with_peers()
-        self._timer = loop.call_later(PEER_CHECK_SECONDS, self._check_connections, loop)
+        self._call_every(PEER_CHECK_SECONDS, self.check_alive)
 
     def set_introduction(self, introduction: PeerInfo) -> None:
         """Set the peer info that later handshakes send. If the node has become sharded, reconnect to all peers."""
@@ -130,7 +116,8 @@ class TcpPeerTransport(AcceptingPort):
             if peer in self._links:
                 self._links[peer].update(address)
             else:
-                self._links[peer] = link = self._make_link(peer, address)
+                where = PeerAddresses(address, self._configured_addresses.get(peer, ""))
+                self._links[peer] = link = PeerLink(self, peer, where, self._random, self._queue_bytes)
                 link.start()
 
     def _is_valid_address(self, peer: NodeId, address: str) -> bool:
@@ -141,21 +128,6 @@ class TcpPeerTransport(AcceptingPort):
             self.report.log_if_changed(peer, f"peer={peer}: {error}")
             return False
         return True
-
-    def _make_link(self, peer: NodeId, address: str) -> PeerLink:
-        """Return a new link, not started yet."""
-        return PeerLink(
-            self.own,
-            peer,
-            address,
-            handler=self.handler,
-            report=self.report,
-            random=self._random,
-            queue_bytes_max=self._queue_bytes,
-            credentials=self.credentials,
-            kind=self.kind,
-            given=self._configured_addresses.get(peer, ""),
-        )
 
     def send(self, target: NodeId, packet: bytes, *, bulk: bool) -> None:
         """Send one packet, its length first. It is dropped and counted when it can't be sent."""
@@ -192,12 +164,8 @@ class TcpPeerTransport(AcceptingPort):
 
     async def stop(self) -> None:
         """Close everything. The handler gets no further calls."""
-        if self._timer is not None:
-            self._timer.cancel()
-        if self._port is None:
+        if not self._stop_listening():
             return
-        self._port.close()
-        self._port = None
         for connection in [*self.accepted.values(), *self.unidentified]:
             connection.close()
         await asyncio.gather(*(link.stop() for link in self._links.values()), *self._stopping_tasks)
@@ -215,11 +183,6 @@ class TcpPeerTransport(AcceptingPort):
             link.check_alive()
         for connection in [*self.accepted.values(), *self.unidentified, *self.closing]:
             connection.check_alive()
-
-    def _check_connections(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Check all connections, and come back in half a second."""
-        self.check_alive()
-        self._timer = loop.call_later(PEER_CHECK_SECONDS, self._check_connections, loop)
 
     def on_accepted(self, connection: AcceptedPeer, hello: Hello) -> None:
         """Make this the peer's only incoming connection, and ensure that the outgoing link is established."""

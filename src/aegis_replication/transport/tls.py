@@ -123,9 +123,7 @@ class Loaded:
     dialing: ssl.SSLContext
     # Only a node has these:
     accepting: dict[PortKind, ssl.SSLContext]
-    expiries: dict[
-        str, int
-    ]  # Unix seconds, of "node" and of the "authority" that expires first, intermediates included
+    expiries: dict[str, int]  # Unix seconds, of "node" and of the first "authority" to expire, intermediates included
 
 
 class Credentials:
@@ -228,11 +226,9 @@ class Credentials:
                 "http": self._make_context(ssl.CERT_OPTIONAL, is_server=True, alpn="http/1.1"),
             }
             own = self._verify_own_certificate(loaded)
-            authorities = [*loaded.dialing.get_ca_certs(), *self._read_intermediates()] or [own]
-            loaded.expiries = {
-                "node": _expiry_unix_seconds(own),
-                "authority": min(map(_expiry_unix_seconds, authorities)),
-            }
+            authorities: list[Any] = [*loaded.dialing.get_ca_certs(), *self._read_intermediates()] or [own]
+            own_expiry, *others = (ssl.cert_time_to_seconds(each["notAfter"]) for each in (own, *authorities))
+            loaded.expiries = {"node": own_expiry, "authority": min(others)}
         return loaded
 
     def _read_intermediates(self) -> list[Any]:
@@ -302,8 +298,3 @@ def _handshake_in_memory(dialing: ssl.SSLContext, accepting: ssl.SSLContext) -> 
         with contextlib.suppress(ssl.SSLWantReadError):
             side.do_handshake()
     return called.getpeercert() or {}
-
-
-def _expiry_unix_seconds(certificate: dict[str, Any]) -> int:
-    """Return when a certificate, as `ssl` gives it, expires, in Unix seconds."""
-    return ssl.cert_time_to_seconds(certificate["notAfter"])

@@ -10,11 +10,13 @@ import contextlib
 import socket
 import ssl
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from itertools import islice
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from aegis_replication._base.ids import NodeId
 from aegis_replication.errors import Refused
+from aegis_replication.transport.kinds import P
 from aegis_replication.transport.names import is_ip_address
 from aegis_replication.transport.sockets import as_transport, remote_address
 from aegis_replication.transport.tls import Certified, Credentials, PortKind, node_mismatch, parse_subject, ssl_reason
@@ -28,8 +30,6 @@ _SLICE_BYTES: Final = 64 * 1024  # given to OpenSSL at a time: its buffers never
 # The start of a TLS handshake. As the length of a plain handshake it would be far above the limit.
 _TLS_RECORD_PREFIXES: Final = (b"\x16\x03\x01", b"\x16\x03\x02", b"\x16\x03\x03")
 _NO_TLS_MESSAGE: Final = "no response to the TLS handshake; the node may have been started without --tls-cert"
-
-P = TypeVar("P", bound=asyncio.Protocol)
 
 
 def certified_of(transport: asyncio.BaseTransport) -> Certified | None:
@@ -110,25 +110,20 @@ def with_tls(
     A protocol gets its connection before the first byte, so the port's limits and deadlines cover the TLS handshake.
     `on_refused` is called with a line for the log when a handshake fails.
     """
-    return factory if credentials is None else _Acceptor(factory, credentials, on_refused, port=port)
+    return factory if credentials is None else _Acceptor(factory, credentials, on_refused, port)
 
 
+@dataclass(eq=False)
 class _Acceptor:
     """The protocol factory of a port with TLS, and its unfinished handshakes."""
 
-    def __init__(
-        self,
-        factory: Callable[[], asyncio.Protocol],
-        credentials: Credentials,
-        on_refused: Callable[[str], None],
-        *,
-        port: PortKind,
-    ) -> None:
-        self.on_refused = on_refused
-        self._factory, self._credentials, self._port_kind = factory, credentials, port
-        self._unfinished_handshakes: dict[_AcceptedTlsLayer, None] = {}  # the oldest first
-        self._ready_handshakes: dict[_AcceptedTlsLayer, None] = {}  # those of them with bytes for a next step
-        self._is_scheduled = False
+    _factory: Callable[[], asyncio.Protocol]
+    _credentials: Credentials
+    on_refused: Callable[[str], None]
+    _port_kind: PortKind
+    _unfinished_handshakes: dict["_AcceptedTlsLayer", None] = field(default_factory=dict)  # the oldest first
+    _ready_handshakes: dict["_AcceptedTlsLayer", None] = field(default_factory=dict)  # with bytes for a next step
+    _is_scheduled: bool = False
 
     def __call__(self) -> asyncio.Protocol:
         """Return the protocol for a new connection."""

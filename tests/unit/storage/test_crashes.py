@@ -351,9 +351,9 @@ def test_overstated_flush_position_is_detected(monkeypatch: pytest.MonkeyPatch) 
     append_record = Wal.append_record
 
     def boast(self: Wal, *arguments: Any) -> Any:
-        self._flushed_position, honest = self.end, self._flushed_position
+        self.flushed_position, honest = self.end, self.flushed_position
         place = append_record(self, *arguments)
-        self._flushed_position = honest
+        self.flushed_position = honest
         return place
 
     monkeypatch.setattr(Wal, "append_record", boast)

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from aegis_replication.errors import DiskFailed, InvalidArgument, LimitExceeded
-from aegis_replication.storage.disk_use import DiskUse
 from aegis_replication.storage.files import Files
+from aegis_replication.storage.wal import DiskUse
 from tests.support.storage_lab import Lab
 
 

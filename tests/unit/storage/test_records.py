@@ -16,9 +16,9 @@ from aegis_replication.storage.records import (
     checksum_seed,
     decode_body,
     encode_body,
+    join_record,
     later_headers,
     pack_header,
-    padding,
     position_of,
     read_header,
     record_bytes,
@@ -35,7 +35,7 @@ FRAME = Lab.entry(5, 3, size=61).frame
 def segment_with(body: bytes = FRAME, *, at: int = 4096, type_: int = RecordType.FRAME, behind: int = 200) -> bytes:
     body_checksum = int.from_bytes(body[40:44], "little")
     header, _ = pack_header(SEED, position_of(9, at), type_, 0, position_of(8, 16), 77, body, body_checksum)
-    return bytes(at) + header + body + padding(len(body)) + bytes(behind)
+    return bytes(at) + join_record(header, body) + bytes(behind)
 
 
 def test_record_header_round_trips() -> None:
@@ -85,7 +85,7 @@ def test_header_search_ignores_stale_and_foreign_records(count: int, gap: int, n
     for _ in range(count):
         header, _ = pack_header(SEED, position_of(9, at), RecordType.MARK, 0, 0, 0, b"", 0)
         places.append(at)
-        record = header + padding(0) + bytes(gap // 16 * 16)
+        record = join_record(header, b"") + bytes(gap // 16 * 16)
         parts.append(record)
         at += len(record)
     stale, _ = pack_header(SEED, position_of(8, at), RecordType.MARK, 0, 0, 0, b"", 0)

@@ -4,8 +4,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from aegis_replication.transport.dialed_peer import DialedPeer
 from aegis_replication.transport.keepalive import PEER_SILENCE_MAX
+from aegis_replication.transport.tcp_links import DialedPeer
 
 
 @pytest.mark.parametrize("is_draining", [True, False])

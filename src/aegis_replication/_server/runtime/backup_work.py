@@ -15,7 +15,8 @@ from aegis_replication._base.ids import GroupId
 from aegis_replication._core.protocol import wire
 from aegis_replication.errors import DiskFailed, ProtocolError
 from aegis_replication.log import EntryId
-from aegis_replication.storage.base import SnapshotHold, SnapshotStore, Storage
+from aegis_replication.storage.base import Storage
+from aegis_replication.storage.snapshots import FileHold, FileSnapshots
 
 CHUNK_BYTES: Final = 256 * 1024
 HOLDS_MAX: Final = 4  # snapshots kept for backups: each takes disk space even when a newer one has replaced it
@@ -31,7 +32,7 @@ class BackupWork:
         self,
         storage: Storage,
         loop: asyncio.AbstractEventLoop,
-        sendable: Callable[[GroupId], SnapshotStore],
+        sendable: Callable[[GroupId], FileSnapshots],
         *,
         chunk_bytes: int | None = None,
         clock: Callable[[], float] = now_seconds,
@@ -39,7 +40,7 @@ class BackupWork:
         self._chunk_bytes, self._now = chunk_bytes or CHUNK_BYTES, clock
         self._sendable_snapshots, self._loop = sendable, loop
         self._cluster_and_node = (storage.identity.cluster, storage.identity.node)  # told with each chunk
-        self._held: dict[tuple[GroupId, EntryId], tuple[SnapshotHold, float]] = {}  # with the time of the last use
+        self._held: dict[tuple[GroupId, EntryId], tuple[FileHold, float]] = {}  # with the time of the last use
         self._timer: asyncio.TimerHandle | None = None  # runs while anything is held
 
     def answer(self, group: GroupId, request: int, body: bytes, index_max: float = inf) -> bytes:
@@ -58,7 +59,7 @@ class BackupWork:
             return wire.encode_reply(request, wire.DROPPED, _encode(str(error)))
         return wire.encode_reply(request, wire.OK, _encode((*found, *self._cluster_and_node)))
 
-    def _pin_snapshot(self, group: GroupId, snapshot: EntryId) -> SnapshotHold | None:
+    def _pin_snapshot(self, group: GroupId, snapshot: EntryId) -> FileHold | None:
         """Return the file of a snapshot and keep it for further requests. None if this node doesn't have it."""
         file, _ = self._held.pop((group, snapshot), (None, 0.0))
         if file is None and (file := self._sendable_snapshots(group).hold(group, snapshot)) is None:

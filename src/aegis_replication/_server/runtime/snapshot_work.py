@@ -32,7 +32,9 @@ from aegis_replication._core.replica.events import (
 from aegis_replication._server.runtime.store_work import StoreDelays, StoreWork
 from aegis_replication.errors import CorruptRecord, DiskFailed, DiskFull, StorageError
 from aegis_replication.storage._disk_store.node_state import DiskState
-from aegis_replication.storage.base import SnapshotStore, SnapshotWriter, Storage
+from aegis_replication.storage.base import Storage
+from aegis_replication.storage.snapshot_writing import FileSnapshotWriter
+from aegis_replication.storage.snapshots import FileSnapshots
 
 log = logging.getLogger("aegis.node")
 
@@ -133,7 +135,7 @@ class SnapshotWork:
 
     async def save(self, request: SaveSnapshot) -> SnapshotSaved | SnapshotFailed:
         """Write the pieces of a state between turns, flush them a few at a time, and return the outcome."""
-        writer: SnapshotWriter | None = None
+        writer: FileSnapshotWriter | None = None
         unflushed, began_at, factor = 0, self._now(), _URGENT_FACTOR if request.is_urgent else 1
         store_work, is_export = self._store_work if request.kind != "full" else None, request.kind == "export"
         try:
@@ -169,7 +171,7 @@ class SnapshotWork:
 
     # --- chunks for followers ---
 
-    def sendable_snapshots(self, group: GroupId) -> SnapshotStore:
+    def sendable_snapshots(self, group: GroupId) -> FileSnapshots:
         """Return where the snapshots of `group` are that followers and backups can be sent."""
         if self._store_work is None:
             return self._storage.snapshots

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from aegis_replication._base.ids import GroupId, NodeId
 from aegis_replication._core.replica.effects import SaveSnapshot
 from aegis_replication.storage._disk_store.node_state import DiskState
-from aegis_replication.storage.base import SnapshotWriter
+from aegis_replication.storage.snapshot_writing import FileSnapshotWriter
 
 log = logging.getLogger("aegis.node")
 
@@ -45,7 +45,7 @@ class StoreWork:
         self._last_flush_started_at = -inf
         self._export_expires_at: dict[GroupId, float] = {}
 
-    async def create(self, request: SaveSnapshot) -> SnapshotWriter:
+    async def create(self, request: SaveSnapshot) -> FileSnapshotWriter:
         """Return the writer for an export, or for a checkpoint once its rows are durable. Raises StorageError."""
         if request.kind == "export":
             return self.state.exports.create(request.group, request.meta)
