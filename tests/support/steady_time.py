@@ -9,9 +9,11 @@ import runpy
 import selectors
 import socket
 import sys
+from math import inf
+from types import SimpleNamespace
 from typing import Any
 
-from aegis_replication._base import clock
+from aegis_replication._base import clock, loop_thread, short_paths
 
 WORK_SECONDS_MAX = 0.001  # that the work of one iteration takes on the loop's clock
 
@@ -23,17 +25,17 @@ class _Selector(selectors.DefaultSelector):
 
     def __init__(self) -> None:
         super().__init__()
-        self._woke = (real_seconds(),) * 2  # when the last wait ended, on this clock and on the real one
+        # When the present wait or work began, on this clock and on the real one, and how long it may count.
+        self._span = (real_seconds(), real_seconds(), WORK_SECONDS_MAX)
 
     def now(self) -> float:
-        steady, real = self._woke
-        return steady + min(real_seconds() - real, WORK_SECONDS_MAX)
+        steady, real, longest = self._span
+        return steady + min(real_seconds() - real, longest)
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        steady, began = self.now(), real_seconds()
+        self._span = (self.now(), real_seconds(), inf if timeout is None else timeout)
         ready = super().select(timeout)
-        ended = real_seconds()
-        self._woke = (steady + (ended - began if timeout is None else min(ended - began, timeout)), ended)
+        self._span = (self.now(), real_seconds(), WORK_SECONDS_MAX)
         return ready
 
 
@@ -82,6 +84,11 @@ def install() -> None:
     for name, module in [*sys.modules.items()]:
         if name.startswith("aegis_replication.") and vars(module).get("now_seconds") is real_seconds:
             module.now_seconds = _node_seconds
+    # Blocking calls take their short paths, and read the background loop's clock there.
+    short_paths.time = SimpleNamespace(monotonic=lambda: loop_thread.background_thread().loop.time())
+    loop_thread.LoopThread._has_system_clock = property(
+        lambda thread: thread is loop_thread._background_thread, lambda thread, value: None
+    )
 
 
 if __name__ == "__main__":
