@@ -141,12 +141,10 @@ class InstancesClient(ClientBase):
         await self._route(asked, timeout)
         links, home = self._exchange.links, self._unsharded
         if not links.has_instances:
-            await move_to_loop()
             try:
                 if kind == QUERY_KIND:
-                    return await _send(
-                        found, asked, deadline, lambda each, left: home.read(each, options, left, is_raw=True)
-                    )
+                    return await _send(found, asked, deadline, partial(self._query_machine, options))
+                await move_to_loop()
                 with unknown_if_interrupted(found.name):
                     return await _send(found, asked, deadline, lambda each, left: home.writer.write(each, left).future)
             except InvalidCommand:
@@ -155,6 +153,12 @@ class InstancesClient(ClientBase):
         run = self._query_instance if kind == QUERY_KIND else self._call_instance
         name = (cls or class_of(method)).__name__
         return await run(name, _NO_KEY, method, *args, timeout=seconds_until(deadline), **kwargs)
+
+    async def _query_machine(self, options: ReadOptions | None, query: Any, seconds: float) -> bytes:
+        """Run a query of the cluster's `state_machine`, and return the reply body."""
+        await move_to_loop()
+        body: bytes = await self._unsharded.read(query, options, seconds, is_raw=True)
+        return body
 
     async def _call_instance(
         self, name: str, key: bytes, method: Any, /, *args: Any, timeout: float | None, **kwargs: Any

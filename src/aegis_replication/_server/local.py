@@ -30,6 +30,7 @@ from aegis_replication._server.assembly import LocalPorts, MachineLike, NodePart
 from aegis_replication._server.assembly import make_node as make_node
 from aegis_replication._server.embedded import EmbeddedNode, embed, raise_failure
 from aegis_replication._server.joining import should_join_as_voter
+from aegis_replication._server.local_reads import LocalReads
 from aegis_replication._server.node import Node
 from aegis_replication._server.node.event_streams import BUFFERED_EVENTS_DEFAULT, EventStream
 from aegis_replication._server.offline.restoring import Restored
@@ -211,7 +212,7 @@ async def restore(
     return await run_shielded(restoring)
 
 
-class Database(Client):
+class Database(LocalReads, Client):
     """An embedded node and the client that is connected to it. Create one with `open`.
 
     A Database has all methods of Client. If the node fails, for example after a disk error, all calls raise NodeFailed
@@ -228,7 +229,7 @@ class Database(Client):
         login = Login(token, insecure=True)  # the node itself refuses to leave this machine unencrypted
         super().__init__(LocalDialer(member.local_ports, dialer), endpoints, login=login, timeout=timeout)
         self._exchange.refuse(_not_started_error)
-        self._member = member
+        self._member, self._replicas.preferred = member, member.id
         self._member.on_failed = self._on_node_failed
         self._thread = LoopThread(f"aegis-{member.id}") if own_thread else None
         self._loop: asyncio.AbstractEventLoop | None = None  # on which the database was started; None: not yet

@@ -128,6 +128,10 @@ class Exchange:
             raise Unavailable("this client is closed: create a new one")
         return running
 
+    def is_usable_on(self, loop: asyncio.AbstractEventLoop | None) -> bool:
+        """Return whether the client has been used, and accepts calls on `loop`; None: on a blocking caller's thread."""
+        return self.has_loop and self._refusal is None and not self.is_closed and loop in (None, self.loop)
+
     def new_call(
         self, sender: Sender | None, kind: int, request: Any, body: bytes, timeout: float, *, is_internal: bool = False
     ) -> Call:

@@ -25,6 +25,7 @@ class Replicas:
     def __init__(self, parent: Exchange, random: Random) -> None:
         self._exchange, self._random = parent.new_child(), random
         self._chosen: dict[GroupId, str] = {}  # the address of each group's current replica
+        self.preferred = ""  # the address of the client's embedded node
 
     async def read(
         self,
@@ -85,11 +86,12 @@ class Replicas:
         raise DeadlineExceeded(text) if was_sent else Unavailable(text)
 
     def _choose(self, locator: Locator) -> str:
-        """Return the address of the group's current replica, chosen at random on the first read."""
+        """Return the address of the group's current replica: at first the preferred one, or a random one."""
         if locator.group not in self._chosen:
             if len(self._chosen) > 2 * SHARDS_MAX:  # most of them have merged
                 self._chosen.clear()
-            self._chosen[locator.group] = self._random.choice(locator.candidates(0))
+            among = locator.candidates(0)
+            self._chosen[locator.group] = self.preferred if self.preferred in among else self._random.choice(among)
         return self._chosen[locator.group]
 
     def _fail_over(self, locator: Locator, address: str, failures: int) -> None:

@@ -22,8 +22,6 @@ class Freshness:
         self._last_index_at_start = started_at  # where the log ended when this process began
         # The first leader of this process: its term, and how far it had committed then.
         self._first_leader: tuple[Term, LogIndex] | None = None
-        # Whether `may_serve_stale` has been true. It stays true, then.
-        self._may_serve_stale = False
         # Proofs whose entries aren't applied yet, oldest first, both fields rising: (since_ms, index).
         self._proofs: deque[tuple[float, LogIndex]] = deque(maxlen=_PROOFS_MAX)
         # `since_ms` of the best proof whose entries are applied.
@@ -64,7 +62,7 @@ class Freshness:
         member begins with an almost empty log. Both wait until they have applied their log as of the start, the first
         leader's commit index, and an entry of that leader's term, which follows all earlier committed entries.
         """
-        if not self._may_serve_stale and self._first_leader is not None:
-            term, committed = self._first_leader
-            self._may_serve_stale = applied.index >= max(self._last_index_at_start, committed) and applied.term >= term
-        return self._may_serve_stale
+        if self._first_leader is None:
+            return False
+        term, committed = self._first_leader
+        return applied.index >= max(self._last_index_at_start, committed) and applied.term >= term

@@ -138,6 +138,13 @@ class ReplicaView:
         """The time, by this node's clock, until which no other replica can lead; in the past if there is no lease."""
         return self.current_role.heartbeat_rounds.lease_until_ms if isinstance(self.current_role, Leader) else NEVER
 
+    @property
+    def is_sole_leader(self) -> bool:
+        """Whether this replica leads as the only voter, and has committed an entry of its term."""
+        role, configuration = self.current_role, self._state.configurations.current
+        is_alone = len(configuration.voters) == 1 and self._state.node in configuration.voters
+        return type(role) is Leader and is_alone and not configuration.outgoing and self.log.committed >= role.first_own
+
     def fresh_until_ms(self, age_ms: float, applied: LogIndex) -> float:
         """Return until when the state at `applied` has every write that was acknowledged more than `age_ms` earlier."""
         return self._state.freshness.until_ms(age_ms, applied)

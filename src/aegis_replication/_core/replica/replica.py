@@ -1,5 +1,6 @@
 """One replica: a group's Raft and machine on this node, and the requests of clients that it answers."""
 
+from math import inf
 from random import Random
 from typing import Any
 
@@ -246,6 +247,19 @@ class Replica:
             return self.machine.query(encode_query(query))
         except CorruptRecord:
             return None
+
+    def readable_until_ms(self, staleness_ms: int | None) -> float:
+        """Return until when the applied state may answer a read without any message; -inf: not now. Changes nothing."""
+        raft, commands, flow = self.raft, self.commands, self.snapshot_flow
+        is_whole = commands.unfinished_entry is None and flow.restoring is None and not flow.is_state_lost
+        if not is_whole or commands.halted or raft.configurations.current.sharding is not None:
+            return -inf
+        if staleness_ms == wire.ANY_AGE_MS:
+            return inf if raft.may_show(commands.applied) else -inf
+        until_ms = raft.fresh_until_ms(staleness_ms, 0) if staleness_ms else -inf  # 0: consume no further proofs
+        if commands.applied < raft.log.committed:
+            return until_ms
+        return inf if raft.is_sole_leader else max(until_ms, raft.lease_until_ms)
 
     def on_message(self, source: NodeId, message: Message, effects: Effects) -> None:
         """Pass a peer's message to Raft, or to the comparison of states."""

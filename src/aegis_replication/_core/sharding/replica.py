@@ -113,6 +113,17 @@ class ShardReplica(Replica):
         else:
             self._refuse_outdated(body, caller, effects)
 
+    def admit_local_read(self, generation: int) -> bool:
+        """Count a read that bypasses `on_routed`. Return False if its generation differs, or it is due as a sample."""
+        placed, meter = self._placement.shard.generation, self._meter
+        if (
+            not generation == self._generation == self.state.generation >= placed
+            or meter.count + 1 == meter.next_sample
+        ):
+            return False
+        meter.count += 1
+        return True
+
     def _refuse_outdated(self, command: bytes, caller: Caller, effects: Effects) -> None:
         """Refuse a command of an earlier generation through the log, since an earlier attempt may be applied."""
         if not self.raft.is_leader:

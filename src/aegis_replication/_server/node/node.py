@@ -465,6 +465,13 @@ class Node:
         if self.options.transport_iterations and now_ms() - started_ms > _LONG_TURN_MS:
             self._driver.scheduler.iterations_to_skip = self.options.transport_iterations
 
+    @property
+    def last_turn(self) -> int | None:
+        """The number of the turn that produced the present state; None during a turn, or if it must not be read."""
+        turns, scheduler = self.turns, self._driver.scheduler
+        has_current_rules = self.engine.home.raft.configurations.current is self._followed
+        return turns if scheduler.is_open and not scheduler.is_running and has_current_rules else None
+
     def _apply_settings_and_access(self) -> None:
         """Enforce the newest settings and access rules. Reads that wait for this node must pass the new rules, too."""
         self._followed = self.engine.home.raft.configuration

@@ -36,7 +36,7 @@ class TurnScheduler:
         self.is_open = False
         self.is_scheduled = False  # whether the event loop will call `run`
         self.iterations_to_skip = 0  # of the event loop, before the next turn
-        self._is_running = False
+        self.is_running = False
         self._light_load_turns_needed = 0
         self._defer_until = 0.0  # on the node's clock, in seconds
 
@@ -48,7 +48,7 @@ class TurnScheduler:
 
     def on_input(self) -> None:
         """Run a turn for input from a peer or the disk: at once if the load is light, otherwise later."""
-        if self._light_load_turns_needed or self.is_scheduled or self._is_running or not self._may_run_at_once:
+        if self._light_load_turns_needed or self.is_scheduled or self.is_running or not self._may_run_at_once:
             self.schedule()
         else:
             self.run()
@@ -75,10 +75,10 @@ class TurnScheduler:
             self.iterations_to_skip -= 1
             self.schedule()
         elif self.is_open:
-            self._is_running = True
+            self.is_running = True
             try:
                 self._take_turn()
             except Exception as error:  # a failed disk or a broken invariant
                 self._on_failed(error)
             finally:
-                self._is_running = False
+                self.is_running = False

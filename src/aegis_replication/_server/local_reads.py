@@ -1,0 +1,149 @@
+"""Reads that an embedded node's state answers directly, without a request or a turn.
+
+A local read succeeds only where the node itself would need no message; all else is left to the ordinary path. The node
+changes its state only in turns, so a read from another thread is valid if no turn has overlapped it.
+"""
+
+import asyncio
+import time
+from collections.abc import Coroutine
+from typing import Any, Final
+
+from aegis_replication._base import clock
+from aegis_replication._base.greenlets import threads_are_greenlets
+from aegis_replication._base.loop_thread import LoopThread
+from aegis_replication._base.short_paths import move_to_loop, running_loop
+from aegis_replication._client.instances import InstancesClient
+from aegis_replication._client.rpc.groups import key_values
+from aegis_replication._client.rpc.levels import READ_OPTIONS, ReadOptions
+from aegis_replication._client.sharding.shards import KeyQuery
+from aegis_replication._core.auth.rules import digest_of
+from aegis_replication._core.replica.replica import Replica
+from aegis_replication._core.sharding.replica import ShardReplica
+from aegis_replication._server.embedded import EmbeddedNode
+from aegis_replication._server.node import Node
+from aegis_replication.errors import AegisError
+from aegis_replication.state_machine._instances.messages import QueryInstance
+from aegis_replication.state_machine.base import REFUSED, Failure
+from aegis_replication.state_machine.commands import Get, GetMany, KeyValue, encode_query
+from aegis_replication.transport.base import IN_PROGRAM
+
+READS_PER_PAUSE: Final = 256  # after so many local reads, the caller lets other tasks or threads run
+PAUSE_EVERY_SECONDS: Final = 0.00025  # on an event loop, also after this time
+_QUERY_BYTES_MAX: Final = 4096  # a larger query may exceed the limit of a request
+
+_NO_RESULT: Final = Failure(REFUSED, "not answered locally")
+_TORN_STATE_ERRORS: Final = (AssertionError, LookupError, RuntimeError)  # few, so that those of signal handlers pass
+
+
+class LocalReads(InstancesClient):
+    """The part of Database that tries a local read before it sends a query."""
+
+    _member: EmbeddedNode
+    _thread: LoopThread | None  # the node's own, if it has one
+    _reads_left = 0  # until the next pause
+    _pause_at = 0.0
+
+    def _read(self, query: KeyQuery, options: ReadOptions | None, timeout: float | None) -> Coroutine[Any, Any, Any]:
+        """Run a query, locally if possible."""
+        if type(query) in (Get, QueryInstance) and self._may_be_local(options):
+            return self._read_key(query, options, timeout)
+        return super()._read(query, options, timeout)
+
+    async def _read_key(self, query: Any, options: ReadOptions | None, timeout: float | None) -> Any:
+        """Run a query on one key, locally if possible."""
+        body = await self._read_locally(query, [query.key], options, timeout)
+        return await super()._read(query, options, timeout) if body is None else query.decode_result(body)
+
+    async def _get_many(
+        self, names: list[bytes], options: ReadOptions | None, timeout: float | None, *, name: str = "get many"
+    ) -> list[KeyValue | None]:
+        """Return the items of the keys `names`, locally if one reply holds them all."""
+        if names and self._may_be_local(options):
+            body = await self._read_locally(GetMany(tuple(names)), names, options, timeout)
+            if body is not None and len(items := GetMany.decode_result(body)) == len(names):
+                return key_values(names, items)
+        return await super()._get_many(names, options, timeout, name=name)
+
+    async def _query_machine(self, options: ReadOptions | None, query: Any, seconds: float) -> bytes:
+        """Run a query of the cluster's `state_machine`, locally if possible. It needs the right to read all keys."""
+        body = await self._read_locally(query, [b""], options, seconds) if self._may_be_local(options) else None
+        return body or await super()._query_machine(options, query, seconds)
+
+    def _may_be_local(self, options: ReadOptions | None) -> bool:
+        """Return False if the read certainly needs other nodes. Reads that do must lose no time here."""
+        if not self._exchange.has_loop:  # the first call checks that the database has started
+            return False
+        if (options := options or READ_OPTIONS.get(self._exchange.consistency_level)) is None:
+            return False
+        configuration = self._member.node.engine.home.raft.configurations.current
+        needs_no_round = options.staleness_ms or configuration.lease_ms or len(configuration.voters) == 1
+        return bool(needs_no_round) and not options.waits_for_all_voters
+
+    async def _read_locally(
+        self, query: Any, keys: list[bytes], options: ReadOptions | None, timeout: float | None
+    ) -> bytes | None:
+        """Return the reply body of a query on `keys`, or None. Pauses now and then, so that the node keeps running."""
+        self._seconds(timeout)
+        staleness_ms = (options or READ_OPTIONS[self._exchange.consistency_level]).staleness_ms
+        if (loop := running_loop()) is None:
+            if not threads_are_greenlets() and (body := self._try_read(query, keys, staleness_ms, None)):
+                if self._reads_left <= 0:
+                    self._reads_left = READS_PER_PAUSE
+                    time.sleep(0)  # noqa: ASYNC251  # releases the GIL
+                return body
+            await move_to_loop()
+            return self._try_read(query, keys, staleness_ms, running_loop())
+        body = self._try_read(query, keys, staleness_ms, loop)
+        if body and (loop.time() > (due := self._pause_at) or self._reads_left <= 0):
+            await asyncio.sleep(0)
+            if self._pause_at <= due:  # all tasks share one interval, or many of them would delay heartbeats
+                self._pause_at, self._reads_left = loop.time() + PAUSE_EVERY_SECONDS, READS_PER_PAUSE
+        return body
+
+    def _try_read(
+        self, query: Any, keys: list[bytes], staleness_ms: int | None, loop: asyncio.AbstractEventLoop | None
+    ) -> bytes | None:
+        """Return the reply body from the node's state, or None. `loop` is the running one."""
+        node, encoded = self._member.node, encode_query(query)
+        turn = node.last_turn
+        if turn is None or len(encoded) > _QUERY_BYTES_MAX or not self._exchange.is_usable_on(loop):
+            return None
+        is_on_node_loop = loop is not None and self._thread is None
+        try:
+            replica, generation = self._replica_of(node, keys)
+            if replica is None or replica.store is not None or (node.guard.users and not self._may_read(node, keys)):
+                return None
+            if (until_ms := replica.readable_until_ms(staleness_ms)) < 0:
+                return None
+            if type(query) in (Get, GetMany):
+                result = _NO_RESULT if replica.key_services is None else replica.machine.query(encoded)
+            else:
+                result = replica.machine.query(encoded) if is_on_node_loop else _NO_RESULT
+            if type(result) is Failure or (type(replica) is ShardReplica and not replica.admit_local_read(generation)):
+                return None
+        except AegisError:
+            return None
+        except _TORN_STATE_ERRORS:
+            if node.turns == turn:
+                raise
+            return None
+        if node.last_turn != turn or clock.now_ms() >= until_ms:  # if a lease holds now, it held during the read
+            return None
+        node.notifications.requests += 1
+        self._reads_left -= 1
+        return encode_query(result)
+
+    def _replica_of(self, node: Node, keys: list[bytes]) -> tuple[Replica | None, int]:
+        """Return the node's replica that holds all `keys`, if any, and its generation in the client's map."""
+        if (shards := self._routes.map) is None:
+            return None if node.engine.is_sharded else node.engine.home, 0
+        shard = shards.shard_for_key(keys[0])
+        is_spread = len(keys) > 1 and any(shards.shard_for_key(key) is not shard for key in keys)
+        return None if is_spread else node.engine.replicas.get(shard.id), shard.generation
+
+    def _may_read(self, node: Node, keys: list[bytes]) -> bool:
+        """Return whether the client's user has the right to read `keys`."""
+        token = self._login.token.encode()
+        rights = node.guard.identify(IN_PROGRAM, token and digest_of(token))
+        return rights is not None and all(map(rights.read.has, keys))
