@@ -133,6 +133,21 @@ def aegis_query(directory: Path, seconds: float) -> float:
         return timed(lambda key: shelf.lookup(key), seconds, VALUE)
 
 
+def aegis_query_asyncio(directory: Path, seconds: float) -> float:
+    """Call a query of a replicated class from a task on the node's event loop."""
+
+    async def query() -> float:
+        async with aegis.open(directory, machines=[Shelf]) as db:
+            shelf = db.machine(Shelf)
+            await shelf.fill(KEYS, VALUE)
+            for key in (stopwatch := Stopwatch(seconds)):
+                if await shelf.lookup(key) != VALUE:
+                    raise ValueError("a query returned the wrong value")
+            return stopwatch.per_call
+
+    return asyncio.run(query())
+
+
 def aegis_put(directory: Path, seconds: float) -> float:
     """Replace values."""
     with open_blocking(directory) as db:
@@ -157,6 +172,11 @@ def open_sqlite(directory: Path, keys: list[bytes]) -> "closing[sqlite3.Connecti
     return closing(db)
 
 
+def grow_wal(db: sqlite3.Connection) -> None:
+    """Bring SQLite to its steady state, in which commits overwrite the WAL file. That is faster than appending."""
+    db.executescript("CREATE TABLE filler AS SELECT zeroblob(5000000); DROP TABLE filler; PRAGMA wal_checkpoint")
+
+
 def sqlite_open(directory: Path, _: float) -> float:
     """Create a database, and write one row."""
     began = time.perf_counter()
@@ -174,6 +194,7 @@ def sqlite_put(directory: Path, seconds: float) -> float:
     """Replace values. They differ each time, because SQLite skips the flush of a page that is unchanged."""
     values = cycle(VALUE[shift:] + VALUE[:shift] for shift in range(1, 8))
     with open_sqlite(directory, KEYS) as db:
+        grow_wal(db)
         return timed(lambda key: db.execute(REPLACE, (key, next(values))), seconds)
 
 
@@ -186,6 +207,7 @@ def sqlite_transaction(directory: Path, seconds: float) -> float:
         db.execute("COMMIT")
 
     with open_sqlite(directory, KEYS) as db:
+        grow_wal(db)
         return timed(reverse, seconds)
 
 
@@ -203,6 +225,7 @@ ROWS = {  # `open` is first, so that it pays for all that a process does only on
     "get-asyncio": Row("get, asyncio", aegis_get_asyncio, sqlite_get),
     "get-follower": Row("get at level `one` on a follower of three nodes, blocking", aegis_get_follower, sqlite_get),
     "query": Row("query of a replicated class, blocking", aegis_query, sqlite_get),
+    "query-asyncio": Row("query of a replicated class, asyncio", aegis_query_asyncio, sqlite_get),
     "put": Row("put, blocking", aegis_put, sqlite_put),
     "transaction": Row("transaction (a read, then a write), blocking", aegis_transaction, sqlite_transaction),
 }
