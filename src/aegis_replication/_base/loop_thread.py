@@ -88,10 +88,9 @@ class LoopThread:
             work.close()
             raise RuntimeError("this call would deadlock: call it from another thread, or use the async API")
         if not self.is_alive:
-            work.close()
-            if os.getpid() != self._pid:
-                raise used_after_fork_error(self._pid)
-            raise Unavailable("the background thread has stopped: open or connect again")
+            stopped = Unavailable("the background thread has stopped: open or connect again")
+            # Raised through `work`, which may have sent a write from this thread, and then has another error.
+            work.throw(stopped if os.getpid() == self._pid else used_after_fork_error(self._pid))
         job = _Job(work)
         try:
             self._jobs.append(job)

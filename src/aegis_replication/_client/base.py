@@ -1,6 +1,7 @@
 """The base class of `Client` and its feature classes: connections, the default timeout, and the routing of keys."""
 
 from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
 from random import Random
 from typing import Any
 
@@ -8,10 +9,11 @@ from aegis_replication._base.short_paths import move_to_loop, running_loop
 from aegis_replication._client.arguments import Result, deadline_in, seconds_of, seconds_until
 from aegis_replication._client.rpc.address_book import AddressBook
 from aegis_replication._client.rpc.calls import ShardSplit
+from aegis_replication._client.rpc.direct import DirectCalls
 from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.rpc.groups import Group
 from aegis_replication._client.rpc.identity import ClusterIdentity
-from aegis_replication._client.rpc.levels import ReadOptions, check_write_level
+from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS, ReadOptions, check_write_level
 from aegis_replication._client.rpc.links import Connector, Dialer
 from aegis_replication._client.rpc.locators import UNSHARDED, HomeLocator, ShardLocator, UnshardedLocator
 from aegis_replication._client.rpc.polls import Polls
@@ -24,7 +26,7 @@ from aegis_replication._client.sharding.shards import KeyQuery, ShardedRouter
 from aegis_replication._client.sharding.topology import Topology
 from aegis_replication._client.transactions.own_writes import RUNNING, note_write
 from aegis_replication.shard.map import Shard
-from aegis_replication.state_machine.commands import KeyValue
+from aegis_replication.state_machine.commands import Get, KeyValue
 from aegis_replication.state_machine.message import Message
 
 
@@ -47,6 +49,8 @@ class ClientBase:
         locator = UnshardedLocator(self._exchange, self._routes)
         # Calls on keys go directly to this group while there is no shard map, which saves the router's work.
         self._unsharded = Group(self._exchange, self._replicas, locator, self._random)
+        open_channel = getattr(self._connector.dialer, "open_channel", None)  # only some dialers have channels
+        self._direct = DirectCalls(self._exchange, open_channel and partial(open_channel, self._login))
         self._key_router: ShardedRouter | None = None  # None: no node has reported yet whether there are shards
         self._queue_state: dict[object, Any] = {}  # the clocks and claimers of queues
 
@@ -76,6 +80,12 @@ class ClientBase:
             return self._unsharded
         return Group(self._exchange, self._replicas, ShardLocator(self._exchange, self._routes, shard), self._random)
 
+    def _direct_group(self, router: ShardedRouter, request: Message) -> Group | None:
+        """Return the group of a request that has begun off the loop, if it is to go through `DirectCalls`."""
+        if not self._direct.is_free:
+            return None
+        return self._unsharded if self._routes.map is None else router.known_group(request)
+
     # --- requests ---
 
     async def _write(self, command: Message, consistency: str | None, timeout: float | None, *, name: str = "") -> Any:
@@ -86,6 +96,12 @@ class ClientBase:
         if router is None:
             router, seconds = await self._route(name or command, seconds)
         if running_loop() is None:
+            group = self._direct_group(router, command)
+            if group and not group.is_level_all(consistency) and not RUNNING.get():
+                try:
+                    return await self._direct.write(group, command, consistency, seconds, name)
+                except ShardSplit as split:
+                    seconds = seconds_until(split.deadline)
             await move_to_loop()
         if attempts := RUNNING.get():
             seconds = note_write(attempts, self._write, command, seconds)
@@ -102,6 +118,12 @@ class ClientBase:
         if router is None:
             router, seconds = await self._route(query, seconds)
         if running_loop() is None:
+            group = self._direct_group(router, query) if type(query) is Get else None
+            if group and (options or READ_OPTIONS.get(self._exchange.consistency_level)) == READ_OPTIONS[QUORUM]:
+                try:
+                    return await self._direct.read(group, query, seconds)
+                except ShardSplit as split:
+                    seconds = seconds_until(split.deadline)
             await move_to_loop()
         if self._routes.map is None:
             try:

@@ -47,11 +47,12 @@ from aegis_replication._client.objects.signatures import Kind
 from aegis_replication._client.queues.layout import ROOT, QueueKeys
 from aegis_replication._client.queues.queue import Queue, queue_names
 from aegis_replication._client.queues.settings import QueueSettings, finish_claims
+from aegis_replication._client.rpc.blocking import SocketChannel
 from aegis_replication._client.rpc.calls import describe
 from aegis_replication._client.rpc.endpoints import joined_addresses, parse_endpoints
 from aegis_replication._client.rpc.exchange import ASK_SECONDS
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS, read_options
-from aegis_replication._client.rpc.links import Dialer
+from aegis_replication._client.rpc.links import Channel, Dialer, Link
 from aegis_replication._client.rpc.local_ports import CLIENT_HELLO
 from aegis_replication._client.rpc.statuses import NodeStatus as NodeStatus
 from aegis_replication._client.rpc.statuses import ask_statuses
@@ -166,6 +167,12 @@ class TcpDialer:
             credentials=self._credentials,
             kind=self.kind,
         )
+
+    def open_channel(self, login: Login, link: Link, seconds: float) -> Channel | None:
+        """Return a blocking socket to the node of `link`; None over gRPC, and under gevent, whose sockets differ."""
+        if self.kind != "tcp" or "gevent.monkey" in sys.modules:
+            return None
+        return SocketChannel(link, login, self._credentials, seconds)
 
 
 class Client(CoordinationClient, UsersClient, BackupClient, InstancesClient):

@@ -374,7 +374,7 @@ async def test_waiting_claim_does_not_fill_the_window_of_other_writes(cluster, d
     waiting = asyncio.create_task(db.queue("q", int).get())
     await asyncio.sleep(1)
 
-    window = db._unsharded.writer._session._window
+    window = db._unsharded.writer.session._window
     await asyncio.gather(*[db.put("k", "v", timeout=3) for _ in range(window + 10)])
     await db.queue("q", int).put(1)
 

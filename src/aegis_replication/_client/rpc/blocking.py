@@ -1,4 +1,4 @@
-"""Blocking requests to a single node, for `aegis status`, tools and tests. Don't use them on an event loop."""
+"""Blocking requests to a single node, for `aegis status`, tools and direct calls. Don't use them on an event loop."""
 
 import contextlib
 import functools
@@ -6,14 +6,16 @@ import socket
 import ssl
 import time
 from collections.abc import Sequence
+from operator import attrgetter
 from typing import Any
 
 import msgspec
 
-from aegis_replication._base.forks import process_lock
-from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP
+from aegis_replication._base.forks import close_socket_on_fork, process_lock
+from aegis_replication._base.ids import CATALOG_GROUP, DATA_GROUP, GroupId
 from aegis_replication._base.loop_thread import LoopThread
 from aegis_replication._client.rpc.calls import final_error
+from aegis_replication._client.rpc.links import Link
 from aegis_replication._client.rpc.tokens import Login
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.management import Describe, ShardOverview, encode_management
@@ -38,10 +40,10 @@ class Connection:
         *,
         timeout: float = 5.0,
         cluster: str = "",
-        tls: Tls | None = None,
+        tls: Tls | Credentials | None = None,
         login: Login | None = None,
     ) -> None:
-        credentials, certified = load_credentials(tls), None
+        credentials, certified = tls if isinstance(tls, Credentials) else load_credentials(tls), None
         is_grpc = kind_of(address) == "grpc"
         host, _, port = without_scheme(address).rpartition(":")
         self._stream: Any = None  # the relay of a gRPC stream
@@ -140,12 +142,17 @@ class Connection:
 
     def reply(self) -> tuple[int, Any]:
         """Return the status and decoded body of the last request's reply. Raises Unauthenticated, PermissionDenied."""
+        status, reply = self.raw_reply()
+        if status in (wire.UNAUTHENTICATED, wire.DENIED) and (error := final_error(status, reply)):
+            raise error
+        return status, msgspec.msgpack.decode(reply)
+
+    def raw_reply(self) -> tuple[int, bytes]:
+        """Return the status and the undecoded body of the last request's reply."""
         while True:
             request, status, reply = wire.decode_reply(self._read_packet())
             if request == self._request:
-                if status in (wire.UNAUTHENTICATED, wire.DENIED) and (error := final_error(status, reply)):
-                    raise error
-                return status, msgspec.msgpack.decode(reply)
+                return status, reply
 
     def close(self) -> None:
         """Close the connection."""
@@ -156,6 +163,39 @@ class Connection:
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+
+class SocketChannel:
+    """A Channel over TCP. Raises what `Connection` raises, and Unavailable if it reaches another node than `link`."""
+
+    def __init__(self, link: Link, login: Login, credentials: Credentials | None, seconds: float) -> None:
+        self._connection = Connection(link.address, timeout=seconds, tls=credentials)
+        self._login, self._token = login, ""  # the token that was sent last
+        close_socket_on_fork(self._connection.socket)
+        identity = attrgetter("cluster", "node", "incarnation", "is_sharded")
+        hello = self._connection.hello
+        if identity(hello) != identity(link.connection.hello) or hello.origin not in (0, link.cluster_id):
+            self.close()
+            raise Unavailable(f"{link.address} no longer leads to {link.node}")
+
+    def ask(self, kind: int, group: GroupId, body: bytes, seconds: float) -> tuple[int, bytes] | None:
+        """Send a request, and return the status and body of its reply; None if none comes within `seconds`."""
+        connection = self._connection
+        try:
+            if self._token != self._login.token:
+                self._token = self._login.token
+                connection.socket.sendall(self._login.packet_for(connection.hello))
+            connection.send(kind, body, group=group, timeout=seconds)
+            return connection.raw_reply()
+        except (OSError, AegisError):
+            return None
+
+    def close(self) -> None:
+        """Close the socket, if it was connected."""
+        if hasattr(self, "_connection"):
+            self._connection.close()
+
+    __del__ = close  # an interrupted caller may drop the channel
 
 
 def _open_bridge(address: str, credentials: Credentials | None, timeout: float) -> tuple[socket.socket, Any]:

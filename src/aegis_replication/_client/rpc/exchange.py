@@ -262,7 +262,7 @@ class Exchange:
             if sender is not None and number == sender.leader_timeout.timed_call:
                 sender.leader_timeout.end_timing(now)
             if status != wire.OK:
-                self._on_refusal(call, link, status, body)
+                self.on_refusal(call, link, status, body)
                 continue
             if sender is not None:
                 if sender is not answered:
@@ -279,7 +279,7 @@ class Exchange:
         if self._after_ended:
             self.on_calls_ended()
 
-    def _on_refusal(self, call: Call, link: Link, status: int, body: bytes) -> None:
+    def on_refusal(self, call: Call, link: Link, status: int, body: bytes) -> None:
         """Fail a call if its refusal is final; otherwise pass it to its sender for a retry."""
         error = final_error(status, body)
         if error is not None and status == wire.INVALID:

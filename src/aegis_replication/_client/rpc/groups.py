@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from aegis_replication._base.ids import NodeId
 from aegis_replication._client.arguments import deadline_in, seconds_until
-from aegis_replication._client.rpc.calls import ShardSplit, describe
+from aegis_replication._client.rpc.calls import Call, ShardSplit, describe
 from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.rpc.interruptions import report_interrupted
 from aegis_replication._client.rpc.levels import ALL, READ_OPTIONS, ReadOptions, Voters
@@ -45,6 +45,7 @@ class Group:
         self.writer = Writer(exchange, locator, random)
         self._make_writer = partial(Writer, exchange, locator, random, self.writer.router)
         self.router = self.writer.router
+        self.direct_writer = self._make_writer()  # of `DirectCalls`, which also uses its session off the loop
         self._spare_writers: list[Writer] = []
         self._replicas = replicas
         self._voters = Voters(self.members, self._read_at)
@@ -86,12 +87,15 @@ class Group:
         except ShardSplit:
             await self.wait_applied_after_split(name, deadline)
 
-    async def write(self, command: Message, consistency: str | None, seconds: float, name: str = "") -> Any:
+    async def write(
+        self, command: Message, consistency: str | None, seconds: float, name: str = "", call: Call | None = None
+    ) -> Any:
         """Send a command and return its result. At the level "all", wait until every voter has applied it.
 
         A write whose condition has failed doesn't wait, because NotEverywhere would report it as committed.
+        `call` is the command's call if it has been sent already.
         """
-        call = self.writer.write(command, seconds, name)
+        call = call or self.writer.write(command, seconds, name)
         try:
             result = type(command).decode_result(await call.future)
             if self.is_level_all(consistency) and (result or type(result) not in _CONDITIONAL):

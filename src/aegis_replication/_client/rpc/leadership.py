@@ -55,7 +55,7 @@ class Leadership:
         self.is_monitoring = False  # whether `_check` is going to be called
         self._timer: asyncio.TimerHandle | None = None
         self._successor_search: asyncio.Task[None] | None = None
-        self._refresh_due = inf  # set at the first call, because leader discovery also fetches the addresses
+        self.refresh_due = inf  # set at the first call, because leader discovery also fetches the addresses
 
     # --- without a leader ---
 
@@ -154,10 +154,15 @@ class Leadership:
     def monitor(self) -> None:
         """Monitor the leader while calls are pending, and look for a successor if it is unresponsive."""
         now = self._exchange.loop.time()
-        self._refresh_due = min(self._refresh_due, now + ADDRESS_REFRESH_SECONDS)
+        self.refresh_due = min(self.refresh_due, now + ADDRESS_REFRESH_SECONDS)
         if self.leader is not None:
             self._refresh_addresses_if_due(self.leader, now)
         self._check_at(now + self.leader_timeout.seconds)
+
+    def check_now(self) -> None:
+        """Check the leader without waiting for the timer, because a call has already waited for it."""
+        self.close()
+        self._check()
 
     def _check_at(self, due: float) -> None:
         """Schedule `_check` at `due`."""
@@ -239,8 +244,8 @@ class Leadership:
 
     def _refresh_addresses_if_due(self, leader: Link, now: float) -> None:
         """Periodically refresh the known node addresses while a leader is in use."""
-        if now >= self._refresh_due:
-            self._refresh_due = now + ADDRESS_REFRESH_SECONDS
+        if now >= self.refresh_due:
+            self.refresh_due = now + ADDRESS_REFRESH_SECONDS
             self._exchange.spawn(self._locator.refresh_addresses(leader))
 
     def close(self) -> None:

@@ -7,7 +7,7 @@ from functools import partial
 from math import inf
 from typing import Any, Final, NamedTuple, Protocol
 
-from aegis_replication._base.ids import NodeId
+from aegis_replication._base.ids import GroupId, NodeId
 from aegis_replication._client.rpc.dial_slots import dial_slot
 from aegis_replication._client.rpc.identity import ClusterIdentity
 from aegis_replication._client.rpc.loop_end import AtLoopEnd
@@ -24,10 +24,20 @@ SETUP_SECONDS_MAX: Final = 4.0  # cap on measured latency; a slower handshake in
 
 
 class Dialer(Protocol):
-    """Opens connections to the client ports of nodes."""
+    """Opens connections to the client ports of nodes. It may also have `open_channel(login, link, seconds)`."""
 
     async def dial(self, address: str, *, timeout: float, on_replies: OnReplies, on_lost: OnLost) -> ClientConnection:
         """Return a connection to `address` after its handshake. Raises Unavailable, Refused or ProtocolError."""
+
+
+class Channel(Protocol):
+    """A second way to a link's node, on which a blocking caller sends one request at a time from its own thread."""
+
+    def ask(self, kind: int, group: GroupId, body: bytes, seconds: float) -> tuple[int, bytes] | None:
+        """Send a request, and return the status and body of its reply; None if none comes within `seconds`."""
+
+    def close(self) -> None:
+        """End the channel, on any thread."""
 
 
 class Connector(NamedTuple):
@@ -50,6 +60,8 @@ class Link:
         self.notice: wire.Hello | None = None  # the handshake in the latest settings notice
         self.is_unverified = False  # the client knows its cluster id, but the node has none yet
         self.setup_seconds = 0.0  # how long connecting took: two round trips or more
+        self.channels: list[Channel] = []  # at most one; a thread removes it in order to use or close it
+        self.channel_ends_at = 0.0
 
     @property
     def node(self) -> NodeId:
@@ -62,6 +74,11 @@ class Link:
             raise Unavailable(
                 f"{self.address} belongs to {self.node}, not to {node}: check the address that {node} advertises"
             )
+
+    def close_channel(self) -> None:
+        """Close the link's channel, unless a caller is using it."""
+        with suppress(IndexError):
+            self.channels.pop().close()
 
 
 class Links:
@@ -237,6 +254,7 @@ class Links:
         """Remove a broken link from the table."""
         if self.has(link):
             del self._links[link.address]
+        link.close_channel()
 
     def drop(self, link: Link, reason: str) -> None:
         """Close `link` and report it as lost, unless it has ended."""
@@ -260,6 +278,7 @@ class Links:
                 attempt.cancel()
         links, self._links = self._links, {}
         for link in links.values():
+            link.close_channel()
             with suppress(RuntimeError):  # the event loop is closed
                 link.connection.close()
 

@@ -6,6 +6,7 @@ from random import Random
 from typing import Any, Final
 
 from aegis_replication._base.ids import GroupId
+from aegis_replication._base.short_paths import loop_time
 from aegis_replication._client.rpc.calls import Call, Sender, ShardSplit, backpressure_error, refusal_error, reply_text
 from aegis_replication._client.rpc.exchange import Exchange
 from aegis_replication._client.rpc.leadership import Leadership
@@ -78,6 +79,20 @@ class Router(Sender):
         else:
             self._waiting.append(call)
             self._send_waiting()
+
+    def direct_leader(self) -> Link | None:
+        """Return the leader for a call that bypasses the loop; None if this call should refresh the addresses."""
+        return self._leadership.leader if loop_time() < self._leadership.refresh_due else None
+
+    def take_over(self, call: Call, link: Link, started_at: float, status: int, reply: bytes) -> None:
+        """Continue a call whose first attempt, over a channel of `link`, got a refusal or no reply."""
+        if reply:
+            self._exchange.on_refusal(call, link, status, reply)
+            return
+        call.started_at, call.may_have_applied = started_at, call.is_mutating
+        self._waiting.append(call)
+        self._send_waiting()
+        self._leadership.check_now()
 
     # --- replies ---
 

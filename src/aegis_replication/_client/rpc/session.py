@@ -45,6 +45,14 @@ class Session:
         self.next_sequence += 1
         return sequence
 
+    def skip_sequence(self) -> int:
+        """Return a sequence that counts as ended at once, so that an interrupt can't leave it pending.
+
+        No other write may be pending. `Writer.resume` makes the sequence pending after all.
+        """
+        self.floor = self.next_sequence = self.next_sequence + 1
+        return self.floor - 1
+
     def on_answered(self, sequence: int) -> None:
         """Record that the write of `sequence` has ended, and raise the floor if it was the lowest."""
         if sequence != self.floor:

@@ -40,8 +40,11 @@ class LeaderTimeout:
 
     def end_timing(self, now: float) -> None:
         """Add the response time of the timed call to the estimate."""
-        took = now - self._timed_from
         self.timed_call = 0
+        self.add(now - self._timed_from)
+
+    def add(self, took: float) -> None:
+        """Add a response time in seconds to the estimate. Concurrent threads can at worst lose a sample."""
         if not self._mean:
             self._mean, self._deviation = took, took / 2
         else:

@@ -35,7 +35,7 @@ class Writer:
         self.router = router or Router(exchange, locator, random)
         self._exchange = exchange
         self._on_unknown = self._close_sequence  # bound once, since every write carries it
-        self._session = Session(b"")
+        self.session = Session(b"")
         self._opening: Call | None = None  # the call that opens the next session
         # FIFO of writes that have no sequence number yet. Bounded by the exchange's CALLS_MAX.
         self._queue: deque[Call] = deque()
@@ -47,7 +47,7 @@ class Writer:
         """
         call = self.router.new_call(wire.COMMAND, command, b"", timeout)
         call.name, call.on_unknown = name, self._on_unknown
-        session = self._session
+        session = self.session
         if session.is_open and session.has_capacity and not self._queue:
             self._send(call)
         else:
@@ -55,9 +55,17 @@ class Writer:
             self._send_queued()
         return call
 
+    def resume(self, command: Any, body: bytes, session: Session, timeout: float, name: str) -> Call:
+        """Return the call of a command that was sent under the last `skip_sequence` of `session`."""
+        call = self.router.new_call(wire.COMMAND, command, body, timeout, is_internal=True)
+        call.name, call.on_unknown = name, self._on_unknown
+        session.floor -= 1
+        call.session, call.sequence = session, session.floor
+        return call
+
     def _send(self, call: Call) -> None:
         """Give a write the next sequence of the session, and send it. A ReservedSequence only takes the sequence."""
-        session = self._session
+        session = self.session
         if type(call.request) is ReservedSequence:
             call.request.place = session, session.take_sequence()
             self._exchange.end(call)
@@ -78,10 +86,10 @@ class Writer:
         while queue:
             if queue[0].future.done():  # it timed out, or its caller has given up
                 self._exchange.end(queue.popleft())
-            elif not self._session.is_open:
+            elif not self.session.is_open:
                 self._open_session()
                 break
-            elif self._session.has_capacity:
+            elif self.session.has_capacity:
                 self._send(queue.popleft())
             else:
                 break
@@ -129,7 +137,7 @@ class Writer:
         self._opening = None
         try:
             session.open(msgspec.msgpack.decode(future.result(), type=int))
-            self._session = session
+            self.session = session
         except ForeignSession as error:
             self._exchange.session_prefix = error.prefix
         except Exception as error:
@@ -173,7 +181,7 @@ class ReservedSequence:
 
     async def take(self, timeout: float, name: str) -> tuple[SessionId, int]:
         """Reserve a sequence number, and return the session id and the number. `name` is used in errors."""
-        writer, session = self._writer, self._writer._session
+        writer, session = self._writer, self._writer.session
         if not session.id.startswith(writer._exchange.session_prefix):
             session.expire()  # no shard would prepare a transaction that is named after it
         if session.is_open and session.has_capacity and not writer._queue:

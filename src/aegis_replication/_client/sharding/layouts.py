@@ -23,9 +23,11 @@ from aegis_replication.shard.map import Shard, ShardMap
 from aegis_replication.state_machine.commands import (
     Condition,
     DeleteRange,
+    Get,
     Guard,
     Operation,
     Priority,
+    Put,
     Range,
     ReverseRange,
     prefix_end,
@@ -177,6 +179,13 @@ class Layouts:
                 del self.groups[merged]
             layout = self._layout = Layout(shards, dict(self.groups))
         return layout
+
+    def known_group(self, request: Any) -> Group | None:
+        """Return the Group of a request for one key in the last layout, or else None. Any thread may call this."""
+        layout, key = self._layout, getattr(request, "key", None)
+        if layout is None or layout.map is not self._routes.map or type(key) is not bytes:
+            return None
+        return layout.group_of(key) if type(request) in (Get, Put) else layout.groups[layout.owner_of(request)]
 
     async def after_split(self, shard: Shard, name: str, deadline: float) -> Layout:
         """Return a layout in which `shard` has split or merged. Raises Unavailable, naming `name`, at `deadline`."""

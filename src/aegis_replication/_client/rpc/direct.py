@@ -1,0 +1,165 @@
+"""The short path of a blocking call that is its client's only call: the caller's thread asks the leader itself.
+
+Anything but an OK reply is handed to the group's router on the event loop, which continues as if it had sent the
+request. Concurrent calls go through the loop from the start, where they are batched.
+"""
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+from weakref import WeakSet
+
+from aegis_replication._base.short_paths import loop_time, move_to_loop
+from aegis_replication._client.arguments import seconds_until
+from aegis_replication._client.rpc.calls import describe
+from aegis_replication._client.rpc.exchange import Exchange
+from aegis_replication._client.rpc.groups import Group
+from aegis_replication._client.rpc.links import Channel, Link
+from aegis_replication._core.protocol import wire
+from aegis_replication.errors import AegisError, OutcomeUnknown
+from aegis_replication.state_machine.commands import encode_command, encode_query
+from aegis_replication.state_machine.message import Message
+
+CALLS_BEFORE_CHANNEL: Final = 16  # so that a short program needs no second connection; doubles after each failure
+CALLS_BEFORE_CHANNEL_MAX: Final = 4096
+CHANNEL_SECONDS: Final = 60.0  # the lifetime of a channel, which has no keepalive; nodes allow 600 s of silence
+BODY_BYTES_MAX: Final = 32 * 1024  # a larger request may have to wait for the socket, and gains little
+
+
+class _Attempt(NamedTuple):
+    """A request that was sent over a channel. Without a reply, its status is UNKNOWN and `reply` is empty."""
+
+    link: Link
+    started_at: float
+    status: int
+    reply: bytes
+
+
+class _Caller:
+    """A call that wants the short path. It is referenced weakly, so that no interrupt can leave the path taken."""
+
+
+class DirectCalls:
+    """Sends one blocking call of a client at a time over a channel to the leader. Its coroutines begin off the loop.
+
+    `open_channel` returns a channel to a link's node within some seconds, or None. It may raise an AegisError.
+    """
+
+    def __init__(self, exchange: Exchange, open_channel: Callable[[Link, float], Channel | None] | None) -> None:
+        self._exchange, self._open_channel = exchange, open_channel
+        # Whoever is alone here after adding itself owns the channels, the fields below and each `direct_writer`.
+        self._callers = WeakSet[_Caller]()
+        self._calls_left = self._calls_before_channel = CALLS_BEFORE_CHANNEL
+
+    @property
+    def is_free(self) -> bool:
+        """Whether the client may have channels, and has no call in flight."""
+        return not self._exchange.calls and self._open_channel is not None and not self._callers
+
+    async def read(self, group: Group, query: Any, seconds: float) -> Any:
+        """Run a linearizable query at the leader, and return its result."""
+        deadline, body, attempt = loop_time() + seconds, encode_query(query), None
+        self._callers.add(caller := _Caller())
+        try:
+            if link := self._link_to(group, deadline):
+                attempt = self._ask(group, link, wire.QUERY, body, deadline)
+        finally:
+            self._callers.discard(caller)
+        if attempt and attempt.status == wire.OK:
+            return query.decode_result(attempt.reply)
+        await move_to_loop()
+        call = group.router.new_call(wire.QUERY, query, body, seconds_until(deadline))
+        if attempt:
+            group.router.take_over(call, *attempt)
+        else:
+            group.router.send(call)
+        return query.decode_result(await call.future)
+
+    async def write(self, group: Group, command: Message, consistency: str | None, seconds: float, name: str) -> Any:
+        """Execute a command as `Group.write` does."""
+        deadline = loop_time() + seconds
+        self._callers.add(caller := _Caller())
+        try:
+            if not (link := self._link_to(group, deadline)):
+                self._callers.discard(caller)
+                await move_to_loop()
+                return await group.write(command, consistency, seconds_until(deadline), name)
+            session, body, attempt = group.direct_writer.session, b"", None
+            if session.is_open and session.floor == session.next_sequence:  # so the loop doesn't use it
+                sequence = session.skip_sequence()
+                with suppress(TypeError, ValueError, OverflowError):  # the writer reports what can't be encoded
+                    body = encode_command(session.id, sequence, sequence, command)
+                    attempt = self._ask(group, link, wire.COMMAND, body, deadline)
+            if attempt and attempt.status == wire.OK:
+                return type(command).decode_result(attempt.reply)
+            try:
+                await move_to_loop()
+                if attempt:
+                    call = group.direct_writer.resume(command, body, session, seconds_until(deadline), name)
+                    group.router.take_over(call, *attempt)
+                else:
+                    call = group.direct_writer.write(command, seconds_until(deadline), name)
+            except AegisError as error:
+                if attempt and attempt.status == wire.UNKNOWN:
+                    raise OutcomeUnknown(name or describe(command), str(error)) from None
+                raise
+            return await group.write(command, consistency, seconds, name, call)
+        finally:
+            self._callers.discard(caller)
+
+    def _link_to(self, group: Group, deadline: float) -> Link | None:
+        """Return the link to the group's leader if this call may use a channel to it, which is opened if due."""
+        link = group.router.direct_leader()
+        if not (link and self._open_channel and len(self._callers) == 1 and self._exchange.is_usable_on(None)):
+            return None
+        if not link.channels:
+            self._calls_left -= 1
+            if self._calls_left > 0:
+                return None
+            self._calls_left = self._calls_before_channel
+            try:
+                channel = self._open_channel(link, min(group.router.leader_timeout.seconds, seconds_until(deadline)))
+            except AegisError:
+                self._back_off()
+                return None
+            if channel is None:
+                return None
+            link.channel_ends_at, loop = loop_time() + CHANNEL_SECONDS, self._exchange.loop
+            self._keep(link, channel)
+            with suppress(RuntimeError):  # the loop has ended since
+                loop.call_soon_threadsafe(loop.call_at, link.channel_ends_at, link.close_channel)
+        return link
+
+    def _ask(self, group: Group, link: Link, kind: int, body: bytes, deadline: float) -> _Attempt | None:
+        """Send a request, and wait for as long as the leader may take. Return None if nothing was sent."""
+        locator, leader_timeout, started_at = group.locator, group.router.leader_timeout, loop_time()
+        body = locator.generation + body
+        if len(body) > min(BODY_BYTES_MAX, link.connection.hello.limits.request_bytes - wire.REQUEST_HEAD.size):
+            return None
+        try:
+            channel = link.channels.pop()
+        except IndexError:  # the loop has closed it
+            return None
+        answer = None
+        try:
+            answer = channel.ask(kind, locator.group, body, min(leader_timeout.seconds, seconds_until(deadline)))
+        finally:
+            if answer is None:  # also after an interrupt: the reply may still come
+                channel.close()
+        if answer is None:
+            self._back_off()
+            return _Attempt(link, started_at, wire.UNKNOWN, b"")
+        self._keep(link, channel)
+        self._calls_before_channel = CALLS_BEFORE_CHANNEL
+        leader_timeout.add(loop_time() - started_at)
+        return _Attempt(link, started_at, *answer)
+
+    def _keep(self, link: Link, channel: Channel) -> None:
+        """Keep a channel for the next call, unless the loop has meanwhile tried to close it."""
+        link.channels.append(channel)
+        if not self._exchange.links.has(link) or loop_time() >= link.channel_ends_at:
+            link.close_channel()
+
+    def _back_off(self) -> None:
+        """Leave more calls to the loop before the next channel is opened: the node may be far away, slow or full."""
+        self._calls_left = self._calls_before_channel = min(2 * self._calls_before_channel, CALLS_BEFORE_CHANNEL_MAX)
