@@ -134,6 +134,9 @@ class InstancesClient(ClientBase):
         self, cls: type | None, kind: str, method: Any, /, *args: Any, timeout: float | None = None, **kwargs: Any
     ) -> Any:
         """Run a method on the cluster's `state_machine`, or on the instance without a key if it has `machines`."""
+        run = self._query_instance if kind == QUERY_KIND else self._call_instance
+        if cls is not None and self._exchange.links.has_instances:
+            return await run(cls.__name__, _NO_KEY, method, *args, timeout=timeout, **kwargs)
         found, arguments = marked_method(method, kind=kind), dict(kwargs)
         options = _pop_read_options(arguments) if kind == QUERY_KIND else None
         asked = call(method, *args, **arguments)
@@ -150,7 +153,6 @@ class InstancesClient(ClientBase):
             except InvalidCommand:
                 if not links.has_instances:  # else the nodes were restarted with classes since the last call
                     raise
-        run = self._query_instance if kind == QUERY_KIND else self._call_instance
         name = (cls or class_of(method)).__name__
         return await run(name, _NO_KEY, method, *args, timeout=seconds_until(deadline), **kwargs)
 
