@@ -95,6 +95,7 @@ async def test_sole_voter_answers_gets_and_queries_without_a_request(requests: l
         version = await db.put("k", "v")
         await db.instance(Pair, "p").set(3)
         before = db.node.notifications.requests
+        requests.clear()  # of `open`
 
         assert await db.get("k") == aegis.KeyValue(b"k", b"v", version)
         assert await db.get_many(["k", "{k}absent"]) == [aegis.KeyValue(b"k", b"v", version), None]
