@@ -2,6 +2,7 @@
 
 import json
 import math
+import os
 
 import pytest
 
@@ -42,6 +43,9 @@ async def test_cluster_stays_linearizable_under_kills_pauses_and_partitions(tmp_
     assert report.ok > plan.keys  # each key is read once more at the end
     assert report.operations == report.ok + report.unknown + report.failed == len(history.records)
     assert report.faults == {"kill": 2, "pause": 1, "partition": 2}
+    blocking = [each for each in history.records if each.client in ("c2", "c4") and each.outcome == "ok"]
+    assert report.short_path < len(blocking)  # the first calls of a client, and retries, go through the event loop
+    assert report.short_path > 0 or os.environ.get("AEGIS_TRANSPORT__KIND") == "grpc"
 
 
 @pytest.mark.usefixtures("all_nodes_copied")

@@ -88,7 +88,7 @@ def verify(
     seed
         The random seed for faults and requests.
     clients
-        The number of clients. Each sends one request at a time.
+        The number of clients. Each sends one request at a time. With register, half of them use the blocking API.
     keys
         The number of registers, accounts, lists or queues. Default: 5 registers, 20 accounts, 8 lists or 2 queues.
     history

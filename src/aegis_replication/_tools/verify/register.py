@@ -1,10 +1,14 @@
 """The workload "register": many clients get, put, compare-and-set and increment a few keys."""
 
+import asyncio
 import time
 from collections.abc import Awaitable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from random import Random
 from typing import Any, Final
 
+from aegis_replication._base.loop_thread import background_thread
+from aegis_replication._base.short_paths import running_loop
 from aegis_replication._client.client import Client
 from aegis_replication._tools.verify.history import History, Kind, Outcome, Record, Result
 from aegis_replication.errors import DeadlineExceeded, OutcomeUnknown, Retryable, SessionExpired
@@ -28,6 +32,7 @@ class RegisterClient:
         # The last value seen for each key, used as the expected value of a compare-and-set.
         self._last_seen_values: dict[str, str | None] = {}
         self._write_count = 0
+        self.short_calls = 0  # that have succeeded on a blocking caller's thread, without the event loop
 
     async def run_one(self) -> None:
         """Send and record one random request. A compare-and-set of a key whose value is unknown becomes a read."""
@@ -79,9 +84,26 @@ class RegisterClient:
         try:
             result = await asking
             outcome = "ok"
+            self.short_calls += running_loop() is None
         except (OutcomeUnknown, SessionExpired, DeadlineExceeded):
             outcome = "unknown"
         except Retryable:  # nobody could be reached, or took it: it had no effect
             outcome = "failed"
         returned = time.monotonic_ns() if outcome == "ok" else None
         self._history.records.append(Record(self.name, key, op, called, outcome, returned, result=result, **arguments))
+
+
+class BlockingRegisterClient(RegisterClient):
+    """A client whose calls block a thread of its own, and take the short paths, exactly as the blocking API's do."""
+
+    def __init__(self, name: str, database: Client, keys: Sequence[str], history: History, random: Random) -> None:
+        super().__init__(name, database, keys, history, random)
+        self._thread = ThreadPoolExecutor(1)
+
+    async def run_one(self) -> None:
+        await asyncio.wrap_future(self._thread.submit(background_thread().call_short, super().run_one()))
+
+    async def close(self) -> None:
+        """Close the connection, which ends a pending call, and stop the thread."""
+        await asyncio.to_thread(background_thread().call_close, self._database.close())
+        self._thread.shutdown(wait=False)

@@ -29,7 +29,12 @@ from aegis_replication._tools.verify.nemesis import Nemesis
 from aegis_replication._tools.verify.objects import UNSUPPORTED_FAULTS, ObjectClient, ObjectOutcomes
 from aegis_replication._tools.verify.plan import ENABLE_SHARDS, KINDS, NODES_MIN_BY_FAULT, Fault, draw_faults
 from aegis_replication._tools.verify.queues import QueueWorkload
-from aegis_replication._tools.verify.register import PAUSE_SECONDS_MAX, TIMEOUT_SECONDS, RegisterClient
+from aegis_replication._tools.verify.register import (
+    PAUSE_SECONDS_MAX,
+    TIMEOUT_SECONDS,
+    BlockingRegisterClient,
+    RegisterClient,
+)
 from aegis_replication._tools.verify.resharding import keep_resharding
 from aegis_replication._tools.verify.stalls import explain_longest_stall
 from aegis_replication.config.sharding import ShardCount
@@ -97,6 +102,7 @@ class VerifyReport(Report, frozen=True, kw_only=True):
     ok: int
     unknown: int
     failed: int
+    short_path: int  # of those that are ok: answered on a blocking caller's thread, without the event loop
     linearizable: bool | None
     longest_stall_ms: float  # clients were at work, and none was answered
     longest_stall_faults: tuple[str, ...]  # in force at some time of that stall
@@ -293,6 +299,7 @@ class _Run:
             self.coordination = _COORDINATION_WORKLOADS[plan.workload][0](
                 WorkloadSetup(self.cluster.url, directory, *options, self._ended)
             )
+        self._blocking_clients: list[BlockingRegisterClient] = []
         self._first_term = self._last_term = 0
         self._shard_counts: dict[str, int] = {}  # for the report
 
@@ -348,13 +355,19 @@ class _Run:
             if self.plan.shards is not None:
                 database = await stack.enter_async_context(self._connect())
                 stack.callback(asyncio.create_task(self.bank.sample_lock_ages(database)).cancel)
-        databases = [await stack.enter_async_context(self._connect()) for _ in range(self.plan.clients)]
-        return [self._run_client(number, database) for number, database in enumerate(databases, 1)]
+        return [self._run_client(number, stack) for number in range(1, self.plan.clients + 1)]
 
-    async def _run_client(self, number: int, database: Client) -> None:
+    async def _run_client(self, number: int, stack: AsyncExitStack) -> None:
         """Send the workload's requests, one at a time, until the run ends."""
         random = Random(f"{self.plan.seed}/client {number}")
-        if self.bank is not None:
+        is_blocking = self.plan.workload == "register" and number % 2 == 0
+        database = self._connect() if is_blocking else await stack.enter_async_context(self._connect())
+        if is_blocking:
+            client = BlockingRegisterClient(f"c{number}", database, self._keys, self.history, random)
+            self._blocking_clients.append(client)
+            stack.push_async_callback(client.close)
+            run_one = client.run_one
+        elif self.bank is not None:
             run_one = BankClient(self.bank, database, random).run_one
         elif self.append_lists is not None:
             run_one = AppendClient(self.append_lists, database, random).run_one
@@ -415,6 +428,7 @@ class _Run:
             ok=history.count("ok"),
             unknown=history.count("unknown"),
             failed=history.count("failed"),
+            short_path=sum(client.short_calls for client in self._blocking_clients),
             linearizable=judgement.linearizable,
             longest_stall_ms=round(stall.ms, 1),
             longest_stall_faults=stall.faults,
