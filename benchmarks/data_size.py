@@ -136,7 +136,7 @@ class Growth:
         cluster, term = self.cluster, self.cluster.term()
         row = {"loaded_per_second": round(asyncio.run(self._load(keys, deadline))), "keys": self.keys}
         if self.name == "disk":
-            self._wait_until_idle()
+            wait_until_idle(cluster.pids())
         elections, peak_bytes, put_rates, get_rates, restarts = 0, 0, [], [], []
         for _ in range(rounds):
             cluster.settle()
@@ -179,14 +179,6 @@ class Growth:
         """Send a signal to all nodes."""
         for pid in self.cluster.pids():
             os.kill(pid, number)
-
-    def _wait_until_idle(self) -> None:
-        """Wait until the nodes use little CPU for a second."""
-        for _ in range(IDLE_WAIT_SECONDS):
-            before = sum(map(cpu_seconds, self.cluster.pids()))
-            time.sleep(1)
-            if sum(map(cpu_seconds, self.cluster.pids())) - before < IDLE_CPU_SHARE:
-                return
 
     def _new_batch(self, part: int, parts: int) -> list[tuple[bytes, bytes]]:
         """Return items in ascending order, with random keys from one of `parts` equal ranges of all keys."""
@@ -268,6 +260,15 @@ class Growth:
         self.cluster.start()
         asyncio.run(read())
         return time.monotonic() - began
+
+
+def wait_until_idle(pids: list[int]) -> None:
+    """Wait until the processes use little CPU for a second."""
+    for _ in range(IDLE_WAIT_SECONDS):
+        before = sum(map(cpu_seconds, pids))
+        time.sleep(1)
+        if sum(map(cpu_seconds, pids)) - before < IDLE_CPU_SHARE:
+            return
 
 
 @contextmanager
