@@ -16,6 +16,7 @@ FAULT_COUNTERS: Final = (
     "store_unflushed_lost",
     "store_overloaded",
     "store_damaged",
+    "store_cache_evicted",
     "store_read_blocked",
 )
 
@@ -70,6 +71,8 @@ class DiskStoreRun(Run):
             self._corrupt_key(host, engine)
         else:
             engine.flush_after = random.randint(1, 4)
+            engine.uncached = set(engine.flushed_keys())
+            cluster.faults["store_cache_evicted"] += 1
 
     def _corrupt_key(self, host: Host, engine: SimulatedEngine) -> None:
         """Make one durable key unreadable, if the plan has bit rot and other nodes can repair the state."""

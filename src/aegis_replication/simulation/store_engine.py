@@ -21,6 +21,7 @@ class SimulatedEngine:
         # Faults: all writes are refused; a background flush follows so many more batches; a key can't be read.
         self.is_overloaded = False
         self.flush_after = 0
+        self.uncached: set[bytes] = set()  # keys that must be read from the disk
         self.rotten_key: bytes | None = None
         self.needs_repair = False  # set with `rotten_key`, until all replicas have their states again
         self.is_retiring = False  # whether the next process converts to the memory store
@@ -42,8 +43,12 @@ class SimulatedEngine:
         return sorted(self._flushed_items)
 
     def get(self, key: bytes) -> bytes | None:
-        self.verify(key)
+        self.uncached.discard(self.verify(key))
         return self._items.get(key)
+
+    def get_cached(self, key: bytes) -> tuple[bool, bytes | None]:
+        is_cached = key not in self.uncached and key != self.rotten_key
+        return (key in self._items, self._items.get(key) or None) if is_cached else (True, None)
 
     def get_all(self, keys: list[bytes]) -> list[bytes | None]:
         return list(map(self.get, keys))

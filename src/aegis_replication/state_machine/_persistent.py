@@ -1,6 +1,6 @@
 """The interface through which a replica takes the checkpoints of a store on disk. Machines don't use it."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Protocol
 
 from aegis_replication._base.ids import GroupId
@@ -20,6 +20,9 @@ class PersistentStore(OrderedStore, Protocol):
 
     def tracked_tables(self) -> Tables:
         """Return an empty history, and indexes by lease and by expiry that the store itself keeps up to date."""
+
+    def uncached_rows(self, keys: Iterable[bytes]) -> list[bytes]:
+        """Return the engine's keys of the rows that `get` would read from the disk for `keys`."""
 
     @property
     def total_bytes(self) -> int:

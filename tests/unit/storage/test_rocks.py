@@ -232,3 +232,14 @@ def test_read_only_engine_reports_real_path_of_corrupt_file(path, tmp_path, monk
 
     assert str(file) in str(raised.value)
     assert list(tmp_path.iterdir()) == [Path(path)]
+
+
+def test_get_cached_returns_a_value_only_after_it_was_read(path):
+    key, value = ROWS[100]
+    with closing(RocksEngine(path)) as engine:
+        assert engine.get_cached(key) == (True, None)
+
+        engine.get_all([key])
+
+        assert engine.get_cached(key) == (True, value)
+        assert engine.get_cached(key + b"-absent") == (False, None)

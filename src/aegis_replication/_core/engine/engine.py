@@ -33,6 +33,7 @@ from aegis_replication._core.replica.events import (
     Persisted,
     Received,
     Requested,
+    RowsLoaded,
     SnapshotFailed,
     SnapshotSaved,
     StoreChanged,
@@ -117,6 +118,7 @@ class ReplicationEngine:
             SnapshotSaved: self._on_snapshot_saved,
             SnapshotFailed: self._on_snapshot_failed,
             StoreChanged: self._on_store_changed,
+            RowsLoaded: self._on_rows_loaded,
             ChunkRead: self._on_chunk_read,
             ChunkStored: self._on_chunk_stored,
         }
@@ -477,6 +479,11 @@ class ReplicationEngine:
         """Notify all replicas that the state of the disk store has changed."""
         for replica in self._all_replicas():
             replica.on_store_changed(self._effects)
+
+    def _on_rows_loaded(self, event: RowsLoaded) -> None:
+        """Resume the reads that have waited for the disk."""
+        if replica := self._replica(event.group):
+            replica.reads.on_rows_loaded(event.ticket)
 
     def _on_chunk_read(self, event: ChunkRead) -> None:
         """Pass a snapshot chunk that the host has read to the replica that sends it."""

@@ -69,8 +69,16 @@ class FreeMemory(msgspec.Struct, frozen=True, gc=False):
     steps: Iterable[None]
 
 
-SnapshotRequest: TypeAlias = SaveSnapshot | ReadChunk | StoreChunk | DropSnapshots | FreeMemory
-"""What the engine asks of its host about snapshots. The answer is an event."""
+class LoadRows(msgspec.Struct, frozen=True):
+    """Read rows of the disk store into its cache. The host answers with RowsLoaded, also if that fails."""
+
+    group: GroupId
+    ticket: int
+    rows: list[bytes]  # from `PersistentStore.uncached_rows`
+
+
+SnapshotRequest: TypeAlias = SaveSnapshot | ReadChunk | StoreChunk | DropSnapshots | FreeMemory | LoadRows
+"""What the engine asks of its host about snapshots and the disk store. The answer is an event."""
 
 
 class ConfigurationChanged(msgspec.Struct, frozen=True, gc=False):

@@ -102,6 +102,13 @@ class StoreChanged(_NodeWide, frozen=True, gc=False):
     """The state of the disk store has changed: it may accept writes again, need a checkpoint, or be damaged."""
 
 
+class RowsLoaded(msgspec.Struct, frozen=True, gc=False):
+    """The host has finished the LoadRows with this ticket."""
+
+    group: GroupId
+    ticket: int
+
+
 class SnapshotsDropped(msgspec.Struct, frozen=True, gc=False):
     """The host has deleted all snapshots of a group, as DropSnapshots asked."""
 
@@ -150,6 +157,7 @@ Event: TypeAlias = (
     | SnapshotSaved
     | SnapshotFailed
     | StoreChanged
+    | RowsLoaded
     | SnapshotsDropped
     | ChunkRead
     | ChunkStored

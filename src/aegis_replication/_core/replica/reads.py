@@ -11,6 +11,7 @@ from aegis_replication._core.consensus.output import Output
 from aegis_replication._core.consensus.raft import Raft
 from aegis_replication._core.protocol import wire
 from aegis_replication._core.protocol.replies import Caller, Reply, reply_invalid, reply_results, reply_with
+from aegis_replication._core.replica.cold_reads import ColdReads
 from aegis_replication._core.replica.effects import Effects, LeasedReplies
 from aegis_replication._core.replica.spec import ReplicaLimits
 from aegis_replication._core.replica.watches import PARKED, REVIEWED_RESULTS, Watches
@@ -18,6 +19,7 @@ from aegis_replication._core.transactions.commands import IGNORING_LOCKS
 from aegis_replication._core.transactions.lock_waits import LockWaits, Waiter
 from aegis_replication._core.transactions.participant import is_locked
 from aegis_replication.errors import CorruptRecord, InvalidArgument, NotLeader, ProtocolError
+from aegis_replication.state_machine._persistent import PersistentStore
 from aegis_replication.state_machine.base import Failure, Machine, Steps
 
 Query: TypeAlias = tuple[Caller, bytes]
@@ -42,8 +44,9 @@ _UNFINISHED_MAX: Final = 16
 class Reads:
     """The reads of one replica that have no answer yet."""
 
-    def __init__(self, raft: Raft, machine: Machine, limits: ReplicaLimits) -> None:
+    def __init__(self, raft: Raft, machine: Machine, limits: ReplicaLimits, store: PersistentStore | None) -> None:
         self._raft, self._machine, self._limits = raft, machine, limits
+        self._cold = None if store is None else ColdReads(raft.group, store)
         # Where reads wait for a lock, and for a change. KeyServices sets both.
         self.waits: LockWaits | None = None
         self.watches: Watches | None = None
@@ -124,13 +127,21 @@ class Reads:
 
     def resume(self, waiter: Waiter) -> None:
         """Queue a read that has waited for a lock. It is already confirmed, so any later state may answer it."""
-        queries = [(waiter.caller, waiter.body)]
-        if waiter.lease_ms == inf:
-            self.ready.appendleft((0, queries))
-        else:
-            self.leased.appendleft((0, waiter.lease_ms, queries))
+        self._requeue(waiter.lease_ms, [(waiter.caller, waiter.body)])
         self.count += 1
         self._bytes += len(waiter.body)
+
+    def on_rows_loaded(self, ticket: int) -> None:
+        """Queue the reads that have waited for the disk, unless they were dropped meanwhile."""
+        if self._cold is not None and ticket in self._cold.waiting:
+            self._requeue(*self._cold.waiting.pop(ticket))
+
+    def _requeue(self, until_ms: float, queries: list[Query]) -> None:
+        """Queue confirmed reads for the next `serve`. Their replies are valid until `until_ms`."""
+        if until_ms == inf:
+            self.ready.appendleft((0, queries))
+        else:
+            self.leased.appendleft((0, until_ms, queries))
 
     def _forget(self, queries: Sequence[Query]) -> list[Caller]:
         """Stop counting `queries`, and return their callers."""
@@ -218,7 +229,7 @@ class Reads:
         ready, leased, left_bytes = self.ready, self.leased, _TURN_BYTES
         while left_bytes > 0 and ready and ready[0][0] <= applied:
             index, queries = ready.popleft()
-            served, left_bytes = self._serve(queries, effects.replies, left_bytes)
+            served, left_bytes = self._serve(queries, effects, effects.replies, left_bytes)
             if served < len(queries):
                 ready.appendleft((index, queries[served:]))
         while left_bytes > 0 and leased and leased[0][0] <= applied:
@@ -229,24 +240,30 @@ class Reads:
     ) -> int:
         """Answer reads whose replies are valid until `until_ms`. Return the remainder of `left_bytes`."""
         replies: list[Reply] = []
-        served, left_bytes = self._serve(queries, replies, left_bytes, until_ms)
+        served, left_bytes = self._serve(queries, effects, replies, left_bytes, until_ms)
         effects.leased.append(LeasedReplies(self._raft.group, until_ms, queries[:served], replies))
         if served < len(queries):
             self.leased.appendleft((index, until_ms, queries[served:]))
         return left_bytes
 
     def _serve(
-        self, queries: list[Query], replies: list[Reply], left_bytes: int, until_ms: float = inf
+        self, queries: list[Query], effects: Effects, replies: list[Reply], left_bytes: int, until_ms: float = inf
     ) -> tuple[int, int]:
         """Answer queries until `left_bytes` are used up; returns how many were answered, and the bytes left.
 
-        Queries that are parked, for a lock or a change, are removed from `queries`.
+        Queries that are parked, for a lock, a change or the disk, are removed from `queries`.
         """
-        query, waits, served = self._machine.query, self.waits, 0
+        query, waits, cold, served = self._machine.query, self.waits, self._cold, 0
         waiting: list[int] = []
         for caller, body in queries:
             if left_bytes <= 0:
                 break
+            if cold is not None and cold.defer(caller, body, until_ms, effects):
+                waiting.append(served + len(waiting))
+                self.count += 1  # it keeps counting against the limits
+                self._bytes += len(body)
+                left_bytes -= _REPLY_BYTES + len(body)
+                continue
             try:
                 result = query(body)
             except InvalidArgument as error:
@@ -304,6 +321,7 @@ class Reads:
         lists = [self._leader_only, self._any_replica, self._by_round, [query for _, query in self._bounded_staleness]]
         lists += [*self._confirming.values(), *self._awaiting_read_index.values()]
         lists += [queries for _, queries in self.ready] + [queries for _, _, queries in self.leased]
+        lists += [] if self._cold is None else self._cold.take_all()
         self._leader_only, self._any_replica, self._by_round, self._bounded_staleness = [], [], [], []
         self._confirming, self._awaiting_read_index, self.ready, self.leased = {}, {}, deque(), deque()
         parked = [] if self.watches is None else self.watches.drop_all()

@@ -97,7 +97,7 @@ class Replica:
         # The other version of Python on each node that was warned of.
         self._warned_pythons: dict[NodeId, str] = {}
         self.on_introduction(node, spec.peer_info)
-        self.reads = Reads(self.raft, self.machine, spec.limits)
+        self.reads = Reads(self.raft, self.machine, spec.limits, self.store)
         # Why this node's disk takes no writes of clients; "" while it does.
         self.full = ""
         if self.store is None:

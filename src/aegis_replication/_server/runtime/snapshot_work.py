@@ -8,6 +8,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import Any, ClassVar, Final, Protocol, TypeVar
 
 from aegis_replication._base.clock import now_seconds
@@ -16,6 +17,7 @@ from aegis_replication._base.lifecycle import run_in_executor
 from aegis_replication._core.replica.effects import (
     DropSnapshots,
     FreeMemory,
+    LoadRows,
     ReadChunk,
     SaveSnapshot,
     SnapshotRequest,
@@ -25,6 +27,7 @@ from aegis_replication._core.replica.events import (
     ChunkRead,
     ChunkStored,
     Event,
+    RowsLoaded,
     SnapshotFailed,
     SnapshotSaved,
     SnapshotsDropped,
@@ -45,6 +48,7 @@ _UNFLUSHED_BYTES_MAX: Final = 1024 * 1024  # of a snapshot: flushing more at onc
 _URGENT_FACTOR: Final = 3
 _WAITING_CHUNKS_MAX: Final = 16  # of one group: more than a leader's window, so that a correct leader never exceeds it
 _DISK_THREADS: Final = 6  # for a shard that is saved, two that are split off, two that arrive, and the catalog
+_ROW_THREADS: Final = 16  # the number of reads that the disk store has in flight at most
 _DELETE_RETRY_SECONDS: Final = 10.0  # until files that couldn't be deleted are tried again
 
 
@@ -85,6 +89,7 @@ class SnapshotWork:
         self._queued_chunks: dict[GroupId, deque[StoreChunk]] = {}
         self._last_chunk_error = ""  # why chunks can't be stored, as last logged
         self._disk_threads = ThreadPoolExecutor(_DISK_THREADS, "aegis-snapshot")
+        self._row_threads = ThreadPoolExecutor(_ROW_THREADS, "aegis-rows")
         self._store_work: StoreWork | None = None
 
     def use_store(
@@ -104,14 +109,26 @@ class SnapshotWork:
         self._tasks[task] = group
         task.add_done_callback(self._tasks.pop)
 
-    async def _in_thread(self, work: Callable[..., Result], *arguments: object) -> Result:
+    async def _in_thread(
+        self, work: Callable[..., Result], *arguments: object, threads: ThreadPoolExecutor | None = None
+    ) -> Result:
         """Do work that waits for the disk in a thread. It must not change what the event loop reads."""
-        result = run_in_executor(self._disk_threads, work, *arguments)
+        result = run_in_executor(threads or self._disk_threads, work, *arguments)
         try:
             return await asyncio.shield(result)
         except asyncio.CancelledError:  # the thread can't be cancelled, and its file must stay open until it is done
             await asyncio.wait([result])
             raise
+
+    def _begin_to_load_rows(self, request: LoadRows) -> None:
+        """Begin to read rows into the cache of the disk store."""
+        self.start_task(request.group, self._load_rows(request))
+
+    async def _load_rows(self, request: LoadRows) -> None:
+        """Read rows into the cache of the disk store, and answer."""
+        assert self._store_work is not None, "only a disk store has uncached rows"
+        await self._store_work.load_rows(request.rows, partial(self._in_thread, threads=self._row_threads))
+        self._on_result(RowsLoaded(request.group, request.ticket))
 
     # --- the node's own state ---
 
@@ -289,6 +306,7 @@ class SnapshotWork:
         StoreChunk: _queue_chunk,
         DropSnapshots: _begin_to_delete,
         FreeMemory: _begin_to_free_old_state,
+        LoadRows: _begin_to_load_rows,
     }
 
     async def stop(self) -> None:
@@ -297,7 +315,8 @@ class SnapshotWork:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         # The caller closes the storage next.
-        await run_in_executor(None, self._disk_threads.shutdown)
+        for threads in (self._disk_threads, self._row_threads):
+            await run_in_executor(None, threads.shutdown)
 
 
 async def _run_between_turns(steps: Iterable[None]) -> None:

@@ -1,13 +1,15 @@
-"""The background work of a node's disk store: flushes for checkpoints, maintenance, and the expiry of exports."""
+"""The background work of a node's disk store: flushes, reads of uncached rows, maintenance, and expiry of exports."""
 
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from math import inf
 from typing import Final, NamedTuple
 
 from aegis_replication._base.ids import GroupId, NodeId
 from aegis_replication._core.replica.effects import SaveSnapshot
+from aegis_replication.errors import StorageError
 from aegis_replication.storage._disk_store.node_state import DiskState
 from aegis_replication.storage.snapshot_writing import FileSnapshotWriter
 
@@ -43,6 +45,7 @@ class StoreWork:
         # How many flushes have begun, the number of the last one that succeeded, and when the last one began.
         self._flushes_started = self._last_successful_flush = 0
         self._last_flush_started_at = -inf
+        self._loads = 0  # calls of `load_rows` in progress, during which the engine must stay open
         self._export_expires_at: dict[GroupId, float] = {}
 
     async def create(self, request: SaveSnapshot) -> FileSnapshotWriter:
@@ -69,6 +72,16 @@ class StoreWork:
                 self._flushes_started, self._last_flush_started_at = self._flushes_started + 1, self._now()
                 await self._in_thread(self.state.flush)
                 self._last_successful_flush = self._flushes_started
+
+    async def load_rows(self, rows: list[bytes], in_thread: Callable[..., Awaitable[object]]) -> None:
+        """Read rows into the engine's cache. Errors are left to the reads that follow, which meet them again."""
+        if self.state.engine.damage is None:
+            self._loads += 1
+            try:
+                with suppress(StorageError):
+                    await in_thread(self.state.engine.get_all, rows)
+            finally:
+                self._loads -= 1
 
     def keep_export(self, group: GroupId) -> None:
         """Postpone the deletion of a group's exported snapshot."""
@@ -105,7 +118,8 @@ class StoreWork:
         engine = self.state.engine
         what = engine.damage and engine.damage.what
         async with self._flush_lock:
-            self.state.maintain()
+            if not self._loads:
+                self.state.maintain()
         if engine.damage is None:
             log.error(
                 "node=%s: %s. Moved it to %s.damaged; fetching the state from peers", self._node, what, engine.path

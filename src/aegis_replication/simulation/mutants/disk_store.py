@@ -56,6 +56,14 @@ bugs.add(
 )
 
 
+@bugs.around(DiskStore, "uncached_rows")
+def uncached_row_read_as_absent(uncached_rows: Any, store: DiskStore, keys: Iterable[bytes]) -> list[bytes]:
+    """A get takes a row that isn't cached for an absent one, and doesn't wait for the disk."""
+    absent = dict.fromkeys(row.removeprefix(store._prefix) for row in uncached_rows(store, keys))
+    store._prefetched |= absent
+    return []
+
+
 @bugs.around(TableSpace, "on_checkpoint_begun")
 def undo_dropped_early(begun: Any, space: TableSpace, group: GroupId, references: list[Reference]) -> None:
     """Undo records are deleted before the checkpoint that supersedes them is durable."""

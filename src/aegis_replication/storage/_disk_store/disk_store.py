@@ -119,6 +119,22 @@ class DiskStore(PersistentStore):
                     break
         return found or ABSENT
 
+    def uncached_rows(self, keys: Iterable[bytes]) -> list[bytes]:
+        """Return the engine's keys of the rows that `get` would read from the disk for `keys`."""
+        uncached, self._prefetched = [], {}
+        for key in keys:
+            if key in self._buffer:
+                continue
+            for prefix in (self._prefix, *map(tables.row_prefix, self._layers.tables)):
+                may_exist, row = self._engine.get_cached(prefix + key)
+                if row is not None:
+                    if not self._layers.tables:  # as in `prefetch`
+                        self._prefetched[key] = row
+                    break
+                if may_exist:
+                    uncached.append(prefix + key)
+        return uncached
+
     def prefetch(self, keys: Iterable[bytes]) -> None:
         """Look up keys that are about to be written, and forget those of the previous call."""
         if not self._layers.tables:  # `absorb_layers` would make the result stale

@@ -30,7 +30,10 @@ class Engine(Protocol):
         """Return the value of `key`, or None."""
 
     def get_all(self, keys: list[bytes]) -> list[bytes | None]:
-        """Return what `get` returns for each of `keys`."""
+        """Return what `get` returns for each of `keys`, and cache it. May be called in another thread."""
+
+    def get_cached(self, key: bytes) -> tuple[bool, bytes | None]:
+        """Return whether `key` may exist, and its value if that is cached and not empty. Never reads the disk."""
 
     def scan(
         self, start: bytes, end: bytes, *, reverse: bool = False, fill_cache: bool = True

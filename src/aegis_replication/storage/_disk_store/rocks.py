@@ -138,12 +138,17 @@ class RocksEngine:
         return value
 
     def get_all(self, keys: list[bytes]) -> list[bytes | None]:
-        """Return what `get` returns for each of `keys`."""
+        """Return what `get` returns for each of `keys`. Unlike `get`, this releases the GIL while it waits."""
         try:
             values: list[bytes | None] = self._db.get(keys)
         except Exception as error:
             raise self._failure(error) from None
         return values
+
+    def get_cached(self, key: bytes) -> tuple[bool, bytes | None]:
+        """Return whether `key` may exist, and its value if that is cached and not empty. Never reads the disk."""
+        may_exist, value = self._db.key_may_exist(key, True)
+        return may_exist, value or None  # RocksDB reports an empty value if a part of an index isn't cached
 
     def scan(
         self, start: bytes, end: bytes, *, reverse: bool = False, fill_cache: bool = True
