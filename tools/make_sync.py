@@ -97,7 +97,7 @@ COPIED = {
 SHORT = {
     "Client": {"get", "get_many", "put", "delete", "take", "cas", "increment", "write_batch"},
     "InstancesClient": {"call", "query"},
-    "Transaction": {"get", "get_many"},
+    "Transaction": {"__aenter__", "get", "get_many", "put", "delete"},
     "WriteBatch": {"commit"},
 }
 
@@ -256,8 +256,9 @@ class Writer:
         """Return the blocking twin of a method of the class `owner`; None if it has none."""
         name = method.name
         if name == "__aenter__":
+            call = "call_short" if name in SHORT.get(owner, ()) else "call"
             return (
-                "    def __enter__(self) -> Self:\n        self._thread.call(self._inner.__aenter__())\n"
+                f"    def __enter__(self) -> Self:\n        self._thread.{call}(self._inner.__aenter__())\n"
                 "        return self"
             )
         if name == "__aexit__":

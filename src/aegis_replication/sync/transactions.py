@@ -176,7 +176,7 @@ class Transaction(GeneratedTwin):
 
     def put(self, key: Text, value: Text, *, ttl: Ttl | None = None, lease: LeaseLike | None = None) -> None:
         """Set `key` to `value` when the transaction commits. `ttl` and `lease` are those of `Client.put`."""
-        self._thread.call(self._inner.put(key, value, ttl=ttl, lease=lease))
+        self._thread.call_short(self._inner.put(key, value, ttl=ttl, lease=lease))
 
     def fence(self, held: Fence) -> Self:
         """Commit writes only if the lock `held` is still held. Otherwise the commit raises LeaseLost."""
@@ -185,7 +185,7 @@ class Transaction(GeneratedTwin):
 
     def delete(self, key: Text) -> None:
         """Remove `key` when the transaction commits."""
-        self._thread.call(self._inner.delete(key))
+        self._thread.call_short(self._inner.delete(key))
 
     @implemented_by(lambda self, *args, **kwargs: self._thread.call(self._inner.cas(*args, **kwargs)))
     def cas(
@@ -253,7 +253,7 @@ class Transaction(GeneratedTwin):
         self._thread.call(self._inner.restart_after(error))
 
     def __enter__(self) -> Self:
-        self._thread.call(self._inner.__aenter__())
+        self._thread.call_short(self._inner.__aenter__())
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:

@@ -11,7 +11,7 @@ from typing import Any, Final, Self, TypeAlias
 from msgspec.structs import astuple, replace
 
 from aegis_replication._base.arguments import several
-from aegis_replication._base.short_paths import loop_time
+from aegis_replication._base.short_paths import loop_time, move_to_loop, running_loop
 from aegis_replication._client.arguments import Text, Write, comparison, key_range, range_to_delete, value_bytes, whole
 from aegis_replication._client.guards import Fence, Guards, LeaseLike, Ttl, ttl_ms_of
 from aegis_replication._client.rpc.levels import QUORUM, READ_OPTIONS
@@ -101,6 +101,7 @@ class Transaction:
         "_guards",
         "_incremented",
         "_is_bypassed",
+        "_is_confined",
         "_keyspace",
         "_log_keys",
         "_random",
@@ -151,6 +152,7 @@ class Transaction:
         self._read: dict[bytes, KeyValue | None] = {}
         # The new value of each key that is to be written; None: it is to be removed.
         self._written: dict[bytes, bytes | None] = {}
+        self._is_confined = False  # whether only the event loop may change `_written`
         self._enlistment: Enlistment | None = None
         self._write_commit: Write | None = None  # replaces `_write_batch` if the commit also ends jobs of a queue
         self._ranges = Ranges()
@@ -292,7 +294,7 @@ class Transaction:
 
     async def put(self, key: Text, value: Text, *, ttl: Ttl | None = None, lease: LeaseLike | None = None) -> None:
         """Set `key` to `value` when the transaction commits. `ttl` and `lease` are those of `Client.put`."""
-        self._write(text_key(key), value_bytes(value), ttl, lease)
+        await self._write_from_any_thread(text_key(key), value_bytes(value), ttl, lease)
 
     def fence(self, held: Fence) -> Self:
         """Commit writes only if the lock `held` is still held. Otherwise the commit raises LeaseLost."""
@@ -302,7 +304,7 @@ class Transaction:
 
     async def delete(self, key: Text) -> None:
         """Remove `key` when the transaction commits."""
-        self._write(text_key(key), None)
+        await self._write_from_any_thread(text_key(key), None)
 
     async def cas(
         self,
@@ -370,6 +372,25 @@ class Transaction:
         self._incremented.discard(name)
         self._written[name] = value
 
+    async def _write_from_any_thread(
+        self, name: bytes, value: bytes | None, ttl: Ttl | None = None, lease: LeaseLike | None = None
+    ) -> None:
+        """Buffer a write. A plain one stays on a blocking caller's thread, until the loop has used this transaction."""
+        written = self._written
+        is_short = not self._is_confined and ttl is None and lease is None and running_loop() is None
+        if is_short:
+            self._require_open()
+            if name not in written:
+                self._require_capacity(1)
+            written[name] = value  # the only change, so that an interrupt can't leave half of it
+            if not self._is_confined:
+                return
+            await move_to_loop()
+            if name in self._written and self._written[name] is value:  # it came before the loop's copy
+                return
+        await move_to_loop()
+        self._write(name, value, ttl, lease)
+
     def _operations(self) -> Iterator[Operation]:
         """Yield the operations that apply the buffered writes."""
         for name, value in self._written.items():
@@ -434,7 +455,8 @@ class Transaction:
             )
         operations = [*self._ranges.operations(), *self._operations()]
         conditions = [
-            Condition(name, expect_version=0 if item is None else item.version) for name, item in self._read.items()
+            Condition(name, expect_version=0 if item is None else item.version)
+            for name, item in self._read.copy().items()  # another thread's `get` may be adding a key
         ]
         conditions += self._guards.fences
         await self._guards.prepare(self._time_left())
@@ -590,7 +612,10 @@ class Transaction:
     # --- limits ---
 
     def _require_open(self) -> None:
-        """Raise TransactionEnded after the commit or a rollback."""
+        """Raise TransactionEnded after the commit or a rollback. The first call on the loop confines the writes."""
+        if not self._is_confined and running_loop() is not None:
+            self._is_confined = True
+            self._written = self._written.copy()  # `_write_from_any_thread` may still change the original
         if self._state is not TransactionState.PREPARING:
             raise TransactionEnded(self._state.value)
 
