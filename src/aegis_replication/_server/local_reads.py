@@ -7,6 +7,9 @@ changes its state only in turns, so a read from another thread is valid if no tu
 import asyncio
 import time
 from collections.abc import Coroutine
+from contextvars import Context
+from itertools import pairwise
+from traceback import walk_tb
 from typing import Any, Final
 
 from aegis_replication._base import clock
@@ -22,8 +25,9 @@ from aegis_replication._core.replica.replica import Replica
 from aegis_replication._core.sharding.replica import ShardReplica
 from aegis_replication._server.embedded import EmbeddedNode
 from aegis_replication._server.node import Node
-from aegis_replication.errors import AegisError
 from aegis_replication.state_machine._instances.messages import QueryInstance
+from aegis_replication.state_machine._user.journal import IS_OTHER_THREAD
+from aegis_replication.state_machine._user.machine import UserMachine
 from aegis_replication.state_machine.base import REFUSED, Failure
 from aegis_replication.state_machine.commands import Get, GetMany, KeyValue, encode_query
 from aegis_replication.transport.base import IN_PROGRAM
@@ -33,7 +37,8 @@ PAUSE_EVERY_SECONDS: Final = 0.00025  # on an event loop, also after this time
 _QUERY_BYTES_MAX: Final = 4096  # a larger query may exceed the limit of a request
 
 _NO_RESULT: Final = Failure(REFUSED, "not answered locally")
-_TORN_STATE_ERRORS: Final = (AssertionError, LookupError, RuntimeError)  # few, so that those of signal handlers pass
+_OTHER_THREAD_CONTEXT: Final = Context()
+_OTHER_THREAD_CONTEXT.run(IS_OTHER_THREAD.set, True)
 
 
 class LocalReads(InstancesClient):
@@ -109,7 +114,6 @@ class LocalReads(InstancesClient):
         turn = node.last_turn
         if turn is None or len(encoded) > _QUERY_BYTES_MAX or not self._exchange.is_usable_on(loop):
             return None
-        is_on_node_loop = loop is not None and self._thread is None
         try:
             replica, generation = self._replica_of(node, keys)
             if replica is None or replica.store is not None or (node.guard.users and not self._may_read(node, keys)):
@@ -118,14 +122,14 @@ class LocalReads(InstancesClient):
                 return None
             if type(query) in (Get, GetMany):
                 result = _NO_RESULT if replica.key_services is None else replica.machine.query(encoded)
+            elif loop is not None and self._thread is None:
+                result = replica.machine.query(encoded)
             else:
-                result = replica.machine.query(encoded) if is_on_node_loop else _NO_RESULT
+                result = _query_from_other_thread(node, turn, replica, encoded)
             if type(result) is Failure or (type(replica) is ShardReplica and not replica.admit_local_read(generation)):
                 return None
-        except AegisError:
-            return None
-        except _TORN_STATE_ERRORS:
-            if node.turns == turn:
+        except (Exception, SystemExit) as error:  # of a user's query, or of a state that a turn is changing
+            if _is_from_signal_handler(error):
                 raise
             return None
         if node.last_turn != turn or clock.now_ms() >= until_ms:  # if a lease holds now, it held during the read
@@ -147,3 +151,21 @@ class LocalReads(InstancesClient):
         token = self._login.token.encode()
         rights = node.guard.identify(IN_PROGRAM, token and digest_of(token))
         return rights is not None and all(map(rights.read.has, keys))
+
+
+def _query_from_other_thread(node: Node, turn: int, replica: Replica, query: bytes) -> Any:
+    """Run the query of a user's class while the next turn waits. Return a Failure if that isn't possible now."""
+    has_classes = replica.key_services is not None or type(getattr(replica.machine, "inner", None)) is UserMachine
+    if not has_classes or node.query_lock.locked():  # this thread may hold it, if a signal handler is calling
+        return _NO_RESULT
+    with node.query_lock:
+        return _OTHER_THREAD_CONTEXT.copy().run(replica.machine.query, query) if node.last_turn == turn else _NO_RESULT
+
+
+def _is_from_signal_handler(error: BaseException) -> bool:
+    """Return whether `error` was raised in a function that got its caller's frame as an argument, as handlers do."""
+    for (caller, _), (frame, _) in pairwise(walk_tb(error.__traceback__)):
+        for value in frame.f_locals.values():
+            if value is caller or (type(value) is tuple and any(each is caller for each in value)):
+                return True
+    return False

@@ -1,10 +1,11 @@
 """An embedded database reads its node's state directly, where that is as correct as a request."""
 
 import asyncio
+import signal
 import sys
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import AsyncExitStack, contextmanager
 from itertools import count
 from math import inf
@@ -49,6 +50,60 @@ class Pair(aegis.StateMachine):
     @aegis.query
     def both(self) -> tuple[int, int]:
         return self.values["a"], self.values["b"]
+
+    @aegis.query
+    def around_hook(self) -> tuple[int, int]:
+        first = self.values["a"]
+        if HOOKS and threading.current_thread() is threading.main_thread():
+            HOOKS.pop()(self)
+        return first, self.values["b"]
+
+    @aegis.query
+    def overwrite(self) -> None:
+        self.values["a"] = -1
+
+    @aegis.query
+    def replace(self) -> None:
+        self.values = {}
+
+    @aegis.command
+    def run_hook(self) -> None:
+        HOOKS.pop()(self)
+
+
+class Lists(aegis.StateMachine):
+    items: dict[str, list[int]] = {"a": []}  # noqa: RUF012
+
+    @aegis.command
+    def clear(self) -> None:
+        self.items["a"].clear()
+
+    @aegis.query
+    def length(self, appends: bool) -> int:
+        if appends:
+            self.items["a"].append(1)
+        return len(self.items["a"])
+
+
+HOOKS: list[Callable[[Pair], object]] = []
+
+
+@pytest.fixture(params=["machines", "state_machine"])
+def pair(request: pytest.FixtureRequest) -> Iterator[Any]:
+    """A blocking proxy of a Pair. Its attribute `node` is the node."""
+    with sync.open(**{request.param: [Pair] if request.param == "machines" else Pair}, timeout=60) as db:
+        proxy = db.machine(Pair)
+        proxy.set(0)
+        proxy.node = db.node
+        yield proxy
+
+
+def query_with_hook(pair: Any, hook: Callable[[Pair], object]) -> tuple[int, int]:
+    """Return the result of a query that has called `hook` on this thread, between its two reads."""
+    HOOKS[:] = [hook]
+    while HOOKS:  # a query that meets a turn runs on the event loop
+        result = pair.around_hook()
+    return result
 
 
 @pytest.fixture
@@ -308,3 +363,71 @@ def test_interrupted_read_raises_and_leaves_the_database_usable() -> None:
                     pair.set(point)
                     assert pair.both() == (point, point)
             assert point > 20
+
+
+@pytest.mark.parametrize("is_mutant", [False, True])
+def test_turn_waits_for_a_query_on_another_thread(pair: Any, monkeypatch: pytest.MonkeyPatch, is_mutant: bool) -> None:
+    monkeypatch.setattr("aegis_replication._server.node.node._QUERY_WAIT_SECONDS", 0 if is_mutant else 60)
+    turns = []
+
+    def write_meanwhile(_: Pair) -> None:
+        turns.append(pair.node.turns)
+        wait([writer.submit(pair.set, 1)], timeout=60 if is_mutant else 0.05)
+        turns.append(pair.node.turns)
+
+    with ThreadPoolExecutor(1) as writer:
+        first, second = query_with_hook(pair, write_meanwhile)
+    assert first == second
+    assert (turns[0] != turns[1]) == is_mutant
+
+
+def test_signal_handler_can_write_and_query_during_a_query(pair: Any) -> None:
+    inner = []
+    assert query_with_hook(pair, lambda _: (pair.set(7), inner.append(pair.both()))) == (7, 7)
+    assert inner == [(7, 7)]
+
+
+@pytest.mark.parametrize("kind", [TimeoutError, SystemExit])
+def test_exception_of_a_signal_handler_is_not_taken_for_that_of_the_query(pair: Any, kind: type[BaseException]) -> None:
+    def handle(*_: object) -> None:
+        raise kind
+
+    previous = signal.signal(signal.SIGINT, handle)
+    try:
+        with pytest.raises(kind):
+            query_with_hook(pair, lambda _: signal.raise_signal(signal.SIGINT))
+    finally:
+        signal.signal(signal.SIGINT, previous)
+    assert not pair.node.query_lock.locked()
+
+
+def test_blocking_query_that_writes_fails_and_changes_nothing(pair: Any) -> None:
+    for query in (pair.overwrite, pair.replace):
+        with pytest.raises(aegis.CommandFailed, match="ReadOnly"):
+            query()
+    assert pair.both() == (0, 0)
+
+
+def test_slow_query_cannot_write_while_a_command_runs(pair: Any) -> None:
+    in_command, has_tried = threading.Event(), threading.Event()
+
+    def write_during_command(machine: Pair) -> None:
+        HOOKS.append(lambda _: (in_command.set(), has_tried.wait()))
+        writer.submit(pair.run_hook)
+        in_command.wait()
+        try:
+            machine.values["a"] = -1
+        finally:
+            has_tried.set()
+
+    with ThreadPoolExecutor(1) as writer:
+        query_with_hook(pair, write_during_command)
+    assert pair.both() == (0, 0)
+
+
+def test_blocking_query_cannot_change_a_mutable_value() -> None:
+    with sync.open(state_machine=Lists, **FAST) as db:
+        db.call(Lists.clear)
+        with pytest.raises(aegis.CommandFailed, match="ReadOnly"):
+            db.query(Lists.length, True)
+        assert db.query(Lists.length, False) == 0

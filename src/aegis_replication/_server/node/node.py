@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import platform
+import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -67,6 +68,7 @@ from aegis_replication.transport.base import ClientPort, PeerTransport, ReportsS
 log = logging.getLogger("aegis.node")
 
 _LONG_TURN_MS: Final = 2.0
+_QUERY_WAIT_SECONDS: Final = 0.02  # bounded, because a signal handler may suspend a query and then call the node
 _ABOUT_ACCESS: Final = frozenset((wire.LOGIN, wire.ACCESS))  # the guard sees these also while there are no users
 _PROGRESS_LOG_INTERVAL_SECONDS: Final = 2.0  # between two log lines about a state that is being loaded
 _STALL_WARNING_GAP_SECONDS: Final = 60.0  # minimum interval between warnings of a stalled event loop
@@ -129,6 +131,7 @@ class Node:
         self._peer_refusal_reasons: dict[NodeId, str] = {}  # by peer: why it refuses connections with this node
         self.first_refusal: wire.Hello | None = None  # the handshake of the first peer that refused this node
         self._next_stall_warning_at = 0.0  # when the log may warn again that the event loop stalled
+        self.query_lock = threading.Lock()  # held by another thread while it runs a user's query; turns wait for it
         self.turns = 0
         self.slow_turns = 0  # turns that began later than half a heartbeat interval after they were due
         self.protocol_errors = 0  # packets from peers that couldn't be decoded
@@ -444,6 +447,8 @@ class Node:
     def _take_turn(self) -> None:
         """Handle time, disk and peer events, then client requests for a limited time, and execute the effects."""
         driver, turn, configurations = self._driver, self._driver.turn, self.engine.home.raft.configurations
+        if self.query_lock.locked() and self.query_lock.acquire(timeout=_QUERY_WAIT_SECONDS):
+            self.query_lock.release()
         self.turns += 1
         started_ms = now_seconds() * 1000.0
         turn.take_events(started_ms, time.time_ns() // 1_000_000)

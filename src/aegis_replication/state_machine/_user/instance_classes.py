@@ -8,7 +8,7 @@ import msgspec
 from aegis_replication.errors import UNDECODABLE, ConfigError, IncompatibleVersion
 from aegis_replication.state_machine._instances.classes import EncodedParts, Instance
 from aegis_replication.state_machine._user.api import StateMachine
-from aegis_replication.state_machine._user.journal import TrackedDict
+from aegis_replication.state_machine._user.journal import IS_OTHER_THREAD, TrackedDict
 from aegis_replication.state_machine._user.machine import PIECE_BYTES, UserMachine, instantiate
 from aegis_replication.state_machine._user.shapes import DefaultFillingCodec
 from aegis_replication.state_machine.base import Machine
@@ -60,6 +60,8 @@ class ClassRunner(UserMachine):
 
     def run_query(self, instance: Instance, index: int, call: bytes) -> Any:
         """Return the result of an encoded query on `instance`, or a Failure."""
+        if IS_OTHER_THREAD.get():
+            return self._query_copy(call, {**instance.values, "clock_ms": instance.clock_ms, "index": index})
         return self._run(instance, index, self.query, call)
 
     def _run(self, instance: Instance, index: int, handler: Any, call: Any) -> Any:

@@ -27,6 +27,7 @@ from aegis_replication.state_machine._user.api import (
 from aegis_replication.state_machine._user.containers import find_unpreserved_type, in_order, instead_of
 from aegis_replication.state_machine._user.fields import format_field_paths, requires_all_fields
 from aegis_replication.state_machine._user.journal import (
+    IS_OTHER_THREAD,
     CallMode,
     FrozenItems,
     Journal,
@@ -57,6 +58,7 @@ _ERROR_TEXT_MAX: Final = 1_000
 _MEMORY_ADDRESS_PATTERN = re.compile(r" at 0x[0-9a-fA-F]+")
 _ENCODER = msgspec.msgpack.Encoder()
 _ARRAY_OF_TWO: Final = b"\x92"  # msgpack's fixarray
+_READ_ONLY: Final = ReplicationState(Journal(), frozenset(), lambda name: None)
 
 RowCodec: TypeAlias = tuple[Callable[[Any], bytes], Callable[[bytes], Any]]
 
@@ -267,6 +269,13 @@ class UserMachine:
         self._query_decoder: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(Union[(*self._queries, None)])
         watched = frozenset(name for name, each in self._attributes.items() if each.is_watched)
         machine.__dict__[REPLICATION_ATTRIBUTE] = ReplicationState(self._journal, watched, self._on_touch)
+        # The queries that need no journal: the state has no value that they could change in place.
+        has_mutables = watched or TrackedDictOfMutables in map(type, machine.__dict__.values())
+        self._unjournaled_queries = {
+            method.arguments: (name, method.answer, _make_argument_getter(method))
+            for name, method in methods.items()
+            if not (has_mutables or method.has_records)
+        }
 
     def _on_touch(self, name: str) -> None:
         """Have the journal remember attribute `name`, which may change from now on."""
@@ -331,6 +340,8 @@ class UserMachine:
 
     def query(self, query: bytes) -> Any:
         """Return the answer to an encoded query, or a Failure. Changes nothing."""
+        if IS_OTHER_THREAD.get():
+            return self._query_copy(query, self.machine.__dict__)
         try:
             asked = self._query_decoder.decode(query)
             if self.with_records and (why := self.explain_unknown_fields(asked, query)):
@@ -340,6 +351,13 @@ class UserMachine:
             return Failure(INVALID, why)
         handler = self._queries.get(type(asked))
         return handler(asked) if handler is not None else Failure(INVALID, f"not a query of {self.kind}: nil")
+
+    def _query_copy(self, query: bytes, state: Mapping[str, Any]) -> Any:
+        """Run a query on a read-only object with `state`. Raises its errors, and KeyError if it needs the journal."""
+        asked, copy = self._query_decoder.decode(query), object.__new__(type(self.machine))
+        name, answer, values_of = self._unjournaled_queries[type(asked)]
+        copy.__dict__.update({**state, REPLICATION_ATTRIBUTE: _READ_ONLY})
+        return answer(getattr(copy, name)(*values_of(asked)))
 
     def _query_handler(self, bound: Callable[..., Any], method: Method) -> Callable[[Any], Any]:
         """Return the function that answers a query, with a Failure if it raises or changes something."""
