@@ -116,11 +116,14 @@ class LocalReads(InstancesClient):
             return None
         try:
             replica, generation = self._replica_of(node, keys)
-            if replica is None or replica.store is not None or (node.guard.users and not self._may_read(node, keys)):
+            if replica is None or (node.guard.users and not self._may_read(node, keys)):
                 return None
             if (until_ms := replica.readable_until_ms(staleness_ms)) < 0:
                 return None
-            if type(query) in (Get, GetMany):
+            is_get = type(query) in (Get, GetMany)
+            if replica.store is not None and (not (is_get and is_on_node_loop) or replica.store.uncached_rows(keys)):
+                return None  # only the node's thread may use a disk store, and it must not wait for the disk
+            if is_get:
                 result = _NO_RESULT if replica.key_services is None else replica.machine.query(encoded)
             elif loop is not None and self._thread is None:
                 result = replica.machine.query(encoded)

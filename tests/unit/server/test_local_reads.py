@@ -172,6 +172,18 @@ async def test_query_of_a_state_machine_needs_no_request(requests: list[int]) ->
             await db.get("k")
 
 
+async def test_disk_store_answers_only_cached_keys_locally(
+    tmp_path: Path, requests: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with aegis.open(tmp_path, store="disk", **FAST) as db:
+        for value in (b"old", b"new"):
+            version = await db.put("k", value)
+            assert await db.get("k") == aegis.KeyValue(b"k", value, version)
+        assert await is_local(db, requests)
+        monkeypatch.setattr(db.node.replica().store, "uncached_rows", list)
+        assert not await is_local(db, requests)
+
+
 async def test_member_reads_locally_only_what_needs_no_other_node(
     three: list[aegis.Database], requests: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
