@@ -32,8 +32,10 @@ from aegis_replication.state_machine.base import REFUSED, Failure
 from aegis_replication.state_machine.commands import Get, GetMany, KeyValue, encode_query
 from aegis_replication.transport.base import IN_PROGRAM
 
-READS_PER_PAUSE: Final = 256  # after so many local reads, the caller lets other tasks or threads run
+READS_PER_PAUSE: Final = 256  # after at most so many local reads, the caller lets other tasks or threads run
 PAUSE_EVERY_SECONDS: Final = 0.00025  # on an event loop, also after this time
+_PAUSE_SECONDS: Final = 0.00001  # of a blocking caller; the system may round it up
+_BUSY_SECONDS: Final = 0.002  # after a turn during its pause, a blocking caller pauses after every read for this long
 _QUERY_BYTES_MAX: Final = 4096  # a larger query may exceed the limit of a request
 
 _NO_RESULT: Final = Failure(REFUSED, "not answered locally")
@@ -46,11 +48,15 @@ class LocalReads(InstancesClient):
 
     _member: EmbeddedNode
     _thread: LoopThread | None  # the node's own, if it has one
+    _needs_round = False  # whether the last read that was checked had to be confirmed by other nodes
     _reads_left = 0  # until the next pause
+    _busy_until = 0.0
     _pause_at = 0.0
 
     def _read(self, query: KeyQuery, options: ReadOptions | None, timeout: float | None) -> Coroutine[Any, Any, Any]:
         """Run a query, locally if possible."""
+        if options is None and self._needs_round and self._exchange.calls:  # under load, even the check costs 10 %
+            return InstancesClient._read(self, query, options, timeout)
         if type(query) in (Get, QueryInstance) and self._may_be_local(options):
             return self._read_key(query, options, timeout)
         return super()._read(query, options, timeout)
@@ -83,6 +89,7 @@ class LocalReads(InstancesClient):
             return False
         configuration = self._member.node.engine.home.raft.configurations.current
         needs_no_round = options.staleness_ms or configuration.lease_ms or len(configuration.voters) == 1
+        self._needs_round = not needs_no_round
         return bool(needs_no_round) and not options.waits_for_all_voters
 
     async def _read_locally(
@@ -94,8 +101,7 @@ class LocalReads(InstancesClient):
         if (loop := running_loop()) is None:
             if not threads_are_greenlets() and (body := self._try_read(query, keys, staleness_ms, None)):
                 if self._reads_left <= 0:
-                    self._reads_left = READS_PER_PAUSE
-                    time.sleep(0)  # noqa: ASYNC251  # releases the GIL
+                    self._release_gil()
                 return body
             await move_to_loop()
             return self._try_read(query, keys, staleness_ms, running_loop())
@@ -106,6 +112,16 @@ class LocalReads(InstancesClient):
                 self._pause_at, self._reads_left = loop.time() + PAUSE_EVERY_SECONDS, READS_PER_PAUSE
         return body
 
+    def _release_gil(self) -> None:
+        """Let other threads run. A turn needs the GIL after each system call, so a busy node gets it more often."""
+        node = self._member.node
+        turns = node.turns
+        time.sleep(_PAUSE_SECONDS)
+        now = time.monotonic()
+        if node.turns != turns:
+            self._busy_until = now + _BUSY_SECONDS
+        self._reads_left = 1 if now < self._busy_until else READS_PER_PAUSE
+
     def _try_read(
         self, query: Any, keys: list[bytes], staleness_ms: int | None, loop: asyncio.AbstractEventLoop | None
     ) -> bytes | None:
@@ -114,6 +130,7 @@ class LocalReads(InstancesClient):
         turn = node.last_turn
         if turn is None or len(encoded) > _QUERY_BYTES_MAX or not self._exchange.is_usable_on(loop):
             return None
+        is_on_node_loop = loop is not None and self._thread is None
         try:
             replica, generation = self._replica_of(node, keys)
             if replica is None or (node.guard.users and not self._may_read(node, keys)):
@@ -125,7 +142,7 @@ class LocalReads(InstancesClient):
                 return None  # only the node's thread may use a disk store, and it must not wait for the disk
             if is_get:
                 result = _NO_RESULT if replica.key_services is None else replica.machine.query(encoded)
-            elif loop is not None and self._thread is None:
+            elif is_on_node_loop:
                 result = replica.machine.query(encoded)
             else:
                 result = _query_from_other_thread(node, turn, replica, encoded)

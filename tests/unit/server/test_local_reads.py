@@ -10,6 +10,7 @@ from contextlib import AsyncExitStack, contextmanager
 from itertools import count
 from math import inf
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -443,3 +444,19 @@ def test_blocking_query_cannot_change_a_mutable_value() -> None:
         with pytest.raises(aegis.CommandFailed, match="ReadOnly"):
             db.query(Lists.length, True)
         assert db.query(Lists.length, False) == 0
+
+
+@pytest.mark.parametrize(("is_busy", "most_reads"), [(True, 1), (False, local_reads.READS_PER_PAUSE)])
+def test_reading_thread_releases_the_gil_after_each_read_only_while_the_node_is_busy(
+    monkeypatch: pytest.MonkeyPatch, is_busy: bool, most_reads: int
+) -> None:
+    reader = local_reads.LocalReads.__new__(local_reads.LocalReads)
+    node = SimpleNamespace(turns=0)
+    reader._member = SimpleNamespace(node=node)
+
+    def sleep(_: float) -> None:
+        node.turns += is_busy
+
+    monkeypatch.setattr(local_reads, "time", SimpleNamespace(sleep=sleep, monotonic=lambda: 1.0))
+    reader._release_gil()
+    assert reader._reads_left == most_reads
