@@ -243,3 +243,24 @@ def test_get_cached_returns_a_value_only_after_it_was_read(path):
 
         assert engine.get_cached(key) == (True, value)
         assert engine.get_cached(key + b"-absent") == (False, None)
+
+
+def test_compactions_begin_a_while_after_a_store_with_data_is_opened(path, monkeypatch):
+    clock = SimpleNamespace(seconds=100.0)
+    monkeypatch.setattr(rocks, "time", SimpleNamespace(monotonic=lambda: clock.seconds))
+
+    def is_compacting():
+        return "disable_auto_compactions=true" not in saved_options(path)
+
+    with closing(RocksEngine(path)) as engine:
+        engine.reclaim()
+        assert not is_compacting()
+
+        clock.seconds += rocks._STARTING_SECONDS
+        engine.reclaim()
+        assert is_compacting()
+
+
+def test_new_store_compacts_at_once(tmp_path):
+    with closing(RocksEngine(str(tmp_path / "store"))) as engine:
+        assert "disable_auto_compactions=false" in saved_options(engine.path)

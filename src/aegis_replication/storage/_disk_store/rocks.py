@@ -32,6 +32,7 @@ from aegis_replication.storage.files import RealFiles
 
 _BYTES_PER_TUNING: Final = 16 * 1024 * 1024  # written between two checks of the size
 _RETRY_SECONDS: Final = 3.0  # RocksDB retries a failed compaction every second
+_STARTING_SECONDS: Final = 5.0  # after opening a database with data, for which compactions wait
 _DESCRIPTORS: Final = 512  # half for RocksDB, half for the FilePacer
 _SPARE_DESCRIPTORS: Final = 8  # for a flush and the compaction that it may cause
 _NICENESS: Final = 10  # not the lowest priority, because the event loop may wait for a lock that such a thread holds
@@ -64,6 +65,7 @@ class RocksEngine:
         # Open scans keep the database and its lock alive, so `close` ends them.
         self._scans: WeakSet[Generator[Any, None, None]] = WeakSet()
         self._close_count = 0
+        self._compact_after = 0.0  # when compactions may begin; 0 once they have
         self._db: Any = None
         self._scanner = Scanner(None)
         self._pacer: FilePacer | None = None
@@ -104,6 +106,7 @@ class RocksEngine:
         if not self._is_read_only:
             self._peak_keys = self._peak_bytes = 0
             self._tuning: dict[str, str] = {}
+            self._compact_after = time.monotonic() + _STARTING_SECONDS if self.size_bytes else 0.0
             self._tune_options()
             self._reclaimer = Reclaimer(self._db, self.path)
             if os.name == "posix":  # elsewhere, an open file can't be deleted
@@ -118,7 +121,9 @@ class RocksEngine:
         self._bytes_until_tuning = _BYTES_PER_TUNING
         self._peak_keys = max(self._peak_keys, self._db.property_int_value("rocksdb.estimate-num-keys"))
         self._peak_bytes = max(self._peak_bytes, self._db.property_int_value("rocksdb.live-sst-files-size"))
-        if (tuning := options_for_size(self._peak_keys, self._peak_bytes, is_stuck=self._is_stuck)) != self._tuning:
+        is_starting = time.monotonic() < self._compact_after
+        tuning = options_for_size(self._peak_keys, self._peak_bytes, is_stuck=self._is_stuck, is_starting=is_starting)
+        if tuning != self._tuning:
             self._tuning = tuning
             # This fails if the database can't save the options. No data depends on them.
             with contextlib.suppress(Exception):
@@ -236,6 +241,9 @@ class RocksEngine:
 
     def reclaim(self) -> None:
         """Begin to free the space of deleted rows in the background, if that is worthwhile."""
+        if 0 < self._compact_after <= time.monotonic():
+            self._compact_after = 0.0
+            self._tune_options()
         if self._reclaimer is not None and self._reclaimer.is_due and not _lacks_descriptors():
             self._reclaimer.start()
 

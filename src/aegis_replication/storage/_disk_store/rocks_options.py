@@ -37,9 +37,7 @@ def opening_options() -> rocksdict.Options:
     # The last level holds most of the data. The others are rewritten too often to be worth compressing.
     options.set_compression_type(rocksdict.DBCompressionType.none())
     options.set_bottommost_compression_type(rocksdict.DBCompressionType.lz4())
-    # The largest values of `options_for_size`, so that opening a large database starts no needless compaction.
-    options.set_level_zero_file_num_compaction_trigger(_SCALE_MAX * _LEVEL_0_FILES)
-    options.set_max_bytes_for_level_base(_SCALE_MAX * _BASE_LEVEL_BYTES)
+    options.set_disable_auto_compactions(True)  # until `options_for_size` is applied
     options.set_max_bytes_for_level_multiplier(5)
     # By default, the limit of open files is divided among 64 shards, and reads reopen the files of a crowded shard.
     options.set_table_cache_num_shard_bits(0)
@@ -51,10 +49,11 @@ def opening_options() -> rocksdict.Options:
     return options
 
 
-def options_for_size(keys: int, size_bytes: int, *, is_stuck: bool) -> dict[str, str]:
+def options_for_size(keys: int, size_bytes: int, *, is_stuck: bool, is_starting: bool = False) -> dict[str, str]:
     """Return the options that are set on an open database of this size.
 
-    `is_stuck` means that the engine refuses writes, because a compaction doesn't fit on the disk.
+    `is_stuck` means that the engine refuses writes, because a compaction doesn't fit on the disk. While
+    `is_starting`, compactions wait, so that they don't slow the replay of the log.
     """
     # Larger first levels make compaction cheaper, but each file in level 0 slows every scan and may hold obsolete rows.
     scale = min(1 + size_bytes // _SCALE_STEP_BYTES, _SCALE_MAX)
@@ -65,6 +64,7 @@ def options_for_size(keys: int, size_bytes: int, *, is_stuck: bool) -> dict[str,
     # than partitioned ones, because each cache miss reads the filter of a whole file.
     is_partitioned = keys > _WHOLE_FILTER_KEYS
     return {
+        "disable_auto_compactions": str(is_starting).lower(),
         "level0_file_num_compaction_trigger": str(files),
         "level0_slowdown_writes_trigger": str(files + backlog_files),
         "level0_stop_writes_trigger": str(files + 2 * backlog_files),
