@@ -152,7 +152,7 @@ cost: install ## function calls, turns and packets of a write and a read
 bench: install ## three durable nodes on this disk under load
 	$(BIN)/aegis bench kv --local 3 --clients 64 --value-bytes 256 --seconds 10
 
-bench-python: $(BENCH_INSTALLED) ## one Python program's writes and reads, beside the etcd and Redis on PATH and PySyncObj
+bench-python: $(BENCH_INSTALLED) ## one Python program's writes and reads, beside the etcd, NATS and Redis on PATH and PySyncObj
 	$(BIN)/python benchmarks/versus_python.py
 
 bench-gateway: install ## the etcd gateway's calls and watches beside etcd's; needs h2load

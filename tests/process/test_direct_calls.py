@@ -30,6 +30,7 @@ HUNG_SECONDS = 60.0
 @pytest.fixture(autouse=True)
 def early_channels(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(direct, "CALLS_BEFORE_CHANNEL", 1)
+    monkeypatch.setattr(direct, "CALLS_AFTER_OVERLAP", 3)
 
 
 @pytest.fixture(scope="module")
@@ -153,6 +154,22 @@ def test_close_closes_the_idle_socket(db):
     assert held.fileno() == -1
     with pytest.raises(Unavailable, match="closed"):
         db.get("n")
+
+
+def test_calls_go_through_the_loop_for_a_while_after_two_have_overlapped(db, monkeypatch):
+    def reply_after_another_call(connection):
+        monkeypatch.setattr(Connection, "raw_reply", raw_reply)
+        with ThreadPoolExecutor(1) as other:
+            other.submit(db.get, "n").result()
+        return raw_reply(connection)
+
+    warm_up(db)
+    raw_reply = Connection.raw_reply
+    monkeypatch.setattr(Connection, "raw_reply", reply_after_another_call)
+    until("a get is direct", lambda: db.get("n") or Connection.raw_reply is raw_reply)
+
+    assert not any(is_direct(db, lambda: db.get("n")) for _ in range(direct.CALLS_AFTER_OVERLAP))
+    warm_up(db)
 
 
 def test_threads_see_each_increment_once_and_share_one_channel(db):

@@ -82,7 +82,7 @@ class ClientBase:
 
     def _direct_group(self, router: ShardedRouter, request: Message) -> Group | None:
         """Return the group of a request that has begun off the loop, if it is to go through `DirectCalls`."""
-        if not self._direct.is_free:
+        if not self._direct.admit():
             return None
         return self._unsharded if self._routes.map is None else router.known_group(request)
 

@@ -22,6 +22,7 @@ from aegis_replication.state_machine.message import Message
 
 CALLS_BEFORE_CHANNEL: Final = 16  # so that a short program needs no second connection; doubles after each failure
 CALLS_BEFORE_CHANNEL_MAX: Final = 4096
+CALLS_AFTER_OVERLAP: Final = 1024  # left to the loop: between two batches, many threads have no call in flight either
 CHANNEL_SECONDS: Final = 60.0  # the lifetime of a channel, which has no keepalive; nodes allow 600 s of silence
 BODY_BYTES_MAX: Final = 32 * 1024  # a larger request may have to wait for the socket, and gains little
 
@@ -50,11 +51,17 @@ class DirectCalls:
         # Whoever is alone here after adding itself owns the channels, the fields below and each `direct_writer`.
         self._callers = WeakSet[_Caller]()
         self._calls_left = self._calls_before_channel = CALLS_BEFORE_CHANNEL
+        self._batched_calls_left = 0  # any thread changes it, and a lost update is harmless
 
-    @property
-    def is_free(self) -> bool:
-        """Whether the client may have channels, and has no call in flight."""
-        return not self._exchange.calls and self._open_channel is not None and not self._callers
+    def admit(self) -> bool:
+        """Return whether a call may try the short path: none is in flight, and none has met another one lately."""
+        if self._callers:
+            self._batched_calls_left = CALLS_AFTER_OVERLAP
+        elif self._batched_calls_left > 0:
+            self._batched_calls_left -= 1
+        else:
+            return not self._exchange.calls and self._open_channel is not None
+        return False
 
     async def read(self, group: Group, query: Any, seconds: float) -> Any:
         """Run a linearizable query at the leader, and return its result."""
