@@ -34,9 +34,8 @@ LOCK := UV_NO_CONFIG=1 $(LOCK_VENV)/bin/uv pip compile --universal --python-vers
 EXAMPLES ?= 10000
 SEED ?= 7
 SEEDS ?= 5000
-# How long `make soak` may take; SOAK_DOCS=1 writes its result into tests/last-runs.md.
+# How long `make soak` may take.
 SOAK_MINUTES ?= 60
-SOAK_DOCS ?=
 # How many inputs `make fuzz` gives each decoder, and which decoders; all unless named.
 INPUTS ?= 10000000
 DECODERS ?=
@@ -44,7 +43,7 @@ TESTS ?= tests
 # pytest's processes. Two of them mostly wait for the nodes that their tests start.
 WORKERS ?= 4
 
-.PHONY: help install install-extras demo test test-long test-postgres test-manual test-grpc test-browser test-deploy check-deploy test-etcdctl test-interop bench-gateway test-lowest test-newest check format cost bench bench-python bench-peers sim sim-many soak mutants scenarios laws fuzz sync lock docs site clean
+.PHONY: help install install-extras demo test test-long test-postgres test-manual test-grpc test-browser test-deploy check-deploy test-etcdctl test-interop bench-gateway test-lowest test-newest check format cost bench bench-python bench-peers sim sim-many soak mutants scenarios laws fuzz sync references lock docs site clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-13s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -169,7 +168,7 @@ sim-many: install ## many simulated runs, e.g. make sim-many SEEDS=500
 	$(BIN)/aegis simulate --seeds $(SEEDS)
 
 soak: install ## histories, kill and pause loops, steady and queue loads on real processes, at most SOAK_MINUTES=60
-	$(BIN)/python tools/soak.py --minutes $(SOAK_MINUTES) $(if $(SOAK_DOCS),--write-docs)
+	$(BIN)/python tools/soak.py --minutes $(SOAK_MINUTES)
 
 mutants: install ## replace the seeds that no longer find their mutants; MUTANTS="half_wins" for some
 	$(BIN)/python tools/find_mutants.py $(MUTANTS)
@@ -185,6 +184,9 @@ fuzz: install ## INPUTS=10000000 generated inputs for each decoder; DECODERS="fr
 
 sync: install ## write the blocking API, src/aegis_replication/sync/, from the async one
 	$(BIN)/python tools/make_sync.py
+
+references: install ## write the references of commands and settings into docs/reference
+	$(BIN)/python tools/make_references.py
 
 lock: $(LOCK_VENV)/bin/uv ## resolve requirements/*.txt anew, with hashes (LOCK_ARGS=--upgrade for newer versions)
 	$(LOCK) $(LOCK_ARGS) pyproject.toml --extra all --extra test --group dev -o requirements/dev.txt

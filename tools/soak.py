@@ -2,7 +2,6 @@
 
     make soak                     at most 60 minutes
     make soak SOAK_MINUTES=5      the same in short
-    make soak SOAK_DOCS=1         writes the result into tests/last-runs.md
 
 Exit code 1 if any run was not linearizable, could not be decided, or did not become level again; its history is kept.
 The exit code is also 1 if disk use, memory or descriptors grow under the steady load (steady_load.py), or if
@@ -31,9 +30,7 @@ from aegis_replication._tools.verify.run import ELECTION_TIMEOUT_MS, VerifyPlan,
 from aegis_replication.storage.files import RealFiles
 
 ROOT = Path(__file__).parents[1]
-PAGE = ROOT / "tests" / "last-runs.md"
 KEPT = ROOT / "build" / "soak"
-BEGIN, END = "<!-- last soak -->\n", "<!-- /last soak -->"
 
 HISTORIES, KILLS, PAUSES = 30, 50, 20  # in a full hour
 HISTORY_SHARE, KILL_SHARE, PAUSE_SHARE = 0.72, 0.15, 0.13  # of the time
@@ -54,40 +51,6 @@ MIXES = (
     (3, ("members", "wiped-disk", "kill", "partition")),
     (3, ("flood", "absence", "few-files", "drift")),
     (3, ("stalled-disk", "unreadable-disk", "wiped-disk", "kill")),
-)
-
-# Every kind of fault that real processes are to survive, as far as it concerns Raft or the disk, and where it is.
-ROWS = (
-    ("kill -9 at random moments, of one node, of all at once, restarts", "histories, kill loops"),
-    ("SIGSTOP for 1 to 20 election timeouts", "histories, pause loops"),
-    ("symmetric partition: one node, halves of 4 nodes", "histories"),
-    ("one-way cut, one link alone, ring of majorities (5 nodes)", "histories"),
-    ("flapping link, period near the election timeout", "histories"),
-    ("slow link: 160 kbit/s, 1 Mbit/s, 40 and 200 ms more a round trip", "histories"),
-    ("black hole without a reset; resets", "histories"),
-    ("slow disk; flushes that stall for 0.5 to 2 s", "histories"),
-    ("full disk: no file grows, or nothing can be written", "histories, as ENOSPC from the node's file calls"),
-    ("wall clock: jumps of up to an hour, 20 % too fast or slow", "histories, as the process sees its clock"),
-    ("unsynced writes lost (power cut); a reply only after a majority's flush", "`make test`: tests/process"),
-    ("EIO from write and fsync", "`make test`: tests/process, tests/unit/storage"),
-    ("torn write at every byte; flipped bits in log, votes, snapshots", "`make test`: tests/unit/storage"),
-    (
-        "garbage, oversize lengths, slow handshakes on every port",
-        "`make test`: tests/unit/transport, tests/unit/server/http",
-    ),
-    ("packets dropped, doubled, reordered", "absent: TCP hides them; the simulator has them"),
-    (
-        "no file or connection more can be opened (EMFILE); EIO from read, of a running and of a starting node",
-        "histories",
-    ),
-    ("flushes that stall for 2 to 6 s", "histories"),
-    ("clock of deadlines a tenth too fast or slow, with leases on", "histories, as the process sees its clock"),
-    ("the same clock frozen", "absent: the simulator has it"),
-    ("wiped disk under an old id: refused, then removed and added anew", "histories"),
-    ("members replaced, added and removed under kills and partitions", "histories"),
-    ("corrupt snapshot on its way, sender dying midway", "absent: the simulator and tests/unit/storage have it"),
-    ("flood of ten times what a leader may take: refusals, and memory that stays bounded", "histories"),
-    ("a node away for a fifth of the load and more, then level by a snapshot", "histories"),
 )
 
 
@@ -230,21 +193,6 @@ def table(soak: Soak) -> Iterator[str]:
         yield f"Queue load: {soak.queue_jobs:,} jobs through {queue_load.QUEUES} queues on the disk store."
         yield ""
         yield from queue_load.table(soak.queues)
-        yield ""
-    yield "| fault | where it is |"
-    yield "| --- | --- |"
-    for fault, where in ROWS:
-        yield f"| {fault} | {where} |"
-
-
-def write_docs(lines: Sequence[str]) -> None:
-    """Write the result into its place in tests/last-runs.md."""
-    page = PAGE.read_text(encoding="utf-8")
-    before, begin, rest = page.partition(BEGIN)
-    _, end, after = rest.partition(END)
-    if not begin or not end:
-        raise SystemExit(f"{PAGE}: has no place between {BEGIN.strip()} and {END}")
-    PAGE.write_text(before + begin + "\n" + "\n".join(lines) + "\n\n" + end + after, encoding="utf-8")
 
 
 def say(line: str) -> None:
@@ -259,19 +207,15 @@ def main() -> int:
     )
     parser.add_argument("--minutes", type=float, default=60.0, help="at most so long (60)")
     parser.add_argument("--seed", type=int, default=int(time.time()), help="of the first run; else a new one each time")
-    parser.add_argument("--write-docs", action="store_true", help="write the result into tests/last-runs.md")
     asked = parser.parse_args()
     if not 1.0 <= asked.minutes <= 60.0:
         parser.error(f"--minutes {asked.minutes:g}: give 1 to 60")
     soak = Soak(asked.minutes, asked.seed)
     say(f"soak of at most {asked.minutes:g} minutes, first seed {asked.seed}")
     soak.run()
-    lines = list(table(soak))
-    print("\n".join(lines))
+    print("\n".join(table(soak)))
     for trouble in soak.troubles:
         say(f"BAD: {trouble}")
-    if asked.write_docs:
-        write_docs(lines)
     return 1 if soak.troubles else 0
 
 

@@ -1,4 +1,4 @@
-"""The distributed layer of a database: Raft, durable logs, placement, transactions, CRDTs.
+"""A replicated, sharded key-value store and a Raft library in pure Python.
 
 Public names are imported lazily, which keeps importing the package fast. `__init__.pyi` lists them for type checkers.
 """

@@ -1,7 +1,7 @@
 """Collect the sources of the site in one directory: `python tools/site/stage.py DIRECTORY`.
 
 The pages in docs/ are plain Markdown, so that they read well in the repository. This script adds what only the site
-needs: the navigation, the generated reference, and a page for each file outside docs/ that a page links to.
+needs: the navigation, the API reference, and a page for each file outside docs/ that a page links to.
 """
 
 import os
@@ -16,13 +16,7 @@ ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "docs"
 IMAGES = (".png", ".svg")
 LINK = re.compile(r"^```.*?^```|\]\((?P<path>[^)#:\s]+)(?P<anchor>#[^)\s]*)?\)", re.MULTILINE | re.DOTALL)
-REFERENCE = """\
-## Reference
-
-- [Python API](reference/api.md)
-- [Command reference](reference/cli.md)
-- [Settings reference](reference/settings.md)
-"""
+REFERENCE = "## Reference\n\n- [Python API](reference/api.md)\n"
 
 
 def stage(target: Path) -> None:

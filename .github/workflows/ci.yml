@@ -1,0 +1,55 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+jobs:
+  all:
+    name: .ci/run
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    # .ci/run installs Debian's packages, as root. Ubuntu has Chromium only as a snap. The tests start PostgreSQL as nobody.
+    container:
+      image: python:3.12-trixie
+      # An init process reaps the orphans of killed nodes, and the strace tests trace processes.
+      options: --init --cap-add SYS_PTRACE --shm-size 1g
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0 # the upgrade tests run earlier releases
+          persist-credentials: false
+      - name: Let root use the checkout, which another user owns
+        run: git config --system --add safe.directory '*'
+      - run: bash .ci/run
+
+  test:
+    name: make test (${{ matrix.os }}, Python ${{ matrix.python }})
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 45
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - { os: ubuntu-24.04, python: "3.11" }
+          - { os: ubuntu-24.04, python: "3.13" }
+          - { os: macos-15, python: "3.13" }
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: ${{ matrix.python }}
+      - name: Raise the limit of open files, which is 256 on macOS, and run the tests
+        run: ulimit -Sn 10240 && make test
