@@ -1,29 +1,29 @@
-"""Check that every name in docs/reference/compatibility.md can be imported."""
+"""Check the formats in docs/reference/compatibility.md, and the names in docs/reference/rust-crate.md."""
 
 import re
-from importlib import import_module
-from importlib.util import find_spec
 from pathlib import Path
+from pkgutil import resolve_name
 
 from aegis_replication.log import ENTRY_FORMATS
 
-TEXT = (Path(__file__).parents[2] / "docs" / "reference" / "compatibility.md").read_text()
-VERSIONS, _, PAGE = TEXT.partition("## From the Rust crate")
-ROWS = [line.split("|") for line in PAGE.splitlines() if line.startswith("| ") and "---" not in line]
-NAMES = sorted({name for row in ROWS for name in re.findall(r"`(aegis_replication[\w.]*)`", row[2])})
+REFERENCE = Path(__file__).parents[2] / "docs" / "reference"
+VERSIONS = (REFERENCE / "compatibility.md").read_text(encoding="utf-8")
+SAME, _, RENAMED = (REFERENCE / "rust-crate.md").read_text(encoding="utf-8").partition("## Renamed items")
 
 
 def test_every_row_names_an_equivalent_or_says_not_offered() -> None:
-    silent = [
-        row[1] for row in ROWS if row[1].strip() != "The crate" and "`" not in row[2] and "not offered" not in row[2]
-    ]
-
-    assert not silent
+    assert [old for old, new in rows(RENAMED) if "`" not in new and "not offered" not in new] == []
 
 
 def test_documented_names_can_be_imported() -> None:
-    assert len(NAMES) > 50
-    assert [name for name in NAMES if not is_importable(name)] == []
+    names = re.findall(r"`(\.[\w.]+)`", RENAMED)
+    for module, items in rows(SAME):
+        path = "" if module == "top level" else "." + module.strip("`")
+        names += [f"{path}.{item}" for item in re.findall(r"`(\w+)`", items)]
+
+    assert len(names) > 50
+    for name in names:
+        assert resolve_name(f"aegis_replication{name}") is not None
 
 
 def test_every_entry_format_is_listed() -> None:
@@ -31,7 +31,6 @@ def test_every_entry_format_is_listed() -> None:
     assert f"(#entry-formats) | 1 to {max(ENTRY_FORMATS)} |" in VERSIONS
 
 
-def is_importable(name: str) -> bool:
-    """Return whether a dotted name is a module or an object in one."""
-    module, _, attribute = name.rpartition(".")
-    return hasattr(import_module(module), attribute) or find_spec(name) is not None
+def rows(text: str) -> list[tuple[str, str]]:
+    """Return the rows of a table with two columns, without its header."""
+    return re.findall(r"^\| (.+) \| (.+) \|$", text, re.MULTILINE)[2:]

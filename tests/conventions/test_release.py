@@ -39,7 +39,7 @@ def test_each_dependency_is_documented() -> None:
     names = {re.split(r"[\[>=;~!< ]", requirement)[0] for requirement in requirements}
     taken = (ROOT / "docs/dependencies.md").read_text(encoding="utf-8").partition("\n## Not taken")[0]
 
-    explained = re.findall(r"^\| `([\w.-]+)`", taken, flags=re.MULTILINE)
+    explained = re.findall(r"`([\w.-]+)`", " ".join(re.findall(r"^\| ([^|]+)", taken, flags=re.MULTILINE)))
 
     assert names - {"aegis-replication"} == set(explained)
 
