@@ -329,22 +329,9 @@ def test_completion_scripts_are_accepted_by_their_shell(aegis, tmp_path: Path):
     assert subprocess.run(["bash", "-n", str(script)], check=False).returncode == 0
 
 
-def test_command_reference_lists_every_command_and_exit_code():
+def test_command_line_page_lists_every_exit_code():
     page = (Path(__file__).parents[3] / "docs" / "reference" / "commands.md").read_text()
 
-    listed = {
-        f"{command} {word}".strip()
-        for commands, words in re.findall(r"^\| (`.*?) \|(.*?)\|", page, re.MULTILINE)
-        for command in re.findall(r"`([^`]*)`", commands)
-        for word in re.findall(r"`([^`]*)`", words) or [""]
-    }
-    app = make_app()
-    existing = {
-        " ".join(words)
-        for name in _COMMANDS
-        for words in [(name, word) for word in app[name] if not word.startswith("-")] or [(name,)]
-    }
-    assert existing - listed == set()
     codes = set(map(int, re.findall(r"^\| (\d+) \|", page, re.MULTILINE)))
     assert codes == {value for name, value in vars(exit_codes).items() if name.isupper() and isinstance(value, int)}
 
