@@ -185,7 +185,7 @@ fuzz: install ## INPUTS=10000000 generated inputs for each decoder; DECODERS="fr
 sync: install ## write the blocking API, src/aegis_replication/sync/, from the async one
 	$(BIN)/python tools/make_sync.py
 
-references: install ## write the references of commands and settings into docs/reference
+references: install ## write the references of commands, settings and metrics into docs/reference
 	$(BIN)/python tools/make_references.py
 
 lock: $(LOCK_VENV)/bin/uv ## resolve requirements/*.txt anew, with hashes (LOCK_ARGS=--upgrade for newer versions)
