@@ -61,12 +61,20 @@ def test_tutorial_works_as_shown(project):
         else:
             project.run(command).check_returncode()
 
-    # The page's claims that it shows no command for: shipping outlives a worker, and no quorum gives 503.
+    # The page's claims that it shows no command for: shipping outlives a worker, an invalid setting is ignored,
+    # and no quorum gives 503.
     os.kill(int(re.search(r"Started server process \[(\d+)\]", service_log())[1]), signal.SIGKILL)
     project.run("aegis kv put stock/teapot 1 && aegis kv put settings/login_seconds 3600").check_returncode()
     order = """api PUT /orders/6 '{"item": "teapot", "quantity": 1}'"""
     expect(f"api POST /login/ada; {order}", '"hello, ada"\n"placed"\n')
     expect("aegis kv get shipped/teapot", "11\n")
+    project.run("aegis kv put settings/login_seconds 1h").check_returncode()
+
+    def is_default_used() -> bool:
+        assert project.run(f"{api}\napi POST /login/ada").stdout == '"hello, ada"\n'
+        return "settings/login_seconds" in service_log()
+
+    until("a login warns of the invalid setting", is_default_used)
     project.run("aegis demo kill n1 && aegis demo kill n2").check_returncode()
     expect("api POST /login/ada", '{"detail":"try again"}\n')
     assert len(steps) > 15

@@ -1,4 +1,4 @@
-"""The replicated records of deletion and garbage collection. docs/how-to/objects.md describes the protocol."""
+"""The replicated records of deletion and garbage collection. See docs/internals/why-it-is-safe.md."""
 
 from typing import Annotated, Final, TypeAlias
 

@@ -1,6 +1,6 @@
 """The commands, queries and results of two-phase commit. Only the machines of shards take them.
 
-Their tags continue those in `commands`. docs/how-to/transactions.md draws the protocol.
+Their tags continue those in `commands`. docs/internals/why-it-is-safe.md describes the protocol.
 """
 
 import struct
