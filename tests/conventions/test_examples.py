@@ -27,6 +27,7 @@ LAST = {
     "secure_cluster.py": "after the renewal alice counts: 2",
     "sharded_accounts.py": "each deposit was counted once: True",
     "sharded_orders.py": "each order is there once: True",
+    "two_phase_commit.py": "committed",
     "watch_the_cluster.py": "still degraded",
 }
 LONG = LAST.keys() - {"kv.py", "replicated_class.py", "raft_node.py", "embedded.py", "sync_client.py"}

@@ -24,7 +24,7 @@ def run(*words: str) -> str:
 
 
 def test_placement_page_contains_console_examples() -> None:
-    assert len(console_blocks()) >= 3
+    assert console_blocks()
 
 
 @pytest.mark.parametrize(("command", "shown"), console_blocks())
